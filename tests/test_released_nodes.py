@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from dsdplab.bench.delay import SlowRelay
 from dsdproto.registry import CommitProfile, Role
 from reference_nodes.node import open_node
 from reference_nodes.text.generation import generate
@@ -110,13 +111,16 @@ def test_roles_of_both_versions_make_one_cluster(
     dsdp: Start, leads: str, verifies: str, drafts: str, asks: str
 ) -> None:
     _, verifier = serve(dsdp, verifies, "verifier")
-    leader, address = serve(dsdp, leads, "leader", "--peer", verifier)
-    serve(dsdp, drafts, "drafter", "--draft-model", drafter(1), "--peer", address)
-    for _ in range(2):
-        line(leader, "linked")
-    asked = ("run", "hello", "--model", TARGET, "--peer", address, "--no-mdns", "--max-tokens", "200", "--json")
-    found = answer(dsdp(asks, *asked))
-    plain = answer(dsdp(asks, *asked, "--drafters", "0"))
+    # TM-1 takes microseconds: next to its leader it may outrun every draft. So the verifier is some way off.
+    with SlowRelay(int(verifier.rpartition(":")[2]), rtt=0.02) as road:
+        leader, address = serve(dsdp, leads, "leader", "--peer", f"127.0.0.1:{road.port}")
+        serve(dsdp, drafts, "drafter", "--draft-model", drafter(1), "--peer", address)
+        for _ in range(2):
+            line(leader, "linked")
+        asked = ("run", "hello", "--model", TARGET, "--peer", address, "--no-mdns", "--max-tokens", "200", "--json")
+        found = answer(dsdp(asks, *asked))
+        road.rtt = 0.0
+        plain = answer(dsdp(asks, *asked, "--drafters", "0"))
     assert found["token_ids"] == plain["token_ids"] and len(found["token_ids"]) == 200  # type: ignore[arg-type]
     assert found["accepted"], "drafts were of use"
 
