@@ -1,10 +1,14 @@
-"""Clause V-25: a verifier judges what another one has said."""
+"""Clause V-25: a verifier judges what another one has said.
+
+It should do so only while it serves nobody. So a case that waits for its answer has the testee to itself.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
 
+from conformance.case import ALONE
 from conformance.live.cases_verifier import verifier_case
 from conformance.live.cases_verifier_followers import next_of
 from conformance.live.cases_verifier_refusals import assign_of
@@ -43,6 +47,7 @@ async def _says(work: Assignment, **wanted: Any) -> None:
     "V-25",
     "V-10",
     needs=NEEDS,
+    serial=ALONE,
 )
 async def judges(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
@@ -61,7 +66,11 @@ async def judges(t: LiveTestee) -> None:
 
 
 @verifier_case(
-    "audit-of-a-part", "Only what lies behind `audit` is judged, with what stands before it", "V-25", needs=NEEDS
+    "audit-of-a-part",
+    "Only what lies behind `audit` is judged, with what stands before it",
+    "V-25",
+    needs=NEEDS,
+    serial=ALONE,
 )
 async def judges_a_part(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
@@ -72,18 +81,21 @@ async def judges_a_part(t: LiveTestee) -> None:
     await _says(await _judge(peer, session, start), position=session.position)
 
 
-@verifier_case("audit-and-verify", "A text that is judged is no session to go on with", "V-25", needs=NEEDS)
+@verifier_case(
+    "audit-and-verify", "A text that is judged is no session to go on with", "V-25", needs=NEEDS, serial=ALONE
+)
 async def no_session(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
-    bystander = await assign(peer, await t.session())
     for follow in (False, True):
         session = await t.session(max_tokens=40)
         session.extend(session.ahead(3))
         work = await _judge(peer, session, len(session.prompt))
         await _says(work, position=session.position)
+        bystander = await assign(peer, await t.session())  # only now: an open session may count as one that is served
         await peer.send(next_of(work, 1) if follow else work.request(), work.channel, "wrong by V-25")
         await peer.refused(work.channel, "V-25", ErrorCode.MESSAGE_UNEXPECTED)
-    await bystander.ask(bystander.session.ahead(2))
+        await bystander.ask(bystander.session.ahead(2))
+        await peer.send(Release(), bystander.channel)
 
 
 def _refused(name: str, title: str, count: int, start: Callable[[Session], int], **more: Any) -> None:
