@@ -12,11 +12,14 @@ Profiles and live runs take turns, so that whatever else the machine does hits b
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import statistics
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +29,7 @@ from dsdplab.bench.cluster import contracts, shortened
 from dsdplab.bench.distant import Distant, open_distant
 from dsdplab.bench.fidelity_cells import Cell, Request, Run, load_live, save_live
 from dsdplab.bench.fidelity_engine import predict_engine
-from dsdplab.bench.fidelity_plan import DRAFTER_FILE, RECORD_FILE, VERIFIER_FILE, Setting, predict
+from dsdplab.bench.fidelity_plan import DRAFTER_FILE, RECORD_FILE, VERIFIER_FILE, Setting, SimulatedPair
 from dsdplab.profile.grid import Grid
 from dsdplab.profile.load import Neighbour
 from dsdplab.profile.loading import ids_of
@@ -34,6 +37,7 @@ from dsdplab.profile.measure import Sampler
 from dsdplab.profile.overhead import costs_of, middle, serve
 from dsdplab.profile.record import StreamRecord, read_records, record_stream, write_records
 from dsdplab.profile.steps import DraftStepper, VerifyStepper, sampling_of
+from dsdpmodels.compute import ONE_THREAD
 from dsdproto.roles.client import NOBODY
 from dsdproto.wire.messages import Contract
 from reference_nodes.cli.options import Prompt
@@ -43,12 +47,14 @@ from reference_nodes.text.generation import generate
 from reference_nodes.text.vocabulary import Vocabulary
 
 LIVE_FILE = "fidelity-live.json"
-VERIFIER_GRID = Grid((1, 2, 3, 4, 6, 9, 14, 40), (1, 2, 4), (64, 160), (32, 64), 1)
-DRAFTER_GRID = Grid((1, 2, 4, 8), (1, 2, 4), (64, 160), (32, 64, 128), 1)
+VERIFIER_GRID = Grid((1, 2, 3, 4, 6, 9, 14, 40), (1, 2, 3, 4), (64, 160), (32, 64), 1)
+DRAFTER_GRID = Grid((1, 2, 3, 4, 6, 8), (1, 2, 3, 4), (64, 160), (32, 64, 128), 1)
+SHORT = 160
+"""Tokens of prompt and answer up to which the length of a context hardly changes what a step takes."""
 WIDTH = 3
 WARM_UP_TOKENS = 8
 PREDICTIONS = 9
-"""Runs of the simulator for each cell, each with luck of its own in how long steps take."""
+"""Runs of the simulator for each cell at least, each with luck of its own in how long steps take."""
 CELL_AIM, MEAN_AIM = 0.10, 0.05
 FIGURES = {"tpot": "TPOT", "throughput": "throughput", "ttft": "TTFT", "tokens_per_round": "tokens/round"}
 """That are compared. The aims are for the first two."""
@@ -68,12 +74,14 @@ async def measure_all(args: argparse.Namespace, prompts: list[Prompt], folder: P
     """Profiles, record and live runs, left in ``folder``."""
     asked = contracts(Vocabulary(args.model), prompts, args.max_tokens, args.temperature, args.seed)
     cells, progress = cells_of(args), Progress()
-    target = await trio.to_thread.run_sync(load_verifier, args.model, say)
-    drafter = await trio.to_thread.run_sync(load_drafter, args.draft_model, args.model, say)
+    # The live nodes have one thread each. With a thread for each core the profiles would be of a faster machine.
+    target = await trio.to_thread.run_sync(partial(load_verifier, args.model, say, compute=ONE_THREAD))
+    drafter = await trio.to_thread.run_sync(load_drafter, args.draft_model, args.model, say, ONE_THREAD)
     names = (args.model, args.draft_model)
     write_records(folder / RECORD_FILE, await trio.to_thread.run_sync(_record, target, drafter, asked, names, progress))
+    longest = max(len(contract.prompt) for contract in asked) + args.max_tokens
     with ExitStack() as stack:
-        samplers = _samplers(target, drafter, names, args.temperature, stack)
+        samplers = _samplers(target, drafter, names, args.temperature, longest, stack)
         for sampler in samplers:
             await trio.to_thread.run_sync(sampler.warm_up)
         bases, costs = [], []
@@ -83,12 +91,13 @@ async def measure_all(args: argparse.Namespace, prompts: list[Prompt], folder: P
             async with open_distant(*names, say, logs, traces=traces) as distant:
                 bases.append(await distant.ping())
                 await _warm_up(distant, asked, cells)
-                served = await serve(distant, args.model, times=1)
                 for cell, profiles in turns(args, cells, repeat, progress):
                     if profiles:
                         for sampler in samplers:
                             await trio.to_thread.run_sync(sampler.round)
                     cell.live.append(await _live(distant, asked, cell))
+                # Last, or the leader would judge its drafter by a text of which the prediction has no record.
+                served = await serve(distant, args.model, times=1)
             costs.append(costs_of(distant, traces, served))
         progress.finish()
     node = middle(costs)
@@ -109,12 +118,16 @@ def turns(
 ) -> Iterator[tuple[Cell, bool]]:
     """Each cell once, in another order for each ``repeat``, and whether the models are to be profiled before it."""
     total = args.repeat * len(cells)
-    for done in range(repeat * len(cells), (repeat + 1) * len(cells)):
-        cell = cells[(repeat + done) % len(cells)]
+    for done, cell in enumerate(_in_order(cells, repeat), repeat * len(cells)):
         progress(f"{cell.sessions} session{'s' if cell.sessions > 1 else ''}, {1e3 * cell.rtt:g} ms", done, total)
         yield cell, done % args.profile_every == 0
     if repeat + 1 == args.repeat:
         progress("done", total, total)
+
+
+def _in_order(cells: Sequence[Cell], repeat: int) -> list[Cell]:
+    first = repeat % len(cells)
+    return [*cells[first:], *cells[:first]]
 
 
 def predict_all(folder: Path) -> dict[str, Any]:
@@ -125,8 +138,13 @@ def predict_all(folder: Path) -> dict[str, Any]:
     about, cells = load_live(folder / LIVE_FILE)
     records = read_records(folder / RECORD_FILE)
     setting = Setting(folder, about["base_rtt"], about["passing"], about["cores"], about["drafts_per_step"])
-    for cell in cells:
-        cell.predicted = [_predicted(setting, cell, len(records), seed) for seed in range(PREDICTIONS)]
+    if setting.drafts:
+        for cell in cells:
+            cell.predicted = [predict_engine(setting, cell.rtt, cell.sessions, seed) for seed in range(PREDICTIONS)]
+    else:
+        repeats = len(cells[0].live)
+        for seed in range(repeats * math.ceil(PREDICTIONS / repeats)):
+            _predict_repeat(setting, _in_order(cells, seed % repeats), len(records), seed)
     return report(about, cells, records, setting)
 
 
@@ -145,7 +163,12 @@ def _record(
 
 
 def _samplers(
-    target: LoadedTarget, drafter: LoadedDraft, names: tuple[str, str], temperature: float, stack: ExitStack
+    target: LoadedTarget,
+    drafter: LoadedDraft,
+    names: tuple[str, str],
+    temperature: float,
+    longest: int,
+    stack: ExitStack,
 ) -> list[Sampler]:
     model, draft = names
     text, sampling = ids_of(model), sampling_of(temperature)
@@ -153,7 +176,12 @@ def _samplers(
     drafting = DraftStepper(drafter.executor, draft, text, sampling)
     beside = stack.enter_context(Neighbour("drafter", draft, model))
     other = stack.enter_context(Neighbour("verifier", model, model))
-    return [Sampler(verifying, VERIFIER_GRID, beside), Sampler(drafting, DRAFTER_GRID, other)]
+    # A machine's speed wanders, so a profile needs many rounds more than it needs contexts that no session reaches.
+    contexts = VERIFIER_GRID.contexts[: 1 if longest <= SHORT else None]
+    return [
+        Sampler(verifying, replace(VERIFIER_GRID, contexts=contexts), beside),
+        Sampler(drafting, replace(DRAFTER_GRID, contexts=contexts), other),
+    ]
 
 
 # ---------------------------------------------------------------- live
@@ -189,18 +217,18 @@ async def _live(distant: Distant, asked: Sequence[Contract], cell: Cell) -> Run:
 # ---------------------------------------------------------------- predicted
 
 
-def _predicted(setting: Setting, cell: Cell, requests: int, seed: int) -> Run:
-    if setting.drafts:
-        return predict_engine(setting, cell.rtt, cell.sessions, seed)
-    done: list[Request] = []
-
-    def take(row: Any) -> None:
-        if row.status != "done":
-            raise RuntimeError(f"request {row.number} ended as {row.status}: {row.reason}")
-        done.append(Request(row.number, row.tokens, row.ttft, row.e2e - row.ttft, row.rounds))
-
-    seconds = predict(setting, cell.rtt, cell.sessions, requests, seed, take)
-    return Run(tuple(sorted(done, key=lambda request: request.number)), seconds)
+def _predict_repeat(setting: Setting, cells: Sequence[Cell], requests: int, seed: int) -> None:
+    """Add a predicted run to each of ``cells``, which new nodes serve in this order after the same warm-up as live."""
+    pair = SimulatedPair(setting, seed)
+    pair.serve(0.0, max(cell.sessions for cell in cells), requests, WARM_UP_TOKENS)
+    for cell in cells:
+        rows, seconds = pair.serve(cell.rtt, cell.sessions, requests)
+        done = []
+        for row in sorted(rows, key=lambda row: row.number):
+            if row.status != "done":
+                raise RuntimeError(f"request {row.number} ended as {row.status}: {row.reason}")
+            done.append(Request(row.number, row.tokens, row.ttft, row.e2e - row.ttft, row.rounds))
+        cell.predicted.append(Run(tuple(done), seconds))
 
 
 # ---------------------------------------------------------------- report

@@ -21,6 +21,7 @@ from dsdplab.simulator.plan.driver import Drive
 from dsdplab.simulator.plan.fleet import Fleet
 from dsdplab.simulator.plan.loader import parse
 from dsdplab.simulator.plan.measure import Meter
+from dsdplab.simulator.plan.row import Row
 from dsdplab.simulator.plan.scenario import Device, Scenario
 from dsdplab.simulator.plan.workload import Request, Workload
 from dsdplab.simulator.plan.world import PlanNode
@@ -288,32 +289,55 @@ def scenario_of(setting: Setting, added_rtt: float, sessions: int, seed: int) ->
     return parse(table, folder=str(setting.folder))
 
 
+class SimulatedPair:
+    """A target and a drafter that serve one cell after the other, as the live ones do.
+
+    What they served before counts. A leader has learned from it what verifications cost and whether drafts pay, and a
+    drafter that was sent to rest in one cell may still rest in the next.
+
+    Raises ScenarioError.
+    """
+
+    def __init__(self, setting: Setting, seed: int) -> None:
+        self._setting, self._served = setting, 0
+        scenario, shared = scenario_of(setting, 0.0, 1, seed), SharedMachine(setting.passing, setting.cores)
+        self._fleet = SharingFleet(scenario, seed, Meter(scenario.slo), tables=setting.tables, shared=shared)
+        self._fleet.build()
+
+    def serve(
+        self, added_rtt: float, sessions: int, requests: int, max_tokens: int | None = None
+    ) -> tuple[list[Row], float]:
+        """Each request, numbered from 0, and the seconds from the first question to the last answer.
+
+        :param max_tokens: of each answer; None: as many as were recorded.
+
+        Raises RuntimeError where a request has no end.
+        """
+        fleet, world, first = self._fleet, self._fleet.world, self._served
+        self._served += requests
+        world.set_round_trip("target-0", "drafter-0", self._setting.base_rtt + added_rtt)
+        scenario = scenario_of(self._setting, added_rtt, min(sessions, requests), fleet.seed)
+        lengths = tuple((prompt, min(tokens, max_tokens or tokens)) for prompt, tokens in fleet.recorded)
+        begin, rows = world.now, list[Row]()
+        drive = Drive(fleet, Batch(scenario, lengths, requests, first, begin), fleet.meter, rows.append)
+        while not drive.idle:
+            if world.now > begin + HOUR:
+                raise RuntimeError(f"{len(drive.live)} of {requests} requests have no end after {HOUR:.0f} s")
+            world.step()
+        return [replace(row, number=row.number - first) for row in rows], fleet.meter.last_end - begin
+
+
 def predict(
     setting: Setting, added_rtt: float, sessions: int, requests: int, seed: int, on_row: Callable[[Any], None]
 ) -> float:
-    """Simulate a cell; ``on_row`` gets each request, numbered from 0. Returns the seconds from the first to the end of
-    the last.
-
-    All requests are served once before, uncounted: a leader learns what verifications cost and a drafter what its
-    scores are worth, and the live ones have been at work for a while too.
+    """Simulate one cell on nodes that have served it once before; ``on_row`` gets each request, numbered from 0.
+    Returns the seconds from the first to the end of the last.
 
     Raises ScenarioError, and RuntimeError where a request has no end.
     """
-    scenario = scenario_of(setting, added_rtt, min(sessions, requests), seed)
-    meter = Meter(scenario.slo)
-    shared = SharedMachine(setting.passing, setting.cores)
-    fleet = SharingFleet(scenario, seed, meter, tables=setting.tables, shared=shared)
-    fleet.build()
-    _serve(fleet, meter, requests, 0, lambda row: None)
-    return _serve(fleet, meter, requests, requests, lambda row: on_row(replace(row, number=row.number - requests)))
-
-
-def _serve(fleet: Fleet, meter: Meter, requests: int, first: int, on_row: Callable[[Any], None]) -> float:
-    world = fleet.world
-    begin = world.now
-    drive = Drive(fleet, Batch(fleet.scenario, fleet.recorded, requests, first, begin), meter, on_row)
-    while not drive.idle:
-        if world.now > begin + HOUR:
-            raise RuntimeError(f"{len(drive.live)} of {requests} requests have no end after {HOUR:.0f} s")
-        world.step()
-    return meter.last_end - begin
+    pair = SimulatedPair(setting, seed)
+    pair.serve(added_rtt, sessions, requests)
+    rows, seconds = pair.serve(added_rtt, sessions, requests)
+    for row in rows:
+        on_row(row)
+    return seconds

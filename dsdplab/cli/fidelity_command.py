@@ -50,7 +50,7 @@ def add(kinds: Any) -> None:
     )
     parser.add_argument("--repeat", type=count(1), default=5, metavar="N", help="runs of each cell (default: 5)")
     parser.add_argument(
-        "--profile-every", type=count(1), default=2, metavar="N", help="cells between two profiling rounds (default: 2)"
+        "--profile-every", type=count(1), default=1, metavar="N", help="cells between two profiling rounds (default: 1)"
     )
     where = parser.add_mutually_exclusive_group()
     where.add_argument("--keep", type=Path, metavar="DIR", help="leave profiles, record and live runs there")

@@ -6,7 +6,7 @@ import socket
 import pytest
 
 from dsdplab.bench.delay import SlowRelay
-from dsdplab.bench.fidelity import LIVE_FILE, fidelity_text, predict_all
+from dsdplab.bench.fidelity import LIVE_FILE, WARM_UP_TOKENS, fidelity_text, predict_all
 from dsdplab.bench.fidelity_cells import Cell, LiveError, Request, Run, figures, load_live, save_live
 from dsdplab.bench.fidelity_plan import (
     DRAFTER_FILE,
@@ -15,6 +15,7 @@ from dsdplab.bench.fidelity_plan import (
     Setting,
     SharedDevice,
     SharedMachine,
+    SimulatedPair,
     _Job,
     predict,
     scenario_of,
@@ -23,6 +24,8 @@ from dsdplab.profile.document import Prefill, Profile, Step
 from dsdplab.profile.record import ABSENT, StreamRecord, write_records
 from dsdplab.profile.table import Table, at, rising
 from dsdplab.simulator.world import World
+from dsdpmodels.base import BackendError
+from dsdpmodels.loading import load_target
 from dsdproto.effects import Computed
 from dsdproto.registry import Role
 from dsdproto.roles.drafter import DrafterConfig
@@ -264,12 +267,17 @@ def test_distance_and_company_cost_time(folder):
     assert together < near, "four at a time are done before four in a row"
 
 
-def test_contention_costs_time(folder):
-    fast = rows_of(folder, 0.0, 1)[0]
+def slow_down(folder, times):
+    """The target takes so many times as long beside the drafter."""
     profile = json.loads((folder / VERIFIER_FILE).read_text())
-    beside = [each | {"seconds": [2 * value for value in each["seconds"]]} for each in profile["steps"]]
+    beside = [each | {"seconds": [times * value for value in each["seconds"]]} for each in profile["steps"]]
     profile["beside"] = {"model": "d", "steps": beside, "prefill": []}
     (folder / VERIFIER_FILE).write_text(json.dumps(profile))
+
+
+def test_contention_costs_time(folder):
+    fast = rows_of(folder, 0.0, 1)[0]
+    slow_down(folder, 2)
     assert Setting(folder, 0.0).tables[Role.VERIFIER].slowdown == 2.0
     assert rows_of(folder, 0.0, 1)[0] > 1.1 * fast
 
@@ -312,7 +320,9 @@ def test_a_file_of_live_runs_that_cannot_be_used_is_refused(tmp_path, text):
 
 
 def test_the_report_compares_cell_by_cell(folder):
-    seconds, rows = rows_of(folder, 0.04, 1)
+    pair = SimulatedPair(Setting(folder, 0.001), 1)
+    pair.serve(0.0, 1, 4, WARM_UP_TOKENS)
+    rows, seconds = pair.serve(0.04, 1, 4)
     live = tuple(Request(row.number, row.tokens, row.ttft, (row.e2e - row.ttft) * 1.25, row.rounds) for row in rows)
     save_live(folder / LIVE_FILE, {**ABOUT, "passing": 0.0, "max_tokens": 40}, [Cell(0.04, 1, [Run(live, seconds)])])
     found = predict_all(folder)
@@ -326,6 +336,41 @@ def test_the_report_compares_cell_by_cell(folder):
     text = fidelity_text(found)
     assert "-20.0 %" in text and "1 of 2 figures within 10 %" in text and "not met" in text
     assert predict_all(folder) == found
+
+
+def test_cells_are_predicted_in_the_order_in_which_they_ran(folder):
+    """A drafter that was too far away to pay still rests when it has come near."""
+    slow_down(folder, 1.3)
+
+    def near(*rtts):
+        save_live(folder / LIVE_FILE, ABOUT, [Cell(rtt, 1, [run_of(1.0, 1.0, 1.0, 1.0)]) for rtt in rtts])
+        return predict_all(folder)["cells"][rtts.index(0.0)]["predicted"]["tokens_per_round"]
+
+    assert near(0.2, 0.0) < 0.8 * near(0.0, 0.2)
+
+
+def test_cells_without_runs_are_refused(tmp_path):
+    for cells in ([], [Cell(0.0, 1)]):
+        save_live(tmp_path / LIVE_FILE, ABOUT, cells)
+        with pytest.raises(LiveError, match="without a run"):
+            load_live(tmp_path / LIVE_FILE)
+
+
+def test_models_are_profiled_with_the_one_thread_that_live_nodes_have(monkeypatch, capsys):
+    threads = []
+
+    def target(files, compute, **more):
+        threads.append(compute.threads)
+        return load_target(files, compute=compute, **more)
+
+    def draft(*files, compute, **more):
+        threads.append(compute.threads)
+        raise BackendError("seen enough")
+
+    monkeypatch.setattr("reference_nodes.runtime.offers.load_target", target)
+    monkeypatch.setattr("reference_nodes.runtime.offers.load_draft", draft)
+    assert main(["bench", "fidelity", "--model", "tm-1", "--draft-model", "ngram"]) == 1
+    assert "seen enough" in capsys.readouterr().err and threads == [1, 1]
 
 
 def test_the_command_predicts_again(folder, capsys):

@@ -145,6 +145,10 @@ class PlanWorld(FaultyWorld):
         """Seconds there and back without jitter, as the road is."""
         return self._roads[(near, far)].delay + self._roads[(far, near)].delay
 
+    def set_round_trip(self, near: str, far: str, seconds: float) -> None:
+        """Make a road longer or shorter; what is under way arrives when it would have."""
+        self._roads[(near, far)].delay = self._roads[(far, near)].delay = seconds / 2
+
     def link(self, dialer: str, acceptor: str, link: Link) -> None:
         """From now on ``dialer`` keeps a connection to ``acceptor``."""
         a, b = self.nodes[dialer], self.nodes[acceptor]
