@@ -114,15 +114,17 @@ class PrefixChain:
 
     def extend(self, tokens: Iterable[int]) -> bytes:
         """Appends all tokens, or none if one is no token; returns the full digest after the last."""
-        digest = self._digests[-1]
-        digests: list[bytes] = []
-        fresh: list[int] = []
-        for token in tokens:
-            digest = extend_digest(digest, token)
-            digests.append(digest)
-            fresh.append(token)
+        digests, fresh = self._digests, tuple(tokens)
+        digest = digests[-1]
+        try:
+            for token in fresh:  # extend_digest without its call, which every token pays for on every node
+                digest = sha256(digest + _pack_token(token)).digest()
+                digests.append(digest)
+        except Exception:
+            del digests[len(self._tokens) + 1 :]
+            _check_token(token)
+            raise
         self._tokens += fresh
-        self._digests += digests
         return digest
 
     def truncate(self, position: int) -> None:

@@ -15,7 +15,7 @@ import dsdproto.wire.checks  # noqa: F401  (puts the checks into the table)
 from dsdproto.errors import LocalError, PeerError
 from dsdproto.registry import ErrorCode
 from dsdproto.wire import cbor
-from dsdproto.wire.flat import read_flat
+from dsdproto.wire.flat import read_flat, write_flat
 from dsdproto.wire.frames import Frame, encode_frame
 from dsdproto.wire.schema import MESSAGES, SPECS, from_item, to_item
 
@@ -27,6 +27,8 @@ def encode_payload(record: Any, extra: Mapping[int, Any] | None = None) -> bytes
 
     :param extra: more map entries, for grease (clause R-10).
     """
+    if not extra and (payload := write_flat(record)) is not None:
+        return payload
     item = to_item(record)
     if extra:
         return cbor.encode(dict(sorted({**item, **extra}.items())))

@@ -1,7 +1,7 @@
-"""Reads the payloads that nearly all traffic consists of, in one pass and without CBOR items in between.
+"""Reads and writes the payloads that nearly all traffic consists of, in one pass and without CBOR items in between.
 
-Flat are messages of unsigned integers, byte strings and token strings. What is read here is right in every respect, and
-equal to what :func:`dsdproto.wire.codec.decode_payload` gives; anything else is None, and for the strict way to judge.
+Flat are messages of unsigned integers, byte strings and token strings. What comes out here is right in every respect,
+and equal to what the way over :mod:`dsdproto.wire.schema` gives; anything else is None, and for that way to judge.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from dsdproto.wire.kinds import Bytes, Fault, Tokens, Uint
 from dsdproto.wire.schema import SPECS
-from dsdproto.wire.tokens import TOKEN_BYTES, unpack_tokens
+from dsdproto.wire.tokens import TOKEN_BYTES, pack_tokens, unpack_tokens
 
 UINT, BYTES, OTHER = 0, 2, -1
 """Major types of CBOR; OTHER: a field that is not read here, so that it must be absent."""
@@ -27,6 +27,14 @@ LONGER = {
 }
 """Additional information of arguments with bytes of their own: what reads them, how many they are, and the smallest
 argument that needs them (clause B-4)."""
+SHORTEST = (
+    *[(Struct(">BBB").pack, 24)] * 9,
+    *[(Struct(">BBH").pack, 25)] * 8,
+    *[(Struct(">BBI").pack, 26)] * 16,
+    *[(Struct(">BBQ").pack, 27)] * 32,
+)
+"""By the bits of such an argument, 0 to 64: what writes key, head and argument, and the additional information."""
+_short = Struct("BB").pack
 
 
 class FlatField(NamedTuple):
@@ -112,3 +120,50 @@ def read_flat(cls: type, payload: bytes) -> Any | None:
     except (LookupError, ValueError, StructError, Fault):
         return None
     return built
+
+
+@cache
+def _named_fields(cls: type) -> tuple[tuple[Any, ...], ...]:
+    """What writing needs of each field: name, key, the type of its values, bounds, and whether it may be absent."""
+    if cls not in SPECS:
+        return ()
+    types = {Uint: int, Bytes: bytes, Tokens: tuple}
+    return tuple(
+        (field.name, flat.key, types.get(type(field.kind)), flat.low, flat.high, flat.optional)
+        for field, flat in zip(SPECS[cls].fields, flat_fields(cls))
+    )
+
+
+def write_flat(message: Any) -> bytes | None:
+    """The payload of a message; None when the message is wrong or not flat."""
+    cls: type = type(message)
+    fields = _named_fields(cls)
+    if not fields:
+        return None
+    parts = [b""]
+    try:
+        for name, key, kind, low, high, optional in fields:
+            value = getattr(message, name)
+            if type(value) is not kind:
+                if value is None and optional:
+                    continue
+                return None
+            if kind is int:
+                major, number, string = UINT << 5, value, b""
+            else:
+                string = value if kind is bytes else pack_tokens(value)
+                major, number = BYTES << 5, len(string)
+            if not low <= number <= high:
+                return None
+            if number < 24:
+                parts.append(_short(key, major | number) + string)
+            else:
+                write, information = SHORTEST[number.bit_length()]
+                parts.append(write(key, major | information, number) + string)
+        check = SPECS[cls].check
+        if check is not None:
+            check(message)
+    except (TypeError, ValueError, Fault):
+        return None
+    parts[0] = (EMPTY_MAP + len(parts) - 1).to_bytes()
+    return b"".join(parts)

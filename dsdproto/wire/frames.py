@@ -20,6 +20,8 @@ MAX_LENGTH = (1 << 24) - 1
 MAX_CHANNEL = (1 << 32) - 1
 _HEADER = Struct(">II")
 """length and type in one number, channel"""
+_new = tuple.__new__
+"""Makes a named tuple without its constructor, which is Python code."""
 
 
 class Frame(NamedTuple):
@@ -84,7 +86,7 @@ class FrameDecoder:
         length = head >> 8
         if length > self.max_payload or length != len(data) - FRAME_HEADER_BYTES:
             return None
-        return Frame(head & 0xFF, channel, bytes(data[FRAME_HEADER_BYTES:]))
+        return _new(Frame, (head & 0xFF, channel, bytes(data[FRAME_HEADER_BYTES:])))
 
     def finish(self) -> None:
         """The stream ended. Raises PeerError(FRAME_MALFORMED) when that is in the middle of a frame (clause

@@ -19,6 +19,9 @@ def pack_tokens(tokens: Collection[int]) -> bytes:
     integer.
     """
     try:
+        if len(tokens) == 1:
+            (token,) = tokens
+            return token.to_bytes(TOKEN_BYTES, "big")
         if len(tokens) <= SMALL:
             return b"".join([token.to_bytes(TOKEN_BYTES, "big") for token in tokens])
         # All ids in one piece: four-byte words, then every byte but the first of each word.

@@ -1,7 +1,8 @@
-"""The quick reader of payloads accepts what the strict one accepts, and nothing else."""
+"""The quick reader and writer of payloads accept what the strict ones accept, and nothing else."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -9,11 +10,12 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from wire_samples import instances, sample
 
-from dsdproto.errors import PeerError
+from dsdproto.errors import LocalError, PeerError
+from dsdproto.wire import cbor
 from dsdproto.wire import messages as m
 from dsdproto.wire.codec import decode_payload, encode_payload
-from dsdproto.wire.flat import read_flat
-from dsdproto.wire.schema import MESSAGES
+from dsdproto.wire.flat import read_flat, write_flat
+from dsdproto.wire.schema import MESSAGES, SPECS, to_item
 
 HOT = (m.Propose, m.Advance, m.Verify, m.Verdict, m.Block)
 PROPOSE = encode_payload(m.Propose(position=300, base=bytes(16), tokens=(1, 2)))
@@ -22,10 +24,33 @@ PROPOSE = encode_payload(m.Propose(position=300, base=bytes(16), tokens=(1, 2)))
 @pytest.mark.parametrize("cls", HOT, ids=lambda cls: cls.__name__)
 @settings(deadline=None, derandomize=True)
 @given(data=st.data())
-def test_hot_messages_are_read_here(cls: type, data: st.DataObject) -> None:
+def test_hot_messages_are_read_and_written_here(cls: type, data: st.DataObject) -> None:
     value: Any = data.draw(instances(cls))
     if getattr(value, "drafters", None) is None:
-        assert read_flat(cls, encode_payload(value)) == value
+        payload = cbor.encode(to_item(value))
+        assert read_flat(cls, payload) == value and write_flat(value) == payload
+
+
+@pytest.mark.parametrize("cls", MESSAGES.values(), ids=lambda cls: cls.__name__)
+def test_what_is_written_is_what_the_strict_writer_writes(cls: type) -> None:
+    """Each field with values of every type, and on both sides of every step in the length of a head."""
+    numbers = [step + off for step in (0, 24, 1 << 8, 1 << 16, 1 << 32, 1 << 64) for off in (-1, 0)]
+    strings = [bytes(length) for length in (0, 16, 23, 24, 32, 255, 256)]
+    tokens = [(), (5,), (-1,), (1 << 24,), (1.0,), (5,) * 8, (5,) * 257, [5]]
+    right = sample(cls)
+    for field in SPECS[cls].fields:
+        for value in (*numbers, *strings, *tokens, None, True, 1.0, "5", bytearray(16)):
+            message = replace(right, **{field.name: value})
+            try:
+                strict = cbor.encode(to_item(message))
+            except LocalError:
+                strict = None
+            assert write_flat(message) in (None, strict), (field.name, value)
+
+
+def test_keys_and_sizes_of_maps_fit_into_their_heads() -> None:
+    """Both take that for granted."""
+    assert all(0 < field.key < 24 for spec in SPECS.values() for field in spec.fields)
 
 
 @settings(max_examples=300, deadline=None, derandomize=True)
