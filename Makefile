@@ -9,7 +9,8 @@ BIN    := $(VENV)/bin
 PIP    := PYTHONWARNINGS=ignore $(BIN)/python -m pip install --quiet --disable-pip-version-check
 ARGS   ?=
 # A file's tests stay together, and files in the order of tests/conftest.py; ARGS="-n 0" runs all in one process.
-PYTEST := $(BIN)/python -m pytest -n auto --maxprocesses 4 --dist loadfile --no-loadscope-reorder
+# Tests start hundreds of processes. Where Python is told to keep no bytecode, each would compile the project anew.
+PYTEST := PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest -n auto --maxprocesses 4 --dist loadfile --no-loadscope-reorder
 
 .DEFAULT_GOAL := help
 .PHONY: help demo test core slow campaign lint vllm programs fuzz bench-wire bench-speed bench-identity screenshots clean
