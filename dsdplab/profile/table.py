@@ -12,10 +12,14 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from typing import TypeVar
 
 from dsdplab.profile.document import Prefill, Profile, Step
 
 Point = tuple[float, float]
+Cell = TypeVar("Cell", Step, Prefill)
+ENOUGH = 5
+"""Samples of a cell from which on its deciles count."""
 
 
 class Table:
@@ -32,7 +36,7 @@ class Table:
         self._overhead, self._session = profile.own("overhead"), profile.own("session")
         self._scale = scale
         self._alone = _Times(profile.role, profile.steps, profile.prefill)
-        self._low, self._high = _spread(profile.steps) if spread else (1.0, 1.0)
+        self._deciles = _deciles(profile) if spread else None
         self.slowdown = _slowdown(profile.steps, profile.beside_steps)
         """how many times as long a typical step takes while the other model computes beside it; 1: not measured"""
         self._beside = None
@@ -57,9 +61,13 @@ class Table:
         :param luck: gives uniform numbers.
         :param beyond: of ``rows``, missing positions of prefixes: no logits are wanted there, as in a prompt.
         """
-        took = self._alone.seconds(rows, sessions, context_tokens, prefill_positions, beyond)
-        if self._low != self._high:
-            took *= self._factor(luck())
+        what = rows, sessions, context_tokens, prefill_positions, beyond
+        took = self._alone.seconds(*what)
+        if self._deciles is not None:
+            # Quantiles lie on a straight line from the median through the decile on their side.
+            off = luck() - 0.5
+            decile = self._deciles[off > 0.0].seconds(*what)
+            took = max(took + (decile - took) * abs(off) / 0.4, 0.0)
         return took * self._scale
 
     def between(self, sessions: int) -> float:
@@ -79,12 +87,6 @@ class Table:
         what = rows, sessions, context_tokens, prefill_positions, beyond
         alone = self._alone.seconds(*what)
         return max(self._beside.seconds(*what) / alone, 1.0) if alone else self.slowdown
-
-    def _factor(self, u: float) -> float:
-        """Quantile ``u`` of a step's time relative to its median, straight through the measured deciles."""
-        if u < 0.5:
-            return 1.0 - (1.0 - self._low) * (0.5 - u) / 0.4
-        return 1.0 + (self._high - 1.0) * (u - 0.5) / 0.4
 
 
 class _Times:
@@ -174,13 +176,14 @@ def rising(points: Sequence[Point]) -> list[Point]:
     return [(x, value) for (x, _), value in zip(points, values)]
 
 
-def _spread(steps: Sequence[Step]) -> tuple[float, float]:
-    """q10 and q90 relative to the median, of a typical cell that was measured often enough to have them."""
-    told = [step for step in steps if step.n >= 5 and step.seconds[1] > 0]
-    if not told:
-        return 1.0, 1.0
-    low = statistics.median(step.seconds[0] / step.seconds[1] for step in told)
-    return low, statistics.median(step.seconds[2] / step.seconds[1] for step in told)
+def _deciles(profile: Profile) -> tuple[_Times, _Times] | None:
+    """q10 and q90 of each cell; None: no cell has any. Many rows vary far more than few, so none stands for all."""
+
+    def decile(cells: Sequence[Cell], which: int) -> list[Cell]:
+        return [replace(cell, seconds=(cell.seconds[which if cell.n >= ENOUGH else 1],) * 3) for cell in cells]
+
+    low, high = ((decile(profile.steps, which), decile(profile.prefill, which)) for which in (0, 2))
+    return None if low == high else (_Times(profile.role, *low), _Times(profile.role, *high))
 
 
 def _slowdown(alone: Sequence[Step], beside: Sequence[Step]) -> float:

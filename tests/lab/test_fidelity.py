@@ -182,6 +182,14 @@ def test_a_table_draws_from_the_measured_deciles():
     assert still.seconds(1, 1, 8, 0, lambda: 0.9) == pytest.approx(0.020)
 
 
+def test_each_kind_of_step_varies_as_it_did():
+    steps = (step(1, 1, 8, 0.01, high=1.1), step(5, 1, 8, 0.02, high=1.7), step(9, 1, 8, 0.04, n=2, high=3.0))
+    table = Table(Profile("verifier", "m", {}, steps, (Prefill(64, 0, (0.1, 0.1, 0.15), 9),)))
+    slow = [table.seconds(rows, 1, 8, 0, lambda: 0.9) for rows in (1, 3, 5, 9)]
+    assert slow == pytest.approx([0.011, 0.0225, 0.034, 0.04]), "two samples have no deciles"
+    assert table.seconds(0, 0, 64, 64, lambda: 0.9) == pytest.approx(0.15)
+
+
 def test_the_slowdown_is_what_was_measured_beside():
     alone, beside = (step(1, 1, 8, 0.01), step(2, 1, 8, 0.02)), (step(1, 1, 8, 0.015), step(2, 1, 8, 0.03))
     assert Table(Profile("verifier", "m", {}, alone, (), {}, "d", beside)).slowdown == pytest.approx(1.5)
@@ -338,8 +346,9 @@ def test_the_report_compares_cell_by_cell(folder):
     assert predict_all(folder) == found
 
 
-def test_cells_are_predicted_in_the_order_in_which_they_ran(folder):
+def test_cells_are_predicted_in_the_order_in_which_they_ran(folder, monkeypatch):
     """A drafter that was too far away to pay still rests when it has come near."""
+    monkeypatch.setattr("dsdplab.bench.fidelity.PREDICTIONS", 1)
     slow_down(folder, 1.3)
 
     def near(*rtts):
