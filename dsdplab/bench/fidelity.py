@@ -12,7 +12,6 @@ Profiles and live runs take turns, so that whatever else the machine does hits b
 from __future__ import annotations
 
 import argparse
-import math
 import os
 import statistics
 import tempfile
@@ -53,8 +52,8 @@ SHORT = 160
 """Tokens of prompt and answer up to which the length of a context hardly changes what a step takes."""
 WIDTH = 3
 WARM_UP_TOKENS = 8
-PREDICTIONS = 9
-"""Runs of the simulator for each cell at least, each with luck of its own in how long steps take."""
+PREDICTIONS = 1
+"""Runs of the simulator for each live one. Steps take their medians, so one is enough."""
 CELL_AIM, MEAN_AIM = 0.10, 0.05
 FIGURES = {"tpot": "TPOT", "throughput": "throughput", "ttft": "TTFT", "tokens_per_round": "tokens/round"}
 """That are compared. The aims are for the first two."""
@@ -138,13 +137,12 @@ def predict_all(folder: Path) -> dict[str, Any]:
     about, cells = load_live(folder / LIVE_FILE)
     records = read_records(folder / RECORD_FILE)
     setting = Setting(folder, about["base_rtt"], about["passing"], about["cores"], about["drafts_per_step"])
-    if setting.drafts:
-        for cell in cells:
-            cell.predicted = [predict_engine(setting, cell.rtt, cell.sessions, seed) for seed in range(PREDICTIONS)]
-    else:
-        repeats = len(cells[0].live)
-        for seed in range(repeats * math.ceil(PREDICTIONS / repeats)):
-            _predict_repeat(setting, _in_order(cells, seed % repeats), len(records), seed)
+    for repeat in range(PREDICTIONS * len(cells[0].live)):
+        if setting.drafts:
+            for cell in cells:
+                cell.predicted.append(predict_engine(setting, cell.rtt, cell.sessions, repeat))
+        else:
+            _predict_repeat(setting, _in_order(cells, repeat), len(records), repeat)
     return report(about, cells, records, setting)
 
 

@@ -265,6 +265,9 @@ class Setting:
 def scenario_of(setting: Setting, added_rtt: float, sessions: int, seed: int) -> Scenario:
     """The scenario of one cell: a target, a drafter that far away, a client next to the target."""
     recorded = {"kind": "recorded"}
+    # A machine is slow for seconds at a time, and the median of live runs leaves such spells out. Step times that are
+    # drawn one by one would put a share of them into every predicted run. So medians are predicted from medians.
+    medians = {"kind": "table", "spread": "none"}
     table: dict[str, Any] = {
         "name": "fidelity",
         "duration": 4 * HOUR,
@@ -279,8 +282,8 @@ def scenario_of(setting: Setting, added_rtt: float, sessions: int, seed: int) ->
             {"between": ["target", "client"], "rtt": setting.base_rtt},
         ],
         "device": {
-            "target": {"kind": "table", "profile": VERIFIER_FILE},
-            "drafter": {"kind": "table", "profile": DRAFTER_FILE},
+            "target": {**medians, "profile": VERIFIER_FILE},
+            "drafter": {**medians, "profile": DRAFTER_FILE},
         },
         "acceptance": {PAIR: {**recorded, "file": RECORD_FILE}},
         "workload": {"kind": "closed", "clients": sessions, "prompt": recorded, "output": recorded},

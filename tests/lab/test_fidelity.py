@@ -346,9 +346,8 @@ def test_the_report_compares_cell_by_cell(folder):
     assert predict_all(folder) == found
 
 
-def test_cells_are_predicted_in_the_order_in_which_they_ran(folder, monkeypatch):
+def test_cells_are_predicted_in_the_order_in_which_they_ran(folder):
     """A drafter that was too far away to pay still rests when it has come near."""
-    monkeypatch.setattr("dsdplab.bench.fidelity.PREDICTIONS", 1)
     slow_down(folder, 1.3)
 
     def near(*rtts):
