@@ -260,6 +260,18 @@ async def test_silence_is_noticed_and_pings_measure(bench: Bench) -> None:
     assert trio.current_time() - answered == pytest.approx(4 * HEARTBEAT)
 
 
+@on_bench()
+async def test_an_answer_that_came_while_the_node_stood_still_counts(bench: Bench) -> None:
+    """Thirty times, as Trio draws which of two tasks runs first."""
+    await bench.up()
+    for _ in range(30):
+        bench.peer.receive(await bench.far.receive_some(1 << 20), trio.current_time())
+        bench.near.receive_stream.put_data(bench.peer.data_to_send())  # PONG
+        trio.lowlevel.current_clock().jump(10 * HEARTBEAT)
+        await trio.testing.wait_all_tasks_blocked()
+        assert bench.link.reason == ""
+
+
 @on_bench(handshake_seconds=3.0)
 async def test_a_peer_that_says_nothing_is_hung_up_on(bench: Bench) -> None:
     while await bench.far.receive_some(1 << 16):

@@ -40,6 +40,8 @@ MAX_OUTBOUND = 4 << 20
 CHUNK = 1 << 16
 FAREWELL = 1.0
 """Seconds for the last words to leave and for the peer to hang up."""
+TURNS_TO_READ = 4
+"""Turns of Trio's loop in which the reader takes in what waits in its socket; it needs two."""
 
 StreamFault = (trio.BrokenResourceError, trio.ClosedResourceError, OSError)
 
@@ -291,11 +293,19 @@ class Link:
                 with trio.move_on_at(self._alarm):
                     await self._kick.wait()
                 self._kick = trio.Event()
+                await self._let_the_reader_go_first()
                 self._events.extend(self._connection.tick(trio.current_time()))
                 self._flush()
                 await self._deliver(owner)
         except Exception as error:
             self._bug(error)
+
+    async def _let_the_reader_go_first(self) -> None:
+        """After this process stood still, the peer's answer and the deadline for it are there together (clause H-3)."""
+        deadline = self._connection.next_deadline()
+        if deadline is not None and deadline <= trio.current_time():
+            for _ in range(TURNS_TO_READ):
+                await trio.lowlevel.checkpoint()
 
     # ------------------------------------------------------------ queue and events
 
