@@ -291,7 +291,7 @@ def test_a_silent_link_is_asked_about_again_and_again() -> None:
         assert due() == {"H-3"}
         cluster.say("d", m.Pong(sequence=number), 0)
     cluster.say(">d", m.Error(code=ErrorCode.HEARTBEAT_TIMEOUT, clause="H-3", text=""), 0)
-    assert cluster.clauses == ["H-1"]
+    assert cluster.clauses == ["H-3"]
 
 
 # ---------------------------------------------------------------- sessions of `quorum`

@@ -213,7 +213,7 @@ class Link:
             case Error(code=code):
                 self.end(told.at)
                 if code == ErrorCode.HEARTBEAT_TIMEOUT and self.sound and not self.pings[told.by]:
-                    raise Broken("H-1", told.by, "a link is ended for its silence, and nobody has sent PING")
+                    raise Broken("H-3", told.by, "a link is ended for its silence, and nobody has sent PING")
                 self._refused(told)
 
     def _beats(self, at: float, by_dialer: bool) -> None:

@@ -35,7 +35,7 @@ export class Link {
     this.connection.link = this;
     this.after = [];
     this.tokens = FLOOD.burst;
-    this.heard = this.filled = Date.now();
+    this.heard = this.pinged = this.filled = Date.now();
     this.sequence = 0;
     socket.on('data', (bytes) => this.#data(bytes));
     socket.on('error', () => this.#gone());
@@ -166,16 +166,19 @@ export class Link {
   }
 
   // H-1, H-3. What has already arrived is taken in first: this runs in a turn of its own.
+  // After a time in which this process stood still, the peer has not been asked yet: it gets PING and an interval.
   #beat() {
     const silent = Date.now() - this.heard;
     if (silent < this.interval) return;
     setImmediate(() => {
       const still = Date.now() - this.heard;
       if (this.connection.closed || still < this.interval) return;
-      if (still >= 4 * this.interval) this.refuse(refuse('HEARTBEAT_TIMEOUT', 'H-3', `${still} ms of silence`), 0);
-      else if (!this.connection.pings.size) {
+      if (!this.connection.pings.size) {
         this.#write('PING', 0, { sequence: this.sequence });
         this.sequence = (this.sequence + 1) % 2 ** 32;
+        this.pinged = Date.now();
+      } else if (still >= 4 * this.interval && Date.now() - this.pinged >= this.interval) {
+        this.refuse(refuse('HEARTBEAT_TIMEOUT', 'H-3', `${still} ms of silence`), 0);
       }
     });
   }

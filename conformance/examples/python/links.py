@@ -26,6 +26,9 @@ from dsdproto.wire.messages import Error, Hello
 
 PIECE = 1 << 16
 LINGER_SECONDS = 1.0
+TURNS_TO_READ = 3
+"""Turns of the event loop after which bytes that wait in a socket are surely taken in: one reads them, the next one
+wakes the link's task."""
 
 
 def context(identity: dict[str, str], server: bool) -> ssl.SSLContext:
@@ -172,7 +175,7 @@ class Link:
         self.loop = asyncio.get_running_loop()
         self.peer_id = node_id_of(tls.peer)
         self.machine = Connection(side, hello, self.peer_id, os.urandom(32), self.loop.time(), link=number)
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: asyncio.Handle | None = None
 
     async def run(self) -> None:
         """Until it ends."""
@@ -214,5 +217,9 @@ class Link:
         else:
             self.tls.close()
 
-    def _tick(self) -> None:
-        self.happened(self.machine.tick(self.loop.time()))
+    def _tick(self, turns: int = TURNS_TO_READ) -> None:
+        """What has arrived is taken in before silence is judged (clause H-3); it sets the timer anew."""
+        if turns:
+            self._timer = self.loop.call_soon(self._tick, turns - 1)
+        else:
+            self.happened(self.machine.tick(self.loop.time()))

@@ -27,6 +27,7 @@ type link struct {
 	over    bool
 	heard   time.Time
 	pings   uint64
+	pinged  time.Time
 	leaving bool // the peer's verifier takes no more sessions (C-15)
 	useless float64
 	counted time.Time
@@ -242,7 +243,12 @@ func (l *link) beat() {
 	switch {
 	case l.over:
 		return
-	case silent >= 4*interval:
+	case silent >= interval && !l.Pinged():
+		// Also after a time in which this process stood still: the peer is asked before it is given up.
+		l.pings++
+		l.pinged = time.Now()
+		l.send(0, &wire.Ping{Sequence: l.pings % (1 << 32)})
+	case silent >= 4*interval && time.Since(l.pinged) >= interval:
 		// What has arrived already is taken in before silence is judged.
 		heard := l.heard
 		l.node.after(interval/8, func() {
@@ -253,9 +259,6 @@ func (l *link) beat() {
 			l.beat()
 		})
 		return
-	case silent >= interval && !l.Pinged():
-		l.pings++
-		l.send(0, &wire.Ping{Sequence: l.pings % (1 << 32)})
 	}
 	l.node.after(interval/4, l.beat)
 }
