@@ -89,7 +89,7 @@ class Machine:
         assert process.stdout is not None
         for line in process.stdout:
             told = json.loads(line)
-            if told["event"] == "ready":
+            if told.get("event") == "ready":
                 self.page = told.get("page", "")
                 self._ready.set()
         self._ready.set()
