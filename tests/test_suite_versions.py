@@ -21,11 +21,11 @@ from conformance.verdict import Failed, Verdict
 from conformance.versions import NOW, names, said
 from conformance.versions import load as version
 
-RELEASED = "1a5fd9e"
-"""Version 0.1.0, built from draft-1."""
+RELEASED = {"draft-1": "1a5fd9e", "draft-2": "ef26dce"}
+"""The commit that was released with each version of the specification."""
 ROOT = Path(__file__).parents[1]
 KNOWN = {"announcement/roles-that-descend"}
-"""What that version got wrong by its own specification."""
+"""What the first release got wrong by its own specification."""
 UNREAD = "-link/error-arrives"
 """Cases that it fails on a busy machine: it closes connections although words of the peer are still unread."""
 
@@ -70,15 +70,13 @@ def test_what_breaks_a_newer_clause_charges_nobody() -> None:
     assert judged("V-4") is Verdict.WARN
 
 
-@pytest.fixture(scope="module")
-def released(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
-    """The command of a testee as it was in the first release, from the history of this checkout."""
-    command = ["git", "-C", str(ROOT), "archive", RELEASED, "dsdproto", "reference_nodes", "conformance"]
+def released(name: str, folder: Path) -> list[str]:
+    """The command of a testee as it was released with that version, from the history of this checkout."""
+    command = ["git", "-C", str(ROOT), "archive", RELEASED[name], "dsdproto", "reference_nodes", "conformance"]
     try:
         source = subprocess.run(command, capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"this checkout has no history with commit {RELEASED}")
-    folder = tmp_path_factory.mktemp("released")
+        pytest.skip(f"this checkout has no history with commit {RELEASED[name]}")
     with tarfile.open(fileobj=io.BytesIO(source)) as archive:
         archive.extractall(folder, filter="data")
     script = f"import os, sys; os.chdir({str(folder)!r}); sys.path.insert(0, {str(folder)!r})"
@@ -86,8 +84,8 @@ def released(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
     return [sys.executable, "-c", f"{script}; os.environ['PYTHONPATH'] = {str(folder)!r}; {run}"]
 
 
-def judged(command: list[str], *rungs: Rung) -> list[Result]:
-    old = version("draft-1")
+def judged(command: list[str], name: str, *rungs: Rung) -> list[Result]:
+    old = version(name)
     with ExecDoor(command) as door:
         cases = [each for each in said(load(), old) if each.rung in rungs]
         return Runner(door, Options(seed=1, jobs=8, patience=3.0, clauses=old.clauses)).run(cases)
@@ -98,13 +96,20 @@ def faults(results: list[Result]) -> set[str]:
     return {result.case.id for result in results if result.outcome.verdict in bad}
 
 
-def test_the_first_release_answers_by_the_first_specification(released: list[str]) -> None:
-    results = judged(released, Rung.STATIC, Rung.TRANSCRIPT)
-    assert faults(results) == KNOWN
-    assert sum(result.outcome.verdict is Verdict.PASS for result in results) > 3000
+def passed(results: list[Result]) -> int:
+    return sum(result.outcome.verdict is Verdict.PASS for result in results)
+
+
+@pytest.mark.parametrize(("name", "wrong"), [("draft-1", KNOWN), ("draft-2", set())], ids=list(RELEASED))
+def test_a_release_answers_by_its_specification(name: str, wrong: set[str], tmp_path: Path) -> None:
+    results = judged(released(name, tmp_path), name, Rung.STATIC, Rung.TRANSCRIPT)
+    assert faults(results) == wrong
+    assert passed(results) > 3000
 
 
 @pytest.mark.slow
-def test_nodes_of_the_first_release_keep_the_first_specification(released: list[str]) -> None:
-    found = faults(judged([*released, "--nodes", "reference_nodes.door"], Rung.LIVE))
-    assert {name for name in found if not name.endswith(UNREAD)} == set()
+@pytest.mark.parametrize("name", RELEASED)
+def test_nodes_of_a_release_keep_its_specification(name: str, tmp_path: Path) -> None:
+    results = judged([*released(name, tmp_path), "--nodes", "reference_nodes.door"], name, Rung.LIVE)
+    assert {case for case in faults(results) if not (name == "draft-1" and case.endswith(UNREAD))} == set()
+    assert passed(results) > 800
