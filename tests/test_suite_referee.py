@@ -290,8 +290,18 @@ def test_a_silent_link_is_asked_about_again_and_again() -> None:
         cluster.say(">d", m.Ping(sequence=number), 0)
         assert due() == {"H-3"}
         cluster.say("d", m.Pong(sequence=number), 0)
-    cluster.say(">d", m.Error(code=ErrorCode.HEARTBEAT_TIMEOUT, clause="H-3", text=""), 0)
-    assert cluster.clauses == ["H-3"]
+
+
+@pytest.mark.parametrize(("intervals", "clauses"), [(0, []), (4, ["H-3"])], ids=["crossed", "arrived"])
+def test_nobody_is_given_up_unasked_but_a_late_answer_may_cross(intervals: int, clauses: list[str]) -> None:
+    cluster = Cluster()
+    cluster.links["d"].parties[True].judged = False  # as the suite is, which has no heartbeat of its own
+    interval = hello("a", [Role.LEADER]).limits.heartbeat_ms / 1000
+    cluster.say(">d", m.Ping(sequence=1), 0, after=interval)
+    cluster.say("d", m.Pong(sequence=1), 0, after=2 * interval)
+    given_up = m.Error(code=ErrorCode.HEARTBEAT_TIMEOUT, clause="H-3", text="")
+    cluster.say(">d", given_up, 0, after=intervals * interval)
+    assert cluster.clauses == clauses
 
 
 # ---------------------------------------------------------------- sessions of `quorum`

@@ -212,9 +212,15 @@ class Link:
                 self.end(told.at)
             case Error(code=code):
                 self.end(told.at)
-                if code == ErrorCode.HEARTBEAT_TIMEOUT and self.sound and not self.pings[told.by]:
+                if code == ErrorCode.HEARTBEAT_TIMEOUT and self.sound and not self._asked_in_vain(told):
                     raise Broken("H-3", told.by, "a link is ended for its silence, and nobody has sent PING")
                 self._refused(told)
+
+    def _asked_in_vain(self, told: Told) -> bool:
+        """Whether who ends a link had a PING without an answer. A PONG that was sent late crosses the ERROR: had it
+        arrived, the silence would have begun anew."""
+        lately = told.at - self.quiet * self.referee.slowness()
+        return bool(self.pings[told.by]) or any(answered > lately for _, answered in self.read[told.to][-1:])
 
     def _beats(self, at: float, by_dialer: bool) -> None:
         """Bytes come. Who hears nothing for an interval asks, each time (clause H-1)."""
