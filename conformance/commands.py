@@ -52,7 +52,7 @@ def run(options: argparse.Namespace) -> int:
         if set(selection.rungs) - {Rung.CHAOS}:
             raise DsdpError("several --exec make one cluster, which is rung 4; name one for the other rungs")
         selection = replace(selection, rungs=(Rung.CHAOS,))
-    chosen = selection.of(registry)
+    chosen = selection.of([*registry, *stories.named(registry, selection.ids)])
     if options.exec is None and options.dial is None:
         # Whoever has these commands alone is asked nothing else.
         chosen = [case for case in chosen if case.joining]

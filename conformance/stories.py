@@ -26,6 +26,17 @@ def more(cases: Iterable[Case], count: int) -> list[Case]:
     return [once_more(case, 1 + taken + number) for case in first for number in range(count)]
 
 
+def named(cases: Iterable[Case], ids: Iterable[str]) -> list[Case]:
+    """The further stories among ``ids``, such as `lives/voter-25`: a run names them so when they fail."""
+    lives = {case.id: case for case in cases if case.family == FAMILY}
+    parts = [name.rpartition("-") for name in dict.fromkeys(ids) if name not in lives]
+    return [
+        once_more(lives[f"{life}-1"], int(number))
+        for life, _, number in parts
+        if number.isdecimal() and f"{life}-1" in lives
+    ]
+
+
 def shrunk(result: Result, ask: Ask, until: float) -> list[int] | None:
     """Numbers of the acts of the smallest part of a story that was found to fail by the same clause; None: the whole
     story did not fail a second time.

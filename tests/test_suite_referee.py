@@ -23,6 +23,7 @@ from conformance.referee.capture import of_transcript
 from conformance.referee.leads import prompt_of
 from conformance.runner import concluded
 from conformance.static.vectors import files, load
+from conformance.stories import named
 from conformance.transcripts import HERE, KIND
 from conformance.trial import Trial
 from conformance.verdict import Finding, Verdict
@@ -368,14 +369,14 @@ def ended() -> list[tuple[str, Any]]:
     ]  # fmt: skip
 
 
-def restarts(cluster: Cluster) -> None:
+def restarts(cluster: Cluster, instance: bytes = b"restarts") -> None:
     """The leader has lost its memory."""
     for name in ("k", "v", "x", "y"):
         cluster.links[name].end(cluster.now)
         cluster.up(name)
         leader = cluster.links[name].parties[False]
         assert leader.hello is not None
-        leader.hello = replace(leader.hello, instance=b"restarts")
+        leader.hello = replace(leader.hello, instance=instance)
 
 
 LATER = [(">x", replace(ENLIST, view=3))]
@@ -390,7 +391,9 @@ VOTED_WRONG: dict[str, tuple[str, str, list[tuple[str, Any]]]] = {
         "Q-17", "x",
         [*FOUNDED[:3], ("x", replace(ENLISTED, committed=4, position=4, digest=voted(10).digest, tokens=(10,)))],
     ),
-    "a leader asks for its view again after a restart": ("Q-15", "a", [*FOUNDED, ("", restarts), (">x", ENLIST)]),
+    "a leader asks for its view again after a restart": (
+        "Q-15", "a", [*FOUNDED, (">x", FIRST), ("", restarts), (">x", ENLIST)],
+    ),
     "a voter that voted for the end is told that its leader resigned": (
         "Q-37", "a",
         [*FOUNDED, *ended(), ("", lambda c: c.say(">x", m.Dismiss(reason=DismissReason.RESIGNED), after=2.0))],
@@ -403,6 +406,23 @@ def test_each_breach_where_blocks_are_voted_on_is_found(what: str) -> None:
     clause, party, steps = VOTED_WRONG[what]
     cluster = Cluster().tell(*steps)
     assert [(breach.clause, breach.party) for breach in cluster.referee.breaches] == [(clause, party)]
+
+
+def test_who_died_before_its_own_promise_may_ask_for_the_view_again() -> None:
+    assert not Cluster().tell(*LATER, ("", restarts), *LATER).clauses
+
+
+@pytest.mark.parametrize(("enlist", "clauses"), [(ENLIST, ["Q-17"]), (replace(ENLIST, followers=1), [])])
+def test_a_voter_answers_for_what_the_referee_has_heard(enlist: m.Enlist, clauses: list[str]) -> None:
+    """The suite's leader comes back in its view, and the voter claims too much. Behind an ENLIST that breaks a rule
+    the referee hears no COMMIT, so it cannot know."""
+    cluster = Cluster().tell(*FOUNDED, (">x", FIRST))
+    for message, instance in ((enlist, b"a second"), (ENLIST, b"the last")):
+        restarts(cluster, instance)
+        cluster.links["x"].parties[False].judged = False
+        cluster.say(">x", message)
+    cluster.say("x", replace(ENLISTED, committed=5, position=5, digest=FIRST.digest, tokens=(10, 11)))
+    assert cluster.clauses == clauses
 
 
 def test_a_reader_is_told_that_a_later_view_has_another_target() -> None:
@@ -473,6 +493,11 @@ def test_a_story_depends_on_its_seed_alone() -> None:
     assert draw(1) == draw(1) != draw(2)
     names = [step.act for step in draw(1)]
     assert len(names) == 40 and names.count("rain") > names.count("sun") > 0
+
+
+def test_a_further_story_can_be_asked_for_by_its_name() -> None:
+    asked = ["lives/voter-25", "lives/voter-1", "lives/voter-*", "lives/nobody-3", "voter/promise", "lives/voter-25"]
+    assert [each.id for each in named(load_cases(), asked)] == ["lives/voter-25"]
 
 
 def test_planted_errors_fit_the_examples() -> None:

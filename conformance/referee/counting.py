@@ -10,6 +10,7 @@ from dsdproto.registry import NODE_ID_BYTES
 
 if TYPE_CHECKING:
     from conformance.referee.links import Link
+    from conformance.referee.seats import Seat
 
 Label = tuple[int, int]
 """(view, height) of a log's last block"""
@@ -31,6 +32,13 @@ class Ballot:
     """by instance: when, on which link and as which end of it, it heard that the end is committed"""
     leads: bool = False
     """its own node has led the session, which tells it more than the links show"""
+    seats: list[Seat] = field(default_factory=list)
+    """its commit channels"""
+
+    @property
+    def all_heard(self) -> bool:
+        """Whether the referee knows all that the voter was told: it stops listening where a rule was broken."""
+        return not self.leads and all(seat.fair for seat in self.seats)
 
     def promise(self, view: int, at: float) -> None:
         if view > self.promised:
@@ -66,7 +74,7 @@ class Ballot:
     def check_served(self, position: int, told: Told) -> None:
         """A BLOCK of this voter reaches to ``position``."""
         most = max(self.committed.values(), default=0)
-        if told.by.whole and not self.leads and position > most:
+        if told.by.whole and self.all_heard and position > most:
             said = "a voter delivers what no leader has told it to be committed"
             raise Broken("Q-51", told.by, said, f"up to {most}", position)
 

@@ -123,10 +123,13 @@ class Referee:
         return lead
 
     def led_before(self, told: Told) -> bool:
-        """Whether an earlier run of who says ENLIST has asked for the same view."""
+        """Whether an earlier run of who says ENLIST has led the same view.
+
+        To have asked for it is not enough: its own voter promises last (clause Q-30), so nothing may be stored of that.
+        """
         node, instance = told.by.run
         return any(
-            lead.view == told.message.view and any(isinstance(seat, CommitSeat) for seat in lead.seats)
+            lead.view == told.message.view and bool(lead.count.blocks)
             for (other, run, session), lead in self.leads.items()
             if other == node and run != instance and session == told.message.session
         )

@@ -30,6 +30,7 @@ class CommitSeat(Seat):
         self.voted_at = 0.0
         super().__init__(told, lead)
         leader.leads = True
+        voter.seats.append(self)
 
     @property
     def count(self) -> Count:
@@ -55,10 +56,8 @@ class CommitSeat(Seat):
         if allowed != (stream.max_drafters, stream.followers):
             said = "ENLIST does not carry on how many drafters and followers the client allows"
             raise Broken("ROLE-1", told.by, said, (stream.max_drafters, stream.followers), allowed)
-        if lead.is_over(told.at):
-            raise Broken("Q-15", told.by, f"{lead.over}, and it asks for the same view again")
-        if told.link.referee.led_before(told):
-            raise Broken("Q-15", told.by, f"a node asks for view {message.view} again, which it led before a restart")
+        if told.by.judged:  # the suite's own leaders do come back in their views, and a voter has to take that
+            self._first_time(told, lead)
         if self.own.ended(told.by, told.at):
             raise Broken("Q-40", told.by, "a node takes a session over whose end it knows to be committed")
         if stream.model not in (None, message.model) or message.contract.profile not in (None, message.profile):
@@ -70,6 +69,14 @@ class CommitSeat(Seat):
             said = "the leader of one view names two targets for it"
             raise Broken("Q-45", told.by, said, lead.target, target)
         lead.target = target
+
+    def _first_time(self, told: Told, lead: Lead) -> None:
+        """No view is led twice (clause Q-15)."""
+        if lead.is_over(told.at):
+            raise Broken("Q-15", told.by, f"{lead.over}, and it asks for the same view again")
+        if told.link.referee.led_before(told):
+            said = f"a node asks for view {self.opening.view} again, which it led before a restart"
+            raise Broken("Q-15", told.by, said)
 
     def take(self, told: Told) -> None:
         match told.message:
@@ -98,7 +105,7 @@ class CommitSeat(Seat):
         if enlisted.committed > enlisted.position:
             raise Broken("Q-17", told.by, "ENLISTED knows more to be committed than the log holds")
         most = max(voter.committed.values(), default=len(self.opening.contract.prompt))
-        if told.by.whole and not voter.leads and enlisted.committed > most:
+        if told.by.whole and voter.all_heard and enlisted.committed > most:
             said = "a voter claims that more is committed than any leader has told it"
             raise Broken("Q-17", told.by, said, f"up to {most}", enlisted.committed)
         assert self.lead is not None
