@@ -67,7 +67,14 @@ def make_parser(commands: Iterable[str] = COMMANDS) -> argparse.ArgumentParser:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command; returns the exit code. Never raises for what a user can do wrong."""
-    words = list(sys.argv[1:] if argv is None else argv)
+    try:
+        return _run(list(sys.argv[1:] if argv is None else argv))
+    except KeyboardInterrupt:  # also while another fault is being told
+        print("\ninterrupted", file=sys.stderr)
+        return 130
+
+
+def _run(words: list[str]) -> int:
     args = argparse.Namespace(command=next((word for word in words if not word.startswith("-")), ""), json=False)
     for stream in (sys.stdout, sys.stderr):
         show_anything(stream)
@@ -82,9 +89,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         return args.run(args)
     except UsageError as error:
         return _failed(args, str(error), "usage", 2)
-    except KeyboardInterrupt:
-        print("\ninterrupted", file=sys.stderr)
-        return 130
     except BrokenPipeError:
         # The reader of our output has gone (`dsdp status | head`). Python would complain once more at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -93,8 +97,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return _failed(args, str(error), getattr(error, "code", "error"), 1)
     except BaseExceptionGroup as group:
         if group.subgroup(KeyboardInterrupt) is not None:
-            print("\ninterrupted", file=sys.stderr)
-            return 130
+            raise KeyboardInterrupt from None
         raise
     except ModuleNotFoundError as error:
         if (text := missing_text(error.name or "")) is None:

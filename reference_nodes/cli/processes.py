@@ -80,6 +80,7 @@ class Nursery:
         self._readers = readers
         self._changed = trio.Condition()
 
+    @trio.lowlevel.enable_ki_protection  # Ctrl-C in between would leave half a pipe, or a child that nobody knows of
     async def start(self, name: str, *options: str, shares: bool = True) -> Child:
         """Start ``dsdp serve`` for the identity ``name`` with more ``options``; returns at once.
 

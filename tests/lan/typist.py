@@ -8,6 +8,7 @@ from __future__ import annotations
 import ctypes
 import multiprocessing
 import os
+import signal
 import sys
 import threading
 from collections.abc import Mapping, Sequence
@@ -43,6 +44,7 @@ def enter(namespace: str) -> None:
 def begin(namespace: str, words: Sequence[str], environment: Mapping[str, str], typed: str, out: str) -> None:
     """The program itself, in a process of its own."""
     os.setsid()
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # tests that run in the background ignore Ctrl-C
     told = os.open(out, os.O_WRONLY)
     os.dup2(told, 1)
     os.dup2(told, 2)

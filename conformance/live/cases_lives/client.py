@@ -25,6 +25,8 @@ class ClientLife(Life):
     async def begin(self) -> None:
         await self.t.bystander()
         self.circle = await circle(self.t, blocks=1)
+        # The founder is a member too. Left unanswered there, a client waits longer each time that its turn comes.
+        self.circle.voters.append(self.circle.serving.peer)
 
     async def _elsewhere(self) -> Resumed:
         at = await self.circle.anywhere()
@@ -57,9 +59,8 @@ class ClientLife(Life):
     async def voter_dies(self) -> str:
         old = self.circle.serving.peer
         await old.hang_up()
-        if old in self.circle.voters:
-            self.circle.voters.remove(old)
-            self.circle.voters.append(await self.t.connect(Role.VOTER, identity=old.identity, name="voter"))
+        self.circle.voters.remove(old)
+        self.circle.voters.append(await self.t.connect(Role.VOTER, identity=old.identity, name="voter"))
         await self._elsewhere()
         await self._served()
         return "whoever serves it dies"
