@@ -26,6 +26,7 @@ class Client:
     """A client and what it has read; ``over`` as soon as nothing more is expected."""
 
     stream: Stream
+    closes: bool = False
     over: bool = False
     failed: str = ""
     change: trio.Event = field(default_factory=trio.Event)
@@ -92,7 +93,7 @@ class LeaderLife(Surrounded):
     async def session_is_opened_twice(self) -> str | None:
         """By somebody else: that is refused, and the running session is not affected (clause S-1)."""
         client = self._any()
-        if client is None or client.left < 20:
+        if client is None or client.closes or client.left < 20:
             return None
         stream = await open_stream(self.t, client.stream.session)
         answer = await stream.peer.anything(stream.channel, "S-1", "SESSION_EXISTS")
@@ -107,6 +108,7 @@ class LeaderLife(Surrounded):
         client = self._any()
         if client is None:
             return None
+        client.closes = True
         await client.stream.peer.send(Close(), client.stream.channel)
         return "a client closes its session"
 
