@@ -408,6 +408,15 @@ def test_each_breach_where_blocks_are_voted_on_is_found(what: str) -> None:
     assert [(breach.clause, breach.party) for breach in cluster.referee.breaches] == [(clause, party)]
 
 
+@pytest.mark.parametrize(("known", "clauses"), [(3, []), (5, ["Q-17"])])
+def test_a_log_may_depart_from_the_stream_where_it_is_not_committed(known: int, clauses: list[str]) -> None:
+    cluster = Cluster().tell(*FOUNDED, (">x", FIRST), ("x", VOTE), (">k", m.Block(position=3, tokens=(10, 11))))
+    cluster.links["y"].parties[True].whole = False  # it has other links, over which it may have heard a COMMIT
+    cluster.say(">y", replace(ENLIST, view=3, committed=5), 4)
+    cluster.say("y", replace(ENLISTED, committed=known, position=6, digest=voted(20, 21, 22).digest, tokens=(22,)), 4)
+    assert cluster.clauses == clauses
+
+
 def test_who_died_before_its_own_promise_may_ask_for_the_view_again() -> None:
     assert not Cluster().tell(*LATER, ("", restarts), *LATER).clauses
 

@@ -110,7 +110,8 @@ class CommitSeat(Seat):
             raise Broken("Q-17", told.by, said, f"up to {most}", enlisted.committed)
         assert self.lead is not None
         sent, base = self.lead.stream.sent, self.opening.committed
-        if base <= sent.position and enlisted.position >= base:
+        # Beyond what the voter knows to be committed, its log may hold tokens that a later view has replaced.
+        if base <= min(sent.position, enlisted.committed):
             digest = sent.digest_at(base)
             for token in enlisted.tokens:
                 digest = extend_digest(digest, token)
