@@ -23,6 +23,8 @@ MOMENT = 0.25
 """Seconds that a node may need to act on what it has read."""
 QUIET = 2.5
 """Heartbeat intervals without a byte after which a PING has been due for long (clause H-1)."""
+CROSSES = 3.5
+"""Heartbeat intervals behind a PONG within which nobody who has read it finds a link silent (clause H-3 has four)."""
 FAULTS = (
     ErrorCode.FRAME_TOO_LONG,
     ErrorCode.FRAME_MALFORMED,
@@ -219,7 +221,7 @@ class Link:
     def _asked_in_vain(self, told: Told) -> bool:
         """Whether who ends a link had a PING without an answer. A PONG that was sent late crosses the ERROR: had it
         arrived, the silence would have begun anew."""
-        lately = told.at - self.quiet * self.referee.slowness()
+        lately = told.at - CROSSES * self.interval
         return bool(self.pings[told.by]) or any(answered > lately for _, answered in self.read[told.to][-1:])
 
     def _beats(self, at: float, by_dialer: bool) -> None:
@@ -235,10 +237,15 @@ class Link:
             self.referee.breaches.append(Breach("H-1", party.name, at, said))
 
     @property
+    def interval(self) -> float:
+        """Seconds of a heartbeat."""
+        both = [party.hello.limits.heartbeat_ms for party in self.parties if party.hello is not None]
+        return min(both, default=0) / 1000
+
+    @property
     def quiet(self) -> float:
         """Seconds without a byte after which a PING has been due for long."""
-        both = [party.hello.limits.heartbeat_ms for party in self.parties if party.hello is not None]
-        return QUIET * min(both) / 1000
+        return QUIET * self.interval
 
     def beats(self) -> Iterator[Debt]:
         """Who hears nothing has to ask, again and again (clause H-1)."""
