@@ -240,6 +240,7 @@ async def verifier_lost(t: LiveTestee) -> None:
         return None
 
     await hands.verifier(t, t.own_model(), twist=twist)
+    await hands.drafter(t, t.own_model().drafter())  # the referee sees to it that it is let go (clause L-13)
     stream = await open_stream(t, solo(t))
     await stream.start()
     await stream.step()
