@@ -105,9 +105,13 @@ def test_a_gguf_file_is_computed_as_llama_cpp_does(tmp_path: Path, family: str, 
 
 @pytest.mark.parametrize("engine", ["llama.cpp", "torch"])
 @pytest.mark.parametrize("family", OTHERS)
-def test_other_engines_take_the_same_model(tmp_path: Path, folders: Any, family: str, engine: str) -> None:
+def test_other_engines_take_the_same_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, folders: Any, family: str, engine: str
+) -> None:
     """llama.cpp a folder, of which a file is made, and PyTorch a file, of which a folder is made."""
     pytest.importorskip("xllamacpp" if engine == "llama.cpp" else "torch")
+    if engine == "torch":  # in float32 on every processor: where it has bfloat16, rounding alone makes two percent
+        monkeypatch.setattr("torch.backends.mkldnn.is_available", lambda: False)
     path = folders(family) if engine == "llama.cpp" else write_family(tmp_path / "tiny.gguf", family, "F16")
     ours, theirs = (logits(load_target(locate(str(path)), compute=Compute(name))) for name in ("own", engine))
     check_close(ours, theirs, 0.01)

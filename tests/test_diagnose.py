@@ -30,7 +30,7 @@ PATIENCE = 60
 """seconds until a test gives up; no outcome depends on it"""
 
 
-BYSTANDERS = ("other-cluster", "interface-skipped")
+BYSTANDERS = ("other-cluster", "other-version", "malformed", "interface-skipped")
 """findings about tests that run beside this one, and about this machine"""
 
 
