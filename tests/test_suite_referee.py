@@ -417,6 +417,12 @@ def test_a_log_may_depart_from_the_stream_where_it_is_not_committed(known: int, 
     assert cluster.clauses == clauses
 
 
+def test_who_gave_a_view_up_without_having_led_it_may_ask_for_it_again() -> None:
+    cluster = Cluster().tell(*LATER, (">x", m.Dismiss(reason=DismissReason.RESIGNED)))
+    cluster.say(">x", replace(ENLIST, view=3), 4, after=2.0)
+    assert not cluster.clauses and cluster.debts == {("x", "Q-10")}
+
+
 def test_who_died_before_its_own_promise_may_ask_for_the_view_again() -> None:
     assert not Cluster().tell(*LATER, ("", restarts), *LATER).clauses
 

@@ -150,6 +150,11 @@ class Lead:
         if not self.over:
             self.over, self.over_by, self.over_at, self.over_told = why, clause, at, told
 
+    @property
+    def stood_in_vain(self) -> bool:
+        """Whether it gave a takeover up before it proposed a block: then the view may still be free (clause Q-30)."""
+        return self.view > 0 and bool(self.over) and not self.count.blocks
+
     def is_over(self, now: float) -> bool:
         """Whether the leader knows by now that it has to let go of everybody."""
         told = self.over_told

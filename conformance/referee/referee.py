@@ -107,14 +107,14 @@ class Referee:
     def _lead(
         self, told: Told, session: bytes, contract: Contract, view: int | None = None, *, anew: bool = False
     ) -> Lead:
-        """What is known of a leader with a session. A higher view is another one."""
+        """What is known of a leader with a session. A higher view is another one, and so is a new try."""
         stream = self.streams.get(session)
         if stream is None or anew:
             stream = self.streams[session] = Stream(contract, prompt_of(contract))
         leader = told.to if anew else told.by
         key = (*leader.run, session)
         lead = self.leads.get(key)
-        if lead is None or anew or (view is not None and view > lead.view):
+        if lead is None or anew or (view is not None and (view > lead.view or lead.stood_in_vain)):
             if lead is not None:
                 lead.end(told.at, "the leader has taken a later view up")
             lead = self.leads[key] = Lead(leader, stream, self.slowness, view or 0)
