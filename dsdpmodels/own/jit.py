@@ -232,6 +232,11 @@ def host_features() -> str:
         return ""
 
 
+def host_cpu() -> str:
+    """The CPU's name as LLVM has it."""
+    return llvm.get_host_cpu_name()
+
+
 class Library:
     """A compiled module: call `function(name)` for a Python callable taking addresses and integers."""
 
@@ -242,7 +247,7 @@ class Library:
         module.triple = llvm.get_process_triple()
         self._types = {f.name: f.function_type for f in module.functions}
         machine = llvm.Target.from_triple(module.triple).create_target_machine(
-            cpu=llvm.get_host_cpu_name() if cpu is None else cpu,
+            cpu=host_cpu() if cpu is None else cpu,
             features=host_features() if features is None else features,
             opt=3,
         )

@@ -17,7 +17,7 @@ from functools import lru_cache
 
 from llvmlite import ir
 
-from .jit import LANES, Emitter, Library, f32, f32p, f32x8, i16p, i32p, i64, i64p
+from .jit import LANES, Emitter, Library, f32, f32p, f32x8, host_cpu, i16p, i32p, i64, i64p
 from .matrix8 import gemm_q8
 from .matrix16 import gemm16, pack
 from .norms import before_rope, rmsnorm
@@ -289,11 +289,16 @@ def _forward(module: ir.Module, shape: Shape, gemms: Sequence[ir.Function], shor
     e.finish()
 
 
-def _product(module: ir.Module, bits: int, features: str | None) -> ir.Function:
+ONE_STREAM = ("znver4",)
+"""Processors that read sixteen-bit weights faster in one stream than in four: by a quarter for one row of `smollm2`."""
+
+
+def _product(module: ir.Module, bits: int, cpu: str | None, features: str | None) -> ir.Function:
     avx2, f16c, fma = has_avx2(features), has("f16c", features), has("fma", features)
+    avx512 = has("avx512bw", features)
     if bits == 16:
-        return gemm16(module, avx2)
-    return gemm_q4(module, avx2=avx2, f16c=f16c, fma=fma) if bits == 4 else gemm_q8(module, avx2, f16c)
+        return gemm16(module, avx2, avx512, one_stream=(host_cpu() if cpu is None else cpu) in ONE_STREAM)
+    return gemm_q4(module, avx2=avx2, f16c=f16c, fma=fma) if bits == 4 else gemm_q8(module, avx2, f16c, avx512)
 
 
 @lru_cache(maxsize=8)
@@ -310,7 +315,7 @@ def compile_forward(
     occur, 16, 8 or 4 (`q4` means 4 alone); where four are among them, the key/value pool is bfloat16.
     """
     module, bits = ir.Module("dsdp_llama"), (4,) if q4 else bits
-    _forward(module, shape, [_product(module, kind, features) for kind in bits], short=4 in bits)
+    _forward(module, shape, [_product(module, kind, cpu, features) for kind in bits], short=4 in bits)
     return Library(module, cpu, features)
 
 
@@ -318,7 +323,7 @@ def compile_forward(
 def compile_product(bits: int, cpu: str | None = None, features: str | None = None) -> Library:
     """Compile `gemm` alone, for a head whose weights have other bits than the layers'."""
     module = ir.Module("dsdp_product")
-    _product(module, bits, features)
+    _product(module, bits, cpu, features)
     return Library(module, cpu, features)
 
 

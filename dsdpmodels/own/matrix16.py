@@ -18,9 +18,21 @@ from llvmlite import ir
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files.gguf_blocks import Matrix
 
-from .jit import LANES, Allocate, Emitter, aligned, f32, f32p, f32x8, i16, i32p, i32x8, i64
-from .panels import CHUNK_ROWS, TILE, TILE_ROWS, TOGETHER, Kind, keep_sums, least, padded, product, sums_before
-from .products import Products
+from .jit import LANES, Allocate, Emitter, aligned, f32, f32p, i16, i32p, i32x8, i64
+from .panels import (
+    AVX512_TILE_ROWS,
+    CHUNK_ROWS,
+    TILE,
+    TILE_ROWS,
+    TOGETHER,
+    Kind,
+    keep_sums,
+    least,
+    padded,
+    product,
+    sums_before,
+)
+from .products import Products, WordSums
 from .rounding import heaviest, in_panels, part_by_part, side_by_side, sixteen_bits, sizes
 
 BLOCK = 192  # k that are summed as integers
@@ -89,8 +101,12 @@ class Words(Kind):
     block, record = BLOCK, RECORD
     streams, tallest, strip = 4, TILE_ROWS, BLOCK
 
-    def __init__(self, avx2: bool) -> None:
-        self._avx2 = avx2
+    def __init__(self, avx2: bool, avx512: bool = False, one_stream: bool = False) -> None:
+        self._avx2, self._avx512 = avx2, avx512
+        if avx512:
+            self.tallest = AVX512_TILE_ROWS
+        if one_stream:
+            self.streams = 1
 
     def place(self, b: ir.IRBuilder, k: ir.Value) -> ir.Value:
         return b.mul(k, i64(LANES // 2))
@@ -130,7 +146,7 @@ class Words(Kind):
         with e.loop(first, last, BLOCK) as start:
             record, words = e.get(values), b.sdiv(least(b, i64(BLOCK), b.sub(last, start)), i64(2))
             base = [e.at(w, b.mul(panel, i64(p)), self.place(b, start)) for p in panels]
-            whole = {cell: e.var(ir.Constant(i32x8, [0] * LANES)) for cell in cells}
+            whole = WordSums(e, products, rows, together, self._avx512)
             with e.loop(i64(0), words, 2) as j:
                 offset = b.mul(j, i64(LANES))
                 if together == TOGETHER:  # few rows are faster if the processor fetches what it expects by itself
@@ -139,15 +155,11 @@ class Words(Kind):
                     e.set(fetched, e.at(e.get(fetched), pace))
                 for step in (0, 1):
                     q = [e.load8(e.at(base[p], offset, step * LANES), i32x8) for p in panels]
-                    for r in range(rows):
-                        value = e.splat(b.load(e.at(record, j, r * RECORD + step)))
-                        for p in panels:
-                            cell = whole[r, p]
-                            e.set(cell, b.add(e.get(cell), products.of_words(q[p], value)))
+                    whole.add(q, [e.at(record, j, r * RECORD + step) for r in range(rows)])
             for r in range(rows):
                 scale = e.splat(b.load(e.at(b.bitcast(record, f32p), r * RECORD + BLOCK // 2)))
                 for p in panels:
-                    e.set(total[r, p], e.fma(b.sitofp(e.get(whole[r, p]), f32x8), scale, e.get(total[r, p])))
+                    e.set(total[r, p], e.fma(whole.floats(r, p), scale, e.get(total[r, p])))
             e.set(values, e.at(record, stride))
         keep_sums(e, total.values(), sums)
         return e.finish()
@@ -156,6 +168,9 @@ class Words(Kind):
         return [e.load8(e.at(panel, self.place(e.b, depth))) for panel in panels]
 
 
-def gemm16(module: ir.Module, avx2: bool) -> ir.Function:
-    """The matrix product on packed sixteen-bit weights: see `panels.product`."""
-    return product(module, Words(avx2))
+def gemm16(module: ir.Module, avx2: bool, avx512: bool = False, one_stream: bool = False) -> ir.Function:
+    """The matrix product on packed sixteen-bit weights: see `panels.product`. The bits don't depend on the choices.
+
+    `one_stream`: few rows take one panel after the other, and not four side by side.
+    """
+    return product(module, Words(avx2, avx512, one_stream))

@@ -16,9 +16,9 @@ from llvmlite import ir
 
 from dsdpmodels.files.gguf_blocks import Blocks, Matrix
 
-from .jit import LANES, Allocate, Emitter, aligned, f32, f32p, f32x8, i16x8, i32p, i32x8, i64
-from .panels import TILE, TILE_ROWS, Kind, keep_sums, padded, product, sums_before
-from .products import Products, i8, i16x16
+from .jit import LANES, Allocate, Emitter, aligned, f32, f32p, i16x8, i32p, i32x8, i64
+from .panels import AVX512_TILE_ROWS, TILE, TILE_ROWS, Kind, keep_sums, padded, product, sums_before
+from .products import Products, WordSums, i8, i16x16
 from .rounding import part_by_part
 
 BLOCK = 32  # k per scale
@@ -78,8 +78,10 @@ class Bytes(Kind):
     block, record = BLOCK, RECORD
     streams, tallest, strip = 4, TILE_ROWS, 2048
 
-    def __init__(self, avx2: bool, f16c: bool) -> None:
-        self._avx2, self._f16c = avx2, f16c
+    def __init__(self, avx2: bool, f16c: bool, avx512: bool = False) -> None:
+        self._avx2, self._f16c, self._avx512 = avx2, f16c, avx512
+        if avx512:
+            self.tallest = AVX512_TILE_ROWS
 
     def place(self, b: ir.IRBuilder, k: ir.Value) -> ir.Value:
         return b.mul(b.sdiv(k, i64(BLOCK)), i64(WORDS))
@@ -122,7 +124,7 @@ class Bytes(Kind):
         scales = e.var(e.at(w, self.place(b, depth), b.mul(before, i64(LANES // 2))))
         with e.loop(first, last, BLOCK):
             record, block, steps = e.get(values), e.get(weights), e.get(scales)
-            whole = {cell: e.var(ir.Constant(i32x8, [0] * LANES)) for cell in cells}
+            whole = WordSums(e, products, rows, together, self._avx512)
             with e.loop(i64(0), i64(BLOCK // 2), 4) as j:  # 64 bytes of each panel
                 line = [e.at(block, b.mul(panel, i64(p)), b.mul(j, i64(LANES // 2))) for p in panels]
                 for p in panels:
@@ -130,17 +132,13 @@ class Bytes(Kind):
                 e.set(fetched, e.at(e.get(fetched), pace))
                 for step in range(4):
                     q = [b.sext(e.load8(e.at(at, step * LANES // 2), i8x16), i16x16) for at in line]
-                    for r in range(rows):
-                        value = e.splat(b.load(e.at(record, j, r * RECORD + step)))
-                        for p in panels:
-                            cell = whole[r, p]
-                            e.set(cell, b.add(e.get(cell), products.of_words(q[p], value)))
+                    whole.add(q, [e.at(record, j, r * RECORD + step) for r in range(rows)])
             floats = b.bitcast(record, f32p)
             for p in panels:
                 scale = products.halves(e.at(steps, b.mul(panel, i64(p))))
                 for r in range(rows):
                     factor = b.fmul(scale, e.splat(b.load(e.at(floats, r * RECORD + BLOCK // 2))))
-                    e.set(total[r, p], e.fma(b.sitofp(e.get(whole[r, p]), f32x8), factor, e.get(total[r, p])))
+                    e.set(total[r, p], e.fma(whole.floats(r, p), factor, e.get(total[r, p])))
             e.set(values, e.at(record, stride))
             e.set(weights, e.at(block, WORDS))
             e.set(scales, e.at(steps, LANES // 2))
@@ -151,6 +149,6 @@ class Bytes(Kind):
         return []
 
 
-def gemm_q8(module: ir.Module, avx2: bool, f16c: bool) -> ir.Function:
+def gemm_q8(module: ir.Module, avx2: bool, f16c: bool, avx512: bool = False) -> ir.Function:
     """The matrix product on packed eight-bit weights: see `panels.product`."""
-    return product(module, Bytes(avx2, f16c))
+    return product(module, Bytes(avx2, f16c, avx512))

@@ -17,6 +17,7 @@ from .team import Part, share
 
 FEW = 2  # rows that wait for memory when there are no others
 TILE_ROWS = 4  # the most of a tile that LLVM finds registers for
+AVX512_TILE_ROWS = 8  # with twice as many of twice the width; more gain nothing
 TOGETHER = 2  # panels that more rows take at once
 GROUP = 64  # column counts are padded to a multiple
 AHEAD = 512  # words between what a single stream reads and what it fetches

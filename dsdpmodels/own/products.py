@@ -1,6 +1,8 @@
-"""Exact sums of integer products: with AVX2's instructions where a CPU has them, else in terms that any CPU has."""
+"""Exact sums of integer products: with AVX2 or AVX-512 where a CPU has them, else in terms that any CPU has."""
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 from llvmlite import ir
 
@@ -8,6 +10,7 @@ from .jit import LANES, Emitter, f32x8, host_features, i16, i16x8, i32, i32x8
 
 i8 = ir.IntType(8)
 i8x32, i16x16 = ir.VectorType(i8, 32), ir.VectorType(i16, 16)
+i32x16, i16x32 = ir.VectorType(i32, 16), ir.VectorType(i16, 32)
 
 
 class Products:
@@ -33,6 +36,11 @@ class Products:
             return self._call("llvm.x86.avx2.pmadd.wd", i32x8, x, y)
         wide = ir.VectorType(i32, 16)
         return self._neighbours(b.mul(b.sext(x, wide), b.sext(y, wide)))
+
+    def of_wide_words(self, x: ir.Value, y: ir.Value) -> ir.Value:
+        """`of_words` for i32x16; it takes AVX-512."""
+        b = self._e.b
+        return self._call("llvm.x86.avx512.pmaddw.d.512", i32x16, b.bitcast(x, i16x32), b.bitcast(y, i16x32))
 
     def added(self, x: ir.Value) -> ir.Value:
         """i32x8: the sums of two neighbours of i16x16."""
@@ -60,6 +68,41 @@ class Products:
         module = self._e.module
         known = module.globals.get(name)
         return self._e.b.call(known or ir.Function(module, ir.FunctionType(result, [x.type, y.type]), name), [x, y])
+
+
+class WordSums:
+    """A tile's sums of products of sixteen-bit integers, from 0: a vector for each row and panel.
+
+    `avx512`: two panels share a register, if all find a partner.
+    """
+
+    def __init__(self, e: Emitter, products: Products, rows: int, panels: int, avx512: bool) -> None:
+        self._e, self._paired = e, avx512 and panels % 2 == 0
+        self._times = products.of_wide_words if self._paired else products.of_words
+        kind, count = (i32x16, panels // 2) if self._paired else (i32x8, panels)
+        self._sums = [[e.var(ir.Constant(kind, None)) for _ in range(count)] for _ in range(rows)]
+
+    def add(self, weights: Sequence[ir.Value], values: Sequence[ir.Value]) -> None:
+        """Add the products of two k. `weights`: a vector of each panel; `values`: where each row's word lies."""
+        e, b = self._e, self._e.b
+        if self._paired:
+            weights = [b.bitcast(vector, i32x8) for vector in weights]
+            weights = [self._lanes(x, y, range(2 * LANES)) for x, y in zip(weights[::2], weights[1::2], strict=True)]
+        for sums, place in zip(self._sums, values, strict=True):
+            value = e.splat(b.load(place))
+            value = self._lanes(value, value, [0] * 2 * LANES) if self._paired else value
+            for cell, vector in zip(sums, weights, strict=True):
+                e.set(cell, b.add(e.get(cell), self._times(vector, value)))
+
+    def floats(self, row: int, panel: int) -> ir.Value:
+        """f32x8: what they have come to."""
+        whole = self._e.get(self._sums[row][panel // 2 if self._paired else panel])
+        if self._paired:
+            whole = self._lanes(whole, whole, range(panel % 2 * LANES, (panel % 2 + 1) * LANES))
+        return self._e.b.sitofp(whole, f32x8)
+
+    def _lanes(self, x: ir.Value, y: ir.Value, lanes: Sequence[int]) -> ir.Value:
+        return self._e.b.shuffle_vector(x, y, ir.Constant(ir.VectorType(i32, len(lanes)), list(lanes)))
 
 
 def has(feature: str, features: str | None) -> bool:
