@@ -32,7 +32,8 @@ from .team import Team
 WORTH = 1.4
 """How much faster several threads must be to be used unasked: a core brings more, a core's second thread less."""
 MOST_STRETCHES = 32  # of a head that are computed one by one: each takes some microseconds
-LOOKS = 3  # at each, of which the fastest counts
+LOOKS = 6  # at each, of which the fastest counts
+TRIAL_ROWS = TRIAL_COLUMNS = 1024  # of the product that threads are tried with: time for each to find a processor
 
 
 class Head:
@@ -127,13 +128,21 @@ class Llama:
     def _measured(self, team: Team) -> Team:
         """`team`, if it is worth its cores. Some virtual machines show a core's two threads as two cores: they
         share what computes, so the second is better left to a drafter.
+
+        Many rows tell, as of a prompt. A single row waits for memory, which one core may read almost as fast as two.
         """
-        row, given = np.zeros(1, np.int32), np.ones((1, self.config.hidden), np.float32)
+        packing, depth = self.packings[0], self.config.hidden
+        weights = aligned((packing.size(TRIAL_COLUMNS, depth),), np.uint8)
+        weights.fill(0)
+        given, out = np.ones((TRIAL_ROWS, depth), np.float32), aligned((TRIAL_ROWS, TRIAL_COLUMNS), np.float32)
         least = {team: math.inf, Team(1): math.inf}
         for _ in range(LOOKS):
             for self._team in least:
                 begin = time.perf_counter()
-                self._compute(given, row, row, row[None])
+                self.product(
+                    packing, given.ctypes.data, depth, TRIAL_ROWS, weights.ctypes.data, depth, TRIAL_COLUMNS // GROUP,
+                    out.ctypes.data, TRIAL_COLUMNS, 0, self.scratch.ctypes.data,
+                )  # fmt: skip
                 least[self._team] = min(least[self._team], time.perf_counter() - begin)
         alone = self._team
         return team if least[alone] > WORTH * least[team] else alone
