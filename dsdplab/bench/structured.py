@@ -10,6 +10,7 @@ import argparse
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -21,10 +22,11 @@ from dsdplab.bench.spread import spread, spread_text
 from dsdplab.bench.structured_beside import Beside, open_beside
 from dsdplab.bench.structured_questions import Question, questions
 from dsdpmodels.base import BackendError
+from dsdpmodels.compute import Compute
 from dsdproto.roles.work import GrammarWork, ScoreItem, VerifyWork
 from dsdproto.session import parameters_of
 from dsdproto.wire.messages import Contract
-from reference_nodes.cli.local import LocalCluster, Member, draft_names
+from reference_nodes.cli.local import LocalCluster, Member, cores_each, draft_names, members_for
 from reference_nodes.cli.options import UsageError
 from reference_nodes.cli.output import Progress, say, table
 from reference_nodes.cli.processes import Child
@@ -122,11 +124,14 @@ def plain(executor: VerifyExecutor, contract: Contract) -> Plain:
 async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, Any]:
     """The whole benchmark. Keys as printed by ``--json``."""
     vocabulary = Vocabulary(args.model)
-    target = await trio.to_thread.run_sync(load_verifier, args.model)
+    drafters = draft_names(args.drafters, args.model)
+    # The target alone gets the threads of the one in the cluster, and that one llama.cpp's unless drafters share them.
+    share = cores_each(members_for(args.model, drafters))
+    threads = int(share[1]) if share else args.threads
+    target = await trio.to_thread.run_sync(partial(load_verifier, args.model, compute=Compute(threads=threads)))
     engine = next((name for name in target.executor.grammars if name.startswith("llguidance/")), None)
     if engine is None:
         raise UsageError(f"{args.model} has no grammars: the benchmark needs a model with a tokenizer of its own")
-    drafters = draft_names(args.drafters, args.model)
     leaders = [
         Member(CHAINS, ("--roles", "leader", "--width", "1")),
         Member(SECOND, ("--roles", "leader,verifier", "--model", args.model)),
@@ -136,7 +141,7 @@ async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, An
     asked = {t: some[:: max(1, len(some) // args.requests)] for t, some in asked.items()}
     right: list[bool] = []
     with open_beside(target.files, 0 if args.no_llamacpp else args.threads) as beside:
-        async with open_bench(args.model, drafters, logs, leaders) as cluster:
+        async with open_bench(args.model, drafters, logs, leaders, ("--threads", str(threads))) as cluster:
 
             async def ask(question: Question, temperature: float, counts: bool = True) -> None:
                 """Each way and llama.cpp in turn, so that whatever else this machine does meets all alike."""
@@ -168,6 +173,7 @@ async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, An
         "model": vocabulary.name,
         "draft_models": [Path(name).name for name in drafters],
         "engine": engine,
+        "threads": {"target": threads, "llama_server": args.threads},
         "requests": len(asked[0.0]),
         "valid_fraction": ratio(sum(right), len(right)),
         "identical_fraction": ratio(sum(way.identical for way in ways), sum(way.streams for way in ways)),

@@ -34,7 +34,13 @@ def add(kinds: Any) -> None:
     )
     parser.add_argument("--seed", type=count(0), default=1, metavar="S", help="of the noise (default: %(default)s)")
     parser.add_argument("--no-llamacpp", action="store_true", help="leave llama.cpp out")
-    parser.add_argument("--threads", type=count(1, 1025), default=2, metavar="N", help="of llama.cpp (default: 2)")
+    parser.add_argument(
+        "--threads",
+        type=count(1, 1025),
+        default=2,
+        metavar="N",
+        help="of llama.cpp, and of the target where no draft model shares its cores (default: %(default)s)",
+    )
     add_json(parser)
 
 
