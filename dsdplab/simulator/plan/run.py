@@ -179,7 +179,7 @@ def seldom_collected() -> Iterator[None]:
     before, spared = gc.get_threshold(), gc.get_freeze_count()
     gc.collect()
     gc.freeze()
-    gc.set_threshold(50_000, 20, 20)
+    gc.set_threshold(50_000, 0, 4)  # ended sessions are cycles that have aged: older generations need their turn too
     try:
         yield
     finally:
