@@ -60,6 +60,19 @@ def test_threads_that_bring_little_are_not_used_unasked(
     assert Llama(parsed, random_weights(SMALL, 1), 64, 64, threads=2).threads == 2
 
 
+def test_threads_are_used_where_they_help_with_prompts_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a clock by which a product waits for memory as long as for eight rows, however many threads share them."""
+    clock = [0.0]
+
+    def product(model: Llama, packing: object, x: int, stride: int, rows: int, *more: int) -> None:
+        clock[0] += max(8.0, rows / model.threads)
+
+    monkeypatch.setattr(Llama, "product", product)
+    monkeypatch.setattr(llama, "usual_threads", lambda: 2)
+    monkeypatch.setattr(llama.time, "perf_counter", lambda: clock[0])
+    assert Llama(parse_config(config_of(SMALL), "config"), random_weights(SMALL, 1), 64, 64, threads=None).threads == 2
+
+
 def counting() -> Library:
     """`count(counts, times, length, team)`: add 1 to each of `length` counts, `times` times one after the other."""
     module = ir.Module("counting")

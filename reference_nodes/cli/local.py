@@ -137,10 +137,16 @@ def members_for(model: str, drafters: Sequence[str], kind: str = "drafter") -> l
     ]
 
 
-def cores_each(drafters: Sequence[Member]) -> tuple[str, ...]:
-    """The option by which a target and drafters on one machine share its cores; none where only the target computes."""
+def threads_each(drafters: Sequence[Member]) -> int | None:
+    """With how many threads a target and drafters on one machine share its cores; None: only the target computes."""
     models = [member for member in drafters if member.options[-1].partition(":")[0] not in ("ngram", "tm-1")]
-    return ("--threads", str(max(1, usual_threads() // (1 + len(models))))) if models else ()
+    return max(1, usual_threads() // (1 + len(models))) if models else None
+
+
+def cores_each(drafters: Sequence[Member]) -> tuple[str, ...]:
+    """The option that tells them so; none where only the target computes."""
+    threads = threads_each(drafters)
+    return ("--threads", str(threads)) if threads else ()
 
 
 def check_models(model: str, drafters: Sequence[str], compute: Compute = DEFAULT) -> None:
