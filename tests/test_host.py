@@ -6,6 +6,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -34,6 +35,7 @@ from dsdproto.madeup import hello
 from dsdproto.node import NodeMachine
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Propose
+from reference_nodes.engine import process
 from reference_nodes.runtime.actor import Timers
 from reference_nodes.runtime.host import Host, HostFailed
 from reference_nodes.votes.journal import MemoryJournal, Record
@@ -155,6 +157,58 @@ def test_effects_are_performed_in_order_and_for_live_links_alone() -> None:
         assert len(rig.port.done) == 3
 
     rigged(test)
+
+
+def test_whoever_waits_for_a_message_goes_on_when_it_is_handled() -> None:
+    async def test(rig: Rig) -> None:
+        handled: list[int] = []
+
+        async def listen(seen: int) -> None:
+            await rig.host.until_message(seen)
+            handled.append(rig.script.events.count(GO))
+
+        async with trio.open_nursery() as nursery:
+            for seen in (0, 0, 1):
+                nursery.start_soon(listen, seen)
+            await rig.host.post(LinkUp(2, HELLO, frozenset(), False))
+            for expected in ([], [1, 1]):
+                await wait_all_tasks_blocked()
+                assert handled == expected
+                await rig.host.post(GO)
+        await listen(1)  # what came before the wait counts
+        assert handled == [1, 1, 2, 2]
+
+    rigged(test)
+
+
+def test_the_node_of_an_engine_sleeps_until_drafts_come() -> None:
+    looks: list[int] = []
+
+    class Steps(trio.abc.Instrument):
+        count = 0
+
+        def before_task_step(self, task: trio.lowlevel.Task) -> None:
+            self.count += 1
+
+    async def test() -> None:
+        rig, steps = Rig(), Steps()
+        service = SimpleNamespace(sessions={0: b""}, publish=lambda machine: looks.append(rig.host.messages))
+        async with trio.open_nursery() as nursery:
+            await nursery.start(rig.host.run)
+            await rig.up()
+            nursery.start_soon(process._watch, service, SimpleNamespace(host=rig.host))
+            for _ in range(3):
+                await rig.host.post(GO)
+                await trio.sleep(process.LOOK / 4)
+            assert looks == [1]
+            await trio.sleep(2 * process.LOOK)
+            assert looks == [1, 3]  # once for all that came meanwhile
+            trio.lowlevel.add_instrument(steps)
+            await trio.sleep(1.0)
+            assert steps.count == 1  # this task's own
+            nursery.cancel_scope.cancel()
+
+    trio.run(test, clock=MockClock(autojump_threshold=0))
 
 
 def test_timers_replace_cancel_and_fire_in_order() -> None:

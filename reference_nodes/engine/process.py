@@ -45,7 +45,7 @@ log = logging.getLogger("dsdp.engine")
 GRAMMARS = "engine"
 """What the offer calls the engine's own grammars. Drafters read the text with whatever they have."""
 LOOK = 0.001
-"""Seconds between two looks for new proposals: well below a forward of any engine."""
+"""Least seconds between two looks at what drafters have brought: well below a forward of any engine."""
 ROLES = ("client", "leader", "verifier")
 
 
@@ -199,13 +199,16 @@ def _taken(service: Service, kind: int, body: bytes, machine: NodeMachine, now: 
 
 
 async def _watch(service: Service, node: Node) -> None:
-    """Publish what drafters bring between two steps of the engine."""
-    seen = -1
+    """Publish what drafters bring between two steps of the engine.
+
+    Only a message wakes it: each time that this process wakes up, it may take the processor from the engine.
+    """
+    seen = 0
     while True:
-        await trio.sleep(LOOK if service.sessions else 20 * LOOK)
-        if node.host.messages != seen:
-            seen = node.host.messages
-            service.publish(node.host.machine)
+        await node.host.until_message(seen)
+        seen = node.host.messages
+        service.publish(node.host.machine)
+        await trio.sleep(LOOK)
 
 
 def main() -> None:

@@ -119,6 +119,8 @@ class Host:
         self.links: dict[int, Port] = {}
         self.messages = 0
         """taken from links so far"""
+        self._listening = trio.lowlevel.ParkingLot()
+        """tasks that wait for the next message"""
         self.reach: Callable[[bytes], None] = lambda node_id: self._actor.put_own(Unreached(node_id))
         """connects to the state plane of a node, in the background; by default there is no way"""
         self._deliver = deliver or _log_item
@@ -194,6 +196,12 @@ class Host:
         if call.error is not None:
             raise call.error
 
+    async def until_message(self, seen: int) -> None:
+        """Return when more than ``seen`` messages were taken, and the machines have handled them."""
+        await trio.lowlevel.checkpoint()
+        while self.messages <= seen:
+            await self._listening.park()
+
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """The core task with its helpers. Ends only by cancellation or with :class:`HostFailed`."""
         async with trio.open_nursery() as nursery:
@@ -248,7 +256,10 @@ class Host:
     def _handle(self, event: Event, now: float) -> list[Effect]:
         if isinstance(event, LinkDown):
             self.links.pop(event.link, None)
-        self.messages += isinstance(event, Received)
+        if isinstance(event, Received):
+            self.messages += 1
+            if self._listening:
+                self._listening.unpark_all()
         try:
             return self.machine.handle(event, now)
         except PeerError as error:
