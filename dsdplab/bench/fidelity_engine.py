@@ -72,8 +72,10 @@ class EngineNode(SharingNode):
 
 @dataclass(slots=True)
 class EngineDevice(SharedDevice):
-    """A prompt makes the forward longer that also says its first token. Its positions are no rows of drafts: of those
-    a profile has few, and what so many more would take is a guess.
+    """A prompt makes the forward longer that also says its first token.
+
+    The few rows of a step are cheap while the processor waits for weights. With a prompt it waits no more, so there
+    each row but the first costs what a position of the prompt does, also those of other requests.
     """
 
     def seconds(
@@ -86,8 +88,9 @@ class EngineDevice(SharedDevice):
         beyond: int = 0,
     ) -> float:
         """As every device."""
-        read = prefill_positions + beyond
-        return SharedDevice.seconds(self, rows - beyond, sessions, context_tokens, read, luck)
+        if prefill_positions or beyond:
+            return SharedDevice.seconds(self, 1, 1, context_tokens // sessions, prefill_positions + rows - 1, luck)
+        return SharedDevice.seconds(self, rows, sessions, context_tokens, 0, luck)
 
 
 @dataclass(slots=True)

@@ -13,7 +13,7 @@ from dsdplab.profile.load import CONTEXT, ROWS
 from dsdplab.profile.steps import shares, tiled
 
 STEPS = 6
-"""Of which one sample is the median."""
+"""Of which one sample is the mean: an answer takes the sum of its steps, the slow ones too."""
 BUSY_TOKENS = 32
 UNSEEN = {"dsdp_max_drafters": 0}
 """``extra_args`` of a request that no draft node hears of."""
@@ -34,13 +34,13 @@ class EngineStepper:
     def step(self, rows: int, sessions: int, context: int) -> float:
         """Seconds of a step for ``sessions`` requests with ``rows`` rows in all. Raises EngineFailed."""
         drafts = shares(rows - sessions, sessions)
-        return statistics.median(self.paces(STEPS + 1, [context] * sessions, drafts)[1:])
+        return statistics.fmean(self.paces(STEPS + 1, [context] * sessions, drafts)[1:])
 
     def prefill(self, positions: int, context: int) -> float:
         """Seconds by which ``positions`` of a prompt after ``context`` others make a step longer. Raises as above."""
         before = self.prefill(context, 0) if context else 0.0
-        first, *others = self.paces(STEPS, [positions + context], [0])
-        return max(first - statistics.median(others) - before, 0.0)
+        first, *others = self.paces(STEPS, [context + positions + 1], [0])  # any step has the last row
+        return max(first - statistics.fmean(others) - before, 0.0)
 
     def paces(self, tokens: int, prompts: Sequence[int], drafts: Sequence[int]) -> list[float]:
         """Seconds of each step for prompts of these lengths. The first one reads them."""

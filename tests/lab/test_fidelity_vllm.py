@@ -20,6 +20,7 @@ from dsdplab.bench.vllm_engine import serve
 from dsdplab.bench.vllm_profile import BusyEngine, EngineStepper
 from dsdplab.profile.document import Prefill, Profile, Step
 from dsdplab.profile.grid import Grid
+from dsdplab.profile.overhead import PairCosts
 from dsdplab.profile.record import ABSENT, StreamRecord, write_records
 from reference_nodes.cli.main import main
 
@@ -89,8 +90,17 @@ def test_requests_share_forwards(folder: Callable[..., Path]) -> None:
     run = predict_engine(Setting(folder(streams=3), 0.0, drafts=DRAFTS), 0.0, 2, 1)
     assert [request.number for request in run.requests] == [0, 1, 2]
     together, _, alone = run.requests
-    assert together.first == pytest.approx(2 * PROMPT + FORWARD) and alone.first == pytest.approx(PROMPT + FORWARD)
+    assert together.first == pytest.approx(59 / 29 * PROMPT + FORWARD)  # two prompts of 30, and one row is the step's
+    assert alone.first == pytest.approx(PROMPT + FORWARD)
     assert run.seconds == pytest.approx(together.first + together.decode + alone.first + alone.decode)
+
+
+def test_beside_a_prompt_drafts_cost_what_its_positions_do(folder: Callable[..., Path]) -> None:
+    where = folder()
+    short, long = (StreamRecord(1, "t", "d", 0.0, 30, n, 3, (0,) * n, ((1, 200, 220),) * n) for n in (7, 40))
+    write_records(where / RECORD_FILE, [short, long, short])
+    *_, late = predict_engine(Setting(where, 0.0, drafts=DRAFTS), 0.0, 2, 1).requests
+    assert late.first == pytest.approx(FORWARD + (29 + 1 + DRAFTS) / 29 * PROMPT)
 
 
 def test_the_same_files_give_the_same_report(folder: Callable[..., Path], capsys: pytest.CaptureFixture[str]) -> None:
@@ -152,7 +162,7 @@ def test_so_many_ask_at_a_time(clients: int, batches: list[str]) -> None:
 
 
 class Paced:
-    """An engine whose steps take 2 ms a row, and 1 ms for each position of a prompt."""
+    """An engine whose steps take 2 ms a row, and 1 ms for each further position of a prompt."""
 
     def __init__(self) -> None:
         self.asked = 0
@@ -160,7 +170,7 @@ class Paced:
     def say(self, prompts: list[tuple[int, ...]], max_tokens: int, extra_args: dict[str, Any], **_: Any) -> Any:
         self.asked += 1
         rows = len(prompts) + sum(extra_args["made_up"])
-        reading = 0.002 * len(prompts) + 0.001 * sum(map(len, prompts))
+        reading = 0.002 * len(prompts) + 0.001 * sum(len(prompt) - 1 for prompt in prompts)
         return {"paces": [reading] + [0.002 * rows] * (max_tokens - 1)}
 
 
@@ -169,6 +179,11 @@ def test_steps_of_an_engine_are_what_a_profile_wants() -> None:
     assert stepper.step(7, 2, 64) == pytest.approx(0.014)
     assert stepper.prefill(32, 0) == pytest.approx(0.032)
     assert stepper.prefill(32, 64) == pytest.approx(0.032)
+
+
+def test_a_slow_step_counts() -> None:
+    engine = SimpleNamespace(say=lambda *_, **terms: {"paces": [9.0, 0.07] + [0.01] * (terms["max_tokens"] - 2)})
+    assert EngineStepper(engine, "m", [1]).step(1, 1, 64) == pytest.approx(0.02)  # type: ignore[arg-type]
 
 
 def test_an_engine_computes_beside_another_model_until_it_is_told_not_to() -> None:
@@ -240,9 +255,14 @@ class Saying:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("cores", "step_ms"), [(2, 13.0), (3, 10.0)])
 def test_the_whole_of_it_with_a_pretended_vllm(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    cores: int, step_ms: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """The plugin's node needs 3 ms a step: the engine's, unless there is a third processor."""
+    costs = PairCosts({"verify_overhead_s": 0.003}, {}, 0.0)
+    monkeypatch.setattr("dsdplab.bench.fidelity_vllm.costs_of", lambda *measured: costs)
+    monkeypatch.setattr("os.cpu_count", lambda: cores)
     monkeypatch.setattr("dsdplab.bench.vllm_engine.find_spec", lambda name: object())
     monkeypatch.setattr("dsdplab.bench.fidelity_vllm.Engine", Saying)
     monkeypatch.setattr("dsdplab.bench.fidelity_vllm.version", lambda name: "0.32.0")
@@ -254,5 +274,5 @@ def test_the_whole_of_it_with_a_pretended_vllm(
     assert [(cell["sessions"], cell["added_rtt_ms"]) for cell in found["cells"]] == [(1, 0), (1, 20), (2, 0), (2, 20)]
     assert all(cell["live"]["tpot_ms"] == 10.0 and cell["live"]["tokens_per_round"] == 1.0 for cell in found["cells"])
     # TM-1 does not say 7 again and again. So drafts are wrong, and what is predicted is the step that was profiled.
-    assert [cell["predicted"]["tpot_ms"] for cell in found["cells"]] == pytest.approx([10.0] * 4, rel=0.1)
+    assert [cell["predicted"]["tpot_ms"] for cell in found["cells"]] == pytest.approx([step_ms] * 4, rel=0.1)
     assert predict_all(tmp_path) == found
