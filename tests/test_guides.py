@@ -35,7 +35,7 @@ def test_commands_of_the_guides_parse(guide: Path) -> None:
     parser = make_parser()
     for _, block in BLOCK.findall(guide.read_text("utf-8")):
         for line in commands(block):
-            for command in re.sub(r"\s--+ prints .*", "", line).split(" && "):
+            for command in re.sub(r"\s--+ prints .*| > \S+$", "", line).split(" && "):
                 words = [word for word in shlex.split(command, comments=True) if not re.match(r"[A-Z_]+=", word)]
                 try:
                     parser.parse_args(words[1:])
@@ -79,7 +79,9 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", head.strip().lower()).replace(" ", "-") for head in heads}
 
 
-@pytest.mark.parametrize("guide", [*GUIDES, ROOT / "CONTRIBUTING.md"], ids=lambda path: path.stem)
+@pytest.mark.parametrize(
+    "guide", [*GUIDES, ROOT / "CONTRIBUTING.md", ROOT / "dsdplab/simulator/README.md"], ids=lambda path: path.stem
+)
 def test_links_of_the_guides_lead_somewhere(guide: Path) -> None:
     for target in re.findall(r"\]\(([^) ]+)\)", BLOCK.sub("", guide.read_text("utf-8"))):
         name, _, anchor = target.partition("#")

@@ -1,4 +1,4 @@
-"""The planning guide, dsdplab/simulator/README.md: commands parse, scenario and policy run, keys are there."""
+"""The planning simulator's guide and its reference: commands parse, scenario and policy run, keys are there."""
 
 from __future__ import annotations
 
@@ -17,8 +17,11 @@ from dsdplab.simulator.plan import parse, run, scenario
 from dsdplab.simulator.plan.keys import LEFT_OUT, markdown, sections
 from reference_nodes.cli.main import main, make_parser
 
-GUIDE = Path(__file__).parents[2] / "dsdplab" / "simulator" / "README.md"
-TEXT = GUIDE.read_text(encoding="utf-8")
+ROOT = Path(__file__).parents[2]
+GUIDE, REFERENCE = ROOT / "dsdplab" / "simulator" / "README.md", ROOT / "docs" / "planning-reference.md"
+TEXT = GUIDE.read_text(encoding="utf-8") + REFERENCE.read_text(encoding="utf-8")
+MOST_WORDS = 2200
+"""Of the guide's fifteen minutes, eleven are for reading, at 200 words a minute. Its commands take the others."""
 
 
 def blocks(kind: str) -> list[str]:
@@ -66,15 +69,15 @@ def test_policy_of_the_guide_runs(tmp_path: Path, capsys: pytest.CaptureFixture[
     assert lines[0].split()[1:] != lines[1].split()[1:]
 
 
-def test_links_lead_somewhere() -> None:
-    for target in re.findall(r"\]\(([^)#]+)(?:#[^)]*)?\)", TEXT):
-        assert (GUIDE.parent / target).exists(), target
+def test_the_guide_stays_short() -> None:
+    words = [word for word in GUIDE.read_text(encoding="utf-8").split() if re.search(r"\w", word)]
+    assert len(words) <= MOST_WORDS, f"move what is for looking up to {REFERENCE.name}"
 
 
 # ---------------------------------------------------------------- keys
 
 
-def test_keys_of_the_guide_are_the_schema() -> None:
+def test_keys_of_the_reference_are_the_schema() -> None:
     assert TEXT.partition("<!-- keys -->\n")[2] == markdown(), "write it anew: dsdp sim keys --markdown"
 
 

@@ -1,6 +1,6 @@
 """The parts of a scenario that stand for the world: devices, nodes, links, what is asked, how often drafts are right.
 
-Times in seconds. The text below a field is its line in the guide (:mod:`.keys`).
+Times in seconds. The text below a field is its line in the reference (:mod:`.keys`).
 """
 
 from __future__ import annotations

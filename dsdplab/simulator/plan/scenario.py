@@ -1,7 +1,7 @@
 """What a planning run is made of. These dataclasses are the schema of scenario files; times in seconds.
 
 A scenario file is TOML with these names as keys; see ``gallery/`` for whole ones and :mod:`.loader` for reading them.
-The text below a field is its line in the guide (:mod:`.keys`).
+The text below a field is its line in the reference (:mod:`.keys`).
 """
 
 from __future__ import annotations
