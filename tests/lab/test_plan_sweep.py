@@ -11,7 +11,7 @@ import pytest
 from dsdplab.simulator.plan import ScenarioError, cache, load, run
 from dsdplab.simulator.plan.axes import Axis, axis_of, grid
 from dsdplab.simulator.plan.cache import Cache, key_of
-from dsdplab.simulator.plan.results import Point, Results, Run, figure, read_results, student, table
+from dsdplab.simulator.plan.results import Point, Results, Run, figure, read_results, rounded, student, table
 from dsdplab.simulator.plan.sweep import sweep
 from reference_nodes.cli.main import main
 
@@ -225,3 +225,11 @@ def test_a_wrong_figure_is_noticed_after_one_run(file: str, capsys: pytest.Captu
     assert main(["sim", "sweep", file, *over, "--show", "latency.tpot.p59"]) == 1
     assert "did you mean 'latency.tpot.p99'" in capsys.readouterr().err
     assert len(list((tmp_path / "cache" / "plans").rglob("*.json"))) == 1
+
+
+@pytest.mark.parametrize(
+    ("value", "digits", "text"),
+    [(12043.7, 4, "12040"), (9999.9, 4, "10000"), (127.0, 2, "130"), (3.14159, 4, "3.142"), (float("inf"), 4, "inf")],
+)
+def test_large_figures_are_written_out(value: float, digits: int, text: str) -> None:
+    assert rounded(value, digits) == text

@@ -218,6 +218,12 @@ def scale_of(path: str) -> float:
     return 1e3 if path.startswith("latency.") and not path.endswith(".count") else 1.0
 
 
+def rounded(value: float, digits: int = 4) -> str:
+    """To so many significant digits; a large number is written out."""
+    short = f"{value:.{digits}g}"
+    return f"{float(short):.0f}" if "e+" in short else short
+
+
 def _cell(spread: Spread, scale: float) -> str:
-    mean = f"{spread.mean * scale:.4g}"
-    return mean if spread.count == 1 else f"{mean} ±{spread.half * scale:.2g}"
+    mean = rounded(spread.mean * scale)
+    return mean if spread.count == 1 else f"{mean} ±{rounded(spread.half * scale, 2)}"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dsdplab.simulator.plan.deploy import GOALS, Planned
+from dsdplab.simulator.plan.results import rounded
 from dsdplab.simulator.plan.wishes import Choice, Wishes
 
 UNITS = {"latency": "ms for an answer", "cost": "tokens per unit of money", "energy": "tokens per joule"}
@@ -43,6 +44,7 @@ def text_of(planned: Planned) -> str:
     wishes, choice = planned.wishes, planned.choice
     targets = ", ".join(choice.targets) or ", ".join(f"{node}: layers {a} to {b - 1}" for node, a, b in choice.cuts)
     scale = 1.0 if GOALS[wishes.goal][1] else 1e3
+    expected, obvious = rounded(planned.value * scale), rounded(planned.obvious_value * scale)
     typed = commands(wishes, choice)
     width = max([len(node) for node, _ in typed])
     asking = next(machine.name for machine in wishes.machine if machine.asks)
@@ -51,8 +53,8 @@ def text_of(planned: Planned) -> str:
             f"target     {targets}",
             f"drafters   {', '.join(choice.drafters) or 'none: they do not pay here'}",
             "window     what leaders do by themselves",
-            f"expected   {planned.value * scale:.4g} {UNITS[wishes.goal]}",
-            f"obvious    {planned.obvious_value * scale:.4g}: all drafters at the nearest target, and a window of 4",
+            f"expected   {expected} {UNITS[wishes.goal]}",
+            f"obvious    {obvious}: all drafters at the nearest target, and a window of 4",
             "",
             *[f"{node:<{width}}  {command}" for node, command in typed],
             "",
