@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from dsdplab.simulator.plan.wishes import ready
 from reference_nodes.cli.main import main
 from tests.lan.lan import namespaces_fault
 from tests.lan.namespaces import open_namespaces
@@ -62,3 +64,25 @@ def test_the_commands_of_a_plan_start_what_was_planned(
     for machine in ("desk-0", "gate-0"):
         answer = json.loads(machines.type(machine, f"dsdp run hi -m {SLOW_TARGET} -n 40 --json").ends())
         assert answer["tokens"] == 40 and answer["accepted"] > 0, answer
+
+
+@pytest.mark.parametrize("name", ready())
+def test_the_commands_of_ready_plans_start_them(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """As printed, but with TM-1 in place of their models, which no namespace can fetch."""
+    assert main(["sim", "plan", name]) == 0
+    printed = re.sub(r"--model \S+", f"--model {SLOW_TARGET}", capsys.readouterr().out)
+    printed = re.sub(r"--roles drafter.*", f"--roles drafter --draft-model {drafter(1)}", printed)
+    typed = dict(re.findall(r"^(\S+) +(dsdp .*)$", printed, re.MULTILINE))
+    (asking,) = re.findall(r"`dsdp chat` on (\S+) asks", printed)
+    with open_namespaces(tuple(typed), None) as lan, contextlib.ExitStack() as stack:
+        machines, (first, *others) = Machines(lan, tmp_path, stack), typed.items()
+        token = newest(machines.type(*first))
+        for machine, command in others:
+            terminal = machines.type(machine, command.replace("TOKEN", token()))
+            if "--roles drafter" in command:
+                terminal.shows(r"this machine +drafter")
+            else:
+                terminal.ends()
+        answer = json.loads(machines.type(asking, f"dsdp run hi -m {SLOW_TARGET} -n 40 --json").ends())
+    assert answer["tokens"] == 40, answer
+    assert answer["accepted"] > 0 or "--roles drafter" not in printed, answer
