@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
-import io
 import json
 import subprocess
 import sys
-import tarfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -19,8 +17,8 @@ from dsdproto.registry import CommitProfile, Role
 from reference_nodes.node import open_node
 from reference_nodes.text.generation import generate
 from tests.live import TARGET, Town, alone, contract, drafter
+from tests.releases import unpack
 
-RELEASED = "1a5fd9e"
 ROOT = Path(__file__).parents[1]
 HANG = 120.0
 ALONE = ("--host", "127.0.0.1", "--no-mdns", "--json", "--until-eof")
@@ -32,15 +30,7 @@ Start = Callable[..., subprocess.Popen[str]]
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The source of version 0.1.0, from the history of this checkout."""
-    command = ["git", "-C", str(ROOT), "archive", RELEASED, "dsdproto", "reference_nodes"]
-    try:
-        source = subprocess.run(command, capture_output=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"this checkout has no history with commit {RELEASED}")
-    folder = tmp_path_factory.mktemp("released")
-    with tarfile.open(fileobj=io.BytesIO(source)) as archive:
-        archive.extractall(folder, filter="data")
-    return folder
+    return unpack("0.1.0", tmp_path_factory.mktemp("released"))
 
 
 @pytest.fixture

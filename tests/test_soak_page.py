@@ -7,7 +7,6 @@ time. Each node is a process of its own on loopback.
 
 from __future__ import annotations
 
-import io
 import itertools
 import json
 import os
@@ -16,7 +15,6 @@ import signal
 import socket
 import subprocess
 import sys
-import tarfile
 import threading
 import time
 from dataclasses import dataclass, field
@@ -28,10 +26,10 @@ from live import TARGET, Town, drafter
 from test_http import said
 
 from dsdplab.bench.chromium import Browser, found
+from tests.releases import unpack
 
 SECONDS = float(os.environ.get("DSDP_SOAK_SECONDS", "3600"))
 SEED = int(os.environ.get("DSDP_SOAK_SEED", "1"))
-RELEASED = "ef26dce"
 ROOT = Path(__file__).resolve().parents[1]
 HANG = 120.0
 MODEL = f"{TARGET}@60,1,0.1"
@@ -130,15 +128,7 @@ class Soak:
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The source that others run already, from the history of this checkout."""
-    command = ["git", "-C", str(ROOT), "archive", RELEASED, "dsdproto", "reference_nodes"]
-    try:
-        source = subprocess.run(command, capture_output=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"this checkout has no history with commit {RELEASED}")
-    folder = tmp_path_factory.mktemp("released")
-    with tarfile.open(fileobj=io.BytesIO(source)) as archive:
-        archive.extractall(folder, filter="data")
-    return folder
+    return unpack("0.2.0", tmp_path_factory.mktemp("released"))
 
 
 def free_ports(count: int) -> list[int]:

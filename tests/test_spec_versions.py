@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import tomllib
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,6 +15,7 @@ from conformance.clauses import Level, known
 from conformance.pages import message_table
 from conformance.versions import NOW, Version, VersionError, changes, load, names, text
 from conformance.versions.frozen import document, freeze
+from tests.releases import RELEASES, ROOT
 
 
 @pytest.mark.parametrize("name", names())
@@ -27,6 +30,16 @@ def test_what_was_assigned_means_what_it_meant(name: str) -> None:
 def test_there_is_the_version_of_the_first_release() -> None:
     assert names()[0] == "draft-1"
     assert len(load("draft-1").clauses) == 256
+
+
+def test_a_name_stands_for_one_text_and_one_program() -> None:
+    called = re.search(r"\| maturity \| \*\*draft (\d+)", (ROOT / "SPEC.md").read_text("utf-8"))
+    assert called and f"draft-{called[1]}" not in names(), "SPEC.md may change, so it has the name of no frozen text"
+    assert [release.specification for release in RELEASES.values()] == names()
+    version = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
+    assert version not in RELEASES
+    listed = re.findall(r"^\| (\d\S+) \| (\S+) \|", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.M)
+    assert dict(listed) == {version: "`main`", **{name: release.commit for name, release in RELEASES.items()}}
 
 
 def test_changes_are_told_by_kind() -> None:
@@ -60,7 +73,7 @@ def test_a_role_sees_its_own(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_a_text_can_be_compared_and_a_wrong_name_is_told(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    spec = Path(__file__).resolve().parents[1] / "SPEC.md"
+    spec = ROOT / "SPEC.md"
     found = changes(load(str(spec)), load(NOW))
     assert (found.added, found.withdrawn, found.meaning, found.words, found.numbers) == ([], [], [], [], [])
     assert cli.main(["changes", "draft-0"]) == 2

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import io
-import subprocess
 import sys
-import tarfile
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -20,10 +17,10 @@ from conformance.trial import Trial
 from conformance.verdict import Failed, Verdict
 from conformance.versions import NOW, names, said
 from conformance.versions import load as version
+from tests.releases import RELEASES, unpack
 
-RELEASED = {"draft-1": "1a5fd9e", "draft-2": "ef26dce"}
-"""The commit that was released with each version of the specification."""
-ROOT = Path(__file__).parents[1]
+RELEASED = {release.specification: version for version, release in RELEASES.items()}
+"""The program that was released with each version of the specification."""
 KNOWN = {"announcement/roles-that-descend"}
 """What the first release got wrong by its own specification."""
 UNREAD = "-link/error-arrives"
@@ -40,7 +37,7 @@ def made(**how: Any) -> Case:
 def test_what_was_not_said_is_not_asked() -> None:
     asked = {name: {each.id for each in said(load(), version(name))} for name in (*names(), NOW)}
     assert asked[NOW] == {each.id for each in load()}
-    assert asked["draft-1"] < asked["draft-2"] < asked[NOW]
+    assert asked["draft-1"] < asked["draft-2"] < asked["draft-3"] <= asked[NOW]
     assert "trie/too-deep" in asked["draft-1"]
     assert "trie/too-deep-to-wait" not in asked["draft-1"]
     assert "verifier/state-names" not in asked["draft-2"]
@@ -72,13 +69,7 @@ def test_what_breaks_a_newer_clause_charges_nobody() -> None:
 
 def released(name: str, folder: Path) -> list[str]:
     """The command of a testee as it was released with that version, from the history of this checkout."""
-    command = ["git", "-C", str(ROOT), "archive", RELEASED[name], "dsdproto", "reference_nodes", "conformance"]
-    try:
-        source = subprocess.run(command, capture_output=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"this checkout has no history with commit {RELEASED[name]}")
-    with tarfile.open(fileobj=io.BytesIO(source)) as archive:
-        archive.extractall(folder, filter="data")
+    unpack(RELEASED[name], folder)
     script = f"import os, sys; os.chdir({str(folder)!r}); sys.path.insert(0, {str(folder)!r})"
     run = "import runpy; runpy.run_module('conformance.examples.python', run_name='__main__', alter_sys=True)"
     return [sys.executable, "-c", f"{script}; os.environ['PYTHONPATH'] = {str(folder)!r}; {run}"]
@@ -100,10 +91,10 @@ def passed(results: list[Result]) -> int:
     return sum(result.outcome.verdict is Verdict.PASS for result in results)
 
 
-@pytest.mark.parametrize(("name", "wrong"), [("draft-1", KNOWN), ("draft-2", set())], ids=list(RELEASED))
-def test_a_release_answers_by_its_specification(name: str, wrong: set[str], tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["draft-1", pytest.param("draft-2", marks=pytest.mark.slow), "draft-3"])
+def test_a_release_answers_by_its_specification(name: str, tmp_path: Path) -> None:
     results = judged(released(name, tmp_path), name, Rung.STATIC, Rung.TRANSCRIPT)
-    assert faults(results) == wrong
+    assert faults(results) == (KNOWN if name == "draft-1" else set())
     assert passed(results) > 3000
 
 
