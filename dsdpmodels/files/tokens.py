@@ -6,8 +6,9 @@ import hashlib
 import json
 import logging
 import re
-from collections.abc import Mapping, Sequence
-from functools import cached_property
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property, partial
+from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,8 @@ log = logging.getLogger("dsdp.models")
 
 LONGEST_CUT = 64
 """Tokens without the end of a character after which none is waited for: they are no text."""
+PIECE = 1 << 15
+"""Characters that are counted at once. The tokenizer takes some hundred bytes of memory for each."""
 
 
 def vocabulary(directory: Path) -> tuple[int, bytes]:
@@ -111,11 +114,11 @@ class Text:
 
     def check_length(self, text: str, most: int) -> None:
         """Raise TooLong for a text that has far more than `most` tokens, after reading about as many."""
-        letters = 8 * most
-        while letters < len(text):
-            if len(encoded(self._tokenizer, whole(text[:letters])).ids) > most + most // 8:
-                raise TooLong(most)
-            letters *= 4
+        if len(text) <= max(most, PIECE):
+            return
+        counts = accumulate(len(encoded(self._tokenizer, whole(piece)).ids) for piece in _pieces(text))
+        if any(count > most + most // 8 for count in counts):
+            raise TooLong(most)
 
     def encode_chat(
         self,
@@ -132,19 +135,38 @@ class Text:
         Raises UnsupportedModel where the template refuses the conversation, or has no place for its tools; TooLong
         perhaps where there are more than `most`.
         """
+        text, marked = self._render(messages, tools, variables)
+        if most is not None:
+            self.check_length(text, most)
+        if self._template_for(bool(tools)) is None:
+            return [*self._beginning, *self._apart.encode(text)] if marked else self.encode(text)
+        return self._apart.encode(text) if marked else self.encode(text, begin=False)
+
+    def count_chat(
+        self,
+        messages: Sequence[Mapping[str, Any]],
+        tools: Sequence[Mapping[str, Any]] | None = None,
+        variables: Mapping[str, Any] | None = None,
+    ) -> int:
+        """How many ids :meth:`encode_chat` would give, in little memory: each 32,768 characters may add an error of a
+        few tokens. Raises UnsupportedModel.
+        """
+        text, marked = self._render(messages, tools, variables)
+        encode = self._apart.encode if marked else partial(self.encode, begin=False)
+        return sum(len(encode(piece)) for piece in _pieces(text))
+
+    def _render(
+        self,
+        messages: Sequence[Mapping[str, Any]],
+        tools: Sequence[Mapping[str, Any]] | None,
+        variables: Mapping[str, Any] | None,
+    ) -> tuple[str, bool]:
         if tools and not self.takes_tools:
             raise UnsupportedModel(f"{self._files.directory}: the chat template has no place for tools")
         template = self._template_for(bool(tools))
         if template is None:
-            plain = "\n".join(message["content"] for message in spelled(messages))
-            text, marked = mark(plain, self._control)
-        else:
-            text, marked = template.render(messages, self._control, tools, variables)
-        if most is not None:
-            self.check_length(text, most)
-        if template is None:
-            return [*self._beginning, *self._apart.encode(text)] if marked else self.encode(plain)
-        return self._apart.encode(text) if marked else self.encode(text, begin=False)
+            return mark("\n".join(message["content"] for message in spelled(messages)), self._control)
+        return template.render(messages, self._control, tools, variables)
 
     @cached_property
     def eos_ids(self) -> tuple[int, ...]:
@@ -195,9 +217,12 @@ class Text:
     def _added(self) -> frozenset[int]:
         return frozenset(self._tokenizer.get_added_tokens_decoder())
 
-    def stream(self) -> Detokenizer:
-        """A detokenizer for one stream."""
-        return Detokenizer(self)
+    def stream(self, begin: bool = True) -> Detokenizer:
+        """A detokenizer for one stream.
+
+        `begin`: it is the beginning of a text, off which SentencePiece takes a space; else it stands behind other text.
+        """
+        return Detokenizer(self, () if begin else self.encode("a", begin=False))
 
     @property
     def chats(self) -> bool:
@@ -236,15 +261,27 @@ class Text:
         return ControlTokens(self._tokenizer, self._control)
 
 
+def _pieces(text: str) -> Iterator[str]:
+    """A text in pieces of at most `PIECE` characters, cut before a space where there is one: tokens begin there."""
+    at = 0
+    while len(text) - at > PIECE:
+        space = text.rfind(" ", at + PIECE // 2, at + PIECE)
+        end = space if space >= 0 else at + PIECE
+        yield text[at:end]
+        at = end
+    yield text[at:]
+
+
 class Detokenizer:
     """Ids in, text out, as early as the text is certain: a character split over tokens waits for its
     end.
     """
 
-    def __init__(self, text: Text) -> None:
+    def __init__(self, text: Text, before: Sequence[int] = ()) -> None:
+        """`before`: ids of whole characters that stand before the stream, and are no part of it."""
         self._text = text
-        self._ids: list[int] = []
-        self._start, self._shown = 0, 0  # decode from _start; ids before _shown are out already
+        self._ids = list(before)
+        self._start, self._shown = 0, len(before)  # decode from _start; ids before _shown are out already
 
     def push(self, ids: Sequence[int]) -> str:
         """The text that became certain; may be empty."""

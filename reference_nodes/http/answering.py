@@ -38,6 +38,8 @@ IGNORED = b"dsdp-ignored"
 """Header of an answer with the names of fields that were left out."""
 MOST_NAMED = 1000
 """Characters of it: proxies have little room for headers."""
+TRUNCATED = b"dsdp-truncated"
+"""Header of an answer with the number of old messages that made room in the context."""
 QUIET_SECONDS = 15.0
 """After which a stream without news says that it is alive."""
 
@@ -96,6 +98,9 @@ class Answering:
             await answer_several(lambda one, strand: self.answer(api, one, target, strand), request, sender)
             return
         async with open_answer(self._service.node, target, request) as answer:
+            header = (TRUNCATED, b"%d" % answer.left_out)
+            if answer.left_out and header not in sender.headers:  # several answers share one response
+                sender.headers.append(header)
             try:
                 await api.write(answer, request, sender)
             finally:

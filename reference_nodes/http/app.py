@@ -18,7 +18,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from reference_nodes.http.answering import IGNORED, Answering, write_chat, write_completion
+from reference_nodes.http.answering import IGNORED, TRUNCATED, Answering, write_chat, write_completion
 from reference_nodes.http.api import Api, Plain
 from reference_nodes.http.chat import chat_routes
 from reference_nodes.http.choosing import list_models
@@ -81,7 +81,7 @@ def _for_pages(service: Service) -> list[Middleware]:
     """Where there is an API key, it says who may come in, and web pages from anywhere may bring it."""
     if service.options.api_key is None:
         return []
-    shown = ["Retry-After", IGNORED.decode()]
+    shown = ["Retry-After", IGNORED.decode(), TRUNCATED.decode()]
     anything: dict[str, Any] = {f"allow_{what}": ["*"] for what in ("origins", "methods", "headers")}
     return [Middleware(CORSMiddleware, **anything, expose_headers=shown, allow_private_network=True)]
 

@@ -27,6 +27,8 @@ MOST_TOKENS = (1 << 32) - 1
 """What a contract can carry."""
 NO_BOUND = -1
 """As many programs write it."""
+ANY_SEED = -1
+"""Another one each time, to llama.cpp and Ollama."""
 PLAIN_TOKENS = 16
 """Length of a completion that names none, as OpenAI has it."""
 
@@ -57,10 +59,11 @@ def read_chat(document: object, logprobs: bool = False) -> Request:
     tools, calls = read_tools(fields)
     one_call = fields.take("parallel_tool_calls", bool) is False
     variables = _variables(fields)
+    truncate = fields.choose("truncation", ("auto", "disabled"), "disabled") == "auto"
     found = _request(fields, messages, "", longest, None, count)
     if found.ignore_eos and calls.binds:
         raise invalid("ignore_eos", "cannot be had with a call that has to come: the answer ends behind it.")
-    return replace(found, tools=tools, calls=calls, one_call=one_call, variables=variables)
+    return replace(found, tools=tools, calls=calls, one_call=one_call, variables=variables, truncate=truncate)
 
 
 def read_completion(document: object, logprobs: bool = False) -> Request:
@@ -236,7 +239,7 @@ def _seed(fields: Fields) -> int | None:
     seed = fields.take("seed", int)
     if seed is not None and not -(1 << 63) <= seed < 1 << 64:
         raise invalid("seed", "must fit into 64 bits.")
-    return None if seed is None else seed % (1 << 64)
+    return None if seed is None or seed == ANY_SEED else seed % (1 << 64)
 
 
 def _salt(fields: Fields) -> str | None:

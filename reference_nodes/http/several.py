@@ -27,6 +27,7 @@ class Strand(Sender):
     def __init__(self, together: Together, number: int) -> None:
         super().__init__(together.sender)
         self._together, self._number = together, number
+        self.headers = together.sender.headers
 
     async def whole(self, document: dict[str, Any]) -> None:
         self._together.documents[self._number] = document

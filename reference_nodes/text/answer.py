@@ -14,23 +14,21 @@ import os
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from hashlib import sha256
 from typing import Any
 
 import trio
 
-from dsdpmodels.files.tokens import TooLong
 from dsdproto.registry import CommitProfile, Role
 from dsdproto.wire.messages import Contract, Stats
 from reference_nodes.client import make_contract, open_session
-from reference_nodes.errors import UsageError
 from reference_nodes.running import Node
 from reference_nodes.sessions import Session
-from reference_nodes.text.calls import told
+from reference_nodes.text._prompt import fitted
+from reference_nodes.text._prompt import prompt_of as prompt_of
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.constraint import parameters_of
-from reference_nodes.text.errors import RequestError
-from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.reading import Item as Item
 from reference_nodes.text.reading import Reading
 from reference_nodes.text.reading import Said as Said
@@ -49,12 +47,16 @@ FIGURES_SECONDS = 1.0
 class Answer(Reading):
     """What happens to one answer. Made by :func:`open_answer`."""
 
-    def __init__(self, node: Node, session: Session, target: Target, request: Request, begin: float) -> None:
+    def __init__(
+        self, node: Node, session: Session, target: Target, request: Request, begin: float, left_out: int = 0
+    ) -> None:
         bound = request.shape is not None or request.calls.binds
-        stream = stream_of(target.vocabulary, session.contract.prompt, bound)
+        stream = stream_of(target.vocabulary, session.contract.prompt, bound, goes_on=not request.messages)
         # Signatures come with the figures, and are waited for.
         super().__init__(node, session, begin, stream, request.stop, None if request.receipt else FIGURES_SECONDS)
         self.target = target
+        self.left_out = left_out
+        """the oldest messages that made room in the context, system messages apart"""
 
     async def __anext__(self) -> Item:
         """Text that is not certain yet is no news. Raises SessionFailed."""
@@ -136,7 +138,8 @@ async def open_answer(node: Node, target: Target, request: Request) -> AsyncIter
     bound = request.shape is not None or request.calls.binds
     letters = sum(len(message["content"]) for message in request.messages) + len(request.prompt)
     short = letters <= SHORT_CHARACTERS and len(request.messages) <= FEW_MESSAGES and not (request.tools or bound)
-    contract = _contract(target, request) if short else await trio.to_thread.run_sync(_contract, target, request)
+    make = partial(_contract, target, request)
+    contract, left_out = make() if short else await trio.to_thread.run_sync(make)
     drafters = DRAFTERS if request.drafts else 0
     async with open_session(
         node,
@@ -148,7 +151,7 @@ async def open_answer(node: Node, target: Target, request: Request) -> AsyncIter
         logprobs=request.logprobs,
         receipt=request.receipt,
     ) as session:
-        yield Answer(node, session, target, request, begin)
+        yield Answer(node, session, target, request, begin, left_out)
 
 
 def _domain(node: Node, salt: str | None) -> bytes | None:
@@ -159,44 +162,12 @@ def _domain(node: Node, salt: str | None) -> bytes | None:
     return sha256(secret + salt.encode("utf-8", "surrogatepass")).digest()
 
 
-def prompt_of(target: Target, request: Request) -> list[int]:
-    """What the target gets to read. Raises as :func:`open_answer` does."""
-    vocabulary, most = target.vocabulary, target.max_context
-    field = "messages" if request.messages else "prompt"
-    if len(request.messages) + len(request.tools) > most:  # no template writes less than a token for each
-        raise _too_long(target, f"over {most}", field)
-    try:
-        if request.messages:
-            messages, tools = request.messages, request.tools
-            if tools and not vocabulary.takes_tools:
-                messages, tools = told(messages, tools), ()
-            prompt = vocabulary.encode_chat(messages, tools, request.variables, most)
-        elif isinstance(request.prompt, str):
-            prompt = vocabulary.encode(Prompt(request.prompt, raw=True), most)
-        else:
-            prompt = list(request.prompt)
-    except UsageError as error:
-        raise RequestError(f"{str(error).capitalize()}.", code="empty_prompt") from error
-    except TooLong as error:
-        raise _too_long(target, f"over {most}", field) from error
-    except Exception as error:
-        # A template is a program of the model's author; it says in its own words what it does not take.
-        why = str(error).removeprefix(f"{vocabulary.files.path}: ")
-        raise RequestError(f"{target.name} does not take these messages: {why}.", param="messages") from error
-    if not prompt:
-        raise RequestError("The prompt is empty.", param=field, code="empty_prompt")
-    if max(prompt) >= vocabulary.size:
-        raise RequestError(f"{max(prompt)} is no token of {target.name}.", param=field, code="invalid_value")
-    if len(prompt) >= most:
-        raise _too_long(target, str(len(prompt)), field)
-    return prompt
-
-
-def _contract(target: Target, request: Request) -> Contract:
-    prompt, vocabulary = prompt_of(target, request), target.vocabulary
+def _contract(target: Target, request: Request) -> tuple[Contract, int]:
+    """What the cluster is asked for, and how many messages were left out of it."""
+    (prompt, left_out), vocabulary = fitted(target, request), target.vocabulary
     room = target.max_context - len(prompt)
     seed = int.from_bytes(os.urandom(8)) if request.seed is None else request.seed
-    return make_contract(
+    contract = make_contract(
         (vocabulary.size, vocabulary.digest),
         prompt,
         max_tokens=min(request.max_tokens or room, room),
@@ -207,11 +178,7 @@ def _contract(target: Target, request: Request) -> Contract:
         commit_profile=CommitProfile.QUORUM if request.quorum else CommitProfile.SOLO,
         parameters=parameters_of(request, target, prompt),
     )
-
-
-def _too_long(target: Target, tokens: str, field: str) -> RequestError:
-    held = f"the context of {target.name} holds {target.max_context}, the answer included"
-    return RequestError(f"The prompt has {tokens} tokens; {held}.", param=field, code="context_length_exceeded")
+    return contract, left_out
 
 
 def _leader(node: Node, target: Target) -> bytes | None:

@@ -66,3 +66,5 @@ class Request:
     """have it signed"""
     ignored: tuple[str, ...] = ()
     """fields that are not known here, and were left out"""
+    truncate: bool = False
+    """a conversation that the context does not hold loses its oldest turns; else it is refused"""

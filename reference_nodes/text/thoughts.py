@@ -20,10 +20,15 @@ def is_thinking(vocabulary: Vocabulary, prompt: Sequence[int]) -> bool | None:
     return None if end.endswith(END) else end.endswith(BEGIN)
 
 
-def stream_of(vocabulary: Vocabulary, prompt: Sequence[int], bound: bool) -> Stream:
-    """Makes text of an answer. ``bound``: it has to look like something, so the thought before it is left out."""
+def stream_of(vocabulary: Vocabulary, prompt: Sequence[int], bound: bool, goes_on: bool = False) -> Stream:
+    """Makes text of an answer.
+
+    :param bound: it has to look like something, so the thought before it is left out.
+    :param goes_on: it continues the prompt's own text, and is no message of its own.
+    """
     thinking = is_thinking(vocabulary, prompt) if bound else None
-    stream: Stream = vocabulary.stream()
+    # A grammar counts the space that a tokenizer would take off the beginning of a text.
+    stream: Stream = vocabulary.stream(begin=not (bound or goes_on))
     return stream if thinking is None else Afterwards(stream, thinking)
 
 

@@ -80,6 +80,17 @@ class Vocabulary:
             return self._some(self._bytes("\n".join(message["content"] for message in messages)))
         return self._some(self._text.encode_chat(messages, tools, variables, most))
 
+    def count_chat(
+        self,
+        messages: Sequence[Mapping[str, Any]],
+        tools: Sequence[Mapping[str, Any]] | None = None,
+        variables: Mapping[str, Any] | None = None,
+    ) -> int:
+        """Tokens of a conversation of any length; see :meth:`dsdpmodels.files.tokens.Text.count_chat`."""
+        if self._text is None:
+            return sum(len(message["content"].encode()) + 1 for message in messages) - 1
+        return self._text.count_chat(messages, tools, variables)
+
     def _bytes(self, text: str) -> list[int]:
         """TM-1 has no text: its prompts are bytes."""
         return [4 + byte % (self.size - 4) for byte in text.encode()]
@@ -110,8 +121,9 @@ class Vocabulary:
         """What a token writes into a text, a part of a letter perhaps; special ones as they are written."""
         return str(token).encode() if self._text is None else self._text.bytes_of(token)
 
-    def stream(self) -> Stream:
-        return Numbers() if self._text is None else self._text.stream()
+    def stream(self, begin: bool = True) -> Stream:
+        """Makes text of ids. ``begin``: see :meth:`dsdpmodels.files.tokens.Text.stream`."""
+        return Numbers() if self._text is None else self._text.stream(begin)
 
 
 class Numbers:

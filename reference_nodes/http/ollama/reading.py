@@ -26,7 +26,7 @@ def translate(body: Translation) -> None:
         body.put("model", model.removesuffix(LATEST), "model")
     stream = fields.take("stream", bool)
     body.put("stream", stream is not False, "stream")
-    body.drop("truncate", "shift")
+    body.drop("shift")
     _options(body, Fields(fields.raw("options") or {}, "options"))
     form = fields.raw("format")
     if form == "json":
@@ -52,7 +52,9 @@ def _options(body: Translation, options: Fields) -> None:
 def translate_chat(body: Translation) -> bool:
     """The messages. False: there are none, so the model is only to be loaded. Raises ApiError."""
     translate(body)
-    given = body.fields.need("messages", list)
+    truncate = body.fields.take("truncate", bool) is not False
+    body.put("truncation", "auto" if truncate else "disabled", "truncate")
+    given = body.fields.take("messages", list)
     for number, message in enumerate(given or [{"role": "user"}]):
         where = f"messages[{number}]"
         fields = Fields(message, where)
@@ -67,6 +69,7 @@ def translate_prompt(body: Translation) -> bool:
     """A single question. False: there is none. Raises ApiError."""
     translate(body)
     fields = body.fields
+    body.drop("truncate")  # a single question has no older turns
     if fields.raw("context"):
         raise invalid("context", "is not supported: send the whole conversation to /api/chat.", "unsupported_parameter")
     body.put("chat_template", fields.raw("template") or None, "template")

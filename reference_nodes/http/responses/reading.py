@@ -10,7 +10,7 @@ from reference_nodes.http.refusals import invalid
 from reference_nodes.http.translation import Translation, parts_of
 
 HARMLESS = (
-    "include", "truncation", "stream_options", "max_tool_calls", "context_management", "background_options",
+    "include", "stream_options", "max_tool_calls", "context_management", "background_options",
     "storage_routing", "access_programs", "image",
 )  # fmt: skip
 """Fields that say how the work is done, or concern tools that only OpenAI runs."""

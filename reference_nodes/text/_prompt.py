@@ -1,0 +1,133 @@
+"""What the target gets to read of a request: its tokens, how many they are, and which turns make room. No I/O."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import NamedTuple
+
+from dsdpmodels.files.tokens import TooLong
+from reference_nodes.errors import UsageError
+from reference_nodes.text.calls import told
+from reference_nodes.text.catalogue import Target
+from reference_nodes.text.errors import RequestError
+from reference_nodes.text.prompt_files import Prompt
+from reference_nodes.text.request import Message, Request, Tool
+
+TOO_LONG = "context_length_exceeded"
+ANSWER_SHARE = 4
+"""A truncated conversation leaves one in so many tokens of the context to the answer, unless fewer are asked for."""
+
+
+class Fitted(NamedTuple):
+    """A prompt that the target's context holds."""
+
+    tokens: list[int]
+    left_out: int
+    """messages that made room"""
+
+
+def prompt_of(target: Target, request: Request) -> list[int]:
+    """What the target gets to read. Raises :class:`RequestError` for a prompt that it cannot take."""
+    return fitted(target, request).tokens
+
+
+def fitted(target: Target, request: Request) -> Fitted:
+    """The prompt; without its oldest turns where it is too long and the request allows that. Raises RequestError."""
+    try:
+        return Fitted(_whole(target, request), 0)
+    except RequestError as error:
+        if not (request.truncate and error.code == TOO_LONG and (turns := _turns(request.messages))):
+            raise
+    shorter = _behind(request, turns[_fitting_turns(target, request, turns) - 1])
+    return Fitted(_whole(target, shorter), len(request.messages) - len(shorter.messages))
+
+
+def length_of(target: Target, request: Request) -> int:
+    """Tokens of a conversation, also of one that the context does not hold. Raises :class:`RequestError`."""
+    try:
+        return len(_whole(target, request))
+    except RequestError as error:
+        if error.code != TOO_LONG:
+            raise
+    with _refusing(target, "messages"):
+        return target.vocabulary.count_chat(*_conversation(target, request), request.variables)
+
+
+def _turns(messages: Sequence[Message]) -> list[int]:
+    """Where a conversation may begin, the latest place first. A call is never parted from its result there."""
+    return [number for number, message in enumerate(messages) if message["role"] == "user"][::-1]
+
+
+def _behind(request: Request, first: int) -> Request:
+    """Without what comes before a message, but with all that the system said."""
+    kept = (message for message in request.messages[:first] if message["role"] == "system")
+    return replace(request, messages=(*kept, *request.messages[first:]))
+
+
+def _fitting_turns(target: Target, request: Request, turns: Sequence[int]) -> int:
+    """How many of the latest turns leave room for an answer; at least one."""
+    room = target.max_context // ANSWER_SHARE
+    most = target.max_context - min(request.max_tokens or room, room)
+
+    def too_many(count: int) -> bool:
+        try:
+            return len(_whole(target, _behind(request, turns[count - 1]))) > most
+        except RequestError:
+            return True
+
+    # The search begins at the end, so that its cost follows the context and not the length of the conversation.
+    beyond = 2
+    while beyond <= len(turns) and not too_many(beyond):
+        beyond *= 2
+    unknown = range(beyond // 2 + 1, min(beyond, len(turns) + 1))
+    return beyond // 2 + bisect_left(unknown, True, key=too_many)
+
+
+def _whole(target: Target, request: Request) -> list[int]:
+    vocabulary, most = target.vocabulary, target.max_context
+    field = "messages" if request.messages else "prompt"
+    if len(request.messages) + len(request.tools) > most:  # no template writes less than a token for each
+        raise _too_long(target, f"over {most}", field)
+    with _refusing(target, field):
+        if request.messages:
+            prompt = vocabulary.encode_chat(*_conversation(target, request), request.variables, most)
+        elif isinstance(request.prompt, str):
+            prompt = vocabulary.encode(Prompt(request.prompt, raw=True), most)
+        else:
+            prompt = list(request.prompt)
+    if not prompt:
+        raise RequestError("The prompt is empty.", param=field, code="empty_prompt")
+    if max(prompt) >= vocabulary.size:
+        raise RequestError(f"{max(prompt)} is no token of {target.name}.", param=field, code="invalid_value")
+    if len(prompt) >= most:
+        raise _too_long(target, str(len(prompt)), field)
+    return prompt
+
+
+def _conversation(target: Target, request: Request) -> tuple[Sequence[Message], Sequence[Tool]]:
+    if request.tools and not target.vocabulary.takes_tools:
+        return told(request.messages, request.tools), ()
+    return request.messages, request.tools
+
+
+@contextmanager
+def _refusing(target: Target, field: str) -> Iterator[None]:
+    """Makes a :class:`RequestError` of whatever the tokenizer and the chat template raise."""
+    try:
+        yield
+    except UsageError as error:
+        raise RequestError(f"{str(error).capitalize()}.", code="empty_prompt") from error
+    except TooLong as error:
+        raise _too_long(target, f"over {target.max_context}", field) from error
+    except Exception as error:
+        # A template is a program of the model's author; it says in its own words what it does not take.
+        why = str(error).removeprefix(f"{target.vocabulary.files.path}: ")
+        raise RequestError(f"{target.name} does not take these messages: {why}.", param="messages") from error
+
+
+def _too_long(target: Target, tokens: str, field: str) -> RequestError:
+    held = f"the context of {target.name} holds {target.max_context}, the answer included"
+    return RequestError(f"The prompt has {tokens} tokens; {held}.", param=field, code=TOO_LONG)
