@@ -6,6 +6,7 @@ import json
 import random
 import re
 from collections.abc import Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -15,17 +16,19 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from jsonschema import Draft202012Validator
 from jsonschema_specifications import REGISTRY
+from llguidance import LLTokenizer, TokenizerWrapper
 from tiny_hf import tokenizer_json, write_tokenizer
 
 from dsdpmodels.files.models_store import locate_text
-from dsdpmodels.grammar import LibraryEngine, grammar_engine
-from dsdpmodels.grammar.digits import MOST_DIGITS
+from dsdpmodels.grammar import LibraryEngine, check_grammar, grammar_engine
+from dsdpmodels.grammar._matcher import build
+from dsdpmodels.grammar.digits import MOST_DIGITS, Digits
 from dsdpmodels.grammar.engine import LibraryMatcher
 from dsdpmodels.grammar.words import Words
 from dsdproto.registry import MAX_FORCED, MAX_GRAMMAR, GrammarKind
-from dsdproto.sampling.grammar import GrammarError, GrammarMatcher
+from dsdproto.sampling.grammar import GrammarError, GrammarMatcher, GrammarStuck
 from reference_nodes.text.errors import RequestError
-from reference_nodes.text.shapes import json_shape
+from reference_nodes.text.shapes import json_shape, schema_text
 
 SAMPLE = json.loads((Path(__file__).parent / "json_schema" / "sample.json").read_text("utf-8"))
 STOP = 2
@@ -47,6 +50,15 @@ class Tongue:
     def open(self, schema: Any, kind: int = GrammarKind.JSON_SCHEMA) -> GrammarMatcher:
         text = json.dumps({**schema, "x-guidance": PLAIN}) if isinstance(schema, dict) else schema
         return self.engine.open(kind, text.encode(), (STOP,))
+
+    @cached_property
+    def _library(self) -> tuple[LLTokenizer, Digits]:
+        return LLTokenizer(TokenizerWrapper(self.words)), Digits(self.bytes)
+
+    def near(self, text: str, kind: int = GrammarKind.JSON_SCHEMA) -> LibraryMatcher:
+        """What a worker has, in this process: thousands of masks are quicker so."""
+        tokens, digits = self._library
+        return LibraryMatcher(build(tokens, kind, text.encode()), len(self.bytes), (STOP,), digits)
 
     def say(self, tokens: Sequence[int]) -> str:
         return b"".join(self.bytes[token] for token in tokens if token != STOP).decode()
@@ -111,7 +123,7 @@ SCHEMAS = st.recursive(
 @settings(max_examples=80, deadline=None, derandomize=True)
 @given(schema=SCHEMAS, seed=st.integers(0, 1000))
 def test_what_is_allowed_fits_the_schema(tongue: Tongue, schema: dict[str, Any], seed: int) -> None:
-    text = tongue.wander(tongue.open(schema), seed)
+    text = tongue.wander(tongue.near(json.dumps({**schema, "x-guidance": PLAIN})), seed)
     assert text is None or is_right(text, schema), text
 
 
@@ -121,7 +133,7 @@ def test_public_schemas_are_kept_or_refused_by_name(tongue: Tongue, file: str) -
         schema = group["schema"]
         try:
             shape = json_shape(schema, "format")
-            matcher = tongue.open(shape.text)
+            matcher = tongue.near(shape.text)
         except (GrammarError, RequestError) as error:
             assert any(keyword in str(error) for keyword in (*schema, "$dynamicAnchor")), error
             continue
@@ -172,7 +184,7 @@ def test_text_that_the_grammar_leaves_no_choice_about_is_forced(tongue: Tongue) 
 
 
 def test_forced_text_is_looked_for_once(tongue: Tongue, monkeypatch: pytest.MonkeyPatch) -> None:
-    matcher = tongue.open({"type": "object", "properties": {"name": {"type": "integer"}}, "required": ["name"]})
+    matcher = tongue.near(schema_text({"type": "object", "properties": {"name": {}}, "required": ["name"]}, ""))
     whole, asked = matcher.forced(()), list[int]()
     assert len(whole) > 2
     allowed = LibraryMatcher.allowed
@@ -264,16 +276,16 @@ def _deep(levels: int) -> dict[str, Any]:
         pytest.param({"$ref": "https://example.com/schema.json"}, "example.com", id="elsewhere"),
     ],
 )
-def test_what_is_too_much_is_refused_by_name(tongue: Tongue, schema: dict[str, Any], word: str) -> None:
+def test_what_is_too_much_is_refused_by_name(schema: dict[str, Any], word: str) -> None:
     with pytest.raises(GrammarError, match=word):
-        tongue.open(schema)
+        check_grammar(GrammarKind.JSON_SCHEMA, json.dumps(schema).encode())
 
 
 def test_a_pattern_with_too_many_states_ends_its_own_answer(tongue: Tongue) -> None:
     """It is short, and read in a moment: what it takes shows only in the text. The bound counts states, not seconds."""
-    matcher = tongue.open({"type": "string", "pattern": "^(.*a.{30}|.*b.{30}|.*c.{25}d)$"})
+    matcher = tongue.near(json.dumps({"type": "string", "pattern": "^(.*a.{30}|.*b.{30}|.*c.{25}d)$"}))
     text = tongue.words('"' + "".join(random.Random(1).choices("abcd", k=9000)))
-    with pytest.raises(GrammarError, match="too many states"):
+    with pytest.raises(GrammarStuck, match="too many states"):
         for length in range(len(text)):
             matcher.allowed(text[:length])
 

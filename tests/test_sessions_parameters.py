@@ -3,18 +3,19 @@ not asked."""
 
 from __future__ import annotations
 
-from itertools import pairwise
+from itertools import combinations, pairwise
 from typing import Any
 
 import cluster as made
 import pytest
 from cluster import Cluster, alone, contract
 
-from dsdproto.registry import ErrorCode, Feature, Finish, GrammarKind, Role
+from dsdproto.registry import CommitProfile, ErrorCode, Feature, Finish, GrammarKind, Role
 from dsdproto.roles.client import Completed, Failed
 from dsdproto.roles.verifier import Verifier
 from dsdproto.roles.work import GrammarWork
 from dsdproto.sampling.adjust import parameters_from_floats
+from dsdproto.sampling.grammar import GrammarStuck, TableMatcher
 from dsdproto.trie import Waste
 from dsdproto.wire.messages import Assign, Assigned, Attach, Contract, Verdict
 from dsdproto.wire.parameters import Parameters, encode_parameters
@@ -200,3 +201,31 @@ def test_opening_a_grammar_delays_that_session_alone() -> None:
     # The prompt was read meanwhile.
     assert cluster.world.now < 5.1 + 20 * 1.2 * made.FORWARD
     assert [message.computed for _, message in said(cluster, Assigned) if message.computed] == [195]
+
+
+@pytest.mark.parametrize("commit", [CommitProfile.SOLO, CommitProfile.QUORUM])
+def test_a_grammar_that_gets_stuck_ends_its_session_at_once(
+    commit: CommitProfile, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No other verifier is asked, and no voter takes the session over: each would get stuck in the same place."""
+    allowed, stuck = TableMatcher.allowed, []
+
+    def up_to_five(matcher: TableMatcher, stream: Any) -> Any:
+        if len(stream) < 5:
+            return allowed(matcher, stream)
+        stuck.append(stream)
+        raise GrammarStuck("too many states")
+
+    monkeypatch.setattr(TableMatcher, "allowed", up_to_five)
+    cluster = Cluster()
+    for name in "abc":
+        cluster.target(name, votes=True)
+    for one, other in combinations("abc", 2):
+        cluster.world.connect(one, other, cluster.delay)
+    session = cluster.open(asking(constrained(bytes([0b01111, 0, 0, 0, 0])), commit=commit), leader="a")
+    cluster.finish(session)
+    end = cluster.ends[session]
+    assert isinstance(end, Failed) and (end.code, end.text) == (ErrorCode.GRAMMAR_INVALID, "too many states")
+    assert cluster.world.now < 1
+    cluster.world.run(lambda: cluster.world.now > 30)
+    assert len(stuck) == 1

@@ -1,5 +1,6 @@
 """Grammars for models with a tokenizer of their own: llguidance behind the interface of `dsdproto.sampling.grammar`."""
 
+from ._workers import OverBudget as OverBudget
 from .compiling import check_grammar as check_grammar
 from .engine import LibraryEngine as LibraryEngine
 from .engine import grammar_engine as grammar_engine

@@ -1,25 +1,25 @@
-"""Which schemas may take the library very long.
+"""A grammar's first trial, and what in a schema may have made it take too long.
 
-Its limits count steps, yet they leave out what happens before: twenty constraints that are laid over each other, or one
-large `multipleOf`, can keep it busy for minutes. Such schemas are compiled in a process of their own first.
+The library's limits count steps, yet they leave out what happens before: twenty constraints that are laid over each
+other, or one large `multipleOf`, can keep it busy for minutes.
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
-import subprocess
-import sys
-from collections.abc import Iterator, Mapping
-from pathlib import Path
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cache
 from typing import Any
 
 from dsdproto.registry import GrammarKind
-from dsdproto.sampling.grammar import GrammarError
+from dsdproto.sampling.grammar import GrammarMatcher
 
-TRIAL = Path(__file__).with_name("trial.py")
-TRIAL_SECONDS = 60
-"""By the clock; the process itself counts its processor's time."""
+from ._workers import BYTES, OverBudget, Workers
+
+TRIAL_SECONDS = 0.4
+"""Processor time in which a grammar has to be compiled for a vocabulary of bytes, with its first mask."""
 INLINE = "%json"
 """Begins a schema in a Lark grammar."""
 APPLIED = ("const", "enum", "allOf", "anyOf", "oneOf", "$ref")
@@ -34,28 +34,34 @@ MANY = {"properties": 200, "oneOf": 50, "type": 7}
 """Entries from which on the time grows faster than the schema."""
 PATTERNS = 100
 """Strings with a `pattern` or `format`, each of which takes a millisecond."""
-LONG = 32_000
-"""Characters of a schema."""
 
 
-def try_heavy(kind: int, text: str, source: str, limits: Mapping[str, Any]) -> None:
-    """Raise GrammarError for a grammar that takes too long.
+def try_heavy(kind: int, text: str, source: str = "", limits: Mapping[str, Any] | None = None) -> None:
+    """Raise GrammarError for a grammar that is wrong, and OverBudget for one that takes too long or too much memory.
 
-    `source`: the same in the library's own form.
+    `source` and `limits` are not needed; programs written for version 0.3.0 pass them.
     """
-    reason = next((found for schema in _schemas(kind, text) if (found := reason_of(schema))), "")
-    if not reason and len(text) > LONG and kind != GrammarKind.REGEX:
-        reason = f"its {len(text)} characters"
-    if not reason:
-        return
-    command = [sys.executable, "-P", str(TRIAL)]
-    given = f"{json.dumps(limits)}\n{source}".encode()
+    opened(_workers(), kind, text.encode(), (BYTES - 1,))
+
+
+def opened(workers: Workers, kind: int, grammar: bytes, stop_tokens: Sequence[int]) -> GrammarMatcher:
+    """As :meth:`Workers.open`, but the refusal of a heavy schema names its likely cause."""
     try:
-        code = subprocess.run(command, input=given, capture_output=True, timeout=TRIAL_SECONDS, check=False).returncode
-    except (OSError, subprocess.SubprocessError) as error:
-        raise GrammarError(f"this schema cannot be tried here: {error}") from error
-    if code:
-        raise GrammarError(f"the schema takes too long to read, because of {reason}")
+        return workers.open(kind, grammar, stop_tokens)
+    except OverBudget as error:
+        text = grammar.decode(errors="replace")
+        if reason := next((found for schema in _schemas(kind, text) if (found := reason_of(schema))), ""):
+            raise OverBudget(f"{error}, because of {reason}") from None
+        raise
+
+
+@cache
+def _workers() -> Workers:
+    return Workers(None, BYTES, TRIAL_SECONDS)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_workers.cache_clear)  # Two processes cannot share a worker.
 
 
 def writes_json(kind: int, grammar: bytes) -> bool:
@@ -64,16 +70,11 @@ def writes_json(kind: int, grammar: bytes) -> bool:
 
 
 def _schemas(kind: int, text: str) -> Iterator[Any]:
-    """All JSON in a grammar. Raises GrammarError where a schema is none."""
-    if kind == GrammarKind.JSON_SCHEMA:
-        try:
-            yield json.loads(text)
-        except (ValueError, RecursionError) as error:
-            raise GrammarError(f"the schema is no JSON: {error}") from error
-    elif kind == GrammarKind.LARK:
-        for part in text.split(INLINE)[1:]:
-            with contextlib.suppress(ValueError, RecursionError):  # the library says where it is wrong
-                yield json.JSONDecoder().raw_decode(part.lstrip())[0]
+    """All JSON in a grammar."""
+    parts = [text] if kind == GrammarKind.JSON_SCHEMA else text.split(INLINE)[1:] if kind == GrammarKind.LARK else []
+    for part in parts:
+        with contextlib.suppress(ValueError, RecursionError):  # the library says where it is wrong
+            yield json.JSONDecoder().raw_decode(part.lstrip())[0]
 
 
 def lays_over(schema: Any) -> bool:

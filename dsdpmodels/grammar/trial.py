@@ -1,41 +1,147 @@
-"""A grammar is compiled here first where that might never end: in a process of its own, which can be ended.
+"""A worker's side of :mod:`dsdpmodels.grammar._workers`: it follows one grammar at a time, and ends at its caps.
 
-Run as a file, with the grammar in llguidance's own form on standard input, and its limits, as JSON, in the first line.
+Its argument is a model's directory, or empty for a vocabulary of bytes. Where standard input is a socket, a connection
+comes over it for each worker that is wanted. Else this process is the worker, on standard input and output.
 """
 
 from __future__ import annotations
 
+import contextlib
+import faulthandler
+import gc
 import json
+import mmap
+import os
+import pickle
 import signal
+import socket
+import stat
 import sys
 import threading
+import time
+from functools import lru_cache, partial
+from pathlib import Path
+from typing import IO, Any
 
-STACK_BYTES = 256 << 20
-"""The library compiles by recursion, and 128 KiB of text may have thousands of levels. Only what is used is taken."""
-PROCESSOR_SECONDS = 0.4
-MEMORY_BYTES = 4 << 30
+import numpy as np
+
+from dsdpmodels.files.tokenizer_files import TokenizerFiles
+from dsdproto.sampling.grammar import GrammarError
+
+from ._matcher import STACK_BYTES, LibraryMatcher, build
+from ._workers import BYTES, OWN_BYTES, Question, Reply, Source
+from .digits import Digits
+from .heavy import writes_json
+from .words import Words
+
+KEPT = 8
+"""Compiled grammars that a worker remembers: programs send the same ones again and again."""
+
+
+class _Vocabulary:
+    """A tokenizer as the library takes it."""
+
+    def __init__(self, directory: str) -> None:
+        from llguidance import LLTokenizer, TokenizerWrapper
+
+        self._digits: Digits | None = None
+        if directory:
+            files = TokenizerFiles(Path(directory))
+            entries = files.entries()
+            words = Words(json.loads(files.open().to_str()), entries)
+            tokens, self._size = LLTokenizer(TokenizerWrapper(words)), len(entries)
+            self._digits = Digits(words.tokens[: self._size])
+        else:
+            tokens, self._size = LLTokenizer("byte"), BYTES
+        self._compiled = lru_cache(KEPT)(partial(build, tokens))
+
+    def open(self, source: Source) -> LibraryMatcher:
+        digits = self._digits if writes_json(source.kind, source.grammar) else None
+        return LibraryMatcher(self._compiled(source.kind, source.grammar), self._size, source.stop_tokens, digits)
 
 
 def main() -> None:
-    """Ends well whether the grammar is a good one or not."""
-    try:
-        import resource
-
-        resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES, MEMORY_BYTES))
-        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    except (ImportError, ValueError, OSError):
-        pass  # not on this system
-    from llguidance import LLMatcher, LLParserLimits, LLTokenizer
-
-    limits, _, grammar = sys.stdin.read().partition("\n")
-    tokens = LLTokenizer("byte")
-    if hasattr(signal, "setitimer"):
-        signal.setitimer(signal.ITIMER_PROF, PROCESSOR_SECONDS)  # the process ends there
-    LLMatcher(tokens, grammar, log_level=0, limits=LLParserLimits(**json.loads(limits)))
-
-
-if __name__ == "__main__":
+    """Serves until its input is closed."""
+    vocabulary = _Vocabulary(sys.argv[1])
     threading.stack_size(STACK_BYTES)
-    thread = threading.Thread(target=main)
+    if stat.S_ISSOCK(os.fstat(0).st_mode):
+        _fork_workers(vocabulary, socket.socket(fileno=0))
+    else:
+        _work(vocabulary, sys.stdin.buffer, sys.stdout.buffer)
+
+
+def _fork_workers(vocabulary: _Vocabulary, control: socket.socket) -> None:
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # Nobody waits for the workers.
+    gc.freeze()  # A collection would write to the pages that they share.
+    while given := socket.recv_fds(control, 1, 1)[1]:
+        with socket.socket(fileno=given[0]) as link:
+            if os.fork() == 0:
+                control.close()
+                try:
+                    _work(vocabulary, link.makefile("rb"), link.makefile("wb"))
+                finally:
+                    os._exit(0)
+
+
+def _work(vocabulary: _Vocabulary, reading: IO[bytes], writing: IO[bytes]) -> None:
+    thread = threading.Thread(target=_serve, args=(vocabulary, reading, writing))
     thread.start()
     thread.join()
+
+
+def _serve(vocabulary: _Vocabulary, reading: IO[bytes], writing: IO[bytes]) -> None:
+    begun = _mapped()
+    _cap_memory(begun)
+    writing.write(b"+")
+    matcher: LibraryMatcher | None = None
+    with contextlib.suppress(EOFError):
+        while True:
+            writing.flush()
+            question: Question = pickle.load(reading)
+            before = time.process_time()
+            _end_after(question.seconds)
+            found: Any
+            try:
+                if question.source is not None:
+                    matcher = vocabulary.open(question.source)
+                assert matcher is not None
+                found = _answer(matcher, question)
+            except GrammarError as error:
+                found = error
+            _end_after(0)
+            pickle.dump(Reply(found, time.process_time() - before, max(_mapped() - begun, 0)), writing)
+
+
+def _answer(matcher: LibraryMatcher, question: Question) -> list[int] | bytes:
+    if question.forced:
+        return matcher.forced(question.stream)
+    return np.packbits(matcher.allowed(question.stream)).tobytes()
+
+
+def _end_after(seconds: float) -> None:
+    """End this process when it has worked for so long, also in the middle of the library. 0: never."""
+    if hasattr(signal, "setitimer"):
+        signal.setitimer(signal.ITIMER_PROF, seconds)
+    elif seconds:  # This one goes by the clock, so it leaves time for other processes.
+        faulthandler.dump_traceback_later(4 * seconds, exit=True)
+    else:
+        faulthandler.cancel_dump_traceback_later()
+
+
+def _mapped() -> int:
+    """Bytes of this process's address space; 0 where the system does not say."""
+    try:
+        with open("/proc/self/statm", "rb") as file:
+            return int(file.read().split()[0]) * mmap.PAGESIZE
+    except OSError:
+        return 0
+
+
+def _cap_memory(mapped: int) -> None:
+    """Where the system has no such cap, that on time bounds what a grammar can fill."""
+    with contextlib.suppress(ImportError, ValueError, OSError):
+        import resource
+
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        if mapped:
+            resource.setrlimit(resource.RLIMIT_AS, (mapped + OWN_BYTES, mapped + OWN_BYTES))

@@ -228,7 +228,7 @@ class Client:
         """The channel is gone: the end under `solo`, an interruption under `quorum`."""
         # A voter that knows another stream under this name will not come to know ours.
         refuted = self.state is ClientState.RESUMING and failed.code == ErrorCode.PREFIX_UNKNOWN
-        if self.group and not refuted:
+        if self.group and not refuted and failed.code != ErrorCode.GRAMMAR_INVALID:
             return self._interrupted(failed.text)
         self.state, self.at = ClientState.FAILED, None
         return [Deliver(failed)]

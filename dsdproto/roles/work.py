@@ -115,6 +115,10 @@ class Walked:
     """one for each of the tokens, where they are wanted"""
 
 
+class Stuck(str):
+    """The error text of a ScoreItem whose grammar cannot go on: any other verifier would say the same."""
+
+
 @dataclass(frozen=True, slots=True)
 class VerifyDone:
     """Result of VerifyWork. An item that failed has its error text in place of a :class:`Walked`."""

@@ -19,6 +19,10 @@ class GrammarError(DsdpError, ValueError):
     """A grammar that its engine does not take (the text names the keyword), or tokens that the grammar excludes."""
 
 
+class GrammarStuck(GrammarError):
+    """The grammar itself is at fault in the middle of a text: it leaves no token, or passes a limit of its engine."""
+
+
 class GrammarMatcher(Protocol):
     """One session's place in one grammar.
 

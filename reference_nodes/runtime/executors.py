@@ -37,13 +37,14 @@ from dsdproto.roles.work import (
     GrammarWork,
     PrefillItem,
     ScoreItem,
+    Stuck,
     VerifyDone,
     VerifyWork,
     Walked,
 )
 from dsdproto.sampling import CoupledSampler, SamplingParameters
 from dsdproto.sampling.adjust import Adjuster
-from dsdproto.sampling.grammar import GrammarEngine, GrammarError, TableEngine
+from dsdproto.sampling.grammar import GrammarEngine, GrammarError, GrammarStuck, TableEngine
 from dsdproto.wire.messages import Contract, Sampling
 from dsdproto.wire.parameters import Parameters
 from reference_nodes.runtime.following import Followers
@@ -179,6 +180,8 @@ class VerifyExecutor:
         adjuster = None if parameters is None else self._adjuster(item, parameters)
         try:
             return judged(item, rows.row, sampler, adjuster, getattr(rows, "masked", None))
+        except GrammarStuck as error:
+            return Stuck(error)
         except (LocalError, GrammarError, BackendError) as error:
             return f"walk from position {len(item.prefix)}: {error}"
 

@@ -42,7 +42,7 @@ from dsdproto.effects import (
 )
 from dsdproto.errors import PeerError
 from dsdproto.policy.cost import CostModel
-from dsdproto.registry import Feature, Finish, Role
+from dsdproto.registry import ErrorCode, Feature, Finish, Role
 from dsdproto.roles.leader import audits, balance, changing_over, commit, ending, following, opening, waiting, workers
 from dsdproto.roles.leader.links import Neighbour
 from dsdproto.roles.leader.old_names import OldNames
@@ -217,6 +217,8 @@ class Leader(OldNames):
                 self._verdict(session, seat, session.in_flight, message, now)
             case Followed():
                 return  # it crossed the VERIFY that made a follower the session's verifier (clause V-15)
+            case Error(code=ErrorCode.GRAMMAR_INVALID) if session.opened:
+                self._stuck(session, message.text, now)
             case Error():
                 following.failed(session, seat, message.code, now)
                 workers.verifier_lost(self, session, message.text, now, message)
@@ -345,6 +347,16 @@ class Leader(OldNames):
                 ending.end(self, session, outcome.finish)
 
     # ------------------------------------------------------------ ending
+
+    def _stuck(self, session: Session, text: str, now: float) -> None:
+        """The grammar cannot go on, and would not at any other verifier or leader (clause S-PAR-8)."""
+        changing_over.unseat_verifier(self, session)
+        client = session.client
+        ending.client_gone(self, session)
+        if client is not None:
+            self.out.append(Refuse(*client, PeerError(ErrorCode.GRAMMAR_INVALID, "S-PAR-8", text)))
+        if session.ballot is not None:
+            self._close(session, now)  # Else the voters would take it over, one after the other.
 
     def _close(self, session: Session, now: float) -> None:
         """The client wants no more (clauses S-15, Q-38)."""

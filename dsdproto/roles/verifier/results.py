@@ -9,7 +9,7 @@ from dsdproto.roles.verifier.followers import Follower
 from dsdproto.roles.verifier.leaving import refuse
 from dsdproto.roles.verifier.session import Job, Session, signed
 from dsdproto.roles.verifier.state import VerifierState
-from dsdproto.roles.work import VerifyDone, Walked
+from dsdproto.roles.work import Stuck, VerifyDone, Walked
 from dsdproto.session import finish_of, parents_of, path_to
 from dsdproto.wire.logprobs import pack_logprobs
 from dsdproto.wire.messages import Verdict
@@ -133,5 +133,8 @@ def _verdict(verifier: VerifierState, session: Session, walk: Walked, done: Veri
 def _fail(verifier: VerifierState, session: Session, text: str) -> None:
     if verifier.sessions.get(session.key) is not session:
         verifier.memory.doubt(session.key, verifier.sessions)
+        return
+    if isinstance(text, Stuck):
+        refuse(verifier, session.key, PeerError(ErrorCode.GRAMMAR_INVALID, "S-PAR-8", str(text)))
         return
     refuse(verifier, session.key, PeerError(ErrorCode.COMPUTE_FAILED, "V-8", text))

@@ -1,0 +1,304 @@
+"""The processes in which grammars run, as the node sees them.
+
+A grammar is a program of whoever asks. The library cannot be interrupted, and it ends its process where memory runs
+out. So each matcher has a worker to itself, under caps on processor time and memory, and a grammar that passes them
+ends nothing but its own answer. :mod:`dsdpmodels.grammar.trial` is the workers' side.
+
+A worker holds nothing that cannot be made again from the grammar and the stream. That is why one may be given to the
+next matcher, or be ended to make room.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pickle
+import socket
+import subprocess
+import sys
+import threading
+import weakref
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Any, NamedTuple
+
+import numpy as np
+
+from dsdproto.sampling.grammar import GrammarError, GrammarStuck
+
+FORKS = hasattr(os, "fork")
+"""Workers are copies of one process that has read the tokenizer; else each one reads it for itself."""
+BYTES = 257
+"""Entries of the vocabulary that needs no tokenizer: each byte, and a token that ends a text."""
+OWN_BYTES = 96 << 20
+"""Memory that one grammar may take."""
+ALL_BYTES = 256 << 20
+"""Memory of all workers of a vocabulary. Beyond it the largest are ended, and made again when they are asked."""
+BARE_BYTES = 3 << 20
+"""What a worker is taken to cost before its grammar."""
+IDLE = 2
+"""Workers that wait for the next grammar."""
+OPENING = 2
+"""Grammars that are compiled at a time."""
+MASK_SECONDS, ENTRY_SECONDS = 0.05, 1e-6
+"""Processor time that a mask may take on average: at least, and for each entry of the vocabulary."""
+SAVED = 10
+"""One mask may take so many times the average."""
+
+
+class Source(NamedTuple):
+    """All that a matcher is made from."""
+
+    kind: int
+    grammar: bytes
+    stop_tokens: tuple[int, ...]
+
+
+class Question(NamedTuple):
+    """What a worker is asked."""
+
+    source: Source | None
+    """of a new matcher; None: the last one goes on"""
+    forced: bool
+    """the forced tokens are wanted; else the mask"""
+    stream: tuple[int, ...]
+    seconds: float
+    """of processor time, after which the worker ends"""
+
+
+class Reply(NamedTuple):
+    """What a worker answers."""
+
+    found: Any
+    """tokens, a mask with eight entries a byte, or a GrammarError"""
+    seconds: float
+    """of processor time"""
+    grown: int
+    """bytes of memory since the worker began"""
+
+
+class OverBudget(GrammarStuck):
+    """A grammar takes more processor time or memory than it may."""
+
+
+@dataclass(eq=False, slots=True)
+class _Worker:
+    reading: IO[bytes]
+    writing: IO[bytes]
+    process: subprocess.Popen[bytes] | None = None
+    """where it is a child of this process"""
+    source: Source | None = None
+    """the last one that it was given"""
+    owner: weakref.ref[WorkerMatcher] | None = None
+    size: int = BARE_BYTES
+
+    @property
+    def matcher(self) -> WorkerMatcher | None:
+        return None if self.owner is None else self.owner()
+
+    def end(self) -> None:
+        """It ends when it finds its input closed."""
+        for file in (self.reading, self.writing):
+            with contextlib.suppress(OSError):
+                file.close()
+        if self.process is not None:
+            self.process.kill()
+            self.process.wait()
+
+
+class Workers:
+    """Those of one vocabulary. Any thread may ask; the first question takes as long as the tokenizer does to load.
+
+    :param directory: of the model whose tokenizer they have; None: a token is a byte.
+    :param size: entries of that vocabulary.
+    :param open_seconds: processor time to compile a grammar and to make its first mask.
+    """
+
+    def __init__(self, directory: Path | None, size: int, open_seconds: float) -> None:
+        self.size, self.open_seconds = size, open_seconds
+        self.mask_seconds = max(MASK_SECONDS, ENTRY_SECONDS * size)
+        self._starter = _Starter(directory)
+        self._lock, self._opening = threading.Lock(), threading.Semaphore(OPENING)
+        self._workers: list[_Worker] = []
+        """those that are not at work; the one that was asked last comes last"""
+        weakref.finalize(self, _end, self._workers, self._starter)
+
+    def open(self, kind: int, grammar: bytes, stop_tokens: Sequence[int]) -> WorkerMatcher:
+        """A place before the first token, whose first mask is made. Raises GrammarError."""
+        matcher = WorkerMatcher(self, Source(int(kind), grammar, tuple(stop_tokens)))
+        weakref.finalize(matcher, self._tidy)
+        with self._opening:
+            matcher.allowed(())
+        return matcher
+
+    def ask(self, matcher: WorkerMatcher, forced: bool, stream: tuple[int, ...], seconds: float) -> Reply | None:
+        """What the matcher's worker says; None: it has passed a cap. Raises OSError where none can be started.
+
+        :param seconds: of processor time. A worker that has to compile the grammar first gets ``open_seconds``.
+        """
+        while True:
+            worker = self._take(matcher)
+            known = worker.matcher is matcher
+            source, seconds = (None, seconds) if known else (matcher.source, self.open_seconds)
+            reply: Reply | None = None
+            try:
+                pickle.dump(Question(source, forced, stream, seconds), worker.writing)
+                worker.writing.flush()
+                reply = pickle.load(worker.reading)
+            except BrokenPipeError:
+                continue  # Something else ended it before it got the question, so the grammar is not at fault.
+            except (EOFError, OSError, pickle.UnpicklingError):
+                pass
+            finally:
+                self._put_back(worker, matcher, reply)
+            return reply
+
+    def _take(self, matcher: WorkerMatcher) -> _Worker:
+        """Its own worker; else an idle one, which has the same grammar if any has; else a new one."""
+        with self._lock:
+            own = [worker for worker in self._workers if worker.matcher is matcher]
+            free = own or [worker for worker in self._workers if worker.matcher is None]
+            if free:
+                worker = max(free, key=lambda worker: worker.source == matcher.source)
+                self._workers.remove(worker)
+                return worker
+        return self._starter.start()
+
+    def _put_back(self, worker: _Worker, matcher: WorkerMatcher, reply: Reply | None) -> None:
+        if reply is None:
+            worker.end()
+            return
+        worker.owner, worker.source, worker.size = weakref.ref(matcher), matcher.source, BARE_BYTES + reply.grown
+        with self._lock:
+            self._workers.append(worker)
+        self._tidy()
+
+    def _tidy(self) -> None:
+        # The garbage collector may call this in a thread that holds the lock. The next question then does it.
+        if self._lock.acquire(blocking=False):
+            try:
+                for worker in self._spare():
+                    self._workers.remove(worker)
+                    worker.end()
+            finally:
+                self._lock.release()
+
+    def _spare(self) -> list[_Worker]:
+        """Those that have to go. An idle one that has grown would leave the next grammar less than its share."""
+        idle = [worker for worker in self._workers if worker.matcher is None]
+        kept = [worker for worker in idle if worker.size < OWN_BYTES // 4][-IDLE:]
+        gone = [worker for worker in idle if worker not in kept]
+        left = [worker for worker in self._workers if worker not in gone]
+        while sum(worker.size for worker in left) > ALL_BYTES:
+            gone.append(max(left[:-1], key=lambda worker: worker.size // BARE_BYTES))
+            left.remove(gone[-1])
+        return gone
+
+
+class WorkerMatcher:
+    """A :class:`dsdproto.sampling.grammar.GrammarMatcher` whose work is done by a worker, for one thread at a time.
+
+    Each question adds ``mask_seconds`` to its credit of processor time. When the credit is used up, this and all later
+    questions raise :class:`OverBudget`.
+    """
+
+    def __init__(self, workers: Workers, source: Source) -> None:
+        self.source, self._workers = source, workers
+        self._credit = workers.open_seconds
+        self._refusal = ""
+        self._last: tuple[tuple[int, ...], np.ndarray] | None = None
+        """a stream and its mask"""
+
+    def allowed(self, stream: Sequence[int]) -> np.ndarray:
+        asked = tuple(stream)
+        if self._last is None or self._last[0] != asked:
+            bits = np.frombuffer(self._ask(False, asked), np.uint8)
+            self._last = asked, np.unpackbits(bits, count=self._workers.size).view(bool)
+        return self._last[1]
+
+    def forced(self, stream: Sequence[int]) -> list[int]:
+        return self._ask(True, tuple(stream))
+
+    def _ask(self, forced: bool, stream: tuple[int, ...]) -> Any:
+        if self._refusal:
+            raise OverBudget(self._refusal)
+        workers = self._workers
+        try:
+            reply = workers.ask(self, forced, stream, self._credit)
+        except OSError as error:
+            raise GrammarError(f"no process can be started for the grammar: {error}") from error
+        if reply is None or reply.seconds > self._credit:
+            work = f"{workers.open_seconds:g} s of work to read"
+            if self._last is not None:
+                work = f"{1000 * workers.mask_seconds:.0f} ms of work for each token"
+            self._refusal = f"the grammar takes more than {work}, or more than {OWN_BYTES >> 20} MiB of memory"
+            raise OverBudget(self._refusal)
+        self._credit = min(self._credit - reply.seconds + workers.mask_seconds, SAVED * workers.mask_seconds)
+        if isinstance(reply.found, GrammarError):
+            raise reply.found
+        return reply.found
+
+
+class _Starter:
+    """Makes workers."""
+
+    def __init__(self, directory: Path | None) -> None:
+        program = "from dsdpmodels.grammar.trial import main; main()"
+        self._command = [sys.executable, "-P", "-c", program, "" if directory is None else str(directory.absolute())]
+        self._lock = threading.Lock()
+        self._parent: tuple[subprocess.Popen[bytes], socket.socket] | None = None
+        """the process that workers are copies of, and the socket over which it gets a connection for each"""
+
+    def start(self) -> _Worker:
+        """One that is ready. Raises OSError."""
+        worker = self._fork() if FORKS else self._spawn()
+        with contextlib.suppress(ConnectionError):
+            if worker.reading.read(1):
+                return worker
+        worker.end()
+        raise OSError(f"it has ended at its start; `{subprocess.list2cmdline(self._command)}` says why")
+
+    def _fork(self) -> _Worker:
+        ours, theirs = socket.socketpair()
+        with self._lock, ours, theirs:
+            if self._parent is None or self._parent[0].poll() is not None:
+                self.end()
+                control, given = socket.socketpair()
+                with given:
+                    self._parent = self._run(given.fileno(), subprocess.DEVNULL), control
+            socket.send_fds(self._parent[1], [b"+"], [theirs.fileno()])
+            return _Worker(ours.makefile("rb"), ours.makefile("wb"))
+
+    def _spawn(self) -> _Worker:
+        process = self._run(subprocess.PIPE, subprocess.PIPE)
+        assert process.stdout is not None and process.stdin is not None
+        return _Worker(process.stdout, process.stdin, process)
+
+    def _run(self, stdin: int, stdout: int) -> subprocess.Popen[bytes]:
+        environment = {
+            **os.environ,
+            "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path)),
+            # A process that forks must have no threads, and further arenas would count against the cap on memory.
+            "OPENBLAS_NUM_THREADS": "1",
+            "TOKENIZERS_PARALLELISM": "false",
+            "MALLOC_ARENA_MAX": "1",
+        }
+        # In a session of their own, workers get no Ctrl-C: the node finishes its answers with them.
+        quiet = subprocess.DEVNULL
+        return subprocess.Popen(
+            self._command, stdin=stdin, stdout=stdout, stderr=quiet, env=environment, start_new_session=True
+        )
+
+    def end(self) -> None:
+        if self._parent is not None:
+            (process, control), self._parent = self._parent, None
+            control.close()
+            process.kill()
+            process.wait()
+
+
+def _end(workers: Sequence[_Worker], starter: _Starter) -> None:
+    for worker in workers:
+        worker.end()
+    starter.end()

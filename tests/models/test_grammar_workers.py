@@ -1,0 +1,122 @@
+"""Grammars run in processes of their own: one that takes too much ends its own answer, and nothing else."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from dsdpmodels.grammar import OverBudget, _workers, check_grammar
+from dsdpmodels.grammar._workers import BYTES, IDLE, Workers
+from dsdproto.registry import GrammarKind
+from dsdproto.sampling.grammar import GrammarError, GrammarMatcher
+
+END = BYTES - 1
+GREEDY = "a?" * 60_000
+"""The library asks for gigabytes at its first mask, and ends the process that does not get them."""
+EACH_ONCE = 'start: p::0x0\np::_: "" %if is_ones([0:40])\n' + "".join(
+    f' | "a" p::set_bit({bit}) %if bit_clear({bit})\n' for bit in range(40)
+)
+
+
+@pytest.fixture(scope="module")
+def workers() -> Workers:
+    return Workers(None, BYTES, 0.4)
+
+
+def regex(workers: Workers, pattern: str) -> GrammarMatcher:
+    return workers.open(GrammarKind.REGEX, pattern.encode(), (END,))
+
+
+def following(matcher: GrammarMatcher, text: str) -> bytes:
+    return bytes(np.flatnonzero(matcher.allowed(text.encode())[:256]).tolist())
+
+
+@pytest.mark.parametrize(
+    ("kind", "text"), [(GrammarKind.REGEX, GREEDY), (GrammarKind.LARK, EACH_ONCE)], ids=["re", "lark"]
+)
+def test_every_kind_is_tried_with_its_first_mask(kind: GrammarKind, text: str) -> None:
+    with pytest.raises(OverBudget, match=r"0\.4 s of work to read, or more than 96 MiB"):
+        check_grammar(kind, text.encode())
+    check_grammar(GrammarKind.REGEX, b"a+")
+
+
+def test_a_grammar_that_turns_greedy_in_mid_text_ends_alone(workers: Workers) -> None:
+    other = regex(workers, "x[yz]")
+    late = workers.open(GrammarKind.LARK, EACH_ONCE.replace("start:", "start: /[bc]{30}/").encode(), (END,))
+    assert following(late, "b" * 9) == b"bc"
+    with pytest.raises(OverBudget, match="50 ms of work for each token"):
+        late.allowed(b"b" * 30)
+    with pytest.raises(OverBudget):
+        late.allowed(b"b")
+    assert following(other, "x") == b"yz"
+
+
+def test_masks_have_a_budget_on_average(workers: Workers, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each takes a fifth of a second, which one mask may."""
+    matcher, ask, made = regex(workers, "a*"), workers.ask, 0
+    monkeypatch.setattr(workers, "ask", lambda *what: ask(*what)._replace(seconds=0.2))
+    with pytest.raises(OverBudget):
+        while matcher.allowed(b"a" * (made + 1)).any() and made < 99:
+            made += 1
+    assert made == 2
+
+
+def test_memory_is_capped_where_time_is_not() -> None:
+    if not Path("/proc/self/statm").exists():
+        pytest.skip("this system has no cap on memory")
+    with pytest.raises(OverBudget):
+        regex(Workers(None, BYTES, 600.0), GREEDY)
+
+
+def test_workers_are_used_again_and_leave_with_their_matchers(workers: Workers) -> None:
+    matchers = [regex(workers, f"a{{{count}}}b") for count in range(6)]
+    assert len(workers._workers) == 6
+    matchers.clear()
+    idle = list(workers._workers)
+    assert len(idle) == IDLE
+    assert regex(workers, "a{5}b").forced(b"") == [*b"aaaaab", END]
+    assert set(workers._workers) == set(idle)
+
+
+def test_matchers_beyond_the_memory_of_all_take_turns(workers: Workers, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_workers, "ALL_BYTES", 4 * _workers.BARE_BYTES)
+    matchers = {letter: regex(workers, f"x[{letter}z]") for letter in "abcdef"}
+    assert len(workers._workers) <= 4
+    assert [following(matcher, "x") for matcher in matchers.values()] == [b"az", b"bz", b"cz", b"dz", b"ez", b"fz"]
+    with pytest.raises(GrammarError, match="excludes it"):
+        matchers["a"].allowed(b"y")
+    assert following(matchers["a"], "") == b"x"
+
+
+def test_without_fork_each_worker_is_started_and_one_that_was_killed_is_replaced(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(_workers, "FORKS", False)
+    workers = Workers(None, BYTES, 0.4)
+    matcher = regex(workers, "x[yz]")
+    (worker,) = workers._workers
+    assert worker.process is not None
+    worker.process.kill()
+    worker.process.wait()
+    assert following(matcher, "x") == b"yz"
+
+
+def test_a_tokenizer_that_has_gone_is_an_error_of_the_grammar(tmp_path: Path) -> None:
+    with pytest.raises(GrammarError, match="no process can be started"):
+        regex(Workers(tmp_path, BYTES, 0.4), "a")
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+def test_a_forked_program_has_workers_of_its_own() -> None:
+    from dsdpmodels.grammar.heavy import _workers as checking
+
+    check_grammar(GrammarKind.REGEX, b"a")
+    ours = id(checking()._starter._parent)
+    if (child := os.fork()) == 0:
+        os._exit(int(checking()._starter._parent is not None))
+    assert os.waitpid(child, 0)[1] == 0
+    check_grammar(GrammarKind.REGEX, b"b")
+    assert id(checking()._starter._parent) == ours
