@@ -1,9 +1,10 @@
-"""llama.cpp's own tokenizer, out of the library in the package xllamacpp: what a GGUF file means by its keys."""
+"""llama.cpp's own tokenizer and grammars, out of the library in the package xllamacpp."""
 
 from __future__ import annotations
 
 import ctypes
 import importlib.util
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,17 @@ class Params(ctypes.Structure):
     """llama_model_params, which are only handed on: room enough for those of any version."""
 
     _fields_ = [("room", ctypes.c_byte * 512)]
+
+
+class Candidate(ctypes.Structure):
+    _fields_ = [("id", ctypes.c_int32), ("logit", ctypes.c_float), ("p", ctypes.c_float)]
+
+
+class Candidates(ctypes.Structure):
+    _fields_ = [
+        ("data", ctypes.POINTER(Candidate)), ("size", ctypes.c_size_t), ("selected", ctypes.c_int64),
+        ("sorted", ctypes.c_bool),
+    ]  # fmt: skip
 
 
 @ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_char_p, ctypes.c_void_p)
@@ -42,6 +54,12 @@ def _library() -> ctypes.CDLL:
     library.llama_tokenize.argtypes = [
         ctypes.c_void_p, text, number, ctypes.POINTER(number), number, ctypes.c_bool, ctypes.c_bool
     ]  # fmt: skip
+    pointer = ctypes.c_void_p
+    library.llama_sampler_init_grammar.argtypes = [pointer, text, text]
+    library.llama_sampler_init_grammar.restype = pointer
+    library.llama_sampler_free.argtypes = [pointer]
+    library.llama_sampler_accept.argtypes = [pointer, number]
+    library.llama_sampler_apply.argtypes = [pointer, ctypes.POINTER(Candidates)]
     return library
 
 
@@ -68,6 +86,24 @@ class LlamaTokens:
         vocabulary = self._library.llama_model_get_vocab(self._model)
         count = self._library.llama_vocab_n_tokens(vocabulary)
         return [number for number in range(count) if self._library.llama_vocab_is_eog(vocabulary, number)]
+
+    def follows(self, grammar: str, tokens: Sequence[int]) -> int | None:
+        """How many of the tokens llama.cpp's own engine lets pass; None: it does not take the GBNF."""
+        library = self._library
+        vocabulary = library.llama_model_get_vocab(self._model)
+        sampler = library.llama_sampler_init_grammar(vocabulary, grammar.encode(), b"root")
+        if not sampler:
+            return None
+        try:
+            for count, token in enumerate(tokens):
+                one = Candidate(token, 0.0, 0.0)
+                library.llama_sampler_apply(sampler, Candidates(ctypes.pointer(one), 1, -1, False))
+                if one.logit < 0:
+                    return count
+                library.llama_sampler_accept(sampler, token)
+            return len(tokens)
+        finally:
+            library.llama_sampler_free(sampler)
 
     def close(self) -> None:
         self._library.llama_model_free(self._model)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 
 from dsdproto.registry import MAX_GRAMMAR, GrammarKind
 from reference_nodes.http.fields import Fields, checked
 from reference_nodes.http.refusals import invalid
+from reference_nodes.text._gbnf import GbnfError
+from reference_nodes.text._lark import as_lark
 from reference_nodes.text.shapes import Shape, choice_shape, json_shape, regex_shape
 
 FORMATS = ("text", "json_object", "json_schema", "regex", "grammar")
@@ -90,19 +91,9 @@ def _text(value: object, name: str, kind: str) -> Shape | None:
     text = checked(value, str, name) if value is not None else ""
     if not text:
         return None
-    return regex_shape(text, name) if kind == "regex" else Shape(GrammarKind.LARK, _lark(text, name), name)
-
-
-def _lark(text: str, name: str) -> str:
-    """llama.cpp's GBNF in Lark, which is taken as well."""
     if len(text) > MAX_GRAMMAR:
         raise invalid(name, f"has {len(text)} characters; at most {MAX_GRAMMAR} are taken.")
     try:
-        from llguidance.gbnf_to_lark import any_to_lark
-
-        translate: Callable[[str], str] = any_to_lark
-        return translate(text)
-    except ImportError as error:
-        raise invalid(name, "is not taken: llguidance is not installed on this node.", "unsupported_value") from error
-    except Exception as error:  # the library raises bare Exception
-        raise invalid(name, f"is no grammar in GBNF: {error}.") from error
+        return regex_shape(text, name) if kind == "regex" else Shape(GrammarKind.LARK, as_lark(text), name)
+    except GbnfError as error:
+        raise invalid(name, f"is not taken as GBNF: {error}.") from error

@@ -7,7 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from dsdproto.registry import GrammarKind
+from dsdproto.registry import MAX_GRAMMAR, GrammarKind
+from reference_nodes.text.errors import RequestError
 from reference_nodes.text.shapes import Shape, json_shape, quoted
 
 BEGIN, END = "<tool_call>", "</tool_call>"
@@ -51,10 +52,15 @@ def manner_of(template: str) -> Manner:
 
 def shapes_of_tools(tools: Sequence[Mapping[str, Any]], wanted: Wanted) -> Iterator[Shape]:
     """The arguments of each tool that may be called. Raises RequestError."""
+    size = 0
     for number, tool in enumerate(tools):
         if wanted.only in (None, _name(tool)):
             lenient = _name(tool) not in wanted.strict
-            yield json_shape(_bound(tool, wanted), f"tools[{number}].function.parameters", lenient)
+            shape = json_shape(_bound(tool, wanted), f"tools[{number}].function.parameters", lenient)
+            if (size := size + len(shape.text)) > MAX_GRAMMAR:
+                text = f"`tools` is not taken: the first {number + 1} have more than {MAX_GRAMMAR} bytes as a grammar."
+                raise RequestError(text, param="tools", code="invalid_value")
+            yield shape
 
 
 def shape_of_calls(

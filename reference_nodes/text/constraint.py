@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+import time
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache
-from itertools import islice
-from typing import Any
+from itertools import islice, takewhile
+from typing import Any, TypeVar
 
-from dsdpmodels.grammar import check_grammar, reason_of
+from dsdpmodels.grammar import OverBudget, check_grammar, reason_of
 from dsdproto.registry import GrammarKind
 from dsdproto.sampling.grammar import GrammarError
 from dsdproto.wire.parameters import Parameters
@@ -18,9 +19,11 @@ from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.keywords import schemas_in
 from reference_nodes.text.request import Request
-from reference_nodes.text.shapes import Shape, behind_thought
+from reference_nodes.text.shapes import STRICT, Shape, behind_thought
 from reference_nodes.text.thoughts import is_thinking
 from reference_nodes.text.vocabulary import Vocabulary
+
+Part = TypeVar("Part")
 
 
 def parameters_of(request: Request, target: Target, prompt: Sequence[int]) -> Parameters:
@@ -70,22 +73,32 @@ def _engine(target: Target, param: str) -> str:
 
 SHARED = ("$defs", "definitions", "x-guidance")
 """Keywords of a whole schema that its parts need too."""
-MOST_TRIED = 60
-"""Parts of a schema that are held to be at fault; each takes some milliseconds."""
+UNKEPT = ("Unimplemented keys", "Unknown format")
+"""How the engine begins to say that it does not know a keyword."""
+MOST_TRIED, SEARCH_SECONDS = 60, 0.5
+"""Parts that are held to be at fault, and for how long: most take a millisecond, but any may take its whole budget."""
 _check = lru_cache(maxsize=64)(check_grammar)
 """Remembers what is right."""
 
 
 def _refusal(request: Request, shape: Shape, error: GrammarError) -> RequestError:
     """Names the field at fault: of several tools, the one whose schema is refused by itself."""
-    for part in shapes_of_tools(request.tools, request.calls) if shape.param == "tools" else ():
+    for part in _some(shapes_of_tools(request.tools, request.calls)) if shape.param == "tools" else ():
         try:
             _check(part.kind, part.text.encode())
         except GrammarError as found:
             shape, error = part, found
             break
-    text = f"`{shape.param}` is not taken: {error}{_place(shape, str(error))}."
+    place = "" if isinstance(error, OverBudget) else _place(shape, str(error))
+    unkept = str(error).startswith(UNKEPT)
+    advice = f' With `"{STRICT}": false` at the top of the schema it is left out of account.' if unkept else ""
+    text = f"`{shape.param}` is not taken: {error}{place}.{advice}"
     return RequestError(text, param=shape.param, code="invalid_value")
+
+
+def _some(parts: Iterable[Part]) -> Iterator[Part]:
+    end = time.monotonic() + SEARCH_SECONDS
+    return takewhile(lambda _: time.monotonic() < end, parts)
 
 
 def _place(shape: Shape, fault: str) -> str:
@@ -94,7 +107,7 @@ def _place(shape: Shape, fault: str) -> str:
     if not isinstance(whole, dict) or reason_of(whole):
         return ""
     shared = {keyword: whole[keyword] for keyword in SHARED if keyword in whole}
-    for place, schema in islice(schemas_in(whole), MOST_TRIED):
+    for place, schema in _some(islice(schemas_in(whole), MOST_TRIED)):
         try:
             check_grammar(shape.kind, json.dumps({**shared, **schema}).encode())
         except GrammarError as error:

@@ -6,30 +6,26 @@ What results may be closer than what was given, so that some right answers canno
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Mapping
 from typing import Any
 
-from reference_nodes.text.keywords import schemas_in
+from reference_nodes.text._formats import FORMATS, HOST_LENGTH, PYDANTIC, STANDARD, UUID, ZOD_DURATION
+from reference_nodes.text._patterns import ANY, Unkept, literal, translated
+from reference_nodes.text.keywords import resolve, schemas_in
 from reference_nodes.text.one_of import part_options
 
-YEAR, MONTH31, MONTH30 = "[1-9][0-9]{3}", "(0[13578]|1[02])", "(0[469]|11)"
-LEAP = "([1-9][0-9](0[48]|[2468][048]|[13579][26])|([2468][048]|[13579][26])00)"
-DAYS = f"{MONTH31}-(0[1-9]|[12][0-9]|3[01])|{MONTH30}-(0[1-9]|[12][0-9]|30)|02-(0[1-9]|1[0-9]|2[0-8])"
-DATE = f"({YEAR}-({DAYS})|{LEAP}-02-29)"
-HOUR = "([01][0-9]|2[0-3]):[0-5][0-9]"
-TIME = rf"{HOUR}:[0-5][0-9](\.[0-9]{{1,6}})?(Z|[+-]{HOUR})"
-INNER = "[a-zA-Z0-9-]"
-LABEL = f"[a-zA-Z0-9]({INNER}{{0,2}}[a-zA-Z0-9]|{INNER}([a-zA-Z0-9]{INNER}|-[a-zA-Z0-9]){INNER}{{0,58}}[a-zA-Z0-9])?"
-FORMATS = {"date": DATE, "date-time": f"{DATE}T{TIME}", "time": TIME, "hostname": rf"{LABEL}(\.{LABEL})*"}
-"""Patterns where the engine's own takes days that no calendar has, seconds that no clock shows, and the like."""
-HOST_LENGTH = 253
-TERM = re.compile(r"\\.|\[\^?\]?(?:\\.|[^\]\\])*\]", re.DOTALL)
-"""Of a pattern: a letter behind a backslash, or a class of letters."""
-MARK = "\ufeff"
-"""A blank in JavaScript, whose patterns schemas have, and none to the engine."""
 NUMBERS = {"minimum": math.inf, "exclusiveMinimum": math.inf, "maximum": -math.inf, "exclusiveMaximum": -math.inf}
 """Bounds, and where to go from each to be inside."""
+WIDEST = int(math.nextafter(1 << 63, 0))
+"""The engine writes the digits of a bound from an integer of 64 bits."""
+COUNTS = tuple(f"{end}{what}" for end in ("min", "max") for what in ("Length", "Items", "Properties"))
+KINDS: dict[str, tuple[type, str]] = {
+    **dict.fromkeys(COUNTS, (int, "a whole number")),
+    **dict.fromkeys(("required", "enum", "allOf", "anyOf", "oneOf"), (list, "an array")),
+    **dict.fromkeys(("properties", "patternProperties"), (dict, "an object")),
+    **dict.fromkeys(("pattern", "format"), (str, "a string")),
+}
+"""What the value of a keyword is, where something here reads it."""
 
 
 def made_exact(asked: dict[str, Any], given: Mapping[str, Any], lenient: bool) -> str:
@@ -37,21 +33,37 @@ def made_exact(asked: dict[str, Any], given: Mapping[str, Any], lenient: bool) -
 
     :param lenient: what else would be refused is left out of account, but for numbers that would come out as others.
     """
-    for place, schema in list(schemas_in(asked)):
-        fault = _numbers(schema) or ("" if lenient else _count(schema))
-        if fault:
+    schemas = list(schemas_in(asked))
+    for place, schema in schemas:
+        if fault := _kinds(schema, lenient):
             return f"{fault} (at {place})"
-        if isinstance(schema.get("pattern"), str):
-            schema["pattern"] = TERM.sub(_term, schema["pattern"])
-        _format(schema)
-    return "" if lenient else part_options(asked, given)
+    if not lenient and (fault := part_options(asked, given)):
+        return fault
+    for _, schema in schemas:
+        _names(schema, asked)
+    for place, schema in schemas:
+        if fault := _numbers(schema) or _strings(schema, lenient) or ("" if lenient else _count(schema)):
+            return f"{fault} (at {place})"
+    return ""
+
+
+def _kinds(schema: dict[str, Any], lenient: bool) -> str:
+    for keyword in [keyword for keyword in schema if keyword in KINDS]:
+        kind, called = KINDS[keyword]
+        if type(schema[keyword]) is not kind:
+            if not lenient:
+                return f"`{keyword}` must be {called}"
+            del schema[keyword]
+    return ""
 
 
 def _numbers(schema: dict[str, Any]) -> str:
     """The engine reads numbers as binary64, which has not all integers beyond 2^53."""
     for keyword, inside in NUMBERS.items():
         bound = schema.get(keyword)
-        if isinstance(bound, int) and math.isfinite(near := _near(bound)) and near != bound:
+        if isinstance(bound, int | float) and abs(bound) > WIDEST and (bound < 0) == (inside > 0):
+            schema[keyword] = WIDEST if bound > 0 else -WIDEST
+        elif isinstance(bound, int) and math.isfinite(near := _near(bound)) and near != bound:
             beyond = near > bound if inside < 0 else near < bound
             schema[keyword] = int(math.nextafter(near, inside) if beyond else near)
     for keyword in ("const", "enum"):
@@ -65,7 +77,7 @@ def _near(number: int) -> float:
     try:
         return float(number)
     except OverflowError:
-        return math.copysign(math.inf, number)
+        return math.inf if number > 0 else -math.inf
 
 
 def _strange(value: Any) -> int | None:
@@ -86,23 +98,83 @@ def _count(schema: Mapping[str, Any]) -> str:
     return f"`minProperties` can ask for {named + 1} here, one more than `required` names"
 
 
-def _term(found: re.Match[str]) -> str:
-    """The same without the blank that the engine does not know as one."""
-    term = found[0]
-    if term == r"\S" or (term[0] == "[" and (r"\s" if term[1] == "^" else r"\S") in term and r"\s\S" not in term):
-        return f"[{term}--{MARK}]"
-    return term
+def _strings(schema: dict[str, Any], lenient: bool) -> str:
+    """Patterns in the engine's syntax, and formats as patterns."""
+    own = schema.pop("pattern", None)
+    patterns = []
+    try:
+        if own is not None and (own, schema.get("format")) != (ZOD_DURATION, "duration"):
+            patterns = translated(own)
+    except Unkept as error:
+        if not lenient:
+            return f"`pattern` has {error}"
+    if pattern := _format(schema, described=own is not None):
+        patterns.append(f"^({pattern})$")
+    if patterns:
+        schema["pattern"], *more = patterns
+        if more:
+            schema["allOf"] = [*schema.get("allOf", []), *({"pattern": pattern} for pattern in more)]
+    try:
+        if "patternProperties" in schema:
+            schema["patternProperties"] = _keys(schema["patternProperties"])
+    except Unkept as error:
+        if not lenient:
+            return f"a pattern of `patternProperties` has {error}"
+        del schema["patternProperties"]
+        schema.pop("additionalProperties", None)
+    return ""
 
 
-def _format(schema: dict[str, Any]) -> None:
+def _keys(patterns: Mapping[str, Any]) -> dict[str, Any]:
+    found = {}
+    for pattern, values in patterns.items():
+        first, *more = translated(pattern)
+        if more or first in found:
+            raise Unkept("look-around" if more else "the same meaning as another one")
+        found[first] = values
+    return found
+
+
+def _format(schema: dict[str, Any], described: bool) -> str:
+    """Take out a format that the engine is not to see; the pattern that stands for it, or an empty string.
+
+    :param described: the schema has a pattern of its own, which is how zod says what its own formats mean.
+    """
     name = schema.get("format")
-    pattern = FORMATS.get(name) if isinstance(name, str) else None
-    if pattern is None:
+    if name in FORMATS:
+        if name == "hostname":
+            schema["maxLength"] = min(schema.get("maxLength", HOST_LENGTH), HOST_LENGTH)
+        return FORMATS[schema.pop("format")]
+    if name is None or name in STANDARD:
+        return ""
+    if described or "allOf" in schema:
+        del schema["format"]
+    elif name in PYDANTIC:
+        return PYDANTIC[schema.pop("format")]
+    return ""
+
+
+def _names(schema: dict[str, Any], document: Mapping[str, Any]) -> None:
+    """``propertyNames`` as dictionaries and records have it, said with ``patternProperties``."""
+    names = schema.get("propertyNames")
+    if isinstance(names, dict) and names.keys() == {"$ref"}:
+        names = resolve(names["$ref"], document)
+    if not (names is True or isinstance(names, dict)):
         return
-    del schema["format"]
-    if name == "hostname":
-        schema["maxLength"] = min(schema.get("maxLength", HOST_LENGTH), HOST_LENGTH)
-    if "pattern" in schema:
-        schema["allOf"] = [*schema.get("allOf", []), {"pattern": f"^({pattern})$"}]
-    else:
-        schema["pattern"] = f"^({pattern})$"
+    asked = {} if names is True else {key: value for key, value in names.items() if (key, value) != ("type", "string")}
+    if not asked:
+        del schema["propertyNames"]
+    elif not schema.keys() & {"properties", "patternProperties"} and (pattern := _pattern_of(asked)):
+        del schema["propertyNames"]
+        schema["patternProperties"] = {pattern: schema.get("additionalProperties", True)}
+        schema["additionalProperties"] = False
+
+
+def _pattern_of(names: Mapping[str, Any]) -> str:
+    """That says the same as a schema of strings with one demand; empty: there is none."""
+    words = [names["const"]] if "const" in names else names.get("enum")
+    if len(names) == 1 and words and all(isinstance(word, str) for word in words):
+        return f"^({'|'.join(map(literal, words))})$"
+    if names.keys() <= {"minLength", "maxLength"}:
+        return f"^{ANY}{{{names.get('minLength', 0)},{names.get('maxLength', '')}}}$"
+    return f"^{UUID}$" if names == {"format": "uuid"} else names.get("pattern", "") if len(names) == 1 else ""

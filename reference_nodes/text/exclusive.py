@@ -6,7 +6,7 @@ It looks for a proof. Where it finds none, they may still exclude each other. No
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from itertools import permutations
+from itertools import permutations, takewhile
 from typing import Any, TypeAlias
 
 from reference_nodes.text.keywords import resolve
@@ -18,6 +18,8 @@ BOUNDS = {"string": "Length", "array": "Items", "object": "Properties"}
 """How the keywords end that bound a size."""
 STEPS = 20_000
 """Schemas looked at, for all proofs about a document."""
+WORDS = 16
+"""Values of an ``enum``, or names of properties, that count as one step."""
 DEPTH = 12
 """Levels of properties and items, which may go round in a circle."""
 
@@ -31,6 +33,11 @@ class Exclusion:
 
     def __init__(self, steps: int = STEPS) -> None:
         self._left = steps
+
+    def spend(self, steps: int) -> bool:
+        """Count work; whether it may be done."""
+        self._left -= steps
+        return self._left > 0
 
     def overlap(self, asked: Sequence[Placed], given: Sequence[Placed]) -> tuple[int, int] | None:
         """Numbers of two schemas such that an answer to the first may fit the second too. None: there are none.
@@ -49,10 +56,10 @@ class Exclusion:
 
     def _never(self, kind: str, parts: Parts, depth: int) -> bool:
         """Whether no value of that kind fits all parts."""
-        self._left -= len(parts)
-        if self._left <= 0:
-            return False
         schemas = [schema for schema, _ in parts]
+        listed = sum(len(_list(schema, "enum")) + len(_list(schema, "required")) for schema in schemas)
+        if not self.spend(len(parts) + listed // WORDS):
+            return False
         if not all(_may_be(kind, schema) for schema in schemas) or _no_room(kind, schemas):
             return True
         words = [some for some in map(words_of, schemas) if some is not None]
@@ -60,7 +67,8 @@ class Exclusion:
             left = set(words[0]).intersection(*words[1:])
             if not any(found == kind and _within(kind, value, schemas) for found, value in left):
                 return True
-        if any(self.impossible(inner, depth + 1) for inner in _needed(kind, parts)):
+        needed = takewhile(lambda inner: self.spend(len(inner) // WORDS), _needed(kind, parts))
+        if any(self.impossible(inner, depth + 1) for inner in needed):
             return True
         return self._no_option(kind, parts, depth)
 
@@ -187,7 +195,8 @@ def _item(schema: Mapping[str, Any], place: int) -> Any:
 
 def tag_of(options: Sequence[Any]) -> str | None:
     """A property that has other words in each object, as unions of classes have it."""
-    given = [option.get("properties") if isinstance(option, Mapping) else None for option in options]
+    objects = [isinstance(option, Mapping) and _may_be("object", option) for option in options]
+    given = [option.get("properties") if may_be else None for option, may_be in zip(options, objects)]
     named = [properties for properties in given if isinstance(properties, Mapping)]
     if not named or len(named) < len(given):
         return None

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from typing import Any
+from urllib.parse import unquote
 
 NAMED = ("properties", "patternProperties", "$defs", "definitions")
 LISTED = ("anyOf", "oneOf", "allOf", "prefixItems", "items")
-INNER = ("items", "additionalProperties", "not", "if", "then", "else", "contains", "propertyNames")
+INNER = ("items", "additionalItems", "additionalProperties", "not", "if", "then", "else", "contains", "propertyNames")
 """Keywords that hold schemas: by name, in a list, one. ``items`` had a list in earlier drafts."""
 
 
@@ -18,7 +19,7 @@ def schemas_in(schema: Any, place: str = "#") -> Iterator[tuple[str, dict[str, A
     for keyword, value in schema.items():
         inner: list[tuple[str, Any]] = []
         if keyword in NAMED and isinstance(value, dict):
-            inner = [(f"/{escaped(name)}", item) for name, item in value.items()]
+            inner = [(f"/{escaped(name).replace('%', '%25')}", item) for name, item in value.items()]
         elif keyword in LISTED and isinstance(value, list):
             inner = [(f"/{number}", item) for number, item in enumerate(value)]
         elif keyword in INNER:
@@ -37,11 +38,11 @@ def resolve(reference: Any, document: Any) -> Any:
     if not isinstance(reference, str) or not (reference == "#" or reference.startswith("#/")):
         return None
     node = document
-    for step in reference.split("/")[1:]:
+    for step in unquote(reference).split("/")[1:]:
         name = step.replace("~1", "/").replace("~0", "~")
         if isinstance(node, Mapping):
             node = node.get(name)
-        elif isinstance(node, list) and name.isdecimal() and int(name) < len(node):
+        elif isinstance(node, list) and name.isdecimal() and len(name) < 10 and int(name) < len(node):
             node = node[int(name)]
         else:
             return None

@@ -9,11 +9,14 @@ import json
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from hashlib import sha256
 from typing import Any
 
 from dsdpmodels.grammar import lays_over
-from dsdproto.registry import GrammarKind
+from dsdproto.registry import MAX_GRAMMAR, GrammarKind
 from reference_nodes.errors import UsageError
+from reference_nodes.text._nesting import deeper_than
+from reference_nodes.text._references import gathered
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.exact import made_exact
 from reference_nodes.text.keywords import INNER, LISTED, NAMED
@@ -22,14 +25,20 @@ ESCAPES, CONTROL = r"nrbtf\"", re.compile(r"\\u00[01]|\x7f")
 """What may follow a backslash, unless the schema itself needs more. Else a property could be written as `\\u0061`, and
 would not have to fit what the schema says of `a`."""
 SPACING = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
-NOTES = frozenset(
-    ("title", "description", "examples", "default", "$comment", "deprecated", "readOnly", "writeOnly", "x-guidance")
-)
+STRICT = "x-strict"
+"""``false`` at the top of a schema says what ``strict: false`` does, for doors that have no such field."""
+MOST_BYTES, DEEPEST = 4 * MAX_GRAMMAR, 100
+"""Of a schema with all its notes."""
+NOTES = frozenset((
+    "title", "description", "examples", "default", "$comment", "deprecated", "readOnly", "writeOnly", "x-guidance",
+    "components", STRICT,
+))  # fmt: skip
 """Keywords that demand nothing. What a prompt says about them is another matter."""
 OPENING = ("additionalProperties", "patternProperties", "unevaluatedProperties", "minProperties")
 """Keywords that say something of properties without a name."""
-LITERAL = re.compile(r'"(?:\\.|[^"\\])*"|/(?:\\.|[^/\\\n])+/|//[^\n]*|#[^\n]*|\bstart\b')
-"""In a Lark grammar: what may hold any letters, and the name of its first rule."""
+LITERAL = re.compile(r'"(?:\\.|[^"\\])*+"?|//[^\n]*|/(?:\\.|[^/\\\n])*+/?|#[^\n]*|(?<![\w-])start(?![\w-])')
+"""In a Lark grammar: what may hold any letters, and the name of its first rule. What is not closed matches too, or the
+search would begin anew at each of its quotes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,13 +72,32 @@ def schema_text(schema: Mapping[str, Any] | bool, param: str, lenient: bool = Fa
     """A schema as the engine gets it. Raises :class:`RequestError` for one that it would keep only nearly."""
     if isinstance(schema, bool):
         return json.dumps(schema)
-    asked = _plain(schema, not lays_over(schema))
-    if fault := made_exact(asked, schema, lenient):
-        raise RequestError(f"`{param}` is not taken: {fault}.", param=param, code="invalid_value")
+    lenient = lenient or schema.get(STRICT) is False
+    given = _measured(dict(schema), param)
+    asked = _plain(given, not lays_over(given))
+    if fault := made_exact(asked, given, lenient):
+        raise _not_taken(param, fault)
     guidance = {**SPACING, "coerce_one_of": True, **({"lenient": True} if lenient else {})}
     if not CONTROL.search(json.dumps(asked, ensure_ascii=False)):
         guidance["json_allowed_escapes"] = ESCAPES
     return json.dumps({**asked, "x-guidance": guidance}, ensure_ascii=False)
+
+
+def _measured(schema: Mapping[str, Any], param: str) -> dict[str, Any]:
+    """A copy with its references gathered, of a schema that is within the limits. Raises :class:`RequestError`."""
+    if deeper_than(schema, DEEPEST):
+        raise _not_taken(param, f"it is nested more than {DEEPEST} levels deep; put parts of it into `$defs`")
+    try:
+        size = len(json.dumps(schema, ensure_ascii=False).encode())
+    except UnicodeEncodeError as error:
+        raise _not_taken(param, f"it holds half a character, {error.object[error.start]!a}") from error
+    if size > MOST_BYTES or (found := gathered(schema, MOST_BYTES)) is None:
+        raise _not_taken(param, f"it has more than {MOST_BYTES} bytes")
+    return found
+
+
+def _not_taken(param: str, fault: str) -> RequestError:
+    return RequestError(f"`{param}` is not taken: {fault}.", param=param, code="invalid_value")
 
 
 def _plain(schema: Any, close: bool) -> Any:
@@ -101,7 +129,8 @@ def regex_shape(pattern: str, param: str) -> Shape:
 
 
 def choice_shape(words: Sequence[str], param: str) -> Shape:
-    return Shape(GrammarKind.LARK, f"start: {' | '.join(map(quoted, words))}\n", param)
+    # As one lexeme: the engine's parser takes no more than 2,000 alternatives.
+    return Shape(GrammarKind.LARK, f"start: CHOICE\nCHOICE: {' | '.join(map(quoted, words))}\n", param)
 
 
 def quoted(text: str) -> str:
@@ -115,13 +144,18 @@ def behind_thought(shape: Shape, begun: bool) -> Shape:
     :param begun: the prompt ends with the mark that begins a thought; else the model may leave it out.
     """
     thought = r"/(.|\n)*<\/think>/" if begun else r"/<think>(.|\n)*<\/think>/"
+    own = "dsdp_"
+    if own in shape.text:  # The names of the rules that are added must be none of the grammar's own.
+        own += f"{sha256(shape.text.encode()).hexdigest()[:16]}_"
     if shape.kind == GrammarKind.LARK:
-        answer = LITERAL.sub(lambda found: "answer" if found[0] == "start" else found[0], shape.text)
+        answer = LITERAL.sub(lambda found: f"{own}answer" if found[0] == "start" else found[0], shape.text)
     elif shape.kind == GrammarKind.JSON_SCHEMA:
-        answer = f"answer: %json {shape.text}\n"
+        answer = f"{own}answer: %json {shape.text}\n"
     else:
         pattern = re.sub(r"\\.|/|\n", lambda found: {"/": r"\/", "\n": r"\n"}.get(found[0], found[0]), shape.text)
-        answer = f"answer: /{pattern}/\n"
-    first = "thought" if begun else "thought?"
-    begin = f"start: {first} answer\nthought: _thought /\\n{{0,2}}/\n_thought[lazy]: {thought}\n"
+        answer = f"{own}answer: /{pattern}/\n"
+    begin = (
+        f"start: {own}thought{'' if begun else '?'} {own}answer\n"
+        f"{own}thought: {own}marked /\\n{{0,2}}/\n{own}marked[lazy]: {thought}\n"
+    )
     return replace(shape, kind=GrammarKind.LARK, text=begin + answer)

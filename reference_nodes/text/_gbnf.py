@@ -1,0 +1,186 @@
+"""Reads GBNF, the grammars of llama.cpp. No I/O.
+
+It takes all that llama.cpp does but for the names of tokens, and a little more: underscores in names, a rule over
+several lines, and any punctuation behind a backslash.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import TypeAlias
+
+DEEPEST = 100
+"""Levels of groups and repetitions."""
+MOST_TIMES = 100_000
+LAST = 0x10FFFF
+BLANKS = re.compile(r"(?:[ \t\r\n]|#[^\r\n]*+)*+")
+NAME = re.compile(r"[A-Za-z0-9_-]++")
+HEAD = re.compile(r"([A-Za-z0-9_-]++)[ \t]*+::=")
+COUNT = re.compile(r"\{\s*+([0-9]{1,18})\s*+(?:(,)\s*+([0-9]{1,18})?\s*+)?\}")
+LETTER = re.compile(r"\\x([0-9a-fA-F]{2})|\\u([0-9a-fA-F]{4})|\\U([0-9a-fA-F]{8})|\\([tnr]|[^a-zA-Z0-9])|([^\\])")
+ESCAPES = {"t": "\t", "n": "\n", "r": "\r"}
+TIMES: dict[str, tuple[int, int | None]] = {"*": (0, None), "+": (1, None), "?": (0, 1)}
+
+
+class GbnfError(ValueError):
+    """A grammar that is not taken; the text says why, and where."""
+
+
+@dataclass(frozen=True, slots=True)
+class Text:
+    """These letters, one after the other."""
+
+    letters: str
+
+
+@dataclass(frozen=True, slots=True)
+class Letters:
+    """One letter out of ranges of code points, both ends included."""
+
+    ranges: tuple[tuple[int, int], ...]
+    negated: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Rule:
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class Sequence:
+    parts: tuple[Expression, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    parts: tuple[Expression, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Repeat:
+    part: Expression
+    least: int
+    most: int | None
+
+
+Expression: TypeAlias = Text | Letters | Rule | Sequence | Choice | Repeat
+
+
+def read_gbnf(text: str) -> dict[str, Expression]:
+    """The rules by name; of two with one name the later counts, as in llama.cpp. Raises :class:`GbnfError`."""
+    return _Reader(text).rules()
+
+
+class _Reader:
+    """Its methods give an expression together with its height, which later steps follow by recursion."""
+
+    def __init__(self, text: str) -> None:
+        self._text, self._at = text, 0
+
+    def rules(self) -> dict[str, Expression]:
+        found = {}
+        while self._next():
+            if not (head := self._take(HEAD)):
+                raise self._fault("a rule, `name ::= ...`, is expected")
+            found[head[1]], _ = self._choice(0)
+        return found
+
+    def _choice(self, depth: int) -> tuple[Expression, int]:
+        options: list[list[Expression]] = [[]]
+        highest = 0
+        while (sign := self._next()) not in ("", ")") and not HEAD.match(self._text, self._at):
+            if sign == "|":
+                self._at += 1
+                options.append([])
+                continue
+            item, height = self._item(depth)
+            while height <= DEEPEST and (times := self._times()):
+                item, height = Repeat(item, *times), height + 1
+            if height > DEEPEST:
+                raise self._fault(f"it is nested more than {DEEPEST} levels deep")
+            options[-1].append(item)
+            highest = max(highest, height)
+        parts = tuple(items[0] if len(items) == 1 else Sequence(tuple(items)) for items in options)
+        return parts[0] if len(parts) == 1 else Choice(parts), highest + 1
+
+    def _item(self, depth: int) -> tuple[Expression, int]:
+        if name := self._take(NAME):
+            return Rule(name[0]), 0
+        if self._skip("."):
+            return Letters(((0, LAST),)), 0
+        if self._skip('"'):
+            return self._string(), 0
+        if self._skip("["):
+            return self._class(), 0
+        if depth >= DEEPEST:
+            raise self._fault(f"it is nested more than {DEEPEST} levels deep")
+        if self._skip("("):
+            group = self._choice(depth + 1)
+            if not self._skip(")"):
+                raise self._fault("`)` is expected")
+            return group
+        if self._next() in ("<", "!"):
+            raise self._fault("a grammar cannot name tokens here; write their text in quotes")
+        raise self._fault("a name, a string, a class or a group is expected")
+
+    def _string(self) -> Text:
+        letters = []
+        while not self._skip('"'):
+            letter = self._letter('`"`')
+            if letter > LAST or 0xD800 <= letter <= 0xDFFF:
+                raise self._fault(f"U+{letter:X} is no character")
+            letters.append(chr(letter))
+        return Text("".join(letters))
+
+    def _class(self) -> Letters:
+        negated, ranges = self._skip("^"), []
+        while not self._skip("]"):
+            first = last = self._letter("`]`")
+            if not self._text.startswith("-]", self._at) and self._skip("-"):
+                last = self._letter("`]`")
+            # Halves of characters stand in no text, and the engine takes no range that ends with one.
+            ranges += [(first, min(last, 0xD7FF)), (max(first, 0xE000), min(last, LAST))]
+        if not (kept := tuple((first, last) for first, last in ranges if first <= last)):
+            raise self._fault("the class has no letter")
+        return Letters(kept, negated)
+
+    def _letter(self, end: str) -> int:
+        if not (found := self._take(LETTER)):
+            raise self._fault(f"{end} is expected" if self._at == len(self._text) else "the escape is not known")
+        digits = found[1] or found[2] or found[3]
+        return int(digits, 16) if digits else ord(found[5] or ESCAPES.get(found[4], found[4]))
+
+    def _times(self) -> tuple[int, int | None] | None:
+        if (sign := self._next()) in TIMES:
+            self._at += 1
+            return TIMES[sign]
+        if sign != "{":
+            return None
+        if not (count := self._take(COUNT)):
+            raise self._fault("a count such as `{2}`, `{2,}` or `{2,5}` is expected")
+        least = int(count[1])
+        most = int(count[3]) if count[3] else None if count[2] else least
+        if not least <= (least if most is None else most) <= MOST_TIMES:
+            raise self._fault(f"a count goes from its least to its most, and up to {MOST_TIMES}")
+        return least, most
+
+    def _next(self) -> str:
+        """The next sign behind blanks and comments, which is not taken; empty at the end."""
+        self._take(BLANKS)
+        return self._text[self._at : self._at + 1]
+
+    def _skip(self, sign: str) -> bool:
+        there = self._text.startswith(sign, self._at)
+        self._at += there
+        return there
+
+    def _take(self, pattern: re.Pattern[str]) -> re.Match[str] | None:
+        if found := pattern.match(self._text, self._at):
+            self._at = found.end()
+        return found
+
+    def _fault(self, what: str) -> GbnfError:
+        line = self._text.count("\n", 0, self._at) + 1
+        rest = self._text[self._at : self._at + 20].partition("\n")[0]
+        return GbnfError(f"{what}, in line {line} " + (f"before {rest!r}" if rest else "at its end"))

@@ -1,0 +1,40 @@
+"""References of a schema that point elsewhere than at its definitions, as those of OpenAPI do. No I/O."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from typing import Any
+from urllib.parse import quote, unquote
+
+from reference_nodes.text.keywords import escaped, resolve, schemas_in
+
+USUAL = re.compile(r"#(/(\$defs|definitions)/[^/]*)?")
+
+
+def gathered(schema: Mapping[str, Any], most: int) -> dict[str, Any] | None:
+    """A copy that has in ``$defs`` whatever the schema refers to in other places; None: over ``most`` characters.
+
+    Nothing would look at a schema below an unknown keyword, and one inside of another schema may be rewritten there.
+    """
+    whole, more = json.loads(json.dumps(schema)), dict[str, Any]()
+    left = [whole]
+    while left:
+        for _, part in schemas_in(left.pop()):
+            reference = part.get("$ref")
+            target = resolve(reference, schema)
+            if not isinstance(reference, str) or not isinstance(target, Mapping | bool) or USUAL.fullmatch(reference):
+                continue
+            name = unquote(reference)
+            if name not in more:
+                text = json.dumps(target)
+                if (most := most - len(text)) < 0:
+                    return None
+                more[name] = json.loads(text)
+                left.append(more[name])
+            part["$ref"] = f"#/$defs/{quote(escaped(name))}"
+    if more:
+        known = whole.get("$defs")
+        whole["$defs"] = {**(known if isinstance(known, dict) else {}), **more}
+    return whole

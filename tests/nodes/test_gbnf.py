@@ -1,0 +1,174 @@
+"""GBNF means here what it means in llama.cpp, whose own grammar engine is the judge."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from llguidance import LLMatcher, LLTokenizer
+
+from dsdpmodels.grammar._matcher import build
+from dsdproto.registry import GrammarKind
+from reference_nodes.text._gbnf import GbnfError
+from reference_nodes.text._lark import as_lark
+from tests.llama_tokens import LlamaTokens
+from tests.tiny_gguf import write_gguf
+
+END = 257
+"""Of the tiny vocabulary, in which every other token here is the byte of its number."""
+BYTES = LLTokenizer("byte")
+LETTERS = 'ab.-]^&"\\/ \nжé😀'
+SPELLED = dict(zip('\n"\\]-^é😀', (r"\n", r"\"", r"\\", r"\]", r"\x2d", r"\x5e", r"\u00e9", r"\U0001F600")))
+NAMES = ("root", "start", "A", "a", "a-b")
+
+
+@pytest.fixture(scope="module")
+def llama(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LlamaTokens]:
+    found = LlamaTokens(write_gguf(tmp_path_factory.mktemp("gbnf") / "tiny.gguf"))
+    yield found
+    found.close()
+
+
+def compiled(grammar: str) -> LLMatcher:
+    return build(BYTES, GrammarKind.LARK, as_lark(grammar).encode())
+
+
+def ours(matcher: LLMatcher, text: str) -> tuple[bool, bool]:
+    """Whether an answer may begin with the text, and whether it may be all of one."""
+    place, data = matcher.deep_copy(), list(text.encode())
+    begins = place.try_consume_tokens(data) == len(data)
+    return begins, begins and place.is_accepting()
+
+
+def theirs(llama: LlamaTokens, grammar: str, text: str) -> tuple[bool, bool]:
+    data = text.encode()
+    count = llama.follows(grammar, [*data, END])
+    assert count is not None, "llama.cpp takes the grammar"
+    return count >= len(data), count > len(data)
+
+
+def random_grammar(chance: random.Random) -> str:
+    """Each rule's first way refers to later rules alone, so that every beginning of a text leads to an end."""
+    names = NAMES[: chance.randint(1, len(NAMES))]
+
+    def letter() -> str:
+        found = chance.choice(LETTERS[: chance.choice((3, 3, len(LETTERS)))])
+        return SPELLED.get(found, found)
+
+    def item(known: tuple[str, ...], depth: int) -> str:
+        kind = chance.choice(("text", "text", "class", "class", "any", "rule", "rule", "group"))
+        if kind == "rule" and known:
+            found = chance.choice(known)
+        elif kind == "group" and depth < 2:
+            found = f"({' | '.join(sequence(known, depth + 1) for _ in range(chance.randint(1, 3)))})"
+        elif kind == "class":
+            members = [chance.choice((letter(), letter(), "a-z", r"\u0400-\u04FF", " -/")) for _ in range(2)]
+            found = f"[{chance.choice(('', '', '^'))}{''.join(members)}]"
+        else:
+            found = "." if kind == "any" else f'"{"".join(letter() for _ in range(chance.randint(1, 3)))}"'
+        if depth:  # llama.cpp keeps every way to read a text, and repetitions within repetitions have millions.
+            return found + chance.choice(("", "", "?"))
+        return found + chance.choice(("", "", "", "", "*", "+", "?", "{2}", "{0,2}", "{1,}", "{ 2, 3 }", "{0}"))
+
+    def sequence(known: tuple[str, ...], depth: int) -> str:
+        return " ".join(item(known, depth) for _ in range(chance.choice((0, 1, 2, 2, 3, 3)))) or '""'
+
+    rules = []
+    for number, name in enumerate(names):
+        ways = [sequence(names[number + 1 :], 0)]
+        for _ in range(chance.choice((0, 0, 1, 2))):
+            ways.append(f'"{letter()}" {chance.choice((name, f"{name}?", sequence(names, 0)))}')
+        rules.append(f"{name} ::= {' | '.join(ways)}{chance.choice(('', ' # start: a'))}")
+    return chance.choice(("\n", "\r\n", "\n\n")).join(rules)
+
+
+def hold_against(llama: LlamaTokens, seeds: range) -> None:
+    compared = 0
+    for seed in seeds:
+        chance = random.Random(seed)
+        grammar = random_grammar(chance)
+        if llama.follows(grammar, ()) is None:
+            continue  # It has no repetition of what may be empty.
+        matcher, compared = compiled(grammar), compared + 1
+        for _ in range(3):
+            text = ""
+            for _ in range(6):
+                said = {letter: theirs(llama, grammar, text + letter) for letter in ("", *LETTERS)}
+                for letter, right in said.items():
+                    assert ours(matcher, text + letter) == right, f"seed {seed}: {text + letter!r} in\n{grammar}"
+                if not (onward := [letter for letter, (begins, _) in said.items() if letter and begins]):
+                    break
+                text += chance.choice(onward[: chance.choice((3, len(onward)))])
+    assert compared > len(seeds) // 2
+
+
+def test_random_grammars_have_the_texts_that_they_have_in_llama_cpp(llama: LlamaTokens) -> None:
+    hold_against(llama, range(60))
+
+
+@pytest.mark.campaign
+def test_many_random_grammars_have_the_texts_that_they_have_in_llama_cpp(llama: LlamaTokens) -> None:
+    hold_against(llama, range(60, 5000))
+
+
+@pytest.mark.parametrize(
+    ("grammar", "text"),
+    [
+        ('root ::= name "." ext\nname ::= [a-z.]+\next ::= "txt" | "md"', "a.txt"),
+        ('root ::= (num "=" num "\\n")+\nnum ::= [0-9]+ ws | "(" num ")" ws\nws ::= [ \\t\\n]*', "1=(1)\n"),
+        ('root ::= "A: " .*', "A: x\ny"),
+        (r"root ::= [\u0400-\u04FF]+ [+-] [a-]", "жук--"),
+        ('root ::= ("a"+)? "b" "c"+?', "ab"),
+        ('root ::= start\nstart ::= "\\[" a A\na ::= "x"\nA ::= "y"\nA ::= "z"', "[xz"),
+        ('root ::= [^\\n] root | ""', "long " * 100),
+        ('root ::= "a" ws "b"\nws ::= ([ \\t\\n] ws)?', f"a{' ' * 300}b"),
+        ("root ::= [\\x00-\\U0010FFFF] [^\\uD800-\\uE000]", "😀😀"),
+    ],
+)
+def test_texts_that_a_greedy_lexer_would_miss(llama: LlamaTokens, grammar: str, text: str) -> None:
+    assert ours(compiled(grammar), text) == theirs(llama, grammar, text) == (True, True)
+
+
+def test_what_version_0_3_0_took_beyond_llama_cpp_is_taken() -> None:
+    grammar = 'root ::= sum_of\n  | "\\."\nsum_of ::= sum_of "+" [0-9] | [0-9]'
+    assert [ours(compiled(grammar), text)[1] for text in ("1+2+3", ".", "+")] == [True, True, False]
+    assert as_lark('  start: "a"') == '  start: "a"'
+
+
+@pytest.mark.parametrize(
+    ("grammar", "words"),
+    [
+        ('a ::= "x"', "`root` is missing"),
+        ("root ::= b", "`b` is missing"),
+        ('root ::= "a" root', "`root` never ends"),
+        ('root ::= "a"\nb ::= <[7]>', "cannot name tokens.*line 2 before '<\\[7\\]>'"),
+        ('root ::= "a', '`"` is expected, in line 1 at its end'),
+        ('root ::= ("a"', r"`\)` is expected"),
+        (r"root ::= [\q]", "escape is not known"),
+        (r'root ::= "\uD800"', r"U\+D800 is no character"),
+        ("root ::= []", "no letter"),
+        ('root ::= "a"{3,2}', "least to its most"),
+        ("root ::= " + "(" * 5000, "100 levels"),
+        ('root ::= "a"' + "?" * 5000, "100 levels"),
+        (f'root ::= "(" root ")" | "{"a" * 60_000}"', "more than 131072 characters"),
+    ],
+    ids=lambda value: value[:30],
+)
+def test_what_is_not_taken_is_named(grammar: str, words: str) -> None:
+    with pytest.raises(GbnfError, match=words):
+        as_lark(grammar)
+
+
+PIECES = st.sampled_from([*'"[]()|*+?{},.^-\\#<\n a0ж', " ::= ", "root", r"\x4", r"\u00e9", '"a"', "[a-z]", "{1,2}"])
+
+
+@settings(max_examples=300, deadline=None, derandomize=True)
+@given(pieces=st.lists(PIECES, max_size=12))
+def test_any_text_is_a_grammar_for_the_engine_or_refused(pieces: list[str]) -> None:
+    try:
+        compiled("root ::= " + "".join(pieces))
+    except GbnfError as error:
+        assert "line" in str(error) or "rule" in str(error)

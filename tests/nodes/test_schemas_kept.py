@@ -1,0 +1,251 @@
+"""Whatever a compiled schema lets through validates, with jsonschema as the judge; and generators' schemas compile."""
+
+from __future__ import annotations
+
+import json
+import random
+import re
+import uuid
+import warnings
+from collections import Counter
+from fractions import Fraction
+from pathlib import Path
+from typing import Any, Literal
+
+import pydantic
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from dsdproto.sampling.grammar import GrammarError
+from reference_nodes.text._formats import ZOD_DURATION
+from reference_nodes.text._patterns import Unkept, translated
+from reference_nodes.text.errors import RequestError
+from reference_nodes.text.exact import COUNTS
+from reference_nodes.text.shapes import schema_text
+from tests.test_grammars import Tongue, is_right, takes, tongue
+
+__all__ = ["tongue"]
+
+KINDS = ("null", "boolean", "integer", "number", "string", "array", "object")
+VALUES = (None, True, 0, 1, -7, 2.5, "", "a", "ab", "a;b|c", "-", "é", "a..b", " ", [], [1], ["a", "a"], {}, {"k": "a"},
+          {"k": "b", "a": 1}, {"a": "x"}, {"ab": None}, 2**63, 1e30)  # fmt: skip
+BOUNDS = (-(2**63), -3.4e38, -7, -0.5, 0, 0.1, 1, 2.5, 100, 2**53 + 1, 2**63 - 1, 2**64 - 1, 1.7976931348623157e308)
+ATOMS = ("a", "b", r"\.", "-", r"\-", "]", "{", r"\<", "é", ".", r"\d", r"\w", r"\s", r"\S", "[ab]", "[^a]", "[^|&&;]",
+         "[+--]", "[a~~b]", "[[:a]", r"[a[\]]", "[^]]", r"[\d.-]", r"[^\s]", r"[^\S]", r"\x2f", "(a|b;)",
+         "(?:ab)")  # fmt: skip
+AHEAD = ("(?!-)", "(?!ab)", r"(?!.*\.\.)", "(?!.*b)", r"(?!\s*$)", "(?!^[-+.]*$)", "(?=.{1,3}$)", "(?=.*a)", "(?=a|b)")
+
+
+def random_pattern(chance: random.Random) -> str:
+    repeats = ("", "", "*", "+", "?", "{2}", "{1,2}", "+?")
+    body = "".join(chance.choice(ATOMS) + chance.choice(repeats) for _ in range(chance.randint(1, 3)))
+    begin = chance.choice(("", "^", "^", "^" + chance.choice(AHEAD), "^" + "".join(chance.sample(AHEAD, 2))))
+    return begin + body + chance.choice(("", "$", "$", "$|^b$"))
+
+
+def random_schema(chance: random.Random, depth: int = 0) -> Any:
+    def inner() -> Any:
+        return random_schema(chance, depth + 1)
+
+    def tagged(word: str) -> dict[str, Any]:
+        more = chance.choice(({}, {"type": "object"}, {"required": ["k"]}, {"type": ["object", "null"]}))
+        return {"properties": {"k": {"const": word}, "a": inner()}, **more}
+
+    plain = {
+        "type": lambda: chance.choice((chance.choice(KINDS), chance.sample(KINDS, 2))),
+        "enum": lambda: chance.sample(VALUES, 3),
+        "pattern": lambda: random_pattern(chance),
+        "multipleOf": lambda: chance.choice((2, 5, 0.5)),
+        "required": lambda: chance.sample(("a", "k", "ab"), chance.randint(1, 2)),
+        **dict.fromkeys(("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum"), lambda: chance.choice(BOUNDS)),
+        **dict.fromkeys(COUNTS, lambda: chance.randint(0, 2)),
+    }
+    names = ({"enum": ["a", "k"]}, {"maxLength": 1}, {"type": "string"}, {"pattern": "^a"}, True)
+    nested = {
+        "properties": lambda: {name: inner() for name in chance.sample(("a", "k", "ab"), 2)},
+        "patternProperties": lambda: {chance.choice(("^a", "b$", "^[^|&&;]+$")): inner()},
+        "propertyNames": lambda: chance.choice(names),
+        "prefixItems": lambda: [inner()],
+        "oneOf": lambda: chance.choice(([inner(), inner()], [tagged("a"), tagged("b")])),
+        "$ref": lambda: chance.choice(("#/$defs/d", "#/components/schemas/A%20B", "#/components/schemas/A B/anyOf/0")),
+        **dict.fromkeys(("items", "additionalProperties"), inner),
+        **dict.fromkeys(("anyOf", "allOf"), lambda: [inner(), inner()]),
+    }
+    if depth and chance.random() < 0.1:
+        return chance.random() < 0.7
+    schema = {"type": chance.choice(KINDS)} if chance.random() < 0.5 else {}
+    for _ in range(chance.randint(1, 3)):
+        makers = nested if depth < 2 and chance.random() < 0.5 else plain
+        keyword = chance.choice(list(makers))
+        schema[keyword] = makers[keyword]()
+    if not depth:
+        far = {"anyOf": [{"oneOf": [random_schema(chance, 2), random_schema(chance, 2)]}]}
+        schema |= {"$defs": {"d": random_schema(chance, 2)}, "components": {"schemas": {"A B": far}}}
+    return schema
+
+
+def hold_against(tongue: Tongue, seeds: range, make: Any = random_schema) -> None:
+    counts = Counter[str]()
+    for seed in seeds:
+        schema = make(random.Random(seed))
+        try:
+            matcher = tongue.near(schema_text(schema, "schema"))
+            texts = [tongue.wander(matcher, 3 * seed + walk, most=40) for walk in range(3)]
+        except (RequestError, GrammarError):
+            continue
+        near = [json.dumps(value, ensure_ascii=False) for value in VALUES]
+        texts += [text for text in near if takes(tongue, matcher, text)]
+        for text in filter(None, texts):
+            counts["texts"] += 1
+            with warnings.catch_warnings(action="ignore", category=FutureWarning):  # of `&&` in a class
+                assert is_right(text, schema), f"seed {seed}: {text} does not fit {json.dumps(schema)}"
+        counts["schemas"] += 1
+    assert counts["schemas"] > len(seeds) // 2 and counts["texts"] > 2 * len(seeds)
+
+
+def random_string(chance: random.Random) -> dict[str, Any]:
+    return {"type": "string", "pattern": random_pattern(chance)}
+
+
+@pytest.mark.parametrize("make", [random_schema, random_string])
+def test_what_random_schemas_let_through_validates(tongue: Tongue, make: Any) -> None:
+    hold_against(tongue, range(150), make)
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("make", [random_schema, random_string])
+def test_what_many_random_schemas_let_through_validates(tongue: Tongue, make: Any) -> None:
+    hold_against(tongue, range(150, 20_000), make)
+
+
+def allows(tongue: Tongue, schema: Any, *values: Any) -> list[Any]:
+    matcher = tongue.near(schema_text(schema, "schema"))
+    return [value for value in values if takes(tongue, matcher, json.dumps(value, ensure_ascii=False))]
+
+
+def test_one_of_objects_is_nothing_but_objects(tongue: Tongue) -> None:
+    schema = {"oneOf": [{"properties": {"kind": {"const": word}}, "required": ["kind"]} for word in ("cat", "dog")]}
+    assert allows(tongue, schema, "x", None, {"kind": "dog"}) == [{"kind": "dog"}]
+
+
+def test_references_into_other_keywords_are_followed(tongue: Tongue) -> None:
+    def placed(inner: Any) -> dict[str, Any]:
+        return {"$ref": "#/components/schemas/A", "components": {"schemas": {"A": inner}}}
+
+    with pytest.raises(RequestError, match=r"`oneOf`.*components~1schemas~1A"):
+        schema_text(placed({"oneOf": [{"type": "integer"}, {"type": "number"}]}), "schema")
+    date = {"type": "string", "format": "date"}
+    tree = placed({"type": "array", "items": {"anyOf": [{"$ref": "#/components/schemas/A"}, date]}})
+    assert allows(tongue, tree, [["2024-02-29"]], [["2023-02-29"]]) == [[["2024-02-29"]]]
+
+
+def test_a_union_may_refer_to_itself_and_leave_its_tag_out(tongue: Tongue) -> None:
+    union = {"oneOf": [{"$ref": "#/$defs/leaf"}, {"$ref": "#/$defs/node"}]}
+    kinds = {"leaf": {"properties": {"k": {"const": 0}}}, "node": {"properties": {"k": {"const": 1}, "more": union}}}
+    right = {"k": 1, "more": {"k": 0}}
+    assert allows(tongue, {**union, "$defs": kinds}, right, {"k": 1, "more": {}}) == [right]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "good", "bad"),
+    [
+        ("^[^|&&;]+$", ["a"], ["a;b|c", "&"]),
+        ("^[a-z[\\]]+$", ["a[]"], ["A"]),
+        ("^[[:alpha:]]$", [":]"], ["b"]),
+        ("^[^]{2}$", ["a\n"], ["a"]),
+        ("^[^]]$", ["a"], ["]", "a]"]),
+        (r"^a{b\<\/$", ["a{b</"], ["ab"]),
+        (r"^.\ud83d\ude00$", ["a😀"], ["\r😀"]),
+        (r"(?i)^[\w-.]\Z", ["-", "."], ["+"]),
+        ("^(?!-)[a-z-]+$", ["a-"], ["-a"]),
+        (r"^(?!\.)(?!.*\.\.)[a-z.]+@x$", ["a.b@x"], [".a@x", "a..b@x"]),
+        (r"^(?!^[-+.]*$)[+-]?0*\d*\.?\d*$", ["-1.5", ".5"], ["", "-."]),
+        (r"^(?=.*\d)(?=.*[A-Z]).{3,}$", ["aB1"], ["ab1", "aBc", "B1"]),
+    ],
+)
+def test_patterns_are_those_of_javascript(tongue: Tongue, pattern: str, good: list[str], bad: list[str]) -> None:
+    assert allows(tongue, {"type": "string", "pattern": pattern}, *good, *bad) == good
+
+
+@pytest.mark.parametrize(
+    ("keywords", "words"),
+    [
+        ({"pattern": "a(?<!b)"}, r"`pattern` has look-around, `\(\?<!`"),
+        ({"pattern": "^(?!a|bc)"}, "`pattern` has look-around"),
+        ({"pattern": r"\ba"}, "a word's border"),
+        ({"pattern": r"(a)\1"}, "a back-reference"),
+        ({"patternProperties": {"^(?!a)": {}}, "additionalProperties": False}, "`patternProperties` has look-around"),
+        ({"format": "hostname", "maxLength": "9"}, "`maxLength` must be a whole number"),
+        ({"oneOf": [{"properties": {"k": {"const": k}}, "required": True} for k in (1, 2)]}, "`required` must be"),
+    ],
+)
+def test_what_cannot_be_kept_is_refused_unless_the_schema_is_not_strict(
+    tongue: Tongue, keywords: dict[str, Any], words: str
+) -> None:
+    with pytest.raises(RequestError, match=words):
+        schema_text(keywords, "schema")
+    assert schema_text(keywords, "schema", lenient=True) == schema_text({**keywords, "x-strict": False}, "schema")
+    assert allows(tongue, {**keywords, "x-strict": False}, "a", {"k": 1}) == ["a", {"k": 1}]
+
+
+def test_schemas_are_measured_before_they_are_read() -> None:
+    deep: Any = {}
+    for _ in range(101):
+        deep = {"items": deep}
+    nested: Any = {"const": "a" * 20_000}
+    for _ in range(40):
+        nested = {"items": nested}
+    copies = {"x": nested, "anyOf": [{"$ref": "#/x" + "/items" * depth} for depth in range(40)]}
+    for schema, words in (
+        (deep, "100 levels"),
+        ({"description": "a" * 600_000}, "more than 524288 bytes"),
+        (copies, "more than 524288 bytes"),
+        ({"const": "\ud800"}, r"half a character, '\\ud800'"),
+    ):
+        with pytest.raises(RequestError, match=words):
+            schema_text(schema, "schema")
+
+
+@settings(max_examples=300, deadline=None, derandomize=True)
+@given(pieces=st.lists(st.sampled_from([*"[]^-\\(){}|$*.,1au\n", "(?=", "(?!", r"\ud83d", r"\s", r"\p{"]), max_size=9))
+def test_any_text_is_translated_as_a_pattern_or_refused(pieces: list[str]) -> None:
+    try:
+        assert all(isinstance(pattern, str) for pattern in translated("".join(pieces)))
+    except Unkept as error:
+        assert re.match("look-around|a class|a back-reference", str(error))
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        Path, pydantic.UUID1, pydantic.UUID4, pydantic.SecretStr, bytes, pydantic.Base64Bytes, pydantic.Base64UrlBytes,
+        pydantic.IPvAnyAddress, Fraction, dict[Literal["a", "b"], bool], dict[uuid.UUID, None],
+        pydantic.conint(ge=-(2**63), le=2**63 - 1), pydantic.conint(ge=0, le=2**64 - 1),
+    ],
+    ids=str,
+)  # fmt: skip
+def test_pydantic_takes_the_answers_to_its_schemas(tongue: Tongue, kind: Any) -> None:
+    adapter: Any = pydantic.TypeAdapter(kind)
+    matcher = tongue.near(schema_text(adapter.json_schema(), "schema"))
+    texts = [text for seed in range(6) if (text := tongue.wander(matcher, seed))]
+    assert texts
+    for text in texts:
+        adapter.validate_json(text)
+
+
+@pytest.mark.parametrize(
+    ("schema", "good", "bad"),
+    [
+        ({"type": "number", "minimum": -3.4028234663852886e38, "maximum": 3.4028234663852886e38}, -2.5, 4 * 10**38),
+        ({"type": "number", "maximum": 1.7976931348623157e308}, 7, "a"),
+        ({"type": "string", "format": "starts_with", "pattern": r"^a\..*"}, "a.b", "ab"),
+        ({"type": "string", "format": "ends_with", "allOf": [{"pattern": "^a"}, {"pattern": "b$"}]}, "a b", "a"),
+        ({"type": "string", "format": "duration", "pattern": ZOD_DURATION}, "P1DT2H", "P"),
+        ({"type": "string", "format": "hostname", "pattern": r"^(?=.{1,253}\.?$)[a-z.]+$"}, "a.b", "a..b"),
+        ({"propertyNames": {"type": "string"}, "additionalProperties": {"const": 1}}, {"a": 1}, {"a": 2}),
+        ({"type": "object", "propertyNames": {"type": "string", "pattern": "^x-"}}, {"x-a": 1}, {"a": 1}),
+    ],
+)  # fmt: skip
+def test_what_zod_writes_is_kept(tongue: Tongue, schema: dict[str, Any], good: Any, bad: Any) -> None:
+    assert allows(tongue, schema, good, bad) == [good]
