@@ -187,6 +187,6 @@ def test_what_is_far_too_long_is_not_read_to_its_end(tmp_path: Path) -> None:
     text._tokenizer = Watched()
     with pytest.raises(TooLong, match="over 100 tokens"):
         text.encode_chat([{"role": "user", "content": "the é" * 2000}], most=100)
-    assert read == [800]
+    assert len(read) == 1 and read[0] <= 800
     # Letters alone do not say it: the end of a long word may be one token.
     assert len(text.encode_chat([{"role": "user", "content": "the" * 40}], most=100)) <= 100

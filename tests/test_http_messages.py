@@ -187,13 +187,13 @@ def test_a_conversation_of_claude_code() -> None:
             {"id": "2", "type": "function", "function": {"name": "weather", "arguments": {}}},
         ]},
         {"role": "tool", "tool_call_id": "1", "name": "weather", "content": "rain\n[image]"},
-        {"role": "tool", "tool_call_id": "2", "name": "weather", "content": ""},
+        {"role": "tool", "tool_call_id": "2", "name": "weather", "content": "Error:"},
         {"role": "user", "content": "d"},
     ]  # fmt: skip
     assert [tool["function"]["name"] for tool in found.tools] == ["weather"] and found.one_call
     assert found.tools[0]["function"]["parameters"] == WEATHER["input_schema"]
     assert (found.max_tokens, found.sampling.top_k, found.variables["reasoning_effort"]) == (32000, 5, "high")
-    assert found.ignored == ("tools[1]:web_search_20250305",)
+    assert found.ignored == ("messages[2].content[0]:image", "tools[1]:web_search_20250305")
 
 
 def test_speakers_take_turns() -> None:

@@ -135,7 +135,7 @@ def test_what_ollama_takes_for_granted() -> None:
 @pytest.mark.parametrize(
     ("fields", "param"),
     [
-        ({"messages": None}, "messages"),
+        ({"messages": "hello"}, "messages"),
         ({"messages": [HELLO | {"images": ["x"]}]}, "messages[0].images"),
         ({"messages": [{"role": "robot"}]}, "messages[0].role"),
         ({"options": {"num_predict": "x"}}, "options.num_predict"),

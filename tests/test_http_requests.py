@@ -46,7 +46,7 @@ def test_a_whole_request() -> None:
             "temperature": 0.5,
             "top_p": 1,
             "top_k": 4,
-            "seed": -1,
+            "seed": -2,
             "stop": ["x", "y", "x"],
             "stream": True,
             "stream_options": {"include_usage": True},
@@ -60,7 +60,7 @@ def test_a_whole_request() -> None:
     assert [message["role"] for message in found.messages] == ["system", "user", "assistant", "user"]
     assert found.messages[1]["content"] == "one\ntwo"
     assert found.sampling == SamplingParameters.from_floats(0.5, 4, 1.0)
-    assert (found.max_tokens, found.seed, found.stop) == (7, (1 << 64) - 1, ("x", "y"))
+    assert (found.max_tokens, found.seed, found.stop) == (7, (1 << 64) - 2, ("x", "y"))
     assert (found.stream, found.include_usage, found.drafts, found.quorum) == (True, True, False, True)
     assert found.cache_salt == "mine" and chat().cache_salt is None
 

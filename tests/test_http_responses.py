@@ -151,7 +151,8 @@ def test_a_conversation_of_codex() -> None:
     assert found.messages[4]["name"] == "sky.weather"
     assert [tool["function"]["name"] for tool in found.tools] == ["weather", "sky.weather"]
     assert (found.max_tokens, found.one_call, found.variables["reasoning_effort"]) == (7, True, "medium")
-    assert found.ignored == ("input[10]:web_search_call", "tools[2]:custom", "tools[3]:web_search")
+    left_out = ("input[7]:input_image", "input[10]:web_search_call", "tools[2]:custom", "tools[3]:web_search")
+    assert found.ignored == left_out
 
 
 def test_only_allowed_tools_are_shown() -> None:

@@ -53,32 +53,37 @@ def _short(its: str) -> str:
 
 def in_turns(messages: Sequence[Message]) -> list[Message]:
     """Neighbours of one role are one message, and the first to speak is the user."""
-    told: list[Message] = []
+    turns: list[list[Message]] = []
     for message in messages:
-        role, last = message["role"], told[-1] if told else None
+        role, last = message["role"], turns[-1][-1] if turns else None
         if last and role == last["role"] != "tool" and not last.get("tool_calls"):
-            told[-1] = {**last, **message, "content": _joined(last["content"], message["content"])}
+            turns[-1].append(message)
             continue
         if role == "assistant" and (last is None or last["role"] == "system"):
-            told.append({"role": "user", "content": ""})
-        told.append(message)
-    return told
+            turns.append([{"role": "user", "content": ""}])
+        turns.append([message])
+    return [turn[0] if len(turn) == 1 else _merged(turn) for turn in turns]
+
+
+def _merged(turn: Sequence[Message]) -> Message:
+    fields = {key: value for message in turn for key, value in message.items()}
+    return {**fields, "content": _joined(*(message["content"] for message in turn))}
 
 
 def without_system(messages: Sequence[Message]) -> list[Message]:
     """What the system says stands at the beginning of what the user says next."""
     told: list[Message] = []
-    said = ""
+    said: list[str] = []
     for message in messages:
         if message["role"] == "system":
-            said = _joined(said, message["content"])
+            said += filter(None, [message["content"]])
         elif said and message["role"] == "user":
-            told.append({**message, "content": _joined(said, message["content"])})
-            said = ""
+            told.append({**message, "content": _joined(*said, message["content"])})
+            said = []
         else:
             told.append(message)
     if said:
-        told.append({"role": "user", "content": said})
+        told.append({"role": "user", "content": _joined(*said)})
     return in_turns(told) if told != list(messages) else told
 
 
@@ -99,5 +104,5 @@ def spelled(messages: Sequence[Message]) -> list[Message]:
     return in_turns(told)
 
 
-def _joined(first: str, second: str) -> str:
-    return f"{first}\n\n{second}" if first and second else first or second
+def _joined(*texts: str) -> str:
+    return "\n\n".join(filter(None, texts))

@@ -114,9 +114,10 @@ class Text:
 
     def check_length(self, text: str, most: int) -> None:
         """Raise TooLong for a text that has far more than `most` tokens, after reading about as many."""
-        if len(text) <= max(most, PIECE):
+        letters = min(8 * most, PIECE)
+        if len(text) <= letters:
             return
-        counts = accumulate(len(encoded(self._tokenizer, whole(piece)).ids) for piece in _pieces(text))
+        counts = accumulate(len(encoded(self._tokenizer, whole(piece)).ids) for piece in _pieces(text, letters))
         if any(count > most + most // 8 for count in counts):
             raise TooLong(most)
 
@@ -153,7 +154,7 @@ class Text:
         """
         text, marked = self._render(messages, tools, variables)
         encode = self._apart.encode if marked else partial(self.encode, begin=False)
-        return sum(len(encode(piece)) for piece in _pieces(text))
+        return sum(len(encode(piece)) for piece in _pieces(text, PIECE))
 
     def _render(
         self,
@@ -261,12 +262,12 @@ class Text:
         return ControlTokens(self._tokenizer, self._control)
 
 
-def _pieces(text: str) -> Iterator[str]:
-    """A text in pieces of at most `PIECE` characters, cut before a space where there is one: tokens begin there."""
+def _pieces(text: str, most: int) -> Iterator[str]:
+    """A text in pieces of at most `most` characters, cut before a space where there is one: tokens begin there."""
     at = 0
-    while len(text) - at > PIECE:
-        space = text.rfind(" ", at + PIECE // 2, at + PIECE)
-        end = space if space >= 0 else at + PIECE
+    while len(text) - at > most:
+        space = text.rfind(" ", at + most // 2, at + most)
+        end = space if space >= 0 else at + most
         yield text[at:end]
         at = end
     yield text[at:]

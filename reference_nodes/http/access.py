@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import ipaddress
 import secrets
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
@@ -33,8 +33,8 @@ class Access:
 
     def check(self, headers: Mapping[str, str]) -> None:
         """Whether a request may use the API. ``headers``: names in lower case. Raises :class:`ApiError`."""
-        given = key_of(headers)
-        if _same(given, self.api_key) or _same(given, self.page_key):
+        given = _keys(headers)
+        if _among(given, self.api_key) or _among(given, self.page_key):
             return
         if self.api_key is not None:
             what = "The API key is wrong" if given else "This server needs an API key"
@@ -43,17 +43,21 @@ class Access:
 
     def check_change(self, headers: Mapping[str, str]) -> None:
         """Whether a request may change the cluster. Raises :class:`ApiError`."""
-        if not _same(key_of(headers), self.page_key):
+        if not _among(_keys(headers), self.page_key):
             text = "This changes the cluster: open the page with the whole address that this node printed, key and all."
             raise ApiError(403, text, code="page_key_needed")
 
 
 def key_of(headers: Mapping[str, str]) -> str:
     """The key that a request brings, or an empty string."""
+    return next(iter(_keys(headers)), "")
+
+
+def _keys(headers: Mapping[str, str]) -> list[str]:
+    """Clients that know two ways to send a key may fill the other one with a placeholder."""
     scheme, _, key = headers.get("authorization", "").partition(" ")
-    if scheme.lower() == "bearer":
-        return key.strip()
-    return headers.get("x-api-key") or headers.get("api-key") or ""
+    given = (key.strip() if scheme.lower() == "bearer" else "", headers.get("x-api-key"), headers.get("api-key"))
+    return [key for key in given if key]
 
 
 def check_place(headers: Mapping[str, str]) -> None:
@@ -91,5 +95,5 @@ def _by_address(host: str) -> bool:
     return True
 
 
-def _same(given: str, key: str | None) -> bool:
-    return key is not None and secrets.compare_digest(given.encode(), key.encode())
+def _among(given: Sequence[str], key: str | None) -> bool:
+    return key is not None and any(secrets.compare_digest(each.encode(), key.encode()) for each in given)

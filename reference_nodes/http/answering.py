@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 from typing import Any
 from urllib.parse import quote
 
@@ -12,6 +14,7 @@ import trio
 from starlette.requests import Request as Http
 from starlette.types import Receive, Scope, Send
 
+from dsdproto.registry import ErrorCode
 from reference_nodes.http.api import Api, Writer
 from reference_nodes.http.exchange import ClientGone, Sender, answer_to, read_body, while_connected
 from reference_nodes.http.fields import read_json
@@ -23,6 +26,7 @@ from reference_nodes.http.several import answer_several
 from reference_nodes.http.sorting import Sorter
 from reference_nodes.http.tools import Call, CallReader
 from reference_nodes.sessions import NoLeader, SessionFailed
+from reference_nodes.text._lanes import in_lane, lane_for
 from reference_nodes.text.answer import Answer, Item, Said, open_answer
 from reference_nodes.text.calls import Wanted
 from reference_nodes.text.catalogue import Target
@@ -34,6 +38,8 @@ from reference_nodes.text.vocabulary import Vocabulary
 
 Likely = Callable[[Sequence[Judged], Vocabulary], dict[str, Any]]
 SHORT_BYTES = 1 << 15
+HUGE_BYTES, HUGE_OBJECTS, HUGE_AT_ONCE = 1 << 20, 1 << 14, 2
+"""Bodies beyond either size take tens of megabytes once they are read, so an address serves only so many at once."""
 IGNORED = b"dsdp-ignored"
 """Header of an answer with the names of fields that were left out."""
 MOST_NAMED = 1000
@@ -52,6 +58,7 @@ class Answering:
 
     def __init__(self, service: Service, api: Callable[[], Api]) -> None:
         self._service, self._api = service, api
+        self._huge = trio.Semaphore(HUGE_AT_ONCE)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         api, sender = self._api(), Sender(send)
@@ -68,27 +75,32 @@ class Answering:
         try:
             self._service.access.check(Http(scope).headers)
             body = await read_body(Http(scope, receive))
-            # Reading much would keep the node from its other work, and so would telling schemas apart.
-            long = len(body) > SHORT_BYTES or b'"oneOf"' in body
-            request = await trio.to_thread.run_sync(_read, api, body) if long else _read(api, body)
-            target = await self._service.catalogue.find(request.model)
         except ClientGone:
             return
-        except (ApiError, RequestError) as error:
-            await refuse(not_asked(error) if isinstance(error, RequestError) else error)
+        except ApiError as error:
+            await refuse(error)
             return
+
+        async def answer_or_say_why() -> None:
+            huge = len(body) > HUGE_BYTES or body.count(b"{") > HUGE_OBJECTS
+            async with self._huge if huge else nullcontext():
+                if error := await fault_of(partial(self._serve, api, body, sender)):
+                    await refuse(error)
+
+        await while_connected(receive, answer_or_say_why)
+
+    async def _serve(self, api: Api, body: bytes, sender: Sender) -> None:
+        # Reading much would keep the node from its other work, and so would telling schemas apart.
+        read, schemas = partial(_read, api, body), b'"oneOf"' in body or b'"$ref"' in body
+        request = await in_lane(lane_for(len(body), schemas), read) if schemas or len(body) > SHORT_BYTES else read()
+        target = await self._service.catalogue.find(request.model)
         if request.tools and not (target.vocabulary.takes_tools or request.calls.demanded):
             # Some programs bring tools to every chat. The model may answer without, and cannot otherwise.
             request = replace(request, tools=(), calls=Wanted(), ignored=(*request.ignored, "tools"))
         if request.ignored:
-            names = ", ".join(quote(name[:32], safe="", errors="replace") for name in request.ignored)
-            sender.headers.append((IGNORED, names[:MOST_NAMED].encode()))
-
-        async def answer_or_say_why() -> None:
-            if error := await fault_of(partial(self.answer, api, request, target, sender)):
-                await refuse(api.named(error))
-
-        await while_connected(receive, answer_or_say_why)
+            sender.headers.append((IGNORED, _listed(request.ignored)))
+        if error := await fault_of(partial(self.answer, api, request, target, sender)):
+            raise api.named(error)
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         """Have the cluster say something."""
@@ -103,12 +115,23 @@ class Answering:
                 sender.headers.append(header)
             try:
                 await api.write(answer, request, sender)
+            except SessionFailed as error:
+                if error.failure.code != ErrorCode.GRAMMAR_INVALID:
+                    raise
+                field = "tools" if request.shape is None else request.shape.param
+                raise invalid(field, f"cannot be followed: {error.failure.text}.") from error
             finally:
                 self._service.metrics.ended(answer)
 
 
 def _read(api: Api, body: bytes) -> Request:
     return api.read(read_json(body))
+
+
+def _listed(names: Iterable[str]) -> bytes:
+    """The value of :data:`IGNORED`, cut between two names."""
+    text = ", ".join(quote(name[:64], safe="", errors="replace") or '""' for name in islice(names, MOST_NAMED))
+    return (text if len(text) <= MOST_NAMED else f"{text[: MOST_NAMED - 3].rpartition(', ')[0]}, ...").encode()
 
 
 async def write_chat(answer: Answer, request: Request, sender: Sender) -> None:

@@ -27,7 +27,7 @@ from reference_nodes.http.fetching import Fetching
 from reference_nodes.http.health import Health
 from reference_nodes.http.inviting import Inviting
 from reference_nodes.http.live import Looking
-from reference_nodes.http.messages import Counting, Messages
+from reference_nodes.http.messages import Counted, Counting, Messages
 from reference_nodes.http.ollama import Ollama, OllamaAnswering, OllamaPrompt, model_routes
 from reference_nodes.http.refusals import ApiError, not_asked
 from reference_nodes.http.requests import read_chat, read_completion
@@ -55,7 +55,7 @@ def make_app(service: Service) -> Starlette:
             Route("/v1/completions", Answering(service, COMPLETION), methods=["POST"]),
             Route("/v1/responses", Answering(service, Responses), methods=["POST"]),
             Route("/v1/messages", Answering(service, Messages), methods=["POST"]),
-            Route("/v1/messages/count_tokens", Counting(service, Messages), methods=["POST"]),
+            Route("/v1/messages/count_tokens", Counting(service, Counted), methods=["POST"]),
             Route("/api/chat", OllamaAnswering(service, Ollama), methods=["POST"]),
             Route("/api/generate", OllamaAnswering(service, OllamaPrompt), methods=["POST"]),
             *model_routes(service),
@@ -114,7 +114,10 @@ async def _refuse(http: Http, error: Exception) -> Response:
 
 async def _broken(http: Http, error: Exception) -> Response:
     """A bug; the server logs it."""
-    return _answer_to(http, ApiError(500, "This server has a bug; its log says more.", code="internal"))
+    response = _answer_to(http, ApiError(500, "This server has a bug; its log says more.", code="internal"))
+    if http.app.state.service.options.api_key is not None:
+        response.headers["Access-Control-Allow-Origin"] = "*"  # This answer does not pass the middleware for CORS.
+    return response
 
 
 async def _not_here(http: Http, error: Exception) -> Response:
@@ -167,6 +170,7 @@ def _entry(service: Service, target: Target) -> dict[str, Any]:
         "created": service.started,
         "owned_by": "dsdp",
         "type": "model",
+        "lifecycle": "active",
         "display_name": target.name,
         "created_at": datetime.fromtimestamp(service.started, UTC).isoformat(),
         **known,

@@ -9,10 +9,13 @@ from collections.abc import Mapping, Sequence
 from typing import Any, TypeVar
 
 from reference_nodes.http.refusals import ApiError, invalid
+from reference_nodes.text._nesting import deeper_than
 
 Value = TypeVar("Value")
 MAX_VALUES = 1 << 18
 """Commas in a body: as many as the longest stream has tokens. Reading more would take long, and be for nothing."""
+DEEPEST = 200
+"""Levels of a body. What reads it later, a chat template for one, does so by recursion."""
 KINDS: dict[type, str] = {str: "a string", int: "a whole number", float: "a number", bool: "true or false",
                           list: "an array", dict: "an object"}  # fmt: skip
 
@@ -94,12 +97,16 @@ def read_json(body: bytes) -> Any:
     if (commas := body.count(b",")) > MAX_VALUES:
         raise ApiError(413, f"The body has {commas} commas, more than {MAX_VALUES}, the limit here.", code="too_large")
     try:
-        return json.loads(body, object_pairs_hook=_once, parse_constant=_no_constant)
+        found = json.loads(body, object_pairs_hook=_once, parse_constant=_no_constant)
+        if deeper_than(found, DEEPEST):
+            raise RecursionError
+        return found
     except UnicodeDecodeError as error:
         what = f"byte 0x{body[error.start]:02x} at position {error.start}"
         raise ApiError(400, f"The body is not in {error.encoding.upper()}: {what}.", code="invalid_json") from error
     except RecursionError:
-        raise ApiError(400, "The body is nested too deeply.", code="invalid_json") from None
+        text = f"The body is nested too deeply: {DEEPEST} levels are taken."
+        raise ApiError(400, text, code="invalid_json") from None
     except ValueError as error:
         raise ApiError(400, f"The body is not JSON: {error}.", code="invalid_json") from error
 

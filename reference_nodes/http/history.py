@@ -6,7 +6,8 @@ where it cannot be had.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from reference_nodes.http.fields import Fields, checked
@@ -80,23 +81,47 @@ def text_of(value: object, name: str) -> str:
         kind = part.take("type", str) or "text"
         if kind in WRITTEN:
             texts.append(part.need(WRITTEN[kind], str))
+        elif is_text(item):
+            texts.append(_source(part, kind))
         elif kind not in THOUGHT:
             raise invalid(part.name("type"), f"is {kind!r}; this cluster reads text only.", "unsupported_value")
     return "\n".join(texts)
 
 
+def is_text(part: Mapping[str, Any]) -> bool:
+    """Whether a model can read a part of a message."""
+    kind, source = part.get("type") or "text", part.get("source")
+    if kind == "document":
+        return isinstance(source, Mapping) and source.get("type") in ("text", "content")
+    return kind in (*WRITTEN, "search_result")
+
+
+def _source(part: Fields, kind: str) -> str:
+    """One of Anthropic's documents or search results: what is said about it, and then its text."""
+    about = [part.take("title", str), part.take("context" if kind == "document" else "source", str)]
+    inner = Fields(part.raw("source"), part.name("source")) if kind == "document" else part
+    name = "data" if inner.has("data") else "content"
+    return "\n".join([*filter(None, about), text_of(inner.raw(name), inner.name(name))])
+
+
 def _with_names(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Each result says whose it is: some programs leave the id out, most the name, and templates may want either."""
-    open_calls: list[dict[str, Any]] = []
+    calls: Sequence[dict[str, Any]] = ()
+    waiting: OrderedDict[int, None] = OrderedDict()
+    by_id: defaultdict[str | None, deque[int]] = defaultdict(deque)
     for message in messages:
         if message["role"] == "assistant":
-            open_calls = list(message.get("tool_calls", ()))
-        elif message["role"] == "tool" and open_calls:
-            its = message.get("tool_call_id", open_calls[0].get("id"))
-            call = next((call for call in open_calls if call.get("id") == its), None)
-            if call is not None:
-                open_calls.remove(call)
-                message.setdefault("name", call["function"]["name"])
+            calls = message.get("tool_calls", ())
+            waiting = OrderedDict.fromkeys(range(len(calls)))
+            by_id.clear()
+            for number, call in enumerate(calls):
+                by_id[call.get("id")].append(number)
+        elif message["role"] == "tool" and waiting:
+            its = message.get("tool_call_id", calls[next(iter(waiting))].get("id"))
+            if by_id[its]:
+                number = by_id[its].popleft()
+                del waiting[number]
+                message.setdefault("name", calls[number]["function"]["name"])
                 if its is not None:
                     message.setdefault("tool_call_id", its)
     return messages

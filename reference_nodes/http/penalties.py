@@ -58,6 +58,8 @@ def _bias(value: Any) -> dict[int, float]:
     for token, much in pairs:
         if not (type(token) is int or (isinstance(token, str) and token.isascii() and token.isdigit())):
             raise invalid("logit_bias", f"names {token!r}; only ids of tokens are taken, not words.")
+        if len(str(token)) > 10 or not 0 <= int(token) < 1 << 32:
+            raise invalid("logit_bias", f"names {token}, which is no token.")
         found[int(token)] = NEVER if much is False else checked(much, float, "logit_bias")
     return found
 

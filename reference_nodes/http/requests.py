@@ -148,6 +148,8 @@ def _variables(fields: Fields) -> dict[str, Any]:
     thinks, thinking = fields.take("enable_thinking", bool), fields.raw("thinking")
     if thinks is None and isinstance(thinking, Mapping):
         thinks = {"enabled": True, "disabled": False}.get(str(thinking.get("type")))
+    if thinks is None and effort == "none":
+        thinks = False
     if thinks is not None:  # templates know one name or the other
         found = {"enable_thinking": thinks, "thinking": thinks, **found}
     return found

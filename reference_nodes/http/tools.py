@@ -16,6 +16,7 @@ from typing import Any
 
 from reference_nodes.http.fields import Fields
 from reference_nodes.http.refusals import ApiError, invalid
+from reference_nodes.text._nesting import deeper_than
 from reference_nodes.text.calls import BEGIN, END, Wanted
 from reference_nodes.text.pieces import overlap
 from reference_nodes.text.request import Tool
@@ -112,12 +113,7 @@ def _arguments(text: str) -> object:
         found = json.loads(text)
     except (ValueError, RecursionError):
         return text
-    return found if _shallow(found, DEEP) else text
-
-
-def _shallow(value: object, levels: int) -> bool:
-    inner = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
-    return levels > 0 and all(_shallow(item, levels - 1) for item in inner)
+    return text if deeper_than(found, DEEP) else found
 
 
 # ---------------------------------------------------------------- in an answer

@@ -11,12 +11,13 @@ from dataclasses import replace
 from typing import Any
 
 from reference_nodes.http.fields import Fields, checked
+from reference_nodes.http.history import is_text
 from reference_nodes.http.refusals import ApiError, invalid
 from reference_nodes.http.requests import Request, read_chat, read_completion
 
 FUNCTION = ("name", "description", "parameters", "strict")
-TEXT = ("text", "input_text", "output_text", "refusal")
-"""Parts of a tool's result that a model can read."""
+PLACE = re.compile(r"[.\[]|$")
+"""Where the name of a field ends, or that of one which holds it."""
 
 
 class Translation:
@@ -82,15 +83,14 @@ class Translation:
 
     def give(self, call: object, content: object, own: str) -> None:
         """What a tool gave, to the call of that id. Of parts that are no text, such as pictures, only their kind is
-        left: the agent goes on.
+        left, and they count as ignored: the agent goes on.
         """
         if isinstance(content, list):
-            content = [
-                {"type": "text", "text": f"[{part.get('type')}]"}
-                if isinstance(part, Mapping) and part.get("type", "text") not in TEXT
-                else part
-                for part in content
-            ]
+            content = list(content)
+            for number, part in enumerate(content):
+                if isinstance(part, Mapping) and not is_text(part):
+                    content[number] = {"type": "text", "text": f"[{part.get('type')}]"}
+                    self.ignored.append(f"{own}:{part.get('type')}")
         self.say({"role": "tool", "tool_call_id": call, "content": content}, own)
 
     def offer(self, function: Mapping[str, Any], own: str) -> None:
@@ -123,8 +123,8 @@ class Translation:
         return ApiError(error.status, text, param=param, code=error.code, retry=error.retry)
 
     def _own(self, name: str) -> str:
-        within = [chat for chat in self._names if name.startswith(chat) and name[len(chat) :][:1] in ("", ".", "[")]
-        longest = max(within, key=len, default="")
+        within = [chat for end in PLACE.finditer(name) if (chat := name[: end.start()]) in self._names]
+        longest = within[-1] if within else ""
         return self._names.get(longest, "") + name[len(longest) :]
 
 

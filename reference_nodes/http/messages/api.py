@@ -9,7 +9,7 @@ from reference_nodes.http.api import Translated
 from reference_nodes.http.exchange import Sender
 from reference_nodes.http.forms import event
 from reference_nodes.http.messages.reading import NO_THREADS, translate
-from reference_nodes.http.messages.writing import MessageWriter
+from reference_nodes.http.messages.writing import MessageWriter, SilentWriter
 from reference_nodes.http.refusals import ApiError
 from reference_nodes.http.translation import Translation
 from reference_nodes.text.answer import Answer
@@ -25,11 +25,18 @@ KINDS = {
 class Messages(Translated):
     """``/v1/messages``."""
 
+    _warms = False
+    """no token is wanted: the prompt is only to be prefilled, for the requests that follow"""
+
     def translate(self, body: Translation) -> None:
+        self._warms = body.fields.left.get("max_tokens") == 0
+        if self._warms:
+            body.fields.take("max_tokens", int)
+            body.put("max_tokens", 1, "max_tokens")
         translate(body)
 
     async def write(self, answer: Answer, request: Request, sender: Sender) -> None:
-        await tell(answer, request, sender, MessageWriter(answer))
+        await tell(answer, request, sender, (SilentWriter if self._warms else MessageWriter)(answer))
 
     def refusal(self, error: ApiError) -> dict[str, Any]:
         kind = KINDS.get(error.status, "api_error" if error.status >= 500 else KINDS[400])

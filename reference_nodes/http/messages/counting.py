@@ -2,19 +2,30 @@
 
 from __future__ import annotations
 
-import trio
+from functools import partial
 
 from reference_nodes.http.answering import Answering
 from reference_nodes.http.api import Api
 from reference_nodes.http.exchange import Sender
-from reference_nodes.text.answer import prompt_of
+from reference_nodes.http.messages.api import Messages
+from reference_nodes.http.messages.reading import translate
+from reference_nodes.http.translation import Translation
+from reference_nodes.text._lanes import Lane, in_lane
+from reference_nodes.text._prompt import length_of
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.request import Request
+
+
+class Counted(Messages):
+    """A conversation that nobody answers, so that it may end with any speaker."""
+
+    def translate(self, body: Translation) -> None:
+        body.drop("max_tokens")
+        translate(body, answered=False)
 
 
 class Counting(Answering):
     """Takes what would be answered, and counts."""
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
-        prompt = await trio.to_thread.run_sync(prompt_of, target, request)
-        await sender.whole({"input_tokens": len(prompt)})
+        await sender.whole({"input_tokens": await in_lane(Lane.LONG, partial(length_of, target, request))})

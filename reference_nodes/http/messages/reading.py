@@ -18,11 +18,13 @@ BILLING = "x-anthropic-billing-header:"
 """Begins a part of Claude Code's system message that is new each time, so that no prompt would begin like another."""
 NO_THREADS = "thread_unsupported_request"
 """The code by which Anthropic's clients know that they have to send the whole conversation each time."""
+FAILED = "Error:"
+"""Stands before the result of a tool that failed: chat templates have no other place for that."""
 CHOICES = {"auto": "auto", "any": "required", "none": "none"}
 
 
-def translate(body: Translation) -> None:
-    """Fill in the chat. Raises ApiError."""
+def translate(body: Translation, answered: bool = True) -> None:
+    """Fill in the chat. ``answered``: the model is to go on from it; else it is only counted. Raises ApiError."""
     fields = body.fields
     if fields.raw("thread") is not None:
         raise invalid("thread", "is not supported: nothing is stored here, so send the whole conversation.", NO_THREADS)
@@ -44,7 +46,7 @@ def translate(body: Translation) -> None:
         if not role:
             raise invalid(f"{where}.role", "is missing.", "missing_required_parameter")
         _say(body, role, its.raw("content"), f"{where}.content", loaded)
-    if body.messages and body.messages[-1]["role"] == "assistant":
+    if answered and body.messages and body.messages[-1]["role"] == "assistant":
         text = "is the assistant's, and no message is continued here: end with the user's."
         raise invalid(f"messages[{len(given) - 1}]", text, "unsupported_value")
     _tools(body, loaded)
@@ -69,21 +71,24 @@ def _say(body: Translation, role: str, content: object, where: str, loaded: set[
         block = Fields(item, place) if isinstance(content, list) else None
         kind = block.raw("type") if block else "text"
         if block and kind == "tool_result":
-            body.give(block.raw("tool_use_id"), _result(block.raw("content"), loaded), place)
+            body.give(block.raw("tool_use_id"), _result(block, loaded), place)
         elif block and kind == "tool_use":
             function = {"name": block.raw("name"), "arguments": block.raw("input")}
             calls.append({"id": block.raw("id"), "type": "function", "function": function})
         elif block and kind == "thinking" and role == "assistant":
             thought = block.take("thinking", str) or ""
-        elif (kind == "text" or role != "assistant") and not (role == "system" and _is_billing(item)):
-            parts[place] = item  # what else an assistant says is for its own server
+        elif kind not in ("text", None) and role == "assistant":
+            body.ignored.append(f"{place}:{kind}")  # It is for the server that wrote it.
+        elif not (role == "system" and _is_billing(item)):
+            parts[place] = item
     if parts or calls or (role != "system" and len(body.messages) == given):
         body.speak(role, parts, calls, where, thought)
 
 
-def _result(content: object, loaded: set[object]) -> object:
+def _result(block: Fields, loaded: set[object]) -> object:
     """What a tool gave, which may be the names of further tools: they are ``loaded`` from then on."""
-    parts = list(content) if isinstance(content, list) else []
+    content = block.raw("content")
+    parts = list(content) if isinstance(content, list) else [content] if content else []
     for number, part in enumerate(parts):
         if (
             isinstance(part, Mapping)
@@ -92,7 +97,9 @@ def _result(content: object, loaded: set[object]) -> object:
         ):
             loaded.add(part["tool_name"])
             parts[number] = f"Loaded: {part['tool_name']}"
-    return parts or content
+    if block.take("is_error", bool):
+        return [FAILED, *parts]
+    return parts if isinstance(content, list) else content
 
 
 def _is_billing(part: object) -> bool:
@@ -113,7 +120,7 @@ def _tools(body: Translation, loaded: set[object]) -> None:
         deferred = bool(tool.raw("defer_loading"))
         if kind != "custom":  # one that only its author's servers can run
             body.ignored.append(f"{where}:{kind}")
-        elif not deferred or tool.left.get("name") in loaded:
+        elif not deferred or str(tool.left.get("name")) in loaded:
             offered.append((deferred, where, tool))
     for _, where, tool in sorted(offered, key=lambda each: each[0]):
         body.call(f"tools[{len(body.tools)}].function.parameters", f"{where}.input_schema")

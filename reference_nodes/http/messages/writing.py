@@ -92,6 +92,24 @@ class MessageWriter(Writer):
         }
 
 
+class SilentWriter(MessageWriter):
+    """An answer to ``max_tokens: 0``. The cluster says a token at least, which is not passed on."""
+
+    def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
+        return self._message([], self._ending(()), self._usage())
+
+    def _nothing(self, text: str) -> Iterator[bytes]:
+        yield from ()
+
+    think = more = _nothing
+
+    def _ending(self, calls: Sequence[Call]) -> dict[str, Any]:
+        return {"stop_reason": "max_tokens", "stop_sequence": None}
+
+    def _usage(self) -> dict[str, Any]:
+        return {**super()._usage(), "output_tokens": 0}
+
+
 def _event(kind: str, **fields: Any) -> bytes:
     return event({"type": kind, **fields}, kind)
 

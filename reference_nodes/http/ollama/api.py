@@ -22,9 +22,15 @@ class Ollama(Translated):
     chat = True
     asks = True
     """False: the model is only to be loaded, as some programs want it before they ask"""
+    unloads = False
+    """it asks for nothing but that the model be unloaded"""
 
     def translate(self, body: Translation) -> None:
-        self.asks = translate_chat(body)
+        at_once = body.fields.left.get("keep_alive") in (0, "0", "0s", "0m")
+        self.asks = (translate_chat if self.chat else translate_prompt)(body)
+        self.unloads = at_once and not self.asks
+        if self.unloads:
+            body.ignored.append("keep_alive")  # A target stays until its node ends.
 
     async def write(self, answer: Answer, request: Request, sender: Sender) -> None:
         await tell(answer, request, sender, LineWriter(answer, self.chat))
@@ -41,15 +47,13 @@ class OllamaPrompt(Ollama):
 
     chat = False
 
-    def translate(self, body: Translation) -> None:
-        self.asks = translate_prompt(body)
-
 
 class OllamaAnswering(Answering):
     """Generates, unless there is nothing to answer."""
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         if isinstance(api, Ollama) and not api.asks:
-            await sender.whole({**piece(target.name, "", api.chat), "done": True, "done_reason": "load"})
+            reason = "unload" if api.unloads else "load"
+            await sender.whole({**piece(target.name, "", api.chat), "done": True, "done_reason": reason})
         else:
             await super().answer(api, request, target, sender)

@@ -14,6 +14,7 @@ from reference_nodes.http.fields import Fields, read_json
 from reference_nodes.http.ollama.reading import LATEST
 from reference_nodes.http.service import Service
 from reference_nodes.text.catalogue import Target
+from reference_nodes.text.thoughts import END
 
 VERSION = "0.12.6"
 """Of the API that is spoken here: programs leave out what they think an older one has not."""
@@ -48,6 +49,7 @@ def model_routes(service: Service) -> list[Route]:
         name = fields.take("model", str) or fields.take("name", str)
         target = await service.catalogue.find(name and name.removesuffix(LATEST))
         entry = _entry(service, target)
+        able = {"tools": target.vocabulary.takes_tools, "thinking": END in target.vocabulary.template}
         return JSONResponse({
             "details": entry["details"],
             "modified_at": entry["modified_at"],
@@ -56,7 +58,7 @@ def model_routes(service: Service) -> list[Route]:
                 "general.basename": target.name,
                 "dsdp.context_length": target.max_context,
             },
-            "capabilities": ["completion", *(["tools"] if target.vocabulary.takes_tools else [])],
+            "capabilities": ["completion", *(name for name, has in able.items() if has)],
         })  # fmt: skip
 
     return [

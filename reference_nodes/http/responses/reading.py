@@ -7,13 +7,15 @@ from typing import Any
 
 from reference_nodes.http.fields import Fields
 from reference_nodes.http.refusals import invalid
+from reference_nodes.http.tools import NAME
 from reference_nodes.http.translation import Translation, parts_of
 
 HARMLESS = (
-    "include", "stream_options", "max_tool_calls", "context_management", "background_options",
+    "stream_options", "max_tool_calls", "context_management", "background_options",
     "storage_routing", "access_programs", "image",
 )  # fmt: skip
 """Fields that say how the work is done, or concern tools that only OpenAI runs."""
+LOGPROBS = "message.output_text.logprobs"
 KEPT_ELSEWHERE = ("previous_response_id", "conversation")
 CALLS = {"function_call": "arguments", "custom_tool_call": "input"}
 """Items that are calls, and which of their fields the arguments are in."""
@@ -34,6 +36,8 @@ def translate(body: Translation) -> dict[str, tuple[str, str]]:
     if fields.raw("background"):
         raise invalid("background", "is not supported: nothing is stored here.", "unsupported_parameter")
     body.drop(*HARMLESS)
+    if LOGPROBS in (fields.take("include", list) or ()):  # All else that it can name is of tools that only OpenAI runs.
+        body.ignored.append(f"include:{LOGPROBS}")
     body.move("max_output_tokens", "max_completion_tokens")
     if (reasoning := fields.take("reasoning", dict)) is not None:
         body.put("reasoning_effort", reasoning.get("effort"), "reasoning.effort")
@@ -120,7 +124,7 @@ def _tools(body: Translation) -> dict[str, tuple[str, str]]:
     allowed = _choice(body, body.fields.raw("tool_choice"))
 
     def offer(function: dict[str, Any], where: str) -> None:
-        if allowed is None or function.get("name") in allowed:
+        if allowed is None or str(function.get("name")) in allowed:
             body.offer(function, where)
 
     for number, item in enumerate(body.fields.take("tools", list) or []):
@@ -131,6 +135,8 @@ def _tools(body: Translation) -> dict[str, tuple[str, str]]:
             offer(dict(tool.left), where)
         elif kind == "namespace":
             space = tool.need("name", str)
+            if not NAME.fullmatch(space):  # It is written before the name of each of its functions.
+                raise invalid(tool.name("name"), f"is {space!r}; 1 to 128 letters, digits and _ . : / - are taken.")
             for inner, each in enumerate(tool.take("tools", list) or []):
                 function = dict(Fields(each, f"{where}.tools[{inner}]").left)
                 name = function.get("name")
@@ -145,14 +151,14 @@ def _tools(body: Translation) -> dict[str, tuple[str, str]]:
     return spaces
 
 
-def _choice(body: Translation, choice: object) -> set[object] | None:
+def _choice(body: Translation, choice: object) -> set[str] | None:
     """Names of the only functions that may be called; None: any."""
     allowed = None
     if isinstance(choice, dict) and choice.get("type") == "function":  # named without an object in between
         choice = {"type": "function", "function": {"name": _named(choice)}}
     elif isinstance(choice, dict) and choice.get("type") == "allowed_tools":
         listed = Fields(choice, "tool_choice").take("tools", list) or []
-        allowed = {_named(tool) for tool in listed if isinstance(tool, dict)}
+        allowed = {str(_named(tool)) for tool in listed if isinstance(tool, dict)}
         choice = choice.get("mode")
     body.call("tool_choice.function", "tool_choice")
     body.put("tool_choice", choice, "tool_choice")

@@ -1,0 +1,41 @@
+"""Threads for the work that a request takes before the cluster is asked.
+
+Trio has forty threads for everybody, and cannot end one. Here each kind of work waits in a lane of its own, so that
+costly requests hold up only their like. Who is cancelled while waiting has begun nothing.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable
+from typing import TypeVar
+
+import trio
+
+Result = TypeVar("Result")
+LONG_BYTES = 1 << 18
+"""From here on a text belongs into :attr:`Lane.LONG`."""
+THREADS = 2
+"""Of each lane. They share one interpreter with the node, so more of them would only slow that down."""
+
+
+class Lane(enum.Enum):
+    USUAL = enum.auto()
+    LONG = enum.auto()
+    GRAMMAR = enum.auto()
+
+
+_limiters = trio.lowlevel.RunVar[dict[Lane, trio.CapacityLimiter]]("lanes")
+
+
+def lane_for(size: int, grammar: bool) -> Lane:
+    """``size``: bytes or characters that are to be read. ``grammar``: one is to be made or tried."""
+    return Lane.LONG if size >= LONG_BYTES else Lane.GRAMMAR if grammar else Lane.USUAL
+
+
+async def in_lane(lane: Lane, work: Callable[[], Result]) -> Result:
+    """Run ``work`` in a thread, when its turn has come."""
+    limiters = _limiters.get(None)
+    if limiters is None:
+        _limiters.set(limiters := {each: trio.CapacityLimiter(THREADS) for each in Lane})
+    return await trio.to_thread.run_sync(work, limiter=limiters[lane])
