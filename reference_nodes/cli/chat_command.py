@@ -8,13 +8,14 @@ import re
 import sys
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, home_of, sampling_of
 from reference_nodes.cli.output import Painter, WholeAnswer, say
-from reference_nodes.cli.question import add_question
+from reference_nodes.cli.question import add_question, request_of
 from reference_nodes.textfiles import decode, lines, typed
 
 if TYPE_CHECKING:
@@ -130,7 +131,7 @@ class Chat:
     def __init__(self, args: argparse.Namespace, cluster: Cluster) -> None:
         self._args, self._cluster = args, cluster
         self._painter = Painter()
-        self.system: str | None = args.system
+        self.system = None if args.system is None else typed(args.system, "--system")
         self.messages: list[dict[str, str]] = []
         self.unanswered = 0
         """questions that ended with an error"""
@@ -163,18 +164,9 @@ class Chat:
         from dsdproto.errors import DsdpError
 
         args = self._args
-        answer = self._cluster.stream(
-            messages,
-            system=self.system,
-            max_tokens=args.max_tokens,
-            temperature=args.temperature,
-            top_p=args.top_p,
-            top_k=args.top_k,
-            seed=None if again else args.seed,
-            stop=args.stop,
-            drafts=args.drafters > 0,
-            quorum=args.commit == "quorum",
-        )
+        system = [] if self.system is None else [{"role": "system", "content": self.system}]
+        request = request_of(args, [*system, *messages])
+        answer = self._cluster.ask(replace(request, seed=None) if again else request)
         try:
             with WholeAnswer(self._painter) as shown:
                 try:

@@ -106,7 +106,7 @@ class Demo:
         measured = Measured("", [], [], 0, 0)
         before, delivery = await self.cluster.wire(), wire_bytes(self.cluster.node, link)
         with nullcontext() if self.args.json else WholeAnswer(self.painter) as answer:
-            text = {"stream": self.vocabulary.stream(), "say": answer and answer.say}
+            text = {"stream": self.vocabulary.stream(begin=not prompt.raw), "say": answer and answer.say}
             measured.drafted.append(await self.generate(contract, self.drafters, **text))
         measured.draft_bytes = (await self.cluster.wire()).since(before, "draft")
         measured.delivery_bytes = wire_bytes(self.cluster.node, link) - delivery

@@ -9,26 +9,24 @@ import statistics
 import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 import trio
 
-from dsdproto.registry import CommitProfile, Role
-from dsdproto.sampling.grammar import GrammarError
-from dsdproto.wire.parameters import Parameters
+from dsdpmodels.base import BackendError
+from dsdproto.registry import Role
 from reference_nodes.cli.answer_text import document, summary_text, tell_stall, wire_bytes
 from reference_nodes.cli.fetching import read_vocabulary
 from reference_nodes.cli.network import client_config
-from reference_nodes.cli.options import CLIENT_NAME, Prompt, UsageError, client_name, sampling_of
+from reference_nodes.cli.options import CLIENT_NAME, Prompt, UsageError, client_name
 from reference_nodes.cli.output import Painter, WholeAnswer, say
-from reference_nodes.cli.question import gather_voters
-from reference_nodes.client import make_contract
+from reference_nodes.cli.question import gather_voters, request_of
 from reference_nodes.node import open_node
-from reference_nodes.text.catalogue import engine_of
-from reference_nodes.text.constraint import bound
-from reference_nodes.text.generation import generate
-from reference_nodes.text.thoughts import stream_of
+from reference_nodes.text.answer import open_answer
+from reference_nodes.text.catalogue import Target, engine_of
+from reference_nodes.text.errors import RequestError
+from reference_nodes.text.generation import read_all
 from reference_nodes.text.waiting import WaitingLine
 from reference_nodes.textfiles import from_json
 
@@ -40,6 +38,8 @@ if TYPE_CHECKING:
 DEFAULT_MODEL = "smollm2"
 STATUS_SECONDS = 1.0
 """How long a leader may take to say what its drafters bring."""
+ANY_CONTEXT = 1 << 40
+"""The cluster says where the context ends: `--max-tokens` stands in the contract as it was given."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,38 +56,29 @@ class Leader:
     async def answer(self, prompt: Prompt) -> dict[str, Any]:
         """Show an answer while it comes, and its figures unless they are not wanted; gives what ``--json`` prints.
 
-        Raises :class:`UsageError` for an empty prompt, SessionFailed.
+        Raises :class:`UsageError` for an empty prompt and for a schema that is not taken; BackendError, SessionFailed.
         """
-        args, vocabulary, link = self.args, self.vocabulary, self.link
-        ids = vocabulary.encode(prompt)
-        parameters = self._parameters(ids)
-        contract = make_contract(
-            (vocabulary.size, vocabulary.digest),
-            ids,
-            max_tokens=args.max_tokens,
-            sampling=sampling_of(args),
-            seed=args.seed,
-            stop_tokens=vocabulary.stop_tokens,
-            model=vocabulary.name if args.model or vocabulary.name in self.offered else "",
-            commit_profile=CommitProfile.QUORUM if self.quorum else CommitProfile.SOLO,
-            parameters=parameters,
-        )
+        args, link = self.args, self.link
+        turns = [{"role": role, "content": content} for role, content in prompt.messages or (("user", prompt.text),)]
+        request = replace(request_of(args, prompt.text if prompt.raw else turns), quorum=self.quorum)
         before = wire_bytes(self.node, link.number)
-        with nullcontext() if args.json else WholeAnswer() as answer:
-            done = await generate(
-                self.node,
-                contract,
-                max_drafters=args.drafters,
-                followers=args.followers,
-                leader=link.peer_id,
-                watch=None if args.quiet else tell_stall,
-                patience=args.patience,
-                news=None if args.json or args.quiet else WaitingLine(),
-                stream=stream_of(vocabulary, ids, parameters is not None),
-                stops=args.stop,
-                say=None if answer is None else answer.say,
-                receipt=getattr(args, "receipt", None) is not None,
-            )
+        try:
+            with nullcontext() if args.json else WholeAnswer() as shown:
+                async with open_answer(self.node, self._target(), request, leader=link.peer_id, spare=None) as answer:
+                    done = await read_all(
+                        self.node,
+                        answer,
+                        watch=None if args.quiet else tell_stall,
+                        news=None if args.json or args.quiet else WaitingLine(),
+                        say=None if shown is None else shown.say,
+                        receipt=request.receipt,
+                    )
+        except RequestError as error:
+            if error.code == "empty_prompt" or error.param == "--schema":
+                raise UsageError(error.text) from error
+            if isinstance(error.__cause__, BackendError):  # of a chat template; `--json` prints its code
+                raise error.__cause__ from None
+            raise
         delivery = None if done.stalls else wire_bytes(self.node, link.number) - before
         speedup = await estimated_speedup(link) if done.drafted and not done.stalls and not args.quiet else None
         if args.drafters and not done.drafted and not done.stalls and not args.quiet:
@@ -101,19 +92,12 @@ class Leader:
                 say(f"receipt: {args.receipt}; `dsdp check {shlex.quote(str(args.receipt))}` checks it")
         return report
 
-    def _parameters(self, prompt: Sequence[int]) -> Parameters | None:
-        """That make the answer fit ``--schema``. Raises :class:`UsageError`."""
-        shape = getattr(self.args, "shape", None)
-        if shape is None:
-            return None
+    def _target(self) -> Target:
         peers = [self.link.peer, *(link.peer for link in self.node.links_to(Role.VERIFIER))]
         offers = [offer for peer in peers if peer is not None for offer in peer.models]
-        if (engine := engine_of(offers, self.vocabulary.name)) is None:
-            raise UsageError(f"no verifier in sight takes a --schema for {self.vocabulary.name}: see `dsdp status`")
-        try:
-            return Parameters(**bound(shape, self.vocabulary, prompt, engine))
-        except GrammarError as error:
-            raise UsageError(f"--schema {self.args.schema}: {error}") from error
+        name = self.vocabulary.name
+        named = bool(self.args.model) or name in self.offered
+        return Target(name, self.vocabulary, ANY_CONTEXT, named, engine_of(offers, name))
 
 
 @asynccontextmanager

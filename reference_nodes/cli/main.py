@@ -94,7 +94,7 @@ def _run(words: list[str]) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 1
     except DsdpError as error:
-        return _failed(args, str(error), getattr(error, "code", "error"), 1)
+        return _failed(args, str(error), getattr(error, "code", None) or "error", 1)
     except BaseExceptionGroup as group:
         if group.subgroup(KeyboardInterrupt) is not None:
             raise KeyboardInterrupt from None

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from dsdproto.registry import MAX_FOLLOWERS, Role
-from reference_nodes.cli.options import add_network, add_node, add_sampling, count, seconds
+from dsdproto.registry import MAX_FOLLOWERS
+from reference_nodes.cli.options import add_network, add_node, add_sampling, count, sampling_of, seconds
+from reference_nodes.text._voters import GATHER_SECONDS as GATHER_SECONDS
+from reference_nodes.text._voters import VOTERS as VOTERS
+from reference_nodes.text._voters import gather_voters as gather_voters
 
 if TYPE_CHECKING:
-    from reference_nodes.node import Node
-
-VOTERS = 3
-GATHER_SECONDS = 1.0
-"""How long `--commit auto` looks for voters, and `--commit quorum` for those that the text could go on at."""
+    from reference_nodes.text.request import Request
 
 
 def add_question(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
@@ -49,6 +49,13 @@ def add_question(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
         "--wait", type=seconds, default=10.0, metavar="SECONDS", help="for a leader (default: %(default)s)"
     )
     parser.add_argument(
+        "--patience",
+        type=seconds,
+        default=30.0,
+        metavar="SECONDS",
+        help="without a new token after an interruption, before giving up (default: %(default)s)",
+    )
+    parser.add_argument(
         "--commit",
         choices=("solo", "quorum", "auto"),
         default="solo",
@@ -59,17 +66,30 @@ def add_question(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
     add_network(parser)
 
 
+def request_of(args: argparse.Namespace, asked: str | Sequence[Mapping[str, str]]) -> Request:
+    """A conversation, or a raw prompt, with the options of :func:`add_question`. Raises UsageError."""
+    from reference_nodes.text.request import Request
+
+    return Request(
+        model=None,
+        messages=() if isinstance(asked, str) else tuple(asked),
+        prompt=asked if isinstance(asked, str) else "",
+        max_tokens=args.max_tokens,
+        sampling=sampling_of(args),
+        seed=args.seed,
+        stop=tuple(args.stop),
+        stream=True,
+        include_usage=False,
+        drafts=True,
+        quorum="auto" if args.commit == "auto" else args.commit == "quorum",
+        shape=getattr(args, "shape", None),
+        receipt=getattr(args, "receipt", None) is not None,
+        **{name: value for name, value in vars(args).items() if name in ("drafters", "followers", "wait", "patience")},
+    )
+
+
 def some_text(text: str) -> str:
     """An argparse type: a text that is not empty."""
     if not text:
         raise argparse.ArgumentTypeError("it is empty")
     return text
-
-
-async def gather_voters(node: Node) -> bool:
-    """Whether as many voters are connected as a group usually has; waits a moment for them."""
-    import trio
-
-    with trio.move_on_after(GATHER_SECONDS):
-        await node.wait_for(Role.VOTER, VOTERS)
-    return len(node.links_to(Role.VOTER)) >= VOTERS

@@ -25,7 +25,6 @@ from reference_nodes.cli.options import (
     add_json,
     read_prompts,
     sampling_of,
-    seconds,
 )
 from reference_nodes.cli.output import Painter
 from reference_nodes.cli.question import GATHER_SECONDS as GATHER_SECONDS
@@ -77,13 +76,6 @@ def add(parsers: Any) -> None:
         "--receipt", type=Path, metavar="FILE", help="write there what anybody can check the answer with: `dsdp check`"
     )
     parser.add_argument("--raw", action="store_true", help="the prompt as it is, without the model's chat template")
-    parser.add_argument(
-        "--patience",
-        type=seconds,
-        default=30.0,
-        metavar="SECONDS",
-        help="without a new token after an interruption, before giving up (default: %(default)s)",
-    )
     add_json(parser, "print one JSON object instead of text; with --prompts one for each, a line each")
 
 

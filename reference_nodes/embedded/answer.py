@@ -138,7 +138,7 @@ class Answer:
         last: _Item = None
         try:
             with self._scope:
-                target = await thread.catalogue.find(self._request.model or thread.catalogue.chosen())
+                target = await thread.catalogue.find(self._request.model or thread.model())
                 async with open_answer(thread.node, target, self._request) as answer:
                     async for item in answer:
                         if isinstance(item, Said) and item.pieces:

@@ -7,9 +7,10 @@ import threading
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import Any, Literal
 from weakref import WeakSet
 
+from dsdproto.registry import MAX_FOLLOWERS
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.sampling.parameters import SamplingParameters
 from reference_nodes.cli.network import asking_config
@@ -20,11 +21,12 @@ from reference_nodes.embedded.thread import NodeThread
 from reference_nodes.errors import UsageError
 from reference_nodes.node import NodeConfig
 from reference_nodes.paths import home as usual_home
-from reference_nodes.text.request import Request
+from reference_nodes.text.request import DRAFTERS, FOLLOWERS, Request
 from reference_nodes.text.shapes import json_shape, schema_of
 from reference_nodes.trust import load_identity
 
 LEADER_SECONDS = 10.0
+MOST_DRAFTERS = (1 << 16) - 1
 
 Message = Mapping[str, str]
 """``role`` (system, user, assistant) and ``content``"""
@@ -73,7 +75,7 @@ class Cluster:
         stop: str | Sequence[str] = (),
         raw: bool = False,
         drafts: bool = True,
-        quorum: bool = False,
+        quorum: bool | Literal["auto"] = False,
         model: str | None = None,
         min_p: float = 0.0,
         frequency_penalty: float = 0.0,
@@ -83,6 +85,8 @@ class Cluster:
         logit_bias: Mapping[int, float] | None = None,
         schema: Any = None,
         receipt: bool = False,
+        drafters: int = DRAFTERS,
+        followers: int = FOLLOWERS,
     ) -> Answer:
         """Ask for an answer, to be read with ``for`` or ``async for``.
 
@@ -95,7 +99,7 @@ class Cluster:
         :param stop: strings that end the text and are not part of it.
         :param raw: the prompt as it is, without the model's chat template.
         :param drafts: False leaves the drafters out. The text is the same, later.
-        :param quorum: the answer goes on when a machine dies.
+        :param quorum: the answer goes on when a machine dies; ``"auto"``: where three voters are connected.
         :param model: where the cluster serves several.
         :param min_p: leaves out tokens that are less likely than this share of the likeliest one.
         :param frequency_penalty: taken from a token's logit for each time that the answer has it, -2 to 2;
@@ -105,12 +109,18 @@ class Cluster:
         :param logit_bias: added to logits, -100 to 100, by token id.
         :param schema: a JSON schema, or a class of pydantic: the answer is JSON that fits it.
         :param receipt: have the answer signed; :attr:`Answer.receipt` is then what anybody can check it with.
+        :param drafters: most that draft for it.
+        :param followers: further verifiers that may read along, so that it goes on at once when its own is lost; 0: no
+            other machine gets the text for that.
 
         Raises :class:`dsdp.Error` for arguments that make no sense; the rest comes out of the iteration.
         """
         stops = (stop,) if isinstance(stop, str) else tuple(stop)
         if not all(stops):
             raise UsageError("a stop string is empty")
+        for name, count, most in (("drafters", drafters, MOST_DRAFTERS), ("followers", followers, MAX_FOLLOWERS)):
+            if type(count) is not int or not 0 <= count <= most:
+                raise UsageError(f"{name} = {count!r}: must be a whole number in 0..{most}")
         messages: tuple[Message, ...] = ()
         if not raw:
             given = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else list(prompt)
@@ -139,7 +149,14 @@ class Cluster:
             ),
             shape=None if schema is None else json_shape(schema_of(schema), "schema"),
             receipt=receipt,
+            drafters=drafters,
+            followers=followers,
+            wait=self._wait,
         )
+        return self.ask(request)
+
+    def ask(self, request: Request) -> Answer:
+        """As :meth:`stream`, for a request that is made already."""
         return Answer(self._open, request)
 
     def close(self) -> None:

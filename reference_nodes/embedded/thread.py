@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -45,6 +46,14 @@ class NodeThread:
     def alive(self) -> bool:
         """False too in a process that was forked off: threads stay behind."""
         return self._thread.is_alive()
+
+    def model(self) -> str | None:
+        """The target that was named; None: whichever is served. Call it in the node's thread.
+
+        A name means that model, also where another one of its vocabulary is served. A path may be a mere tokenizer.
+        """
+        names = [name for name in self._models if not os.path.exists(os.path.expanduser(name))]
+        return self.catalogue.chosen() or (names[0] if names and self.catalogue.offers() else None)
 
     def start(self, task: Callable[..., Awaitable[None]], *args: Any) -> None:
         """Start ``task`` beside the node. It must not raise."""

@@ -14,6 +14,7 @@ import os
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from functools import partial
 from hashlib import sha256
 from typing import Any
@@ -27,17 +28,17 @@ from reference_nodes.running import Node
 from reference_nodes.sessions import Session
 from reference_nodes.text._prompt import fitted
 from reference_nodes.text._prompt import prompt_of as prompt_of
+from reference_nodes.text._voters import gather_voters
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.constraint import parameters_of
 from reference_nodes.text.reading import Item as Item
 from reference_nodes.text.reading import Reading
 from reference_nodes.text.reading import Said as Said
+from reference_nodes.text.request import DRAFTERS as DRAFTERS
+from reference_nodes.text.request import FOLLOWERS as FOLLOWERS
 from reference_nodes.text.request import Request
 from reference_nodes.text.thoughts import stream_of
 
-DRAFTERS = 8
-FOLLOWERS = 1
-"""Verifiers that may read along, so that an answer goes on when its own is lost."""
 SHORT_CHARACTERS = 4000
 FEW_MESSAGES = 64
 FIGURES_SECONDS = 1.0
@@ -48,12 +49,19 @@ class Answer(Reading):
     """What happens to one answer. Made by :func:`open_answer`."""
 
     def __init__(
-        self, node: Node, session: Session, target: Target, request: Request, begin: float, left_out: int = 0
+        self,
+        node: Node,
+        session: Session,
+        target: Target,
+        request: Request,
+        begin: float,
+        left_out: int = 0,
+        spare: float | None = FIGURES_SECONDS,
     ) -> None:
         bound = request.shape is not None or request.calls.binds
         stream = stream_of(target.vocabulary, session.contract.prompt, bound, goes_on=not request.messages)
         # Signatures come with the figures, and are waited for.
-        super().__init__(node, session, begin, stream, request.stop, None if request.receipt else FIGURES_SECONDS)
+        super().__init__(node, session, begin, stream, request.stop, None if request.receipt else spare)
         self.target = target
         self.left_out = left_out
         """the oldest messages that made room in the context, system messages apart"""
@@ -128,11 +136,20 @@ def _pace(name: str, tokens: int, seconds: float) -> dict[str, float]:
 
 
 @asynccontextmanager
-async def open_answer(node: Node, target: Target, request: Request) -> AsyncIterator[Answer]:
+async def open_answer(
+    node: Node, target: Target, request: Request, *, leader: bytes | None = None, spare: float | None = FIGURES_SECONDS
+) -> AsyncIterator[Answer]:
     """Ask the cluster. Leaving the block early ends the session.
+
+    :param leader: node id of whom to ask; None: one that has the target itself, else any.
+    :param spare: as of :class:`~reference_nodes.text.reading.Reading`.
 
     Raises :class:`RequestError` for a prompt that the target cannot take; NoLeader, SessionFailed.
     """
+    if request.quorum == "auto":
+        # Voters are waited for only while the node is new, so that the later questions of a chat lose no time.
+        possible = not request.receipt and request.logprobs is None
+        request = replace(request, quorum=possible and await gather_voters(node, node.since))
     begin = time.perf_counter()
     # A long text would keep the node from its other work; for a short one the way to a thread and back costs more.
     bound = request.shape is not None or request.calls.binds
@@ -140,18 +157,19 @@ async def open_answer(node: Node, target: Target, request: Request) -> AsyncIter
     short = letters <= SHORT_CHARACTERS and len(request.messages) <= FEW_MESSAGES and not (request.tools or bound)
     make = partial(_contract, target, request)
     contract, left_out = make() if short else await trio.to_thread.run_sync(make)
-    drafters = DRAFTERS if request.drafts else 0
     async with open_session(
         node,
         contract,
-        max_drafters=drafters,
-        leader=_leader(node, target),
+        max_drafters=request.drafters if request.drafts else 0,
+        leader=leader or _leader(node, target, voting=bool(request.quorum)),
+        wait=request.wait,
+        patience=request.patience,
         domain=_domain(node, request.cache_salt),
-        followers=FOLLOWERS,
+        followers=request.followers,
         logprobs=request.logprobs,
         receipt=request.receipt,
     ) as session:
-        yield Answer(node, session, target, request, begin, left_out)
+        yield Answer(node, session, target, request, begin, left_out, spare)
 
 
 def _domain(node: Node, salt: str | None) -> bytes | None:
@@ -181,11 +199,11 @@ def _contract(target: Target, request: Request) -> tuple[Contract, int]:
     return contract, left_out
 
 
-def _leader(node: Node, target: Target) -> bytes | None:
+def _leader(node: Node, target: Target, voting: bool) -> bytes | None:
     """Another node that leads and has the target itself; None: whichever leader there is, this node first."""
     if Role.LEADER in node.host.machine.roles:
         return None
-    for link in node.links_to(Role.LEADER, Role.VERIFIER):
+    for link in node.links_to(Role.LEADER, Role.VERIFIER, *([Role.VOTER] if voting else [])):
         if link.peer is not None and any(offer.name == target.name for offer in link.peer.models):
             return link.peer_id
     return None

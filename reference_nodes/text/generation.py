@@ -61,9 +61,6 @@ async def generate(
     :param receipt: as of :func:`~reference_nodes.client.open_session`, for :attr:`Generation.receipt`.
     """
     begin = time.perf_counter()
-    ending = False
-    stall: Stall | None = None
-    texts: list[str] = []
     opening = open_session(
         node,
         contract,
@@ -75,9 +72,28 @@ async def generate(
         followers=followers,
         receipt=receipt,
     )
-    async with opening as session, _telling(node, session, news):
+    async with opening as session:
         reading = Reading(node, session, begin, stream, stops)
-        done = reading.done
+        return await read_all(node, reading, show=show, watch=watch, news=news, enough=enough, say=say, receipt=receipt)
+
+
+async def read_all(
+    node: Node,
+    reading: Reading,
+    *,
+    show: Show | None = None,
+    watch: Watch | None = None,
+    news: News | None = None,
+    enough: Callable[[], bool] | None = None,
+    say: Say | None = None,
+    receipt: bool = False,
+) -> Generation:
+    """Read an open session to its end; arguments and errors are those of :func:`generate`."""
+    session, done = reading.session, reading.done
+    ending = False
+    stall: Stall | None = None
+    texts: list[str] = []
+    async with _telling(node, session, news):
         async for item in reading:
             if watch is not None and done.stalls and done.stalls[-1] != stall:
                 stall = dataclasses.replace(done.stalls[-1])

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
 from dsdproto.sampling.parameters import SamplingParameters
 from dsdproto.wire.parameters import Parameters
+from reference_nodes.client import LEADER_WAIT, PATIENCE
 from reference_nodes.text.calls import Wanted
 from reference_nodes.text.shapes import Shape
+
+DRAFTERS = 8
+FOLLOWERS = 1
 
 Message = Mapping[str, Any]
 """``role`` and ``content``, and what templates may know besides."""
@@ -38,8 +42,9 @@ class Request:
     """a last chunk with the usage, in a stream"""
     drafts: bool
     """False: the target alone"""
-    quorum: bool
-    """the answer goes on when a machine dies"""
+    quorum: bool | Literal["auto"]
+    """the answer goes on when a machine dies; auto: where three voters are connected, and no receipt or logprobs are
+    asked for"""
     tools: tuple[Tool, ...] = ()
     """that the model may want called"""
     parameters: Parameters | None = None
@@ -68,3 +73,11 @@ class Request:
     """fields that are not known here, and were left out"""
     truncate: bool = False
     """a conversation that the context does not hold loses its oldest turns; else it is refused"""
+    drafters: int = DRAFTERS
+    """most that draft for it, if ``drafts``"""
+    followers: int = FOLLOWERS
+    """verifiers that may read along, so that it goes on at once when its own is lost; 0: no other one gets the text"""
+    wait: float = LEADER_WAIT
+    """seconds for a leader to be there"""
+    patience: float = PATIENCE
+    """seconds without a new token after which an interrupted answer of a quorum fails"""
