@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import io
 import os
-import re
 import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, redirect_stderr
 from types import TracebackType
-from typing import Any, TextIO
+from typing import Any, TextIO, cast
 
+from reference_nodes.cli._screen import COLOUR as COLOUR
+from reference_nodes.cli._screen import Screen, same_place
 from reference_nodes.plain import plain
 
 RESET = "\x1b[0m"
@@ -19,7 +19,6 @@ DIM = "\x1b[2m"
 BOLD = "\x1b[1m"
 DRAFTER_COLOURS = ("\x1b[32m", "\x1b[36m", "\x1b[35m", "\x1b[33m", "\x1b[34m", "\x1b[31m")
 """Drafter number k has colour k - 1, round about; the target's own tokens have none."""
-COLOUR = re.compile(r"(\x1b\[\d*m)")
 BAR = 24
 REDRAW_SECONDS = 0.1
 LOG_SECONDS = 15.0
@@ -58,11 +57,14 @@ class Painter:
     def dim(self, text: str) -> str:
         return self.paint(text, DIM)
 
-    def say(self, pieces: Sequence[tuple[str, int]]) -> None:
-        """Write text, each piece in the colour of who proposed it."""
+    def pieces(self, pieces: Sequence[tuple[str, int]]) -> str:
+        """Text, each piece in the colour of who proposed it."""
         seen = self.stream.isatty()  # a file gets the text as it is
-        for text, number in pieces:
-            self.write(self.origin(plain(text) if seen else text, number))
+        return "".join(self.origin(plain(text) if seen else text, number) for text, number in pieces)
+
+    def say(self, pieces: Sequence[tuple[str, int]]) -> None:
+        """Write :meth:`pieces`."""
+        self.write(self.pieces(pieces))
 
     def write(self, text: str) -> None:
         self.stream.write(text)
@@ -71,44 +73,33 @@ class Painter:
 
 def one_file() -> bool:
     """Whether stdout and stderr lead to the same file or program, as after ``2>&1``; not so on a terminal."""
-    try:
-        out, err = (os.fstat(stream.fileno()) for stream in (sys.stdout, sys.stderr))
-        return not sys.stderr.isatty() and os.path.samestat(out, err)
-    except (OSError, ValueError):  # closed, or no file at all
-        return False
+    return not sys.stderr.isatty() and same_place(sys.stdout, sys.stderr)
 
 
 class WholeAnswer:
     """A context manager: one answer on stdout, and the end of its last line.
 
-    Where stderr leads to the same place, what is said there meanwhile comes below the answer, not inside.
+    What is written to ``sys.stderr`` meanwhile never erases or splits it: see :class:`Screen`.
     """
 
     def __init__(self, painter: Painter | None = None) -> None:
         self._painter = painter or Painter()
-        self._begun = False
-        self._meanwhile = io.StringIO()
+        self._screen = Screen(self._painter.stream, sys.stderr)
         self._stack = ExitStack()
 
     def __enter__(self) -> WholeAnswer:
+        self._stack.enter_context(redirect_stderr(cast(TextIO, self._screen)))
         return self
 
     def say(self, pieces: Sequence[tuple[str, int]]) -> None:
         """More of it, as :meth:`Painter.say`."""
-        if pieces and not self._begun:
-            self._begun = True
-            if one_file():
-                self._stack.enter_context(redirect_stderr(self._meanwhile))
-        self._painter.say(pieces)
+        self._screen.answer(self._painter.pieces(pieces))
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._stack.close()
-        if self._begun or error is None:
-            self._painter.write("\n")
-        if text := self._meanwhile.getvalue():
-            print(text.strip("\n"), file=sys.stderr, flush=True)
+        with self._stack:
+            self._screen.end(line_end=self._screen.begun or error is None)
 
 
 class Progress:

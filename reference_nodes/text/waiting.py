@@ -20,7 +20,10 @@ def waiting_text(news: Waiting) -> str:
 
 
 class WaitingLine:
-    """On a terminal one line that changes and goes when tokens come; elsewhere a line whenever the place changes."""
+    """On a terminal one line that changes and goes when tokens come; elsewhere a line whenever the place changes.
+
+    Beside an answer's text, use it inside :class:`~reference_nodes.cli.output.WholeAnswer`, which finds it a place.
+    """
 
     def __init__(self, stream: TextIO | None = None) -> None:
         self._given = stream
