@@ -10,10 +10,13 @@ from typing import TYPE_CHECKING, Any
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_compute, add_json, add_node, compute_of, home_of
 from reference_nodes.cli.output import Progress, say
+from reference_nodes.plain import plain
 from reference_nodes.textfiles import from_json, read
 
 if TYPE_CHECKING:
     from reference_nodes.receipts import Difference, Receipt, Signer
+    from reference_nodes.runtime.offers import LoadedTarget
+    from reference_nodes.text.vocabulary import Vocabulary
 
 BITS = 1 << 24
 """Of a margin, in one bit or one unit of a logit."""
@@ -26,7 +29,8 @@ def add(parsers: Any) -> None:
         run,
         COMMANDS["check"],
         "Check the receipt of an answer: the certificates and signatures in it, and then the text itself, which the "
-        "model computes once more on this machine. It is fetched if it is not here. The exit code is 0 if all is well.",
+        "model computes once more on this machine. It is fetched if it is not here. Question and answer are shown, "
+        "with all that bound the answer. The exit code is 0 if the model says the same under these conditions.",
         'dsdp run "Why is the sky blue?" --receipt sky.json\n'
         "dsdp check sky.json\n"
         "dsdp check sky.json --model ~/models/SmolLM2-135M-Instruct",
@@ -39,7 +43,10 @@ def add(parsers: Any) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    from reference_nodes.receipts import BadReceipt, Receipt, check_signatures
+    from reference_nodes.cli._checked import content_lines, content_of, same_text
+    from reference_nodes.cli.fetching import ensure_model, read_vocabulary
+    from reference_nodes.receipts import BadReceipt, Receipt, check_profile, check_signatures, forced_tokens
+    from reference_nodes.runtime.offers import load_verifier
 
     compute = compute_of(args)
     try:
@@ -50,25 +57,26 @@ def run(args: argparse.Namespace) -> int:
     own = _own_cluster(args, receipt)
     if not args.json:
         _tell_signers(receipt, signers, own)
-    difference = _replayed(receipt, args.model or receipt.model, compute)
+    check_profile(receipt)
+    name = args.model or receipt.model
+    ensure_model(name, compute=compute)
+    target, vocabulary = load_verifier(name, say, compute=compute), read_vocabulary(name)
+    difference = _replayed(receipt, target)
+    agreed = len(receipt.tokens) if difference is None else difference.number - 1
+    report = _document(receipt, target.offer.name, signers, own, difference)
+    report |= content_of(receipt, vocabulary, forced_tokens(receipt, target, agreed))
     if args.json:
-        print(json.dumps(_document(receipt, signers, own, difference)))
-    elif difference is None:
-        print(f"the same: {receipt.model} says all {len(receipt.tokens)} tokens here too")
+        print(json.dumps(report))
     else:
-        print(_told(receipt, difference))
+        verdict = same_text(report) if difference is None else _told(receipt, target.offer.name, difference, vocabulary)
+        print(plain("\n".join([*content_lines(report), verdict])))
     return int(difference is not None)
 
 
-def _replayed(receipt: Receipt, name: str, compute: Any) -> Difference | None:
-    """Raises CannotCheck, ModelError, BackendError."""
-    from reference_nodes.cli.fetching import ensure_model
-    from reference_nodes.receipts import check_profile, replay
-    from reference_nodes.runtime.offers import load_verifier
+def _replayed(receipt: Receipt, target: LoadedTarget) -> Difference | None:
+    """Raises CannotCheck."""
+    from reference_nodes.receipts import replay
 
-    check_profile(receipt)
-    ensure_model(name, compute=compute)
-    target = load_verifier(name, say, compute=compute)
     progress, count = Progress(), len(receipt.tokens)
     try:
         return replay(receipt, target, lambda done: progress("checking", done, count))
@@ -97,31 +105,27 @@ def _tell_signers(receipt: Receipt, signers: list[Signer], own: bool | None) -> 
     print(f"cluster {cluster_id_of(receipt.authority).hex()}: {whose}")
 
 
-def _told(receipt: Receipt, found: Difference) -> str:
-    from reference_nodes.cli.fetching import read_vocabulary
-    from reference_nodes.errors import NodeError
+def _told(receipt: Receipt, model: str, found: Difference, vocabulary: Vocabulary) -> str:
+    from reference_nodes.cli._checked import token_text
 
     unit = "bits" if receipt.contract.sampling.temperature else "of a logit"
-    try:
-        vocabulary = read_vocabulary(receipt.model)
-        answered, own = (repr(vocabulary.decode([token])) for token in (found.answered, found.own))
-    except NodeError:
-        answered, own = str(found.answered), str(found.own)
+    answered, own = (repr(token_text(vocabulary, token)) for token in (found.answered, found.own))
     return (
-        f"different: token {found.number} of {len(receipt.tokens)} is {answered}; {receipt.model} says {own} here, "
+        f"different: token {found.number} of {len(receipt.tokens)} is {answered}; {model} says {own} here, "
         f"{found.margin / BITS:.4g} {unit} ahead of its next choice"
     )
 
 
 def _document(
-    receipt: Receipt, signers: list[Signer], own: bool | None, difference: Difference | None
+    receipt: Receipt, model: str, signers: list[Signer], own: bool | None, difference: Difference | None
 ) -> dict[str, Any]:
     from dsdproto.identity import node_id_text
     from reference_nodes.trust import cluster_id_of
 
     return {
         "same": difference is None,
-        "model": receipt.model,
+        "model": model,
+        "model_in_file": receipt.model,
         "tokens": len(receipt.tokens),
         "cluster": cluster_id_of(receipt.authority).hex(),
         "own_cluster": own,

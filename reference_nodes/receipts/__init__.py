@@ -1,7 +1,7 @@
 """Answers that anybody can check: the file, who signed it, and the text computed once more."""
 
 from reference_nodes.receipts.document import BadReceipt, NoReceipt, Receipt, receipt_of
-from reference_nodes.receipts.replay import CannotCheck, Difference, check_profile, replay
+from reference_nodes.receipts.replay import CannotCheck, Difference, check_profile, forced_tokens, replay
 from reference_nodes.receipts.signatures import Signer, check_signatures
 
 __all__ = [
@@ -13,6 +13,7 @@ __all__ = [
     "Signer",
     "check_profile",
     "check_signatures",
+    "forced_tokens",
     "receipt_of",
     "replay",
 ]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, fields, replace
 from typing import Any
 
 from cryptography import x509
@@ -20,6 +20,8 @@ FORMAT = 1
 BYTES = ("vocabulary_digest", "profile", "parameters")
 """Fields of a contract that are in hexadecimal."""
 LISTS = ("prompt", "stop_tokens")
+EXACT = (1 << 53) - 1
+"""The largest whole number that every reader of JSON keeps (RFC 8259, section 6)."""
 
 
 class NoReceipt(NodeError):
@@ -53,7 +55,7 @@ class Receipt:
 
     def document(self) -> dict[str, Any]:
         """As JSON has it."""
-        contract = asdict(self.contract)
+        contract, seed = asdict(self.contract), self.contract.sampling.seed
         contract |= {name: value.hex() for name in BYTES if (value := contract[name]) is not None}
         contract |= {name: list(contract[name]) for name in LISTS}
         return {
@@ -62,6 +64,8 @@ class Receipt:
             "profile": self.profile.hex(),
             "profile_text": self.profile_text,
             "contract": contract,
+            # The number in the contract stays for the readers of version 0.3.0.
+            **({"seed": str(seed)} if seed > EXACT else {}),
             "tokens": list(self.tokens),
             "signed": [
                 {
@@ -82,7 +86,8 @@ class Receipt:
             found = document.get("format") if isinstance(document, Mapping) else None
             raise BadReceipt(f"this is no receipt of format {FORMAT}: its format is {found!r}.")
         try:
-            contract = _contract(document["contract"])
+            document = _whole_numbers(document)
+            contract = _contract(document["contract"], document.get("seed"))
             stretches = tuple(_stretch(each) for each in document["signed"])
             tokens = document["tokens"]
             if not all(type(token) is int and 0 <= token < contract.vocabulary_size for token in tokens):
@@ -98,7 +103,7 @@ class Receipt:
             )
         except KeyError as fault:
             raise BadReceipt(f"the receipt cannot be read: {fault} is missing.") from fault
-        except (DsdpError, ValueError, TypeError, AttributeError) as fault:
+        except (DsdpError, ValueError, TypeError, AttributeError, OverflowError, RecursionError) as fault:
             raise BadReceipt(f"the receipt cannot be read: {fault}.") from fault
 
 
@@ -121,15 +126,32 @@ def receipt_of(session: Session, authority: x509.Certificate | None) -> Receipt:
     )
 
 
-def _contract(document: Mapping[str, Any]) -> Contract:
-    """Raises KeyError, ValueError, TypeError, DsdpError."""
+def _whole_numbers(value: Any) -> Any:
+    """Programs that have only binary64 numbers may write 5 as 5.0."""
+    if isinstance(value, Mapping):
+        return {name: _whole_numbers(each) for name, each in value.items()}
+    if isinstance(value, list):
+        return [_whole_numbers(each) for each in value]
+    return int(value) if isinstance(value, float) and value.is_integer() else value
+
+
+def _contract(document: Mapping[str, Any], seed: Any) -> Contract:
+    """``seed``: its decimal digits, which the file has for a seed above :data:`EXACT`.
+
+    Raises KeyError, ValueError, TypeError, OverflowError, DsdpError.
+    """
     known = {field.name for field in fields(Contract)}
     if strange := sorted(set(document) - known):
         raise ValueError(f"`contract` has {strange[0]!r}, which is unknown")
     values = {name: document[name] for name in known}
     values |= {name: bytes.fromhex(values[name]) for name in BYTES if values[name] is not None}
     values |= {name: tuple(values[name]) for name in LISTS}
-    contract = Contract(**{**values, "sampling": Sampling(**values["sampling"])})
+    sampling = Sampling(**values["sampling"])
+    if seed is not None:
+        if float(int(_text(seed))) != float(sampling.seed):
+            raise ValueError("`seed` is not the seed of `contract`")
+        sampling = replace(sampling, seed=int(seed))
+    contract = Contract(**{**values, "sampling": sampling})
     contract = decode_payload(Contract, encode_payload(contract))
     parameters_of(contract)
     return contract
@@ -151,6 +173,7 @@ def _stretch(document: Mapping[str, Any]) -> Stretch:
 def _text(value: Any) -> str:
     if not isinstance(value, str):
         raise ValueError(f"{value!r} is no text")
+    value.encode()  # JSON can spell half of a character, which raises a ValueError here
     return value
 
 

@@ -10,7 +10,7 @@ from dsdpmodels.base import promises_bits
 from dsdproto.errors import PeerError
 from dsdproto.registry import Method
 from dsdproto.roles.work import GrammarWork, PrefillItem, ScoreItem, VerifyWork, Walked
-from dsdproto.sampling.grammar import GrammarMatcher
+from dsdproto.sampling.grammar import GrammarError, GrammarMatcher
 from dsdproto.session import check_engine, check_vocabulary, parameters_of
 from dsdproto.wire.parameters import Parameters
 from reference_nodes.errors import NodeError
@@ -49,7 +49,7 @@ def check_profile(receipt: Receipt) -> None:
     if receipt.contract.sampling.method != Method.COUPLED:
         raise CannotCheck("the model chose by a rule of its own, which cannot be repeated here.")
     if not any(receipt.profile) or not promises_bits(receipt.profile_text):
-        raise CannotCheck(f"{receipt.model} was computed by an engine that does not promise equal bits.")
+        raise CannotCheck("the answer was computed by an engine that does not promise equal bits.")
 
 
 def replay(receipt: Receipt, target: LoadedTarget, progress: Callable[[int], None] | None = None) -> Difference | None:
@@ -121,6 +121,21 @@ def replay(receipt: Receipt, target: LoadedTarget, progress: Callable[[int], Non
     finally:
         target.executor.run(VerifyWork((), None, (SESSION,)))
     return None
+
+
+def forced_tokens(receipt: Receipt, target: LoadedTarget, count: int) -> int:
+    """For how many of the first ``count`` tokens, which :func:`replay` agreed with, the grammar allowed no other one.
+
+    A grammar may dictate a text and force few tokens, as the same letters can be cut into tokens in many ways.
+    Raises :class:`CannotCheck`.
+    """
+    matcher = _matcher(receipt, parameters_of(receipt.contract), target)
+    if matcher is None:
+        return 0
+    try:
+        return sum(int(matcher.allowed(receipt.tokens[:at]).sum()) == 1 for at in range(count))
+    except GrammarError as error:
+        raise CannotCheck(f"the grammar of the answer fails here: {error}.") from error
 
 
 def _matcher(receipt: Receipt, asked: Parameters | None, target: LoadedTarget) -> GrammarMatcher | None:

@@ -1,0 +1,135 @@
+"""What ``dsdp check`` shows of a receipt: all that the signatures cover and that has a say in the answer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from dsdproto.registry import Finish, GrammarKind
+from dsdproto.session import finish_at, parameters_of
+from dsdproto.wire.parameters import BIAS_ZERO, PENALTY_ZERO, Q16, Parameters
+from reference_nodes.plain import plain
+from reference_nodes.receipts import Receipt
+from reference_nodes.receipts.signatures import NO_LIMIT
+from reference_nodes.text.figures import finish_name
+from reference_nodes.text.vocabulary import Vocabulary
+
+ENDS = {
+    "stop_token": "by a stop token",
+    "length": "cut off at the limit that the asker set",
+    "unfinished": "cut off before its end: by a stop string, a full context, or whoever asked",
+}
+BOUNDS = {
+    "grammar": "a grammar",
+    "logit_bias": "a logit bias",
+    "penalties": "penalties",
+    "stop_tokens": "other stop tokens than the model's",
+}
+
+
+def content_of(receipt: Receipt, vocabulary: Vocabulary, forced: int) -> dict[str, Any]:
+    """Fields of ``--json``. Texts are made of the signed tokens, by the tokenizer of the model that computed here."""
+    contract, tokens, sampling = receipt.contract, receipt.tokens, receipt.contract.sampling
+    asked = parameters_of(contract) or Parameters()
+    finish = finish_at(contract, len(contract.prompt) + len(tokens), tokens[-1], NO_LIMIT)
+    stopped = finish is Finish.STOP_TOKEN
+    said = tokens[:-1] if stopped else tokens
+
+    def named(token: int) -> dict[str, Any]:
+        return {"token": token, "text": token_text(vocabulary, token)}
+
+    own = set(vocabulary.stop_tokens)
+    bounds = {
+        "grammar": _grammar(asked),
+        "logit_bias": [
+            named(token) | {"bias": (value - BIAS_ZERO) / Q16}
+            for token, value in zip(asked.bias_tokens, asked.bias_values)
+        ],
+        "penalties": _penalties(asked),
+    }
+    # Stop tokens bind an answer that ends where the model would go on, or goes on where the model has ended it.
+    other_stops = (stopped and tokens[-1] not in own) or not own.isdisjoint(said)
+    return {
+        "prompt": _text(vocabulary, contract.prompt),
+        "answer": _text(vocabulary, said),
+        "finish": "unfinished" if finish is None else finish_name(finish),
+        "stop_token": named(tokens[-1]) if stopped else None,
+        "sampling": {
+            "temperature": sampling.temperature / Q16,
+            "top_k": sampling.top_k,
+            "top_p": sampling.top_p / Q16,
+            "min_p": (asked.min_p or 0) / Q16,
+            "seed": str(sampling.seed),
+            "max_tokens": contract.max_tokens,
+        },
+        "stop_tokens": [named(token) for token in contract.stop_tokens],
+        **bounds,
+        "forced_tokens": forced,
+        "bound_by": [name for name, bound in (*bounds.items(), ("stop_tokens", other_stops)) if bound],
+    }
+
+
+def token_text(vocabulary: Vocabulary, token: int) -> str:
+    """Of one token, with the space that it may begin with."""
+    return vocabulary.bytes_of(token).decode(errors="backslashreplace")
+
+
+def _text(vocabulary: Vocabulary, tokens: Sequence[int]) -> str:
+    """With special tokens, since they steer a model too. The test model's tokens are their numbers."""
+    return vocabulary.whole(tokens) or vocabulary.decode(tokens)
+
+
+def _grammar(asked: Parameters) -> dict[str, str] | None:
+    if asked.grammar is None:
+        return None
+    kind = next((each.name.lower() for each in GrammarKind if each == asked.kind), str(asked.kind))
+    text = asked.grammar.hex() if asked.kind == GrammarKind.TABLE else asked.grammar.decode(errors="replace")
+    return {"kind": kind, "text": text}
+
+
+def _penalties(asked: Parameters) -> dict[str, float]:
+    found = {
+        "frequency_penalty": None if asked.frequency is None else (asked.frequency - PENALTY_ZERO) / Q16,
+        "presence_penalty": None if asked.presence is None else (asked.presence - PENALTY_ZERO) / Q16,
+        "repetition_penalty": None if asked.repetition is None else asked.repetition / Q16,
+        "repetition_window": asked.window,
+    }
+    return {name: value for name, value in found.items() if value is not None}
+
+
+def content_lines(report: dict[str, Any]) -> Iterator[str]:
+    """The same for people."""
+    yield from _quoted("question", report["prompt"])
+    yield from _quoted("answer", report["answer"])
+    yield f"ended: {ENDS[report['finish']]}" + (f", {last['text']!r}" if (last := report["stop_token"]) else "")
+    yield f"sampling: {_listed(report['sampling'])}"
+    yield f"stop tokens: {', '.join(repr(each['text']) for each in report['stop_tokens']) or 'none'}"
+    if grammar := report["grammar"]:
+        yield from _quoted(f"grammar ({grammar['kind']})", grammar["text"])
+    if report["logit_bias"]:
+        yield "logit bias: " + ", ".join(f"{each['text']!r} {each['bias']:+g}" for each in report["logit_bias"])
+    if report["penalties"]:
+        yield f"penalties: {_listed(report['penalties'])}"
+    if report["model_in_file"] != report["model"]:
+        yield f"not checked: the file calls the model {report['model_in_file']!r}, which nobody signed"
+
+
+def same_text(report: dict[str, Any]) -> str:
+    """The verdict on an answer that the model gives here too."""
+    model, tokens = report["model"], report["tokens"]
+    if not report["bound_by"]:
+        return f"the same: {model} says all {tokens} tokens here too"
+    bound = " and ".join(BOUNDS[name] for name in report["bound_by"])
+    forced = f" ({report['forced_tokens']} of {tokens} tokens were forced)" if report["grammar"] else ""
+    return f"the same, but bound by {bound}{forced}: this does not show what {model} says by itself"
+
+
+def _quoted(title: str, text: str) -> Iterator[str]:
+    """With a margin, so that no line of the text passes for one of the check."""
+    yield f"{title}:"
+    yield from (f"  | {line}" for line in plain(text).split("\n"))
+
+
+def _listed(values: dict[str, Any]) -> str:
+    shown = {name: f"{value:.4g}" if isinstance(value, float) else value for name, value in values.items()}
+    return ", ".join(f"{name} {value}" for name, value in shown.items())
