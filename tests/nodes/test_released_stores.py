@@ -1,0 +1,110 @@
+"""What released versions stored opens whole. Their own code wrote the samples; what has keys is made anew."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import trio
+
+from dsdproto.registry import CommitProfile, Role
+from dsdproto.wire.codec import encode_payload
+from reference_nodes.cli.main import main
+from reference_nodes.node import NodeConfig, open_node
+from reference_nodes.receipts import Receipt
+from reference_nodes.text.generation import generate
+from reference_nodes.trust import load_cluster, load_identity
+from reference_nodes.up.found import Draft, Found
+from reference_nodes.up.memory import FILE, recall
+from reference_nodes.up.part import Part
+from tests.live import HANG, TARGET, Town, alone, contract, in_trio
+from tests.releases import unpack
+
+SAMPLES = Path(__file__).parents[1] / "released"
+RECEIPT = SAMPLES / "receipt-0.3.0.json"
+ASKED = ["Hi", "--system", "Be short.", "-n", "12", "-t", "0.8", "--top-k", "40", "--seed", str(2**64 - 1)]
+"""What `dsdp run` of 0.3.0 was given for that receipt."""
+
+
+def test_a_receipt_checks(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["check", str(RECEIPT), "--home", str(tmp_path)]) == 0
+    assert capsys.readouterr().out.endswith(f"the same: {TARGET} says all 12 tokens here too\n")
+    document = json.loads(RECEIPT.read_text("utf-8"))
+    assert Receipt.parse(document).document() == document | {"seed": ASKED[-1]}
+
+
+@in_trio
+async def test_the_same_question_has_the_same_contract_and_a_receipt_for_the_old_check(tmp_path: Path) -> None:
+    town, file = Town.found(tmp_path), tmp_path / "new.json"
+    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as node:
+        where = ["--peer", str(node.address), "--home", str(tmp_path), "--name", town.identity().name]
+        assert await trio.to_thread.run_sync(main, ["run", *ASKED, "--receipt", str(file), *where]) == 0
+    old, new = (json.loads(each.read_text("utf-8")) for each in (RECEIPT, file))
+    assert (new["contract"], new["tokens"]) == (old["contract"], old["tokens"])
+    check = [sys.executable, "-m", "reference_nodes.cli.main", "check", str(file), "--home", str(tmp_path)]
+    await trio.run_process(check, cwd=unpack("0.3.0", tmp_path / "old"), capture_stdout=True)
+
+
+def test_what_up_kept(tmp_path: Path) -> None:
+    shutil.copy(SAMPLES / "up-0.2.0.json", tmp_path / FILE)
+    kept = recall(tmp_path)
+    assert kept.part == Part((Role.DRAFTER,), "smollm2-1.7b", "smollm2:q4", "it drafts")
+    assert (kept.peers, kept.found) == (("192.0.2.1:7171",), None)
+
+    shutil.copy(SAMPLES / "up-0.3.0.json", tmp_path / FILE)
+    kept, roles = recall(tmp_path), (Role.DRAFTER, Role.VERIFIER)
+    assert kept.part == Part(roles, "smollm2-1.7b", "smollm2:q4", "it has room for some layers", "0:12")
+    assert kept.peers == ("192.0.2.1:7171", "[2001:db8::1]:7171")
+    assert kept.found == Found("smollm2-1.7b", (Draft("smollm2:q4", 2.1, True, 1.9), Draft("ngram", 1.2)))
+
+
+FIRST_VERSION = f"""
+import json, sys, trio
+from pathlib import Path
+from dsdproto.registry import Role
+from dsdproto.roles.leader import LeaderConfig
+from dsdproto.wire.codec import decode_payload
+from dsdproto.wire.messages import Contract
+from reference_nodes import trust
+from reference_nodes.client import open_session
+from reference_nodes.node import NodeConfig, open_node
+
+home, asked = Path(sys.argv[1]), decode_payload(Contract, bytes.fromhex(sys.argv[2]))
+cluster, identity = trust.begin(home, "first")
+roles = (Role.CLIENT, Role.LEADER, Role.VERIFIER, Role.VOTER)
+config = NodeConfig(roles=roles, identity=identity, target={TARGET!r}, leader=LeaderConfig(group_size=1))
+
+async def main():
+    async with open_node(config) as node, open_session(node, asked) as session:
+        await session.finish()
+    print(json.dumps([cluster.cluster_id.hex(), identity.node_id.hex(), session.id.hex(), trust.__file__]))
+
+trio.run(main)
+"""
+
+
+@in_trio
+async def test_authority_identities_and_votes_of_the_first_version(tmp_path: Path) -> None:
+    home, source = tmp_path / "home", unpack("0.1.0", tmp_path / "old")
+    asked = replace(contract(30, 0.8), commit_profile=CommitProfile.QUORUM)
+    command = [sys.executable, "-c", FIRST_VERSION, str(home), encode_payload(asked).hex()]
+    made = subprocess.run(command, cwd=source, stdout=subprocess.PIPE, check=True, timeout=HANG)
+    cluster_id, node_id, session, code = json.loads(made.stdout)
+    assert Path(code).is_relative_to(source)
+
+    town, old = Town(home, load_cluster(home / "cluster")), load_identity(home)
+    assert (town.cluster.cluster_id.hex(), town.cluster.name, old.node_id.hex()) == (cluster_id, "first", node_id)
+    async with (
+        open_node(NodeConfig(roles=(Role.LEADER, Role.VERIFIER, Role.VOTER), identity=old, target=TARGET)) as node,
+        open_node(town.config(Role.CLIENT, host=None, peers=(str(node.address),))) as newcomer,
+    ):
+        ledger = node.host.machine.roles[Role.VOTER].seats[bytes.fromhex(session)].ledger
+        assert (ledger.contract, ledger.model) == (asked, TARGET)
+        assert tuple(ledger.chain.tokens) == asked.prompt + alone(asked) and ledger.group == (old.node_id,)
+        # The old authority has issued the newcomer's certificate, and the old identity takes it.
+        assert tuple((await generate(newcomer, contract())).tokens) == alone(contract())
