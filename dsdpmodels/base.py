@@ -92,7 +92,7 @@ class NumericProfile:
     dtype: str  # storage and arithmetic, for example "bf16 weights, f32 arithmetic"
     kernels: str  # kernel class: names the exact order of operations
     threads: str = "any"  # thread counts under which the bits are equal
-    identical: bool = True  # False: bits also depend on what else a forward computes, so streams may differ
+    identical: bool = True  # False: bits also depend on what else a forward computes, so no profile is claimed
 
     @property
     def text(self) -> str:

@@ -70,7 +70,6 @@ def wire_bytes(node: Node, number: int) -> int:
 
 def document(done: Generation, text: str, delivery: int | None) -> dict[str, Any]:
     """What ``--json`` prints. ``delivery``: bytes on the wire between this client and the leader; None: it was lost."""
-    from dsdpmodels.base import promises_bits
     from reference_nodes.text.figures import drafter_list, finish_name, ratio, summary
 
     return {
@@ -86,7 +85,7 @@ def document(done: Generation, text: str, delivery: int | None) -> dict[str, Any
         "token_ids": done.tokens,
         "origins": list(done.origins),
         "profile": done.profile,
-        "bit_identical": promises_bits(done.profile),
+        "bit_identical": done.bit_identical,
         "interruptions": [stall.document() for stall in done.stalls],
     }
 

@@ -9,7 +9,7 @@ import sys
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
-from dsdpmodels.base import NOT_IDENTICAL, promises_bits
+from dsdpmodels.base import NOT_IDENTICAL
 from dsdproto.identity import parse_node_id, short_node_id
 from dsdproto.roles.client import NOBODY
 from reference_nodes.cli.options import Prompt, sampling_of
@@ -209,7 +209,7 @@ class Demo:
         if len(self.done) > 1:
             same = sum(item.identical for item in self.done)
             rows["identical to target alone"] += f" ({same} of {len(self.done)} prompts)"
-        if not promises_bits(report["profile"]):
+        if not self.done[0].drafted[0].bit_identical:
             rows["with or without drafts"] = NOT_IDENTICAL
         return figures(rows)
 

@@ -32,7 +32,7 @@ def check_signatures(receipt: Receipt) -> list[Signer]:
     """Everything that can be checked without the model. Raises :class:`BadReceipt`."""
     if not receipt.stretches:
         raise BadReceipt("nobody signed this receipt.")
-    if sha256(receipt.profile_text.encode()).digest() != receipt.profile:
+    if any(receipt.profile) and sha256(receipt.profile_text.encode()).digest() != receipt.profile:
         raise BadReceipt("the text of the numeric profile is not that of its digest.")
     contract, prompt = receipt.contract, len(receipt.contract.prompt)
     for number, token in enumerate(receipt.tokens[:-1], 1):

@@ -78,7 +78,8 @@ def offer_of(files: ModelFiles, backend: TargetBackend, grammars: Iterable[str])
         vocabulary_size=size,
         vocabulary_digest=digest,
         max_context=_context(backend),
-        profile=backend.profile.digest,
+        # Without equal bits it claims no profile (clause S-16). The text stays: clients of 0.3.0 look only there.
+        profile=backend.profile.digest if backend.profile.identical else None,
         profile_text=backend.profile.text,
         grammars="\n".join(grammars),
     )

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from dsdpmodels.base import promises_bits
 from dsdproto.identity import short_node_id
 from dsdproto.registry import Finish
 from dsdproto.roles.client import Committed, Completed, Interrupted, Resumed, Started
@@ -67,12 +68,14 @@ class Generation:
     """by a stop string, to whose end the tokens go"""
     receipt: Receipt | None = None
     """with all tokens that were signed, also those behind a stop string"""
+    claimed: bool = True
+    """all of it came under one numeric profile that its verifiers claimed (clause S-17)"""
 
     def note(self, item: Item, now: float) -> None:
         """Something came, ``now`` seconds after OPEN."""
         match item:
-            case Started(model, _, profile):
-                self.model, self.profile = model, profile
+            case Started(model, digest, profile):
+                self.model, self.profile, self.claimed = model, profile, any(digest)
             case Committed(_, tokens, origins):
                 self.last = now
                 self.first = self.first or now
@@ -83,10 +86,19 @@ class Generation:
             case Interrupted(reason):
                 if not self.stalls or self.stalls[-1].seconds is not None:
                     self.stalls.append(Stall(len(self.tokens), reason, self.last))
-            case Resumed(view=view):
+            case Resumed(_, digest, profile, view):
+                self.claimed &= any(digest) and profile == self.profile
                 self.stalls[-1].resumed, self.stalls[-1].view = now - self.stalls[-1].begin, view
             case Completed(finish, stats):
                 self.seconds, self.finish, self.stats = now, finish, stats
+
+    @property
+    def bit_identical(self) -> bool:
+        """Whether it is promised to be the target's own stream, bit for bit.
+
+        Verifiers of version 0.3.0 claim a profile in any case, and take the promise back in its text.
+        """
+        return self.claimed and promises_bits(self.profile)
 
     @property
     def rate(self) -> float:

@@ -1,0 +1,84 @@
+"""A target that cannot keep equal bits claims no numeric profile (clause S-16), and nobody promises bits for it."""
+
+from __future__ import annotations
+
+import json
+import sys
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from dsdpmodels.base import NumericProfile
+from dsdproto.registry import Role
+from dsdproto.roles.client import Interrupted, Resumed, Started
+from dsdproto.roles.leader import LeaderConfig
+from reference_nodes.assembly import form_of
+from reference_nodes.cli.main import main
+from reference_nodes.node import open_node
+from reference_nodes.runtime import offers
+from reference_nodes.status import status_document
+from reference_nodes.text.figures import Generation
+from tests.live import TARGET, Town, in_trio
+from tests.releases import unpack
+
+
+@pytest.fixture
+def vague(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Targets are loaded as by an engine whose probe has failed."""
+    load = offers.load_target
+
+    def load_target(*files: Any, **more: Any) -> Any:
+        backend = load(*files, **more)
+        backend.profile = replace(backend.profile, identical=False)
+        return backend
+
+    monkeypatch.setattr(offers, "load_target", load_target)
+
+
+def test_the_offer_has_a_text_and_no_profile(vague: None) -> None:
+    target = offers.load_verifier(TARGET)
+    assert (target.offer.profile, target.offer.profile_text) == (None, target.backend.profile.text)
+    assert form_of(target) is None
+
+
+@in_trio
+async def test_it_answers_and_nobody_promises_bits(vague: None, tmp_path: Path, capsys: Any) -> None:
+    town, receipt = Town.found(tmp_path), str(tmp_path / "receipt.json")
+    async with open_node(town.config(Role.LEADER, Role.VERIFIER, leader=LeaderConfig(audit=1.0))) as node:
+        where = ["--peer", str(node.address), "--home", str(tmp_path), "--name", town.identity().name]
+        run = ["run", "Hi", "-n", "5", "--json", *where]
+        assert await trio.to_thread.run_sync(main, [*run, "--receipt", receipt]) == 0
+        old = await trio.run_process(
+            [sys.executable, "-m", "reference_nodes.cli.main", *run],
+            cwd=unpack("0.3.0", tmp_path / "old"),
+            capture_stdout=True,
+        )
+        status = status_document(node)
+    for report in (json.loads(capsys.readouterr().out), json.loads(old.stdout)):
+        assert (report["tokens"], report["bit_identical"]) == (5, False) and TARGET in report["profile"]
+    assert [model["bit_identical"] for model in status["models"]] == [False]
+    assert [notice["code"] for notice in status["notices"]] == ["answers-not-checked"]
+    assert main(["check", receipt, "--home", str(tmp_path)]) == 1
+    out, err = capsys.readouterr()
+    assert "tokens 1 to 5 signed" in out and "does not promise equal bits" in err
+
+
+def test_what_a_client_takes_for_a_promise() -> None:
+    one, other = NumericProfile("00", "f32", "k"), NumericProfile("00", "f16", "k")
+    old = replace(one, identical=False)
+
+    def promised(digest: bytes, text: str, *later: NumericProfile) -> bool:
+        done = Generation()
+        done.note(Started("m", digest, text), 0.0)
+        for profile in later:
+            done.note(Interrupted("lost"), 1.0)
+            done.note(Resumed("m", profile.digest, profile.text, 1), 2.0)
+        return done.bit_identical
+
+    assert promised(one.digest, one.text) and promised(one.digest, one.text, one)
+    assert not promised(bytes(32), ""), "as an engine such as vLLM answers"
+    assert not promised(old.digest, old.text), "as a verifier of 0.3.0 does"
+    assert not promised(one.digest, one.text, other, one), "another profile wrote some of it"
