@@ -9,12 +9,14 @@ import pty
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 
 import pytest
 from live import TARGET, alone
 
 from reference_nodes.cli.chat_command import piped, question
+from reference_nodes.cli.main import main
 from reference_nodes.client import make_contract
 from reference_nodes.text.vocabulary import Vocabulary
 from reference_nodes.textfiles import TextError
@@ -41,7 +43,15 @@ def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 def dsdp(*words: str, text: str = "") -> subprocess.CompletedProcess[str]:
-    return subprocess.run([*DSDP, *words], input=text, capture_output=True, text=True, timeout=HANG)
+    """A command in this process: starting another one takes far longer than the answer."""
+    out, err = io.StringIO(), io.StringIO()
+    with pytest.MonkeyPatch.context() as patch, redirect_stdout(out), redirect_stderr(err):
+        patch.setattr(sys, "stdin", io.TextIOWrapper(Pipe(text.encode())))
+        try:
+            code = main(words)
+        except SystemExit as refusal:
+            code = int(refusal.code or 0)
+    return subprocess.CompletedProcess(words, code, out.getvalue(), err.getvalue())
 
 
 def said(*messages: str, tokens: int = LENGTH) -> str:

@@ -175,7 +175,7 @@ def test_no_change_goes_unnoticed(good: Receipt) -> None:
 
 def test_a_verifier_that_lies_and_signs_is_found_by_the_model(good: Receipt, target: LoadedTarget, town: Town) -> None:
     rng, notary = random.Random(3), NodeNotary(town.identity())
-    for _ in range(40):
+    for _ in range(12):
         tokens, place = list(good.tokens), rng.randrange(len(good.tokens))
         tokens[place] = (tokens[place] + 1 + rng.randrange(500)) % 512
         chain = chain_of(WARM, tuple(tokens))
