@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import sys
 from collections import Counter
 
 import pytest
@@ -457,3 +458,22 @@ def test_output_does_not_depend_on_what_becomes_of_proposals(data, sampling, agr
 
 def _replace(message: Propose, **changes: object) -> Propose:
     return dataclasses.replace(message, **changes)
+
+
+@pytest.mark.parametrize("followers", [0, 1])
+@pytest.mark.parametrize("second", ["weights=1", "weights=2"])
+def test_without_a_profile_a_stream_stays_with_its_text(second: str, followers: int, monkeypatch: pytest.MonkeyPatch):
+    """Clause L-5: the same name may stand for other weights."""
+    cluster, module = Cluster(), sys.modules[Cluster.__module__]
+    cluster.leader_node()
+    offer = module.offer
+    for name, text in (("one", "weights=1"), ("two", second)):
+        unclaimed = dataclasses.replace(offer(Role.VERIFIER, f"tm-1:{module.TARGET}"), profile=None, profile_text=text)
+        monkeypatch.setattr(module, "offer", lambda *_, made=unclaimed, **__: made)
+        cluster.target(name, leads=False)
+        cluster.world.connect("leader", name, 0.001)
+    session = cluster.open(contract(max_tokens=60), leader="leader", followers=followers)
+    cluster.finish(until=lambda: len(cluster.streams[session]) > 20)
+    cluster.world.crash("one")
+    cluster.finish(session)
+    assert isinstance(cluster.ends[session], Failed) == (second != "weights=1")

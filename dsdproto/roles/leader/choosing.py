@@ -63,7 +63,7 @@ def choose_verifier(
             if began is not None and not _may_follow(began, answers, any_profile):
                 continue
             other_profile = contract.profile not in (None, offer.profile)
-            other_profile |= began is not None and began.profile != answers.profile
+            other_profile |= began is not None and not same_target(began, answers)
             avoided = neighbour.leaves or link in session.doubted_verifiers
             found.append((other_profile, offer.max_context <= session.chain.position, avoided, link, answers))
     if not found:
@@ -133,7 +133,9 @@ def _may_follow(began: Answers, answers: Answers, any_profile: bool) -> bool:
 
 
 def same_target(one: Answers, other: Answers) -> bool:
-    """Whether a stream may go from one to the other; the text is for people only (clause L-5)."""
+    """Whether a stream may go from one to the other (clause L-5)."""
+    if one.profile == NO_PROFILE and one.profile_text != other.profile_text:
+        return False  # without a profile, only the text tells of other weights or another group of stages
     return (one.model, one.profile) == (other.model, other.profile)
 
 

@@ -15,7 +15,7 @@ from dsdproto.wire.messages import ModelOffer
 @dataclass(frozen=True, slots=True)
 class VerifierConfig:
     offer: ModelOffer
-    """what HELLO says of the target; ``profile`` and ``profile_text`` are set"""
+    """what HELLO says of the target; ``profile`` is set where it promises equal bits"""
     max_nodes: int = 63
     """largest tree of one VERIFY"""
     max_rows: int = 64
