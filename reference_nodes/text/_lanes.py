@@ -35,7 +35,6 @@ def lane_for(size: int, grammar: bool) -> Lane:
 
 async def in_lane(lane: Lane, work: Callable[[], Result]) -> Result:
     """Run ``work`` in a thread, when its turn has come."""
-    limiters = _limiters.get(None)
-    if limiters is None:
+    if not (limiters := _limiters.get({})):
         _limiters.set(limiters := {each: trio.CapacityLimiter(THREADS) for each in Lane})
     return await trio.to_thread.run_sync(work, limiter=limiters[lane])

@@ -19,13 +19,13 @@ from functools import partial
 from hashlib import sha256
 from typing import Any
 
-import trio
-
 from dsdproto.registry import CommitProfile, Role
 from dsdproto.wire.messages import Contract, Stats
 from reference_nodes.client import make_contract, open_session
 from reference_nodes.running import Node
 from reference_nodes.sessions import Session
+from reference_nodes.text._lanes import LONG_BYTES, in_lane, lane_for
+from reference_nodes.text._nesting import size_of
 from reference_nodes.text._prompt import fitted
 from reference_nodes.text._prompt import prompt_of as prompt_of
 from reference_nodes.text._voters import gather_voters
@@ -40,7 +40,6 @@ from reference_nodes.text.request import Request
 from reference_nodes.text.thoughts import stream_of
 
 SHORT_CHARACTERS = 4000
-FEW_MESSAGES = 64
 FIGURES_SECONDS = 1.0
 """How long a leader may take to say what an answer cost that ended at a stop string."""
 
@@ -153,10 +152,10 @@ async def open_answer(
     begin = time.perf_counter()
     # A long text would keep the node from its other work; for a short one the way to a thread and back costs more.
     bound = request.shape is not None or request.calls.binds
-    letters = sum(len(message["content"]) for message in request.messages) + len(request.prompt)
-    short = letters <= SHORT_CHARACTERS and len(request.messages) <= FEW_MESSAGES and not (request.tools or bound)
+    size = size_of((request.messages, request.prompt, request.tools, request.variables), LONG_BYTES)
     make = partial(_contract, target, request)
-    contract, left_out = make() if short else await trio.to_thread.run_sync(make)
+    short = size <= SHORT_CHARACTERS and not bound
+    contract, left_out = make() if short else await in_lane(lane_for(size, bound), make)
     async with open_session(
         node,
         contract,
