@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import functools
+import gc
+import weakref
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
 import trio
 import trio.testing
+from live import in_trio
 
 from reference_nodes.http.chat.answers import MOST, UNREAD_SECONDS, Answers
 from reference_nodes.http.chat.heard import Heard
@@ -74,6 +77,35 @@ async def test_there_are_not_more_than_so_many() -> None:
 
 
 @at_once
+async def test_many_at_the_same_moment_each_make_room() -> None:
+    async with trio.open_nursery() as nursery:
+        kept, asked = Answers(Node(nursery)), [Heard() for _ in range(3 * MOST)]  # type: ignore[arg-type]
+        with asked[0].seat():
+            for heard in asked:
+                kept.begin(heard, trio.sleep_forever)
+        await trio.testing.wait_all_tasks_blocked()
+        assert sum(not heard.over for heard in asked) == MOST and not asked[0].over
+        nursery.cancel_scope.cancel()
+
+
+@at_once
+async def test_an_answer_that_is_over_does_not_keep_its_request() -> None:
+    class Work:
+        async def __call__(self) -> None:
+            raise ApiError(400, "No.")
+
+    async with trio.open_nursery() as nursery:
+        kept, heard, work = Answers(Node(nursery)), Heard(), Work()  # type: ignore[arg-type]
+        kept.begin(heard, work)
+        alive = weakref.ref(work)
+        del work
+        await trio.testing.wait_all_tasks_blocked()
+        gc.collect()
+        assert kept.find(heard.name).over and alive() is None
+        nursery.cancel_scope.cancel()
+
+
+@in_trio
 async def test_each_reader_gets_all_of_it() -> None:
     heard = Heard()
     got: dict[str, list[Any]] = {"early": [], "late": []}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -10,6 +11,7 @@ from http_side import living, write_caller
 
 from dsdplab.bench.chromium import Browser, found
 from reference_nodes.http import HttpSide
+from reference_nodes.http.chat.growing import units_of
 
 pytestmark = pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install")
 
@@ -80,6 +82,34 @@ def test_an_answer_is_read_as_markdown(page: Browser) -> None:
     assert texts(page, ".text a") == ["the guide (docs.python.org)", "a cat (example.org)"]
     assert page.js("document.querySelectorAll('#talk :is(img, script)').length") == 0
     assert "<script>alert(1)</script>" in texts(page, ".text")[0]
+
+
+def built(page: Browser, units: object) -> str:
+    """The HTML that the page makes of these."""
+    return page.js(f"""(async () => {{
+        const written = new (await import("/page/written.js")).Written((_, text) => text);
+        written.show(0, {json.dumps(units)});
+        return written.element.innerHTML;
+    }})()""")
+
+
+def test_a_link_shows_its_host_and_nothing_breaks_an_answer(page: Browser) -> None:
+    for text, shown, links in (
+        ("[your server](http://localhost:PORT/docs) next", "your server (http://localhost:PORT/docs) next", 0),
+        ("<http://[host]/> [a](https://) [b](/docs 'c')", "http://[host]/ a (https://) b (/docs c)", 0),
+        ("[https://mybank.example/a](https://k.example/a)", "https://mybank.example/a (k.example)", 1),
+        ("[bank.example/k.example](https://k.example)", "bank.example/k.example (k.example)", 1),
+        ("<https://bank.example@k.example>", "https://bank.example@k.example (k.example)", 1),
+        ("[bаnk.example](https://bаnk.example)", "bаnk.example (xn--bnk-6cd.example)", 1),
+        ("[mya@b.example](mailto:a@b.example)", "mya@b.example (a@b.example)", 1),
+        ("<https://K.example/a> <a@b.example>", "https://K.example/a a@b.example", 2),
+        ("1. a\n   ```py f.py\n   b\n   ```", "apy f.pyCopyb\n", 0),
+    ):
+        made = built(page, units_of(text))
+        assert (re.sub("<.*?>", "", made), made.count("<a ")) == (shown, links)
+    assert '<span title="x^2"><math' in built(page, units_of("$x^2$"))
+    broken = [[0, None, ["p", "a ", ["em", {"no name": ""}, "b", [3, "c"]], " d"]], [1, None, ["p", "e"]]]
+    assert built(page, broken) == "<p>a bc d</p><p>e</p>"
 
 
 def test_who_wrote_it_is_in_sight_and_the_colours_can_go(page: Browser) -> None:

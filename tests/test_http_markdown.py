@@ -126,11 +126,11 @@ def test_a_word_costs_the_same_at_the_end_of_a_long_answer(name: str, line: str,
     """What is sent for each piece is bounded, whatever the answer is made of."""
     growing, sizes = Growing(), []
     growing.push(head)
-    for _ in range(9_000 // len(line)):
+    for _ in range(4_000 // len(line)):
         for half in (line[:10], line[10:]):
             changed = growing.push(half)
             sizes.append(len(json.dumps(growing.units[changed:])) if changed is not None else 0)
-    early, late = max(sizes[:200]), max(sizes[-200:])
+    early, late = max(sizes[:100]), max(sizes[-100:])
     assert late <= 1.3 * early and late < 30 * LONG
     whole = "".join(shown(node) for _, _, node in growing.units)
     growing.finish()

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
 import trio
 
+from dsdpmodels.files.tokens import TooLong
 from reference_nodes.http.answering import fault_of
 from reference_nodes.http.chat.heard import Heard
 from reference_nodes.http.refusals import ApiError
 from reference_nodes.running import Node
 from reference_nodes.text.answer import prompt_of
 from reference_nodes.text.catalogue import Target
+from reference_nodes.text.errors import RequestError
+from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.request import Request
 
 log = logging.getLogger("dsdp.http")
@@ -42,13 +46,13 @@ class Answers:
     def stop(self, name: str) -> None:
         """Have the cluster say no more, and forget it."""
         if name in self._kept:
-            self._kept[name][1].cancel()
+            self._kept.pop(name)[1].cancel()
 
     def begin(self, heard: Heard, work: Callable[[], Awaitable[None]]) -> None:
         """Have ``work`` done, which lets ``heard`` hear an answer, whoever reads it."""
-        unread = [(kept.read, name) for name, (kept, _) in self._kept.items() if not kept.reading]
-        if len(self._kept) >= MOST and unread:
-            self.stop(min(unread)[1])
+        unread = sorted((kept.read, name) for name, (kept, _) in self._kept.items() if not kept.reading)
+        for _, name in unread[: max(len(self._kept) + 1 - MOST, 0)]:
+            self.stop(name)
         scope = trio.CancelScope()
         self._kept[heard.name] = heard, scope
         self._node.nursery.start_soon(self._keep, heard, work, scope)
@@ -58,11 +62,12 @@ class Answers:
             with scope:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(_run, heard, work)
+                    del work  # it holds the request, which may be megabytes
                     while heard.reading or trio.current_time() < heard.read + UNREAD_SECONDS:
                         await trio.sleep(UNREAD_SECONDS / 10)
                     nursery.cancel_scope.cancel()
         finally:
-            del self._kept[heard.name]
+            self._kept.pop(heard.name, None)
             heard.end(ApiError(503, "This answer was stopped.", code="stopped"))
 
 
@@ -83,4 +88,10 @@ async def going_on(target: Target, request: Request, text: str) -> Request:
 
 
 def _with_more(target: Target, request: Request, text: str) -> tuple[int, ...]:
-    return (*prompt_of(target, request), *target.vocabulary.encode_more(text))
+    vocabulary, most = target.vocabulary, target.max_context
+    with suppress(TooLong):
+        vocabulary.encode(Prompt(text, raw=True), most)  # which reads no more of a long text than it has to
+        if len(prompt := (*prompt_of(target, request), *vocabulary.encode_more(text))) < most:
+            return prompt
+    why = f"With the answer so far, the prompt has more than the {most} tokens that the context of {target.name} holds."
+    raise RequestError(why, param="begun", code="context_length_exceeded")

@@ -8,16 +8,19 @@ changed (see :mod:`~reference_nodes.http.chat.growing`); ``waiting``, ``interrup
 
 from __future__ import annotations
 
+from functools import partial
+
 import trio
 from starlette.requests import Request as Http
-from starlette.responses import JSONResponse, Response
+from starlette.responses import Response
 from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
 from reference_nodes.http.answering import QUIET_SECONDS, Answering
 from reference_nodes.http.api import Api
+from reference_nodes.http.chat._apart import STORED
 from reference_nodes.http.chat.answers import Answers, going_on
-from reference_nodes.http.chat.growing import units_of
+from reference_nodes.http.chat.growing import as_json
 from reference_nodes.http.chat.heard import Heard
 from reference_nodes.http.exchange import ClientGone, Sender, read_body, while_connected
 from reference_nodes.http.fields import Fields, checked, read_json
@@ -28,6 +31,13 @@ from reference_nodes.http.service import Service
 from reference_nodes.text.answer import Answer
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.request import Request
+
+MOST_TEXTS = 256
+"""Of one request for Markdown."""
+MOST_CHARACTERS, MOST_BYTES = 1 << 20, 8 << 20
+"""That are read for one request, and that come of it; the texts behind that are plain."""
+AT_ONCE = 12
+"""Requests for Markdown that are under way."""
 
 
 class PageApi(Api):
@@ -59,14 +69,11 @@ class Chatting(Answering):
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         assert isinstance(api, PageApi)
-        hear = super().answer
-
-        async def work() -> None:
-            await hear(api, await going_on(target, request, api.begun), target, sender)
-
+        request = await going_on(target, request, api.begun)
         await api.heard.go_on(api.begun)
-        self._answers.begin(api.heard, work)
-        await tell(api.heard, sender)
+        with api.heard.seat():  # else the next question could take its place before its first event is out
+            self._answers.begin(api.heard, partial(super().answer, api, request, target, sender))
+            await tell(api.heard, sender)
 
 
 async def tell(heard: Heard, sender: Sender) -> None:
@@ -102,26 +109,57 @@ class Reading:
 
 
 async def markdown(http: Http) -> Response:
-    """``{"texts": [...]}``, each as the units of an answer."""
+    """``{"texts": [...]}``, each as the units of an answer. Raises :class:`ApiError`."""
     try:
-        fields = Fields(read_json(await read_body(http)))
+        texts = _texts(await read_body(http))
     except ClientGone:
         return Response()
-    texts = [checked(text, str, "texts") for text in fields.need("texts", list)]
+    found: list[bytes] = []
+
+    async def read() -> None:
+        characters, size, given_up = 0, 0, False
+        for text in texts:
+            characters += len(text)
+            given_up = given_up or characters > MOST_CHARACTERS or size > MOST_BYTES
+            units = None if given_up else await STORED.in_turn(STORED.call, len(text), as_json, text)
+            given_up = units is None
+            found.append(units or as_json(text, plain=True))
+            size += len(found[-1])
+
+    await while_connected(http.receive, read)
+    return Response(b'{"texts":[%b]}' % b",".join(found), media_type="application/json")
+
+
+def _texts(body: bytes) -> list[str]:
+    fields = Fields(read_json(body))
+    texts = fields.need("texts", list)
     fields.end()
-    return JSONResponse({"texts": await trio.to_thread.run_sync(lambda: [units_of(text) for text in texts])})
+    if len(texts) > MOST_TEXTS:
+        raise invalid("texts", f"has {len(texts)} entries; ask for at most {MOST_TEXTS} at a time.")
+    return [checked(text, str, f"texts[{number}]") for number, text in enumerate(texts)]
+
+
+class _Typesetting:
+    """Answers few requests for Markdown at a time: each holds its texts and their trees until these are sent."""
+
+    def __init__(self, service: Service) -> None:
+        self._service, self._under_way = service, trio.CapacityLimiter(AT_ONCE)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        http = Http(scope, receive)
+        self._service.access.check(http.headers)
+        if not self._under_way.available_tokens:
+            raise ApiError(503, f"{AT_ONCE} requests for Markdown are under way: ask again.", code="overloaded")
+        async with self._under_way:
+            response = await markdown(http)
+            await response(scope, receive, send)
 
 
 def chat_routes(service: Service) -> list[Route]:
     """What the page's chat asks for."""
     answers = Answers(service.node)
-
-    async def read_markdown(http: Http) -> Response:
-        service.access.check(http.headers)
-        return await markdown(http)
-
     return [
         Route("/dsdp/chat", Chatting(service, answers), methods=["POST"]),
         Route("/dsdp/chat/{name}", Reading(service, answers), methods=["GET", "DELETE"]),
-        Route("/dsdp/markdown", read_markdown, methods=["POST"]),
+        Route("/dsdp/markdown", _Typesetting(service), methods=["POST"]),
     ]

@@ -1,6 +1,6 @@
 r"""Formulas: LaTeX between ``\( \)``, ``\[ \]``, ``$ $`` or ``$$ $$`` in Markdown, as trees of MathML. No I/O.
 
-Browsers typeset MathML themselves. What cannot be read stays visible as LaTeX.
+Browsers typeset MathML themselves. What cannot be read, or only in part, stays visible as LaTeX.
 """
 
 from __future__ import annotations
@@ -9,20 +9,33 @@ import html
 import re
 from functools import lru_cache
 from typing import Any
+from unicodedata import normalize
 from xml.etree.ElementTree import Element
 
 from markdown_it import MarkdownIt
 from markdown_it.rules_block import StateBlock
 from markdown_it.rules_inline import StateInline
 
+from reference_nodes.http.chat._measure import lacks, said
+
 INLINE, BLOCK = "formula", "formula_block"
 """Types of their tokens."""
+UNFINISHED = "unfinished"
+"""In the parser's environment: more text will come."""
 CLOSERS = {"\\(": "\\)", "\\[": "\\]", "$$": "$$", "$": "$"}
 LARGE = ("\\[", "$$")
 """What begins a formula that stands by itself."""
 MOST = 1000
 """Characters of one. Reading takes longer the longer it is, and a macro may grow without end."""
 MACROS = re.compile(r"\\(?:re)?newcommand|\\\w*def\b|\\let\b|\\DeclareMathOperator")
+MARKUP = re.compile(r"\\begin\s*\{\w*array\}\s*\{[^{}]*\}|\\(?:begin|end)\s*\{[^{}]*\}|\\(?:[a-zA-Z]+|.)")
+"""Letters of LaTeX that are not typeset as they stand."""
+PERCENT = re.compile(r"(?<!\\)%")
+"""It begins a comment in LaTeX, but models mean the sign."""
+MATHEMATICS = re.compile(r"\\[a-zA-Z]|\^|\b[a-zA-Z]_|[a-zA-Z)] ?[=<>] ")
+"""What tells ``$ x^2 $`` from two dollar signs in a sentence."""
+CITATION = re.compile(r"\d++(?:[ ,–-]++\d++)*+|[^\W\d_]{3,}+(?: [^\W_]++)*+")
+"""What stands in brackets that were escaped to be read as brackets."""
 ENVIRONMENT = re.compile(r"(\\(?:begin|end)\s*)\{(aligned|align)\}")
 NAMES = {"aligned": "split", "align": "align*"}
 """Of environments that the library does not know, or would number."""
@@ -57,8 +70,8 @@ def _inline(state: StateInline, silent: bool) -> bool:
         end = text.find(closer, end + 1, begin + MOST)
     if end < 0 or not text[begin:end].strip() or (opener == "$" and not _no_price(text, begin, end)):
         return False
-    if opener == "\\[" and text.startswith("(", end + 2):
-        return False  # a link that somebody wants to be read as text
+    if opener == "\\[" and (text.startswith("(", end + 2) or CITATION.fullmatch(text, begin, end)):
+        return False  # a link or a citation that somebody wants to be read as text
     if not silent:
         token = state.push(INLINE, "math", 0)
         token.content, token.markup = text[begin:end], opener
@@ -67,10 +80,14 @@ def _inline(state: StateInline, silent: bool) -> bool:
 
 
 def _no_price(text: str, begin: int, end: int) -> bool:
-    """Whether dollars around a text can be a formula's: "$5 or $10" and `$HOME/$USER` are none."""
-    return not (text[begin].isspace() or text[end - 1].isspace() or text[end + 1 : end + 2].isalnum()) and not (
-        set("`\n") & set(text[begin:end])
-    )
+    """Whether dollars around a text can be a formula's: "$5 or $10", "5$/day or 9$" and `$HOME/$USER` are none."""
+    inner = text[begin:end]
+    if text[max(begin - 2, 0) : begin - 1].isdigit() or text[end + 1 : end + 2].isdigit() or set("`\n") & set(inner):
+        return False
+    if inner[0].isspace() and inner[-1].isspace():
+        return MATHEMATICS.search(inner) is not None
+    # Chinese and Japanese have no space behind a formula.
+    return inner == inner.strip() and not re.match("[a-zA-Z]", text[end + 1 : end + 2])
 
 
 def _block(state: StateBlock, first: int, last: int, silent: bool) -> bool:
@@ -79,8 +96,13 @@ def _block(state: StateBlock, first: int, last: int, silent: bool) -> bool:
     if opener not in LARGE or state.is_code_block(first):
         return False
     at = begin + 2
+    # While it is written it stays one block, or its end would be taken for the beginning of the next one.
+    unfinished = state.env.get(UNFINISHED) and len(state.src) - begin <= MOST
+    if not unfinished and state.src.find(CLOSERS[opener], at, begin + MOST) < 0:
+        return False
+    alone = not state.src[at : state.eMarks[first]].strip()  # then it is like a fence, and may hold empty lines
     for line in range(first, last):
-        if line > first and (state.isEmpty(line) or state.sCount[line] < state.blkIndent):
+        if line > first and (not alone if state.isEmpty(line) else state.sCount[line] < state.blkIndent):
             return False
         stop = state.eMarks[line]
         if stop - begin > MOST:
@@ -90,20 +112,21 @@ def _block(state: StateBlock, first: int, last: int, silent: bool) -> bool:
             break
         at = state.bMarks[line + 1] if line + 1 < last else stop
     else:
-        return False
-    if state.src[end + 2 : stop].strip(" .,;"):
+        if not (alone and unfinished):
+            return False
+    if end >= 0 and state.src[end + 2 : stop].strip(" .,;"):
         return False  # part of a sentence
     if not silent:
         whole = state.getLines(first, line + 1, state.blkIndent, False)
         token = state.push(BLOCK, "math", 0)
-        token.content = whole[whole.index(opener) + 2 : whole.rindex(CLOSERS[opener])]
+        token.content = whole[whole.index(opener) + 2 : whole.rindex(CLOSERS[opener]) if end >= 0 else None]
         token.markup, token.map = opener, [first, line + 1]
     state.line = line + 1
     return True
 
 
 def formula(latex: str, mark: str) -> list[Any]:
-    """The tree of a formula that begins with ``mark``."""
+    """The tree of a formula that begins with ``mark``; its ``alttext`` is the LaTeX."""
     return _read(latex.strip(), mark in LARGE) or ["code", latex]
 
 
@@ -118,14 +141,18 @@ def _read(latex: str, large: bool) -> list[Any] | None:
         return None
     known = ENVIRONMENT.sub(lambda found: f"{found[1]}{{{NAMES[found[2]]}}}", latex)
     try:
-        return _tree(convert_to_element(known, display="block" if large else "inline"))
+        element = convert_to_element(PERCENT.sub(r"\\%", known), display="block" if large else "inline")
+        tag, attributes, *children = tree = _tree(element)
+        if lacks(normalize("NFKC", "".join(said(tree))), normalize("NFKC", MARKUP.sub(" ", latex))):
+            return None
     except Exception:  # the library raises whatever comes, RecursionError among it
         return None
+    return [tag, {**attributes, "alttext": latex}, *children]
 
 
 def _tree(element: Element) -> list[Any]:
     attributes = {name: value for name, value in element.attrib.items() if name in ATTRIBUTES}
     made: list[Any] = [element.tag if element.tag in TAGS else "mrow", *([attributes] if attributes else [])]
     if element.text:
-        made.append(html.unescape(element.text))
+        made.append(html.unescape(element.text).replace("\\%", "%"))
     return made + [_tree(child) for child in element]

@@ -13,6 +13,7 @@ import trio
 from dsdproto.identity import short_node_id
 from dsdproto.roles.client import Interrupted, Resumed
 from reference_nodes.http.answering import unhurried
+from reference_nodes.http.chat._apart import RUNNING
 from reference_nodes.http.chat.growing import Growing, Unit
 from reference_nodes.http.refusals import ApiError
 from reference_nodes.text.answer import Answer, Said
@@ -43,7 +44,9 @@ class Heard:
         self.read = trio.current_time()
         """when somebody read it last"""
         self._pieces: list[Piece] = []
-        self._markdown, self._units = Growing(), list[Unit]()
+        self._markdown, self._units = Growing(RUNNING), list[Unit]()
+        self._begun = ""
+        """what it goes on from, until that has been read"""
         self._tokens = self._accepted = 0
         self._news: list[dict[str, Any]] = []
         """what happened besides"""
@@ -59,9 +62,8 @@ class Heard:
     # ---------------------------------------------------------------- from the cluster
 
     async def go_on(self, text: str) -> None:
-        """What follows is the rest of this, which readers know already."""
-        if text:
-            await self._write(text)
+        """What follows is the rest of this, which readers know already. It is read with the first word that comes."""
+        self._begun = text
 
     async def follow(self, answer: Answer) -> None:
         """Hear all of it. Raises SessionFailed."""
@@ -77,25 +79,27 @@ class Heard:
                 case Resumed():
                     self._news.append({"resumed": True})
             self._tell()
-        self._changed(await trio.to_thread.run_sync(self._markdown.finish))
+        if self._begun:
+            await self._write("")
+        self._changed(await RUNNING.in_turn(self._markdown.finish))
         self._news.append({"done": figures(answer)})
 
     def end(self, fault: ApiError | None = None) -> None:
         """No more comes."""
         if not self.over:
-            self.over, self.fault = True, fault
+            self.over, self.fault = True, fault and _bare(fault)
             self._tell()
 
     async def say(self, pieces: Sequence[Piece], tokens: int, accepted: int) -> None:
         """More text. ``tokens`` and ``accepted``: of all of it, and those of them that were drafted."""
+        await self._write("".join(text for text, _ in pieces))
         self._pieces += pieces
         self._tokens, self._accepted = tokens, accepted
-        await self._write("".join(text for text, _ in pieces))
         self._tell()
 
     async def _write(self, text: str) -> None:
-        push = self._markdown.push
-        self._changed(await trio.to_thread.run_sync(push, text) if self._markdown.takes_long(text) else push(text))
+        text, self._begun = self._begun + text, ""
+        self._changed(await RUNNING.in_turn(self._markdown.push, text))
 
     def _changed(self, unit: int | None) -> None:
         if unit is not None:
@@ -114,7 +118,7 @@ class Heard:
 
         Raises :class:`ApiError` where the cluster broke it off.
         """
-        with self._seat() as seat:
+        with self.seat() as seat:
             waiting = None
             while True:
                 change = self._change
@@ -131,10 +135,11 @@ class Heard:
                 if scope.cancelled_caught:
                     yield None
             if self.fault is not None:
-                raise self.fault
+                raise _bare(self.fault)
 
     @contextmanager
-    def _seat(self) -> Iterator[Seat]:
+    def seat(self) -> Iterator[Seat]:
+        """Somebody reads it, or is about to, until the block ends."""
         seat = Seat()
         self._seats.add(seat)
         try:
@@ -151,6 +156,11 @@ class Heard:
             said = {"pieces": joined(pieces), "tokens": self._tokens, "accepted": self._accepted}
             yield {**said, "units": [first, units]}
         yield from news
+
+
+def _bare(fault: ApiError) -> ApiError:
+    """The same without a traceback, which would keep the whole request alive."""
+    return ApiError(fault.status, fault.text, param=fault.param, code=fault.code, retry=fault.retry)
 
 
 def named(pieces: Iterable[tuple[str, int]], answer: Answer) -> list[Piece]:

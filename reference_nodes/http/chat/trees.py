@@ -12,21 +12,18 @@ from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from markdown_it import MarkdownIt
 from markdown_it.token import Token
 
+from reference_nodes.http.chat._reader import reader as reader
 from reference_nodes.http.chat.colours import coloured
-from reference_nodes.http.chat.formulas import BLOCK, INLINE, formula, with_formulas
+from reference_nodes.http.chat.formulas import BLOCK, INLINE, formula
 
 Tree = str | list[Any]
 LINE = re.compile(r"\r\n?|\n")
 ADDRESS = re.compile(r"(https?://|mailto:)", re.I)
 """Where a link may lead."""
-AS_IT_IS = ("start",)
-"""Attributes that the page gets as Markdown has them."""
-
-reader = with_formulas(MarkdownIt("commonmark", {"html": False}))
-reader.enable(["table", "strikethrough"]).disable("text_join")
+NEAR = 4000
+"""Characters of markup between two pieces of text, behind which the second is not looked for."""
 
 
 class Source:
@@ -53,7 +50,7 @@ class Source:
 
     def find(self, text: str, end: int) -> int | None:
         """The next place of ``text`` before ``end``; None: it is written differently."""
-        at = self.text.find(text, self._cursor, end)
+        at = self.text.find(text, self._cursor, min(end, self._cursor + len(text) + NEAR))
         if at < 0:
             return None
         self._cursor = at + len(text)
@@ -73,6 +70,8 @@ def trees(tokens: Sequence[Token], source: Source) -> list[Tree]:
             open_now[-1].append(_code(token))
         elif token.type == BLOCK:
             open_now[-1].append(formula(token.content, token.markup))
+        elif token.type == "definition":  # it looks the same as "[Answer]: 42"
+            open_now[-1].append(["p", "[{label}]: {url} {title}".format_map(token.meta).rstrip()])
         else:
             made: list[Any] = [token.tag or "p"]
             if attributes := _attributes(token):
@@ -86,16 +85,16 @@ def trees(tokens: Sequence[Token], source: Source) -> list[Tree]:
 
 
 def _attributes(token: Token) -> dict[str, Any]:
-    found: dict[str, Any] = {name: token.attrs[name] for name in AS_IT_IS if name in token.attrs}
+    found: dict[str, Any] = {"value": token.info} if token.type == "list_item_open" and token.info else {}
     if align := re.fullmatch(r"text-align:(\w+)", str(token.attrs.get("style", ""))):
         found["class"] = f"to-{align[1]}"
     return found
 
 
 def _code(token: Token) -> Tree:
-    """A block of code; its attribute is what the author calls the language."""
-    language = token.info.split(maxsplit=1)[0] if token.info.strip() else ""
-    return ["pre", {"data-language": language}, *coloured(token.content, language)]
+    """A block of code; its attribute is what the author wrote behind the fence, the language first."""
+    language, *_ = token.info.split(maxsplit=1) or [""]
+    return ["pre", {"data-language": token.info.strip()}, ["code", *coloured(token.content, language)]]
 
 
 def _inline(token: Token, source: Source) -> Iterator[Tree]:
@@ -107,14 +106,12 @@ def _inline(token: Token, source: Source) -> Iterator[Tree]:
                 open_now.pop()
             continue
         if child.nesting > 0:
-            made = [child.tag]
-            if child.tag == "a":
-                made = _link(str(child.attrs.get("href", "")))
+            made = _link(child, "href") if child.tag == "a" else [child.tag]
             open_now[-1].append(made)
             open_now.append(made)
             continue
         if child.type == "image":  # it would load by itself, and tell whose page this is
-            open_now[-1].append([*_link(str(child.attrs.get("src", ""))), child.content or "image"])
+            open_now[-1].append([*_link(child, "src"), child.content or "image"])
         elif child.type == "text_special":
             at = source.find(child.markup, end)
             open_now[-1].append(child.content if at is None else [at, child.content])
@@ -131,5 +128,10 @@ def _inline(token: Token, source: Source) -> Iterator[Tree]:
     yield from open_now[0]
 
 
-def _link(address: str) -> list[Any]:
-    return ["a", {"href": address}] if ADDRESS.match(address) else ["span", {"title": address}]
+def _link(token: Token, attribute: str) -> list[Any]:
+    """The page shows the title of a span beside its text, and that of a link where one points at it."""
+    address, title = str(token.attrs[attribute]), str(token.attrs.get("title", ""))
+    found = {"data-label": token.meta["label"]} if "label" in token.meta else {}
+    if not ADDRESS.match(address):
+        return ["span", {**found, "title": f"{address} {title}".strip()}]
+    return ["a", {**found, "href": address, **({"title": title} if title else {})}]

@@ -31,6 +31,11 @@ export class AnswerView {
     this.figures({ tokens, accepted, rate: seconds > 0.3 ? (tokens - this.before) / seconds : null });
   }
 
+  // Its text as the server has read it, unless newer words have come meanwhile.
+  typeset(units) {
+    if (this.begin === null) this.text.show(0, units);
+  }
+
   wait(text) {
     this.facts.replaceChildren(text);
   }

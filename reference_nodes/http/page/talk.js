@@ -13,11 +13,13 @@ import { settings, systemPrompt } from "./settings.js";
 
 const OPEN = "dsdp.chat";
 const AT_ONCE = 20;
+const AGAIN_MS = 1000;
 const TITLE = 80;
 const WARM = 0.7; // temperature of another answer to the same question: at 0 it would be the same one
 const [past, now, question] = ["past", "now", "question"].map(byId);
 
 let chat = newChat();
+let typesetting = new AbortController(); // of the chat in sight
 
 // ---------------------------------------------------------------- asking
 
@@ -41,6 +43,7 @@ async function listen(message, source) {
   const view = new AnswerView(message.runs);
   now.append(view.element);
   follow(true);
+  if (message.begun) typeset([view]);
   if (await hear(mine, message, view, source)) view.end(message.figures, ...actions(message));
   follow();
 }
@@ -115,6 +118,8 @@ export const lastOpen = () => sessionStorage.getItem(OPEN);
 
 function show() {
   leave();
+  typesetting.abort();
+  typesetting = new AbortController();
   const messages = path(chat);
   const last = messages.at(-1)?.answer ? messages.pop() : null;
   const views = [];
@@ -128,21 +133,26 @@ function show() {
   past.replaceChildren(...items.slice(0, -2));
   now.replaceChildren(...items.slice(-2));
   follow(true);
-  typeset(views).then(
-    () => follow(),
-    () => {}, // the server is away: it stays plain text
-  );
+  typeset(views);
   // The cluster may have gone on since somebody looked.
   if (last) listen(last, (signal) => events(`/dsdp/chat/${last.answer}`, undefined, signal));
 }
 
 // Has the server read the Markdown of what is kept, the newest first.
 async function typeset(views) {
-  for (let end = views.length; end > 0; end -= AT_ONCE) {
+  const { signal } = typesetting;
+  for (let end = views.length; end > 0; ) {
     const some = views.slice(Math.max(0, end - AT_ONCE), end);
-    const response = await ask("/dsdp/markdown", { texts: some.map((view) => view.words.text) });
-    const { texts } = await response.json();
-    some.forEach((view, number) => view.text.show(0, texts[number]));
+    try {
+      const response = await ask("/dsdp/markdown", { texts: some.map((view) => view.words.text).reverse() }, signal);
+      const { texts } = await response.json();
+      some.forEach((view) => view.typeset(texts.pop()));
+      end -= AT_ONCE;
+      follow();
+    } catch (fault) {
+      if (fault.code !== "overloaded") return; // the server is away: it stays plain text
+      await new Promise((done) => setTimeout(done, AGAIN_MS));
+    }
   }
 }
 

@@ -1,0 +1,85 @@
+"""The Markdown parser: CommonMark with tables and formulas, and with what models write besides. No I/O."""
+
+from __future__ import annotations
+
+import re
+from unicodedata import east_asian_width
+
+from markdown_it import MarkdownIt
+from markdown_it.rules_block import StateBlock
+from markdown_it.rules_core import StateCore
+from markdown_it.rules_inline import StateInline, emphasis
+
+from reference_nodes.http.chat.formulas import MOST, with_formulas
+
+NESTING = 32
+"""Blocks within each other; a level of a list is two."""
+MOST_TOKENS = 150_000
+"""Of the parser, for the blocks of one text: it fills up short rows of a table, so a few bytes can make many."""
+RULE = re.compile(r"[ \t>]*+[-:| \t]++")
+"""The line below the head of a table."""
+BAR = re.compile(r"(?<!\\)\|")
+SPAN = re.compile(
+    rf"(?<!`)(`++)[^`]++\1|\\\(.{{1,{MOST}}}?\\\)|(?<!\d)\$(?:[^$\s][^$]*+(?<!\s)| [^$]++(?<= ))\$(?!\d)"
+)
+"""Code, or a formula."""
+HIDDEN = "\0"
+"""Stands for a bar that ends no cell. The parser has replaced this character wherever it was written."""
+
+
+class _Reader(MarkdownIt):
+    """Addresses stay as they were written: it is the browser that reads them."""
+
+    def normalizeLink(self, url: str) -> str:
+        return url
+
+    def normalizeLinkText(self, link: str) -> str:
+        return link
+
+
+def _hide_bars(state: StateCore) -> None:
+    """Models do not escape the bar in ``$P(A|B)$``. In a row with too many cells, code and formulas are kept whole."""
+    lines, columns = state.src.split("\n"), 0
+    for number, line in enumerate(lines):
+        below = lines[number + 1] if number + 1 < len(lines) else ""
+        if not line.strip():
+            columns = 0
+        elif not columns and "|" in below and RULE.fullmatch(below):
+            columns = len(re.findall("-+", below))
+        if columns and len(BAR.findall(line.strip(" \t>").removeprefix("|").removesuffix("|"))) >= columns:
+            lines[number] = SPAN.sub(lambda span: BAR.sub(HIDDEN, span[0]), line)
+    state.src = "\n".join(lines)
+
+
+def _show_bars(state: StateCore) -> None:
+    for token in state.tokens:
+        token.content, token.info = token.content.replace(HIDDEN, "|"), token.info.replace(HIDDEN, "|")
+
+
+def _count(state: StateBlock, first: int, last: int, silent: bool) -> bool:
+    """A rule that finds nothing. It is asked before each block and each row."""
+    if len(state.tokens) > min(MOST_TOKENS, 1000 + 4 * len(state.src)):
+        raise OverflowError("too many blocks and cells")
+    return False
+
+
+def _stars(state: StateInline, silent: bool) -> bool:
+    """CommonMark wants a space behind ``**注意：**``. Chinese, Japanese and Korean have none there."""
+    begin, known = state.pos, len(state.delimiters)
+    if state.src[begin] != "*" or not emphasis.tokenize(state, silent):
+        return False
+    before, after = state.src[begin - 1 : begin] or " ", state.src[state.pos : state.pos + 1] or " "
+    if {east_asian_width(before), east_asian_width(after)} & {"W", "F"}:
+        for star in state.delimiters[known:]:
+            star.open, star.close = not after.isspace(), not before.isspace()
+    return True
+
+
+reader = with_formulas(
+    _Reader("commonmark", {"html": False, "maxNesting": NESTING, "inline_definitions": True, "store_labels": True})
+)
+reader.enable(["table", "strikethrough"]).disable("text_join")
+reader.core.ruler.before("block", "hide_bars", _hide_bars)
+reader.core.ruler.after("block", "show_bars", _show_bars)
+reader.block.ruler.before("table", "count", _count, {"alt": ["blockquote"]})
+reader.inline.ruler.before("emphasis", "stars", _stars)

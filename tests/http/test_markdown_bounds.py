@@ -1,0 +1,224 @@
+"""No text makes much work or many bytes of few, and the work for one client holds up no other."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import sys
+import threading
+import time
+import tracemalloc
+from collections.abc import Callable, Iterator
+from http.client import HTTPConnection
+from typing import Any
+
+import pytest
+import trio
+import trio.testing
+from starlette.requests import Request as Http
+
+from reference_nodes.http import HttpSide
+from reference_nodes.http.chat import _apart, api, growing
+from reference_nodes.http.chat.growing import Growing, as_json
+from tests.http_side import ROOM, living, write_caller
+from tests.live import in_trio
+
+BITS = (
+    "[", "![", "![a](", "[a](<", "[a](b (", "[a]: b\n", "[a][", "*a ", "*a _", "**a*", "中*", "~~a ", "`a``", "<a",
+    "\\", "\\(", "$", "$a$ ", "$\\$", "$$\n", "\\[\n\n", "> ", "- ", "> a\n", "1. a\n", "a\n", "|", "a|b\n-|-\n", "# ",
+)  # fmt: skip
+HARD: dict[str, Callable[[int], str]] = {
+    **{repr(bit): lambda size, bit=bit: bit * (size // len(bit)) for bit in BITS},
+    "stars around a word": lambda size: "*" * (size // 2) + "a" + "*" * (size // 2),
+    "a long address, used often": lambda size: f"[a]: http://x/{'a' * (size // 2)}\n\n" + "[a] " * (size // 8),
+    "the same in many blocks": lambda size: f"[a]: http://x/{'a' * (size // 2)}\n\n" + "[a]\n\n" * (size // 10),
+    "a wide head and short rows": lambda size: "a|" * (size // 8) + "\n" + "-|" * (size // 8) + "\na" * (size // 4),
+    "marks in a row": lambda size: "a|b\n-|-\n" + "\\(|`$ " * (size // 6),
+    "images in images": lambda size: "![" * (size // 6) + "](a)" * (size // 6),
+    "a title without end": lambda size: '[a]: b "' + "c\n" * (size // 2),
+    "stairs": lambda size: "".join("  " * step + "- a\n" for step in range(int(size**0.5))),
+    "code": lambda size: "```python\n" + "def f(x):\n    return x\n\n" * (size // 24),
+    "names that a lexer tries anew": lambda size: "```csharp\n" + "a\n" * (size // 2),
+}
+"""Texts of about a size."""
+HI = [{"role": "user", "content": "hello"}]
+
+
+def calls(work: Callable[[], object]) -> int:
+    """Of functions that are written in Python."""
+    found = 0
+
+    def count(*_: object) -> None:
+        nonlocal found
+        found += 1
+
+    before = sys.gettrace()
+    sys.settrace(count)
+    try:
+        work()
+    finally:
+        sys.settrace(before)
+    return found
+
+
+@pytest.mark.parametrize("name", HARD)
+def test_steps_and_bytes_grow_with_the_text(name: str) -> None:
+    small, large = HARD[name](200), HARD[name](2000)
+    as_json(small)  # what is imported and compiled once
+    written: list[bytes] = []
+    few, many = (calls(lambda text=text: written.append(as_json(text))) for text in (small, large))
+    assert many <= 15 * few + 10 * len(large)
+    assert len(written[1]) <= growing.LEAST_BYTES + growing.CHARACTER_BYTES * len(large)
+
+
+def test_much_at_once_is_not_read_anew_at_each_cut() -> None:
+    text = HARD["code"](6000)
+    as_json(text)
+    assert calls(lambda: Growing().push(text)) < 2.5 * calls(lambda: as_json(text))
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("name", HARD)
+def test_time_and_memory_grow_with_the_text(name: str) -> None:
+    def cost(text: str) -> tuple[float, int]:
+        begin = time.process_time()
+        as_json(text)
+        seconds = time.process_time() - begin
+        tracemalloc.start()
+        as_json(text)
+        peak = tracemalloc.get_traced_memory()[1]
+        tracemalloc.stop()
+        return seconds, peak
+
+    as_json(HARD[name](200))
+    (seconds, memory), (more_seconds, more_memory) = cost(HARD[name](10_000)), cost(HARD[name](100_000))
+    assert more_seconds <= 15 * seconds + 0.3 and more_memory <= 15 * memory and more_memory < 200 << 20
+
+
+def test_a_reading_that_does_not_end_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    apart = _apart.Apart()
+    first = apart.call(0, os.getpid)
+    assert first == apart.call(0, os.getpid) != os.getpid()
+    with monkeypatch.context() as patch:
+        patch.setattr(_apart, "LEAST_SECONDS", 0.1)
+        assert apart.call(0, re.findall, "(a+)+b", "a" * 100) is None
+    assert apart.call(0, os.getpid) not in (None, first)
+    with monkeypatch.context() as patch:  # colours are the first thing to go
+        patch.setattr(_apart, "LEAST_SECONDS", 0.9)
+        assert b'["code","def\\n"]' in apart.call(0, as_json, "```python\ndef\n")
+    if sys.platform == "linux":
+        assert apart.call(0, eval, "len(bytearray(1 << 29))") is None
+    apart.close()
+
+
+def test_an_answer_that_cannot_be_read_in_time_goes_on_as_plain_text() -> None:
+    class Slow(_apart.Apart):
+        asked = 0
+
+        def call(self, characters: int, function: Callable[..., Any], *arguments: Any) -> Any:
+            self.asked += 1
+            return function(*arguments) if self.asked == 1 else None
+
+    slow = Slow()
+    answer = Growing(slow)
+    assert [answer.push(text) for text in ("*a*", " *b*", " *c*")] == [0, 1, 2] and slow.asked == 2
+    assert answer.finish() is None and [node[1] for _, _, node in answer.units[1:]] == [[3, " *b*"], [7, " *c*"]]
+
+
+@in_trio
+async def test_nothing_is_begun_for_a_client_that_has_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+    begun, reading, go, gone = [], trio.Event(), threading.Event(), trio.Event()
+
+    def call(characters: int, function: object, text: str) -> bytes:
+        begun.append(text)
+        trio.from_thread.run_sync(reading.set)
+        go.wait()
+        return b"[]"
+
+    async def ask() -> None:
+        body = [{"type": "http.request", "body": b'{"texts": ["first", "second"]}'}]
+
+        async def receive() -> Any:
+            if not body:
+                await gone.wait()
+            return body.pop() if body else {"type": "http.disconnect"}
+
+        await api.markdown(Http({"type": "http", "headers": []}, receive))
+
+    monkeypatch.setattr(_apart.STORED, "call", call)
+    async with trio.open_nursery() as nursery:
+        for _ in range(50):
+            nursery.start_soon(ask)
+        await reading.wait()
+        await trio.testing.wait_all_tasks_blocked()
+        common = trio.to_thread.current_default_thread_limiter().borrowed_tokens
+        gone.set()
+        await trio.testing.wait_all_tasks_blocked()
+        go.set()
+    assert begun == ["first"] and common == 0
+
+
+# ---------------------------------------------------------------- on a node
+
+
+@pytest.fixture(scope="module")
+def side(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
+    home = tmp_path_factory.mktemp("bounds")
+    with living(home / "town", str(write_caller(home / "parrot", ["*Hello*", " there"]))) as side:
+        yield side
+
+
+def send(side: HttpSide, path: str, body: object) -> HTTPConnection:
+    link = HTTPConnection(side.address.removeprefix("http://"))
+    link.request("POST", path, json.dumps(body))
+    return link
+
+
+def answer(link: HTTPConnection) -> tuple[int, str]:
+    response = link.getresponse()
+    found = response.status, response.read().decode()
+    link.close()
+    return found
+
+
+def test_texts_beyond_the_bounds_are_plain(side: HttpSide) -> None:
+    long = "*a* " * (growing.MOST // 4 + 1)
+    texts = [HARD["stars around a word"](6000), long, "*b*", *[long] * 3, "*c*"]
+    status, said = answer(send(side, "/dsdp/markdown", {"texts": texts}))
+    plain = [units == [[0, None, ["p", [0, text.strip()]]]] for text, units in zip(texts, json.loads(said)["texts"])]
+    assert status == 200 and plain == [True, True, False, True, True, True, True]
+    status, said = answer(send(side, "/dsdp/markdown", {"texts": [""] * (api.MOST_TEXTS + 1)}))
+    assert status == 400 and f"at most {api.MOST_TEXTS}" in said
+
+
+def test_an_answer_comes_while_stored_texts_wait(side: HttpSide, monkeypatch: pytest.MonkeyPatch) -> None:
+    go, arrived, texts = threading.Event(), threading.Semaphore(0), api._texts
+    monkeypatch.setattr(_apart.STORED, "call", lambda *_: go.wait() and b"[]")
+    monkeypatch.setattr(api, "_texts", lambda body: arrived.release() or texts(body))
+    links = [send(side, "/dsdp/markdown", {"texts": ["a"]}) for _ in range(api.AT_ONCE)]
+    try:
+        assert all(arrived.acquire(timeout=60) for _ in links)
+        assert answer(send(side, "/dsdp/markdown", {"texts": ["a"]}))[0] == 503
+        status, said = answer(send(side, "/dsdp/chat", {"messages": HI, "temperature": 0}))
+        assert status == 200 and '["em",[1,"Hello"]]' in said and '"done"' in said
+    finally:
+        go.set()
+    assert {answer(link)[0] for link in links} == {200}
+
+
+@pytest.mark.parametrize("size", [ROOM, 1000 * ROOM])
+def test_a_beginning_that_the_context_does_not_hold_is_not_read(
+    side: HttpSide, size: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(Growing, "push")
+    status, said = answer(send(side, "/dsdp/chat", {"messages": HI, "begun": "~" * size}))
+    assert status == 400 and json.loads(said)["error"]["code"] == "context_length_exceeded"
+
+
+def test_no_body_is_a_fault_of_the_server(side: HttpSide) -> None:
+    for value in (None, True, 1.5, {"a": 1}, [], [[]], "", "\ud800", "\0\r", "*" * 250 + "a" + "*" * 250):
+        asked = [("markdown", body) for body in (value, {"texts": value}, {"texts": [value]})]
+        for route, body in (*asked, ("chat", value), ("chat", {"messages": HI, "begun": value, "max_tokens": 1})):
+            status, said = answer(send(side, f"/dsdp/{route}", body))
+            assert status in (200, 400) and '"internal"' not in said, (route, body)

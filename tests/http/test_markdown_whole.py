@@ -1,0 +1,144 @@
+"""Every letter and digit of an answer is on the page, whatever the cuts in which it came.
+
+Where it is markup, it has a stated place: a link's address, title and label and a formula's LaTeX are shown where one
+points at them, an item's number before it, and what stands behind a fence above its code.
+"""
+
+from __future__ import annotations
+
+import random
+import re
+from collections.abc import Iterator
+from itertools import count
+from typing import Any
+
+import pytest
+
+from reference_nodes.http.chat.growing import LONG, NESTED, Growing, Unit, units_of
+
+PLACES = ("href", "title", "data-label", "alttext", "value", "data-language")
+BITS = (
+    *("W", "W ", " W", "W. ", "N", " ", "\n", "\n", "\n\n", "\r\n", "\t", "    ", "C", "😀", "\0", "\\", "&", "<", ">"),
+    *("*", "**", "_", "~~", "`", "``", "**C：**", "# ", "\n---\n", "\n===\n", "> ", "- ", "\n- ", "\n  - "),
+    *("\n```", "\n```\n", "\n```python W\n", "\n~~~W\n", "|", " | ", "\n|W|W|\n|-|-|\n", "|W|W|W|\n", "\\|", "`W|W`"),
+    *("[", "]", "(", ")", "![", "](", '"', "[W](W)", '[W](http://W/C "W")', "![W](W 'W')", "<http://W/%N>", "<W@W.W>"),
+    *("\n[W]: W", '\n\n[W]: http://W "W"\n', "[W][r]", "\n\n[r]: W\n", "[W](javascript:W)", "<!-- W -->"),
+    *("$", "$$", "\n$$\n", "\\(", "\\)", "\\[", "\\]", "$W|W$", "N$", "%", "{", "}", "^", "\\frac", "\\(N% W\\)"),
+    *("> " * 20, "- " * 20, "[" * 40, "*" * 120, "\nN. ", "N) "),
+)  # fmt: skip
+"""W, N and C stand for a word, a number and a Chinese sign, each of which occurs once in a text."""
+MARKED = re.compile(r"w\d{4}|(?<!w)7\d{4}|[一-龥]")
+
+
+def written(draw: random.Random, bits: int) -> str:
+    numbers = count()
+    forms = {"W": "w{:04}".format, "N": "7{:04}".format, "C": lambda number: chr(0x4E00 + number)}
+    some = [*draw.sample(BITS, draw.randint(2, 25)), "W "]  # few kinds make long blocks of one kind
+    return re.sub("[WNC]", lambda found: forms[found[0]](next(numbers)), "".join(draw.choices(some, k=bits)))
+
+
+def parts(tree: Any, places: tuple[str, ...]) -> Iterator[str]:
+    if isinstance(tree, str):
+        yield tree
+    elif isinstance(tree, dict):
+        yield from (f" {tree[name].lower()} " for name in places if name in tree)
+    elif tree is not None:
+        for child in tree[1:]:
+            yield from parts(child, places)
+
+
+def page(units: list[Unit], places: tuple[str, ...] = ()) -> str:
+    """The text of these, and what their attributes in ``places`` hold."""
+    return "".join(part for _, holder, node in units for tree in (holder, node) for part in parts(tree, places))
+
+
+def check(seed: int, bits: int) -> None:
+    draw = random.Random(seed)
+    text = written(draw, draw.randint(1, bits))
+    growing, heard, end = Growing(), list[Unit](), 0
+
+    def hear(changed: int | None) -> None:
+        if changed is not None:
+            heard[changed:] = growing.units[changed:]
+        shown = page(heard, PLACES) + page(heard)
+        lost = [word for word in MARKED.findall(text[:end]) if word not in shown]
+        assert not lost, f"seed {seed}: {lost} of {text[:end]!r}"
+
+    longest = draw.choice((2, 8, 50, 1000)) + len(text) // 50
+    while end < len(text):
+        begin, end = end, end + draw.randint(1, longest)
+        hear(growing.push(text[begin:end]))
+    hear(growing.finish())
+    assert heard == units_of(text), f"seed {seed}"
+
+
+def test_no_word_is_lost() -> None:
+    for seed in range(100):
+        check(seed, 40 if seed % 30 else 500)
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("first", range(1000, 21_000, 2000))
+def test_no_word_of_many_texts_is_lost(first: int) -> None:
+    for seed in range(first, first + 2000):
+        check(seed, 60 if seed % 20 else 2000)
+
+
+def tags(text: str) -> list[str]:
+    return re.findall(r"\['(\w+)'", str(units_of(text)))
+
+
+@pytest.mark.parametrize("levels", [10, 40])
+def test_a_deep_list_keeps_what_follows_it(levels: int) -> None:
+    text = "".join("  " * level + f"- level{level}\n" for level in range(levels)) + "\nThe conclusion."
+    assert re.findall(r"\w+", text) == re.findall(r"level\d+|The|conclusion", page(units_of(text)))
+    assert levels > 15 or tags(text).count("ul") == levels
+
+
+@pytest.mark.parametrize(
+    ("text", "shown"),
+    [
+        (r"So \(50% + 7\) it is.", "So 50%+7 it is."),
+        (r"\(\text{5\% off}\)", "5%\xa0off"),
+        ("Result:\n\n[Answer]: 42", "Result:[Answer]: 42"),
+        ("|a|b|\n|-|-|\n| $P(A|B)$ | Bayes |", "abP(A|B)Bayes"),
+        ("|$|x|$|b|\n|-|-|\n| `a || b` | \\(|y|\\) |", "|x|ba || b|y|"),
+        ("|a|b|\n|-|-|\n|$5|$x$|\n| ` | ` |", "ab$5x``"),
+        ("|a|b|\n|-|-|\n|1|2|✅|\n|3|4|", "ab|1|2|✅|34"),
+        ("```\n|a|\n|-|\n`x|y`\n```", "|a|\n|-|\n`x|y`\n"),
+        ("From 5$/month to 10$/month", "From 5$/month to 10$/month"),
+        ("5 $ = 4 € and 6 $ = 5 €", "5 $ = 4 € and 6 $ = 5 €"),
+        ("so $ x^2 $ and 设$y$为", "so x2 and 设y为"),
+        ("$$\na\n\n+ b\n$$", "a+b"),
+        (r"As \[1\], \[2, 3\] and \[citation needed\] say", "As [1], [2, 3] and [citation needed] say"),
+        ("**注意：**这是**「重点」**。これは*（例）*です", "注意：这是「重点」。これは（例）です"),
+        ("长 * 宽 * 高", "长 * 宽 * 高"),
+    ],
+)
+def test_what_models_write_is_read_as_they_mean_it(text: str, shown: str) -> None:
+    assert page(units_of(text)) == shown
+
+
+def test_markup_has_its_place() -> None:
+    text = '3. a\n7. [b](http://例.org/é "c") [d](/e)\n\n```py f.py\n$$\n```\n\n$x_1$'
+    assert " ".join(page(units_of(text), PLACES).split()) == "3 a 7 http://例.org/é c b /e d py f.py $$ x_1 x1"
+
+
+def test_a_formula_with_an_empty_line_is_one_while_it_is_written() -> None:
+    growing = Growing()
+    for letter in "$$\na\n\nb\n$$\n\nSo *then*:\n\n$$\nc\n$$\n":
+        growing.push(letter)
+    assert growing.finish() is None and [node[0] for _, _, node in growing.units] == ["math", "p", "math"]
+
+
+def test_what_is_not_read_yet_is_shown_already() -> None:
+    """An answer that is stopped has no end at which it would be read."""
+    growing = Growing()
+    growing.push("> " + "word " * NESTED)
+    assert growing.push("last") is not None and page(growing.units).endswith("last")
+
+
+def test_much_at_once_is_cut_once() -> None:
+    growing, code = Growing(), "x = 1\n" * 2 * LONG
+    growing.push(f"```\n{code}")
+    assert len(growing.units) == 2 and page(growing.units) == code
