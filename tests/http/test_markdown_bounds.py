@@ -216,6 +216,15 @@ def test_a_beginning_that_the_context_does_not_hold_is_not_read(
     assert status == 400 and json.loads(said)["error"]["code"] == "context_length_exceeded"
 
 
+def test_old_turns_make_room_for_the_rest_of_an_answer(side: HttpSide) -> None:
+    half = "~" * (ROOM // 2)
+    body = {"messages": [{"role": "user", "content": half}, {"role": "assistant", "content": "a"}, *HI], "begun": half}
+    status, said = answer(send(side, "/dsdp/chat", body))
+    assert status == 400 and json.loads(said)["error"]["param"] == "truncation"
+    status, said = answer(send(side, "/dsdp/chat", {**body, "truncation": "auto", "max_tokens": 1}))
+    assert status == 200 and '"left_out":2' in said and '"done"' in said
+
+
 def test_no_body_is_a_fault_of_the_server(side: HttpSide) -> None:
     for value in (None, True, 1.5, {"a": 1}, [], [[]], "", "\ud800", "\0\r", "*" * 250 + "a" + "*" * 250):
         asked = [("markdown", body) for body in (value, {"texts": value}, {"texts": [value]})]

@@ -4,21 +4,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from dataclasses import replace
-from functools import partial
 
 import trio
 
-from dsdpmodels.files.tokens import TooLong
 from reference_nodes.http.answering import fault_of
+from reference_nodes.http.chat._fitting import fit
 from reference_nodes.http.chat.heard import Heard
 from reference_nodes.http.refusals import ApiError
 from reference_nodes.running import Node
-from reference_nodes.text.answer import prompt_of
 from reference_nodes.text.catalogue import Target
-from reference_nodes.text.errors import RequestError
-from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.request import Request
 
 log = logging.getLogger("dsdp.http")
@@ -83,15 +77,4 @@ async def going_on(target: Target, request: Request, text: str) -> Request:
     """What asks for the rest of an answer that begins with ``text``. Raises RequestError."""
     if not text:
         return request
-    prompt = await trio.to_thread.run_sync(partial(_with_more, target, request, text))
-    return replace(request, messages=(), tools=(), prompt=prompt)
-
-
-def _with_more(target: Target, request: Request, text: str) -> tuple[int, ...]:
-    vocabulary, most = target.vocabulary, target.max_context
-    with suppress(TooLong):
-        vocabulary.encode(Prompt(text, raw=True), most)  # which reads no more of a long text than it has to
-        if len(prompt := (*prompt_of(target, request), *vocabulary.encode_more(text))) < most:
-            return prompt
-    why = f"With the answer so far, the prompt has more than the {most} tokens that the context of {target.name} holds."
-    raise RequestError(why, param="begun", code="context_length_exceeded")
+    return (await trio.to_thread.run_sync(fit, target, request, text))[0]

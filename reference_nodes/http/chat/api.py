@@ -1,9 +1,9 @@
 """The endpoints of the page's chat: streams of server-sent events, one JSON object each.
 
-An answer's events: ``answer``, by which it can be read again; ``pieces`` of text, each with the short id of who
-proposed it (null: the target), with ``tokens`` and ``accepted`` so far and, from a number on, the ``units`` that have
-changed (see :mod:`~reference_nodes.http.chat.growing`); ``waiting``, ``interrupted``, ``resumed``; ``done``, or
-``error``.
+An answer's events: ``answer``, by which it can be read again; ``context``, with its ``size``, the tokens ``used`` by
+the prompt and the number of messages ``left_out``; ``pieces`` of text, each with the short id of who proposed it (null:
+the target), with ``tokens`` and ``accepted`` so far and, from a number on, the ``units`` that have changed (see
+:mod:`~reference_nodes.http.chat.growing`); ``waiting``, ``interrupted``, ``resumed``; ``done``, or ``error``.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from starlette.types import Receive, Scope, Send
 from reference_nodes.http.answering import QUIET_SECONDS, Answering
 from reference_nodes.http.api import Api
 from reference_nodes.http.chat._apart import STORED
-from reference_nodes.http.chat.answers import Answers, going_on
+from reference_nodes.http.chat._fitting import fit
+from reference_nodes.http.chat.answers import Answers
 from reference_nodes.http.chat.growing import as_json
 from reference_nodes.http.chat.heard import Heard
 from reference_nodes.http.exchange import ClientGone, Sender, read_body, while_connected
@@ -69,7 +70,8 @@ class Chatting(Answering):
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         assert isinstance(api, PageApi)
-        request = await going_on(target, request, api.begun)
+        request, context = await trio.to_thread.run_sync(fit, target, request, api.begun)
+        api.heard.note({"context": context})
         await api.heard.go_on(api.begun)
         with api.heard.seat():  # else the next question could take its place before its first event is out
             self._answers.begin(api.heard, partial(super().answer, api, request, target, sender))

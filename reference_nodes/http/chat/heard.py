@@ -14,7 +14,7 @@ from dsdproto.identity import short_node_id
 from dsdproto.roles.client import Interrupted, Resumed
 from reference_nodes.http.answering import unhurried
 from reference_nodes.http.chat._apart import RUNNING
-from reference_nodes.http.chat.growing import Growing, Unit
+from reference_nodes.http.chat.growing import Growing, Unit, units_of
 from reference_nodes.http.refusals import ApiError
 from reference_nodes.text.answer import Answer, Said
 from reference_nodes.text.waiting import waiting_text
@@ -65,8 +65,14 @@ class Heard:
         """What follows is the rest of this, which readers know already. It is read with the first word that comes."""
         self._begun = text
 
+    def note(self, event: dict[str, Any]) -> None:
+        """Something that each reader is to know."""
+        self._news.append(event)
+        self._tell()
+
     async def follow(self, answer: Answer) -> None:
         """Hear all of it. Raises SessionFailed."""
+        await RUNNING.in_turn(RUNNING.call, 0, units_of, "")  # the process starts while the target reads the prompt
         async for item in unhurried(answer, LOOK_SECONDS):
             match item:
                 case None:

@@ -40,8 +40,13 @@ export class AnswerView {
     this.facts.replaceChildren(text);
   }
 
-  note(text) {
-    this.notes.append(element("span", { class: "note", role: "status" }, text));
+  note(text, kind = "") {
+    this.notes.append(element("span", { class: `note ${kind}`, role: "status" }, text));
+  }
+
+  // What can be done about a refusal.
+  offer(text, ...buttons) {
+    this.element.append(element("div", { class: "offer" }, element("p", { role: "status" }, text), ...buttons));
   }
 
   figures({ tokens, accepted, rate, by = [...this.words.nodes].map(nameOf) }) {

@@ -21,6 +21,7 @@ export class Refused extends Error {
   constructor(error, status) {
     super(error?.message ?? `The server answered with status ${status}.`);
     this.code = error?.code;
+    this.param = error?.param;
     this.status = status;
   }
 }

@@ -1,6 +1,7 @@
 // One answer at a time is read from the server, where it goes on by itself until it is stopped.
 
 import { nameOf } from "./cluster.js";
+import { showFull } from "./context.js";
 import { byId } from "./element.js";
 import { ask } from "./events.js";
 import { keep, keepRunning } from "./keeping.js";
@@ -32,14 +33,15 @@ function rest() {
   send.textContent = "Send";
 }
 
-// Reads an answer into a message and its view. source(signal): its events. Returns whether it is over.
-export async function hear(chat, message, view, source) {
+// Reads an answer into a message and its view. source(signal): its events. fitted(): its context is known now.
+// Returns whether it is over.
+export async function hear(chat, message, view, source, fitted) {
   const mine = (reading = { message, controller: new AbortController(), stopped: false });
   const { length = 0, tokens = 0, accepted = 0 } = message.begun ?? {};
-  view.words.cut(length);
   send.textContent = "Stop";
   byId("said").textContent = "The answer begins.";
   let figures = { tokens, accepted, cut: "stopped" };
+  let [prompt, written] = [null, null]; // tokens, once they are known
   let saved = performance.now();
   try {
     for await (const event of source(mine.controller.signal)) {
@@ -49,15 +51,25 @@ export async function hear(chat, message, view, source) {
         if (mine.left) mine.controller.abort();
       }
       if (event.pieces) {
+        // It is read from its beginning. Until then the page keeps what it has: the server may have lost the rest.
+        if (written === null) view.words.cut(length);
+        written = event.tokens;
         Object.assign(figures, { tokens: tokens + event.tokens, accepted: accepted + event.accepted });
         view.say({ ...event, ...figures });
+      }
+      if (event.context) [message.context, prompt] = [event.context, event.context.used];
+      if (prompt !== null && reading === mine) {
+        message.context.used = prompt + (written ?? 0);
+        if (event.context) fitted();
+        else showFull(message.context);
       }
       if (event.waiting) view.wait(event.waiting);
       if (event.interrupted) view.note("A machine was lost. Another one takes over …");
       if (event.resumed) view.note("It goes on.");
       if (event.done) {
         const { finish, timings } = event.done;
-        figures = { ...figures, rate: timings.predicted_per_second, cut: finish === "length" ? "cut at its longest" : null };
+        const why = message.context && message.context.used >= message.context.size ? "cut: the context is full" : "cut at its longest";
+        figures = { ...figures, rate: timings.predicted_per_second, cut: finish === "length" ? why : null };
       }
       follow();
       if (performance.now() > saved + SAVE_MS) {
@@ -68,6 +80,7 @@ export async function hear(chat, message, view, source) {
     }
   } catch (fault) {
     if (fault.name !== "AbortError") Object.assign(figures, { cut: fault.message, fault: true });
+    if (fault.code === "context_length_exceeded") figures.tooLong = fault.param === "truncation" ? "chat" : "message";
   }
   message.runs = view.words.runs;
   const left = mine.controller.signal.aborted && !mine.stopped;

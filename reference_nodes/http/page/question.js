@@ -9,7 +9,7 @@ export class QuestionView {
     this.text = text;
     this.edited = edited;
     this.bubble = element("p", {}, text);
-    const buttons = [beside, copyButton(() => text), button("Edit", () => this.edit(), "quiet")];
+    const buttons = [beside, copyButton(() => text), button("Edit", () => this.edit(), "quiet edit")];
     this.foot = element("footer", {}, element("p", { class: "actions" }, ...buttons));
     this.element = element("li", { class: "question" }, this.bubble, this.foot);
   }

@@ -10,6 +10,7 @@ let place = 0;
 
 export function follow(always = false) {
   following ||= always;
+  if (always) place = 0; // a chat that is drawn anew may be shorter, and that is nobody scrolling up
   if (!following || due) return;
   due = true; // once for all that is new in a picture: it makes the browser measure the page
   requestAnimationFrame(() => {

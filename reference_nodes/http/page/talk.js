@@ -2,6 +2,7 @@
 
 import { AnswerView } from "./answer.js";
 import { add, beside, choose, newChat, path, textOf } from "./branches.js";
+import { refused, sentFor, showContext } from "./context.js";
 import { copyButton } from "./copying.js";
 import { button, byId, element } from "./element.js";
 import { ask, events } from "./events.js";
@@ -43,23 +44,44 @@ async function listen(message, source) {
   const view = new AnswerView(message.runs);
   now.append(view.element);
   follow(true);
-  if (message.begun) typeset([view]);
-  if (await hear(mine, message, view, source)) view.end(message.figures, ...actions(message));
+  if (message.runs.length) typeset([view]);
+  if (await hear(mine, message, view, source, markContext)) end(view, message);
   follow();
 }
 
+const markContext = () => showContext(chat, [...past.children, ...now.children]);
+
 function request(message) {
-  const said = path(chat, message.parent).map((each) => ({ role: each.role, content: textOf(each) }));
+  const messages = sentFor(chat, message).map((each) => ({ role: each.role, content: textOf(each) }));
   const system = systemPrompt();
-  const messages = said.filter(({ content }) => content);
-  return { messages: system ? [{ role: "system", content: system }, ...messages] : messages, ...settings() };
+  const truncation = chat.truncate ? "auto" : undefined;
+  return { messages: system ? [{ role: "system", content: system }, ...messages] : messages, truncation, ...settings() };
 }
 
 // ---------------------------------------------------------------- what can be done with a message
 
+function end(view, message) {
+  view.end(message.figures, ...actions(message));
+  const out = message.context?.left_out;
+  if (out) view.note(`To make room, the model did not read the first ${out === 1 ? "message" : `${out} messages`}.`, "calm");
+  if (message.figures?.tooLong) view.offer(...waysOut(view, message));
+}
+
+// What to say and to offer where the context did not hold what was sent.
+function waysOut(view, message) {
+  const dropped = refused(message) ? " This question is not sent with later ones." : "";
+  const edit = refused(message) ? [button("Edit the question", () => view.element.previousSibling.querySelector(".edit")?.click())] : [];
+  if (message.figures.tooLong !== "chat") return [`It is too long even without the rest of the chat.${dropped}`, ...edit];
+  const shorten = () => {
+    chat.truncate = true;
+    (refused(message) ? again : goOn)(message);
+  };
+  return [`The chat has outgrown the model's context.${dropped}`, button("Leave out old turns", shorten, "at-end"), ...edit];
+}
+
 function actions(message) {
   const bar = [switcher(message), copyButton(() => textOf(message)), button("Try again", () => again(message), "quiet")];
-  if (message.figures?.cut && textOf(message)) bar.push(button("Go on", () => goOn(message), "quiet go-on"));
+  if (message.figures?.cut && textOf(message)) bar.push(button("Go on", () => goOn(message), "quiet at-end"));
   return bar;
 }
 
@@ -74,7 +96,8 @@ function questionOf(message) {
 
 function again(message) {
   const repeated = Boolean(textOf(message));
-  if (!repeated) chat.messages = chat.messages.filter((other) => other !== message);
+  const followed = chat.messages.some(({ parent }) => parent === message.id);
+  if (!repeated && !followed) chat.messages = chat.messages.filter((other) => other !== message);
   chat.last = message.parent;
   show();
   answer(repeated && !settings().temperature ? { temperature: WARM } : {});
@@ -126,12 +149,13 @@ function show() {
   const items = messages.map((message) => {
     if (message.role === "user") return questionOf(message);
     const view = new AnswerView(message.runs);
-    view.end(message.figures, ...actions(message));
+    end(view, message);
     views.push(view);
     return view.element;
   });
   past.replaceChildren(...items.slice(0, -2));
   now.replaceChildren(...items.slice(-2));
+  markContext();
   follow(true);
   typeset(views);
   // The cluster may have gone on since somebody looked.
@@ -141,13 +165,13 @@ function show() {
 // Has the server read the Markdown of what is kept, the newest first.
 async function typeset(views) {
   const { signal } = typesetting;
-  for (let end = views.length; end > 0; ) {
-    const some = views.slice(Math.max(0, end - AT_ONCE), end);
+  for (let left = views.length; left > 0; ) {
+    const some = views.slice(Math.max(0, left - AT_ONCE), left);
     try {
       const response = await ask("/dsdp/markdown", { texts: some.map((view) => view.words.text).reverse() }, signal);
       const { texts } = await response.json();
       some.forEach((view) => view.typeset(texts.pop()));
-      end -= AT_ONCE;
+      left -= AT_ONCE;
       follow();
     } catch (fault) {
       if (fault.code !== "overloaded") return; // the server is away: it stays plain text

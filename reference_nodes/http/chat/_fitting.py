@@ -1,0 +1,49 @@
+"""Whether the context holds a chat, and how full it is then. No I/O."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+
+from dsdpmodels.files.tokens import TooLong
+from reference_nodes.text._prompt import TOO_LONG, fitted
+from reference_nodes.text.catalogue import Target
+from reference_nodes.text.errors import RequestError
+from reference_nodes.text.prompt_files import Prompt
+from reference_nodes.text.request import Request
+
+
+def fit(target: Target, request: Request, begun: str) -> tuple[Request, dict[str, int]]:
+    """What asks for an answer that begins with ``begun``, and the ``context`` event of that answer.
+
+    Raises :class:`RequestError`; its ``param`` is ``truncation`` for a chat that would fit without its oldest turns.
+    """
+    try:
+        return _fit(target, request, begun)
+    except RequestError as error:
+        if error.code == TOO_LONG and not request.truncate:
+            with suppress(RequestError):
+                _fit(target, replace(request, truncate=True), begun)
+                error.param = "truncation"
+        raise
+
+
+def _fit(target: Target, request: Request, begun: str) -> tuple[Request, dict[str, int]]:
+    prompt, left_out = _with_more(target, request, begun) if begun else fitted(target, request)
+    if begun:
+        request = replace(request, messages=(), tools=(), prompt=tuple(prompt))
+    return request, {"size": target.max_context, "used": len(prompt), "left_out": left_out}
+
+
+def _with_more(target: Target, request: Request, begun: str) -> tuple[list[int], int]:
+    vocabulary, most = target.vocabulary, target.max_context
+    try:
+        vocabulary.encode(Prompt(begun, raw=True), most)  # which reads no more of a long text than it has to
+        more = vocabulary.encode_more(begun)
+        prompt, left_out = fitted(replace(target, max_context=most - len(more)), request)
+    except (TooLong, RequestError) as error:
+        if isinstance(error, RequestError) and error.code != TOO_LONG:
+            raise
+        why = f"With the answer so far, the prompt fills the {most} tokens that the context of {target.name} holds."
+        raise RequestError(why, param="begun", code=TOO_LONG) from error
+    return prompt + more, left_out
