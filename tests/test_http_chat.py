@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
-from http_side import living, write_caller
+from http_side import ROOM, living, write_caller
 
 from dsdplab.bench.chromium import Browser, found
 from reference_nodes.http import HttpSide
@@ -21,6 +23,7 @@ PIECES = [
     "| way | new |\n", "|---|--:|\n", "| `sorted` | yes |\n\n",
     "See [the guide](https://docs.python.org/3/) ", "<script>alert(1)</script> ", "![a cat](https://example.org/c.png)",
 ]  # fmt: skip
+RELEASED = Path(__file__).with_name("released")
 ENDED = "document.querySelector('#now > li.answer:last-child:not(.open)')"
 
 
@@ -50,6 +53,7 @@ def page(side: HttpSide, chromium: Browser) -> Iterator[Browser]:
     chromium.js("document.getElementById('settings').open = true")
     yield chromium
     told = [event["params"]["entry"] for event in chromium.events if event["method"] == "Log.entryAdded"]
+    told = [entry for entry in told if "/dsdp/chat" not in entry.get("url", "")]  # the page itself shows a refusal
     assert [entry["text"] for entry in told if entry["level"] in ("warning", "error")] == []
     assert [event for event in chromium.events if event["method"] == "Runtime.exceptionThrown"] == []
 
@@ -183,6 +187,49 @@ def test_a_cut_answer_goes_on(page: Browser) -> None:
     assert texts(page, ".text a") == ["the guide (docs.python.org)", "a cat (example.org)"]
 
 
+def test_a_chat_that_has_outgrown_the_context_goes_on(page: Browser, side: HttpSide) -> None:
+    def used() -> int:
+        return int(texts(page, "#full-text")[0].removesuffix(f" of {ROOM:,} tokens").replace(",", ""))
+
+    half = "~" * (ROOM // 2)  # a token each
+    ask(page, f"One {half}")
+    assert ROOM / 2 < used() < ROOM / 2 + 50
+    # What is too long by itself is not sent again, and can be edited.
+    ask(page, 2 * half)
+    assert texts(page, ".offer button") == ["Edit the question"] and "not sent with later" in texts(page, ".offer")[0]
+    ask(page, "Never mind.")
+    assert texts(page, "#now .fault") == [] and ROOM / 2 + 30 < used() < ROOM / 2 + 100
+    click(page, ".offer", "Edit the question")
+    assert page.js("document.querySelector('.editing textarea').value") == 2 * half
+    ask(page, f"Two {half}")
+    assert texts(page, ".left-out") == []
+    click(page, "#now .offer", "Leave out old turns")
+    page.until(f"{ENDED}?.querySelector('.note')")
+    assert "the first 2 messages" in texts(page, ".note")[0] and ROOM / 2 + 30 < used() < ROOM / 2 + 100
+    # It is kept, and the chat is not asked again.
+    page.visit(side.address)
+    page.until("document.querySelector('.left-out')")
+    assert texts(page, ".left-out > p") == [f"One {half}"] and len(texts(page, ".left-out")) == 2
+    ask(page, f"Three {half}")
+    assert [text[:3] for text in texts(page, ".left-out > p")] == ["One", "Nev", "Two"]
+    # Another try at the refused question keeps what was said behind it.
+    click(page, ".answer:has(.offer)", "Try again")
+    page.until(ENDED)
+    page.js("document.querySelector('#now [aria-label=\"The version before\"]').click()")
+    assert len(texts(page, ".question")) == 5
+
+
+def bring(page: Browser, text: str) -> None:
+    """Import a file."""
+    page.js(f"""(() => {{
+        const files = new DataTransfer();
+        files.items.add(new File([{json.dumps(text)}], "chats.json"));
+        const field = document.getElementById("file");
+        field.files = files.files;
+        field.dispatchEvent(new Event("change"));
+    }})()""")
+
+
 def test_chats_move_to_another_browser(page: Browser, side: HttpSide) -> None:
     ask(page)
     page.js("URL.createObjectURL = (blob) => { window.written = blob.text(); return 'blob:none'; }")
@@ -194,35 +241,68 @@ def test_chats_move_to_another_browser(page: Browser, side: HttpSide) -> None:
     page.js("indexedDB.deleteDatabase('dsdp'); sessionStorage.clear()")
     page.visit(side.address)
     assert texts(page, "#chat-list .name") == []
-
-    def bring(text: str) -> None:
-        page.js(f"""(() => {{
-            const files = new DataTransfer();
-            files.items.add(new File([{json.dumps(text)}], "chats.json"));
-            const field = document.getElementById("file");
-            field.files = files.files;
-            field.dispatchEvent(new Event("change"));
-        }})()""")
-
-    bring(written)
+    bring(page, written)
     page.until("document.getElementById('chats-news').textContent === '1 of 1 chats are new here.'")
     assert texts(page, "#chat-list .name span") == ["How do I sort?"]
     for text, why in (("[]", "no chats of this page"), (written.replace('"role"', '"rolle"'), "chat 1 is damaged")):
-        bring(text)
+        bring(page, text)
         page.until(f"document.getElementById('chats-news').textContent.includes({why!r})")
 
 
-def test_chats_of_earlier_versions_are_still_there(page: Browser, side: HttpSide) -> None:
-    older = [{"id": "1", "title": "Old", "messages": [
-        {"role": "user", "content": "Why?"}, {"role": "assistant", "runs": [["*So* it", None], [" is.", "abc"]]},
-    ]}]  # fmt: skip
-    page.js("new Promise((done) => { indexedDB.deleteDatabase('dsdp').onsuccess = () => done(); })")
-    page.js(f"localStorage.setItem('dsdp.chats', {json.dumps(json.dumps(older))})")
+PUT = """(async ({ localStorage: items, indexedDB: database }) => {
+    Object.assign(localStorage, items);
+    await new Promise((done) => (indexedDB.deleteDatabase("dsdp").onsuccess = done));
+    if (!database) return;
+    const request = indexedDB.open(database.name, database.version);
+    request.onupgradeneeded = () => {
+        for (const [name, { keyPath, records }] of Object.entries(database.stores)) {
+            const store = request.result.createObjectStore(name, { keyPath });
+            records.forEach((record) => store.put(record));
+        }
+    };
+    await new Promise((done) => (request.onsuccess = done));
+    request.result.close();
+})"""
+"""Makes a browser's storage what a sample says."""
+
+
+def opens_whole(page: Browser, chats: list[Any]) -> None:
+    """Each of these chats is shown, and afterwards still has all its messages and who proposed their words."""
+    page.until(f"document.querySelectorAll('#chat-list .name').length === {len(chats)}")
+    for chat in chats:
+        names = "[...document.querySelectorAll('#chat-list .name span')]"
+        page.js(f"{names}.find((name) => name.textContent === {json.dumps(chat['title'])}).click()")
+        page.until(f"document.querySelector('.question > p')?.textContent === {json.dumps(chat['title'])} && {ENDED}")
+        runs = chat["messages"][-1]["runs"]
+        if any("**" in text for text, _ in runs):
+            page.until("document.querySelector('#now .text strong')")
+        assert set(re.findall(r"\w{3,}", " ".join(text for text, _ in runs))) <= set(
+            re.findall(r"\w{3,}", " ".join(texts(page, "#now .text :is(p, li)")))
+        )
+        assert bool(texts(page, "#now .text [class^=who-]")) == any(who for _, who in runs)
+        kept = page.js(f"import('/page/store.js').then(({{ find }}) => find({json.dumps(chat['id'])}))")
+        assert len(kept["messages"]) == len(chat["messages"])
+        for now, then in zip(kept["messages"], chat["messages"]):
+            assert {**then, "answer": None}.items() <= {**now, "answer": None}.items()
+
+
+def test_what_released_pages_stored_opens_whole(page: Browser, side: HttpSide) -> None:
+    """The samples were written by those versions. In the second, an answer was running that no node has any more."""
+    old, stored, exported = (
+        (RELEASED / f"page-{name}.json").read_text("utf-8") for name in ("0.2.0", "0.3.0", "export-0.3.0")
+    )
+    chats = json.loads(exported)["chats"]
+    page.js(f"{PUT}({old})")
     page.visit(side.address)
-    page.until("document.querySelector('#chat-list .name')")
-    page.js("document.querySelector('#chat-list .name').click()")
-    page.until("document.querySelector('.text em')")
-    assert texts(page, ".text") == ["So it is."] and texts(page, ".text .who-1") == [" is."]
+    opens_whole(page, json.loads(json.loads(old)["localStorage"]["dsdp.chats"]))
+    page.js(f"{PUT}({stored})")
+    page.visit(side.address)
+    opens_whole(page, chats)
+    assert page.js("document.getElementById('system').value") == "Be brief."
+    page.js(f"{PUT}({{}})")
+    page.visit(side.address)
+    bring(page, exported)
+    opens_whole(page, chats)
 
 
 def test_which_models_there_are(page: Browser) -> None:
