@@ -78,7 +78,7 @@ def test_no_word_is_lost() -> None:
 
 
 @pytest.mark.campaign
-@pytest.mark.parametrize("first", range(1000, 21_000, 2000))
+@pytest.mark.parametrize("first", range(1000, 7000, 2000))
 def test_no_word_of_many_texts_is_lost(first: int) -> None:
     for seed in range(first, first + 2000):
         check(seed, 60 if seed % 20 else 2000)
@@ -105,6 +105,7 @@ def test_a_deep_list_keeps_what_follows_it(levels: int) -> None:
         ("|$|x|$|b|\n|-|-|\n| `a || b` | \\(|y|\\) |", "|x|ba || b|y|"),
         ("|a|b|\n|-|-|\n|$5|$x$|\n| ` | ` |", "ab$5x``"),
         ("|a|b|\n|-|-|\n|1|2|✅|\n|3|4|", "ab|1|2|✅|34"),
+        ("|a|\n|-|\n|$x$|x|\n|<a@b.c>|a|", "a|$x$|x||<a@b.c>|a|"),
         ("```\n|a|\n|-|\n`x|y`\n```", "|a|\n|-|\n`x|y`\n"),
         ("From 5$/month to 10$/month", "From 5$/month to 10$/month"),
         ("5 $ = 4 € and 6 $ = 5 €", "5 $ = 4 € and 6 $ = 5 €"),

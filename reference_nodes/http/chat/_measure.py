@@ -11,7 +11,7 @@ DEEPEST = 100
 """Elements within each other. Whoever writes or builds a tree does so by recursion."""
 NODE = 8
 """Bytes of JSON that a node takes besides its text, about."""
-WRITTEN = ("href", "title", "value", "alttext", "data-language", "data-label", "mathcolor", "width", "height")
+WRITTEN = ("href", "title", "value", "data-language", "mathcolor", "width", "height")
 """Attributes that hold something of the source."""
 ENTITY = re.compile(r"&#?\w{1,32};")
 """Its letters are the name of what is shown."""
@@ -34,14 +34,20 @@ def weight(tree: Any) -> float:
 
 
 def said(tree: Any) -> Iterator[str]:
-    """Its text, and its attributes of :data:`WRITTEN`."""
+    """Its text, and its attributes of :data:`WRITTEN`. Nothing comes twice: that could make up for what is lost."""
     if isinstance(tree, str):
         yield tree
-    elif isinstance(tree, dict):
-        yield from (tree[name] for name in WRITTEN if name in tree)
-    else:
-        for child in tree[1:]:
+        return
+    for child in tree[1:]:
+        if not isinstance(child, dict):
             yield from said(child)
+        elif "alttext" in child:  # all of a formula
+            yield child["alttext"]
+            return
+        elif "data-label" in child:  # the address is written elsewhere
+            yield child["data-label"]
+        else:
+            yield from (child[name] for name in WRITTEN if name in child)
 
 
 def lacks(shown: str, written: str) -> bool:

@@ -131,7 +131,8 @@ def _inline(token: Token, source: Source) -> Iterator[Tree]:
 def _link(token: Token, attribute: str) -> list[Any]:
     """The page shows the title of a span beside its text, and that of a link where one points at it."""
     address, title = str(token.attrs[attribute]), str(token.attrs.get("title", ""))
-    found = {"data-label": token.meta["label"]} if "label" in token.meta else {}
+    label = "" if token.markup == "autolink" else token.meta.get("label")
+    found = {} if label is None else {"data-label": label}
     if not ADDRESS.match(address):
         return ["span", {**found, "title": f"{address} {title}".strip()}]
     return ["a", {**found, "href": address, **({"title": title} if title else {})}]
