@@ -86,6 +86,11 @@ def test_an_answer_is_read_as_markdown(page: Browser) -> None:
     assert texts(page, ".text a") == ["the guide (docs.python.org)", "a cat (example.org)"]
     assert page.js("document.querySelectorAll('#talk :is(img, script)').length") == 0
     assert "<script>alert(1)</script>" in texts(page, ".text")[0]
+    # Who wrote it is in sight, and the colours can go.
+    assert texts(page, "footer .share") == ["written by the target alone"]
+    assert page.js("document.getElementById('talk').matches('.colours')")
+    page.js("document.getElementById('colours').click()")
+    assert not page.js("document.getElementById('talk').matches('.colours')")
 
 
 def built(page: Browser, units: object) -> str:
@@ -114,14 +119,6 @@ def test_a_link_shows_its_host_and_nothing_breaks_an_answer(page: Browser) -> No
     assert '<span title="x^2"><math' in built(page, units_of("$x^2$"))
     broken = [[0, None, ["p", "a ", ["em", {"no name": ""}, "b", [3, "c"]], " d"]], [1, None, ["p", "e"]]]
     assert built(page, broken) == "<p>a bc d</p><p>e</p>"
-
-
-def test_who_wrote_it_is_in_sight_and_the_colours_can_go(page: Browser) -> None:
-    ask(page)
-    assert texts(page, "footer .share") == ["written by the target alone"]
-    assert page.js("document.getElementById('talk').matches('.colours')")
-    page.js("document.getElementById('colours').click()")
-    assert not page.js("document.getElementById('talk').matches('.colours')")
 
 
 def test_a_chat_and_settings_survive_a_reload(page: Browser, side: HttpSide) -> None:
@@ -292,15 +289,18 @@ def test_what_released_pages_stored_opens_whole(page: Browser, side: HttpSide) -
         (RELEASED / f"page-{name}.json").read_text("utf-8") for name in ("0.2.0", "0.3.0", "export-0.3.0")
     )
     chats = json.loads(exported)["chats"]
-    page.js(f"{PUT}({old})")
-    page.visit(side.address)
+
+    def put(sample: str) -> None:
+        page.visit(f"{side.address}/page/icon.svg")  # where no script of the page is at work
+        page.js(f"{PUT}({sample})")
+        page.visit(side.address)
+
+    put(old)
     opens_whole(page, json.loads(json.loads(old)["localStorage"]["dsdp.chats"]))
-    page.js(f"{PUT}({stored})")
-    page.visit(side.address)
+    put(stored)
     opens_whole(page, chats)
     assert page.js("document.getElementById('system').value") == "Be brief."
-    page.js(f"{PUT}({{}})")
-    page.visit(side.address)
+    put("{}")
     bring(page, exported)
     opens_whole(page, chats)
 

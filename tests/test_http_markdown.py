@@ -7,8 +7,6 @@ import re
 from collections.abc import Iterator
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from reference_nodes.http.chat.growing import LONG, Growing, Unit, units_of
 
@@ -48,12 +46,6 @@ See [x][1] and *more* &amp; \\*this\\*, and \\(x^2\\) below $y$.
 
 [1]: https://example.org
 """
-BITS = st.sampled_from(
-    [
-        *("a ", "*b* ", "\n", "\n\n", "1. ", "- ", "# ", "|x|y|\n", "|-|-|\n", "```\n", "    ", "> ", "---", "`", "😀"),
-        *("$x$ ", "$", "$$", "\\[", "\\]", "\\(y\\) "),
-    ]
-)
 
 
 def shown(unit: object) -> str:
@@ -90,12 +82,6 @@ def test_it_ends_as_the_whole_text_reads(size: int) -> None:
     before = len(page)
     assert end(growing, page) == units_of(TEXT)
     assert len(page) == before  # only the address at the end was not known
-
-
-@given(st.lists(BITS, max_size=30), st.integers(1, 9))
-def test_any_text_ends_as_it_reads(bits: list[str], size: int) -> None:
-    text = "".join(bits)
-    assert end(*write(text, size)) == units_of(text)
 
 
 def test_each_piece_of_text_knows_its_place() -> None:

@@ -112,6 +112,7 @@ async def test_a_chat_in_colours_goes_on_when_a_drafter_dies(town: Town, chromiu
         assert page.complaints() == []
 
 
+@pytest.mark.slow
 @in_trio
 async def test_a_takeover_is_shown_as_it_happens(tmp_path: Path, chromium: Browser) -> None:
     page = Page(chromium)
@@ -234,6 +235,7 @@ async def test_a_model_is_fetched_from_here(
             assert await page.js(refused) == 403
 
 
+@pytest.mark.slow
 @in_trio
 async def test_a_page_that_is_open_takes_up_a_newer_one(
     town: Town, chromium: Browser, monkeypatch: pytest.MonkeyPatch

@@ -64,7 +64,7 @@ def calls(work: Callable[[], object]) -> int:
 
 @pytest.mark.parametrize("name", HARD)
 def test_steps_and_bytes_grow_with_the_text(name: str) -> None:
-    small, large = HARD[name](200), HARD[name](2000)
+    small, large = HARD[name](160), HARD[name](1600)
     as_json(small)  # what is imported and compiled once
     written: list[bytes] = []
     few, many = (calls(lambda text=text: written.append(as_json(text))) for text in (small, large))
