@@ -12,6 +12,9 @@ from typing import TypeVar
 
 import trio
 
+from reference_nodes.text._nesting import size_of
+from reference_nodes.text.request import Request
+
 Result = TypeVar("Result")
 LONG_BYTES = 1 << 18
 """From here on a text belongs into :attr:`Lane.LONG`."""
@@ -28,9 +31,14 @@ class Lane(enum.Enum):
 _limiters = trio.lowlevel.RunVar[dict[Lane, trio.CapacityLimiter]]("lanes")
 
 
-def lane_for(size: int, grammar: bool) -> Lane:
+def lane_for(size: int, grammar: bool = False) -> Lane:
     """``size``: bytes or characters that are to be read. ``grammar``: one is to be made or tried."""
     return Lane.LONG if size >= LONG_BYTES else Lane.GRAMMAR if grammar else Lane.USUAL
+
+
+def size_of_request(request: Request) -> int:
+    """About how many characters a chat template would get to see; the count ends at :data:`LONG_BYTES`."""
+    return size_of((request.messages, request.prompt, request.tools, request.variables), LONG_BYTES)
 
 
 async def in_lane(lane: Lane, work: Callable[[], Result]) -> Result:

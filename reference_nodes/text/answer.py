@@ -24,8 +24,7 @@ from dsdproto.wire.messages import Contract, Stats
 from reference_nodes.client import make_contract, open_session
 from reference_nodes.running import Node
 from reference_nodes.sessions import Session
-from reference_nodes.text._lanes import LONG_BYTES, in_lane, lane_for
-from reference_nodes.text._nesting import size_of
+from reference_nodes.text._lanes import in_lane, lane_for, size_of_request
 from reference_nodes.text._prompt import fitted
 from reference_nodes.text._prompt import prompt_of as prompt_of
 from reference_nodes.text._voters import gather_voters
@@ -152,7 +151,7 @@ async def open_answer(
     begin = time.perf_counter()
     # A long text would keep the node from its other work; for a short one the way to a thread and back costs more.
     bound = request.shape is not None or request.calls.binds
-    size = size_of((request.messages, request.prompt, request.tools, request.variables), LONG_BYTES)
+    size = size_of_request(request)
     make = partial(_contract, target, request)
     short = size <= SHORT_CHARACTERS and not bound
     contract, left_out = make() if short else await in_lane(lane_for(size, bound), make)

@@ -1,11 +1,13 @@
-"""Whether the context holds a chat, and how full it is then. No I/O."""
+"""Whether the context holds a chat, and how full it is then."""
 
 from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 from dsdpmodels.files.tokens import TooLong
+from reference_nodes.text._lanes import in_lane, lane_for, size_of_request
 from reference_nodes.text._prompt import TOO_LONG, fitted
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
@@ -13,11 +15,16 @@ from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.request import Request
 
 
-def fit(target: Target, request: Request, begun: str) -> tuple[Request, dict[str, int]]:
+async def fit(target: Target, request: Request, begun: str) -> tuple[Request, dict[str, int]]:
     """What asks for an answer that begins with ``begun``, and the ``context`` event of that answer.
 
     Raises :class:`RequestError`; its ``param`` is ``truncation`` for a chat that would fit without its oldest turns.
     """
+    lane = lane_for(size_of_request(request) + len(begun))
+    return await in_lane(lane, partial(_fit_or_advise, target, request, begun))
+
+
+def _fit_or_advise(target: Target, request: Request, begun: str) -> tuple[Request, dict[str, int]]:
     try:
         return _fit(target, request, begun)
     except RequestError as error:

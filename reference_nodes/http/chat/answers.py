@@ -77,4 +77,4 @@ async def going_on(target: Target, request: Request, text: str) -> Request:
     """What asks for the rest of an answer that begins with ``text``. Raises RequestError."""
     if not text:
         return request
-    return (await trio.to_thread.run_sync(fit, target, request, text))[0]
+    return (await fit(target, request, text))[0]

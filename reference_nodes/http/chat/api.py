@@ -70,7 +70,7 @@ class Chatting(Answering):
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         assert isinstance(api, PageApi)
-        request, context = await trio.to_thread.run_sync(fit, target, request, api.begun)
+        request, context = await fit(target, request, api.begun)
         api.heard.note({"context": context})
         await api.heard.go_on(api.begun)
         with api.heard.seat():  # else the next question could take its place before its first event is out

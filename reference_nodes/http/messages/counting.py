@@ -10,7 +10,7 @@ from reference_nodes.http.exchange import Sender
 from reference_nodes.http.messages.api import Messages
 from reference_nodes.http.messages.reading import translate
 from reference_nodes.http.translation import Translation
-from reference_nodes.text._lanes import Lane, in_lane
+from reference_nodes.text._lanes import in_lane, lane_for, size_of_request
 from reference_nodes.text._prompt import length_of
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.request import Request
@@ -28,4 +28,5 @@ class Counting(Answering):
     """Takes what would be answered, and counts."""
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
-        await sender.whole({"input_tokens": await in_lane(Lane.LONG, partial(length_of, target, request))})
+        lane = lane_for(size_of_request(request))
+        await sender.whole({"input_tokens": await in_lane(lane, partial(length_of, target, request))})
