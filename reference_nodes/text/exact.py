@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from decimal import Decimal
 from typing import Any
 
 from reference_nodes.text._formats import FORMATS, HOST_LENGTH, PYDANTIC, STANDARD, UUID, ZOD_DURATION
@@ -16,6 +17,7 @@ from reference_nodes.text.one_of import part_options
 
 NUMBERS = {"minimum": math.inf, "exclusiveMinimum": math.inf, "maximum": -math.inf, "exclusiveMaximum": -math.inf}
 """Bounds, and where to go from each to be inside."""
+EXACT = 1 << 53
 WIDEST = int(math.nextafter(1 << 63, 0))
 """The engine writes the digits of a bound from an integer of 64 bits."""
 COUNTS = tuple(f"{end}{what}" for end in ("min", "max") for what in ("Length", "Items", "Properties"))
@@ -61,11 +63,14 @@ def _numbers(schema: dict[str, Any]) -> str:
     """The engine reads numbers as binary64, which has not all integers beyond 2^53."""
     for keyword, inside in NUMBERS.items():
         bound = schema.get(keyword)
-        if isinstance(bound, int | float) and abs(bound) > WIDEST and (bound < 0) == (inside > 0):
-            schema[keyword] = WIDEST if bound > 0 else -WIDEST
-        elif isinstance(bound, int) and math.isfinite(near := _near(bound)) and near != bound:
-            beyond = near > bound if inside < 0 else near < bound
-            schema[keyword] = int(math.nextafter(near, inside) if beyond else near)
+        if isinstance(bound, int | float) and abs(bound) > EXACT:
+            if abs(bound) > WIDEST and (bound < 0) != (inside > 0):
+                return f"`{keyword}` leaves no number of 64 bits, and larger ones cannot be kept"
+            near = float(max(-WIDEST, min(bound, WIDEST)))
+            # The engine goes by that number, or by the shortest digits that stand for it.
+            while any(each > bound if inside < 0 else each < bound for each in (near, Decimal(repr(near)))):
+                near = math.nextafter(near, inside)
+            schema[keyword] = int(near)
     for keyword in ("const", "enum"):
         strange = _strange(schema.get(keyword))
         if strange is not None:
@@ -73,17 +78,10 @@ def _numbers(schema: dict[str, Any]) -> str:
     return ""
 
 
-def _near(number: int) -> float:
-    try:
-        return float(number)
-    except OverflowError:
-        return math.inf if number > 0 else -math.inf
-
-
-def _strange(value: Any) -> int | None:
-    """An integer in JSON that binary64 lacks."""
-    if isinstance(value, int):
-        return value if _near(value) != value else None
+def _strange(value: Any) -> float | None:
+    """A number in JSON that the engine would write with other digits."""
+    if isinstance(value, int | float):
+        return value if abs(value) > EXACT else None
     inner = value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ()
     return next((found for item in inner if (found := _strange(item)) is not None), None)
 

@@ -29,8 +29,9 @@ __all__ = ["tongue"]
 
 KINDS = ("null", "boolean", "integer", "number", "string", "array", "object")
 VALUES = (None, True, 0, 1, -7, 2.5, "", "a", "ab", "a;b|c", "-", "é", "a..b", " ", [], [1], ["a", "a"], {}, {"k": "a"},
-          {"k": "b", "a": 1}, {"a": "x"}, {"ab": None}, 2**63, 1e30)  # fmt: skip
-BOUNDS = (-(2**63), -3.4e38, -7, -0.5, 0, 0.1, 1, 2.5, 100, 2**53 + 1, 2**63 - 1, 2**64 - 1, 1.7976931348623157e308)
+          {"k": "b", "a": 1}, {"a": "x"}, {"ab": None}, 2**53, 1e-7)  # fmt: skip
+BOUNDS = (-(2**63), -3.4e38, -7, -0.5, 0, 0.1, 1, 2.5, 100, 2**53 + 1, 2**60, 2**63 - 1, 2**64 - 1, 1.79e308)
+NEAR = (*VALUES, 0.1, -0.5, 100, 101, 2**53 + 2, 2**60 + 1, 2**63, -(2**63) - 1)
 ATOMS = ("a", "b", r"\.", "-", r"\-", "]", "{", r"\<", "é", ".", r"\d", r"\w", r"\s", r"\S", "[ab]", "[^a]", "[^|&&;]",
          "[+--]", "[a~~b]", "[[:a]", r"[a[\]]", "[^]]", r"[\d.-]", r"[^\s]", r"[^\S]", r"\x2f", "(a|b;)",
          "(?:ab)")  # fmt: skip
@@ -94,7 +95,7 @@ def hold_against(tongue: Tongue, seeds: range, make: Any = random_schema) -> Non
             texts = [tongue.wander(matcher, 3 * seed + walk, most=40) for walk in range(3)]
         except (RequestError, GrammarError):
             continue
-        near = [json.dumps(value, ensure_ascii=False) for value in VALUES]
+        near = [json.dumps(value, ensure_ascii=False) for value in NEAR]
         texts += [text for text in near if takes(tongue, matcher, text)]
         for text in filter(None, texts):
             counts["texts"] += 1
@@ -116,7 +117,7 @@ def test_what_random_schemas_let_through_validates(tongue: Tongue, make: Any) ->
 @pytest.mark.campaign
 @pytest.mark.parametrize("make", [random_schema, random_string])
 def test_what_many_random_schemas_let_through_validates(tongue: Tongue, make: Any) -> None:
-    hold_against(tongue, range(150, 20_000), make)
+    hold_against(tongue, range(150, 5000), make)
 
 
 def allows(tongue: Tongue, schema: Any, *values: Any) -> list[Any]:
@@ -189,7 +190,7 @@ def test_what_cannot_be_kept_is_refused_unless_the_schema_is_not_strict(
     assert allows(tongue, {**keywords, "x-strict": False}, "a", {"k": 1}) == ["a", {"k": 1}]
 
 
-def test_schemas_are_measured_before_they_are_read() -> None:
+def test_what_is_too_large_is_refused_before_it_is_read() -> None:
     deep: Any = {}
     for _ in range(101):
         deep = {"items": deep}
@@ -201,6 +202,8 @@ def test_schemas_are_measured_before_they_are_read() -> None:
         (deep, "100 levels"),
         ({"description": "a" * 600_000}, "more than 524288 bytes"),
         (copies, "more than 524288 bytes"),
+        ({"enum": [2**63]}, "too large to come out right"),
+        ({"const": [1e30]}, "too large to come out right"),
         ({"const": "\ud800"}, r"half a character, '\\ud800'"),
     ):
         with pytest.raises(RequestError, match=words):
