@@ -279,10 +279,9 @@ class _Starter:
         environment = {
             **os.environ,
             "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path)),
-            # A process that forks must have no threads, and further arenas would count against the cap on memory.
+            # A process that forks must have no threads.
             "OPENBLAS_NUM_THREADS": "1",
             "TOKENIZERS_PARALLELISM": "false",
-            "MALLOC_ARENA_MAX": "1",
         }
         # In a session of their own, workers get no Ctrl-C: the node finishes its answers with them.
         quiet = subprocess.DEVNULL

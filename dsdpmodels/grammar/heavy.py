@@ -18,7 +18,7 @@ from dsdproto.sampling.grammar import GrammarMatcher
 
 from ._workers import BYTES, OverBudget, Workers
 
-TRIAL_SECONDS = 0.4
+TRIAL_SECONDS = 0.8
 """Processor time in which a grammar has to be compiled for a vocabulary of bytes, with its first mask."""
 INLINE = "%json"
 """Begins a schema in a Lark grammar."""

@@ -84,6 +84,7 @@ def _fork_workers(vocabulary: _Vocabulary, control: socket.socket) -> None:
 
 
 def _work(vocabulary: _Vocabulary, reading: IO[bytes], writing: IO[bytes]) -> None:
+    # A thread has the large stack. With glibc it also has a heap of its own, whose growth is the grammar's.
     thread = threading.Thread(target=_serve, args=(vocabulary, reading, writing))
     thread.start()
     thread.join()
@@ -129,10 +130,10 @@ def _end_after(seconds: float) -> None:
 
 
 def _mapped() -> int:
-    """Bytes of this process's address space; 0 where the system does not say."""
+    """Bytes that this process may write to; 0 where the system does not say."""
     try:
         with open("/proc/self/statm", "rb") as file:
-            return int(file.read().split()[0]) * mmap.PAGESIZE
+            return int(file.read().split()[5]) * mmap.PAGESIZE
     except OSError:
         return 0
 
@@ -144,4 +145,4 @@ def _cap_memory(mapped: int) -> None:
 
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         if mapped:
-            resource.setrlimit(resource.RLIMIT_AS, (mapped + OWN_BYTES, mapped + OWN_BYTES))
+            resource.setrlimit(resource.RLIMIT_DATA, (mapped + OWN_BYTES, mapped + OWN_BYTES))

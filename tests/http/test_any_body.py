@@ -94,8 +94,9 @@ def test_some_changed_bodies_are_answered_or_refused(side: HttpSide) -> None:
 
 
 @pytest.mark.campaign
-def test_all_changed_bodies_are_answered_or_refused(side: HttpSide) -> None:
-    send(side, all_changes())
+@pytest.mark.parametrize("name", BODIES)
+def test_all_changed_bodies_are_answered_or_refused(side: HttpSide, name: str) -> None:
+    send(side, [change for change in all_changes() if change[0] == name])
 
 
 # ---------------------------------------------------------------- ten times the size

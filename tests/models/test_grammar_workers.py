@@ -38,7 +38,7 @@ def following(matcher: GrammarMatcher, text: str) -> bytes:
     ("kind", "text"), [(GrammarKind.REGEX, GREEDY), (GrammarKind.LARK, EACH_ONCE)], ids=["re", "lark"]
 )
 def test_every_kind_is_tried_with_its_first_mask(kind: GrammarKind, text: str) -> None:
-    with pytest.raises(OverBudget, match=r"0\.4 s of work to read, or more than 96 MiB"):
+    with pytest.raises(OverBudget, match=r"0\.8 s of work to read, or more than 96 MiB"):
         check_grammar(kind, text.encode())
     check_grammar(GrammarKind.REGEX, b"a+")
 
