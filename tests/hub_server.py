@@ -13,8 +13,9 @@ import re
 import sys
 import threading
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from functools import cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -24,6 +25,22 @@ from urllib.parse import unquote, urlsplit
 import pytest
 
 COMMIT = "0123456789abcdef0123456789abcdef01234567"
+SIGNATURE = "Signature=secret"
+
+
+@dataclass
+class Answer:
+    """What the hub is about to send."""
+
+    status: int
+    headers: dict[str, str] = field(default_factory=dict)
+    body: bytes | memoryview = b""
+    chunked: bool = False
+    """it says no length"""
+    cut: int | None = None
+    """bytes of the body after which nothing more comes; -1: not even the headers do"""
+    stalls: bool = False
+    """the connection stays open after the cut, until the client gives up"""
 
 
 def mapped(path: Path) -> mmap.mmap | bytes:
@@ -77,6 +94,20 @@ class Hub(ThreadingHTTPServer):
         self.broken = False
         self.wrong: set[str] = set()
         """files that come with other bytes than their digest says"""
+        self.store = ""
+        """address of a hub with the same folder, to which the requests for weights are sent on with a signature"""
+        self.signed = 0
+        """signatures of another number have run out"""
+        self.squashed: set[str] = set()
+        """commits that it knows no more; for other unknown ones it answers with the newest, as some mirrors do"""
+        self.asked: list[tuple[str, str, str | None]] = []
+        """method, path and Authorization of each request"""
+        self.meddle: Callable[[Handler, Answer], Answer] = lambda request, answer: answer
+        """has the last word on each answer"""
+
+    def handle_error(self, request: Any, client_address: Any) -> None:
+        if not isinstance(sys.exception(), ConnectionError):  # clients hang up on answers that they do not want
+            super().handle_error(request, client_address)
 
     @property
     def url(self) -> str:
@@ -86,24 +117,42 @@ class Hub(ThreadingHTTPServer):
 class Handler(BaseHTTPRequestHandler):
     server: Hub
     protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True  # else each body waits 40 ms for the acknowledgement of its headers
 
     def log_message(self, *args: object) -> None:
         pass
 
-    def do_HEAD(self) -> None:
-        self._file(body=False)
-
     def do_GET(self) -> None:
         path = unquote(urlsplit(self.path).path)
-        if not path.startswith("/api/"):
-            return self._file(body=True)
+        self.server.asked.append((self.command, path, self.headers.get("Authorization")))
+        answer = self.server.meddle(self, self._listing(path) if path.startswith("/api/") else self.file())
+        body = answer.body[: answer.cut] if self.command == "GET" else b""
+        if answer.cut != -1:
+            length = {"Transfer-Encoding": "chunked"} if answer.chunked else {"Content-Length": str(len(answer.body))}
+            self.send_response(answer.status)
+            for name, value in (answer.headers | length).items():
+                self.send_header(name, value)
+            self.end_headers()
+            if len(body) and not path.startswith("/api/"):
+                self.server.sent[path.split("/", 5)[-1]] += len(body)  # before the client can go away
+            if answer.chunked and len(body):
+                body = b"%x\r\n%b\r\n%b" % (len(body), body, b"0\r\n\r\n" if answer.cut is None else b"")
+            self.wfile.write(body)
+        if answer.stalls:
+            self.rfile.read(1)
+        if answer.cut == -1 or (self.command == "GET" and answer.cut is not None):
+            self.close_connection = True
+
+    do_HEAD = do_GET
+
+    def _listing(self, path: str) -> Answer:
         if not path.startswith("/api/models/"):
-            return self._fail(404, "")
+            return _failure(404)
         if self.server.broken:
-            return self._fail(500, "")
+            return _failure(500)
         name = path.removeprefix("/api/models/").removesuffix("/revision/main")
         if not (self.server.folder / name).is_dir():
-            return self._fail(404, "RepoNotFound")
+            return _failure(404, "RepoNotFound")
         commit, folder = list(self.server.revisions.items())[-1]
         files = [path for path in sorted((folder / name).rglob("*")) if path.is_file()]
         siblings = [
@@ -114,55 +163,56 @@ class Handler(BaseHTTPRequestHandler):
         self.server.revisions |= self.server.pushed
         found = {"id": name, "modelId": name, "sha": commit, "siblings": siblings}
         found |= about(folder / name) | self.server.about
-        self._answer(json.dumps(found).encode())
+        return Answer(200, {"Content-Type": "application/json"}, json.dumps(found).encode())
 
-    def _file(self, body: bool) -> None:
-        org, name, _, revision, file = unquote(urlsplit(self.path).path).removeprefix("/").split("/", 4)
+    def file(self, revision: str = "", ranges: bool = True) -> Answer:
+        """For the file that is asked for; `revision`: another one than the request names."""
+        org, name, way, asked, file = unquote(urlsplit(self.path).path).removeprefix("/").split("/", 4)
+        revision = revision or asked
         commit = revision if revision in self.server.revisions else list(self.server.revisions)[-1]
         path = self.server.revisions[commit] / org / name / file
         if f"{org}/{name}" in self.server.gated:
-            return self._fail(403, "GatedRepo")
+            return _failure(403, "GatedRepo")
+        if revision in self.server.squashed and way != "store":
+            return _failure(404, "RevisionNotFound")
         if not path.is_file():
-            return self._fail(404, "EntryNotFound" if path.parent.is_dir() else "RepoNotFound")
-        data, start = memoryview(mapped(path)), 0
-        status = path.stat()
-        digest = digest_of(path.resolve(), status.st_size, status.st_mtime_ns)
+            return _failure(404, "EntryNotFound" if path.parent.is_dir() else "RepoNotFound")
+        data, status = memoryview(mapped(path)), path.stat()
+        weights = file.endswith((".safetensors", ".gguf"))
+        if weights:
+            digest = digest_of(path.resolve(), status.st_size, status.st_mtime_ns)
+        else:
+            digest = hashlib.sha1(b"blob %d\0%b" % (len(data), data)).hexdigest()  # small files lie in Git
+        told, signature = {"X-Repo-Commit": commit, "ETag": f'"{digest}"'}, f"{SIGNATURE}{self.server.signed}"
+        if way == "store":
+            if urlsplit(self.path).query != signature:
+                return _failure(403)
+            told = {"ETag": f'"{digest[::-1]}"'}  # a store has names of its own
+        elif weights and self.server.store:
+            place = f"{self.server.store}/{org}/{name}/store/{commit}/{file}?{signature}"
+            linked = {"X-Linked-Etag": told.pop("ETag"), "X-Linked-Size": str(len(data)), "Location": place}
+            return Answer(302, told | linked)
         if file in self.server.wrong:
             data = memoryview(bytes(len(data)))
-        if wanted := self.headers.get("Range"):
-            first, last = wanted.removeprefix("bytes=").split("-")
-            start, data = int(first), data[: int(last) + 1] if last else data
-        self.send_response(206 if wanted else 200)
-        self.send_header("X-Repo-Commit", commit)
-        self.send_header("ETag", f'"{digest}"')
-        self.send_header("Content-Length", str(len(data) - start))
-        if wanted:
-            self.send_header("Content-Range", f"bytes {start}-{len(data) - 1}/{len(data)}")
-        self.end_headers()
-        if not body:
-            return
-        end = start + self.server.cut.pop(file) if file in self.server.cut else len(data)
-        self.server.sent[file] += len(data[start:end])  # before the client can go away
-        self.wfile.write(data[start:end])
-        if end < len(data):
-            self.close_connection = True
-
-    def _fail(self, status: int, code: str) -> None:
-        self.send_response(status)
-        self.send_header("X-Error-Code", code)
-        self.send_header("Content-Length", "0")
-        self.end_headers()
-
-    def _answer(self, data: bytes) -> None:
-        self.send_response(200)
-        self.send_header("Content-Type", "application/json")
-        self.send_header("Content-Length", str(len(data)))
-        self.end_headers()
-        self.wfile.write(data)
+        cut = self.server.cut.pop(file, None) if self.command == "GET" else None
+        if not ranges or not (wanted := self.headers.get("Range")):
+            return Answer(200, told, data, cut=cut)
+        first, last = wanted.removeprefix("bytes=").split("-")
+        start, end = int(first), min(int(last or len(data)) + 1, len(data))
+        if start >= end:
+            return _failure(416)
+        return Answer(206, told | {"Content-Range": f"bytes {start}-{end - 1}/{len(data)}"}, data[start:end], cut=cut)
 
 
-def allow_only(monkeypatch: pytest.MonkeyPatch, url: str) -> None:
-    """Have huggingface_hub ask this hub. A request to any other place fails before a name is looked up."""
+def _failure(status: int, code: str = "") -> Answer:
+    return Answer(status, {"X-Error-Code": code})
+
+
+def allow_only(monkeypatch: pytest.MonkeyPatch, url: str, *more: str) -> list[float]:
+    """Have huggingface_hub ask this hub. A request to any place but it and `more` fails before a name is looked up.
+
+    Nobody waits between two tries: the seconds go to the list that is returned.
+    """
     import huggingface_hub
     from huggingface_hub import constants
 
@@ -170,18 +220,22 @@ def allow_only(monkeypatch: pytest.MonkeyPatch, url: str) -> None:
     hooks = [hook for hook in usual.event_hooks["request"] if hook.__name__ != "check"]  # that of another hub
 
     def check(request: Any) -> None:
-        if not str(request.url).startswith(url + "/"):
+        if not str(request.url).startswith(tuple(f"{each}/" for each in (url, *more))):
             raise AssertionError(f"a test asks {request.url.host}")
 
     def client() -> Any:  # stays for tests without a hub; the usual hook, which comes first, says that they are offline
         return type(usual)(
-            event_hooks={"request": [*hooks, check]}, follow_redirects=True, timeout=None, trust_env=False
-        )
+            event_hooks={"request": [*hooks, check]}, follow_redirects=True, timeout=None, trust_env=False,
+            verify=False,  # there is no TLS, and reading the authorities takes longer than most tests
+        )  # fmt: skip
 
     monkeypatch.setattr(constants, "ENDPOINT", url)
     monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", url + "/{repo_id}/resolve/{revision}/{filename}")
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
     huggingface_hub.set_client_factory(client)
+    waits: list[float] = []
+    monkeypatch.setattr("dsdpmodels.files._hub_requests.sleep", waits.append)
+    return waits
 
 
 @contextmanager

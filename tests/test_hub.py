@@ -11,7 +11,6 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -113,9 +112,8 @@ def test_short_names(hub: Hub) -> None:
     assert obtain("smollm2-1.7B") == locate(full) == locate("smollm2-1.7b") and locate(full).name == full
 
 
-def test_a_push_does_not_mix_two_revisions(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_push_does_not_mix_two_revisions(hub: Hub, tmp_path: Path) -> None:
     """It comes between the listing and the files."""
-    monkeypatch.setattr(client, "LARGE", 1000)
     write_folder(tmp_path / "pushed" / "acme" / "tiny", seed=1, rope_theta=5000.0)
     first, second = hub.folder / "acme" / "tiny", tmp_path / "pushed" / "acme" / "tiny"
     hub.pushed["1" * 40] = tmp_path / "pushed"
@@ -127,8 +125,7 @@ def test_a_push_does_not_mix_two_revisions(hub: Hub, tmp_path: Path, monkeypatch
         pull("acme/tiny")
 
 
-def test_a_mirror_that_does_not_say_sizes(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "LARGE", 1000)
+def test_a_mirror_that_does_not_say_sizes(hub: Hub) -> None:
     hub.sized = False
     steps: list[int] = []
     obtain("acme/tiny", lambda stage, done, total: steps.append(total))
@@ -165,10 +162,8 @@ def test_a_model_in_parts(hub: Hub) -> None:
     assert not shelf.stored() and not list(Path(constants.HF_HUB_CACHE).rglob("*Q6_K*"))
 
 
-def test_a_download_goes_on_where_it_ended(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "LARGE", 1000)
+def test_a_download_goes_on_where_it_ended(hub: Hub) -> None:
     size = (hub.folder / "acme" / "tiny" / "model.safetensors").stat().st_size
-    monkeypatch.setattr(constants, "DOWNLOAD_CHUNK_SIZE", 10_000)
 
     def killed(stage: str, done: int, total: int) -> None:
         if done > 50_000:
@@ -186,17 +181,13 @@ def test_a_download_goes_on_where_it_ended(hub: Hub, monkeypatch: pytest.MonkeyP
     assert not list(Path(constants.HF_HUB_CACHE).rglob("*.incomplete"))
 
 
-def test_a_connection_that_breaks_is_made_again(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "LARGE", 1000)
-    monkeypatch.setattr("huggingface_hub.file_download.time", SimpleNamespace(sleep=lambda seconds: None))
-    monkeypatch.setattr(constants, "DOWNLOAD_CHUNK_SIZE", 10_000)
+def test_a_connection_that_breaks_is_made_again(hub: Hub) -> None:
     hub.cut["model.safetensors"] = 100_000
     assert pull("acme/tiny").kind == "llama"
     assert hub.sent["model.safetensors"] == (hub.folder / "acme" / "tiny" / "model.safetensors").stat().st_size
 
 
-def test_wrong_bytes_are_not_kept(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "LARGE", 1000)
+def test_wrong_bytes_are_not_kept(hub: Hub) -> None:
     hub.wrong.add("model.safetensors")
     with pytest.raises(ModelError, match=r"model\.safetensors came with other bytes than expected"):
         pull("acme/tiny")
@@ -207,15 +198,14 @@ def test_a_disk_that_is_too_small_or_full(hub: Hub, monkeypatch: pytest.MonkeyPa
     free = shutil.disk_usage(hub.folder)
     with monkeypatch.context() as patch:
         patch.setattr(shutil, "disk_usage", lambda path: free._replace(free=1000))
-        with pytest.raises(ModelError, match=r"acme/tiny needs .* GB, and .* has 0\.0 GB left"):
+        with pytest.raises(ModelError, match=r"acme/tiny needs 1 MB, and .* has 1 MB left"):
             pull("acme/tiny")
     assert not hub.sent
 
     def full(*args: Any, **more: Any) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(client, "LARGE", 1000)
-    monkeypatch.setattr("huggingface_hub.file_download.http_get", full)
+    monkeypatch.setattr(client.Bytes, "show", full)
     with pytest.raises(ModelError, match=r"acme/tiny: the disk with .* is full"):
         pull("acme/tiny")
     assert not list(Path(constants.HF_HUB_CACHE).rglob("*.incomplete"))

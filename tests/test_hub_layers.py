@@ -104,7 +104,6 @@ def test_several_files(hub: Hub) -> None:
 
 
 def test_a_download_goes_on_where_it_ended(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(constants, "DOWNLOAD_CHUNK_SIZE", 10_000)
     monkeypatch.setattr(hub_layers, "PIECE", 40_000)
     weights = hub.folder / "acme" / "tiny" / "model.safetensors"
     obtain_layers("acme/tiny")
@@ -118,8 +117,8 @@ def test_a_download_goes_on_where_it_ended(hub: Hub, monkeypatch: pytest.MonkeyP
     hub.sent.clear()
     steps: list[int] = []
     files = obtain_layers("acme/tiny", lambda files: only(1), lambda stage, done, total: steps.append(total))
-    assert set(steps) == {bytes_of(weights, 1) - 60_000}
-    assert hub.sent["model.safetensors"] == bytes_of(weights, 1) - 60_000
+    assert set(steps) == {hub.sent["model.safetensors"]}
+    assert 60_000 < bytes_of(weights, 1) - hub.sent["model.safetensors"] <= 80_000
     assert load_stage(files, only(1), SMALL).held.part == only(1)
 
 
@@ -177,5 +176,5 @@ def test_a_disk_that_is_too_small(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> 
         monkeypatch.setattr(shutil, "disk_usage", lambda path: free._replace(free=1000))
         return only(1)
 
-    with pytest.raises(ModelError, match=r"layer 1 of acme/tiny needs .* GB, and .*; DSDP_HOME can name one"):
+    with pytest.raises(ModelError, match=r"layer 1 of acme/tiny needs 1 MB, and .*; DSDP_HOME can name one"):
         obtain_layers("acme/tiny", one)

@@ -149,9 +149,7 @@ def test_an_interrupted_or_old_model_is_made_again(hub: Hub, data_directory: Pat
     assert load_target(locate("small")).vocab_size == SMALL["vocab"]
 
 
-def test_a_download_goes_on_where_it_ended(hub: Hub, data_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(constants, "DOWNLOAD_CHUNK_SIZE", 10_000)
-
+def test_a_download_goes_on_where_it_ended(hub: Hub, data_directory: Path) -> None:
     def killed(stage: str, done: int, total: int) -> None:
         if done > 50_000:
             raise KeyboardInterrupt

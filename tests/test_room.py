@@ -214,7 +214,7 @@ def test_a_cache_that_cannot_be_written_is_no_fault_of_the_hub(hub: Hub, monkeyp
     def refused(*arguments: object, **more: object) -> None:
         raise PermissionError(errno.EACCES, "Permission denied", "/cache/models--acme--large")
 
-    monkeypatch.setattr("huggingface_hub.hf_hub_download", refused)
+    monkeypatch.setattr("huggingface_hub.utils.WeakFileLock", refused)
     with pytest.raises(ModelError, match=r"acme/large: /cache/.*: Permission denied; HF_HOME names another folder"):
         obtain("acme/large:q4")
 
@@ -222,6 +222,6 @@ def test_a_cache_that_cannot_be_written_is_no_fault_of_the_hub(hub: Hub, monkeyp
 def test_a_disk_without_room_is_said_first(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     usual = shutil.disk_usage(hub.folder)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usual._replace(free=1000))
-    with pytest.raises(ModelError, match=r"acme/large needs .* has 0\.0 GB left; HF_HOME can name one on another disk"):
+    with pytest.raises(ModelError, match=r"acme/large needs .* has 1 MB left; HF_HOME can name one on another disk"):
         obtain("acme/large:q4")
     assert not hub.sent

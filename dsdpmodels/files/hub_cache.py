@@ -14,6 +14,7 @@ from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.disk import replace_file
 
 from .gguf_reader import parts_of
+from .hf_weights import weight_files
 from .safetensors_files import read_json
 
 _NAME = re.compile(r"([\w.-]+/[\w.-]+)(?::([^:]+))?")
@@ -85,6 +86,17 @@ def cached_model(name: HubName) -> Path | None:
     if not name.file and (folder / "config.json").is_file() and (any(folder.glob("*.safetensors")) or not files):
         return folder
     return folder / pick_gguf(name, files) if files and fitting(name.file, files) else None
+
+
+def is_whole(name: HubName) -> bool:
+    """Whether the cache has a model with its tokenizer and all its weights."""
+    try:
+        found = cached_model(name)
+        if found is not None and found.is_dir():
+            return (found / "tokenizer.json").is_file() and bool(weight_files(found))
+    except UnsupportedModel:
+        return False
+    return found is not None and all(part.is_file() for part in parts_of(found))
 
 
 def pick_gguf(name: HubName, files: Iterable[str]) -> str:

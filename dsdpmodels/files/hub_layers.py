@@ -18,12 +18,13 @@ from dsdpmodels.disk import home
 from dsdproto.policy.splitting import gaps
 from dsdproto.roles.stage import said
 
+from ._hub_requests import Remote
 from .converted import FORMAT, mark_of, place, set_mark
 from .gguf_files import Progress
 from .hf_weights import weight_files
-from .hub import Bytes, Look, explained, place_of, unseen
-from .hub_cache import HubName
-from .hub_listing import files_of, listing_of
+from .hub import Bytes, Look, explained, unseen
+from .hub_cache import BRANCH, HubName
+from .hub_listing import Listing, chosen
 from .layer_names import wanted
 from .safetensors_files import tensor_places
 from .scratch import Say, check_space, silent
@@ -60,14 +61,13 @@ def begin(name: HubName, progress: Progress, look: Look = unseen) -> Path | None
     with _alone(target), explained(name, target.parent):
         if (found := folder_of(name)) is not None:
             return found  # another process was faster
-        listing = listing_of(name)
-        files = files_of(name, listing.sizes)
+        listing, files = chosen(name)
         look(name, files, listing)
         if files[-1].endswith(".gguf"):
             return None
 
         def fill(work: Path) -> dict[str, Any]:
-            held = _beginnings(name, listing.commit, files, work, progress)
+            held = _beginnings(name, listing, files, work, progress)
             return {"format": FORMAT, "part_of": str(name), "commit": listing.commit, "held": held}
 
         place(target, fill)
@@ -85,8 +85,9 @@ def missing(folder: Path, part: range) -> dict[str, list[Span]]:
         places = tensor_places(path)
         mine = [name for name in (places if names is None else names) if name in places and wanted(name, part)]
         spans = _joined(places[name] for name in mine)
-        there = [(low, high) for low, high in held[path.name]["ranges"]]
-        found[path.name] = [gap for low, high in spans if low < high for gap in gaps(low, high, there)]
+        file = path.relative_to(folder).as_posix()
+        there = [(low, high) for low, high in held[file]["ranges"]]
+        found[file] = [gap for low, high in spans if low < high for gap in gaps(low, high, there)]
     return {file: spans for file, spans in found.items() if spans}
 
 
@@ -103,85 +104,74 @@ def complete(folder: Path, part: range, progress: Progress, say: Say = silent) -
             bar = Bytes(progress, sum(map(_total, lacking.values())))
             check_space(f"{said(part.start, part.stop)} of {name}", bar.total, folder.parent, say=say)
             for file, spans in lacking.items():
+                remote = _same_file(name, folder, file)
                 for low, high in spans:
                     for start in range(low, high, PIECE):
-                        _fetch_piece(name, folder, file, (start, min(high, start + PIECE)), bar)
+                        _fetch_piece(remote, folder, file, (start, min(high, start + PIECE)), bar)
 
 
-def _fetch_piece(name: HubName, folder: Path, file: str, span: Span, bar: Bytes) -> None:
-    """Put it into its place, and note how much of it came."""
-    mark = mark_of(folder)
-    entry = mark["held"][file]
-    found = place_of(name, file, mark["commit"])  # each time, since addresses run out
-    if found[0].etag != entry["etag"]:
+def _same_file(name: HubName, folder: Path, file: str) -> Remote:
+    """The hub's file that the folder has some bytes of. Raises ModelError where the hub has it no more."""
+    from huggingface_hub import errors
+
+    mark, size = mark_of(folder), (folder / file).stat().st_size
+    try:
+        remote = Remote(name, file, mark["commit"], size)
+    except errors.RevisionNotFoundError:  # its owner has squashed the history, which may have left the file as it was
+        remote = Remote(name, file, BRANCH, size)
+    if remote.etag != mark["held"][file]["etag"]:
         raise ModelError(f"{name} has changed at the hub: `dsdp models --remove {name}`, then fetch it again")
+    return remote
+
+
+def _fetch_piece(remote: Remote, folder: Path, file: str, span: Span, bar: Bytes) -> None:
+    """Put it into its place, and note how much of it came."""
+    mark, (start, end) = mark_of(folder), span
+    entry = mark["held"][file]
     with (folder / file).open("r+b") as out:
-        stretch = _Stretch(name, out, span)
+        out.seek(start)
         try:
-            _receive(found, stretch, span, bar)
+            remote.read(out, end, lambda place: bar.show(place - start))
         finally:
             out.flush()
             os.fsync(out.fileno())
-            entry["ranges"] = _joined([*map(tuple, entry["ranges"]), (span[0], span[0] + stretch.tell())])
+            entry["ranges"] = _joined([*map(tuple, entry["ranges"]), (start, out.tell())])
             set_mark(folder, mark)
+    bar.finish(end - start)
 
 
 def _beginnings(
-    name: HubName, commit: str, files: Sequence[str], work: Path, progress: Progress
+    name: HubName, listing: Listing, files: Sequence[str], work: Path, progress: Progress
 ) -> Mapping[str, Mapping[str, Any]]:
     """Fetch files into a folder, of weights the headers; returns what the mark says of the weights."""
-    places = {file: place_of(name, file, commit) for file in files}
-    sizes = {file: found.size or 0 for file, (found, _) in places.items()}
-    weights = [file for file in files if file.endswith(".safetensors")]
-    bar = Bytes(progress, sum(min(size, BEGINNING) if file in weights else size for file, size in sizes.items()))
-    held = {}
-    for file, size in sizes.items():
+    remotes = {file: Remote(name, file, listing.commit, listing.sizes[file]).of_that_commit() for file in files}
+    weights = {file: remote.known_size() for file, remote in remotes.items() if file.endswith(".safetensors")}
+    counts = {file: min(weights[file], BEGINNING) if file in weights else remotes[file].size or 0 for file in files}
+    bar, held = Bytes(progress, sum(counts.values())), {}
+    for file, remote in remotes.items():
         (work / file).parent.mkdir(parents=True, exist_ok=True)
         with (work / file).open("w+b") as out:
-            out.truncate(size)
-            ends = [min(size, BEGINNING) if file in weights else size]
-            _receive(places[file], _Stretch(name, out, (0, ends[0])), (0, ends[0]), bar)
-            if file not in weights:
-                continue
-            out.seek(0)
-            header = 8 + int.from_bytes(out.read(8), "little")
-            if ends[0] < header <= size:
-                _receive(places[file], _Stretch(name, out, (ends[0], header)), (ends[0], header), bar)
-                ends.append(header)
+            if file in weights:
+                held[file] = {"etag": remote.etag, "ranges": [(0, _fetch_header(remote, out, bar))]}
+            else:
+                remote.read_all(out, bar.show)
+        bar.finish(counts[file])
+    for file in weights:
         tensor_places(work / file)  # whoever made the file wrong is told before its layers are fetched
-        held[file] = {"etag": places[file][0].etag, "ranges": [(0, max(ends))]}
     return held
 
 
-def _receive(found: tuple[Any, Mapping[str, str]], stretch: _Stretch, span: Span, bar: Bytes) -> None:
-    from huggingface_hub.file_download import http_get
-
-    size = span[1] - span[0]
-    if size:
-        asked = {**found[1], "Range": f"bytes={span[0]}-{span[1] - 1}", "Accept-Encoding": "identity"}
-        http_get(found[0].location, stretch, headers=asked, expected_size=size, tqdm_class=bar.part)  # type: ignore[arg-type]
-    bar.finish(size)
-
-
-class _Stretch:
-    """A stretch of a file, as a file of its own: as much of one as `http_get` uses."""
-
-    def __init__(self, name: HubName, file: BinaryIO, span: Span) -> None:
-        self._name, self._file, self._span = name, file, span
-        file.seek(span[0])
-
-    def tell(self) -> int:
-        return self._file.tell() - self._span[0]
-
-    def write(self, data: bytes) -> int:
-        if self._file.tell() + len(data) > self._span[1]:
-            self.seek(0)
-        return self._file.write(data)
-
-    def seek(self, place: int) -> int:
-        """Called where a server begins anew, with the whole file."""
-        self._file.seek(self._span[0])  # nothing of it counts
-        raise ModelError(f"{self._name}: this hub sends whole files only; `dsdp pull {self._name}` fetches them")
+def _fetch_header(remote: Remote, out: BinaryIO, bar: Bytes) -> int:
+    """Make `out` as long as the file of weights; returns how many bytes at its beginning were fetched."""
+    size = out.truncate(remote.known_size())
+    remote.read(out, min(size, BEGINNING), bar.show)
+    came = out.tell()
+    out.seek(0)
+    header = 8 + int.from_bytes(out.read(8), "little")
+    out.seek(came)
+    if header <= size:
+        remote.read(out, header, lambda place: None)
+    return out.tell()
 
 
 def _folder(name: HubName) -> Path:

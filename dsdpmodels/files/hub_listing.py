@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import io
+import json
 import re
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Any
 
 from dsdpmodels.base import UnsupportedModel
+from dsdpmodels.disk import from_json
 
+from ._hub_requests import PAGE, PLAIN_NAME, Remote, WrongAnswer, patiently
 from .dense import FAMILIES, IN_GGUF
 from .gguf_reader import parts_of
 from .hf_weights import INDEX, PART, WHOLE
-from .hub_cache import BRANCH, HubName, pick_gguf
+from .hub_cache import BRANCH, HubName, cache_folder, pick_gguf
 from .tokenizer_files import TEMPLATES
 
 TEXT = (
@@ -21,6 +26,8 @@ TEXT = (
 )  # fmt: skip
 """What text needs. config.json comes last of all: a model is there when it is."""
 QUANTISED = re.compile(r"(?:^|[-._/])(I?Q\d|B?F(?:16|32))[^/]*\.gguf$", re.IGNORECASE)
+OUTSIDE = re.compile(r"^/|[\\:]|(^|/)\.\.(/|$)")
+"""In the name of a file that could lead out of its model's folder, on any system."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,12 +55,45 @@ class Listing:
         return {"F16" if "F" in named else "Q4_0" if named.endswith("Q4") else "Q8_0": self.gguf_elements}
 
 
+def chosen(name: HubName, text_only: bool = False) -> tuple[Listing, list[str]]:
+    """The newest revision, and the files of it that count (see `files_of`).
+
+    Raises UnsupportedModel, and as `Remote`.
+    """
+    listing = listing_of(name)
+    if listing.commit == BRANCH and listing.sizes:  # a mirror that names the commit with its files only
+        listing = replace(listing, commit=Remote(name, next(iter(listing.sizes)), BRANCH).commit)
+    indexed = _indexed(name, listing) if INDEX in listing.sizes and not (name.file or text_only) else None
+    return listing, files_of(name, listing.sizes, text_only, indexed)
+
+
+def _indexed(name: HubName, listing: Listing) -> set[str]:
+    """The files that a model's index names."""
+    cached = cache_folder(name) / "snapshots" / listing.commit / INDEX
+    data = io.BytesIO(cached.read_bytes() if cached.is_file() else b"")
+    if not cached.is_file():
+        Remote(name, INDEX, listing.commit, listing.sizes[INDEX]).of_that_commit().read_all(data, lambda place: None)
+    try:
+        return set(map(str, from_json(data.getvalue())["weight_map"].values()))
+    except (ValueError, KeyError, TypeError, AttributeError):
+        return set()
+
+
 def listing_of(name: HubName) -> Listing:
     """Asks the hub for the newest revision. Raises what its client raises."""
-    from huggingface_hub import HfApi
+    from huggingface_hub import HfApi, constants
 
-    info = HfApi().model_info(name.repository, files_metadata=True)
-    sizes = {file.rfilename: file.size or 0 for file in info.siblings or ()}
+    def ask() -> Any:
+        try:
+            found = HfApi().model_info(name.repository, files_metadata=True, timeout=constants.HF_HUB_ETAG_TIMEOUT)
+        except (json.JSONDecodeError, UnicodeDecodeError, KeyError, TypeError) as error:
+            raise WrongAnswer(PAGE) from error
+        if not PLAIN_NAME.fullmatch(found.sha or BRANCH):
+            raise WrongAnswer(PAGE)
+        return found
+
+    info = patiently(name, ask)
+    sizes = {file.rfilename: file.size or 0 for file in info.siblings or () if not OUTSIDE.search(file.rfilename)}
     gguf = info.gguf or {}
     config = info.config or {}
     file = gguf.get("architecture")
@@ -64,13 +104,14 @@ def listing_of(name: HubName) -> Listing:
     return Listing(info.sha or BRANCH, sizes, named, elements, int(gguf.get("total") or 0))
 
 
-def files_of(name: HubName, sizes: Mapping[str, int], text_only: bool = False) -> list[str]:
-    """The files of a repository that count, weights first. Raises UnsupportedModel."""
-    weights = [file for file in sizes if file.endswith(".safetensors") and "/" not in file]
-    if INDEX in sizes:
-        weights = [INDEX, *(file for file in weights if PART.fullmatch(file))]
-    elif WHOLE in weights:
-        weights = [WHOLE]
+def files_of(
+    name: HubName, sizes: Mapping[str, int], text_only: bool = False, indexed: Collection[str] | None = None
+) -> list[str]:
+    """The files of a repository that count, weights first. Raises UnsupportedModel.
+
+    :param indexed: the files that its index names; None: it was not read, and they are told by their names.
+    """
+    weights = [] if name.file else _weights(name, sizes, indexed)
     ggufs = [file for file in sizes if file.endswith(".gguf")]
     if name.file or (ggufs and not weights):
         parts = [part.as_posix() for part in parts_of(Path(pick_gguf(name, ggufs)))]
@@ -85,4 +126,22 @@ def files_of(name: HubName, sizes: Mapping[str, int], text_only: bool = False) -
     if "tokenizer.json" not in sizes:
         raise UnsupportedModel(f"{name}: the repository has no tokenizer.json")
     templates = [file for file in sizes if file.startswith(f"{TEMPLATES}/") and file.endswith(".jinja")]
-    return [*([] if text_only else sorted(weights)), *templates, *(file for file in TEXT if file in sizes)]
+    return [*([] if text_only else weights), *templates, *(file for file in TEXT if file in sizes)]
+
+
+def _weights(name: HubName, sizes: Mapping[str, int], indexed: Collection[str] | None) -> list[str]:
+    """The index comes first: some of the files that it names are not to be taken for the model."""
+    found = sorted(file for file in sizes if file.endswith(".safetensors"))
+    if INDEX not in sizes:
+        return [WHOLE] if WHOLE in found else [file for file in found if "/" not in file]
+    if indexed is None:
+        return [INDEX, *(file for file in found if PART.fullmatch(file) and "/" not in file)]
+    lacking = sorted(set(indexed) - set(found))
+    if indexed and not lacking:
+        return [INDEX, *sorted(indexed)]
+    if WHOLE in found:
+        return [WHOLE]  # the index is left over from the model that this one was made of
+    if not found:
+        return []
+    what = f"names {lacking[0]!r}, which is no safetensors file of the repository" if lacking else "has no weight_map"
+    raise UnsupportedModel(f"{name}: {INDEX} {what}")

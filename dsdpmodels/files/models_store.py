@@ -107,7 +107,7 @@ def pull(name: str, progress: Progress = quiet, say: Say = silent, look: Look | 
 def _fetch(name: str, target: Path, progress: Progress, say: Say) -> None:
     from filelock import FileLock
 
-    from .hub import borrowed
+    from .hub import borrowed, part_in, size_there
 
     source = PULLABLE[name]
     downloads = home() / "downloads"
@@ -115,7 +115,7 @@ def _fetch(name: str, target: Path, progress: Progress, say: Say) -> None:
     with FileLock(downloads / f"{source.directory}.lock"):
         if is_pulled(target, source.sha256):
             return  # by another process, while this one waited
-        check_space(name, source.needs, downloads, say=say)
+        check_space(name, source.needs - size_there(part_in(downloads, source.weights)), downloads, say=say)
         with borrowed(source.hub, source.commit, source.weights, downloads, progress) as weights:
             text = _shipped(source.directory)
             build(target, source.sha256, lambda work: write_rounded(weights, text, work, progress))

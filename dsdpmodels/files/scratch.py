@@ -30,8 +30,8 @@ def check_space(what: object, needed: int, folder: Path, *, say: Say = silent, v
     """
     free = shutil.disk_usage(next(path for path in (folder, *folder.parents) if path.exists())).free
     if needed > free:
-        left = f"{folder} has {free / 1e9:.1f} GB left; {variable} can name one on another disk"
-        raise ModelError(f"{what} needs {needed / 1e9:.1f} GB, and {left}")
+        left = f"{folder} has {size_text(free)} left; {variable} can name one on another disk"
+        raise ModelError(f"{what} needs {size_text(needed)}, and {left}")
     say(f"fetching {what}, which takes {size_text(needed)}; {folder} has {size_text(free)} left")
 
 

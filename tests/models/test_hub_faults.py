@@ -1,0 +1,273 @@
+"""A hub that fails, lies about ranges, stalls or moves its revision at each request of a download, and a second try.
+
+What comes of it is the files of one revision, or a sentence that says what happened.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import random
+import re
+import shutil
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+import pytest
+from huggingface_hub import constants, get_session
+from safetensors.numpy import save_file
+
+from dsdpmodels import shelf
+from dsdpmodels.base import ModelError, UnsupportedModel
+from dsdpmodels.files import hub as client
+from dsdpmodels.files import hub_layers
+from dsdpmodels.files.converted import mark_of
+from dsdpmodels.files.hf_weights import INDEX, WHOLE
+from dsdpmodels.files.hub_cache import HubName
+from dsdpmodels.files.models_store import locate, locate_text, pull, quiet
+from dsdpmodels.obtaining import obtain_layers
+from tests.hub_server import COMMIT, SIGNATURE, Answer, Handler, Hub, allow_only, serving
+from tests.tiny_gguf import write_gguf
+from tests.tiny_hf import random_tensors, write_folder
+
+SEED = 1
+SECOND = "2" * 40
+NAME, GGUF = "acme/tiny", "acme/tiny-GGUF"
+PART = "model-00001-of-00002.safetensors"
+PAGE = b"<html><body>This mirror is being serviced. Come back later.</body></html>" * 20
+FOREVER = 1000
+
+
+def other_range(answer: Answer, moved: int, longer: int) -> Answer:
+    """Other bytes, and a Content-Range that says so."""
+    found = re.fullmatch(r"bytes (\d+)-(\d+)/(\d+)", answer.headers.get("Content-Range", ""))
+    if found is None:
+        return answer
+    said = f"bytes {int(found[1]) + moved}-{int(found[2]) + moved}/{int(found[3]) + longer}"
+    return replace(answer, headers=answer.headers | {"Content-Range": said}, body=bytes(len(answer.body)))
+
+
+def of_a_file(make: Callable[[Handler, Answer], Answer]) -> Callable[[Handler, Answer], Answer]:
+    """A fault that only the content of a file can have."""
+
+    def meddle(request: Handler, answer: Answer) -> Answer:
+        content = request.command == "GET" and answer.status in (200, 206) and "/api/" not in request.path
+        return make(request, answer) if content else answer
+
+    return meddle
+
+
+PASSING: dict[str, Callable[[Handler, Answer], Answer]] = {
+    "429": lambda request, answer: Answer(429, {"Retry-After": "30"}),
+    "500": lambda request, answer: Answer(500),
+    "hangs up": lambda request, answer: replace(answer, cut=-1),
+    "cut": lambda request, answer: replace(answer, cut=len(answer.body) // 2 or -1),
+    "silent": lambda request, answer: replace(answer, cut=-1, stalls=True),
+    "stalls": lambda request, answer: replace(
+        answer, cut=len(answer.body) // 2 or -1, stalls=request.command == "GET"
+    ),
+    "page": lambda request, answer: Answer(200, {"Content-Type": "text/html", "ETag": '"page"'}, PAGE),
+    "page without a length": lambda request, answer: Answer(200, {}, PAGE[:100], chunked=True),
+    "run out": of_a_file(lambda request, answer: Answer(403)),
+    "page as the range": of_a_file(lambda request, answer: replace(answer, body=PAGE[:100])),
+    "too short": of_a_file(lambda request, answer: replace(answer, body=PAGE[:100], chunked=True)),
+    "too long": of_a_file(lambda request, answer: replace(answer, body=PAGE + answer.body, chunked=True)),
+    "cut at its end": of_a_file(lambda request, answer: replace(answer, cut=len(answer.body), chunked=True)),
+    "another range": of_a_file(lambda request, answer: other_range(answer, 1, 0)),
+    "another size": of_a_file(lambda request, answer: other_range(answer, 0, 1)),
+    "whole file": of_a_file(lambda request, answer: request.file(ranges=False)),
+}
+"""Faults that a download outlives where they come once."""
+MOVES = ("pushed", "replaced", "squashed")
+"""A second revision comes, and the first one stays; is answered for with the second; is not known any more."""
+FAULTS = (*PASSING, *MOVES)
+SAID = re.compile(
+    r"acme/\S+( has changed at the hub: `dsdp models --remove| changed at the hub while"
+    r"|: \S+ came with other bytes|: cannot be fetched from http\S+: (it answers [45]\d\d|it does not answer in time"
+    r"|the connection broke|its answer (is not|for)|it sends whole files only|it answers with another))"
+)
+
+
+@pytest.fixture(scope="module")
+def revisions(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
+    """Two, whose files have equal names and sizes: a model in two parts, and one in a .gguf file."""
+    found = [tmp_path_factory.mktemp("revision") for _ in range(2)]
+    for seed, top in enumerate(found):
+        folder, tensors = write_folder(top / NAME, seed, rope_theta=10000.0 + seed), random_tensors(seed)
+        (folder / WHOLE).unlink()
+        places = {name: PART.replace("1-", "2-") if ".mlp." in name else PART for name in tensors}
+        for part in set(places.values()):
+            save_file({name: value for name, value in tensors.items() if places[name] == part}, folder / part)
+        (folder / INDEX).write_text(json.dumps({"weight_map": places}))
+        (top / GGUF).mkdir()
+        write_gguf(top / GGUF / "tiny-Q8_0.gguf", seed=seed)
+    return found
+
+
+def files_in(folder: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in folder.iterdir()}
+
+
+def whole(revisions: list[Path], fetch: bool) -> None:
+    found = (pull if fetch else locate)(NAME).path
+    assert found is not None and files_in(found) in [files_in(top / NAME) for top in revisions]
+
+
+def gguf(revisions: list[Path], fetch: bool) -> None:
+    found = (pull if fetch else locate)(GGUF).gguf
+    assert found is not None and files_in(found.parent) in [files_in(top / GGUF) for top in revisions]
+
+
+def gguf_text(revisions: list[Path], fetch: bool) -> None:
+    if fetch:
+        found, right = locate_text(GGUF).path, locate(str(revisions[0] / GGUF / "tiny-Q8_0.gguf")).path
+        assert found is not None and right is not None
+        assert (found / "tokenizer.json").read_bytes() == (right / "tokenizer.json").read_bytes()
+
+
+def pinned(revisions: list[Path], fetch: bool) -> None:
+    """One file of a known commit and digest, as the weights of smollm2 are fetched."""
+    if fetch:
+        right, folder = (revisions[0] / NAME / PART).read_bytes(), Path(constants.HF_HUB_CACHE)
+        folder.mkdir(parents=True, exist_ok=True)
+        with client.borrowed(HubName(NAME, PART), COMMIT, hashlib.sha256(right).hexdigest(), folder, quiet) as path:
+            assert path.read_bytes() == right
+
+
+def layers(revisions: list[Path], fetch: bool) -> None:
+    if fetch:
+        obtain_layers(NAME, lambda files: range(1, 2))
+    if (folder := hub_layers.folder_of(HubName(NAME))) is not None:
+        held = mark_of(folder)["held"]
+
+        def counted(place: Path) -> dict[str, list[bytes]]:
+            files, names = files_in(place), files_in(revisions[0] / NAME)
+            spans = {file: held[file]["ranges"] if file in held else [(0, None)] for file in names}
+            return {file: [files[file][low:high] for low, high in spans[file]] for file in spans}
+
+        assert counted(folder) in [counted(top / NAME) for top in revisions]
+        assert not fetch or not hub_layers.missing(folder, range(1, 2))
+
+
+Kind = Callable[[list[Path], bool], None]
+"""Fetches, or only looks what is there, and asserts that it is of one revision."""
+KINDS: tuple[Kind, ...] = (whole, gguf, gguf_text, pinned, layers)
+
+
+def meddled(request: Handler, answer: Answer) -> Answer:
+    fault = request.headers.get("X-Fault", "")
+    return PASSING[fault](request, answer) if fault in PASSING else answer
+
+
+@dataclass
+class Rig:
+    hub: Hub
+    revisions: list[Path]
+    folder: Path
+    plan: Mapping[int, str] = field(default_factory=dict)
+    """faults by the number of their request"""
+    count: int = 0
+
+    def before(self, request: Any) -> None:
+        """In the client, which gives up on a stall at once instead of after its time limit."""
+        if "/acme/" not in request.url.path:
+            return  # what the client asks for itself, once in a process
+        fault, self.count = self.plan.get(self.count, ""), self.count + 1
+        limits = request.extensions["timeout"]
+        assert None not in limits.values(), "a request without a time limit"
+        request.extensions["timeout"] = limits | {"read": 0.01 if fault in ("silent", "stalls") else 60}
+        request.headers["X-Fault"] = fault or "none"
+        if fault in MOVES:
+            kept = self.hub.revisions if fault != "replaced" or "/store/" in request.url.path else {}
+            self.hub.revisions = kept | {SECOND: self.revisions[1]}
+            self.hub.squashed |= {COMMIT} if fault == "squashed" else set()
+
+    def run(self, kind: Kind, store: bool, plan: Mapping[int, str]) -> int:
+        """A try with these faults, and one without. Returns the number of requests of the first."""
+        print(kind.__name__, f"store={store}", dict(list(plan.items())[:6]))
+        shutil.rmtree(self.folder, ignore_errors=True)
+        self.hub.revisions, self.hub.squashed = {COMMIT: self.revisions[0]}, set()
+        self.hub.store, self.plan, self.count = self.hub.url if store else "", plan, 0
+        moved = bool(set(plan.values()) & set(MOVES[1:]))
+        said = self._try(kind)
+        assert not said or moved or len(plan) > 1, "one fault ends no download"
+        count, self.plan = self.count, {}
+        if said := self._try(kind):
+            assert moved
+            if kind is not pinned:  # whose file is gone
+                assert "`dsdp models --remove acme/tiny`" in said
+                shelf.remove(NAME)
+                kind(self.revisions, True)
+        return count
+
+    def _try(self, kind: Kind) -> str:
+        try:
+            kind(self.revisions, True)
+            return ""
+        except ModelError as error:
+            said = str(error)
+        assert SAID.match(said) and SIGNATURE not in said and "\n" not in said, said
+        try:
+            kind(self.revisions, False)
+        except (ModelError, UnsupportedModel) as error:
+            assert "run `dsdp pull" in str(error)
+        return said
+
+
+@pytest.fixture
+def rig(
+    revisions: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> Iterator[Rig]:
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "run" / "home"))
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "run" / "cache"))
+    monkeypatch.setattr(hub_layers, "BEGINNING", 500)
+    monkeypatch.setattr(hub_layers, "PIECE", 60_000)
+    monkeypatch.setattr(client, "HEADS", (4000, 16_000))
+    monkeypatch.setattr("os.fsync", lambda handle: None)
+    with serving(revisions[0]) as hub:
+        allow_only(monkeypatch, hub.url)
+        found = Rig(hub, revisions, tmp_path / "run")
+        hub.meddle = meddled
+        hooks = get_session().event_hooks["request"]
+        hooks.append(found.before)
+        try:
+            yield found
+        finally:
+            hooks.remove(found.before)
+    assert not [record for record in caplog.get_records("call") if SIGNATURE in record.getMessage()]
+
+
+def plan_of(fault: str, point: int, times: int) -> dict[int, str]:
+    return dict.fromkeys(range(point, point + times), fault)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_some_requests_fail_in_some_way(rig: Rig, kind: Kind) -> None:
+    print("seed", SEED)
+    rng, count = random.Random(SEED), rig.run(kind, False, {})
+    for point in rng.sample(range(count), min(count, 8)):
+        rig.run(kind, rng.random() < 0.5, plan_of(rng.choice(FAULTS), point, rng.choice((1, FOREVER))))
+
+
+def test_the_last_range_of_a_layer_fails_in_each_way(rig: Rig) -> None:
+    """No digest would tell of it later."""
+    last = rig.run(layers, False, {}) - 1
+    for fault in FAULTS:
+        assert rig.run(layers, False, plan_of(fault, last, 1)) > last, "the fault came"
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("store", [False, True])
+@pytest.mark.parametrize("kind", KINDS)
+def test_each_request_fails_in_each_way(rig: Rig, kind: Kind, store: bool) -> None:
+    count = rig.run(kind, store, {})
+    for point, fault, times in product(range(count), FAULTS, (1, FOREVER)):
+        rig.run(kind, store, plan_of(fault, point, times))
+    print("seed", SEED)
+    rng = random.Random(SEED)
+    for _ in range(100):
+        points = rng.sample(range(3 * count), rng.randint(2, 2 * count))
+        rig.run(kind, store, {point: rng.choice(FAULTS) for point in points})
