@@ -30,7 +30,8 @@ MARK = "dsdp-model.json"
 WEIGHTS = "model.safetensors"
 BLOB = re.compile("(?:sha256-)?([0-9a-f]{64})")
 """Files that are called by their digest: in the Hugging Face cache, and Ollama's."""
-_KNOWN = "gguf-files.json"
+KNOWN = "gguf-files.json"
+"""In the folder of models: SHA-256 of files that were read before."""
 LONG = 4_000_000_000
 log = logging.getLogger("dsdp.models")
 
@@ -67,7 +68,7 @@ def open_gguf(gguf: Path, models: Path) -> tuple[Path, str]:
 
     Raises UnsupportedModel.
     """
-    seen = {part: Seen(models / _KNOWN, [part]) for part in parts_of(gguf) if part.is_file()}
+    seen = {part: Seen(models / KNOWN, [part]) for part in parts_of(gguf) if part.is_file()}
     digests = _digests(gguf, {part: _named(part) or seen[part].recall() for part in seen})
     digest = _joint(digests)
     target = models / f"gguf-{digest[:16]}"
@@ -149,6 +150,14 @@ def sha256_of(path: Path) -> str:
     """Hex."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def known_sha256(path: Path, models: Path) -> str:
+    """`sha256_of` a file, which is read once for as long as it stays as it is."""
+    seen = Seen(models / KNOWN, [path])
+    digest = _named(path) or seen.recall() or sha256_of(path)
+    seen.keep(digest)
+    return digest
 
 
 def _digests(gguf: Path, known: Mapping[Path, str]) -> dict[Path, str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from dsdproto.policy.splitting import Holding, usable
@@ -32,7 +32,7 @@ def digests_of(offer: ModelOffer) -> dict[int, bytes]:
 
 def fits(own: ModelOffer, offer: ModelOffer, layout: Layout | None) -> bool:
     """Whether layers that somebody offers are of the target that the head has ``own`` layers of, as far as is known."""
-    if offer.role != Role.STAGE or offer.layers is None:
+    if offer.role != Role.STAGE or offer.layers is None or of_other_files(own, offer):
         return False
     if (offer.name, offer.vocabulary_digest, offer.profile_text) != (
         own.name,
@@ -51,6 +51,29 @@ def fits(own: ModelOffer, offer: ModelOffer, layout: Layout | None) -> bool:
 def unlike(own: ModelOffer, offer: ModelOffer) -> bool:
     """Whether somebody offers layers of a target by this name that are computed in another way."""
     return (offer.role, offer.name) == (Role.STAGE, own.name) and offer.profile_text != own.profile_text
+
+
+def of_other_files(own: ModelOffer, offer: ModelOffer) -> bool:
+    """Whether somebody offers layers of another model by this name, such as another revision.
+
+    A head cannot tell from the digests of layers that it lacks. So with its layers a node names all the weights, in
+    ``profile``; one that does not is believed. The configuration is the line ``config=`` of ``profile_text``.
+    """
+    if (offer.role, offer.name) != (Role.STAGE, own.name):
+        return False
+    lines = set((own.profile_text or "").splitlines()) ^ set((offer.profile_text or "").splitlines())
+    return (
+        (None not in (own.profile, offer.profile) and offer.profile != own.profile)
+        or offer.vocabulary_digest != own.vocabulary_digest
+        or (bool(lines) and all(line.startswith("config=") for line in lines))
+    )
+
+
+def about_other_files(name: str, machines: Sequence[str]) -> str:
+    """For people: what to do about machines whose offers are :func:`of_other_files`."""
+    remove = f"run `dsdp models --remove {name.removesuffix(':q4')}` on each machine with older files"
+    advice = remove if "/" in name else "give all machines the same files"  # ORG/NAME is fetched anew
+    return f"{' and '.join(machines)} has another revision of it than its head: {advice}, then start them again"
 
 
 def cut(own: ModelOffer, found: Iterable[tuple[Holding, ModelOffer]]) -> Layout:

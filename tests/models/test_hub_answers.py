@@ -1,0 +1,308 @@
+"""What is asked of a hub, and what is made of its answers: waits, addresses, tokens, proxies, indexes, revisions."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import shutil
+import socket
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import huggingface_hub
+import pytest
+from huggingface_hub import constants
+
+from dsdpmodels.base import ModelError, UnsupportedModel
+from dsdpmodels.files import hub as client
+from dsdpmodels.files._revision import weights_id
+from dsdpmodels.files.hf_weights import INDEX, WHOLE, weight_files
+from dsdpmodels.files.hub_cache import HubName
+from dsdpmodels.files.hub_listing import listing_of
+from dsdpmodels.files.models_store import ModelFiles, locate, locate_text, pull
+from dsdpmodels.files.safetensors_files import tensor_places
+from dsdpmodels.obtaining import obtain_layers
+from tests.hub_server import COMMIT, SIGNATURE, Answer, Handler, Hub, allow_only, serving
+from tests.tiny_gguf import write_gguf
+from tests.tiny_hf import write_folder
+
+NAME = "acme/tiny"
+
+
+@pytest.fixture
+def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
+    write_folder(tmp_path / "hub" / NAME)
+    machine(tmp_path / "here", monkeypatch)
+    with serving(tmp_path / "hub") as server:
+        yield server
+
+
+@pytest.fixture(autouse=True)
+def waits(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    return allow_only(monkeypatch, hub.url)
+
+
+def machine(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """What follows happens on a machine with this disk."""
+    monkeypatch.setenv("DSDP_HOME", str(folder / "home"))
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(folder / "cache"))
+
+
+def layer(name: str = NAME) -> ModelFiles:
+    return obtain_layers(name, lambda files: range(1, 2))
+
+
+def answer_with(hub: Hub, method: str, file: str, *answers: Answer) -> None:
+    """The next such requests get these answers."""
+    left = list(answers)
+
+    def meddle(request: Handler, answer: Answer) -> Answer:
+        return left.pop(0) if left and request.command == method and file in request.path else answer
+
+    hub.meddle = meddle
+
+
+def test_a_hub_that_asks_for_patience_gets_it(hub: Hub, waits: list[float], caplog: pytest.LogCaptureFixture) -> None:
+    asked = {"Retry-After": "30"}, {"RateLimit": '"resolvers";r=0;t=240'}, {"RateLimit": '"resolvers";r=9;t=240'}
+    answer_with(hub, "HEAD", WHOLE, *(Answer(429, headers) for headers in asked))
+    assert layer() and waits == [30, 240, 4]
+    assert "acme/tiny: asking the hub again in 30 s, as it answers 429 Too Many Requests" in caplog.text
+    answer_with(hub, "GET", WHOLE, Answer(429, {"Retry-After": "86400"}))
+    with pytest.raises(ModelError, match="answers 429 Too Many Requests and asks to wait 86400 s"):
+        pull(NAME)
+    assert len(waits) == 3
+
+
+def test_tries_are_counted_from_the_last_byte_that_came(hub: Hub, waits: list[float]) -> None:
+    hub.meddle = lambda request, answer: replace(answer, cut=50_000) if len(answer.body) > 50_000 else answer
+    assert pull(NAME) and waits == [1] * (hub.sent[WHOLE] // 50_000) and len(waits) > 5
+
+
+def test_why_a_pull_failed_is_said(hub: Hub, waits: list[float], caplog: pytest.LogCaptureFixture) -> None:
+    """A tokenizer is no model; for one that is here, a warning is enough."""
+    locate_text(NAME)
+    hub.broken = True
+    with pytest.raises(ModelError, match=r"acme/tiny: cannot be fetched from http\S+: it answers 500 Internal Server"):
+        pull(NAME)
+    assert waits == [1, 2, 4, 8]
+    hub.broken = False
+    files, hub.broken = pull(NAME), True
+    assert pull(NAME) == files and "acme/tiny stays as it is here" in caplog.text
+
+
+def test_an_address_that_has_run_out_is_asked_for_anew(hub: Hub, caplog: pytest.LogCaptureFixture) -> None:
+    def later(request: Handler, answer: Answer) -> Answer:
+        hub.signed += answer.cut is not None
+        return answer
+
+    hub.store, hub.cut[WHOLE], hub.meddle = hub.url, 100_000, later
+    assert pull(NAME) and hub.signed and hub.sent[WHOLE] == (hub.folder / NAME / WHOLE).stat().st_size
+    shutil.rmtree(constants.HF_HUB_CACHE)
+    refusal = Answer(403, {"X-Error-Message": f"too old: http://me:word@store.example/file?{SIGNATURE}"})
+    answer_with(hub, "GET", "/store/", *[refusal] * 5)
+    with pytest.raises(ModelError, match=r"it answers 403 Forbidden \(too old: http://store\.example/file\)$"):
+        pull(NAME)
+    assert "403" in caplog.text and SIGNATURE not in caplog.text
+
+
+def test_a_hub_that_names_the_store_only_when_the_file_is_read(hub: Hub) -> None:
+    hub.store = hub.url
+    hub.meddle = lambda request, answer: (
+        Answer(200, {name: value for name, value in answer.headers.items() if name != "Location"})
+        if (request.command, answer.status) == ("HEAD", 302)
+        else answer
+    )
+    assert weights_id(layer()) == weights_id(pull(NAME))
+
+
+@pytest.mark.parametrize("is_the_hub", [False, True])
+def test_the_token_goes_on_to_the_hub_and_to_no_store(
+    hub: Hub, monkeypatch: pytest.MonkeyPatch, is_the_hub: bool
+) -> None:
+    monkeypatch.setenv("HF_TOKEN", "made-up")
+    with serving(hub.folder) as second:
+        allow_only(monkeypatch, hub.url, second.url)
+        hub.store = second.url
+        if is_the_hub:
+            monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_HOME", f"{second.url}/")
+        assert layer() and pull(NAME)
+    assert {token for _, _, token in second.asked} == {"Bearer made-up" if is_the_hub else None}
+
+
+@pytest.mark.parametrize("file", ["config.json", "tokenizer.json"])
+@pytest.mark.parametrize("fetch", [pull, locate_text, layer])
+def test_small_files_are_checked_too(hub: Hub, fetch: Callable[[str], ModelFiles], file: str) -> None:
+    hub.wrong.add(file)
+    with pytest.raises(ModelError, match=f"{file} came with other bytes than expected"):
+        fetch(NAME)
+    hub.wrong.clear()
+    found = fetch(NAME).path
+    assert found is not None and (found / file).read_bytes() == (hub.folder / NAME / file).read_bytes()
+
+
+def test_a_file_that_the_hubs_client_fetches_is_checked(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client, "HUGE", 100_000)
+    hub.wrong.add(WHOLE)
+    with pytest.raises(ModelError, match="came with other bytes than expected"):
+        pull(NAME)
+    hub.wrong.clear()
+    assert weights_id(pull(NAME)) == weights_id(locate(str(hub.folder / NAME)))
+
+
+@pytest.mark.parametrize("habit", ["plain SHA-1", "no digests", "no sizes", "no commit in the listing"])
+def test_mirrors_with_other_habits(hub: Hub, habit: str) -> None:
+    def meddle(request: Handler, answer: Answer) -> Answer:
+        if habit == "no sizes":
+            return replace(answer, chunked=True)
+        if habit == "no commit in the listing":
+            return answer
+        digest = hashlib.sha1(answer.body) if habit == "plain SHA-1" else hashlib.md5(answer.body)
+        return replace(answer, headers=answer.headers | {"ETag": digest.hexdigest()})
+
+    hub.sized, hub.about = False, {"sha": None} if habit == "no commit in the listing" else {}
+    hub.meddle = meddle
+    found = pull(NAME).path
+    assert found is not None and found.name == COMMIT
+    assert all(path.read_bytes() == (found / path.name).read_bytes() for path in (hub.folder / NAME).iterdir())
+
+
+@pytest.mark.parametrize("links", [True, False])
+def test_the_hubs_client_finds_the_files(hub: Hub, monkeypatch: pytest.MonkeyPatch, links: bool) -> None:
+    def refused(*arguments: object) -> None:
+        raise OSError("no links here")
+
+    if not links:
+        monkeypatch.setattr(Path, "symlink_to", refused)
+    files = pull(NAME)
+    found = Path(huggingface_hub.hf_hub_download(NAME, WHOLE, local_files_only=True))
+    assert found.parent == files.path and found.is_symlink() == links
+    assert weights_id(files) == weights_id(locate(str(hub.folder / NAME)))
+    assert huggingface_hub.scan_cache_dir(constants.HF_HUB_CACHE).size_on_disk == hub.sent.total()
+
+
+def test_names_of_a_listing_lead_nowhere_else(hub: Hub) -> None:
+    hub.about = {"siblings": [{"rfilename": name} for name in ("../a.gguf", "/a.gguf", "a/../../b.gguf", "a/b.gguf")]}
+    assert list(listing_of(HubName(NAME)).sizes) == ["a/b.gguf"]
+    hub.about = {"sha": "../other"}
+    with pytest.raises(ModelError, match="its answer is not a hub's"):
+        pull(NAME)
+
+
+def test_room_is_needed_for_what_is_missing(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    data, usual = (hub.folder / NAME / WHOLE).read_bytes(), shutil.disk_usage(tmp_path)
+    part = Path(constants.HF_HUB_CACHE, "models--acme--tiny/blobs", hashlib.sha256(data).hexdigest())
+    part.parent.mkdir(parents=True)
+    part.with_suffix(".dsdp.incomplete").write_bytes(data[: len(data) * 4 // 5])
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: usual._replace(free=len(data) // 2))
+    first, sent = pull(NAME), hub.sent.copy()
+    assert sent[WHOLE] == len(data) - len(data) * 4 // 5
+    hub.revisions["1" * 40] = hub.folder  # as after a change of the README
+    assert pull(NAME).path != first.path and hub.sent == sent
+
+
+@pytest.mark.parametrize("fetch", [pull, layer])
+@pytest.mark.parametrize(
+    ("there", "named", "fetched"),
+    [
+        ([WHOLE], WHOLE, WHOLE),
+        (["model-1-of-1.safetensors", "consolidated-1-of-1.safetensors"], "model-1-of-1.safetensors", None),
+        (["weights/all.safetensors", WHOLE], "weights/all.safetensors", None),
+        ([WHOLE], "model-1-of-2.safetensors", WHOLE),
+    ],
+)
+def test_the_index_says_which_files_are_fetched(
+    hub: Hub, fetch: Callable[[str], ModelFiles], there: list[str], named: str, fetched: str | None
+) -> None:
+    folder = hub.folder / NAME
+    weights = (folder / WHOLE).rename(hub.folder / "weights")
+    (folder / INDEX).write_text(json.dumps({"weight_map": dict.fromkeys(tensor_places(weights), named)}))
+    for file in there:
+        (folder / file).parent.mkdir(exist_ok=True)
+        shutil.copy(weights, folder / file)
+    found = fetch(NAME).path
+    assert found is not None and list(weight_files(found)) == [found / (fetched or named)]
+    assert [file for file in hub.sent if file.endswith(".safetensors")] == [fetched or named]
+
+
+def test_an_index_that_names_what_is_not_there_is_refused_first(hub: Hub) -> None:
+    (hub.folder / NAME / WHOLE).rename(hub.folder / NAME / "model-1-of-2.safetensors")
+    (hub.folder / NAME / INDEX).write_text(json.dumps({"weight_map": {"a": "model-2-of-2.safetensors"}}))
+    with pytest.raises(UnsupportedModel, match=r"names 'model-2-of-2\.safetensors', which is no safetensors file of"):
+        pull(NAME)
+    assert list(hub.sent) == [INDEX]
+
+
+def test_weights_are_known_by_their_content(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Some layers, the whole model and a copy of its folder have one id, which only other weights change."""
+    found = []
+    (hub.folder / "acme/gguf").mkdir()
+    for number, seed in enumerate((0, 0, 1)):
+        top = hub.revisions[str(number) * 40] = tmp_path / f"revision{number}"
+        (write_folder(top / NAME, seed) / "README.md").write_text(f"version {number}")
+        (top / "acme/gguf").mkdir()
+        gguf = write_gguf(top / "acme/gguf/tiny.gguf", seed=seed)
+        machine(tmp_path / f"machine{number}", monkeypatch)
+        (folder,) = {weights_id(files) for files in (layer(), pull(NAME), locate(str(top / NAME)))}
+        (file,) = {weights_id(files) for files in (layer("acme/gguf"), locate(str(gguf)))}
+        found.append({folder, file})
+    assert found[0] == found[1] and len(found[0] | found[2]) == 4 and weights_id(locate("tm-1")) is None
+
+
+def test_layers_outlive_a_history_that_was_squashed(hub: Hub) -> None:
+    obtain_layers(NAME)
+    hub.revisions["1" * 40], hub.squashed = hub.folder, {COMMIT}
+    assert layer()
+
+
+@pytest.fixture
+def proxies(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., None]]:
+    """Sets these variables and no others for proxies, and has the hub's client heed them."""
+    usual = huggingface_hub.get_session()
+
+    def use(**variables: str) -> None:
+        for name in ("http_proxy", "https_proxy", "all_proxy", "no_proxy"):
+            monkeypatch.delenv(name, raising=False)
+            monkeypatch.setenv(name.upper(), variables.get(name.upper(), ""))
+        huggingface_hub.set_client_factory(lambda: type(usual)(event_hooks=usual.event_hooks, verify=False))
+
+    yield use
+    huggingface_hub.set_client_factory(lambda: type(usual)(event_hooks=usual.event_hooks, trust_env=False))
+
+
+def test_all_requests_go_through_a_proxy(hub: Hub, proxies: Callable[..., None]) -> None:
+    with serving(hub.folder) as proxy:  # which answers by the path, whatever host is asked for
+        proxies(HTTP_PROXY=proxy.url)
+        assert layer() and pull(NAME)
+    assert proxy.asked and not hub.asked
+
+
+@pytest.mark.parametrize(
+    ("proxy", "said"),
+    [
+        ("socks5://me:word@{}", "a SOCKS proxy is set, which takes the Python package socksio; install that"),
+        ("http://me:word@{}", r"there is no connection \(.*\), with ALL_PROXY set"),
+        ("gopher://me:word@{}", "ALL_PROXY, NO_PROXY or SSL_CERT_FILE is wrong: .*gopher"),
+        ("http://me:word@{}x", "ALL_PROXY, NO_PROXY or SSL_CERT_FILE is wrong: .*port"),
+    ],
+)
+def test_a_proxy_that_does_not_work_is_one_line(
+    proxies: Callable[..., None], waits: list[float], monkeypatch: pytest.MonkeyPatch, proxy: str, said: str
+) -> None:
+    monkeypatch.setitem(sys.modules, "socksio", None)
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        proxies(ALL_PROXY=proxy.format(f"127.0.0.1:{closed.getsockname()[1]}"))
+        with pytest.raises(ModelError, match=said) as caught:
+            pull(NAME)
+    assert "word" not in str(caught.value) and not waits
+
+
+def test_a_socks_proxy_that_is_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    def send(*arguments: object, **more: object) -> None:
+        raise type("ProtocolError", (Exception,), {"__module__": "socksio.exceptions"})("Malformed reply")
+
+    monkeypatch.setattr(huggingface_hub.get_session(), "send", send)
+    with pytest.raises(ModelError, match="does not answer as one for SOCKS 5 does"):
+        pull(NAME)
