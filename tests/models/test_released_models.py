@@ -1,0 +1,90 @@
+"""Models as released versions stored them are used as they are: nothing is fetched, converted or packed again.
+
+The samples in tests/released/models were made by those versions, of the models beside them. Version 0.3.0 fetched layer
+1 of acme/tiny, and kept that layer and the whole model in four bits. Version 0.1.0 pulled and converted tiny.gguf.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+from huggingface_hub import constants
+
+from dsdpmodels import shelf
+from dsdpmodels.base import TreeRequest
+from dsdpmodels.compute import Compute
+from dsdpmodels.files import converted, models_store
+from dsdpmodels.files._revision import weights_id
+from dsdpmodels.files.hf_files import read_config
+from dsdpmodels.files.hf_weights import read_weights
+from dsdpmodels.files.models_store import ModelFiles, locate, pull
+from dsdpmodels.files.tokens import Text, vocabulary_of
+from dsdpmodels.loading import load_stage, load_target
+from dsdpmodels.obtaining import obtain_layers
+from dsdpmodels.own import kept, opening
+from tests.hub_server import Hub, allow_only, serving
+
+SAMPLES = Path(__file__).parents[1] / "released" / "models"
+SOURCE = SAMPLES / "hub" / "acme" / "tiny"
+SMALL = Compute(cache_tokens=64)
+
+
+@pytest.fixture
+def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
+    """The data directory has what both versions stored."""
+    for version in ("0.1.0", "0.3.0"):
+        shutil.copytree(SAMPLES / version, tmp_path / "home" / "models", dirs_exist_ok=True)
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
+    with serving(SAMPLES / "hub") as server:
+        allow_only(monkeypatch, server.url)
+        yield server
+
+
+def test_fetched_layers_are_there_and_more_can_come(hub: Hub) -> None:
+    files, whole = obtain_layers("acme/tiny", lambda files: range(1, 2)), locate(str(SOURCE))
+    assert not hub.asked and [model.in_part for model in shelf.stored() if model.name == "acme/tiny"] == [True]
+    mine, right = (opening.open_model(each, range(1, 2)).digests for each in (files, whole))
+    assert mine == right and weights_id(files) == weights_id(whole)
+    assert files.path is not None and obtain_layers("acme/tiny", lambda files: range(1)) == files
+    assert (files.path / "model.safetensors").read_bytes() == (SOURCE / "model.safetensors").read_bytes()
+    assert hub.sent == {"model.safetensors": 20_832 - 2208}, "what lies between the header and layer 1"
+
+
+def test_kept_weights_are_mapped(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+    def computed() -> tuple[bytes, bytes]:
+        stage = load_stage(obtain_layers("acme/tiny:q4"), range(1, 2), SMALL)
+        stage.make_room(64, 64)
+        rows = stage.compute([0], [0], np.linspace(-1, 1, 32, dtype=np.float32).tobytes())
+        target = load_target(locate(f"{SOURCE}:q4"), cache_tokens=64)
+        return rows, target.score([TreeRequest("s", [1, 2, 3])])[0].row(0).tobytes()
+
+    anew, mapped = computed(), []  # so small a model is not worth keeping
+    monkeypatch.setattr(opening, "WORTH_KEEPING", 0)
+    monkeypatch.setattr(kept.Form, "_make", lambda *arguments: pytest.fail("packed again"))
+    monkeypatch.setattr(kept, "map_file", lambda path, real=kept.map_file: mapped.append(path) or real(path))
+    assert computed() == anew and len(set(mapped)) == 2 and not hub.asked
+
+
+def test_pulled_and_converted_models_keep_their_weights(
+    hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def content(files: ModelFiles) -> tuple[object, ...]:
+        assert files.path is not None and files.kind == "llama"
+        weights = {name: value.tobytes() for name, value in read_weights(files.path).items()}
+        chat = Text(files.path).encode_chat([{"role": "user", "content": "hello 12"}])
+        return weights, chat, read_config(files.path), vocabulary_of(files)
+
+    gguf = SAMPLES / "tiny.gguf"
+    with monkeypatch.context() as patch:
+        patch.setenv("DSDP_HOME", str(tmp_path / "empty"))
+        anew = content(locate(str(gguf)))
+    entry = replace(models_store.PULLABLE["smollm2"], sha256=converted.sha256_of(gguf), directory="tiny-pulled")
+    monkeypatch.setitem(models_store.PULLABLE, "tiny", entry)
+    monkeypatch.setattr(converted, "write_safetensors", lambda *arguments: pytest.fail("converted again"))
+    assert content(pull("tiny")) == content(locate(str(gguf))) == anew and not hub.asked
