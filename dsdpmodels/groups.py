@@ -15,7 +15,8 @@ OWN = Path("/proc/self/cgroup")
 def folders(controller: str, mounted: Path = MOUNTED, own: Path = OWN) -> list[Path]:
     """Where the limits of ``controller`` stand ("memory", "cpu"), from the process's own group upwards; both versions.
 
-    Folders that are not there are left out: a container sees its own group as the top, whatever its path says.
+    Folders that are not there are left out: a container sees its own group as the top, though the path in `own` may
+    begin above it.
     """
     try:
         lines = [line.split(":", 2) for line in own.read_text().splitlines()]
@@ -26,10 +27,12 @@ def folders(controller: str, mounted: Path = MOUNTED, own: Path = OWN) -> list[P
         if not controllers:
             tops[mounted] = path
         elif controller in controllers.split(","):
-            tops[mounted / controller] = path
+            named = mounted / controller  # mostly a link to the folder of all its controllers, as "cpu,cpuacct"
+            tops[named if named.is_dir() else mounted / controllers] = path
     found = []
     for top, path in tops.items():
-        group = top / path.strip("/")
-        ways = [group, *group.parents] if ".." not in group.parts else [top]
-        found += [each for each in ways if each.is_relative_to(top) and each.is_dir()]
+        names = [] if ".." in path.split("/") else path.strip("/").split("/")
+        ends = [top.joinpath(*names[first:]) for first in range(len(names))]
+        group = next((each for each in ends if each.is_dir()), top.joinpath(*names))
+        found += [each for each in (group, *group.parents) if each.is_relative_to(top) and each.is_dir()]
     return found

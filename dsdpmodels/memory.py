@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from .groups import folders
@@ -13,18 +14,29 @@ MOST_CONTEXTS = 64
 """Whole contexts that a cache has room for at most: as many sessions are computed at one time."""
 ROOM = 256
 """Positions beyond the context, for the draft tree of a session that fills it."""
-LIMITS = (("memory.max", "memory.current"), ("memory.limit_in_bytes", "memory.usage_in_bytes"))
-"""Files of a control group, of version 2 and 1: how much it may use, and how much it does."""
+LIMITS = (
+    ("memory.max", "memory.current"),
+    ("memory.high", "memory.current"),
+    ("memory.limit_in_bytes", "memory.usage_in_bytes"),
+    ("hierarchical_memory_limit", "memory.usage_in_bytes"),
+)
+"""Of a control group, version 2 and 1: how much it may use, and how much it does. Beyond memory.high a process all but
+stands still. The last limit, a line of memory.stat, is the one trace that a container sees of its pod's or task's.
+"""
+SWAP_LIMITS = (("memory.swap.max", "memory.swap.current"), ("memory.swap.high", "memory.swap.current"))
+"""The same for the swap, in version 2."""
+JOINT_LIMITS = (
+    ("memory.memsw.limit_in_bytes", "memory.memsw.usage_in_bytes"),
+    ("hierarchical_memsw_limit", "memory.memsw.usage_in_bytes"),
+)
+"""The same for memory and swap together, in version 1."""
 UNKNOWN = 2 << 30
 """Bytes taken for free where the system does not say."""
 
 
 def free_bytes() -> int:
     """Memory that this process may still fill: what the system has left, or the tightest limit of a control group."""
-    found = [_available()]
-    for group in folders("memory"):
-        found += [_left_in_group(group, *names) for names in LIMITS]
-    return min([each for each in found if each is not None], default=UNKNOWN)
+    return min([each for each in (_available(), *_left(LIMITS)) if each is not None], default=UNKNOWN)
 
 
 def taken_bytes() -> int:
@@ -41,15 +53,9 @@ def reachable_bytes() -> int | None:
     system = _meminfo()
     if not {"MemAvailable", "SwapFree"} <= system.keys():
         return _installed()  # other programs are compressed or moved out as far as it takes
-    found = [system["MemAvailable"] + system["SwapFree"]]
-    for group in folders("memory"):
-        left = next((left for names in LIMITS if (left := _left_in_group(group, *names)) is not None), None)
-        if left is not None:
-            swap = _left_in_group(group, "memory.swap.max", "memory.swap.current")
-            found.append(left + (system["SwapFree"] if swap is None else min(swap, system["SwapFree"])))
-        both = _left_in_group(group, "memory.memsw.limit_in_bytes", "memory.memsw.usage_in_bytes")
-        found += [] if both is None else [both]
-    return min(found)
+    memory = min([system["MemAvailable"], *_left(LIMITS)])
+    swap = min([system["SwapFree"], *_left(SWAP_LIMITS)])
+    return min([memory + swap, *_left(JOINT_LIMITS)])
 
 
 def cache_tokens(bytes_each: int, max_context: int, free: int | None = None) -> int:
@@ -83,19 +89,29 @@ def _installed() -> int | None:
         return None
 
 
+def _left(limits: Sequence[tuple[str, str]]) -> list[int]:
+    """Bytes that each of these limits leaves, in each group around this process that has it."""
+    found = [_left_in_group(group, *names) for group in folders("memory") for names in limits]
+    return [each for each in found if each is not None]
+
+
 def _left_in_group(folder: Path, limit: str, used: str) -> int | None:
+    told = _statistics(folder)
     try:
-        left = int((folder / limit).read_text()) - int((folder / used).read_text())
+        left = int(told.get(limit) or (folder / limit).read_text()) - int((folder / used).read_text())
     except (OSError, ValueError):
         return None  # no such group, or "max": no limit
-    return max(0, left + _file_cache(folder))
+    return max(0, left + (0 if ".swap." in used else _file_cache(told)))
 
 
-def _file_cache(folder: Path) -> int:
-    """Bytes of files that count as used in a group, and that the system drops where memory is wanted."""
+def _statistics(folder: Path) -> dict[str, str]:
     try:
-        told = dict(line.split() for line in (folder / "memory.stat").read_text().splitlines())
-        whole = "total_" if "total_inactive_file" in told else ""  # version 1: with the groups below
-        return int(told[f"{whole}inactive_file"]) + int(told[f"{whole}active_file"])
-    except (OSError, ValueError, KeyError):
-        return 0
+        return dict(line.split() for line in (folder / "memory.stat").read_text().splitlines())
+    except (OSError, ValueError):
+        return {}
+
+
+def _file_cache(told: Mapping[str, str]) -> int:
+    """Bytes of files that count as used in a group, and that the system drops where memory is wanted."""
+    whole = "total_" if "total_inactive_file" in told else ""  # version 1: with the groups below
+    return int(told.get(f"{whole}inactive_file", 0)) + int(told.get(f"{whole}active_file", 0))

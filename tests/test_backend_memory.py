@@ -77,6 +77,60 @@ def test_the_tightest_group_around_the_process_counts(tmp_path, monkeypatch, ver
     assert cores.worth_starting() == 1
 
 
+def made_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own: str, files: dict[str, object]) -> None:
+    """A machine with 8 GiB free and 4 GiB of swap, and these files of control groups."""
+    for name, value in (files | {"own": own}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{value}\n")
+    for module in (memory, cores):
+        monkeypatch.setattr(module, "folders", lambda name: groups.folders(name, tmp_path, tmp_path / "own"))
+    monkeypatch.setattr(memory, "_meminfo", lambda: {"MemAvailable": 8192 * MB, "SwapFree": 4096 * MB})
+
+
+@pytest.mark.parametrize(
+    ("own", "files", "free", "reachable"),
+    [
+        pytest.param(
+            "5:memory:/task/container",
+            {
+                "memory/memory.limit_in_bytes": 1 << 62, "memory/memory.usage_in_bytes": 24 * MB,
+                "memory/memory.memsw.usage_in_bytes": 48 * MB,
+                "memory/memory.stat": f"hierarchical_memory_limit {1024 * MB}\nhierarchical_memsw_limit {2048 * MB}",
+            },
+            1000, 2000, id="a limit above the container",
+        ),
+        pytest.param(
+            "5:memory:/docker/abc/a.service",
+            {"memory/a.service/memory.limit_in_bytes": 1024 * MB, "memory/a.service/memory.usage_in_bytes": 24 * MB},
+            1000, 5096, id="a service within the container",
+        ),
+        pytest.param(
+            "0::/a", {"a/memory.max": 2048 * MB, "a/memory.high": 1024 * MB, "a/memory.current": 24 * MB},
+            1000, 5096, id="MemoryHigh",
+        ),
+        pytest.param(
+            "0::/a/b",
+            {
+                "a/b/memory.max": 1024 * MB, "a/b/memory.current": 24 * MB, "a/memory.swap.max": 0,
+                "a/memory.swap.current": 0, "a/memory.stat": f"inactive_file {MB}\nactive_file {MB}",
+            },
+            1000, 1000, id="no swap in the slice",
+        ),
+    ],
+)  # fmt: skip
+def test_the_least_limit_counts(tmp_path, monkeypatch, own: str, files: dict, free: int, reachable: int) -> None:
+    made_up(tmp_path, monkeypatch, own, files)
+    assert (memory.free_bytes(), memory.reachable_bytes()) == (free * MB, reachable * MB)
+
+
+@pytest.mark.parametrize("folder", ["cpu,cpuacct/docker/abc/a.service", "cpu/a.service"])
+def test_a_quota_is_found_where_its_group_is_mounted(tmp_path, monkeypatch, folder: str) -> None:
+    files = {f"{folder}/cpu.cfs_quota_us": 250_000, f"{folder}/cpu.cfs_period_us": 100_000}
+    made_up(tmp_path, monkeypatch, "3:cpu,cpuacct:/docker/abc/a.service", files)
+    monkeypatch.setattr(cores, "usable_processors", lambda: frozenset(range(64)))
+    assert cores.worth_starting() == 3
+
+
 def test_a_container_is_at_the_top_of_what_it_sees(tmp_path) -> None:
     (tmp_path / "cgroup").write_text("0::/../../docker/abc\n")
     (tmp_path / "sys").mkdir()
