@@ -6,7 +6,10 @@ themselves is used; what they do not say (an old code page) is never guessed.
 
 from __future__ import annotations
 
+import csv
+import io
 import json
+from collections.abc import Callable
 from pathlib import Path
 
 from dsdpmodels.disk import from_json as from_json
@@ -14,6 +17,10 @@ from reference_nodes.errors import NodeError
 
 SHOWN = 24
 """Characters before a fault that are quoted."""
+SEPARATORS = ",;\t|"
+TITLE_ROWS = 10
+"""Rows that may stand above the names of a table's columns."""
+csv.field_size_limit(1 << 27)
 
 
 class TextError(NodeError, ValueError):
@@ -60,6 +67,42 @@ def lines(text: str) -> list[str]:
     """
     found = text.split("\n")
     return found if found[-1] else found[:-1]
+
+
+def table(
+    text: str, source: str, is_head: Callable[[list[str]], bool]
+) -> tuple[str, list[tuple[int, dict[str, str]]]] | None:
+    """A table as spreadsheets save it: its separator, and (line, cells by the names of their columns in lower case) of
+    each row that has any. None: no row near the top names the columns.
+
+    :param is_head: whether these cells, in lower case, are the names.
+
+    Raises :class:`TextError` for a row with more cells than names.
+    """
+    hinted = text[:4].lower() == "sep="  # a line that Excel writes and reads
+    rest = text.partition("\n")[2] if hinted else text
+    for separator in SEPARATORS:
+        reader = csv.reader(io.StringIO(rest, newline=""), delimiter=separator, skipinitialspace=True)
+        names: list[str] | None = None
+        rows = []
+        for row in reader:
+            line = reader.line_num + hinted
+            if names is None:
+                head = [cell.strip().lower() for cell in row]
+                if is_head(head):
+                    names = head
+                elif reader.line_num >= TITLE_ROWS:
+                    break
+            elif any(cell.strip() for cell in row[len(names) :]):
+                raise TextError(
+                    f"{source}, line {line}: {len(row)} columns under {len(names)} names; a text that holds "
+                    f"{separator!r} has to stand in quotes"
+                )
+            elif any(cell.strip() for cell in row):
+                rows.append((line, dict(zip(names, row))))
+        if names is not None:
+            return separator, rows
+    return None
 
 
 def typed(text: str, what: str) -> str:

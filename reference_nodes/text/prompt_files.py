@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import json
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -11,16 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from reference_nodes.errors import UsageError
-from reference_nodes.textfiles import TextError, from_json, lines, read
+from reference_nodes.textfiles import TextError, from_json, lines, read, table
 
 FIELDS = ("prompt", "question", "instruction", "text", "query", "input", "content")
 """Names under which a prompt is looked for. ``prompt`` is the one, whatever else there is; of the others only one."""
 KINDS = ("class", "category")
-SEPARATORS = ",;\t|"
-TITLE_ROWS = 10
-"""Rows that may stand above the names of a table's columns."""
 SHOWN = 60
-csv.field_size_limit(1 << 27)
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,32 +85,13 @@ class _Wrong(str):
 
 def _rows(path: Path, text: str) -> Iterator[tuple[str, dict[str, str]]]:
     """The rows of a table, by the names of its columns."""
-    rest = text
-    first = lines(text[:8])[:1]
-    if first and first[0].lower().startswith("sep="):  # which Excel writes and reads
-        rest = text.partition("\n")[2]
-    for separator in SEPARATORS:
-        reader = csv.reader(io.StringIO(rest, newline=""), delimiter=separator, skipinitialspace=True)
-        names: list[str] | None = None
-        rows = []
-        for row in reader:
-            if names is None:
-                head = [cell.strip().lower() for cell in row]
-                if any(name in FIELDS for name in head):
-                    names = head
-                elif reader.line_num >= TITLE_ROWS:
-                    break
-            elif any(cell.strip() for cell in row[len(names) :]):
-                raise UsageError(
-                    f"{path}, line {reader.line_num}: {len(row)} columns under {len(names)} names; a text that holds "
-                    f"{separator!r} has to stand in quotes"
-                )
-            elif any(cell.strip() for cell in row):
-                rows.append((f"line {reader.line_num}", dict(zip(names, row))))
-        if names is not None:
-            yield from rows
-            return
-    raise UsageError(f"{path}: no row names a column 'prompt'; the first row has to name the columns")
+    try:
+        found = table(text, str(path), lambda names: any(name in FIELDS for name in names))
+    except TextError as error:
+        raise UsageError(str(error)) from error
+    if found is None:
+        raise UsageError(f"{path}: no row names a column 'prompt'; the first row has to name the columns")
+    return ((f"line {number}", row) for number, row in found[1])
 
 
 def _prompt(entry: Any, where: str) -> Prompt:

@@ -2,20 +2,18 @@
 
 Our own format has one JSON object a line. Published traces are read as they come: Mooncake's JSON lines, and the CSV of
 Azure (2023 and 2024) and BurstGPT. Their times, dates or seconds since some day, count from the first request.
+Each may also be a table that a spreadsheet has saved.
 """
 
 from __future__ import annotations
 
-import csv
-import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
-from functools import lru_cache
-from itertools import zip_longest
+from functools import lru_cache, partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
+from dsdplab.simulator.plan._columns import FORMAT, BadCell, counts, times
 from dsdplab.simulator.plan.schema import ScenarioError
 from reference_nodes import textfiles
 
@@ -23,6 +21,12 @@ FIELDS = ("arrival_ms", "prompt_tokens", "target_tokens")
 """Of each line of our own format."""
 DATED = 1e8
 """Seconds: three years. Later times than that count from 1970."""
+SPREADSHEET_DAYS = (43_000, 55_000)
+"""Days since 1900, as which spreadsheets keep the dates of 2017 to 2050."""
+
+T = TypeVar("T")
+Row = tuple[int, dict[str, Any]]
+"""The number of a line, and its fields by their names in lower case."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +48,7 @@ FORMATS = (
     Format("Azure", ("TIMESTAMP", "ContextTokens", "GeneratedTokens"), 1.0),
     Format("BurstGPT", ("Timestamp", "Request tokens", "Response tokens"), 1.0),
 )
+KNOWN = frozenset(field.lower() for form in FORMATS for field in form.fields)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,20 +64,15 @@ def read_trace(path: Path) -> tuple[TraceLine, ...]:
     """The requests of a trace, by time. Raises ScenarioError with file and line."""
     try:
         text = textfiles.read(path)
+        objects = text.lstrip().startswith("{")
+        table = None if objects else textfiles.table(text, "its table", lambda names: len(KNOWN & set(names)) > 1)
     except (OSError, textfiles.TextError) as error:
         raise ScenarioError("workload.file", f"cannot be read: {error}", str(path)) from None
+    separator, rows = table or (",", list(_objects(text, path)))
+    names = rows[0][1] if rows else {}
+    form = max(FORMATS, key=lambda each: sum(field.lower() in names for field in each.fields))
     lines: list[TraceLine] = []
-    form = FORMATS[0]
-    for number, item in _items(text, path):
-        if not lines:
-            form = next((each for each in FORMATS if set(each.fields) <= item.keys()), form)
-        try:
-            made = _line(item, form)
-        except ValueError as error:
-            want = f"each line has {', '.join(form.fields)}"
-            if form is FORMATS[0]:
-                want = f"each line is an object with {', '.join(FIELDS)}, or as {_published()} have it"
-            raise ScenarioError(f"line {number}", f"{error}; {want}", str(path)) from None
+    for (number, _), made in zip(rows, _lines(rows, form, separator, path)):
         if form.published and made.output < 1:
             continue
         if made.prompt < 1 or made.output < 1 or made.at < 0.0:
@@ -89,56 +89,39 @@ def _published() -> str:
     return ", ".join(form.name for form in FORMATS if form.published)
 
 
-def _items(text: str, path: Path) -> Iterator[tuple[int, Mapping[str, Any]]]:
-    """(number of the line, its fields), of JSON lines or CSV."""
-    lines = textfiles.lines(text)
-    if any(text.lstrip("\ufeff \n").startswith(form.fields[0]) for form in FORMATS):
-        head, *rows = csv.reader(lines)
-        for number, row in enumerate(rows, start=2):
-            if row:
-                yield number, dict(zip_longest([name.strip() for name in head], row[: len(head)]))
-        return
-    for number, line in enumerate(lines, start=1):
+def _objects(text: str, path: Path) -> Iterator[Row]:
+    """Of JSON lines. Raises ScenarioError."""
+    for number, line in enumerate(textfiles.lines(text), start=1):
         if not line.strip():
             continue
         try:
             item = textfiles.from_json(line)
         except ValueError as error:
-            text = f"{error}; each line is an object with {', '.join(FIELDS)}"
-            raise ScenarioError(f"line {number}", text, str(path)) from None
+            what = error if "{" in line else "it is no JSON object, nor a row that names the columns"
+            raise ScenarioError(f"line {number}", f"{what}; {_wanted(FORMATS[0])}", str(path)) from None
         if not isinstance(item, dict):
-            text = f"it is no JSON object; each line is an object with {', '.join(FIELDS)}"
-            raise ScenarioError(f"line {number}", text, str(path))
-        yield number, item
+            raise ScenarioError(f"line {number}", f"it is no JSON object; {_wanted(FORMATS[0])}", str(path))
+        yield number, {name.lower(): value for name, value in item.items() if name.lower() in KNOWN}
 
 
-def _line(item: Mapping[str, Any], form: Format) -> TraceLine:
-    """Raises ValueError."""
-    time, prompt, output = form.fields
-    return TraceLine(_time(item, time, form.unit), int(_number(item, prompt)), int(_number(item, output)))
+def _wanted(form: Format) -> str:
+    if form.published:
+        return f"each line has {', '.join(form.fields)}"
+    return f"each line is an object with {', '.join(FIELDS)}, or a row of such columns, or as {_published()} have it"
 
 
-def _time(item: Mapping[str, Any], name: str, unit: float) -> float:
-    """Seconds, of a number or a date. Raises ValueError."""
-    value = item.get(name)
-    if isinstance(value, str) and "-" in value.strip()[1:]:
+def _lines(rows: Sequence[Row], form: Format, separator: str, path: Path) -> Iterator[TraceLine]:
+    """One for each row. Raises ScenarioError."""
+
+    def column(name: str, read: Callable[[Sequence[Any]], list[T]]) -> list[T]:
         try:
-            date = datetime.fromisoformat(value.strip())
-        except ValueError:
-            raise ValueError(f"{name} is {value[:40]!r}, which is no date") from None
-        return (date if date.tzinfo else date.replace(tzinfo=UTC)).timestamp()
-    return _number(item, name) * unit
+            return read([row.get(name.lower()) for _, row in rows])
+        except BadCell as error:
+            raise ScenarioError(f"line {rows[error.row][0]}", f"{name} {error}; {_wanted(form)}", str(path)) from None
 
-
-def _number(item: Mapping[str, Any], name: str) -> float:
-    """A field of a line. Raises ValueError."""
-    value = item.get(name)
-    if value is None:
-        raise ValueError(f"{name} is missing")
-    try:
-        number = math.nan if isinstance(value, bool | list | dict) else float(value)  # tables export numbers as text
-    except (ValueError, OverflowError):
-        number = math.nan
-    if not math.isfinite(number):
-        raise ValueError(f"{name} is {str(value)[:40]!r}, which is no number")
-    return number
+    time, prompt, output = form.fields
+    at = column(time, partial(times, unit=form.unit, point=separator == ","))
+    # Azure's times are dates. As seconds, a week of days would pass in a moment.
+    if form.name == "Azure" and SPREADSHEET_DAYS[0] < min(at) < max(at) < min(SPREADSHEET_DAYS[1], min(at) + 8):
+        raise ScenarioError(f"line {rows[0][0]}", f"{time} counts days, as spreadsheets do; {FORMAT}", str(path))
+    return map(TraceLine, at, column(prompt, counts), column(output, counts))
