@@ -35,7 +35,7 @@ from dsdproto.errors import PeerError
 from dsdproto.identity import node_id_text
 from dsdproto.policy.splitting import Holding, chain, gaps
 from dsdproto.registry import MAX_PAYLOAD, Feature, Role
-from dsdproto.roles.layout import Layout, fits, unlike
+from dsdproto.roles.layout import Layout, about_other_files, fits, of_other_files, unlike
 from dsdproto.roles.layout import cut as cut_target
 from dsdproto.roles.part import Forward, Part
 from dsdproto.roles.stage import said
@@ -99,14 +99,24 @@ class Group(Speaker):
     def missing(self) -> str:
         """Which layers nobody has, for people; empty: none."""
         if self.layout is not None:
-            return "; ".join([part.why for part in self.parts if part.vacant and part.why])
+            lost = [part.why for part in self.parts if part.vacant and part.why]
+            return "; ".join(lost and lost + self._other_files)
         held = [(each.first, each.last) for each in self._offers(0.0)]
         ranges = " and ".join([said(*gap) for gap in gaps(*self._others, held)])
         if not ranges:
             return ""
         others = [_named(up) for up in self._links.values() if any(unlike(self.config.own, x) for x in up.peer.models)]
         text = f"no machine that is connected has {ranges} of {self.config.own.name!r}"
+        if told := self._other_files:
+            return "; ".join([text, *told])
         return text + (f" for this one's engine; {' and '.join(others)} computes with another" if others else "")
+
+    @property
+    def _other_files(self) -> list[str]:
+        """A sentence about machines that have another model by this name, if there are any."""
+        own = self.config.own
+        found = [_named(up) for up in self._links.values() if any(of_other_files(own, x) for x in up.peer.models)]
+        return [about_other_files(own.name, found)] if found else []
 
     @property
     def elsewhere(self) -> list[tuple[int, int]]:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 
 from dsdpmodels.base import ModelError, TargetBackend
 from dsdpmodels.compute import Compute
+from dsdpmodels.files._revision import weights_id
 from dsdpmodels.files.models_store import ModelFiles, locate_some
 from dsdpmodels.files.tokens import vocabulary_of
 from dsdpmodels.loading import layers_of, load_head, load_stage
@@ -83,7 +84,7 @@ def load_some(name: str, layers: str, say: Say, compute: Compute) -> LoadedHead 
         return LoadedStage(files, StageExecutor(stage, inline=inline), _held(files, stage.held))
     head = load_head(files, part.stop, compute, say)
     own, executor = _held(files, head.held), HeadExecutor(head, inline=inline, grammars=engines_of(files))
-    plan = replace(own, role=int(Role.VERIFIER), profile_text=None, layers=None, digests=None, slots=None)
+    plan = replace(own, role=int(Role.VERIFIER), profile=None, profile_text=None, layers=None, digests=None, slots=None)
     return LoadedHead(files, executor, own, head.held.total, plan)
 
 
@@ -95,6 +96,7 @@ def _held(files: ModelFiles, held: Held) -> ModelOffer:
         vocabulary_size=size,
         vocabulary_digest=digest,
         max_context=held.max_context,
+        profile=weights_id(files),  # not in the text, which a head of version 0.3.0 compares as a whole
         profile_text=held.text,
         layers=(held.part.start, held.part.stop),
         digests=b"".join(held.digests),

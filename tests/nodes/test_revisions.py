@@ -1,0 +1,113 @@
+"""Head and stage of two revisions of a hub's model make no model. Those of one do, also beside version 0.3.0."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from huggingface_hub import constants
+
+from dsdpmodels.compute import Compute
+from dsdpmodels.obtaining import obtain_layers
+from dsdproto.roles.layout import fits
+from dsdproto.wire.messages import ModelOffer
+from reference_nodes.runtime.holding import LoadedHead, load_some, part_of
+from tests import cluster
+from tests.hub_server import Hub, allow_only, serving
+from tests.live import Town
+from tests.releases import ROOT, unpack
+from tests.tiny_hf import write_folder
+
+NAME = "acme/tiny"
+
+
+@pytest.fixture
+def hub(tmp_path: Path) -> Iterator[Hub]:
+    write_folder(tmp_path / "first" / NAME)
+    with serving(tmp_path / "first") as server:
+        yield server
+
+
+def push(hub: Hub, seed: int) -> None:
+    """A commit with a README; seed 0 leaves the weights as they are."""
+    top = hub.revisions[str(seed) * 40] = hub.folder.with_name(f"pushed{seed}")
+    (write_folder(top / NAME, seed) / "README.md").write_text("news")
+
+
+def test_offers_tell_revisions_apart(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def offer(machine: str, layers: str) -> ModelOffer:
+        monkeypatch.setenv("DSDP_HOME", str(tmp_path / machine))
+        obtain_layers(NAME, lambda files: part_of(files, layers))
+        some = load_some(NAME, layers, lambda text: None, Compute(cache_tokens=64))
+        return some.own if isinstance(some, LoadedHead) else some.offer
+
+    allow_only(monkeypatch, hub.url)
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
+    head = offer("head", "0:1")
+    push(hub, 0)
+    assert fits(head, offer("same", "1:"), None)
+    push(hub, 1)
+    other = offer("other", "1:")
+    assert not fits(head, other, None) and other.profile_text == head.profile_text
+
+
+@pytest.mark.parametrize("lost", [False, True])
+def test_a_stage_with_other_weights_is_named(monkeypatch: pytest.MonkeyPatch, lost: bool) -> None:
+    """Also where it could stand in for one that was lost."""
+    weights, usual = [bytes(32)], cluster.holds
+    monkeypatch.setattr(cluster, "holds", lambda *arguments: replace(usual(*arguments), profile=weights[0]))
+    town = cluster.Cluster()
+    head = town.head()
+    if lost:
+        town.stage("same", 4, 16)
+        town.world.run(lambda: head.group.ready)
+        town.world.crash("same")
+    weights[0] = bytes([1] * 32)
+    stage = town.stage("other", 4, 16)
+    town.finish(town.open(cluster.contract()))
+    assert stage.tenant is None and "has another revision of it than its head: give all" in head.group.missing
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("old", ["head", "stage"])
+def test_machines_are_upgraded_one_at_a_time(hub: Hub, tmp_path: Path, old: str) -> None:
+    released, town = unpack("0.3.0", tmp_path / "released"), Town.found(tmp_path)
+    nodes = ExitStack()
+
+    def start(name: str, *words: str) -> subprocess.Popen[str]:
+        town.identity()
+        source, disk = released if name == old else ROOT, str(tmp_path / name / "data")
+        here = {"HF_ENDPOINT": hub.url, "HF_HUB_OFFLINE": "0", "HF_HOME": disk, "DSDP_HOME": disk}
+        command = [sys.executable, "-m", "reference_nodes.cli.main", *words, "--model", NAME, "--no-mdns", "--json"]
+        process = subprocess.Popen(
+            [*command, "--home", str(town.home), "--name", f"node{town.made}"],
+            cwd=source, env=os.environ | here, stdout=subprocess.PIPE, text=True,
+        )  # fmt: skip
+        nodes.enter_context(process)
+        nodes.callback(process.kill)
+        return process
+
+    def until(process: subprocess.Popen[str], event: str) -> dict[str, Any]:
+        assert process.stdout is not None
+        return next(line for line in map(json.loads, process.stdout) if line["event"] == event)
+
+    def tokens(asker: str, peer: str) -> list[int]:
+        asked = start(asker, "run", "hello", "--raw", "--max-tokens", "20", "--peer", peer)
+        return list(json.loads(asked.communicate()[0])["token_ids"])
+
+    with nodes:
+        head = start("head", "serve", "--layers", "0:1", "--host", "127.0.0.1")
+        address = f"127.0.0.1:{until(head, 'ready')['port']}"
+        push(hub, 0)
+        start("stage", "serve", "--layers", "1:", "--host", "127.0.0.1", "--peer", address)
+        until(head, "serves")
+        whole = start("whole", "serve", "--roles", "leader,verifier", "--host", "127.0.0.1")
+        assert tokens("one", address) == tokens("two", f"127.0.0.1:{until(whole, 'ready')['port']}") != []
