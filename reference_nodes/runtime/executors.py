@@ -184,12 +184,16 @@ class VerifyExecutor:
             return Stuck(error)
         except (LocalError, GrammarError, BackendError) as error:
             return f"walk from position {len(item.prefix)}: {error}"
+        finally:
+            if adjuster is not None:
+                adjuster.matcher = None  # It has a worker, which is to be free as soon as the session ends.
 
     def _adjuster(self, item: ScoreItem, parameters: Parameters) -> Adjuster:
         known = self._adjusters.get(item.session)
-        if known is None or known.parameters is not parameters or known.matcher is not item.matcher:
-            known = Adjuster(parameters, item.prompt, self.backend.vocab_size, item.matcher)
+        if known is None or known.parameters is not parameters:
+            known = Adjuster(parameters, item.prompt, self.backend.vocab_size)
             self._adjusters[item.session] = known
+        known.matcher = item.matcher
         return known
 
 

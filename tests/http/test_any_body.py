@@ -107,6 +107,8 @@ APIS: dict[str, Callable[[], Api]] = {
 }  # fmt: skip
 """The page's own addresses have tests of their own."""
 FILLERS = ("a ", " ", "\n", "[", "[^]", "(", "(?=", "\\", '"\\', "/\\", "a?", "`a`", "{1", "</s>", "é", "<tool_call>")
+PARSED = ("pattern", "regex", "grammar", "guided_json", "$ref", "arguments", "prompt")
+"""Fields whose text something reads sign by sign."""
 Meter = Callable[[Callable[[], object]], float]
 
 
@@ -141,7 +143,7 @@ def all_growths() -> list[tuple[str, Place, Any, str]]:
         for name, (path, body) in BODIES.items()
         for place, value in places(body)
         if path in APIS and isinstance(value, str | list | dict)
-        for filler in (FILLERS if isinstance(value, str) else FILLERS[: 1 + isinstance(value, list)])
+        for filler in (FILLERS if place[-1:] and place[-1] in PARSED else FILLERS[: 1 + isinstance(value, list)])
     ]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import threading
 from collections.abc import Iterator
@@ -13,6 +14,7 @@ import pytest
 import trio
 import trio.testing
 
+from dsdpmodels.grammar._workers import WorkerMatcher
 from reference_nodes.http import HttpSide, app
 from reference_nodes.http.answering import MOST_NAMED
 from reference_nodes.http.messages import Messages
@@ -165,6 +167,15 @@ def test_one_of_thousands_of_words_is_chosen(client: httpx.Client) -> None:
     words = [f"w{number}" for number in range(3000)]
     answer = client.post("/v1/chat/completions", json={"messages": [HELLO], "guided_choice": words})
     assert answer.json()["choices"][0]["message"]["content"] in words
+
+
+def test_a_grammar_is_let_go_while_the_kv_cache_of_its_answer_is_kept(client: httpx.Client) -> None:
+    for number in range(6):
+        assert client.post(
+            "/v1/chat/completions", json={"messages": LONG[:1], "guided_regex": "[ab]", "cache_salt": str(number)}
+        ).is_success
+    gc.collect()
+    assert sum(type(each) is WorkerMatcher for each in gc.get_objects()) <= 2, "the last ones may not be released yet"
 
 
 @pytest.mark.parametrize("stream", [False, True])
