@@ -114,9 +114,9 @@ class Text:
 
     def check_length(self, text: str, most: int) -> None:
         """Raise TooLong for a text that has far more than `most` tokens, after reading about as many."""
+        if len(text) <= min(8 * most, 16 * PIECE):
+            return  # It may well fit, and then is read only once.
         letters = min(8 * most, PIECE)
-        if len(text) <= letters:
-            return
         counts = accumulate(len(encoded(self._tokenizer, whole(piece)).ids) for piece in _pieces(text, letters))
         if any(count > most + most // 8 for count in counts):
             raise TooLong(most)
