@@ -57,8 +57,9 @@ def length_of(target: Target, request: Request) -> int:
 
 
 def _turns(messages: Sequence[Message]) -> list[int]:
-    """Where a conversation may begin, the latest place first. A call is never parted from its result there."""
-    return [number for number, message in enumerate(messages) if message["role"] == "user"][::-1]
+    """Where a shorter conversation may begin, the latest place first. No call is parted from its result there."""
+    spoken = [number for number, message in enumerate(messages) if message["role"] != "system"]
+    return [number for number in spoken[:0:-1] if messages[number]["role"] == "user"]
 
 
 def _behind(request: Request, first: int) -> Request:

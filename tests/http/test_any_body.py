@@ -176,13 +176,15 @@ def seconds(work: Callable[[], object]) -> float:
 
 
 def grow(target: Target, growths: list[tuple[str, Place, Any, str]], size: int, meters: dict[Meter, float]) -> None:
-    """``meters``: each with what does not count for a request that is refused, or is lost in the noise."""
+    """``meters``: each with how much is lost in the noise."""
     faults = []
     for name, place, value, filler in growths:
         path, body = BODIES[name]
         small, large = (json.dumps(changed(body, place, grown(value, filler, each))) for each in (size, 10 * size))
         for meter, little in meters.items() if len(large) <= MAX_BODY else ():
-            more = meter(partial(prepare, target, path, large.encode()))
+            more = meter(work := partial(prepare, target, path, large.encode()))
+            if meter is seconds and little < more < 1 and not work():
+                continue  # It is refused within a second.
             if more > little and more > 15 * (less := meter(partial(prepare, target, path, small.encode()))):
                 faults.append(f"{name} {place} with {filler!r}: {meter.__name__} {less:g}, then {more:g}")
     assert not faults, "\n".join(faults)
