@@ -22,18 +22,29 @@ TEMPLATE = "tokenizer.chat_template."
 SPACE = "▁"
 
 
+def tokenizer_refusal(fields: Mapping[str, Any]) -> str:
+    """Why no tokenizer can be made of the keys of a GGUF file, and what to do; empty: it can."""
+    kind, name = fields.get("tokenizer.ggml.model"), str(fields.get("tokenizer.ggml.pre", "missing"))
+    instead = "Name the model's Hugging Face repository or directory, which has the tokenizer itself"
+    if kind not in ("gpt2", "llama", "gemma4"):
+        return f"its tokenizer is of the kind {kind!r}; supported are gpt2, llama and gemma4. {instead}"
+    if kind == "gpt2" and name not in SPLITTERS:
+        return f"its tokenizer cuts words as {name!r} does; known are {', '.join(sorted(SPLITTERS))}. {instead}"
+    return ""
+
+
 def write_tokenizer(fields: Mapping[str, Any], directory: Path) -> None:
     """Write both files from the keys of a GGUF file.
 
     Raises UnsupportedModel for a tokenizer of a kind that is not known.
     """
-    kind, family = fields.get("tokenizer.ggml.model"), str(fields["general.architecture"])
+    if why := tokenizer_refusal(fields):
+        raise UnsupportedModel(why)
+    kind, family = fields["tokenizer.ggml.model"], str(fields["general.architecture"])
     if kind == "gpt2":
         tokenizer = _byte_level(fields)
-    elif kind in ("llama", "gemma4"):
-        tokenizer = _sentence_piece(fields, gemma=kind == "gemma4" or family.startswith("gemma"))
     else:
-        raise UnsupportedModel(f"its tokenizer is of the kind {kind!r}; supported are gpt2, llama and gemma4")
+        tokenizer = _sentence_piece(fields, gemma=kind == "gemma4" or family.startswith("gemma"))
     tokenizer.save(str(directory / "tokenizer.json"))
     config: dict[str, Any] = {
         "tokenizer_class": "PreTrainedTokenizerFast",
@@ -68,12 +79,7 @@ def _byte_level(fields: Mapping[str, Any]) -> Any:
     """Byte-level BPE: GPT-2's, Llama 3's, Qwen's, Mistral's newer ones."""
     from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers
 
-    name = str(fields.get("tokenizer.ggml.pre", "missing"))
-    if name not in SPLITTERS:
-        raise UnsupportedModel(
-            f"its tokenizer cuts words as {name!r} does; known are {', '.join(sorted(SPLITTERS))}. The Hugging Face "
-            "directory of the model has the tokenizer itself"
-        )
+    name = str(fields["tokenizer.ggml.pre"])
     entries = _entries(fields)
     merges = [tuple(merge.split(" ")) for merge in fields["tokenizer.ggml.merges"]]
     model = models.BPE(

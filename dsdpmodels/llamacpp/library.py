@@ -1,7 +1,7 @@
 """llama.cpp's shared library: where it lies, what of its C interface is used, what it says of itself.
 
 `xllamacpp` is a Python package around llama.cpp's server; on Linux and macOS its extension module exports the C
-interface too, and that is all that is used of it.
+interface too, and that is all that is used of it. A user may name another build of llama.cpp in its place.
 """
 
 from __future__ import annotations
@@ -12,18 +12,24 @@ import importlib.util
 import os
 import sys
 from collections import deque
+from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 from dsdpmodels.base import BackendError
 
-from .structs import BOOL, CONTEXT_LAYOUTS, FLOAT, INT, POINTER, Batch, ModelParams, fits
+from ._builds import digest_of, file_named
+from .structs import BOOL, CONTEXT_LAYOUTS, FLOAT, INT, MODEL_LAYOUTS, POINTER, UINT, Batch, fits
 
 PACKAGE = "xllamacpp"
 INSTALL = "pip install 'dsdp[gguf]'"
+OWN_BUILD = "DSDP_LIBLLAMA"
+"""Environment variable that names another build: its libllama, or the folder of that."""
 TILED = "GGML_CPU_TILED_MM"
 """Environment variable for another product of K-quants from 8 rows on, with other bits. The library reads it once, at
 the first product of the process."""
+_PROCESSOR = 0  # GGML_BACKEND_DEVICE_TYPE_CPU
 _ERROR = 4  # GGML_LOG_LEVEL_ERROR
 _said: deque[str] = deque(maxlen=3)
 
@@ -48,15 +54,43 @@ def complaint() -> str:
 
 def installed() -> bool:
     """Whether there is a library to load."""
-    return importlib.util.find_spec(PACKAGE) is not None
+    return bool(os.environ.get(OWN_BUILD)) or importlib.util.find_spec(PACKAGE) is not None
 
 
 @cache
 def load_library() -> ctypes.CDLL:
     """The library with the functions in use declared; `context_params` is its llama_context_params.
 
-    Raises LibraryError: not installed, without a C interface, structures of a layout that is not known.
+    Raises LibraryError: not installed or not where it was named, without a C interface, structures of a layout that is
+    not known.
     """
+    named = os.environ.get(OWN_BUILD)
+    if named:
+        what, instead = f"{OWN_BUILD}={named}", f"Name the libllama of a recent build, or unset {OWN_BUILD}"
+        file = file_named(Path(named).expanduser())
+        if file is None:
+            raise LibraryError(f"{what} is no file, nor a folder with libllama.so or libllama.dylib. {instead}")
+    else:
+        file = _packaged()
+        what, instead = about(), f"Install the pinned version: {INSTALL}"
+    os.environ[TILED] = "0"
+    try:
+        library = ctypes.CDLL(str(file))
+        if not _declare(library):
+            known = instead if named else f"{INSTALL} has known ones"
+            raise LibraryError(f"{what} has parameter structures that are not known here; {known}")
+    except (OSError, AttributeError) as error:
+        raise LibraryError(f"{what} can't be used: {error}. {instead}") from error
+    library.llama_log_set(_log, None)
+    if not library.ggml_backend_reg_count():  # llama.cpp's own releases keep each device's code in a file beside it
+        library.ggml_backend_load_all_from_path(bytes(file.parent))
+    library.llama_backend_init()
+    if not library.ggml_backend_dev_by_type(_PROCESSOR):
+        raise LibraryError(f"{what} finds no code for this processor (libggml-cpu) in {file.parent}. {instead}")
+    return library
+
+
+def _packaged() -> Path:
     spec = importlib.util.find_spec(PACKAGE)
     if spec is None:
         raise LibraryError(f"llama.cpp is not installed; run: {INSTALL}")
@@ -64,42 +98,46 @@ def load_library() -> ctypes.CDLL:
     files = sorted(file for folder in folders for file in folder.glob(f"{PACKAGE}*.so"))
     if not files:
         raise LibraryError(f"{PACKAGE} for {sys.platform} exports no C interface; llama.cpp runs on Linux and macOS")
-    os.environ[TILED] = "0"
-    try:
-        library = ctypes.CDLL(str(files[0]))
-        _declare(library)
-    except (OSError, AttributeError) as error:
-        raise LibraryError(f"{about()} can't be used: {error}. Install the pinned version: {INSTALL}") from error
-    library.llama_log_set(_log, None)
-    library.llama_backend_init()
-    return library
+    return files[0]
 
 
-def _declare(library: ctypes.CDLL) -> None:
-    layouts = (*CONTEXT_LAYOUTS, None)
-    library.llama_model_default_params.restype = ModelParams
+def _layout(defaults: Any, layouts: Sequence[type[ctypes.Structure]]) -> type[ctypes.Structure] | None:
+    """The one in which the function `defaults` gives what is known; it stays that function's result."""
     for layout in layouts:
-        if layout is None or not fits(library.llama_model_default_params()):
-            raise LibraryError(f"{about()} has parameter structures that are not known here; {INSTALL} has known ones")
-        library.llama_context_default_params.restype = layout
-        if fits(library.llama_context_default_params()):
-            break
-    assert layout is not None
+        defaults.restype = layout
+        if fits(defaults()):
+            return layout
+    return None
+
+
+def _declare(library: ctypes.CDLL) -> bool:
+    """Whether its structures are known. Raises AttributeError for a function that it lacks."""
+    model_params = _layout(library.llama_model_default_params, MODEL_LAYOUTS)
+    context_params = _layout(library.llama_context_default_params, CONTEXT_LAYOUTS)
+    if model_params is None or context_params is None:
+        return False
+    size = ctypes.c_size_t
     text = ctypes.c_char_p
     signatures = {
         "llama_backend_init": (None,),
         "llama_log_set": (None, type(_log), POINTER),
+        "ggml_backend_reg_count": (size,),
+        "ggml_backend_reg_get": (POINTER, size),
+        "ggml_backend_load_all_from_path": (None, text),
+        "ggml_backend_dev_by_type": (POINTER, INT),
+        "ggml_backend_dev_memory": (None, POINTER, ctypes.POINTER(size), ctypes.POINTER(size)),
         "ggml_backend_dev_count": (ctypes.c_size_t,),
         "ggml_backend_dev_get": (POINTER, ctypes.c_size_t),
         "ggml_backend_dev_type": (INT, POINTER),
         "ggml_backend_dev_name": (text, POINTER),
         "ggml_backend_dev_description": (text, POINTER),
         "llama_print_system_info": (text,),
-        "llama_model_load_from_file": (POINTER, text, ModelParams),
+        "llama_model_load_from_file": (POINTER, text, model_params),
         "llama_model_free": (None, POINTER),
         "llama_model_get_vocab": (POINTER, POINTER),
         "llama_model_n_ctx_train": (INT, POINTER),
         "llama_model_size": (ctypes.c_uint64, POINTER),
+        "llama_model_n_swa": (INT, POINTER),
         "llama_model_n_layer": (INT, POINTER),
         "llama_model_n_embd": (INT, POINTER),
         "llama_model_n_head": (INT, POINTER),
@@ -112,9 +150,8 @@ def _declare(library: ctypes.CDLL) -> None:
         "llama_model_meta_val_str": (INT, POINTER, text, text, ctypes.c_size_t),
         "llama_model_desc": (INT, POINTER, text, ctypes.c_size_t),
         "llama_vocab_n_tokens": (INT, POINTER),
-        "llama_init_from_model": (POINTER, POINTER, layout),
+        "llama_init_from_model": (POINTER, POINTER, context_params),
         "llama_free": (None, POINTER),
-        "llama_get_causal_attn": (BOOL, POINTER),
         "llama_set_n_threads": (None, POINTER, INT, INT),
         "llama_decode": (INT, POINTER, Batch),
         "llama_get_logits_ith": (ctypes.POINTER(FLOAT), POINTER, INT),
@@ -125,14 +162,25 @@ def _declare(library: ctypes.CDLL) -> None:
         "llama_state_seq_get_size": (ctypes.c_size_t, POINTER, INT),
         "llama_state_seq_get_data": (ctypes.c_size_t, POINTER, POINTER, ctypes.c_size_t, INT),
         "llama_state_seq_set_data": (ctypes.c_size_t, POINTER, POINTER, ctypes.c_size_t, INT),
+        "llama_state_seq_get_size_ext": (size, POINTER, INT, UINT),
+        "llama_state_seq_get_data_ext": (size, POINTER, POINTER, size, INT, UINT),
+        "llama_state_seq_set_data_ext": (size, POINTER, POINTER, size, INT, UINT),
+        "llama_n_rs_seq": (UINT, POINTER),
     }
+    if hasattr(library, "llama_get_causal_attn"):  # older builds lack it
+        signatures["llama_get_causal_attn"] = (BOOL, POINTER)
     for name, (result, *arguments) in signatures.items():
         function = getattr(library, name)
         function.restype, function.argtypes = result, arguments
+    return True
 
 
 def about() -> str:
-    """Package and version; the version ends with llama.cpp's own build number."""
+    """Package and version; the version ends with llama.cpp's own build number. A build that the user named has no
+    number to ask for: a digest of its files names it.
+    """
+    if os.environ.get(OWN_BUILD):
+        return f"libllama {digest_of(load_library())}"
     return f"{PACKAGE} {importlib.metadata.version(PACKAGE)}"
 
 

@@ -120,7 +120,7 @@ class Context:
             raise BackendError(
                 f"llama.cpp can't make a cache of {positions} positions: {complaint() or 'it does not say why'}"
             )
-        if not library.llama_get_causal_attn(self._handle):
+        if hasattr(library, "llama_get_causal_attn") and not library.llama_get_causal_attn(self._handle):
             raise UnsupportedModel(f"{model.description} does not write one token after another")
         self._memory = library.llama_get_memory(self._handle)
 

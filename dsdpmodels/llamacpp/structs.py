@@ -17,29 +17,34 @@ SPLIT_NONE = 0
 _SPARE = ("spare", ctypes.c_byte * 256)  # room for what a newer library appends: it writes there, not into our memory
 
 
-class ModelParams(ctypes.Structure):
-    """llama_model_params."""
-
-    _fields_ = [
+def _model_fields(modes: str, flags: str) -> list[tuple[str, Any]]:
+    """Of llama_model_params, which say how a file is read by `modes` now, and did by `flags` before."""
+    return [
         ("devices", POINTER),
         ("tensor_buft_overrides", POINTER),
-        ("n_gpu_layers", INT),
-        ("split_mode", INT),
-        ("load_mode", INT),
-        ("lazy_mode", INT),
-        ("main_gpu", INT),
+        *((name, INT) for name in f"n_gpu_layers split_mode {modes} main_gpu".split()),
         ("tensor_split", POINTER),
         ("progress_callback", POINTER),
         ("progress_callback_user_data", POINTER),
         ("kv_overrides", POINTER),
-        ("vocab_only", BOOL),
-        ("check_tensors", BOOL),
-        ("use_extra_bufts", BOOL),
-        ("no_host", BOOL),
-        ("no_alloc", BOOL),
+        *((name, BOOL) for name in f"vocab_only {flags} check_tensors use_extra_bufts no_host no_alloc".split()),
         ("load_mtp", BOOL),
         _SPARE,
     ]
+
+
+class ModelParams(ctypes.Structure):
+    """llama_model_params."""
+
+    _fields_ = _model_fields("load_mode lazy_mode", "")
+
+
+class _EarlierModelParams(ctypes.Structure):
+    _fields_ = _model_fields("", "use_mmap use_direct_io use_mlock")
+
+
+MODEL_LAYOUTS = (_EarlierModelParams, ModelParams)
+"""All that are known, oldest first."""
 
 
 class Batch(ctypes.Structure):
@@ -56,9 +61,12 @@ class Batch(ctypes.Structure):
     ]
 
 
-def _context_params(*between: tuple[str, Any]) -> type[ctypes.Structure]:
-    """llama_context_params with the fields `between` those of the cache and those for aborting."""
-    unsigned = "n_ctx n_batch n_ubatch n_seq_max n_rs_seq n_outputs_max n_outputs_max_per_seq"
+def _context_params(*between: tuple[str, Any], outputs: bool = True) -> type[ctypes.Structure]:
+    """llama_context_params with the fields `between` those of the cache and those for aborting.
+
+    `outputs`: with those that limit the rows of logits.
+    """
+    unsigned = "n_ctx n_batch n_ubatch n_seq_max n_rs_seq" + " n_outputs_max n_outputs_max_per_seq" * outputs
     signed = "n_threads n_threads_batch ctx_type rope_scaling_type pooling_type attention_type flash_attn_type"
     floats = "rope_freq_base rope_freq_scale yarn_ext_factor yarn_attn_factor yarn_beta_fast yarn_beta_slow"
     flags = "embeddings offload_kqv no_perf op_offload swa_full kv_unified"
@@ -88,7 +96,12 @@ def _context_params(*between: tuple[str, Any]) -> type[ctypes.Structure]:
 
 
 _CACHE_SIZE, _CPU_SHARE = ("moe_cache_size", ctypes.c_size_t), ("moe_cache_cpu_share", FLOAT)
-CONTEXT_LAYOUTS = (_context_params(), _context_params(_CACHE_SIZE), _context_params(_CACHE_SIZE, _CPU_SHARE))
+CONTEXT_LAYOUTS = (
+    _context_params(outputs=False),
+    _context_params(),
+    _context_params(_CACHE_SIZE),
+    _context_params(_CACHE_SIZE, _CPU_SHARE),
+)
 """All that are known, oldest first."""
 
 _MODEL_DEFAULTS = {
@@ -100,13 +113,13 @@ _CONTEXT_DEFAULTS = {
     "n_ctx": 512, "n_batch": 2048, "n_ubatch": 512, "n_seq_max": 1, "flash_attn_type": -1, "rope_freq_base": 0.0,
     "yarn_ext_factor": -1.0, "cb_eval": None, "cb_eval_user_data": None, "type_k": F16, "type_v": F16,
     "abort_callback": None, "abort_callback_data": None, "embeddings": 0, "offload_kqv": 1, "op_offload": 1,
-    "swa_full": 1, "kv_unified": 0, "samplers": None, "n_samplers": 0,
+    "swa_full": 1, "kv_unified": 0, "samplers": None, "n_samplers": 0, "n_rs_seq": 0, "rope_scaling_type": -1,
 }  # fmt: skip
 
 
 def fits(params: ctypes.Structure) -> bool:
     """Whether the library's defaults, read in this layout, are the known ones."""
-    defaults = _MODEL_DEFAULTS if isinstance(params, ModelParams) else _CONTEXT_DEFAULTS
+    defaults = _MODEL_DEFAULTS if isinstance(params, MODEL_LAYOUTS) else _CONTEXT_DEFAULTS
     return all(_read(params, name) == value for name, value in defaults.items())
 
 
