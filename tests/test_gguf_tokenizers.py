@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import random
+import re
 import shutil
 from functools import cache
 from pathlib import Path
@@ -30,7 +32,15 @@ SAMPLES = (
 )
 MARKS = "हिन्दी पाठ ไทย"
 """Letters with marks of their own. llama.cpp's patterns that look for capitals leave these out, unlike the models'."""
-CASED = {"tekken", "gpt-4o", "llama4", "kanana2", "minimax-m2"}
+CASED = {"tekken", "gpt-4o", "llama4", "kanana2", "minimax-m2", "talkie"}
+UNCASED = {"cohere2moe", "tiny_aya", "kimi-k2"}
+"""The same, and llama.cpp does not cut before capitals at all."""
+NEWER = {"inkling2": "gpt-4o", "pixtral": "tekken"}
+"""Those that the pinned llama.cpp lacks or has wrong, and whose patterns later builds give them."""
+PIECES = (
+    *"a e st The 's 'LL 'm 1 23 456 ٣ ½ . , ! / ( _ $ — € 🚲 字 中文 の テ 한 я ก é".split(),
+    *(" ", " ", " ", "  ", "\n", "\n", "\r\n", "\t", "\u00a0"),
+)
 
 
 @pytest.fixture(autouse=True)
@@ -38,9 +48,24 @@ def data_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
 
 
+def random_texts(seed: int, count: int, splitter: str = "") -> tuple[str, ...]:
+    """Without what llama.cpp cuts otherwise than the model's own pattern does."""
+    rng = random.Random(seed)
+    joiner = "" if splitter == "afmoe" else "\u200d"
+    pieces = PIECES if splitter in CASED | UNCASED else (*PIECES, "É", "\u0301", "ि", joiner)
+    texts = ["".join(rng.choices(pieces, k=rng.randint(1, 24))) for _ in range(count)]
+    if splitter in CASED | UNCASED:  # it knows no small letters beyond ASCII
+        texts = [re.sub(r"(?<=\w)The" if splitter in UNCASED else "(?<=[^ -~])The", "the", text) for text in texts]
+    if splitter in UNCASED:
+        texts = [text.replace("'LL", "'ll") for text in texts]
+    if splitter in ("afmoe", "cohere2moe"):  # it leaves a number's first digits with the text before them
+        texts = [re.sub(r"(?<=\s)\s+(?=[\d½])", "", text) for text in texts]
+    return tuple(texts)
+
+
 @cache
-def learned(byte_level: bool) -> tuple[list[str], list[str]]:
-    """(tokens, merges) that don't care for words, so that each cut before them shows."""
+def learned(byte_level: bool, pairs: bool = False) -> tuple[list[str], list[str]]:
+    """(tokens, merges) that don't care for words, so that each cut before them shows. `pairs`: of `PIECES`."""
     from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, trainers
 
     tokenizer = Tokenizer(models.BPE())
@@ -48,14 +73,15 @@ def learned(byte_level: bool) -> tuple[list[str], list[str]]:
         tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
     else:
         tokenizer.normalizer = normalizers.Replace(" ", "▁")
-    trainer = trainers.BpeTrainer(vocab_size=900, show_progress=False, initial_alphabet=[])
-    tokenizer.train_from_iterator([*SAMPLES, MARKS, *(f"{text} {text}" for text in SAMPLES)], trainer)
+    trainer = trainers.BpeTrainer(vocab_size=1500 if pairs else 900, show_progress=False, initial_alphabet=[])
+    texts = random_texts(0, 2000) if pairs else [*SAMPLES, MARKS, *(f"{text} {text}" for text in SAMPLES)]
+    tokenizer.train_from_iterator(texts, trainer)
     merges = [" ".join(pair) for pair in json.loads(tokenizer.to_str())["model"]["merges"]]
     return ["".join(merge.split(" ")) for merge in merges], merges
 
 
-def byte_level_file(path: Path, splitter: str, **fields: Any) -> Path:
-    made, merges = learned(True)
+def byte_level_file(path: Path, splitter: str, pairs: bool = False, **fields: Any) -> Path:
+    made, merges = learned(True, pairs)
     tokens = [*byte_letters(), "<|end|>", "<think>", *made, "xyzzy", "[PAD900]"]  # no merges lead to the last word
     kinds = [1] * 256 + [3, 4] + [1] * len(made) + [1, 5]
     more = {
@@ -98,9 +124,26 @@ def compare(path: Path, samples: tuple[str, ...] = SAMPLES) -> None:
     theirs.close()
 
 
-@pytest.mark.parametrize("splitter", sorted(SPLITTERS))
+@pytest.mark.parametrize("splitter", sorted(SPLITTERS.keys() - NEWER.keys() - UNCASED))
 def test_words_are_cut_as_llama_cpp_cuts_them(tmp_path: Path, splitter: str) -> None:
     compare(byte_level_file(tmp_path / "m.gguf", splitter), SAMPLES if splitter in CASED else (*SAMPLES, MARKS))
+
+
+@pytest.mark.parametrize("count", [15, pytest.param(2000, marks=pytest.mark.campaign)])
+@pytest.mark.parametrize(
+    "splitter", ["laguna", "afmoe", "cohere2moe", "kimi-k2", "exaone-moe", "k2-horizon", "qwen35"]
+)
+def test_random_text_is_cut_as_llama_cpp_cuts_it(tmp_path: Path, splitter: str, count: int) -> None:
+    compare(byte_level_file(tmp_path / "m.gguf", splitter, pairs=True), random_texts(1, count, splitter))
+
+
+def test_what_the_pinned_llama_cpp_cannot_say() -> None:
+    from tokenizers import Regex, pre_tokenizers
+
+    assert all(SPLITTERS[name] == SPLITTERS[other] for name, other in NEWER.items())
+    (kimi,) = SPLITTERS["kimi-k2"]
+    words = pre_tokenizers.Split(Regex(kimi), "isolated").pre_tokenize_str("mixedCase中文a हिन्दी")
+    assert [word for word, _ in words] == ["mixed", "Case", "中文", "a", " हिन्दी"]
 
 
 @pytest.mark.parametrize(
@@ -193,7 +236,7 @@ def test_a_padded_vocabulary_has_the_name_of_the_model_s_own(tmp_path: Path) -> 
 @pytest.mark.parametrize(
     ("fields", "why"),
     [
-        ({"tokenizer.ggml.pre": "kimi-k2"}, "cuts words as 'kimi-k2' does; known are a.x-4.0, "),
+        ({"tokenizer.ggml.pre": "superbpe"}, "cuts words as 'superbpe' does; known are a.x-4.0, "),
         ({"tokenizer.ggml.pre": None}, "cuts words as 'missing' does"),
         ({"tokenizer.ggml.model": "bert"}, "its tokenizer is of the kind 'bert'; supported are gpt2, llama and gemma4"),
     ],

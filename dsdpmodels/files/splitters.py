@@ -25,10 +25,10 @@ def _words(numbers: str, letters: str = _LETTERS, marks: str = _MARKS + r"[\r\n]
     return _either(f"(?i:{_ENDINGS})", letters, numbers, marks, spaces)
 
 
-def _cased(ending: str) -> str:
+def _cased(ending: str, upper: str = _UPPER, lower: str = _LOWER) -> str:
     """Words that may be cut before a capital letter."""
     begin = r"[^\r\n\p{L}\p{N}]?"
-    return _either(f"{begin}{_UPPER}*{_LOWER}+{ending}", f"{begin}{_UPPER}+{_LOWER}*{ending}")
+    return _either(f"{begin}{upper}*{lower}+{ending}", f"{begin}{upper}+{lower}*{ending}")
 
 
 _GPT2 = _either(_ENDINGS, r" ?\p{L}+", r" ?\p{N}+", _MARKS, r"\s+(?!\S)", r"\s+")
@@ -43,23 +43,42 @@ _HAN = "[一-龥ࠀ-一가-퟿]+"
 _DEEPSEEK3 = _either(
     _ASCII_MARKS + "[A-Za-z]+", r"[^\r\n\p{L}\p{P}\p{S}]?[\p{L}\p{M}]+", r" ?[\p{P}\p{S}]+[\r\n]*", _SPACES
 )
+_THOUSANDS = (r"\p{N}+", r"\A\p{N}{1,2}(?=(?:\p{N}{3})+\z)", r"\p{N}{3}")
+"""Digits in threes from the right. As one pattern, that takes time by the square of a number's length."""
+_WITHOUT_SPACES = (
+    r"[\x{4e00}-\x{9fff}\x{3400}-\x{4dbf}\x{f900}-\x{faff}\x{2f00}-\x{2fdf}\x{3040}-\x{30ff}\x{ff65}-\x{ff9f}"
+    r"\x{e40}-\x{eff}\x{1780}-\x{17ff}\x{1000}-\x{109f}\x{aa60}-\x{aa7f}\x{a9e0}-\x{a9ff}\x{ac00}-\x{d7af}"
+    r"\x{1100}-\x{11ff}]+"
+)
+"""Chinese, Japanese, Thai, Lao, Khmer, Burmese and Korean."""
+_KIMI = _either(
+    r"[\p{Han}]+",
+    _cased(f"(?i:{_ENDINGS})?", *(letters[:-1] + r"&&[^\p{Han}]]" for letters in (_UPPER, _LOWER))),
+    r"\p{N}{1,3}",
+    _MARKS + r"[\r\n]*",
+    _SPACES,
+)
+_PHRASES = r"[^\r\n\p{L}\p{N}]?(?:\p{L}\p{M}*(?: \p{L}\p{M}*)*)+"
 
 _KINDS: tuple[tuple[str, tuple[str, ...]], ...] = (
     ("gpt-2 phi-2 gigachat a.x-4.0 mellum mpt olmo jais trillion granite-docling exaone4", (_GPT2,)),
-    ("smollm starcoder refact command-r codeshell exaone minerva-7b", (r"\p{N}", _GPT2)),
-    ("llama-bpe llama3 llama-v3 falcon3 falcon-h1 pixtral midm-2.0 lfm2 dbrx smaug-bpe", (_LLAMA3,)),
+    ("smollm starcoder refact command-r codeshell exaone minerva-7b mellum2", (r"\p{N}", _GPT2)),
+    ("llama-bpe llama3 llama-v3 falcon3 falcon-h1 midm-2.0 lfm2 dbrx smaug-bpe", (_LLAMA3,)),
     ("glm4 glm5 chatglm-bpe", (_LLAMA3,)),
     ("qwen2 deepseek-r1-qwen kormo megrez stablelm2 hunyuan solar-open grok-2", (_QWEN2,)),
     (
         "qwen35",
         (_words(r"\p{N}", r"[^\r\n\p{L}\p{N}]?[\p{L}\p{M}]+", r" ?[^\s\p{L}\p{M}\p{N}]+[\r\n]*"),),
     ),
-    ("tekken", (_either(_cased(""), r"\p{N}", _AFTER_MARKS, _SPACES),)),
-    (
-        "gpt-4o llama4 kanana2 minimax-m2",
-        (_GPT4O,),
-    ),
-    ("deepseek-v3 hunyuan-dense", (r"\p{N}{1,3}", _CJK, _DEEPSEEK3)),
+    ("tekken pixtral", (_either(_cased(""), r"\p{N}", _AFTER_MARKS, _SPACES),)),
+    ("gpt-4o llama4 kanana2 minimax-m2 talkie inkling2", (_GPT4O,)),
+    ("cohere2moe tiny_aya", (*_THOUSANDS, _GPT4O)),
+    ("kimi-k2", (_KIMI,)),
+    ("laguna", (r"[^\n]+|[\n]+", _QWEN2)),
+    ("afmoe", (*_THOUSANDS, _WITHOUT_SPACES, _DEEPSEEK3)),
+    ("exaone-moe", (_words(r"\p{N}", _PHRASES, _MARKS + r"[\r\n/]?", r"\s*[\r\n]|\s+(?!\S)|\s+"),)),
+    ("k2-horizon", (_words(r"\p{N}{1,3}", r"[^\r\n\p{L}\p{N}]?[\p{L}\p{M}\x{200c}\x{200d}]+"),)),
+    ("deepseek-v3 hunyuan-dense hy_v4 joyai-llm", (r"\p{N}{1,3}", _CJK, _DEEPSEEK3)),
     (
         "deepseek-llm",
         (r"[\r\n]", r"\s?[\p{Lu}\p{Ll}\p{Lt}]+", r"\s?[!-/:-~！-／：-～‘-‟　-。]+", r"\s+$", _HAN, r"\p{N}+"),
@@ -77,7 +96,7 @@ SPLITTERS = {name: patterns for names, patterns in _KINDS for name in names.spli
 """Patterns by the value of tokenizer.ggml.pre."""
 BEGINNING = {"llama-bpe", "llama3", "llama-v3", "falcon3", "falcon-h1", "pixtral", "midm-2.0", "lfm2", "tekken"}
 """Those whose texts begin with a token of their own where the file does not say."""
-WHOLE = BEGINNING | {"glm4", "glm5", "minicpm5"}
+WHOLE = BEGINNING | {"glm4", "glm5", "minicpm5", "inkling2"}
 """Those for which a word that is a token is that token, whether merges lead to it or not."""
 
 
