@@ -8,7 +8,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 from test_backend_identity import campaign
-from tiny_gguf import HIDDEN, llama_tensors, write_gguf
 
 from dsdplab.bench.random_models import VOCABULARY as VOCAB
 from dsdplab.bench.random_models import random_model
@@ -23,10 +22,11 @@ from dsdpmodels.base import (
 )
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.converted import sha256_of
-from dsdpmodels.llamacpp import library, loading, open_draft, open_target
+from dsdpmodels.files.gguf_reader import read_gguf
+from dsdpmodels.llamacpp import _probe, library, loading, open_draft, open_target, state_bytes
 from dsdpmodels.llamacpp.devices import PROCESSOR
 from dsdpmodels.llamacpp.engine import Forward
-from dsdpmodels.llamacpp.model import Model, Row
+from dsdpmodels.llamacpp.model import Model
 from dsdpmodels.llamacpp.target import LlamaCppTarget
 
 pytest.importorskip("xllamacpp")
@@ -36,6 +36,13 @@ ONE, TWO = Compute(threads=1), Compute(threads=2)
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("gguf")
+
+
+@pytest.fixture(autouse=True)
+def probed_once(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As large models are."""
+    monkeypatch.setenv("DSDP_HOME", str(folder / "home"))
+    monkeypatch.setattr(_probe, "LARGE", 0)
 
 
 def write(folder: Path, family: str, kind: str) -> Path:
@@ -81,13 +88,9 @@ def test_every_row_equals_decoding_alone(folder: Path, family: str, kind: str, t
 @pytest.mark.parametrize("family", ["llama", "qwen3", "phi3", "qwen3_moe"])
 def test_the_cache_is_as_large_as_it_is_taken_for(folder: Path, family: str) -> None:
     """Qwen3 and gpt-oss have heads wider than their share of the embedding."""
-    model = Model(library.load_library(), write(folder, family, "F16"), PROCESSOR)
-    context = model.open(512, 1, 64)
-    sizes = []
-    for first in (0, 64):
-        context.decode([Row(token, first + place, (0,), False) for place, token in enumerate(tokens(64))])
-        sizes.append(model.library.llama_state_seq_get_size(context._handle, 0))
-    assert (sizes[1] - sizes[0]) / 64 == pytest.approx(model.position_bytes, rel=0.1)
+    path = write(folder, family, "F16")
+    each, session = state_bytes(read_gguf(path)[0])
+    assert Model(library.load_library(), path, PROCESSOR).position_bytes == pytest.approx(each, abs=24) and not session
 
 
 @pytest.mark.parametrize("family", ["llama", "qwen3", "gemma3_text", "phi3", "qwen3_moe"])
@@ -225,27 +228,7 @@ def test_the_profile_names_what_the_bits_depend_on(folder: Path) -> None:
     assert "llama" in one.dtype and "Q4_K" in one.dtype
 
 
-def write_mamba(path: Path) -> Path:
-    """A state-space model of one layer."""
-    inner, state, rank, width = 2 * HIDDEN, 16, 8, 4
-    shapes = {
-        "attn_norm.weight": (HIDDEN,), "ssm_in.weight": (2 * inner, HIDDEN), "ssm_conv1d.weight": (inner, width),
-        "ssm_conv1d.bias": (inner,), "ssm_x.weight": (rank + 2 * state, inner), "ssm_dt.weight": (inner, rank),
-        "ssm_dt.bias": (inner,), "ssm_a": (inner, state), "ssm_d": (inner,), "ssm_out.weight": (HIDDEN, inner),
-    }  # fmt: skip
-    sizes = {"conv_kernel": width, "inner_size": inner, "state_size": state, "time_step_rank": rank}
-    return write_gguf(
-        path,
-        family="mamba",
-        fields={f"mamba.ssm.{name}": size for name, size in sizes.items()},
-        tensors={f"blk.0.{name}": np.ones(shape, np.float32) for name, shape in shapes.items()},
-        without=[name for name in llama_tensors() if name.startswith("blk") and name != "blk.0.attn_norm.weight"],
-    )
-
-
 def test_what_it_cannot_run_is_refused(tmp_path: Path, folder: Path) -> None:
-    with pytest.raises(UnsupportedModel, match=r"mamba .* is recurrent, .* can't go back"):
-        target_of(write_mamba(tmp_path / "mamba.gguf"))
     broken = tmp_path / "broken.gguf"
     broken.write_bytes(b"GGUF" + bytes(60))
     with pytest.raises(UnsupportedModel, match=r"can't load it: \w"):

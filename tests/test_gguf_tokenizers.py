@@ -37,10 +37,8 @@ UNCASED = {"cohere2moe", "tiny_aya", "kimi-k2"}
 """The same, and llama.cpp does not cut before capitals at all."""
 NEWER = {"inkling2": "gpt-4o", "pixtral": "tekken"}
 """Those that the pinned llama.cpp lacks or has wrong, and whose patterns later builds give them."""
-PIECES = (
-    *"a e st The 's 'LL 'm 1 23 456 ٣ ½ . , ! / ( _ $ — € 🚲 字 中文 の テ 한 я ก é".split(),
-    *(" ", " ", " ", "  ", "\n", "\n", "\r\n", "\t", "\u00a0"),
-)
+WORDS = "a e st The 's 'LL 'm 1 23 456 ٣ ½ . , ! / ( _ $ — € 🚲 字 中文 の テ 한 я ก é"
+PIECES = (*WORDS.split(), " ", " ", " ", "  ", "\n", "\n", "\r\n", "\t", "\u00a0")
 
 
 @pytest.fixture(autouse=True)

@@ -43,6 +43,9 @@ NOT_ENDS = (
     ("</s>", {"<|tool_response>"}),
 )
 """Tokens that end only a part of an answer, such as its reasoning, where a vocabulary has these others."""
+POOLINGS = (1, 2, 3, 4)
+"""Values of pooling_type that make one result of a text: the mean, the first row, the last row, a rank."""
+CHAT = "Name a model that writes text, such as an instruct model"
 
 
 def config_of(
@@ -134,6 +137,27 @@ def ends_of(fields: Mapping[str, Any]) -> int | list[int] | None:
         if others <= ids.keys() and token in ids:
             found.discard(ids[token])
     return sorted(found) if len(found) > 1 else next(iter(found), None)
+
+
+def other_purpose(fields: Mapping[str, Any]) -> str:
+    """What a file is for, if its keys say that it is no model that writes text, and what to name instead."""
+    family, kind = fields.get("general.architecture"), fields.get("general.type", "model")
+
+    def said(name: str, usual: Any = None) -> Any:
+        return fields.get(f"{family}.{name}", usual)
+
+    if family == "clip" or kind == "mmproj":
+        return "it is the picture or audio part (mmproj) of a model. Name the file without 'mmproj' in its name"
+    if kind != "model" or not family:
+        return f"it holds {kind!r} of architecture {family!r}, not a whole model. Name the model's own file"
+    if said("pooling_type") in POOLINGS:
+        return f"it is an embedding or reranking model ({family}, with pooling). {CHAT}"
+    if not said("attention.causal", True):
+        return f"it is an encoder ({family}): it does not write one token after another. {CHAT}"
+    borrowed = (said("nextn_predict_layers"), said("attention.shared_kv_layers"))
+    if said("target_layers") or said("block_count", -1) in borrowed:
+        return f"it is a draft head ({family}), which computes only inside its target. Name the target's own file"
+    return ""
 
 
 def refusal(fields: Mapping[str, Any], tensors: Collection[str]) -> str:

@@ -14,7 +14,7 @@ import numpy as np
 from dsdpmodels.base import UnsupportedModel, unreadable
 
 from .dense import FAMILIES, IN_GGUF
-from .gguf_config import DIVISORS, TENSORS, TOP, config_of, hf_name, refusal
+from .gguf_config import DIVISORS, TENSORS, TOP, config_of, hf_name, other_purpose, refusal
 from .gguf_reader import Tensor, parts_of, read_gguf
 from .gguf_tokenizer import CONTROL, USER_DEFINED, write_tokenizer
 from .safetensors_files import bf16_bits, write_safetensors
@@ -61,9 +61,9 @@ class GgufFile:
             self.tensors |= tensors
 
     def _check(self) -> None:
-        family, kind = self.fields.get("general.architecture"), self.fields.get("general.type", "model")
-        if kind != "model" or family is None:
-            raise UnsupportedModel(f"{self.path}: holds {kind!r} of architecture {family!r}, not a whole model")
+        if why := other_purpose(self.fields):
+            raise UnsupportedModel(f"{self.path}: {why}")
+        family = self.family
         if "tokenizer.ggml.tokens" not in self.fields:
             raise UnsupportedModel(f"{self.path}: architecture is {family!r}, without a tokenizer: no model of text")
         if self.fields.get(f"{family}.expert_count") and not self.fields.get(f"{family}.expert_used_count"):

@@ -18,8 +18,8 @@ LEAST, MOST = (3, 4), (7, 8)
 """Snapshots and marks of a session: where memory is short, and where it is not."""
 SEVERAL = 4
 """Sessions that come before more snapshots and marks."""
-PERIODS = {"gemma2": 2, "gemma3": 6, "gemma3n": 5, "gpt-oss": 2, "cohere2": 4, "afmoe": 4, "laguna": 4, "olmo2": 4}
-"""One of so many layers sees the whole text, in architectures whose files do not say it. Others count as if all did."""
+PERIODS = {"gemma2": 2, "gemma3": 6, "gemma3n": 5, "gpt-oss": 2, "cohere2": 4, "afmoe": 4, "laguna": 4, "lfm2": 0}
+"""One of so many layers sees the whole text (0: none), where files do not say it. Others count as if all did."""
 HALF, FLOAT = 2, 4
 """Bytes of a key or value, and of a number of the recurrent state."""
 
@@ -110,7 +110,7 @@ def estimate(metadata: Mapping[str, Any]) -> Footprint:
 
     def said(name: str, layer: int = 0, usual: int = 0) -> int:
         value = metadata.get(f"{family}.{name}", usual)
-        return int((value[layer] if layer < len(value) else 0) if isinstance(value, list) else value)
+        return max(0, int((value[layer] if layer < len(value) else 0) if isinstance(value, list) else value))
 
     layers = min(said("block_count") - said("nextn_predict_layers") - said("attention.shared_kv_layers"), 4096)
     width, window = said("embedding_length"), said("attention.sliding_window")
@@ -142,4 +142,5 @@ def estimate(metadata: Mapping[str, Any]) -> Footprint:
         elif shared:  # latent attention keeps keys alone
             whole += shared * (key + (0 if said("attention.key_length_mla") else value))
             whole += 2 * said("attention.indexer.key_length")
+    state += width * said("hyper_connection.count") * said("ple.ngram_size") * max(0, said("ple.conv_kernel") - 1)
     return Footprint(HALF * whole, HALF * sliding, window if sliding else 0, FLOAT * state)

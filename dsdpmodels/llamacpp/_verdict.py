@@ -10,13 +10,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from dsdpmodels.files.gguf_config import CHAT, other_purpose
 from dsdpmodels.files.gguf_reader import ARRAY, MAGIC, STRING
 from dsdpmodels.files.gguf_tokenizer import tokenizer_refusal
 
 from .library import OWN_BUILD, LibraryError, about, complaint, load_library
 
 NEWER = f"Get a newer build of llama.cpp, and name its library: {OWN_BUILD}=/path/to/libllama.so"
-CHAT = "Name a model that writes text, such as an instruct model"
 
 
 def refusal(metadata: Mapping[str, Any]) -> str:
@@ -47,27 +47,6 @@ def refusal(metadata: Mapping[str, Any]) -> str:
         words: dict[str, str | list[str]] = {"model": "gpt2", "pre": name, "tokens": tokens, "merges": ["a b"]}
         if _writes(library, keys | {f"tokenizer.ggml.{key}": value for key, value in words.items()}) is None:
             return f"llama.cpp in {about()} does not know the pre-tokenizer {name!r}. {NEWER}"
-    return ""
-
-
-def other_purpose(metadata: Mapping[str, Any]) -> str:
-    """What a file is for, if its keys say that it is no model that writes text, and what to name instead."""
-    family, kind = metadata.get("general.architecture"), metadata.get("general.type", "model")
-
-    def said(name: str, usual: Any = None) -> Any:
-        return metadata.get(f"{family}.{name}", usual)
-
-    if family == "clip" or kind == "mmproj":
-        return "it is the picture or audio part (mmproj) of a model. Name the file without 'mmproj' in its name"
-    if kind != "model" or not family:
-        return f"it holds {kind!r} of architecture {family!r}, not a whole model. Name the model's own file"
-    if said("pooling_type"):
-        return f"it is an embedding or reranking model ({family}, with pooling). {CHAT}"
-    if not said("attention.causal", True):
-        return f"it is an encoder ({family}): it does not write one token after another. {CHAT}"
-    borrowed = (said("nextn_predict_layers"), said("attention.shared_kv_layers"))
-    if said("target_layers") or said("block_count", -1) in borrowed:
-        return f"it is a draft head ({family}), which computes only inside its target. Name the target's own file"
     return ""
 
 

@@ -44,6 +44,13 @@ def choose_device(library: ctypes.CDLL, wanted: str) -> Device:
     )
 
 
+def free_bytes_of(library: ctypes.CDLL, device: Device) -> int:
+    """Of a GPU's memory, as its driver says."""
+    free, total = ctypes.c_size_t(), ctypes.c_size_t()
+    library.ggml_backend_dev_memory(device.handle, ctypes.byref(free), ctypes.byref(total))
+    return free.value
+
+
 def _gpus(library: ctypes.CDLL) -> list[Device]:
     found = []
     for number in range(library.ggml_backend_dev_count()):

@@ -21,6 +21,11 @@ class LlamaCppDraft:
         """Positions that all sessions together may have computed."""
         return self._engine.capacity
 
+    @property
+    def max_sessions(self) -> int | None:
+        """That memory holds the state of; None: only `capacity` limits them."""
+        return self._engine.max_sessions
+
     def expand(self, requests: Sequence[ExpandRequest]) -> list[list[Candidates]]:
         """Candidates for each requested node: the whole vocabulary."""
         trees = [TreeRequest(r.key, r.prefix, r.tokens, r.parents) for r in requests]

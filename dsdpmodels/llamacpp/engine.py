@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Iterator, Sequence
+from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -67,6 +67,11 @@ class Engine:
         """Cache positions that no session holds."""
         return self._sessions.free
 
+    @property
+    def max_sessions(self) -> int | None:
+        """That are held at one time, where each takes memory whatever its length."""
+        return self._sessions.most
+
     def cached(self, key: Hashable, prefix: Sequence[int]) -> int:
         """How many leading positions of `prefix` are computed."""
         session = self._sessions.get(key)
@@ -87,24 +92,32 @@ class Engine:
         if budget < 0:
             raise BadRequest(f"negative budget {budget}")
         self._check_length(len(prefix))
-        part = [int(token) for token in prefix[have : have + budget]]
-        if part:
-            (session,) = self._sessions.reserve({key: have + len(part) + self._forward.least})
-            last = have + len(part) == len(prefix)  # whose logits the next request asks for
-            rows = [Row(token, have + i, (0,), last and i == len(part) - 1) for i, token in enumerate(part)]
-            self._extend(key, session, have, rows)
-        return have + len(part)
+        end = min(len(prefix), have + budget)
+        if end > have:
+            self._read(key, prefix, have, end)
+        return end
 
-    def logits(self, requests: Sequence[TreeRequest], wanted: Sequence[Collection[int]]) -> list[dict[int, np.ndarray]]:
+    def logits(
+        self, requests: Sequence[TreeRequest], wanted: Sequence[Collection[int]]
+    ) -> list[Mapping[int, np.ndarray]]:
         """For each request the logits of its wanted nodes: float32 [vocab_size] each, read-only."""
+        sessions = self._sessions.reserve(self._needs(requests, wanted))
+        return [self._score(session, request, nodes) for session, request, nodes in zip(sessions, requests, wanted)]
+
+    def _read(self, key: Hashable, prefix: Sequence[int], have: int, end: int) -> None:
+        (session,) = self._sessions.reserve({key: end + self._forward.least})
+        last = len(prefix) - 1  # whose logits the next request asks for
+        self._extend(key, session, have, [Row(int(prefix[at]), at, (0,), at == last) for at in range(have, end)])
+
+    def _needs(self, requests: Sequence[TreeRequest], wanted: Sequence[Collection[int]]) -> dict[Hashable, int]:
+        """Cells by session."""
         needs: dict[Hashable, int] = {}
         for request, nodes in zip(requests, wanted):
             needed = self._check(request, nodes)
             if request.key in needs:
                 raise BadRequest("two requests of one call have the same session key")
             needs[request.key] = len(request.prefix) + len(needed) - 1 + self._forward.least
-        sessions = self._sessions.reserve(needs)
-        return [self._score(session, request, nodes) for session, request, nodes in zip(sessions, requests, wanted)]
+        return needs
 
     def _check(self, request: TreeRequest, wanted: Collection[int]) -> list[int]:
         """The nodes to compute."""
@@ -170,29 +183,40 @@ class Engine:
 
     @contextmanager
     def _rewriting(self, key: Hashable, session: Session[Context], have: int) -> Iterator[Context]:
-        """The session's context, cut to `have` positions. If the block fails, the session is forgotten: nobody knows
-        what its cells hold then.
-        """
-        try:
+        """The session's context, cut to `have` positions."""
+        with self._guarded(key):
             session.context.cut(0, have)
             del session.chain[have:]
             yield session.context
+
+    @contextmanager
+    def _guarded(self, key: Hashable) -> Iterator[None]:
+        """If the block fails, the session is forgotten: nobody knows what its cells hold then."""
+        try:
+            yield
         except BaseException:
             self._sessions.drop(key)
             raise
 
+    def _least(self, rows: Sequence[Row]) -> int:
+        """Up to how many these are padded."""
+        return 1 if len(rows) == 1 and rows[0].position < self._forward.lone else self._forward.least
+
+    def _count(self, rows: Sequence[Row]) -> None:
+        self.counters.forwards += 1
+        self.counters.rows += len(rows)
+        self.counters.head_rows += sum(row.wanted for row in rows)
+
     def _compute(self, context: Context, rows: Sequence[Row]) -> list[np.ndarray]:
         """The wanted logits, in order."""
-        least = 1 if len(rows) == 1 and rows[0].position < self._forward.lone else self._forward.least
+        least = self._least(rows)
         found: list[np.ndarray] = []
         for part in self._forward.pieces(rows):
             context.decode(padded(part, least))
             if len(part) < least:
                 context.cut(PADDING)
             found += [context.logits(number) for number, row in enumerate(part) if row.wanted]
-            self.counters.forwards += 1
-            self.counters.rows += len(part)
-            self.counters.head_rows += sum(row.wanted for row in part)
+            self._count(part)
         return found
 
 

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
-
-import numpy as np
 
 from dsdpmodels import memory
 from dsdpmodels.base import Counters, DraftBackend, NumericProfile, TargetBackend, UnsupportedModel
@@ -14,20 +11,22 @@ from dsdpmodels.cores import usable_processors, usual_threads
 from dsdpmodels.files.converted import mark_of, sha256_of
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.tokens import vocabulary
-from dsdpmodels.probe import Probed, probe
+from dsdpmodels.probe import Probed
 
-from .devices import choose_device
+from ._chains import ChainEngine
+from ._footprint import SPARE, plan
+from ._probe import Found, probe
+from .devices import choose_device, free_bytes_of
 from .draft import LlamaCppDraft
 from .engine import Engine, Forward
 from .exported import gguf_of
 from .library import TILED, about, load_library, processor_features
-from .model import Context, Model, Row
+from .model import Context, Model
 from .sessions import Sessions
-from .target import LlamaCppTarget
+from .target import ChainTarget, LlamaCppTarget
 
 TARGET_ROWS = 32
-"""On a processor at most 63: from 64 on flash attention adds up in another order. The probe computes seven times as
-many."""
+"""On a processor at most 63: from 64 on flash attention adds up in another order."""
 DRAFT_ROWS = 64
 BULK = 512
 """Rows of a prefill on an accelerator, which is idle with fewer; only where bits are not promised."""
@@ -37,9 +36,8 @@ LONE = 256
 """Positions up to which that holds: beyond them several threads share the attention of a single row."""
 MOST_PADDING = 4
 """A processor takes about as long for four rows as for two; padding up to more would cost too much for a promise."""
-PREFIX = 16  # positions before the probe's rows
-SPARE = 2  # cells for a position: sessions' caches grow by doubling
-DEVICE_TOKENS = 16384  # on an accelerator, whose free memory nothing here knows
+DEVICE_SHARE = 2
+"""Times the usual share of free memory that a cache takes on an accelerator, where no other programs need much."""
 
 
 def load_target(files: ModelFiles, compute: Compute, cache_tokens: int | None, max_context: int) -> TargetBackend:
@@ -78,22 +76,35 @@ def open_target(
     """
     model, threads = _model(gguf, compute), thread_count(compute)
     on_processor = model.device.handle is None
-    found = find_floor(model, threads)
+    weights = sha256 or sha256_of(gguf)
+    hardware = processor_features(model.library) if on_processor else model.device.name
+    library = f"llama.cpp in {about()}; {hardware}"
+    most, found = _probed(model, threads, f"{weights} {library}")
     floor, lone = found.floor, 0
     if floor is not None and on_processor:
         lone = 0 if floor > 1 else LONE if threads > 1 else max_context
-        floor = max(floor, LEAST_ROWS) if floor <= MOST_PADDING else None
-    forward = Forward(floor or LEAST_ROWS, TARGET_ROWS, lone, 0 if on_processor or floor else BULK)
-    engine = _engine(model, threads, forward, cache_tokens, max_context, vocab_size)
-    hardware = processor_features(model.library) if on_processor else model.device.name
+        floor = max(floor, LEAST_ROWS)
+    if floor is not None and floor > MOST_PADDING and (on_processor or model.recurrent):
+        floor = None  # a recurrent state would have to go back over the padding, in each round
+    forward = Forward(floor or LEAST_ROWS, most, lone, 0 if on_processor or floor else BULK)
+    engine = _engine(model, threads, forward, cache_tokens, max_context, vocab_size, found)
     switches = f"flash attention, not repacked, {TILED}=0, {forward.least} to {forward.most} rows"
     profile = NumericProfile(
-        sha256 or sha256_of(gguf),
+        weights,
         f"{model.description}, F16 cache",
-        f"llama.cpp in {about()}; {hardware}; {switches}; answers {found.answers}",
+        f"{library}; {switches}; answers {found.answers}",
         identical=floor is not None,
     )
-    return LlamaCppTarget(name, engine, engine.vocab_size, engine.max_context, forward.most, profile)
+    kind = ChainTarget if isinstance(engine, ChainEngine) else LlamaCppTarget
+    return kind(name, engine, engine.vocab_size, engine.max_context, forward.most, profile)
+
+
+def _probed(model: Model, threads: int, name: str) -> tuple[int, Found]:
+    """The most rows of a forward, and what the probe shows for them."""
+    found = probe(model, threads, TARGET_ROWS, name)
+    if found.floor == TARGET_ROWS and model.device.handle is None:  # builds with BLAS give it products from 32 rows on
+        return TARGET_ROWS - 1, probe(model, threads, TARGET_ROWS - 1, name)
+    return TARGET_ROWS, found
 
 
 def open_draft(
@@ -117,43 +128,38 @@ def _model(gguf: Path, compute: Compute, fast: bool = False) -> Model:
 
 
 def _engine(
-    model: Model, threads: int, forward: Forward, cache_tokens: int | None, max_context: int, vocab_size: int | None
+    model: Model,
+    threads: int,
+    forward: Forward,
+    cache_tokens: int | None,
+    max_context: int,
+    vocab_size: int | None,
+    found: Found | None = None,
 ) -> Engine:
+    """`found`: by the probe of a target; None: for a drafter, whose single rows no snapshot takes back."""
     size = model.vocab_size if vocab_size is None else vocab_size
     if size > model.vocab_size:
         raise UnsupportedModel(
             f"{model.description}: the tokenizer has {size} entries but the model only {model.vocab_size}; "
             "they don't belong together"
         )
-    counters = Counters()
-    context = min(max_context, model.trained_context)
-    if cache_tokens is None:
+    if model.device.handle is None:
         # The system counts the mapped file as free, though each forward reads all of it.
         free = max(0, memory.free_bytes() - model.size)
-        fitting = memory.cache_tokens(model.position_bytes, SPARE * context, free)
-        cache_tokens = fitting if model.device.handle is None else DEVICE_TOKENS
+    else:
+        free = DEVICE_SHARE * free_bytes_of(model.library, model.device)
+    context, counters = min(max_context, model.trained_context), Counters()
+    room = plan(model.footprint(threads), context, cache_tokens, free, found is not None and found.snapshots)
 
     def opens(positions: int) -> Context:
-        return model.open(positions, threads, forward.most, forward.bulk)
+        return model.open(positions, threads, forward.most, forward.bulk, room.snapshots if room.marks else None)
 
-    sessions = Sessions(opens, cache_tokens, counters)
-    return Engine(sessions, forward, size, context, counters, cache_tokens // SPARE)
+    sessions = Sessions(opens, room.cells, counters, room.sessions, room.context + memory.ROOM)
+    shared = (sessions, forward, size, room.context, counters, room.cells // SPARE)
+    return ChainEngine(*shared, marks=room.marks, walks=found is not None) if room.marks else Engine(*shared)
 
 
 def find_floor(model: Model, threads: int) -> Probed:
     """The least rows whose bits agree with those of larger forwards, by one thread and by `threads`."""
-    context = model.open(512, 1, TARGET_ROWS)
-    prefix = np.random.default_rng(0).integers(0, model.vocab_size, PREFIX).tolist()
-    context.decode([Row(token, position, (0,), False) for position, token in enumerate(prefix)])
-
-    def forward(tokens: Sequence[int]) -> np.ndarray:
-        leaves = range(1, len(tokens) + 1)
-        for leaf in leaves:
-            context.share(0, leaf, PREFIX)
-        context.decode([Row(token, PREFIX, (leaf,), True) for leaf, token in zip(leaves, tokens)])
-        for leaf in leaves:
-            context.cut(leaf)
-        context.set_threads(threads)  # the first forward, which all others are held against, has one
-        return np.stack([context.logits(row) for row in range(len(tokens))])
-
-    return probe(forward, model.vocab_size, TARGET_ROWS)
+    found = probe(model, threads, TARGET_ROWS)
+    return Probed(found.floor, found.answers)

@@ -10,13 +10,17 @@ from typing import NamedTuple
 import numpy as np
 
 from dsdpmodels.base import BackendError, UnsupportedModel
+from dsdpmodels.files.gguf_config import other_purpose
 
+from ._footprint import SLACK, Footprint
 from .devices import Device
 from .library import complaint
 from .structs import FLASH_ATTENTION_ON, INT, SPLIT_NONE, Batch
 
 MAX_SEQUENCES = 34
 """Of a context. The library allows 256, but keeps room for the logits of as many rows."""
+_PARTIAL = 1  # LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY: recurrent state and sliding windows
+_ALL = -1  # sequences
 
 
 class Row(NamedTuple):
@@ -36,7 +40,7 @@ class Model:
     def __init__(self, library: ctypes.CDLL, path: Path, device: Device, fast: bool = False) -> None:
         """`fast` rearranges weights on the processor; what a row gives then depends on how many are computed with it.
 
-        Raises UnsupportedModel for what llama.cpp can't load, or what can't go back by a position.
+        Raises UnsupportedModel for what llama.cpp can't load, or what does not write text.
         """
         self.library, self.device, self._handle = library, device, None
         params = library.llama_model_default_params()
@@ -58,15 +62,29 @@ class Model:
         self.trained_context: int = library.llama_model_n_ctx_train(self._handle)
         self.size: int = library.llama_model_size(self._handle)
         """bytes of the weights"""
+        self.recurrent: bool = library.llama_model_is_recurrent(self._handle) or library.llama_model_is_hybrid(
+            self._handle
+        )
+        """whether any of its layers is"""
+        self.window: int = library.llama_model_n_swa(self._handle)
+        """positions that its layers with a sliding window see; 0: it has none"""
 
     @property
     def position_bytes(self) -> int:
-        """Of the cache for one position: keys and values of two bytes each, about."""
-        library, handle = self.library, self._handle
-        usual = library.llama_model_n_embd(handle) // max(1, library.llama_model_n_head(handle))
-        family = self._said("general.architecture")
-        widths = [int(self._said(f"{family}.attention.{name}_length") or usual) for name in ("key", "value")]
-        return max(1, 2 * library.llama_model_n_layer(handle) * library.llama_model_n_head_kv(handle) * sum(widths))
+        """Of the cache for one position, where layers with a sliding window keep all of them too."""
+        footprint = self.footprint()
+        return max(1, footprint.whole + footprint.sliding)
+
+    def footprint(self, threads: int = 1) -> Footprint:
+        """Measured by two small forwards: only the library knows which layers keep what."""
+        context, sizes = self.open(256, threads, 2, snapshots=0), []
+        for start in (0, 2):
+            context.decode([Row(0, position, (0,), False) for position in (start, start + 1)])
+            sizes.append(np.array(context.state_sizes()))
+        each, partial = ((sizes[1] - sizes[0]) // 2).tolist()
+        sliding = partial if self.window and partial < each else 0
+        state = int(sizes[0][1]) - 2 * partial if self.recurrent else 0
+        return Footprint(each - sliding, sliding, self.window if sliding else 0, state)
 
     def _said(self, key: str) -> str:
         """A key of the file as text; empty where it has none."""
@@ -76,11 +94,12 @@ class Model:
 
     def _refuse(self, path: Path) -> None:
         library = self.library
-        if library.llama_model_is_recurrent(self._handle) or library.llama_model_is_hybrid(self._handle):
-            raise UnsupportedModel(
-                f"{path}: {self.description} is recurrent, wholly or in part: its state can't go back by a position, "
-                "which refused drafts need"
-            )
+        family = self._said("general.architecture")
+        pools = int(self._said(f"{family}.pooling_type") or 0)
+        causal = self._said(f"{family}.attention.causal") != "false"
+        keys = {"general.architecture": family, f"{family}.pooling_type": pools, f"{family}.attention.causal": causal}
+        if why := other_purpose(keys):
+            raise UnsupportedModel(f"{path}: {why}")
         if library.llama_model_is_diffusion(self._handle) or library.llama_model_has_encoder(self._handle):
             raise UnsupportedModel(f"{path}: {self.description} does not write one token after another")
 
@@ -89,30 +108,44 @@ class Model:
             self.library.llama_model_free(self._handle)
             self._handle = None
 
-    def open(self, positions: int, threads: int, rows: int, bulk: int = 0) -> Context:
+    def open(self, positions: int, threads: int, rows: int, bulk: int = 0, snapshots: int | None = None) -> Context:
         """A context with an empty cache; its arguments are those of `Context`."""
-        return Context(self, self._handle, positions, threads, rows, bulk)
+        return Context(self, self._handle, positions, threads, rows, bulk, snapshots)
 
 
 class Context:
     """A key/value cache of a model, and the buffers of a forward. Closed when nothing refers to it any more."""
 
-    def __init__(self, model: Model, handle: int | None, positions: int, threads: int, rows: int, bulk: int) -> None:
+    def __init__(
+        self,
+        model: Model,
+        handle: int | None,
+        positions: int,
+        threads: int,
+        rows: int,
+        bulk: int,
+        snapshots: int | None = None,
+    ) -> None:
         """`positions`: cells of the cache, a multiple of 256; `rows`: the most of one forward; `bulk`: the most of one
-        that gives no logits, if more.
+        that gives no logits, if more. `snapshots`: of a recurrent state. With a number the context has one sequence,
+        and keeps little more of a sliding window than the window; with None it takes trees, unless it is recurrent.
 
         Raises BackendError where memory does not suffice.
         """
         self.model, self.positions, self._handle = model, positions, None
         library = self._library = model.library
         params = library.llama_context_default_params()
-        params.n_ctx, params.n_seq_max, params.kv_unified = positions, MAX_SEQUENCES, True
-        params.n_batch = params.n_ubatch = max(rows, bulk)
+        trees = self._trees = snapshots is None and not model.recurrent  # each sequence would take a whole state
+        params.n_ctx, params.n_seq_max, params.kv_unified = positions, MAX_SEQUENCES if trees else 1, True
+        params.n_rs_seq = (snapshots or 0) if model.recurrent else 0
+        params.n_batch = params.n_ubatch = max(rows, bulk, 0 if trees or not model.window else SLACK)
+        self.window_cells = model.window + params.n_ubatch
+        """that the cache of a sliding window has at least, unless the context has fewer"""
         params.n_outputs_max_per_seq = rows
         params.n_outputs_max = max(rows, MAX_SEQUENCES)
         params.n_threads = params.n_threads_batch = threads
         params.flash_attn_type = FLASH_ATTENTION_ON  # "auto" may switch it off; without it one row has other bits
-        params.swa_full = True  # else going back on a model with a sliding window succeeds, and gives nonsense after
+        params.swa_full = trees  # else going back beyond the window's cells succeeds, and gives nonsense after
         params.offload_kqv = params.op_offload = model.device.handle is not None
         complaint()
         self._handle = library.llama_init_from_model(handle, params)
@@ -123,6 +156,8 @@ class Context:
         if hasattr(library, "llama_get_causal_attn") and not library.llama_get_causal_attn(self._handle):
             raise UnsupportedModel(f"{model.description} does not write one token after another")
         self._memory = library.llama_get_memory(self._handle)
+        self.snapshots: int = library.llama_n_rs_seq(self._handle)
+        """0 for architectures that have none, whatever was asked for"""
 
     def __del__(self) -> None:
         if self._handle:
@@ -167,12 +202,45 @@ class Context:
         self._library.llama_memory_clear(self._memory, False)
 
     def copy_from(self, other: Context, sequence: int) -> None:
-        """Put the cells of a sequence of `other` here, where nothing is, in their order."""
-        size = self._library.llama_state_seq_get_size(other._handle, sequence)
-        data = ctypes.create_string_buffer(size)
-        written = self._library.llama_state_seq_get_data(other._handle, data, size, sequence)
-        if written != size or not self._library.llama_state_seq_set_data(self._handle, data, size, sequence):
+        """Put the cells of a sequence of `other`, its only one, here, where nothing is, in their order.
+
+        A context of one sequence gets no snapshots, and of a sliding window only the window.
+        """
+        if not (self._trees and self.model.window):
+            self._put(other._state(sequence, 0), sequence, 0)
+            return
+        # Going back needs the cells before the window too, and only a copy of all sequences has them. After that the
+        # library would fill these cells first. A row in a sequence that holds on to them leads it to the end.
+        self._put(other._state(_ALL, 0), _ALL, 0)
+        end, spare = self._library.llama_memory_seq_pos_max(self._memory, sequence) + 1, MAX_SEQUENCES - 1
+        self.share(sequence, spare, end)
+        self.decode([Row(0, end, (spare,), False)])
+        self.cut(spare)
+
+    def mark(self) -> np.ndarray:
+        """A copy of the recurrent state and of the sliding window of sequence 0: uint8."""
+        return self._state(0, _PARTIAL)
+
+    def restore(self, mark: np.ndarray) -> None:
+        """The reverse; the window's cells then lie at the front of their cache. Other keys and values stay."""
+        self._put(mark, 0, _PARTIAL)
+
+    def state_sizes(self) -> tuple[int, int]:
+        """Bytes that sequence 0 has: all, and those of a mark."""
+        size = self._library.llama_state_seq_get_size_ext
+        return size(self._handle, 0, 0), size(self._handle, 0, _PARTIAL)
+
+    def _state(self, sequence: int, flags: int) -> np.ndarray:
+        library = self._library
+        data = np.empty(library.llama_state_seq_get_size_ext(self._handle, sequence, flags), np.uint8)
+        written = library.llama_state_seq_get_data_ext(self._handle, data.ctypes.data, len(data), sequence, flags)
+        if written != len(data):
             raise BackendError(f"llama.cpp can't copy a cache: {complaint()}")
+        return data
+
+    def _put(self, data: np.ndarray, sequence: int, flags: int) -> None:
+        if not self._library.llama_state_seq_set_data_ext(self._handle, data.ctypes.data, len(data), sequence, flags):
+            raise BackendError(f"llama.cpp can't take a copy of a cache: {complaint()}")
 
     def set_threads(self, threads: int) -> None:
         """How many compute from now on."""

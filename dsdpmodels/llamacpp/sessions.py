@@ -12,6 +12,8 @@ import numpy as np
 
 from dsdpmodels.base import CacheFull, Counters
 
+from ._marks import Marks
+
 STEP = 256  # cells; the library rounds up to it
 LEAST = 512
 
@@ -38,6 +40,8 @@ class Session(Generic[C]):
     """tokens in sequence 0; token i is at position i, in cell i"""
     logits: dict[int, np.ndarray] = field(default_factory=dict)
     """those that are kept, by position"""
+    marks: Marks = field(default_factory=Marks)
+    """how far it can go back, where that is not anywhere"""
 
     def matching(self, path: Sequence[int]) -> int:
         """How many leading tokens of `path` are those of the chain."""
@@ -50,11 +54,20 @@ class Session(Generic[C]):
 class Sessions(Generic[C]):
     """All sessions of a model. Their caches grow with them, and together hold at most `cells` positions.
 
-    `opens` makes an empty one of so many positions, a multiple of `STEP`.
+    `opens` makes an empty one of so many positions, a multiple of `STEP`. `most`: caches, where each takes memory
+    whatever its size. `longest`: positions beyond which none grows ahead of its need.
     """
 
-    def __init__(self, opens: Callable[[int], C], cells: int, counters: Counters) -> None:
+    def __init__(
+        self,
+        opens: Callable[[int], C],
+        cells: int,
+        counters: Counters,
+        most: int | None = None,
+        longest: int | None = None,
+    ) -> None:
         self._open, self._cells, self._counters = opens, max(cells, STEP), counters
+        self.most, self._longest = most, longest
         self._live: dict[Hashable, Session[C]] = {}  # least recently used first
         self._idle: list[C] = []
 
@@ -86,6 +99,14 @@ class Sessions(Generic[C]):
 
         Raises CacheFull; then nothing changed.
         """
+        found = [self._sized(key, size) for key, size in self.admit(needs).items()]
+        self._make_room(0)
+        return found
+
+    def admit(self, needs: Mapping[Hashable, int]) -> dict[Hashable, int]:
+        """The first half of `reserve`: stale sessions go, and these stay as they are. Returns their new sizes."""
+        if self.most is not None and len(needs) > self.most:
+            raise CacheFull(f"this call has {len(needs)} sessions, memory holds {self.most}; split the batch")
         sizes = {key: self._size(key, need, LEAST) for key, need in needs.items()}
         if sum(sizes.values()) > self._cells:
             sizes = {key: self._size(key, need, 0) for key, need in needs.items()}
@@ -96,16 +117,14 @@ class Sessions(Generic[C]):
                 "with more"
             )
         others = {key: live.context.positions for key, live in self._live.items() if key not in needs}
-        held = total + sum(others.values())
+        held, count = total + sum(others.values()), len(needs) + len(others)
         for key, size in others.items():
-            if held <= self._cells:
+            if held <= self._cells and count <= (self.most or count):
                 break
             self.drop(key)
-            held -= size
+            held, count = held - size, count - 1
             self._counters.evictions += 1
-        found = [self._sized(key, size) for key, size in sizes.items()]
-        self._make_room(0)
-        return found
+        return sizes
 
     def _size(self, key: Hashable, need: int, least: int) -> int:
         """Doubling from `least`, so that a growing session moves a few times only; 0 is no more than it needs."""
@@ -113,7 +132,8 @@ class Sessions(Generic[C]):
         size = least
         while 0 < size < need:
             size *= 2
-        return max(have, size or -(-need // STEP) * STEP)
+        size = max(need, min(size, self._longest or size))
+        return max(have, -(-size // STEP) * STEP)
 
     def _sized(self, key: Hashable, size: int) -> Session[C]:
         session = self._live.get(key)
@@ -143,6 +163,9 @@ class Sessions(Generic[C]):
         return self._open(size)
 
     def _make_room(self, size: int) -> None:
-        """Close idle caches, the oldest first, that are in the way of so many positions."""
-        while self._idle and self.free - sum(cache.positions for cache in self._idle) < size:
+        """Close idle caches, the oldest first, that are in the way of a new one of so many positions."""
+        while self._idle and (
+            self.free - sum(cache.positions for cache in self._idle) < size
+            or (self.most is not None and len(self._live) + len(self._idle) + bool(size) > self.most)
+        ):
             del self._idle[0]

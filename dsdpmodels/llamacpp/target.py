@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 
 import numpy as np
 
 from dsdpmodels.base import NumericProfile, Rows, TreeRequest
 
+from ._chains import ChainEngine
 from .engine import Engine
 
 
 class TreeRows:
     """The logits of one tree's nodes."""
 
-    def __init__(self, logits: dict[int, np.ndarray], vocab_size: int) -> None:
+    def __init__(self, logits: Mapping[int, np.ndarray], vocab_size: int) -> None:
         self._logits, self._vocab_size = logits, vocab_size
 
     def __len__(self) -> int:
@@ -64,3 +65,20 @@ class LlamaCppTarget:
     def release(self, key: Hashable) -> None:
         """Forget the session."""
         self._engine.release(key)
+
+
+class ChainTarget(LlamaCppTarget):
+    """A target with recurrent layers, or with a short cache for its sliding window."""
+
+    _engine: ChainEngine
+    trees = False
+    """each branch of a tree takes a forward of its own, when the walk gets there: chains serve it better"""
+
+    @property
+    def max_sessions(self) -> int | None:
+        """That memory holds the state of, those that are over and kept included."""
+        return self._engine.max_sessions
+
+    def share(self, key: Hashable, source: Hashable, length: int) -> None:
+        """Begin a session with what `source` has of its first `length` positions. `cached` says how much came of it."""
+        self._engine.share(key, source, length)

@@ -1,0 +1,227 @@
+"""Models whose cache cannot be cut anywhere: a session is one sequence, and a tree is computed branch by branch.
+
+- **Recurrent layers** go back by llama.cpp's *snapshots*, one for each row of the last forward. Some architectures have
+  none. A branch beside the sequence would take a state of its own, and read all weights once more.
+- **A sliding window** goes back as far as its cells are there. Its cache never wraps around, since attention adds up in
+  the order of the cells: before it is full, the window is moved to its front.
+
+Any further, a session goes back to a mark (:mod:`._marks`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from dsdpmodels.base import CacheFull, Counters, TreeRequest
+
+from ._marks import NEAR, Marks
+from .engine import Engine, Forward, padded
+from .model import Context, Row
+from .sessions import LEAST, Session, Sessions
+from .trees import closure, lay_out
+
+SPACING = 256
+"""Positions after which a session leaves a mark in any case."""
+FAR = 64
+"""Positions that were computed again, from which on the place is worth a mark that stays."""
+BEHIND = 6
+"""Without snapshots: committed rows that are computed again in each round, before they get a forward and a mark."""
+AHEAD = 16
+"""Positions between the marks of a drafter that runs ahead of the committed text."""
+DRAFTS = 64
+"""Cells that a window's cache keeps free behind the committed text, so that it is not moved in the midst of drafts."""
+
+
+class ChainEngine(Engine):
+    """`Engine` for such a model. `marks`: the most of one session. `walks`: who asks for a node has accepted its path,
+    as a verifier has; else all that was asked for is computed at once.
+    """
+
+    def __init__(
+        self,
+        sessions: Sessions[Context],
+        forward: Forward,
+        vocab_size: int,
+        max_context: int,
+        counters: Counters,
+        capacity: int,
+        marks: int,
+        walks: bool,
+    ) -> None:
+        super().__init__(sessions, forward, vocab_size, max_context, counters, capacity)
+        self._marks, self._walks = marks, walks
+
+    def cached(self, key: Hashable, prefix: Sequence[int]) -> int:
+        """How many leading positions of `prefix` cost nothing more."""
+        session = self._sessions.get(key)
+        if session is None:
+            return 0
+        matching = session.matching(prefix)
+        reach = session.marks.reach(matching)
+        return matching if matching - reach < self._forward.least else reach  # so few take the place of padding
+
+    def share(self, key: Hashable, source: Hashable, length: int) -> None:
+        """Begin a session with a copy of another, of which `length` positions are of use; not where that is no gain."""
+        self.release(key)
+        other = self._sessions.get(source)
+        if other is None or len(other.chain) > LEAST + 4 * length:
+            return
+        if length < len(other.chain) and not other.marks.before(length):
+            return
+        try:
+            _, session = self._sessions.reserve({source: 0, key: len(other.chain)})
+        except CacheFull:
+            return
+        with self._guarded(key):
+            session.context.copy_from(other.context, 0)
+        session.chain, session.marks = [*other.chain], replace(other.marks, states=dict(other.marks.states))
+        session.marks.pack(len(session.chain))
+
+    def logits(
+        self, requests: Sequence[TreeRequest], wanted: Sequence[Collection[int]]
+    ) -> list[Mapping[int, np.ndarray]]:
+        """For each request the logits of its wanted nodes; those beside the deepest branch may come when asked for."""
+        self._sessions.admit(self._needs(requests, wanted))
+        found = [_Branches(self, request, nodes) for request, nodes in zip(requests, wanted)]
+        for branches in found:
+            for node in sorted(branches)[: 1 if self._walks else None]:
+                branches.get(node)
+        return [*found]
+
+    def branch(self, request: TreeRequest, node: int, wanted: Collection[int]) -> dict[int, np.ndarray]:
+        """Logits of `node`, and of wanted nodes on the deepest way down from it, as far as snapshots take that back."""
+        below = {node}
+        for number in range(node + 1, len(request.parents) + 1):
+            if request.parents[number - 1] in below:
+                below.add(number)
+        trunk = lay_out(request.parents, closure(request.parents, below.intersection(wanted))).trunk
+        end, top = len(request.prefix) - 1, trunk.index(node)
+        session = self._sessions.get(request.key)
+        if session is not None and session.context.snapshots:
+            del trunk[top + session.context.snapshots + 1 :]
+        path = [*map(int, request.prefix), *(int(request.tokens[each - 1]) for each in trunk[1:])]
+        asked = {end + depth: each for depth, each in enumerate(trunk) if depth >= top and each in wanted}
+        matching = 0 if session is None else session.matching(path)
+        missing = [at for at in asked if session is None or at >= matching or at not in session.logits]
+        if missing or session is None:
+            firm = end + 1 + (top if self._walks else 0)
+            session = self._advance(request.key, path, min(matching, *missing), firm, asked)
+        return {each: session.logits[at] for at, each in asked.items()}
+
+    def _read(self, key: Hashable, prefix: Sequence[int], have: int, end: int) -> None:
+        session = self._sessions.get(key)
+        matching = 0 if session is None else session.matching(prefix)
+        asked = [end - 1] if end == len(prefix) else []  # the next request wants them
+        self._advance(key, [*map(int, prefix[:end])], matching, end, asked, len(prefix) - NEAR)
+
+    def _advance(
+        self, key: Hashable, path: list[int], keep: int, firm: int, asked: Collection[int], prompt: int = 0
+    ) -> Session[Context]:
+        """Compute `path`, of which the first `keep` positions are as the session has them and `firm` are committed.
+
+        Logits at the positions `asked` go into the session. `prompt`: where the mark for a chat's next turn belongs.
+        """
+        need = {key: len(path) + self._forward.least}
+        self._sessions.admit(need)
+        with self._guarded(key):
+            session = self._sessions.get(key)
+            before = None if session is None else session.context
+            if session is not None:
+                _go_back(session, keep)  # before its cache grows: a copy has no snapshots
+            (session,) = self._sessions.reserve(need)
+            if session.context is not before:
+                session.marks.pack(len(session.chain))
+            if prompt > len(session.chain):
+                session.marks.prompt = prompt
+            rows = [Row(path[at], at, (0,), at in asked) for at in range(len(session.chain), len(path))]
+            for piece in self._pieces(session, rows, firm):
+                self._append(session, piece, firm)
+        oldest = min([firm - 1, *asked])
+        session.logits = {at: logits for at, logits in session.logits.items() if at >= oldest}
+        return session
+
+    def _pieces(self, session: Session[Context], rows: Sequence[Row], firm: int) -> Iterator[Sequence[Row]]:
+        """Forwards end where marks are to stay, and before drafts that could not be taken back otherwise."""
+        start, end, context = rows[0].position, rows[-1].position + 1, session.context
+        cuts = [session.marks.prompt, session.marks.fork]
+        crowded = end - start > context.snapshots + 1 if context.snapshots else firm - start > BEHIND
+        if context.model.recurrent and end > firm and crowded:
+            cuts.append(firm - 1)
+        done = 0
+        for cut in sorted(cut - start for cut in cuts):
+            if done + self._forward.least <= cut < len(rows):
+                yield from self._forward.pieces(rows[done:cut])
+                done = cut
+        yield from self._forward.pieces(rows[done:])
+
+    def _append(self, session: Session[Context], rows: Sequence[Row], firm: int) -> None:
+        """One forward. It is filled up in the same sequence, with drafts like any others that nobody will accept."""
+        context, start = session.context, len(session.chain)
+        least = self._least(rows)
+        full = [*rows, *(Row(0, start + number, (0,), False) for number in range(len(rows), least))]
+        self._prepare(session, len(full), firm)
+        context.decode(padded(full, least))
+        session.chain += [row.token for row in full]
+        if context.model.recurrent:
+            session.marks.floor = start + 1 if len(full) <= context.snapshots + 1 else len(session.chain)
+        session.logits |= {row.position: context.logits(number) for number, row in enumerate(rows) if row.wanted}
+        self._count(rows)
+
+    def _prepare(self, session: Session[Context], rows: int, firm: int) -> None:
+        """Before a forward: leave a mark where one is due, and move the window where its cache is about to be full."""
+        context, marks, start = session.context, session.marks, len(session.chain)
+        behind, window = start - marks.before(start), context.model.window
+        used = min(marks.packed, window) + start - marks.packed
+        full = window > 0 and used + max(rows, DRAFTS if start <= firm else 0) > context.window_cells
+        undone = not context.model.recurrent or start + rows <= firm or (start < firm and rows <= context.snapshots + 1)
+        pinned = any(start - behind < at < start + self._forward.least for at in (marks.prompt, marks.fork))
+        if behind and (full or pinned or behind >= SPACING or (not undone and (start <= firm or behind >= AHEAD))):
+            marks.make_room(start, firm, self._marks)
+            marks.states[start] = context.mark()
+        if full:
+            context.restore(marks.states[start])
+            marks.pack(start)
+
+
+class _Branches(Mapping[int, np.ndarray]):
+    """The logits of a request by node, computed when they are asked for."""
+
+    def __init__(self, engine: ChainEngine, request: TreeRequest, wanted: Collection[int]) -> None:
+        self._engine, self._request, self._wanted = engine, request, wanted
+        self._known: dict[int, np.ndarray] = {}
+
+    def __getitem__(self, node: int) -> np.ndarray:
+        if node not in self._known and node in self._wanted:
+            self._known |= self._engine.branch(self._request, node, self._wanted)
+        return self._known[node]
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._wanted)
+
+    def __len__(self) -> int:
+        return len(self._wanted)
+
+
+def _go_back(session: Session[Context], keep: int) -> None:
+    """To `keep` positions, or to the last mark before that. A forward has to follow."""
+    context, marks = session.context, session.marks
+    length = marks.reach(keep)
+    if length == 0:
+        context.clear()
+        session.marks = marks = Marks()
+    elif length < marks.floor:
+        context.restore(marks.states[length])  # first: then there is nothing recurrent to cut
+        context.cut(0, length)
+        marks.pack(length)
+    elif length < len(session.chain):
+        context.cut(0, length)
+    if context.model.recurrent and length < len(session.chain):
+        marks.floor = length  # snapshots serve once
+    if keep - length >= FAR:
+        marks.fork = keep - NEAR
+    marks.forget(length)
+    del session.chain[length:]
+    session.logits = {at: logits for at, logits in session.logits.items() if at < length}

@@ -1,0 +1,148 @@
+"""What a model in llama.cpp may promise, found by trying: forwards of every size, with chains, and going back.
+
+A large model computes for a minute on this, so what it showed is remembered. The first forward is computed at each
+start all the same, and its bits are part of the name under which the rest is found.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+
+import numpy as np
+
+from dsdpmodels.base import UnsupportedModel
+from dsdpmodels.disk import NoHome, home, replace_file
+
+from ._footprint import MOST
+from .model import Model, Row
+
+PREFIX = 16
+"""Positions before the rows that are compared."""
+SEEN = 12
+"""Rows that are compared at least in each size: another kernel gives some rows the same bits."""
+REPEATED = 3
+"""Every so many rows are one and the same: mixtures of experts then compute groups of unequal sizes."""
+LARGE = 1 << 28
+"""Bytes of weights from which on a result is remembered."""
+CLOSE = 0.1
+"""Of the spread of the logits: other kernels differ by less on average, a wrong state by more."""
+
+
+@dataclass(frozen=True, slots=True)
+class Found:
+    """What the probe showed."""
+
+    floor: int | None
+    """the least rows from which on all forwards agree; None: not even the largest agrees with itself"""
+    snapshots: bool
+    """whether the model has snapshots that bring its recurrent state back"""
+    answers: str
+    """names the bits of the first forward (hex): machines on which it differs don't compute the same function"""
+
+
+def probe(model: Model, threads: int, most: int, name: str = "") -> Found:
+    """For forwards of up to `most` rows, by one thread and by `threads`. `name`: all else that the bits depend on;
+    empty: nothing is remembered.
+
+    Computes about 600 rows in 65 forwards. Raises UnsupportedModel for a recurrent state that does not come back.
+    """
+    trial = _Chains(model, most) if model.recurrent else _Trees(model, most)
+    answers = hashlib.sha256(trial.first.tobytes()).hexdigest()[:16]
+    file = None
+    if name and model.size >= LARGE:
+        with contextlib.suppress(NoHome, OSError, ValueError, TypeError):
+            file = home() / "probes" / hashlib.sha256(f"{name} {threads} {most} {answers}".encode()).hexdigest()[:32]
+            return Found(**json.loads(file.read_bytes()))
+    trial.context.set_threads(threads)
+    floor = None
+    for size in range(most, 0, -1):
+        if not trial.agrees(size):
+            break
+        floor = size
+    found = Found(floor, isinstance(trial, _Chains) and trial.goes_back(floor), answers)
+    if file is not None:
+        with contextlib.suppress(OSError):  # the next start tries again
+            file.parent.mkdir(parents=True, exist_ok=True)
+            replace_file(file, json.dumps(asdict(found)).encode(), 0o644)
+    return found
+
+
+def _prefix(model: Model) -> list[Row]:
+    tokens = np.random.default_rng(0).integers(0, model.vocab_size, PREFIX).tolist()
+    return [Row(token, position, (0,), False) for position, token in enumerate(tokens)]
+
+
+class _Trees:
+    """Forwards in which half of the rows are a chain, and each of the others follows the prefix alone."""
+
+    def __init__(self, model: Model, most: int) -> None:
+        self.context, self._rng = model.open(512, 1, most), np.random.default_rng(1)
+        self.context.decode(_prefix(model))
+        self._tokens = self._rng.choice(model.vocab_size, most, replace=model.vocab_size < most).tolist()
+        self.first = self._forward(self._tokens, [])
+        self._known: dict[tuple[int, ...], bytes] = {(t,): row.tobytes() for t, row in zip(self._tokens, self.first)}
+
+    def _forward(self, twigs: Sequence[int], chain: Sequence[int]) -> np.ndarray:
+        rows = [Row(token, PREFIX, (leaf,), True) for leaf, token in enumerate(twigs, 1)]
+        rows += [Row(token, position, (0,), True) for position, token in enumerate(chain, PREFIX)]
+        for leaf in range(1, len(twigs) + 1):
+            self.context.share(0, leaf, PREFIX)
+        self.context.decode(rows)
+        for leaf in range(len(twigs) + 1):
+            self.context.cut(leaf, 0 if leaf else PREFIX)
+        return np.stack([self.context.logits(row) for row in range(len(rows))])
+
+    def agrees(self, size: int) -> bool:
+        chain = self._tokens[: size // 2]
+        for _ in range(0, SEEN, size):
+            asked = self._rng.choice(self._tokens, size - len(chain), replace=False)
+            asked[::REPEATED] = asked[-1]
+            twigs = self._rng.permutation(asked).tolist()
+            paths = [*((token,) for token in twigs), *(tuple(chain[: end + 1]) for end in range(len(chain)))]
+            for path, row in zip(paths, self._forward(twigs, chain)):
+                if self._known.setdefault(path, row.tobytes()) != row.tobytes():
+                    return False
+        return True
+
+
+class _Chains:
+    """One text behind a mark, cut into forwards of each size."""
+
+    def __init__(self, model: Model, most: int) -> None:
+        self.context = model.open(512, 1, most, snapshots=MOST[0])
+        self.context.decode(_prefix(model))
+        self._mark = self.context.mark()
+        self._text = np.random.default_rng(1).integers(0, model.vocab_size, most).tolist()
+        self.first = self._forward(0, most)
+
+    def _forward(self, start: int, size: int) -> np.ndarray:
+        if start == 0:
+            self.context.restore(self._mark)
+        self.context.cut(0, PREFIX + start)
+        self.context.decode([Row(self._text[at], PREFIX + at, (0,), True) for at in range(start, start + size)])
+        return np.stack([self.context.logits(row) for row in range(size)])
+
+    def _right(self, start: int, size: int, exactly: bool = True) -> bool:
+        found, known = self._forward(start, size), self.first[start : start + size]
+        return found.tobytes() == known.tobytes() if exactly else np.abs(found - known).mean() < CLOSE * known.std()
+
+    def agrees(self, size: int) -> bool:
+        return all(self._right(start, size) for start in range(0, SEEN, size))
+
+    def goes_back(self, floor: int | None) -> bool:
+        """Whether snapshots do. Raises UnsupportedModel where marks don't."""
+        if floor is None and not self._right(0, SEEN, exactly=False):
+            raise UnsupportedModel(
+                f"{self.context.model.description}: this llama.cpp does not bring its recurrent state back, which "
+                "refused drafts need. A newer build may: name its library with DSDP_LIBLLAMA"
+            )
+        size = self.context.snapshots + 1
+        for kept in (1, size - 1) if size > 1 else ():
+            self._forward(0, size)
+            if not self._right(kept, size, exactly=floor is not None and floor <= size):
+                return False
+        return size > 1

@@ -1,0 +1,290 @@
+"""Tiny random GGUF files in the architectures that people run, with the keys and shapes of llama.cpp's converter.
+
+Tensors are written as "name:shape", the length of a row last; a name that ends with a dot is that of a weight.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from dsdpmodels.llamacpp.quantise import quantise
+from tests.tiny_gguf import byte_letters
+
+WORDS = 512
+
+
+@dataclass(frozen=True)
+class Layout:
+    """One architecture."""
+
+    family: str
+    splitter: str
+    keys: Mapping[str, Any]
+    """behind the family's name, beside `USUAL`"""
+    layers: list[str]
+    top: str = "token_embd.:512x256 output_norm.:256 output.:512x256"
+    wide: Mapping[str, list[int]] = field(default_factory=dict)
+    """keys that are lists of 64-bit numbers"""
+
+
+USUAL = {
+    "context_length": 4096, "embedding_length": 256, "feed_forward_length": 256, "vocab_size": WORDS,
+    "attention.head_count": 4, "attention.head_count_kv": 2, "attention.key_length": 64, "attention.value_length": 64,
+    "attention.layer_norm_rms_epsilon": 1e-6, "rope.freq_base": 1e6,
+}  # fmt: skip
+MIXTURE = {"expert_count": 4, "expert_used_count": 2, "expert_feed_forward_length": 256}
+WITH_SHARED = MIXTURE | {"expert_shared_feed_forward_length": 256}
+WINDOW = {"attention.sliding_window": 32}
+ALTERNATING = WINDOW | {"attention.sliding_window_pattern": [True, False] * 2}
+YARN = {"rope.scaling.type": "yarn", "rope.scaling.factor": 16.0, "rope.scaling.original_context_length": 4096}
+
+
+def _state(inner: int, groups: int, heads: int) -> dict[str, int]:
+    sizes = {"conv_kernel": 4, "state_size": 64, "inner_size": inner, "group_count": groups, "time_step_rank": heads}
+    return {f"ssm.{name}": size for name, size in sizes.items()}
+
+
+QWEN35 = _state(256, 2, 4) | {
+    "full_attention_interval": 2, "rope.dimension_count": 16, "rope.dimension_sections": [3, 3, 2, 0],
+}  # fmt: skip
+GEMMA4 = ALTERNATING | {
+    "attention.key_length": 128, "attention.value_length": 128, "attention.key_length_swa": 64,
+    "attention.value_length_swa": 64, "rope.dimension_count": 128, "rope.dimension_count_swa": 64,
+    "rope.freq_base_swa": 1e4, "final_logit_softcapping": 30.0, "attention.shared_kv_layers": 0,
+    "embedding_length_per_layer_input": 0, "attention.head_count_kv": [2, 1] * 2,
+}  # fmt: skip
+LFM2 = {"attention.head_count_kv": [0, 2] * 2, "shortconv.l_cache": 3}
+
+TIED = "token_embd.:512x256 output_norm.:256 "
+NORMS = "attn_norm.:256 ffn_norm.:256 "
+AROUND = "attn_norm.:256 post_attention_norm.:256 "
+SANDWICH = NORMS + "post_attention_norm.:256 post_ffw_norm.:256 "
+KEYS = "attn_k.:128x256 attn_v.:128x256 "
+ATTENTION = KEYS + "attn_q.:256x256 attn_output.:256x256 "
+HEAD_NORMS = "attn_q_norm.:64 attn_k_norm.:64 "
+BIASES = "attn_q.bias:256 attn_k.bias:128 attn_v.bias:128 "
+GATED = KEYS + HEAD_NORMS + "attn_q.:512x256 attn_output.:256x256 "
+DENSE = "ffn_gate.:256x256 ffn_up.:256x256 ffn_down.:256x256 "
+UNGATED = "ffn_gate_inp.:4x256 ffn_up_exps.:4x256x256 ffn_down_exps.:4x256x256 "
+EXPERTS = UNGATED + "ffn_gate_exps.:4x256x256 "
+SHARED = "ffn_gate_shexp.:256x256 ffn_up_shexp.:256x256 ffn_down_shexp.:256x256 "
+BALANCED = "exp_probs_b.bias:4 "
+QWEN_EXPERTS = EXPERTS + SHARED + "ffn_gate_inp_shexp.:1x256 "
+DELTA = (
+    "attn_qkv.:512x256 attn_gate.:256x256 ssm_conv1d.:512x4 ssm_a:4 ssm_dt.bias:4 ssm_alpha.:4x256 ssm_beta.:4x256 "
+    "ssm_norm.:64 ssm_out.:256x256 "
+)
+MAMBA2 = (
+    "ssm_in.:1288x256 ssm_conv1d.:768x4 ssm_conv1d.bias:768 ssm_a:8x1 ssm_d:8x1 ssm_dt.bias:8 ssm_norm.:2x256 "
+    "ssm_out.:256x512 "
+)
+CONVOLUTION = "shortconv.conv.:256x3 shortconv.in_proj.:768x256 shortconv.out_proj.:256x256 "
+LATENT = (
+    "attn_q_a.:256x256 attn_q_a_norm.:256 attn_q_b.:256x256 attn_kv_a_mqa.:288x256 attn_kv_a_norm.:256 "
+    "attn_k_b.:4x256x32 attn_v_b.:4x64x256 attn_output.:256x256 "
+)
+GEMMA = SANDWICH + DENSE + "layer_output_scale.:1 "
+GEMMA_WIDE = "attn_q.:512x256 attn_q_norm.:128 attn_output.:256x512 "
+GEMMA_PAIR = [ATTENTION + HEAD_NORMS, GEMMA_WIDE + "attn_k.:128x256 attn_k_norm.:128 "]
+GEMMA_EXPERTS = (
+    "ffn_gate_inp.:4x256 ffn_gate_inp.scale:256 ffn_gate_up_exps.:4x512x256 ffn_down_exps.:4x256x256 "
+    "ffn_down_exps.scale:4 pre_ffw_norm_2.:256 post_ffw_norm_1.:256 post_ffw_norm_2.:256 "
+)
+STREAMS = "".join(
+    f"hc_{part}_norm.:512 hc_{part}_down.:32x512 hc_{part}_up.:512x32 hc_{part}_inject.:2x512 "
+    for part in ("attn", "ffn")
+)
+INDEXER = "indexer.q_proj.:128x256 indexer.k_proj.:64x256 indexer.q_norm.:64 indexer.k_norm.:64 "
+NGRAMS = (
+    "ple_key.:512x256 ple_value.:256x256 ple_norm_key.:512 ple_norm_query.:512 ple_norm_conv.:512 ple_conv1d.:512x4 "
+)
+
+
+def _each(common: str, *layers: str) -> list[str]:
+    return [common + layer for layer in layers]
+
+
+# fmt: off
+POPULAR = {
+    "qwen3.8-27b": Layout("qwen35", "qwen35", QWEN35, _each(AROUND + DENSE, DELTA, GATED) * 2),
+    "qwen3.6-35b-a3b": Layout(
+        "qwen35moe", "qwen35", QWEN35 | WITH_SHARED, _each(AROUND + QWEN_EXPERTS, DELTA, GATED) * 2
+    ),
+    "qwen3.8-flash-next": Layout(
+        "qwen4exp", "qwen35",
+        QWEN35 | WITH_SHARED | {
+            "hyper_connection.count": 2, "hyper_connection.low_rank": 32, "attention.indexer.head_count": 2,
+            "attention.indexer.key_length": 64, "attention.indexer.top_k": 64, "attention.compress_ratios": [0, 4] * 2,
+            "ple.layers": [2], "ple.ngram_size": 3, "ple.heads_per_ngram": 2, "ple.conv_kernel": 4,
+            "ple.eos_token_id": WORDS - 1, "embedding_length_per_layer_input": 64,
+        },
+        _each(STREAMS + QWEN_EXPERTS, DELTA, GATED + INDEXER, DELTA + NGRAMS, GATED + INDEXER),
+        "token_embd.:512x256 output.:512x256 output_hc_norm.:512 output_hc_down.:32x512 output_hc_up.:512x32 "
+        "per_layer_token_embd.:512x64",
+        {
+            "ple.layer_multipliers": [1000003, 998244353, 2147483647], "ple.head_offsets": [0, 128, 256, 384],
+            "ple.head_vocab_sizes": [127, 113, 109, 107],
+        },
+    ),
+    "lfm2.5-8b-a1b": Layout(
+        "lfm2moe", "lfm2", LFM2 | MIXTURE | {"leading_dense_block_count": 1, "expert_gating_func": 2},
+        [
+            NORMS + CONVOLUTION + DENSE,
+            *_each(NORMS + EXPERTS + BALANCED, ATTENTION + HEAD_NORMS, CONVOLUTION, ATTENTION + HEAD_NORMS),
+        ],
+        "token_embd.:512x256 token_embd_norm.:256",
+    ),
+    "nemotron-3-nano": Layout(
+        "nemotron_h_moe", "pixtral",
+        _state(512, 2, 8) | WITH_SHARED | {
+            "feed_forward_length": [0, 256] * 3, "attention.head_count_kv": [0, 0, 2, 0, 0, 0],
+            "expert_shared_count": 1, "expert_weights_norm": True, "expert_weights_scale": 2.5,
+            "attention.layer_norm_epsilon": 1e-5,
+        },
+        [
+            "attn_norm.:256 " + layer for mixer in (MAMBA2, ATTENTION, MAMBA2)
+            for layer in (mixer, UNGATED + BALANCED + "ffn_up_shexp.:256x256 ffn_down_shexp.:256x256")
+        ],
+    ),
+    "granite-4.0-h": Layout(
+        "granitehybrid", "dbrx",
+        _state(512, 2, 8) | WITH_SHARED | {
+            "attention.head_count_kv": [0, 2] * 2, "attention.scale": 0.125, "embedding_scale": 1.0,
+            "residual_scale": 1.0, "logit_scale": 1.0, "rope.scaling.finetuned": False,
+        },
+        _each(NORMS + EXPERTS + SHARED, MAMBA2, ATTENTION) * 2,
+    ),
+    "gemma-4-26b-a4b": Layout(
+        "gemma4", "gemma4", GEMMA4 | MIXTURE, _each(GEMMA + GEMMA_EXPERTS, *GEMMA_PAIR) * 2, TIED + "rope_freqs.:64"
+    ),
+    "gemma-4-31b": Layout("gemma4", "gemma4", GEMMA4, _each(GEMMA, *GEMMA_PAIR) * 2, TIED + "rope_freqs.:64"),
+    "gemma-4-e4b": Layout(
+        "gemma4", "gemma4",
+        GEMMA4 | {
+            "attention.head_count_kv": 2, "attention.shared_kv_layers": 2, "embedding_length_per_layer_input": 256,
+        },
+        _each(
+            GEMMA + "inp_gate.:256x256 proj.:256x256 post_norm.:256 ", ATTENTION + HEAD_NORMS,
+            GEMMA_WIDE + "attn_k.:256x256 attn_v.:256x256 attn_k_norm.:128",
+            "attn_q.:256x256 attn_q_norm.:64 attn_output.:256x256", GEMMA_WIDE,
+        ),
+        TIED + "rope_freqs.:64 per_layer_token_embd.:512x1024 per_layer_model_proj.:1024x256 per_layer_proj_norm.:256",
+    ),
+    "gemma-3-12b": Layout("gemma3", "gemma3", WINDOW, [SANDWICH + ATTENTION + HEAD_NORMS + DENSE] * 6, TIED),
+    "gpt-oss-20b": Layout(
+        "gpt-oss", "gpt-4o", WINDOW | MIXTURE | YARN,
+        [
+            AROUND + ATTENTION + BIASES + EXPERTS + "attn_output.bias:256 attn_sinks.:4 ffn_gate_inp.bias:4 "
+            "ffn_gate_exps.bias:4x256 ffn_up_exps.bias:4x256 ffn_down_exps.bias:4x256"
+        ] * 4,
+    ),
+    "muse-glimmer-30b": Layout(
+        "muse-glimmer", "llama4", ALTERNATING | {"logit_scale": 0.2, "final_logit_softcapping": 20.0},
+        [SANDWICH + ATTENTION + HEAD_NORMS + DENSE + "attn_gate.:256x256"] * 4,
+    ),
+    "laguna-xs": Layout(
+        "laguna", "laguna",
+        WINDOW | WITH_SHARED | {
+            "leading_dense_block_count": 1, "expert_weights_norm": True, "expert_gating_func": 2,
+            "rope.dimension_count": 32, "rope.dimension_count_swa": 64, "rope.freq_base_swa": 1e4,
+        },
+        _each(NORMS + ATTENTION + HEAD_NORMS + "attn_gate.:4x256 ", DENSE, *[EXPERTS + BALANCED + SHARED] * 3),
+    ),
+    "glm-4.7-flash": Layout(
+        "deepseek2", "glm4",
+        MIXTURE | {
+            "attention.head_count_kv": 1, "attention.key_length": 288, "attention.value_length": 256,
+            "attention.key_length_mla": 64, "attention.value_length_mla": 64, "attention.q_lora_rank": 256,
+            "attention.kv_lora_rank": 256, "rope.dimension_count": 32, "leading_dense_block_count": 1,
+            "expert_shared_count": 1, "expert_weights_scale": 1.8, "expert_weights_norm": True,
+        },
+        _each(NORMS + LATENT, DENSE, *[EXPERTS + BALANCED + SHARED] * 3),
+    ),
+    "devstral-small-2": Layout(
+        "mistral3", "tekken", YARN | {"attention.temperature_scale": 0.1}, [NORMS + ATTENTION + DENSE] * 4, TIED
+    ),
+    "qwen3-coder-30b": Layout("qwen3moe", "qwen2", MIXTURE, [NORMS + ATTENTION + HEAD_NORMS + EXPERTS] * 4),
+    "qwen3-8b": Layout("qwen3", "qwen2", {}, [NORMS + ATTENTION + HEAD_NORMS + DENSE] * 4),
+    "qwen2.5-coder-7b": Layout("qwen2", "qwen2", {}, [NORMS + ATTENTION + BIASES + DENSE] * 4),
+    "llama-3.1-8b": Layout("llama", "llama-bpe", {}, [NORMS + ATTENTION + DENSE] * 4),
+}
+LAYOUTS = POPULAR | {
+    # No attention at all; and a recurrent state beside a sliding window.
+    "mamba2": Layout(
+        "mamba2", "olmo", _state(512, 2, 8) | {"attention.head_count": 0, "attention.head_count_kv": 0},
+        ["attn_norm.:256 " + MAMBA2] * 2,
+    ),
+    "lfm2-window": Layout(
+        "lfm2", "lfm2", LFM2 | WINDOW, _each(NORMS + DENSE, CONVOLUTION, ATTENTION + HEAD_NORMS) * 2,
+        "token_embd.:512x256 token_embd_norm.:256",
+    ),
+}
+# fmt: on
+RECURRENT = [name for name, each in LAYOUTS.items() if {"ssm.conv_kernel", "shortconv.l_cache"} & each.keys.keys()]
+SLIDING = [name for name, each in LAYOUTS.items() if WINDOW.keys() & each.keys.keys() and name not in RECURRENT]
+
+
+def popular_gguf(folder: Path, name: str, kind: str = "Q4_K") -> Path:
+    """The model `name` of `LAYOUTS` with matrices of the type `kind`, written once. Kinds round the same numbers."""
+    from gguf import GGML_QUANT_SIZES, GGMLQuantizationType, GGUFValueType, GGUFWriter
+
+    path, layout = folder / f"{name}-{kind}.gguf", LAYOUTS[name]
+    if path.exists():
+        return path
+    writer, rng, packed = GGUFWriter(path, layout.family), np.random.default_rng(1), GGMLQuantizationType[kind]
+    own = USUAL | {"block_count": len(layout.layers)} | dict(layout.keys)
+    types = {bool: GGUFValueType.BOOL, int: GGUFValueType.UINT32, float: GGUFValueType.FLOAT32}
+    everything = {f"{layout.family}.{key}": value for key, value in own.items()} | _tokenizer(layout.splitter)
+    for key, value in everything.items():
+        if isinstance(value, list):
+            writer.add_array(key, value)
+        else:
+            writer.add_key_value(key, value, types.get(type(value), GGUFValueType.STRING))
+    for key, value in layout.wide.items():
+        writer.add_key_value(f"{layout.family}.{key}", value, GGUFValueType.ARRAY, GGUFValueType.UINT64)
+    for place, told in [("", layout.top), *((f"blk.{number}.", layer) for number, layer in enumerate(layout.layers))]:
+        for tensor, sizes in (each.split(":") for each in told.split()):
+            value = _numbers(rng, tensor, [int(size) for size in sizes.split("x")])
+            tensor = place + tensor + "weight" * tensor.endswith(".")
+            plain = value.ndim == 1 or any(word in tensor for word in ("bias", "gate_inp", "norm"))
+            if plain or kind == "F32" or value.shape[-1] % max(32, GGML_QUANT_SIZES[packed][0]):
+                writer.add_tensor(tensor, value)
+            else:
+                writer.add_tensor(tensor, quantise(value, packed), raw_dtype=packed)
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_tensors_to_file()
+    writer.close()
+    return path
+
+
+def _numbers(rng: np.random.Generator, tensor: str, shape: list[int]) -> np.ndarray:
+    if tensor == "ssm_a":  # heads that remember for hundreds of positions, as trained ones do
+        return -np.exp(np.linspace(-6, 0, int(np.prod(shape)), dtype=np.float32)).reshape(shape)
+    value = 0.06 * rng.standard_normal(shape, np.float32)
+    if "conv" in tensor and shape[-1] < 8:
+        return 8 * value
+    return 1 + value if any(word in tensor for word in ("norm", "scale", "rope")) else value
+
+
+def _tokenizer(splitter: str) -> dict[str, Any]:
+    """`WORDS` entries, of the kind that the family has."""
+    letters, gemma = "etaoinshrdlucmfw", splitter.startswith("gemma")
+    first = ["<pad>", "<bos>", "<unk>", *(f"<0x{byte:02X}>" for byte in range(256)), "▁", *letters]
+    first, kinds = (first, [3, 3, 2, *[6] * 256]) if gemma else (byte_letters(), [])
+    pairs = [(one, other) for one in letters for other in letters][: WORDS - 1 - len(first)]
+    keys = {
+        "model": {"gemma4": "gemma4", "gemma3": "llama"}.get(splitter, "gpt2"),
+        "tokens": [*first, *map("".join, pairs), "<eos>"],
+        "token_type": [*kinds, *[1] * (WORDS - 1 - len(kinds)), 3],
+        "bos_token_id": 1,
+        "eos_token_id": WORDS - 1,
+        **({"scores": [0.0] * WORDS} if splitter == "gemma3" else {"merges": [" ".join(pair) for pair in pairs]}),
+        **({} if gemma else {"pre": splitter}),
+    }
+    return {f"tokenizer.ggml.{key}": value for key, value in keys.items()}

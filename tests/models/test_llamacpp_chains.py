@@ -1,0 +1,278 @@
+"""Recurrent layers and sliding windows in llama.cpp: the bits of a text that is only ever read, whatever is drafted."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from dsdpmodels import memory
+from dsdpmodels.base import CacheFull, ExpandRequest, TreeRequest, shares_prefixes
+from dsdpmodels.compute import Compute
+from dsdpmodels.llamacpp import open_draft, open_target
+from dsdpmodels.llamacpp._chains import SPACING
+from dsdpmodels.llamacpp._footprint import LEAST, MOST
+from dsdpmodels.llamacpp._marks import NEAR
+from dsdpmodels.llamacpp.devices import PROCESSOR
+from dsdpmodels.llamacpp.library import load_library
+from dsdpmodels.llamacpp.model import Model, Row
+from dsdpmodels.llamacpp.target import ChainTarget, LlamaCppTarget
+from tests.models.popular_gguf import LAYOUTS, RECURRENT, SLIDING, WORDS, popular_gguf
+
+pytest.importorskip("xllamacpp")
+QWEN, GRANITE, GEMMA = "qwen3.8-27b", "granite-4.0-h", "gemma-4-31b"
+"""With snapshots, without them, and with a sliding window."""
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("popular")
+
+
+def target_of(path: Path, threads: int = 1, sessions: int | None = None, context: int = 4096) -> LlamaCppTarget:
+    """`sessions`: with memory for the state of so many, at the fewest snapshots and marks."""
+    with pytest.MonkeyPatch.context() as patch:
+        if sessions is not None:
+            model = Model(load_library(), path, PROCESSOR)
+            each = model.footprint().session(*LEAST)
+            beside = 8192 * max(1, model.footprint().whole)
+            share = max(2 * (sessions - 0.9) * each, beside + (sessions - 0.9) * each)
+            patch.setattr(memory, "free_bytes", lambda: model.size + each + int(share / memory.SHARE))
+        return open_target(path, path.stem, Compute(threads=threads), 8192, context)
+
+
+def tokens(count: int, seed: int = 1) -> list[int]:
+    return np.random.default_rng(seed).integers(0, WORDS, count).tolist()
+
+
+def read(target: LlamaCppTarget, key: str, text: Sequence[int], piece: int = 100) -> int:
+    """As a verifier reads a prompt: all but its last token. Returns the rows that it took."""
+    before = target.counters.rows
+    while target.prefill(key, text[:-1], piece) < len(text) - 1:
+        pass
+    return target.counters.rows - before
+
+
+def answer(target: LlamaCppTarget, key: str, text: list[int], rounds: int) -> list[int]:
+    """Rounds of five drafts, of which none to all are accepted."""
+    for number in range(rounds):
+        drafts = tokens(6, len(text))
+        (rows,) = target.score([TreeRequest(key, text, drafts[:5], range(5))])
+        for node in range(number % 6 + 1):
+            rows.row(node)
+        text = [*text, *drafts[: number % 6], (drafts[number % 6] + 1) % WORDS]
+    return text
+
+
+class Alone:
+    """The library itself, which reads each text from its beginning and never goes back."""
+
+    def __init__(self, path: Path) -> None:
+        self._context = Model(load_library(), path, PROCESSOR).open(2048, 1, 31)
+        self._claims: dict[tuple[int, ...], np.ndarray] = {}
+        self.compared = 0
+
+    def logits(self, text: Sequence[int]) -> np.ndarray:
+        """Behind each of its tokens."""
+        self._context.clear()
+        found = []
+        for start in range(0, len(text), 16):
+            piece = [*text[start : start + 16], 0, 0, 0][:16]
+            self._context.decode([Row(token, start + at, (0,), True) for at, token in enumerate(piece)])
+            found += [self._context.logits(at) for at in range(len(piece))]
+        return np.stack(found[: len(text)])
+
+    def claim(self, path: Sequence[int], row: np.ndarray) -> None:
+        assert self._claims.setdefault(tuple(path), row).tobytes() == row.tobytes(), len(path)
+
+    def check(self) -> None:
+        """One reading serves all claims along a text."""
+        for text in sorted(self._claims, key=len, reverse=True):
+            if text in self._claims:
+                for end, row in enumerate(self.logits(text), 1):
+                    claimed = self._claims.pop(text[:end], None)
+                    if claimed is not None:
+                        assert claimed.tobytes() == row.tobytes(), f"position {end}: {abs(claimed - row).max()}"
+                        self.compared += 1
+
+
+def campaign(targets: Sequence[LlamaCppTarget], alone: Alone, seed: int, rows: int, longest: int) -> None:
+    """Three sessions get chains and trees, jump back, begin from one another, and move between the targets."""
+    rng = np.random.default_rng(seed)
+    print("seed", seed)
+
+    def some(least: int, most: int) -> list[int]:
+        return rng.integers(0, WORDS, rng.integers(least, most + 1)).tolist()
+
+    texts, claimed = {key: some(longest // 2, longest - 40) for key in "abc"}, 0
+    serving = dict.fromkeys(texts, 0)
+    while alone.compared < rows:
+        key, other = rng.permutation(list(texts))[:2].tolist()
+        target, what = targets[serving[key]], rng.random()
+        if what < 0.06 or len(texts[key]) > longest:  # a next turn that parts near the end, or anywhere
+            back = rng.integers(0, rng.choice([min(20, len(texts[key])), len(texts[key])]))
+            texts[key] = texts[key][: len(texts[key]) - back] + some(0, 20)
+        elif what < 0.08 and isinstance(target, ChainTarget):
+            length = int(rng.integers(1, len(texts[other]) + 1))
+            target.share(key, other, length)
+            texts[key] = texts[other][:length] + some(0, 3)
+        elif what < 0.09:
+            target.rename(other, key)
+            texts[key] = texts[other] + some(1, 3)
+        elif what < 0.25:  # a follower reads along
+            follower = targets[(serving[key] + 1) % len(targets)]
+            have, budget = follower.cached(key, texts[key]), int(rng.choice([1, 7, 40, longest]))
+            now = follower.prefill(key, texts[key], budget)
+            assert now == min(have + budget, len(texts[key])) == follower.cached(key, texts[key])
+        elif what < 0.30:  # and takes over
+            serving[key] = (serving[key] + 1) % len(targets)
+        target, requests = targets[serving[key]], []
+        for each in [key, other][: 1 + (serving[key] == serving[other] and rng.random() < 0.3)]:
+            count, tree = int(rng.integers(0, rng.choice([4, 13, 40], p=[0.3, 0.65, 0.05]))), rng.random() < 0.4
+            parents = [int(rng.integers(max(0, at - 2), at + 1)) if tree else at for at in range(count)]
+            requests.append(TreeRequest(each, texts[each], rng.permutation(WORDS)[:count].tolist(), parents))
+        promised = sum(len(r.prefix) - target.cached(r.key, r.prefix[:-1]) + len(r.tokens) + 1 for r in requests)
+        before, evictions = target.counters.rows, target.counters.evictions
+        scored = target.score(requests)
+        assert target.counters.rows - before <= promised or target.counters.evictions > evictions
+        for request, found in zip(requests, scored):
+            node, path = 0, list(request.prefix)
+            while True:
+                alone.claim(path, found.row(node))
+                claimed += 1
+                children = [at + 1 for at, parent in enumerate(request.parents) if parent == node]
+                if not children or rng.random() < 0.15:
+                    break
+                node = int(rng.choice(children))
+                path.append(request.tokens[node - 1])
+            ending = rng.random()  # mostly the target's own token; or none; or the same prefix is asked for again
+            texts[request.key] = path + some(1, 1) if ending < 0.9 else path if ending < 0.97 else texts[request.key]
+        if claimed >= min(rows - alone.compared, 500):
+            alone.check()
+            claimed = 0
+
+
+def run(folder: Path, name: str, kind: str, threads: int, rows: int, longest: int) -> None:
+    path = popular_gguf(folder, name, kind)
+    roomy = target_of(path, threads)
+    tight = target_of(path, sessions=2) if isinstance(roomy, ChainTarget) else target_of(path)
+    assert roomy.profile.identical and roomy.profile == tight.profile
+    campaign([roomy, tight], Alone(path), seed=threads + len(kind), rows=rows, longest=longest)
+
+
+@pytest.mark.parametrize("name", [QWEN, "mamba2"])
+def test_every_row_is_that_of_the_text_alone(folder: Path, name: str) -> None:
+    run(folder, name, "Q4_K", 1, rows=100, longest=90)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", LAYOUTS)
+def test_every_row_of_every_architecture(folder: Path, name: str) -> None:
+    run(folder, name, "Q4_K", 1, rows=400, longest=600)
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("threads", [1, 2])
+@pytest.mark.parametrize("kind", ["F32", "Q4_K"])
+@pytest.mark.parametrize("name", [*RECURRENT, *SLIDING])
+def test_every_row_at_length(folder: Path, name: str, kind: str, threads: int) -> None:
+    """10,000 rows for each architecture."""
+    run(folder, name, kind, threads, rows=2500, longest=700)
+
+
+@pytest.mark.parametrize("context", [2048, 800], ids=["short cache", "whole cache"])
+def test_a_window_goes_back_after_its_cache_has_grown(folder: Path, context: int) -> None:
+    path, text = popular_gguf(folder, GEMMA), tokens(530)
+    target, right = target_of(path, context=context), Alone(path).logits(text)
+    assert isinstance(target, ChainTarget) == (context == 2048)
+    read(target, "s", text[:500])
+    target.score([TreeRequest("s", text[:500], tokens(9, 2), range(9))])
+    for end in (501, 520, 530, 470, 471):
+        (rows,) = target.score([TreeRequest("s", text[:end], tokens(20, 2), range(20))])
+        assert rows.row(0).tobytes() == right[end - 1].tobytes(), end
+
+
+@pytest.mark.parametrize(
+    ("name", "forwards", "rows"), [(QWEN, 1.0, 6.0), (GEMMA, 1.0, 6.0), pytest.param(GRANITE, 1.4, 11.0)]
+)
+def test_what_a_round_costs(folder: Path, name: str, forwards: float, rows: float) -> None:
+    target, text = target_of(popular_gguf(folder, name)), tokens(20)
+    read(target, "s", text)
+    before = target.counters.forwards, target.counters.rows
+    answer(target, "s", text, 12)
+    assert target.counters.forwards - before[0] <= 12 * forwards and target.counters.rows - before[1] <= 12 * rows
+
+
+@pytest.fixture(scope="module")
+def mamba(folder: Path) -> ChainTarget:
+    """The cheapest, and without snapshots."""
+    target = target_of(popular_gguf(folder, "mamba2"))
+    assert isinstance(target, ChainTarget) and shares_prefixes(target) and not target.trees
+    return target
+
+
+def test_a_twig_is_computed_when_the_walk_gets_there(folder: Path) -> None:
+    target, text = target_of(popular_gguf(folder, QWEN)), tokens(20)
+    before = read(target, "s", text)
+    (rows,) = target.score([TreeRequest("s", text, tokens(14, 2), [0, 0, 1, *range(3, 14)])])
+    assert len(rows) == 15 and target.counters.rows - before == 1 + MOST[0]  # what snapshots take back
+    rows.row(2)
+    assert target.counters.rows - before == 1 + MOST[0] + 1
+
+
+@pytest.mark.parametrize("kept", [None, -4], ids=["all is kept", "thoughts are dropped"])
+def test_a_second_turn_reads_what_is_new(mamba: ChainTarget, kept: int | None) -> None:
+    prompt = tokens(100)
+    read(mamba, "first", prompt)
+    said = answer(mamba, "first", prompt, 12)
+    mamba.rename("first", "second")
+    old = said if kept is None else prompt[:kept]
+    again = len(old) - mamba.cached("second", [*old, *tokens(30, 2)])
+    assert again <= NEAR and read(mamba, "second", [*old, *tokens(30, 2)]) == again + 29
+    mamba.release("second")
+
+
+def test_a_system_prompt_gets_a_mark_where_questions_part(mamba: ChainTarget) -> None:
+    system, rows = tokens(SPACING + 150), []
+    for question in range(3):
+        mamba.rename(question - 1, question)
+        rows.append(read(mamba, question, [*system, *tokens(41, 2 + question)], piece=32))
+    assert rows == [len(system) + 40, 150 + 40, NEAR + 40]
+    mamba.share("beside", 2, len(system))
+    assert read(mamba, "beside", [*system, *tokens(41, 9)]) == NEAR + 40
+    assert mamba.cached(2, [*system, *tokens(40, 4)]) == len(system) + 40
+    mamba.release(2)
+    mamba.release("beside")
+
+
+def test_states_are_limited_by_memory(folder: Path) -> None:
+    target = target_of(popular_gguf(folder, "mamba2"), sessions=2)
+    assert isinstance(target, ChainTarget) and target.max_sessions == 2
+    texts = {key: answer(target, key, tokens(10), 12) for key in "abc"}
+    assert [key for key in "abc" if target.cached(key, texts[key])] == ["b", "c"] and target.counters.evictions == 1
+    sessions = target._engine._sessions
+    assert [len(sessions.get(key).marks.states) for key in "bc"] == [LEAST[1]] * 2 and not sessions._idle
+    with pytest.raises(CacheFull, match="3 sessions, memory holds 2"):
+        target.score([TreeRequest(key, tokens(10)) for key in "abc"])
+    assert target.counters.evictions == 1
+
+
+@pytest.mark.parametrize(
+    "name", [QWEN, pytest.param(GRANITE, marks=pytest.mark.slow), pytest.param(GEMMA, marks=pytest.mark.slow)]
+)
+def test_a_drafter_goes_back_to_the_committed_text(folder: Path, name: str) -> None:
+    path, text, rng = popular_gguf(folder, name, "F32"), tokens(60), np.random.default_rng(3)
+    draft, alone = open_draft(path, "draft", Compute(threads=1), 4096, 2048), Alone(path)
+    draft.expand([ExpandRequest("s", text)])
+    for accepted in (0, 3, 1, 4, 2):
+        before, drafts = draft.counters.rows, rng.permutation(WORDS)[:5].tolist()
+        for depth in range(5):
+            ((found,),) = draft.expand([ExpandRequest("s", text, drafts[:depth], range(depth), [depth])])
+        assert np.allclose(found.logits, alone.logits([*text, *drafts[:4]])[-1], atol=0.05)
+        assert draft.counters.rows - before <= 4 + 5  # its drafts, and once more what was accepted before
+        text = [*text, *drafts[:accepted], (drafts[accepted] + 1) % WORDS]
+    ((one, other),) = draft.expand([ExpandRequest("s", text[:-2], [5, 6], [0, 0], [1, 2])])
+    for found, token in ((one, 5), (other, 6)):
+        assert np.allclose(found.logits, alone.logits([*text[:-2], token])[-1], atol=0.05)

@@ -1,0 +1,70 @@
+"""Today's architectures as GGUF files in real nodes: the text of the target alone, and a chat that is read once."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from dsdpmodels.compute import Compute
+from dsdpmodels.llamacpp._marks import NEAR
+from dsdproto.registry import Role
+from reference_nodes.client import make_contract, open_session
+from reference_nodes.node import NodeConfig, open_node
+from tests.live import in_trio, vocabulary
+from tests.models.popular_gguf import POPULAR, WORDS, popular_gguf
+
+pytest.importorskip("xllamacpp")
+
+
+@pytest.fixture(autouse=True)
+def data_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+
+
+@pytest.mark.parametrize(
+    "name", ["mamba2", *(pytest.param(name, marks=pytest.mark.slow) for name in ("qwen3.8-27b", "gemma-4-31b"))]
+)
+@in_trio
+async def test_a_second_turn_reads_only_what_is_new(tmp_path: Path, name: str) -> None:
+    path, rng = str(popular_gguf(tmp_path, name, "Q8_0")), np.random.default_rng(1)
+    roles = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
+    config = NodeConfig(roles, target=path, plain_loopback=True, compute=Compute(threads=1))
+    async with open_node(config) as node:
+        counters = node.host.executors[Role.VERIFIER].backend.counters
+
+        async def ask(prompt: Sequence[int], count: int = 1, **more: bytes) -> tuple[list[int], int]:
+            """(the answer, rows)"""
+            before = counters.rows
+            async with open_session(node, make_contract(vocabulary(path), prompt, max_tokens=count), **more) as session:
+                await session.finish()
+            return [*session.tokens], counters.rows - before
+
+        first, second, third = (rng.integers(0, WORDS, count).tolist() for count in (150, 30, 20))
+        said, _ = await ask(first, 8)
+        chat = [*first, *said, *second]
+        assert (await ask(chat))[1] == 1 + len(second)  # the last token of an answer is not computed with it
+        chat = [*chat[:-4], *third]  # as a template that drops thoughts does
+        answer, rows = await ask(chat)
+        assert len(third) <= rows <= NEAR + len(third)
+        assert await ask(chat, domain=bytes(32)) == (answer, len(chat))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", POPULAR)
+def test_the_demo_says_identical(tmp_path: Path, name: str) -> None:
+    """The same model in other bits drafts for it."""
+    target, draft = (str(popular_gguf(tmp_path, name, kind)) for kind in ("Q8_0", "Q4_K"))
+    command = [sys.executable, "-m", "reference_nodes.cli.main", "demo", "--model", target, "--drafters", draft]
+    command += ["--engine", "llama.cpp", "--raw", "--prompt", "the rain", "--max-tokens", "40", "--threads", "1"]
+    done = subprocess.run(
+        [*command, "--repeat", "1", "--no-mdns", "--json"], capture_output=True, text=True, timeout=240
+    )
+    assert done.returncode == 0, done.stderr
+    found = json.loads(done.stdout)
+    assert found["identical"] is True and found["drafted"] > 0 and "promise=" not in found["profile"]

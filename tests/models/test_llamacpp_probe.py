@@ -1,0 +1,103 @@
+"""The probe of llama.cpp finds kernels that differ in any one size, and states that do not come back."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from dsdpmodels.base import UnsupportedModel
+from dsdpmodels.compute import Compute
+from dsdpmodels.llamacpp import _probe, open_target
+from dsdpmodels.llamacpp.model import Context, Row
+from dsdpmodels.llamacpp.target import LlamaCppTarget
+from tests.models.popular_gguf import popular_gguf
+from tests.tiny_gguf import write_gguf
+
+pytest.importorskip("xllamacpp")
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    folder = tmp_path_factory.mktemp("probed")
+    return {"dense": write_gguf(folder / "dense.gguf"), "hybrid": popular_gguf(folder, "lfm2-window", "Q8_0")}
+
+
+def target_of(path: Path) -> LlamaCppTarget:
+    return open_target(path, "m", Compute(threads=1), 1024, 512)
+
+
+def watched(monkeypatch: pytest.MonkeyPatch, odd: Callable[[Sequence[Row]], bool] = lambda rows: False) -> list[int]:
+    """The sizes of all forwards from now on. Those that are `odd` have other last bits."""
+    decode, logits, sizes, last = Context.decode, Context.logits, list[int](), [False]
+
+    def counting(context: Context, rows: Sequence[Row]) -> None:
+        sizes.append(len(rows))
+        last[0] = odd(rows)
+        decode(context, rows)
+
+    monkeypatch.setattr(Context, "decode", counting)
+    monkeypatch.setattr(Context, "logits", lambda *row: np.nextafter(logits(*row), 99) if last[0] else logits(*row))
+    return sizes
+
+
+@pytest.mark.parametrize("model", ["dense", "hybrid"])
+def test_every_size_is_tried_and_a_large_model_only_once(
+    files: dict[str, Path], model: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path))
+    monkeypatch.setattr(_probe, "LARGE", 0)
+    sizes = watched(monkeypatch)
+    first = target_of(files[model]).profile
+    assert first.identical and set(sizes) == set(range(1, 33)) and len(sizes) <= 72 and sum(sizes) <= 720
+    sizes.clear()
+    assert target_of(files[model]).profile == first and sizes == [16, 32, 2, 2]
+    (remembered,) = (tmp_path / "probes").iterdir()
+    remembered.write_text('{"floor"')
+    assert target_of(files[model]).profile == first and len(sizes) > 40
+
+
+@pytest.mark.parametrize("model", ["dense", "hybrid"])
+def test_one_size_with_other_bits_ends_the_promise(
+    files: dict[str, Path], model: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    watched(monkeypatch, lambda rows: len(rows) == 27)
+    assert not target_of(files[model]).profile.identical
+
+
+def test_so_do_chains_with_other_bits(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+    watched(monkeypatch, lambda rows: rows[-1].position > rows[0].position)
+    assert not target_of(files["dense"]).profile.identical
+
+
+def test_forwards_stay_below_a_library_s_blas(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+    watched(monkeypatch, lambda rows: len(rows) >= 32)
+    target = target_of(files["dense"])
+    assert target.profile.identical and target.max_rows == 31 and "to 31 rows" in target.profile.kernels
+
+
+def test_snapshots_that_give_nonsense_are_not_used(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+    cut, size = Context.cut, watched(monkeypatch, lambda rows: wrong.pop() if wrong else False)
+    wrong: list[bool] = []
+
+    def cutting(context: Context, sequence: int, start: int = 0) -> None:
+        wrong[:] = [start == _probe.PREFIX + 1 and size[-1] > 1]
+        cut(context, sequence, start)
+
+    monkeypatch.setattr(Context, "cut", cutting)
+    target = target_of(files["hybrid"])
+    target.prefill("s", [1, 2], 2)
+    assert target.profile.identical and target._engine._sessions.get("s").context.snapshots == 0
+
+
+def test_a_state_that_does_not_come_back_is_refused(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+    def another(context: Context, mark: np.ndarray) -> None:
+        context.clear()
+        context.decode([Row(len(sizes), position, (0,), False) for position in range(_probe.PREFIX)])
+
+    sizes = watched(monkeypatch)
+    monkeypatch.setattr(Context, "restore", another)
+    with pytest.raises(UnsupportedModel, match=r"does not bring its recurrent state back.* DSDP_LIBLLAMA"):
+        target_of(files["hybrid"])
