@@ -16,6 +16,12 @@ Compute = Callable[[Sequence[int]], np.ndarray]
 """One forward, not padded, in which each token follows a context that is always the same one, and sees none of the
 others. Ids may repeat. Gives [tokens, n], any dtype: the logits of each, or whatever they depend on."""
 
+ComputesChains = Callable[[Sequence[Sequence[int]]], np.ndarray]
+"""The same for chains of tokens: each follows that context, and a token sees those before it in its chain. Gives the
+rows of one chain after those of the other."""
+
+EVERY = 32  # up to so many rows, `probe_chains` tries every size
+DEPTH = 4  # tokens of its longest chains
 SEEN = 12  # rows that are compared at least in each size: another kernel gives some rows the same bits
 REPEATED = 3  # every so many rows are one and the same: mixtures of experts then compute groups of unequal sizes
 
@@ -34,13 +40,10 @@ def probe(compute: Compute, vocab_size: int, most: int, seed: int = 1) -> Probed
     A floor of `most` means that only forwards of that very size agree. Sizes are tried from above, all small ones and
     some of the larger; computes about seven times `most` rows.
     """
-    if most < 1 or vocab_size < 1:
-        raise ValueError(f"at least one row and one token are needed, not {most} and {vocab_size}")
     rng = np.random.default_rng(seed)
-    tokens = rng.choice(vocab_size, most, replace=vocab_size < most).tolist()
+    tokens = _tokens(rng, vocab_size, most)
     first = compute(tokens)
     known = {token: row.tobytes() for token, row in zip(tokens, first)}
-    floor = None
 
     def agrees(size: int) -> bool:
         asked = rng.choice(tokens, size, replace=False)
@@ -48,11 +51,58 @@ def probe(compute: Compute, vocab_size: int, most: int, seed: int = 1) -> Probed
         asked = rng.permutation(asked).tolist()
         return all(row.tobytes() == known[token] for token, row in zip(asked, compute(asked), strict=True))
 
-    for size in sizes(most):
+    return Probed(_floor(agrees, sizes(most)), _named(first))
+
+
+def probe_chains(compute: ComputesChains, vocab_size: int, most: int, seed: int = 1) -> int | None:
+    """The floor as :func:`probe` finds it, but by chains, and in every size up to `EVERY`.
+
+    Gates have a few numbers for each row, and those behind the last whole vector get other bits. Which sizes leave some
+    over depends on the model, and what a gate does to a recurrent state shows only in later rows. For `most` = 32 this
+    computes 61 forwards of 632 rows together.
+    """
+    rng = np.random.default_rng(seed)
+    tokens = _tokens(rng, vocab_size, most)
+    chains = [tokens[at : at + DEPTH] for at in range(0, most, DEPTH)]
+
+    def bits(asked: Sequence[Sequence[int]]) -> list[tuple[tuple[int, ...], bytes]]:
+        paths = [tuple(chain[: depth + 1]) for chain in asked for depth in range(len(chain))]
+        return [(path, row.tobytes()) for path, row in zip(paths, compute(asked), strict=True)]
+
+    known = dict(bits(chains))
+
+    def agrees(size: int) -> bool:
+        asked = []
+        while size:  # some chains come twice, so that the groups of a mixture's experts differ
+            asked.append(chains[rng.integers(len(chains))][: min(size, int(rng.integers(2, DEPTH + 1)))])
+            size -= len(asked[-1])
+        return all(row == known[path] for path, row in bits(asked))
+
+    return _floor(agrees, sorted({*sizes(most), *range(1, min(most, EVERY) + 1)}, reverse=True))
+
+
+def answers(compute: Compute, vocab_size: int, most: int, seed: int = 1) -> str:
+    """`Probed.answers` alone, from one forward."""
+    return _named(compute(_tokens(np.random.default_rng(seed), vocab_size, most)))
+
+
+def _tokens(rng: np.random.Generator, vocab_size: int, most: int) -> list[int]:
+    if most < 1 or vocab_size < 1:
+        raise ValueError(f"at least one row and one token are needed, not {most} and {vocab_size}")
+    return rng.choice(vocab_size, most, replace=vocab_size < most).tolist()
+
+
+def _floor(agrees: Callable[[int], bool], tried: Sequence[int]) -> int | None:
+    floor = None
+    for size in tried:
         if not all(agrees(size) for _ in range(0, SEEN, size)):
             break
         floor = size
-    return Probed(floor, hashlib.sha256(first.tobytes()).hexdigest()[:16])
+    return floor
+
+
+def _named(rows: np.ndarray) -> str:
+    return hashlib.sha256(rows.tobytes()).hexdigest()[:16]
 
 
 def sizes(most: int) -> list[int]:

@@ -194,8 +194,8 @@ def test_long_rope_ends_where_other_rows_would_change_it(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("family", "changes", "why"),
     [
-        ("mamba", {"num_hidden_layers": 1}, "recurrent or hybrid"),
-        ("lfm2", {"layer_types": ["conv", "full_attention"]}, "layers: conv"),
+        ("mamba", {"num_hidden_layers": 1}, "more than attention shows"),
+        ("llama4_text", {"num_local_experts": 2, "intermediate_size_mlp": 64}, "draft tree: chunked_attention"),
         ("bloom", {"n_layer": 1}, "does not go through"),
         ("bert", {}, "more than attention shows"),
         ("stablelm", {}, "does not hand keyword arguments on"),

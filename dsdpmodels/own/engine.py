@@ -14,9 +14,14 @@ import numpy as np
 from dsdpmodels.base import BadRequest, CacheFull, ContextFull, Counters, StateDiffers, check_tree
 from dsdproto.registry import STATE_BLOCK
 
+from ._trail import Advice, Recurs
 from .kv import Node, SessionCache, Slots
 from .rows import ComputesRows as ComputesRows
 from .rows import MovesState, TakesRows
+
+BEFORE_END = 16
+"""Positions before the end of a prompt at which a recurrent state is kept. Many chat templates write the beginning of
+an answer otherwise once it is over, so the next turn parts from this one a few tokens before the prompt's end."""
 
 
 @dataclass
@@ -28,13 +33,20 @@ class _Plan:
     slots: list[int] = field(default_factory=list)
     chains: list[np.ndarray] = field(default_factory=list)  # slots of the committed part of the row's path
     tails: list[list[int]] = field(default_factory=list)  # slots of its draft part
+    caches: list[SessionCache] = field(default_factory=list)
 
-    def add(self, token: int, slot: int, chain: np.ndarray, tail: list[int]) -> None:
+    def add(self, token: int, slot: int, chain: np.ndarray, tail: list[int], cache: SessionCache) -> None:
+        self.caches.append(cache)
         self.tokens.append(token)
         self.positions.append(len(chain) + len(tail) - 1)
         self.slots.append(slot)
         self.chains.append(chain)
         self.tails.append(tail)
+
+    def advice(self, part: slice) -> Advice:
+        rows = list(zip(self.caches[part], self.positions[part]))
+        committed = [len(cache.tokens) for cache, _ in rows]
+        return Advice(np.array(committed), np.array([position in cache.partings for cache, position in rows]))
 
 
 @dataclass(frozen=True)
@@ -57,6 +69,7 @@ class Engine:
         self.model, self.vocab_size, self.max_rows = model, vocab_size, max_rows
         self.counters = Counters()
         self._slots = Slots(model.slots)
+        self._trail = model.trail if isinstance(model, Recurs) else None
         self._hidden = np.empty((model.slots, 0), np.float32)  # in the form of the first rows that come
         self._blank = np.zeros(model.slots, bool)  # slots without a hidden state: computed elsewhere
         self._sessions: dict[Hashable, SessionCache] = {}  # least recently used first
@@ -66,6 +79,11 @@ class Engine:
     def capacity(self) -> int:
         """Positions that all sessions together may have computed."""
         return self.model.slots
+
+    @property
+    def max_sessions(self) -> int | None:
+        """Sessions whose recurrent states it holds at one time; None: the model has no such states."""
+        return None if self._trail is None else self._trail.sessions
 
     @property
     def free_slots(self) -> int:
@@ -78,9 +96,11 @@ class Engine:
         return 1 - len(self._slots) / self.model.slots
 
     def cached(self, key: Hashable, prefix: Sequence[int]) -> int:
-        """How many leading positions of `prefix` are computed."""
+        """How many leading positions of `prefix` are computed; with recurrent layers, as far as their state is at hand."""
         cache = self._sessions.get(key)
-        return 0 if cache is None else cache.match(prefix)
+        if cache is None:
+            return 0
+        return cache.match(prefix) if self._trail is None else self._trail.reach(cache.path(prefix))
 
     def release(self, key: Hashable) -> None:
         """Forget a session."""
@@ -93,7 +113,7 @@ class Engine:
         cache = self._sessions.pop(key, None)
         self.release(new)
         if cache is not None:
-            self._sessions[new] = cache
+            self._sessions[new], cache.partings = cache, ()
 
     def share(self, key: Hashable, source: Hashable, length: int) -> None:
         """Begin session `key` with what is computed of `source`, at most `length` positions, in the same slots."""
@@ -109,7 +129,8 @@ class Engine:
             raise BadRequest(f"negative budget {budget}")
         self._check_length(len(prefix))
         cache = self._touch(key)
-        have = cache.follow(prefix)
+        self._follow(cache, prefix)
+        have = self._reached(cache)
         count = min(budget, len(prefix) - have)
         if count:
             cache.keep_only(())
@@ -130,10 +151,11 @@ class Engine:
         missing = 0
         for tree, needed in work:
             cache = self._touch(tree.key)
-            if cache.follow(tree.prefix) < len(tree.prefix):
+            if self._follow(cache, tree.prefix) < len(tree.prefix):
                 cache.keep_only(())
             elif cache.borrowed:
                 self._answerable(cache)
+            self._reached(cache)
             caches.append(cache)
             missing += len(tree.prefix) - len(cache.tokens) + len(needed) - 1
         self._reserve(missing, keys, work, caches)
@@ -146,6 +168,21 @@ class Engine:
             picked.append([nodes[node].slot for node in tree.wanted])
         self._run(plan, drafts)
         return [self._hidden[slots] for slots in picked]
+
+    @staticmethod
+    def _follow(cache: SessionCache, prefix: Sequence[int]) -> int:
+        """`SessionCache.follow`. A session's first request tells where it parts from what it was given, and where its
+        prompt ends.
+        """
+        have = cache.follow(prefix)
+        cache.partings = cache.partings or (have, len(prefix) - BEFORE_END)
+        return have
+
+    def _reached(self, cache: SessionCache) -> int:
+        """Give back the end of a chain as far as no recurrent state leads there; returns the length that is left."""
+        if self._trail is not None and (length := self._trail.reach(cache.chain)) < len(cache.tokens):
+            cache.cut(length)
+        return len(cache.tokens)
 
     def _answerable(self, cache: SessionCache) -> None:
         """Forget what has no hidden state where somebody is about to ask for it: it is computed again."""
@@ -278,7 +315,7 @@ class Engine:
         slots = [cache.extend(int(token)) for token in tokens]
         chain = cache.chain
         for i, (token, slot) in enumerate(zip(tokens, slots)):
-            plan.add(int(token), slot, chain[: start + i + 1], [])
+            plan.add(int(token), slot, chain[: start + i + 1], [], cache)
 
     @staticmethod
     def _find(cache: SessionCache, tree: Tree, needed: Sequence[int]) -> dict[int, Node]:
@@ -302,7 +339,7 @@ class Engine:
                 child = cache.add(nodes[above], token)
             nodes[node], tails[node] = child, [*tails[above], child.slot]
             if fresh:
-                plan.add(token, child.slot, chain, tails[node])
+                plan.add(token, child.slot, chain, tails[node], cache)
         return nodes
 
     def _run(self, plan: _Plan, keys: Mapping[Hashable, Collection[Node]], wanted: bool = True) -> None:
@@ -329,6 +366,8 @@ class Engine:
                 path[len(chain) : len(chain) + len(tail)] = tail
             slots = np.array(plan.slots[part], np.int32)
             tokens = np.array(plan.tokens[part])
+            if self._trail is not None:
+                self._trail.advice = plan.advice(part)
             if not wanted and isinstance(self.model, TakesRows):
                 self.model.take(tokens, positions, slots, paths)
                 self._blank[slots] = True

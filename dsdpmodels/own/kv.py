@@ -43,6 +43,8 @@ class SessionCache:
         self._draft = NOWHERE  # the slot of the last draft: where the chain's page is full, the next one lies beside it
         self.borrowed = False
         """some positions have keys and values, but no hidden state: they were computed elsewhere, or nobody asked"""
+        self.partings: tuple[int, ...] = ()
+        """positions at which other texts are likely to part from this one; empty until its session asks for anything"""
 
     @property
     def chain(self) -> np.ndarray:
@@ -62,6 +64,14 @@ class SessionCache:
             while common < len(prefix) and (child := node.children.get(prefix[common])) is not None:
                 node, common = child, common + 1
         return common
+
+    def path(self, prefix: Sequence[int]) -> np.ndarray:
+        """int32 [match(prefix)]: the slots of the leading positions of `prefix` that are computed."""
+        length, node, below = self.match(prefix), self.root, []
+        for token in prefix[len(self.tokens) : length]:
+            node = node.children[token]
+            below.append(node.slot)
+        return np.concatenate([self.chain[:length], np.array(below, np.int32)])
 
     def holds(self, prefix: Sequence[int]) -> bool:
         """Whether the chain begins with all of `prefix`."""

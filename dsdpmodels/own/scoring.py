@@ -92,6 +92,8 @@ class TreeTarget:
         self.remembers = not isinstance(model, TakesRows)
         self._engine, self._head = Engine(model, vocab_size, max_rows), head
         self.counters = self._engine.counters
+        self.max_sessions = self._engine.max_sessions
+        """whose recurrent states it holds at one time; None: the model has no such states"""
 
     @property
     def capacity(self) -> int:

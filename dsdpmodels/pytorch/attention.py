@@ -2,13 +2,13 @@
 
 Neither drafts nor batch nor the history of the cache can then touch a row's bits: what it sums up is a function of its
 path alone, and so is how far that is padded. transformers calls :func:`attend` where a family's own code would run one
-of its attentions, with what that family asks for: scaling, a window, capped scores, sinks.
+of its attentions, with what that family asks for: scaling, a window, capped scores, sinks, a bias by distance.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Sequence
+from collections import Counter, defaultdict
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -22,7 +22,7 @@ BUCKET = 256  # what a row sees begins and ends at multiples of this
 UNSAID = -1  # a window that the caller does not name
 ALIGNED = 8  # fast kernels want sizes that are multiples of it
 
-Pool = tuple[torch.Tensor, torch.Tensor]
+Pool = tuple[torch.Tensor, ...]
 
 
 class Cache:
@@ -32,19 +32,26 @@ class Cache:
 
     def __init__(self, slots: int) -> None:
         self.spare = slots
-        self._pools: dict[torch.nn.Module, Pool] = {}
+        self._pools: dict[Hashable, Pool] = {}
 
     @property
     def position_bytes(self) -> int:
         """What one place takes in all layers that were met."""
         return sum(part[0].nbytes for pool in self._pools.values() for part in pool)
 
-    def pool(self, layer: torch.nn.Module, key: torch.Tensor, value: torch.Tensor) -> Pool:
+    def pool(self, layer: Hashable, key: torch.Tensor, value: torch.Tensor | None = None) -> Pool:
         """The layer's pool, for keys and values like these, [1, heads, rows, size]."""
         if layer not in self._pools:
-            keys, values = (new.new_zeros(self.spare + 1, new.shape[1], new.shape[3]) for new in (key, value))
-            self._pools[layer] = keys, values
+            parts = [key] if value is None else [key, value]
+            self._pools[layer] = tuple(new.new_zeros(self.spare + 1, new.shape[1], new.shape[3]) for new in parts)
         return self._pools[layer]
+
+
+@dataclass(frozen=True)
+class ByDistance:
+    """What is added to a row's scores, by how far back a position lies: [rows, heads, distances]. Beyond, nothing."""
+
+    table: torch.Tensor
 
 
 @dataclass(frozen=True)
@@ -55,6 +62,7 @@ class Group:
     seen: torch.Tensor  # bool [n, 1, 1, width]
     places: torch.Tensor  # all that they see, or those that differ from what the group before this one sees
     differ: torch.Tensor | None  # where these differ; None: `places` holds all
+    begin: int = 0  # the position of the first place
 
 
 class Plan:
@@ -70,12 +78,23 @@ class Plan:
         self._paths, self._lengths = paths, lengths
         self._lines = _lines(paths, lengths)
         self._groups: dict[int | None, list[Group]] = {}
+        self._calls = Counter[torch.nn.Module]()
 
     def to(self, device: torch.device) -> Plan:
         """The same plan; from now on its tensors are made there."""
         self._device = device
         self.slots = self._tensor(self._slots)
         return self
+
+    def pool(self, module: torch.nn.Module, key: torch.Tensor, value: torch.Tensor | None = None) -> Pool:
+        """`Cache.pool`, another one each time that a module asks: some attend twice, or serve several layers."""
+        self._calls[module] += 1
+        return self.cache.pool((module, self._calls[module]), key, value)
+
+    def paths(self) -> list[tuple[int, torch.Tensor]]:
+        """Each row that asks for something with the places on its path, parents first."""
+        rows = np.argsort(self._lengths, kind="stable").tolist()
+        return [(row, self._tensor(self._paths[row, : self._lengths[row]].astype(np.int64))) for row in rows]
 
     def groups(self, window: int | None) -> list[Group]:
         """All rows that ask for something, where each sees no more than the last `window` positions of its path."""
@@ -91,7 +110,8 @@ class Plan:
                 places = np.full(end - begin, self.cache.spare, np.int64)
                 known = self._paths[line, begin : min(end, int(self._lengths[line]))]
                 places[: len(known)] = known
-                self._groups[window].append(self._group(rows, self._seen(rows, begin, end, window), places, before))
+                seen = self._seen(rows, begin, end, window)
+                self._groups[window].append(self._group(rows, seen, places, before, begin))
                 before = places
         return self._groups[window]
 
@@ -100,13 +120,13 @@ class Plan:
         seen = at < lengths
         return seen if window is None else seen & (at >= lengths - window)
 
-    def _group(self, rows: Sequence[int], seen: np.ndarray, places: np.ndarray, before: np.ndarray) -> Group:
+    def _group(self, rows: Sequence[int], seen: np.ndarray, places: np.ndarray, before: np.ndarray, begin: int) -> Group:
         differ = None
         if len(before) == len(places):
             found = np.flatnonzero(before != places)
             if len(found) < len(places) // 2:  # branches of one tree
                 differ, places = self._tensor(found), places[found]
-        return Group(self._tensor(np.array(rows)), self._tensor(seen[:, None, None]), self._tensor(places), differ)
+        return Group(*map(self._tensor, (np.array(rows), seen[:, None, None], places)), differ, begin)
 
     def _tensor(self, values: np.ndarray) -> torch.Tensor:
         return torch.from_numpy(values).to(self._device)
@@ -147,16 +167,22 @@ def attend(
     softcap: float | None = None,
     s_aux: torch.Tensor | None = None,
     dsdp_plan: Plan | None = None,
+    dsdp_chosen: torch.Tensor | None = None,
+    position_bias: ByDistance | None = None,
+    sinks: torch.Tensor | None = None,
     **_: Any,
 ) -> tuple[torch.Tensor, None]:
     """Attention as transformers calls it: query [1, heads, rows, size] -> [1, rows, heads, size].
 
     `dsdp_plan` is a keyword argument of the model's call, which transformers hands down. Raises RuntimeError where a
-    family doesn't.
+    family doesn't. `dsdp_chosen`, bool [rows, longest], leaves a row only some positions of its path. `s_aux` has a
+    sink for each head; `sinks`, [1, heads, rows, 1], go with a `position_bias`.
     """
     if dsdp_plan is None:
         raise RuntimeError(f"{type(module).__name__} does not hand keyword arguments on to its attention")
-    pools = dsdp_plan.cache.pool(module, key, value)
+    if not isinstance(position_bias, ByDistance | None):
+        raise RuntimeError(f"{type(module).__name__} adds a bias to its scores that knows nothing of paths")
+    pools = dsdp_plan.pool(module, key, value)
     for pool, new in zip(pools, (key, value)):
         pool[dsdp_plan.slots] = new[0].transpose(0, 1)
     heads, rows, size = query.shape[1:]
@@ -174,6 +200,14 @@ def attend(
                 some[group.differ] = pool[group.places]
         keys, values = (some.transpose(0, 1) for some in held)  # [heads, width, size]
         asked, seen = queries[group.rows], group.seen
+        if dsdp_chosen is not None:
+            chosen = dsdp_chosen[group.rows, group.begin : group.begin + seen.shape[-1]]
+            seen = seen & F.pad(chosen, (0, seen.shape[-1] - chosen.shape[-1]))[:, None, None]
+        if position_bias is not None:
+            for row, one in zip(group.rows.tolist(), seen):
+                sink = None if sinks is None else sinks[0, :, row]
+                out[row] = _biased(queries[row], keys, values, one, scaling, position_bias.table[row], sink)
+            continue
         if softcap is not None:
             # One by one: products of several rows at a time would add up in another order.
             capped = [_capped(row, keys, values, one, scaling, softcap, s_aux) for row, one in zip(asked, seen)]
@@ -233,6 +267,28 @@ def _capped(
         raise RuntimeError("no family has both sinks and capped scores")
     scores = torch.tanh((queries @ keys.transpose(1, 2)).float() * (scaling / softcap)) * softcap
     return scores.masked_fill(~seen, -torch.inf).softmax(-1).to(values.dtype) @ values
+
+
+def _biased(
+    queries: torch.Tensor,
+    keys: torch.Tensor,
+    values: torch.Tensor,
+    seen: torch.Tensor,
+    scaling: float,
+    bias: torch.Tensor,
+    sinks: torch.Tensor | None,
+) -> torch.Tensor:
+    """One row, [heads, share, size], with a `bias` [heads * share, distances] and `sinks` [heads * share, 1] of its own
+    (Inkling).
+    """
+    scores = (queries @ keys.transpose(1, 2)).float() * scaling
+    end = int(seen.nonzero()[-1, -1]) + 1  # the last that it sees is itself
+    near = min(end, bias.shape[-1])
+    scores[..., end - near : end] += bias[:, :near].flip(-1).unflatten(0, scores.shape[:2])
+    scores = scores.masked_fill(~seen, -torch.inf)
+    if sinks is not None:
+        scores = torch.cat([scores, sinks.float().unflatten(0, scores.shape[:2])], -1)
+    return scores.softmax(-1)[..., : keys.shape[1]].to(values.dtype) @ values
 
 
 AttentionInterface.register(NAME, attend)

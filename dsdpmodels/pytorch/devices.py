@@ -11,6 +11,14 @@ from dsdpmodels.files.models_store import ModelError
 
 def device_for(compute: Compute) -> torch.device:
     """The device asked for, or the best there is; on the CPU, sets the number of threads. Raises ModelError."""
+    device = find_device(compute)
+    if device.type == "cpu":
+        torch.set_num_threads(compute.threads or usual_threads())
+    return device
+
+
+def find_device(compute: Compute) -> torch.device:
+    """The same, and nothing is set."""
     there = {"cuda": torch.cuda.is_available(), "mps": torch.backends.mps.is_available(), "cpu": True}
     wanted = next(name for name, found in there.items() if found) if compute.device == "auto" else compute.device
     device = torch.device(wanted)
@@ -19,8 +27,6 @@ def device_for(compute: Compute) -> torch.device:
         raise ModelError(f"device {wanted}: PyTorch {torch.__version__} finds only {found} here")
     if device.type == "cuda" and device.index is not None and device.index >= torch.cuda.device_count():
         raise ModelError(f"device {wanted}: there are {torch.cuda.device_count()} here, counted from 0")
-    if device.type == "cpu":
-        torch.set_num_threads(compute.threads or usual_threads())
     return device
 
 

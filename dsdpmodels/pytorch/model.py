@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import numpy as np
 import torch
 
 from dsdpmodels.base import UnsupportedModel
+from dsdpmodels.own._trail import Compute, Route, Trail, session_bytes
 
+from ._lookback import lead
+from ._recurrent import Recurrence
+from ._vectors import WholeVectors
 from .attention import NAME, Cache, Plan
+from .families import recurs, shallow
 
 FIRST = 256  # places, until somebody knows what one costs
 
@@ -33,6 +39,13 @@ class StandIn(torch.nn.Module):  # type: ignore[misc]  # torch's types are not r
 
     hidden: torch.Tensor
 
+    def __init__(self, decoder: Any = None) -> None:
+        """It has the `decoder`'s plain numbers, such as a factor for the logits."""
+        super().__init__()
+        for name, value in () if decoder is None else vars(decoder).items():
+            if isinstance(value, float):
+                setattr(self, name, value)
+
     def forward(self, *_: Any, **__: Any) -> Known:
         """Whatever a decoder is asked."""
         return Known(self.hidden)
@@ -53,35 +66,70 @@ class PathModel:
         self.dtype: torch.dtype = whole.dtype
         self.max_context, self.vocab_size = max_context, vocab_size
         self.floor = 1  # the least rows of a forward; smaller ones are filled up
-        self._decoder, self._head, self._known = whole.get_decoder(), whole, StandIn()
+        self._decoder, self._head = whole.get_decoder(), whole
+        self._known = StandIn(self._decoder)
         place = next((name for name, module in whole.named_modules() if module is self._decoder), "")
         if not place:
             raise UnsupportedModel(f"{type(whole).__name__} has no decoder apart from its head")
+        if whole.config.get_text_config() is not whole.config:
+            place = place.partition(".")[0]  # with the module that would put pictures into the text
         whole.set_submodule(place, self._known)
+        self._recurrence, self._recurs = Recurrence(), recurs(type(whole), whole.config)
+        self._recurrence.adapt(self._decoder)
+        lead(self._decoder, self._recurrence)
+        self._hidden_bytes = 0
         self.reserve(FIRST)
 
-    def reserve(self, slots: int) -> None:
-        """A new cache of so many places; the old one's contents are gone."""
+    def reserve(self, slots: int, sessions: int = 1) -> None:
+        """A new cache of so many places, and for the recurrent states of so many sessions; the old one is gone."""
         self.slots, self._cache = slots, Cache(slots)
+        self.trail = Trail(sessions) if self._recurs else None
+
+    @property
+    def attention_bytes(self) -> int:
+        """Memory for the keys and values of one position; known after the first forward, like the next two."""
+        return self._cache.position_bytes
 
     @property
     def position_bytes(self) -> int:
-        """Memory for one position of a path; known after the first forward."""
-        return self._cache.position_bytes
+        """Memory for one position of a path, with the row that an engine or a stage keeps of it."""
+        return self.attention_bytes + self._hidden_bytes
 
-    @torch.inference_mode()
+    @property
+    def session_bytes(self) -> int:
+        """Memory for the recurrent states of one session, at most."""
+        return session_bytes(*self._recurrence.sizes)
+
     def forward(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """Compute rows (see `ComputesRows`)."""
+        return self._along(self._forward, tokens, positions, slots, paths)
+
+    @torch.inference_mode()
+    def _along(self, compute: Compute, *rows: np.ndarray) -> np.ndarray:
+        return compute(Route(), *rows) if self.trail is None else self.trail.forward(compute, *rows)
+
+    def _forward(
+        self, route: Route, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray
+    ) -> np.ndarray:
         count = len(tokens)
         missing = max(0, self.floor - count)
         plan = Plan(self._cache, slots, paths, positions + 1, count + missing).to(self.device)
-        hidden = self._decoder(
-            input_ids=self._row(tokens, missing),
-            position_ids=self._row(positions, missing),
-            use_cache=False,
-            dsdp_plan=plan,
-        ).last_hidden_state
+        with self._recurrence.along(route), self._evenly():
+            hidden = self._decoder(
+                input_ids=self._row(tokens, missing),
+                position_ids=self._row(positions, missing),
+                use_cache=False,
+                dsdp_plan=plan,
+            ).last_hidden_state
+        self._hidden_bytes = 4 * hidden.shape[-1]
         return self._numpy(hidden[0, :count])
+
+    def shallow(self, share: float) -> AbstractContextManager[None]:
+        """See :func:`~dsdpmodels.pytorch.families.shallow`."""
+        return shallow(self._decoder, share)
+
+    def _evenly(self) -> Any:
+        return WholeVectors() if self.device.type == "cpu" else nullcontext()
 
     @torch.inference_mode()
     def logits(self, hidden: np.ndarray) -> np.ndarray:

@@ -2,6 +2,9 @@
 
 A family's own decoder runs on every machine. In the place of layers that lie elsewhere it has modules that hand on what
 they get, so a part can be tried like any model: it is a shallower one. Rows enter and leave between two layers.
+
+The row of a model with recurrent layers ends in two more numbers: the head's `Advice`. So each stage has its marks
+where the head has them, also one that is told again what a lost one knew.
 """
 
 from __future__ import annotations
@@ -19,6 +22,8 @@ import numpy as np
 import torch
 
 from dsdpmodels.base import BadRequest, NumericProfile, UnsupportedModel
+from dsdpmodels.memory import MOST_CONTEXTS
+from dsdpmodels.own._trail import Advice, Route
 from dsdpmodels.own.scoring import TreeTarget
 from dsdpmodels.own.stage import paths_of
 from dsdpmodels.parts import Held
@@ -30,6 +35,8 @@ from .model import PathModel
 
 MANY = 64
 """Made-up embeddings."""
+POSITIONS = 4096
+"""Of the cache, for each session whose recurrent states a part holds. The slots are all that a group agrees on."""
 
 
 class Elsewhere(torch.nn.Module):  # type: ignore[misc]  # torch's types are not read
@@ -37,6 +44,8 @@ class Elsewhere(torch.nn.Module):  # type: ignore[misc]  # torch's types are not
 
     given: torch.Tensor | None = None
     """what goes on from here, whatever comes: rows of another machine"""
+    block_type = None
+    """which Nemotron-H asks of each layer"""
 
     def forward(self, hidden_states: torch.Tensor, *_: Any, **__: Any) -> torch.Tensor:
         return hidden_states if self.given is None else self.given
@@ -107,10 +116,16 @@ class PartModel(PathModel):
         self._name, self._layers = layers_in(self._decoder)
         self._own = {number: self._layers[number] for number in part}
         self._after = torch.nn.ModuleList([Elsewhere()])
-        self.width: int = self._decoder.config.get_text_config().hidden_size
+        self._plain: int = self._decoder.config.get_text_config().hidden_size
+        self.width = self._plain + (0 if self.trail is None else len(Advice._fields))
+        """numbers of a row between machines"""
         self._left = torch.empty(0)
         self._hook: Any = None
         self.take(part)
+
+    def reserve(self, slots: int, sessions: int | None = None) -> None:
+        """See `PathModel`; without `sessions`, as many as go with these slots on every machine."""
+        super().reserve(slots, sessions or min(-(-slots // POSITIONS), MOST_CONTEXTS))
 
     def take(self, part: range) -> None:
         """Compute these of its layers from now on."""
@@ -126,27 +141,39 @@ class PartModel(PathModel):
 
     def begin(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """See `ComputesEnds`."""
+        advice = self.trail and self.trail.advice
         self.forward(tokens, positions, slots, paths)
-        return self._numpy(self._left[0, : len(tokens)])
+        left = self._numpy(self._left[0, : len(tokens)])
+        if self.trail is None:
+            return left
+        return np.column_stack([left, *(advice or np.zeros((2, len(left))))]).astype(np.float32)
 
-    @torch.inference_mode()
     def through(self, given: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """Rows behind these layers from those before them, float32 [rows, width] both."""
+        rows, told = np.split(given, [self._plain], axis=1)
+        if self.trail is not None:
+            committed = np.nan_to_num(told[:, 0]).clip(0, self.slots).astype(np.int64)
+            self.trail.advice = Advice(committed, told[:, 1] == 1)
+        return np.column_stack([self._along(self._through, rows, positions, slots, paths), told])
+
+    def _through(self, route: Route, given: np.ndarray, *places: np.ndarray) -> np.ndarray:
         before = self._layers[self.part.start - 1]
         before.given = self._rows(given)
         try:
-            return self.begin(np.zeros(len(given), np.int64), positions, slots, paths)
+            self._forward(route, np.zeros(len(given), np.int64), *places)
         finally:
             before.given = None
+        return self._numpy(self._left[0, : len(given)])
 
     @torch.inference_mode()
     def end(self, given: np.ndarray) -> np.ndarray:
         """See `ComputesEnds`."""
-        rows = self._rows(given)
+        rows = self._rows(given[:, : self._plain])
         self._after[0].given = rows
         setattr(self._decoder, self._name, self._after)
         try:
-            hidden = self._decoder(inputs_embeds=rows, use_cache=False).last_hidden_state
+            with self._evenly():
+                hidden = self._decoder(inputs_embeds=rows, use_cache=False).last_hidden_state
         finally:
             setattr(self._decoder, self._name, self._layers)
         return self._numpy(hidden[0, : len(given)])
@@ -168,7 +195,7 @@ class PartModel(PathModel):
                 self.forward(np.array([token]), place, place, place[None])
                 told.append(heard.pop())
         same = len(told[0]) == len(told[1]) and all(one.equal(other) for one, other in zip(*told))
-        if not same or self._left.ndim != 3:
+        if not same or self._left.shape[2:] != (self._plain,):
             raise UnsupportedModel(
                 f"{type(self._decoder).__name__} cannot be cut: its layers need more than what the one before hands on"
             )
@@ -205,6 +232,14 @@ def digests_of(whole: Any, part: range) -> tuple[tuple[bytes, ...], bytes]:
     return tuple([tensors_digest(tensors_of(layers[number])) for number in part]), tensors_digest(others)
 
 
+class _Split(SplitModel):
+    """With the head's own trail, which those of the stages go along with."""
+
+    def __init__(self, ends: PartModel, parts: int, ask: Ask) -> None:
+        super().__init__(ends, parts, ask)
+        self.trail = ends.trail
+
+
 class TorchHead:
     """See `ComputesHead`."""
 
@@ -224,7 +259,7 @@ class TorchHead:
         weights = hashlib.sha256(b"".join([bytes.fromhex(self._profile.weights), *self.held.digests, *digests]))
         kernels = f"{self._profile.kernels}, layers on {parts + 1} machines, group {secrets.token_hex(8)}"
         profile = replace(self._profile, weights=weights.hexdigest(), kernels=kernels, identical=False)
-        split = SplitModel(model, parts, ask)
+        split = _Split(model, parts, ask)
         return TreeTarget(self.held.name, split, model, model.vocab_size, profile, self._rows)
 
 

@@ -1,0 +1,92 @@
+"""Modules of single families that look back by other means than attention and the recurrent functions.
+
+Their own code goes on computing. Each is shown a row's path where it expects the rows before it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from ._recurrent import Recurrence
+from .attention import ByDistance, Plan
+
+Tensor = torch.Tensor
+
+
+def lead(decoder: Any, recurrence: Recurrence) -> None:
+    """Have such modules of a decoder follow paths."""
+    for module in decoder.modules():
+        if (adapt := MODULES.get(type(module).__name__)) is not None:
+            adapt(module, recurrence, decoder)
+
+
+def _relative_logits(module: Any, *_: Any) -> None:
+    """Inkling adds to each score what a table says of the two positions' distance."""
+    theirs = module.forward
+
+    def forward(states: Tensor, queries: Tensor, _: Tensor) -> ByDistance:
+        back = -torch.arange(module.rel_extent, device=states.device)
+        return ByDistance(theirs(states, torch.zeros_like(queries), back)[0].transpose(0, 1))
+
+    module.forward = forward
+
+
+def _dynamic_convolution(module: Any, recurrence: Recurrence, _: Any) -> None:
+    """Inkling 2: a short convolution whose weights each row chooses."""
+    theirs, size = module.forward, module.conv_kernel_size
+    module.forward = lambda rows, chooses, **_: recurrence.windows(theirs, size, 0, rows, chooses)
+
+
+def _ngram_layer(module: Any, recurrence: Recurrence, _: Any) -> None:
+    """Qwen3.8-Flash-Next: an embedding of the last few tokens, and a convolution with gaps over that."""
+    table, size = module.ple_embedding, module.short_conv_state_len + 1
+    embed, convolve = table.forward, module._short_conv
+    table.forward = lambda ids, _: recurrence.windows(
+        lambda last: embed(last, None), table.ngram_size, table.eos_token_id, ids
+    )
+    module._short_conv = lambda rows, _: recurrence.windows(lambda last: convolve(last, None), size, 0, rows)
+
+
+class _IndexKeys:
+    """The cache that an indexer asks, for the row at the end of a path."""
+
+    def __init__(self, pool: Tensor, path: Tensor) -> None:
+        self._pool, self._path = pool, path
+
+    def update_indexer(self, key: Tensor, _: int) -> Tensor:
+        self._pool[self._path[-1]] = key[0, 0]
+        return self._pool[self._path][None]
+
+
+def _indexed_attention(module: Any, _: Recurrence, decoder: Any) -> None:
+    """Qwen3.8-Flash-Next: an indexer with keys of its own chooses the positions that a row attends to."""
+    theirs, choose, size = module.forward, module.indexer.forward, module.indexer.index_head_dim
+
+    def forward(rows: Tensor, rope: Any, *, dsdp_plan: Plan, **more: Any) -> Any:
+        (pool,) = dsdp_plan.pool(module.indexer, rows.new_empty(1, 1, 0, size))
+        paths = dsdp_plan.paths()
+        longest = max(len(path) for _, path in paths)
+        cos, sin = decoder.rotary_emb(rows, torch.arange(longest, device=rows.device)[None, None])
+        chosen = rows.new_ones(rows.shape[1], longest, dtype=torch.bool)
+        for row, path in paths:
+            seen = chosen[row, : len(path)]
+            turns, keys = (cos[:, : len(path)], sin[:, : len(path)]), _IndexKeys(pool[:, 0], path)
+            seen[:] = choose(rows[:, row : row + 1].clone(), turns, seen[None, None, None], keys)[0, 0, 0]
+        more["attention_mask"] = chosen
+        return theirs(rows, rope, dsdp_plan=dsdp_plan, dsdp_chosen=chosen, **more)
+
+    module.forward = forward
+    module.indexer.forward = lambda _rows, _rope, chosen, _cache: chosen
+
+
+MODULES: dict[str, Callable[[Any, Recurrence, Any], None]] = {
+    "InklingRelativeLogits": _relative_logits,
+    "Inkling2RelativeLogits": _relative_logits,
+    "Inkling2DynamicShortConvolution": _dynamic_convolution,
+    "Qwen4ExpTextPLELayer": _ngram_layer,
+    "Qwen4ExpTextAttention": _indexed_attention,
+}
+"""By the names of their classes."""

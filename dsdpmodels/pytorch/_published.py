@@ -1,0 +1,77 @@
+"""Folders as their makers publish them: with parts for pictures and sound, and with weights of four or eight bits."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from transformers import FineGrainedFP8Config
+from transformers.quantizers import AutoHfQuantizer
+from transformers.quantizers.auto import register_quantization_config, register_quantizer
+from transformers.quantizers.quantizer_finegrained_fp8 import FineGrainedFP8HfQuantizer
+
+from dsdpmodels.base import UnsupportedModel
+
+FP8 = "dsdp_fp8"
+WIDENED = {"mxfp4": "mxfp4", "fp8": FP8, "mxfp8": FP8}
+"""By `quant_method`: who turns such weights into those of the model's own precision while they are read."""
+
+
+def text_part(kind: Any, config: Any) -> tuple[Any, Any]:
+    """A family's class and configuration without its parts for pictures and sound, whose weights are then not read."""
+    text = config.get_text_config()
+    if text is config:
+        return kind, config
+    if kind.config_class is type(text):
+        text.quantization_config = quantisation(config)
+        if text.quantization_config is None:
+            del text.quantization_config
+        return kind, text
+
+    def begin(self: Any, *given: Any, **named: Any) -> None:
+        kind.__init__(self, *given, **named)
+        decoder, around = self.get_decoder(), self.base_model
+        others = [name for name, part in around.named_children() if decoder not in part.modules()]
+        for name in others if around not in (self, decoder) else ():
+            setattr(around, name, None)
+            unread = rf"^{self.base_model_prefix}\.{re.escape(name)}\."
+            self._keys_to_ignore_on_load_unexpected = {*(self._keys_to_ignore_on_load_unexpected or ()), unread}
+
+    return type(kind.__name__, (kind,), {"__init__": begin, "__module__": kind.__module__}), config
+
+
+def quantisation(config: Any) -> Any:
+    """What a configuration says of how its weights are stored; None: as they are computed."""
+    places = (config, config.get_text_config())
+    return next(filter(None, (getattr(place, "quantization_config", None) for place in places)), None)
+
+
+def widen(config: Any) -> None:
+    """Have quantised weights widened as they are read, since kernels for them exist for few devices, and none promises
+    bits. Other methods are left to transformers. Raises UnsupportedModel where that one cannot read them here.
+    """
+    told = quantisation(config)
+    if told is None:
+        return
+    method = told.get("quant_method") if isinstance(told, Mapping) else None
+    try:
+        if method in WIDENED:
+            told = config.quantization_config = {**told, "quant_method": WIDENED[method], "dequantize": True}
+        AutoHfQuantizer.from_config(told).validate_environment(device_map=None, weights_only=True)
+    except Exception as error:  # a package that is missing, a device, a method that it does not know
+        how = f"with {method}" if method else "without a quant_method, as those of MLX are"
+        raise UnsupportedModel(f"its weights are quantised {how}, which transformers cannot read here") from error
+
+
+@register_quantization_config(FP8)
+class _Fp8(FineGrainedFP8Config):  # type: ignore[misc]  # transformers' types are not read
+    pass
+
+
+@register_quantizer(FP8)
+class _Fp8Reader(FineGrainedFP8HfQuantizer):  # type: ignore[misc]
+    """transformers' own asks for the package accelerate, which widening does not use."""
+
+    def validate_environment(self, *_: Any, **__: Any) -> None:
+        pass

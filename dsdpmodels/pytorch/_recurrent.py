@@ -1,0 +1,155 @@
+"""Recurrent layers along the paths of a draft tree: Gated DeltaNet, Mamba-2 and short convolutions.
+
+transformers has one function for each, of the same name in all families. Here each becomes a step for every position:
+the forms that take 64 positions at once add up in another order, so their bits depend on where a forward begins.
+
+Only the modules of one model are changed. Whoever else uses transformers in this process notices nothing.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from types import FunctionType, MethodType
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from transformers.activations import ACT2FN
+
+from dsdpmodels.own._trail import Route
+
+Tensor = torch.Tensor
+FUNCTIONS = {"causal_conv1d_fn": "convolution", "torch_chunk_gated_delta_rule": "delta", "mamba2_chunk_scan": "mamba2"}
+"""By their names in transformers: the methods of `Recurrence` that take their places."""
+
+
+class Recurrence:
+    """The recurrent functions of one model, with the arguments of transformers' own."""
+
+    def __init__(self) -> None:
+        self._route, self._calls = Route(), 0
+        self._sizes: dict[int, tuple[int, int]] = {}  # by call: bytes of a state, and of what a step takes in
+
+    @property
+    def sizes(self) -> tuple[int, int]:
+        """Bytes of a mark and of a row of the tape; known after the first forward."""
+        return sum(state for state, _ in self._sizes.values()), sum(taken for _, taken in self._sizes.values())
+
+    def adapt(self, whole: Any) -> None:
+        """Have a model's layers call these functions."""
+
+        def call(name: str, *given: Any, **named: Any) -> Any:
+            with torch._C.DisableTorchFunction():  # a step has one row, and is quicker without `WholeVectors`
+                return getattr(self, FUNCTIONS[name])(*given, **named)
+
+        _rebind(whole, lambda name, _: partial(call, name))
+
+    @contextmanager
+    def along(self, route: Route) -> Iterator[None]:
+        """For one forward."""
+        self._route, self._calls = route, 0
+        try:
+            yield
+        finally:
+            self._route = Route()  # its marks may be given up before the next one
+
+    def _scan(self, step: Callable[..., tuple[Tensor, Tensor]], empty: Tensor, *inputs: Tensor) -> Tensor:
+        """Outputs, [1, rows, ...], of `state, output = step(state, *inputs of the row)`; inputs are [1, rows, ...].
+
+        Rows that only fill the forward up get zeros.
+        """
+        call, self._calls = self._calls, self._calls + 1
+
+        def take(row: int) -> list[Tensor]:
+            return [each[0, row].clone(memory_format=torch.contiguous_format) for each in inputs]
+
+        found = dict(self._route.scan(call, lambda state, taken: step(state, *taken), empty, take))
+        nothing = torch.zeros_like(next(iter(found.values())))
+        self._sizes[call] = empty.nbytes, sum(each[0, 0].nbytes for each in inputs)
+        return torch.stack([found.get(row, nothing) for row in range(inputs[0].shape[1])])[None]
+
+    def windows(self, function: Callable[..., Tensor], size: int, fill: int, rows: Tensor, *beside: Tensor) -> Tensor:
+        """Any `function(rows, *beside)` of [1, rows, ...] each, whose output for a row depends on the last `size` of
+        `rows` and on that row of `beside`. Before the first position `rows` are all `fill`.
+        """
+
+        def step(before: Tensor, row: Tensor, *others: Tensor) -> tuple[Tensor, Tensor]:
+            window = torch.cat([before, row[None]])
+            found = function(window[None], *(other.expand(1, size, *other.shape) for other in others))
+            return window[1:].clone(), found[0, -1]
+
+        return self._scan(step, rows.new_full((size - 1, *rows.shape[2:]), fill), rows, *beside)
+
+    def convolution(
+        self, rows: Tensor, weight: Tensor, bias: Tensor | None = None, activation: str | None = None, **_: Any
+    ) -> Tensor:
+        """[1, channels, rows] both; `weight` is [channels, taps]. The state is the last few inputs."""
+        taps, act = weight.T.float().contiguous(), ACT2FN[activation or "linear"]
+
+        def last(window: Tensor) -> Tensor:
+            found = (window * taps).sum(1, keepdim=True)
+            return act(found if bias is None else found + bias)
+
+        return self.windows(last, len(taps), 0, rows.mT).to(rows.dtype).mT
+
+    def delta(
+        self, query: Tensor, key: Tensor, value: Tensor, g: Tensor, beta: Tensor, **more: Any
+    ) -> tuple[Tensor, None]:
+        """The gated delta rule (Yang, Kautz and Hatamizadeh, 2024): [1, rows, heads, size], gates [1, rows, heads].
+        The state is float32 [heads, key size, value size].
+        """
+        heads, size = value.shape[2], key.shape[3]
+
+        def step(state: Tensor, *row: Tensor) -> tuple[Tensor, Tensor]:
+            q, k, v, decay, rate = (each.float() for each in row)
+            if more.get("use_qk_l2norm_in_kernel"):
+                q, k = (each * torch.rsqrt(each.square().sum(-1, keepdim=True) + 1e-6) for each in (q, k))
+            q, k = (each.repeat_interleave(heads // len(each), 0)[:, None] for each in (q * size**-0.5, k))
+            state = state * decay.exp()[:, None, None]
+            state.addcmul_(k.mT, (v[:, None] - k @ state) * rate[:, None, None])
+            return state, (q @ state)[:, 0]
+
+        empty = value.new_zeros(heads, size, value.shape[3], dtype=torch.float32)
+        return self._scan(step, empty, query, key, value, g, beta).to(query.dtype), None
+
+    def mamba2(self, rows: Tensor, dt: Tensor, a: Tensor, b: Tensor, c: Tensor, **more: Any) -> Tensor:
+        """The state space of Mamba-2 (Dao and Gu, 2024): [1, rows, heads, size] -> the same in float32. `b` and `c` are
+        [1, rows, groups, state size]; the state is float32 [heads, size, state size].
+        """
+        heads, bias, skip = rows.shape[2], more.get("dt_bias"), more.get("D")
+
+        def step(state: Tensor, *row: Tensor) -> tuple[Tensor, Tensor]:
+            x, time, into, out = (each.float() for each in row)
+            time = time if bias is None else time + bias
+            time = (F.softplus(time) if more.get("dt_softplus") else time).clamp(*more.get("dt_limit", (0.0, None)))
+            into, out = (each.repeat_interleave(heads // len(each), 0) for each in (into, out))
+            state = state * (time * a).exp()[:, None, None]
+            state.addcmul_((x * time[:, None])[..., None], into[:, None])
+            found = (state @ out[..., None])[..., 0]
+            return state, found if skip is None else found + skip[:, None] * x
+
+        empty = rows.new_zeros(*rows.shape[2:], b.shape[3], dtype=torch.float32)
+        return self._scan(step, empty, rows, dt, b, c)
+
+
+def without_kernels(whole: Any) -> None:
+    """Have a model call the forms of these functions that transformers wrote in PyTorch. It would take those of other
+    packages where they are installed, which run on GPUs alone, and else remark on their absence.
+    """
+    _rebind(whole, lambda _, theirs: inspect.unwrap(theirs))
+
+
+def _rebind(whole: Any, instead: Callable[[str, Any], Any]) -> None:
+    """Give each module that calls one of `FUNCTIONS` a forward of its own: the same code, to which such a name means
+    `instead(name, function)`.
+    """
+    for module in whole.modules():
+        theirs = inspect.unwrap(type(module).forward)
+        names: Mapping[str, Any] = theirs.__globals__
+        if changed := {name: instead(name, names[name]) for name in FUNCTIONS if name in theirs.__code__.co_names}:
+            ours = FunctionType(theirs.__code__, {**names, **changed}, None, theirs.__defaults__, theirs.__closure__)
+            ours.__kwdefaults__ = theirs.__kwdefaults__
+            module.forward = MethodType(ours, module)

@@ -1,0 +1,144 @@
+"""What config.json alone says of a model: whether it will be served, and the memory that it takes.
+
+Nothing is looked up by family. The model is built *hollow*, at its real sizes but with weights that take no memory and
+little time, and goes through the same check as at load.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import lru_cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch.overrides import TorchFunctionMode
+
+from dsdpmodels.base import UnsupportedModel
+from dsdpmodels.compute import Compute
+
+from ._published import quantisation, text_part
+from .check import Reference, followed
+from .devices import find_device, precision
+from .families import GGUF, config_of, kind_of, set_experts, shallow
+from .model import PathModel
+from .quiet import quietly
+
+ANY = Compute()
+COLUMNS = 32  # of a hollow matrix that a product reads
+DISTINCT = 1 << 18  # rows of a hollow matrix that differ at most
+WORDS = 256  # ids of the text that is tried
+
+
+@dataclass(frozen=True)
+class _Sizes:
+    """Of a model whose weights are float32."""
+
+    stored: torch.dtype
+    """what they really are"""
+    weights: int
+    """their number"""
+    attention: int
+    """bytes of a position's keys and values"""
+    position: int
+    session: int
+
+
+def refusal(config: Mapping[str, Any]) -> str:
+    """Empty if a model with this config.json will be served, given whole files; else why not, and what to type.
+
+    Takes a few seconds for a large model, once.
+    """
+    found = _tried(json.dumps(config, sort_keys=True))
+    return found if isinstance(found, str) else ""
+
+
+def state_bytes(config: Mapping[str, Any], compute: Compute = ANY) -> tuple[int, int]:
+    """Bytes that the model with this config.json takes for each position of its KV cache, and at most for each session:
+    recurrent states with their marks and tape, 0 without such layers.
+
+    Raises UnsupportedModel where there is a :func:`refusal`, and ModelError for a device that is not there.
+    """
+    sizes, each = _sizes(config, compute)
+    return sizes.position - sizes.attention + sizes.attention * each // 4, sizes.session
+
+
+def weight_bytes(config: Mapping[str, Any], compute: Compute = ANY) -> int:
+    """Bytes of its weights once they are loaded: those for text alone, and quantised ones widened. Raises as
+    :func:`state_bytes`.
+    """
+    sizes, each = _sizes(config, compute)
+    return sizes.weights * each
+
+
+def _sizes(config: Mapping[str, Any], compute: Compute) -> tuple[_Sizes, int]:
+    """With the bytes of a number on that device."""
+    found = _tried(json.dumps(config, sort_keys=True))
+    if isinstance(found, str):
+        raise UnsupportedModel(found)
+    return found, precision(found.stored, find_device(compute)).itemsize
+
+
+@lru_cache(maxsize=64)
+def _tried(text: str) -> _Sizes | str:
+    try:
+        with TemporaryDirectory() as folder:  # transformers reads a file otherwise than a mapping
+            Path(folder, "config.json").write_text(text, "utf-8")
+            config = config_of(json.loads(text), Path(folder))
+        stored = config.dtype or config.get_text_config().dtype
+        stored = stored or (torch.float32 if quantisation(config) is None else torch.bfloat16)
+        kind, config = text_part(kind_of(config), config)
+        with followed(kind), quietly():
+            whole = _hollow(kind, config)
+            weights = sum(weight.numel() for weight in whole.parameters())
+            words = min(WORDS, whole.get_output_embeddings().weight.shape[0])
+            set_experts(whole)
+            with _FewColumns(), shallow(whole.get_decoder()):
+                reference, model = Reference(whole, words), PathModel(whole, WORDS, words)
+                reference.compare(model)
+            with _FewColumns():  # all layers say what they keep
+                model.reserve(1)
+                first = np.zeros(1, np.int32)
+                model.forward(first, first, first, first[None])
+    except UnsupportedModel as error:
+        return f"{error}{GGUF}"
+    return _Sizes(stored, weights, model.attention_bytes, model.position_bytes, model.session_bytes)
+
+
+def _hollow(kind: Any, config: Any) -> Any:
+    """A model in float32 whose matrices are overlapping views of some random numbers."""
+    with torch.device("meta"):
+        whole = kind._from_config(config, dtype=torch.float32)
+    numbers = torch.randn(4 * DISTINCT, generator=torch.Generator().manual_seed(1)) * COLUMNS**-0.5
+    for number, module in enumerate(whole.modules()):
+        for name, weight in list(module.named_parameters(recurse=False)):
+            strides = weight.stride() if weight.numel() <= DISTINCT else [size <= DISTINCT for size in weight.shape]
+            view = numbers.as_strided(weight.shape, [*map(int, strides)], number % DISTINCT)
+            scales = weight.ndim == 1 and "bias" not in name
+            hollow = torch.nn.Parameter(1 + view if scales else view, requires_grad=False)
+            hollow._is_hf_initialized = True
+            setattr(module, name, hollow)
+        for name, table in list(module.named_buffers(recurse=False)):
+            setattr(module, name, torch.zeros_like(table, device="cpu"))
+    with torch.random.fork_rng(devices=[]):
+        whole.initialize_weights()  # tables such as the rope's
+    whole.tie_weights()
+    return whole.eval()
+
+
+class _FewColumns(TorchFunctionMode):  # type: ignore[misc]  # torch's types are not read
+    """Products and lookups in hollow matrices, which PyTorch would first write out in full."""
+
+    def __torch_function__(self, function: Any, _: Any, given: Any = (), named: Any = None) -> Any:
+        if function is F.embedding:
+            return given[1][given[0]]
+        if function is F.linear:
+            given = (given[0][..., :COLUMNS], given[1][:, :COLUMNS], *given[2:])
+        elif function is torch.bmm and given[1].nbytes > given[1].untyped_storage().nbytes():
+            given = (given[0][..., :COLUMNS], given[1][:, :COLUMNS])
+        return function(*given, **named or {})
