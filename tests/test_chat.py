@@ -71,6 +71,14 @@ def test_a_system_prompt_a_stop_string_and_no_figures(address: str) -> None:
     assert len(report["token_ids"]) == len(report["origins"]) == report["tokens"] <= LENGTH
 
 
+def test_the_second_question_under_a_system_prompt_says_what_was_not_read_again(address: str) -> None:
+    system = " ".join(map(str, range(100, 200)))
+    words = ["-n", "1", "--peer", address, "--system", system, "--json"]
+    first, second = (json.loads(dsdp("run", asked, *words).stdout)["cached_tokens"] for asked in ("Hi", "Bye"))
+    prompt = Vocabulary(TARGET).encode_chat([{"role": "system", "content": system}])
+    assert first == 0 and 0.9 * len(prompt) < second <= len(prompt) + 1
+
+
 def test_many_prompts_and_one_from_a_pipe(address: str, tmp_path: Path) -> None:
     file = tmp_path / "questions.csv"
     file.write_text("id;question\r\n1;Hi\r\n2;Naïve?\r\n", "utf-16", newline="")

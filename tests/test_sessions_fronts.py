@@ -13,6 +13,7 @@ from test_sessions_following import prompt
 from test_sessions_state import FORM, StateTown
 
 from dsdplab.simulator.world import ALL_FEATURES
+from dsdpmodels.tm1 import Tm1Target
 from dsdproto.effects import Compute, Computed, LinkUp, Reach, Received, Send
 from dsdproto.policy import shared_prefixes
 from dsdproto.policy.shared_prefixes import KEPT, SharedPrefixes
@@ -26,7 +27,7 @@ from dsdproto.session import chain_of
 from dsdproto.state import taker
 from dsdproto.state.names import block_names
 from dsdproto.state.taker import ABSENT
-from dsdproto.wire.messages import Assign, Fetch, Held, Part
+from dsdproto.wire.messages import Assign, Contract, Fetch, Held, Part
 
 SYSTEM = prompt(1536)
 """What sessions begin with: 24 blocks."""
@@ -54,6 +55,42 @@ def test_eight_sessions_of_two_verifiers_read_their_system_prompt_once() -> None
     assert one.counters.verdicts > 100 < two.counters.verdicts, "one of them had nothing to do"
     assert here.adopted("one") == 0 and here.adopted("two") > 0.9 * len(SYSTEM)
     assert one.memory.reused + two.memory.reused >= 6 * len(SYSTEM)
+
+
+def cached_of(here: StateTown, session: bytes, terms: Contract) -> int:
+    stats = here.check(session, terms).stats
+    assert stats is not None
+    return stats.cached or 0
+
+
+def test_clients_learn_how_much_of_their_prompts_was_kept_shared_or_fetched() -> None:
+    here = StateTown("one", "two", **ROOM)
+    asked = [contract(question(number), max_tokens=100) for number in range(4)]
+    sessions = [here.open(asked[0], leader="leader", drafters=0)]
+    here.finish(until=lambda: len(here.streams[sessions[0]]) > 3)
+    sessions += [here.open(terms, leader="leader", drafters=0) for terms in asked[1:]]
+    here.finish(*sessions)
+    first, *others = (cached_of(here, session, terms) for session, terms in zip(sessions, asked))
+    assert first == 0 and here.adopted("two") > 0 and min(others) > 0.8 * len(SYSTEM) and max(others) == len(SYSTEM)
+    assert sum(others) == here.adopted("two") + sum(here.verifier(name).memory.reused for name in ("one", "two"))
+
+
+@pytest.mark.parametrize("kept", [1024, 1530])
+def test_what_a_model_reads_again_does_not_count_as_cached(kept: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A recurrent model goes on from its last mark, which may lie before the place where two texts part."""
+    rename = Tm1Target.rename
+
+    def to_a_mark(target: Tm1Target, key: object, new: object) -> None:
+        rename(target, key, new)
+        target.prefill(new, (*SYSTEM[:kept], 511), 0)
+
+    monkeypatch.setattr(Tm1Target, "rename", to_a_mark)
+    here, found = StateTown("one", **ROOM), []
+    for terms in (contract(question(1), max_tokens=4), contract((*SYSTEM, 500), max_tokens=4)):
+        session = here.open(terms, leader="leader", drafters=0)
+        here.finish(session)
+        found.append(cached_of(here, session, terms))
+    assert found == [0, kept] and here.verifier("one").memory.reused == len(SYSTEM)
 
 
 @pytest.mark.parametrize("domains", [(b"a" * 32, b"b" * 32), (bytes(32), bytes(32)), (bytes(32), None)])

@@ -13,7 +13,7 @@ from conformance.live.hands import VerifierHand
 from conformance.live.sessions import NO_PROFILE, Session, make_session
 from conformance.live.streams import Stream, open_stream
 from conformance.live.testee import LiveTestee
-from conformance.verdict import Failed
+from conformance.verdict import Failed, Skipped
 from dsdproto.registry import ErrorCode, Finish, Role
 from dsdproto.wire.messages import Block, Close, End, Error, Verdict, Verify
 
@@ -67,6 +67,19 @@ async def solo_warm(t: LiveTestee) -> None:
     await hands.verifier(t, t.own_model())
     for changes in ({"temperature": 40_000}, {"temperature": 90_000, "top_k": 2}, {"top_p": 30_000}):
         await whole(t, solo(t, **changes))
+
+
+@leader_case("cached", "`cached` of the first VERDICT reaches the client, and none beyond the prompt", "V-26")
+async def cached(t: LiveTestee) -> None:
+    async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict:
+        return replace(right, cached=claimed if request.round == 1 else 1)
+
+    await hands.verifier(t, t.own_model(), twist=twist)
+    for claimed, wanted in ((3, 3), ((1 << 32) - 1, 5)):
+        end = (await whole(t, solo(t, prompt=(1, 2, 3, 4, 5)))).end
+        if end is None or end.stats is None:
+            raise Skipped("END has no `stats`")
+        t.trial.expect("V-26", f"`cached` of END, where the verifier said {claimed}", wanted, end.stats.cached)
 
 
 @leader_case(

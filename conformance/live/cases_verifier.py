@@ -10,7 +10,7 @@ from conformance.live.peer import Peer
 from conformance.live.sessions import NO_PROFILE, Session
 from conformance.live.testee import LiveTestee
 from conformance.live.verifying import Assignment, assign
-from conformance.verdict import Skipped
+from conformance.verdict import Failed, Skipped
 from dsdproto.registry import Role
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Error
@@ -316,6 +316,22 @@ async def assign_in_full(t: LiveTestee) -> None:
         session = await t.session(profile=None if model.profile == NO_PROFILE else model.profile, max_tokens=4)
         options = {"model": model.name, "domain": t.rng.randbytes(32), "age_ms": (1 << 32) - 1, **more}
         await decode(await assign(peer, session, **options))
+
+
+@verifier_case("cached", "`cached` claims no more of a prompt than its domain has used before", "V-26", "V-20")
+async def cached(t: LiveTestee) -> None:
+    peer, model, alike = await t.connect(Role.LEADER), await t.model(), 200
+    if await t.max_context() < 2 * alike:
+        raise Skipped(f"max_context is below {2 * alike}")
+    beginning = tuple(t.rng.randrange(model.v) for _ in range(alike))
+    ours, theirs = t.rng.randbytes(32), t.rng.randbytes(32)
+    for last, domain, most in ((0, ours, 0), (1, ours, alike), (1, theirs, 0)):
+        session = await t.session(prompt=(*beginning, *[last] * 20), max_tokens=1)
+        work = await assign(peer, session, domain=domain)
+        said = (await work.ask()).cached or 0
+        if said > most:
+            raise Failed("V-26", "`cached` has positions that nobody had computed", f"at most {most}", said)
+        await work.release()
 
 
 @verifier_case("one-id-twice", "Sessions are told apart by link and channel, not by their id", "S-13", "V-11")

@@ -5,8 +5,8 @@ The executor owns models and threads; a machine owns meaning. In the simulator t
 
 from __future__ import annotations
 
-from collections.abc import Hashable
-from dataclasses import dataclass
+from collections.abc import Hashable, Mapping
+from dataclasses import dataclass, field
 
 from dsdproto.sampling.grammar import GrammarMatcher
 from dsdproto.wire.logprobs import Logprob
@@ -133,6 +133,10 @@ class VerifyDone:
     """the prefill item's blocks were not what this target computes, and nothing of them was kept"""
     exported: tuple[bytes, bytes] | None = None
     """a block of state and its SHA-256, if that was wanted; None: none was asked for, or it is not here"""
+    had: Mapping[Hashable, int] = field(default_factory=dict)
+    """by session of an item, the leading positions that the model had before. A recurrent one may have fewer than it
+    was handed. Where a session is missing, the verifier goes by its own count
+    """
 
 
 # ---------------------------------------------------------------- a target whose layers lie on several machines

@@ -313,6 +313,8 @@ class Stats:
     accepted: int = uint(4, max=U64)
     waste: tuple[int, ...] = uints(5, max=U64, max_items=16)
     """drafted - accepted - live, by cause, in the order of the registry "waste causes" """
+    cached: int | None = uint(9, max=U32, default=None)
+    """tokens of the prompt that the verifier did not compute for this session (clause V-26); None: 0, or not known"""
 
 
 @record
@@ -487,6 +489,8 @@ class Verdict:
     """seconds since 1970 UTC"""
     signature: bytes | None = bstr(21, min=1, max=MAX_SIGNATURE, default=None)
     """of all that it verified in a row (clause V-24)"""
+    cached: int | None = uint(23, max=U32, default=None)
+    """positions of the prompt that it did not compute for this session (clause V-26)"""
 
 
 @message(MessageType.RELEASE, plane="verify", senders=(Role.LEADER,))

@@ -78,6 +78,7 @@ def document(done: Generation, text: str, delivery: int | None) -> dict[str, Any
         "finish": STOPPED if done.stopped else finish_name(done.finish),
         "drafters": drafter_list([done]),
         **summary([done]),
+        "cached_tokens": (done.stats and done.stats.cached) or 0,
         "delivery_bytes_per_committed_token": None if delivery is None else ratio(delivery, len(done.tokens)),
         "tokens_per_s": round(done.rate, 3),
         "time_to_first_token_s": round(done.first, 4),

@@ -116,8 +116,13 @@ class VerifyExecutor:
             self.backend.rename(old, new)  # type: ignore[attr-defined]  # asked only of one that keeps_prefixes
         for source, new, length in work.share:
             self.backend.share(new, source, length)  # type: ignore[attr-defined]
-        prefilled, differs = (None, False) if work.prefill is None else self._prefill(work.prefill)
-        rows = sum(self._rows(item) for item in work.score)
+        had: dict[Hashable, int] = {}
+        prefilled, differs = None, False
+        if (read := work.prefill) is not None:
+            had[read.session] = self.backend.cached(read.session, read.prefix)
+            prefilled, differs = self._prefill(read)
+        had |= {item.session: self.backend.cached(item.session, item.prefix) for item in work.score}
+        rows = sum(len(item.prefix) - had[item.session] + len(item.tokens) for item in work.score)
         begin = time.perf_counter()
         scored = _each(work.score, self._score)
         walks = tuple(
@@ -125,7 +130,7 @@ class VerifyExecutor:
         )
         took = time.perf_counter() - begin
         exported = None if work.export is None else self._export(work.export)
-        return VerifyDone(walks, prefilled, rows, took, differs, exported)
+        return VerifyDone(walks, prefilled, rows, took, differs, exported, had)
 
     def _forget(self, key: Hashable) -> None:
         self._samplers.forget(key)
@@ -167,9 +172,6 @@ class VerifyExecutor:
         except BackendError:
             return None
         return block, sha256(block).digest() if item.digest else b""
-
-    def _rows(self, item: ScoreItem) -> int:
-        return len(item.prefix) - self.backend.cached(item.session, item.prefix) + len(item.tokens)
 
     def _score(self, items: Sequence[ScoreItem]) -> list[Rows]:
         return self.backend.score([TreeRequest(i.session, i.prefix, i.tokens, i.parents) for i in items])

@@ -199,6 +199,8 @@ def take_verdict(
     session.in_flight = None
     session.trie.pinned = frozenset()
     session.waited = False
+    if session.chain.position == len(session.contract.prompt):
+        session.cached = min(verdict.cached or 0, session.chain.position)
     session.rounds += 1
     session.accepted += len(path)
     session.tokens += len(tokens)

@@ -264,6 +264,8 @@ class Session:
     """rounds by how many drafted tokens they accepted"""
     overhead: float = 0.0
     """seconds of a round besides the forward, smoothed"""
+    cached: int = 0
+    """tokens of the prompt that its first verifier did not compute for it (clause V-26)"""
 
     def forget_link(self, link: int) -> None:
         """A link is gone: its number says nothing about anybody any more."""
@@ -298,4 +300,5 @@ class Session:
             verified=self.verified,
             accepted=self.accepted,
             waste=tuple(waste[cause] for cause in WASTE_CAUSES),
+            cached=self.cached or None,
         )

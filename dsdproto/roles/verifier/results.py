@@ -69,6 +69,7 @@ def _prefilled(verifier: VerifierState, job: Job, session: Session, done: Verify
         verifier.exchange.adopted(session, before, done.differs, now)
     else:
         verifier.pieces.observe(done.prefilled - before, now - job.started - done.seconds)
+        session.prefilled += max(0, min(done.prefilled, session.chain.position) - done.had.get(session.key, before))
     verifier.exchange.computed(session)
 
 
@@ -103,6 +104,7 @@ def _verdict(verifier: VerifierState, session: Session, walk: Walked, done: Veri
     assert request is not None
     depth = len(path_to(walk.accepted, parents_of(request.tokens, request.parents)))
     own = walk.tokens[depth] if len(walk.tokens) > depth else None
+    reused = 0 if session.grown else done.had.get(session.key, session.cached) - session.prefilled
     session.cached = session.chain.position + depth
     verifier.exchange.computed(session)
     session.chain.extend(walk.tokens + walk.forced)
@@ -127,6 +129,7 @@ def _verdict(verifier: VerifierState, session: Session, walk: Walked, done: Veri
         logprobs=pack_logprobs(walk.logprobs) or None,
         signed_at=signed_at,
         signature=signature,
+        cached=reused if reused > 0 else None,
     )
 
 

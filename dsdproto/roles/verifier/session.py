@@ -67,6 +67,8 @@ class Session:
     """with what every text of its grammar begins"""
     invited: bool = False
     """it has, or had, room: ASSIGNED waits for nothing else"""
+    prefilled: int = 0
+    """positions that prefills have computed for it here; the rest of ``cached`` came from others (clause V-26)"""
 
     def asked(self, now: float) -> None:
         """A VERIFY came."""

@@ -241,6 +241,7 @@ type Stats struct {
 	Verified uint64   `dsdp:"3,0..18446744073709551615"`
 	Accepted uint64   `dsdp:"4,0..18446744073709551615"`
 	Waste    []uint64 `dsdp:"5,0..16,0..18446744073709551615"`
+	Cached   *uint64  `dsdp:"9,0..4294967295,optional"`
 }
 
 // Stretch is the record of that name.
@@ -482,6 +483,7 @@ type Verdict struct {
 	Logprobs  []byte  `dsdp:"17,3..31488,optional"`
 	SignedAt  *uint64 `dsdp:"19,0..18446744073709551615,optional"`
 	Signature []byte  `dsdp:"21,1..256,optional"`
+	Cached    *uint64 `dsdp:"23,0..4294967295,optional"`
 }
 
 // Release is the message RELEASE.
