@@ -160,9 +160,6 @@ class Counters:
 class Rows(Protocol):
     """The logits of one request's nodes, possibly computed when asked for; valid until the key's next
     request.
-
-    May have `masked(node, allowed)`: `row(node)` with -inf where `allowed`, bool [vocab_size], is False; None where
-    that costs no less.
     """
 
     def __len__(self) -> int:
@@ -175,8 +172,16 @@ class Rows(Protocol):
 
 
 @runtime_checkable
+class MaskedRows(Protocol):
+    """`Rows` that can leave out tokens which a grammar forbids."""
+
+    def masked(self, node: int, allowed: np.ndarray) -> np.ndarray | None:
+        """`row(node)` with -inf where `allowed`, bool [vocab_size], is False; None where that costs no less."""
+
+
+@runtime_checkable
 class TargetBackend(Protocol):
-    """A model that defines the output stream."""
+    """A model that defines the output stream. The protocols that follow say what it may have besides."""
 
     name: str
     vocab_size: int  # real entries; a padded head is cut
@@ -209,31 +214,66 @@ class TargetBackend(Protocol):
         ...
 
 
-def capacity_of(backend: object) -> int | None:
-    """Positions that a backend holds of all sessions together, where it has a `capacity`; None: it knows no limit.
+@runtime_checkable
+class HasCapacity(Protocol):
+    """A backend with a limit. A verifier or drafter takes no more sessions than fit, so it never has to drop one."""
 
-    A verifier or drafter takes no more sessions than fit, so that a backend never has to drop one.
-    """
-    return getattr(backend, "capacity", None)
+    @property
+    def capacity(self) -> int | None:
+        """Positions that it holds of all sessions together; None: any number."""
+
+
+@runtime_checkable
+class ReportsUsage(Protocol):
+    """A target that tells monitors how full its KV cache is."""
+
+    @property
+    def cache_usage(self) -> float:
+        """Share that sessions hold, 0 to 1."""
+
+
+@runtime_checkable
+class KeepsPrefixes(Protocol):
+    """A target that can hand the KV cache of one session to another."""
+
+    def rename(self, key: Hashable, new: Hashable) -> None:
+        """A request of `new` reuses what its path has in common with the state of `key`, as it would its own."""
+
+
+@runtime_checkable
+class SharesPrefixes(Protocol):
+    """A target whose sessions can share positions."""
+
+    def share(self, key: Hashable, source: Hashable, length: int) -> None:
+        """Begin the session `key` with the first `length` positions of `source`, without a copy."""
+
+
+@runtime_checkable
+class RemembersRows(Protocol):
+    """A target that may keep the outputs of a prefill."""
+
+    remembers: bool
+    """`score` needs no forward for positions that `prefill` has read"""
+
+
+def capacity_of(backend: object) -> int | None:
+    """See :class:`HasCapacity`; None: it knows no limit."""
+    return backend.capacity if isinstance(backend, HasCapacity) else None
 
 
 def keeps_prefixes(backend: object) -> bool:
-    """Whether a target can hand the state of one session to another: `rename(key, new)`. A request of `new` reuses what
-    its path has in common with that state, as it would its own.
-    """
-    return hasattr(backend, "rename")
+    """See :class:`KeepsPrefixes`."""
+    return isinstance(backend, KeepsPrefixes)
 
 
 def shares_prefixes(backend: object) -> bool:
-    """Whether a target can begin a session with positions that another has computed, without a copy:
-    `share(key, source, length)`.
-    """
-    return hasattr(backend, "share")
+    """See :class:`SharesPrefixes`."""
+    return isinstance(backend, SharesPrefixes)
 
 
 def remembers_rows(backend: object) -> bool:
-    """Whether `score` needs no forward for positions that `prefill` has read: `remembers` is true."""
-    return getattr(backend, "remembers", False)
+    """See :class:`RemembersRows`."""
+    return isinstance(backend, RemembersRows) and backend.remembers
 
 
 @runtime_checkable

@@ -7,17 +7,21 @@ from importlib.util import find_spec
 
 from .base import UnsupportedModel
 from .compute import Compute
+from .engines import LLAMA_CPP, OWN, TORCH, Engine, engine_for
 from .files.dense import FAMILIES
 from .files.models_store import ModelError, ModelFiles
 from .gpus import llama_cpp_finds_gpu, torch_finds_gpu
 
-OWN, LLAMA_CPP, TORCH = "own", "llama.cpp", "torch"
 EXTRAS = {LLAMA_CPP: ("gguf", ("xllamacpp",)), TORCH: ("torch", ("torch", "transformers"))}
 """What brings an engine: the extra of this package, and what is imported."""
 PROCESSOR = ("auto", "cpu")
 LLAMA = FAMILIES["llama"].architecture
 """Goes to a GPU only where the user names one."""
 FINDS_GPU = {LLAMA_CPP: llama_cpp_finds_gpu, TORCH: torch_finds_gpu}
+_UNREAD = {
+    (LLAMA_CPP, "hf"): "llama.cpp reads .gguf files; name one, or choose --engine torch",
+    (TORCH, "gguf"): "torch reads Hugging Face directories; choose --engine llama.cpp",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,21 +37,37 @@ def choose(files: ModelFiles, compute: Compute) -> Choice:
 
     Raises UnsupportedModel where the engine asked for can't compute it, ModelError where it is not installed.
     """
+    if files.kind not in ("llama", "gguf", "hf"):
+        return Choice(OWN, "the model is of a kind that only this package has")
     choice = _by_need(files, compute) if compute.engine == "auto" else _as_told(files, compute)
-    if choice.engine in EXTRAS:
-        extra, packages = EXTRAS[choice.engine]
-        if not all(find_spec(package) for package in packages):
-            raise ModelError(
-                f"{files.name} needs the engine {choice.engine}, since {choice.why}; it is not installed: "
-                f"run pip install 'dsdp[{extra}]'"
-            )
+    if not is_installed(choice.engine):
+        raise ModelError(
+            f"{files.name} needs the engine {choice.engine}, since {choice.why}; it is not installed: "
+            f"run pip install 'dsdp[{EXTRAS[choice.engine][0]}]'"
+        )
     return choice
 
 
+def is_installed(engine: str) -> bool:
+    """Whether the packages that an engine needs are there; none is imported."""
+    return engine not in EXTRAS or all(find_spec(package) for package in EXTRAS[engine][1])
+
+
+def served_by(files: ModelFiles, compute: Compute) -> Engine:
+    """The engine of :func:`choose`, once it has said that it serves the model. No weights are read.
+
+    Raises what that raises, and UnsupportedModel with the engine's refusal.
+    """
+    engine = engine_for(files, choose(files, compute).engine)
+    if why := engine.refusal(files):
+        raise UnsupportedModel(f"{files.name}: {why}")
+    return engine
+
+
 def _by_need(files: ModelFiles, compute: Compute) -> Choice:
-    if files.kind not in ("llama", "gguf", "hf"):
-        return Choice(OWN, "the model is of a kind that only this package has")
     if files.options:
+        if files.refusal:
+            raise UnsupportedModel(f"{files.name}: leave out :q4, which only the own engine makes: {files.refusal}")
         _refuse_device(files, compute)
         return Choice(OWN, "you chose its four-bit form, which the own engine makes")
     other = TORCH if files.gguf is None else LLAMA_CPP
@@ -61,20 +81,15 @@ def _by_need(files: ModelFiles, compute: Compute) -> Choice:
 
 def _as_told(files: ModelFiles, compute: Compute) -> Choice:
     """The engine that the user names, if it can."""
-    engine, why = compute.engine, "you chose it"
-    if files.kind not in ("llama", "gguf", "hf"):
-        return Choice(OWN, "the model is of a kind that only this package has")
-    if engine == OWN:
+    if compute.engine == OWN:
         if files.refusal:
             raise UnsupportedModel(f"{files.name}: the own engine can't compute it: {files.refusal}")
         _refuse_device(files, compute)
     elif files.options:
         raise UnsupportedModel(f"{files.name}: only the own engine makes a model's four-bit form; leave out --engine")
-    elif engine == LLAMA_CPP and files.kind == "hf":
-        raise UnsupportedModel(f"{files.name}: llama.cpp reads .gguf files; name one, or choose --engine torch")
-    elif engine == TORCH and files.kind == "gguf":
-        raise UnsupportedModel(f"{files.name}: torch reads Hugging Face directories; choose --engine llama.cpp")
-    return Choice(engine, why)
+    elif why := _UNREAD.get((compute.engine, files.kind)):
+        raise UnsupportedModel(f"{files.name}: {why}")
+    return Choice(compute.engine, "you chose it")
 
 
 def _refuse_device(files: ModelFiles, compute: Compute) -> None:

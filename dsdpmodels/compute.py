@@ -4,9 +4,22 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from importlib.metadata import EntryPoint
 
 ENGINES = ("auto", "own", "llama.cpp", "torch")
+CONTEXT = 32768
+"""Positions of the longest path, unless the user asks for another number: an agent's first prompt takes 13,000."""
 _DEVICE = re.compile(r"auto|cpu|mps|cuda(:\d+)?")
+
+
+def added_engines() -> dict[str, EntryPoint]:
+    """Engines of other packages by name, from the entry point group `dsdp.engines`. None of them is imported."""
+    from importlib.metadata import entry_points
+
+    return {entry.name: entry for entry in entry_points(group="dsdp.engines") if entry.name not in ENGINES}
 
 
 @dataclass(frozen=True, slots=True)
@@ -14,7 +27,7 @@ class Compute:
     """The user's wishes; what is left open is chosen by what the model needs. Raises ValueError."""
 
     engine: str = "auto"
-    """one of :data:`ENGINES`"""
+    """one of :data:`ENGINES` or of :func:`added_engines`"""
     device: str = "auto"
     """``cpu``, ``cuda``, ``cuda:N``, ``mps`` or ``auto``"""
     threads: int | None = None
@@ -22,11 +35,11 @@ class Compute:
     cache_tokens: int | None = None
     """positions that the model's cache holds, of all sessions together; None: from the memory that is free"""
     max_context: int | None = None
-    """tokens of prompt and answer; None: what the model was made for, at most 8,192"""
+    """tokens of prompt and answer; None: the least of the model's own limit, :data:`CONTEXT` and what memory holds"""
 
     def __post_init__(self) -> None:
-        if self.engine not in ENGINES:
-            raise ValueError(f"no engine {self.engine!r}; there are: {', '.join(ENGINES)}")
+        if self.engine not in ENGINES and self.engine not in (added := added_engines()):
+            raise ValueError(f"no engine {self.engine!r}; there are: {', '.join([*ENGINES, *sorted(added)])}")
         if not _DEVICE.fullmatch(self.device):
             raise ValueError(f"no device {self.device!r}; there are: auto, cpu, cuda, cuda:N, mps")
         if self.threads is not None and self.threads < 1:

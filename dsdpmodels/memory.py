@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from pathlib import Path
 
 from .groups import folders
 
 SHARE = 1 / 3
 """Of the free memory that one model's cache may fill: there may be a drafter besides, and another node."""
+ASKED_SHARE = 2 / 3
+"""That a target's cache may fill for a context that the user has asked for: the rest is a drafter's."""
 MOST_CONTEXTS = 64
 """Whole contexts that a cache has room for at most: as many sessions are computed at one time."""
 ROOM = 256
@@ -32,6 +36,7 @@ JOINT_LIMITS = (
 """The same for memory and swap together, in version 1."""
 UNKNOWN = 2 << 30
 """Bytes taken for free where the system does not say."""
+_asked = ContextVar("asked", default=False)
 
 
 def free_bytes() -> int:
@@ -63,8 +68,23 @@ def cache_tokens(bytes_each: int, max_context: int, free: int | None = None) -> 
 
     :param free: bytes; None: :func:`free_bytes`.
     """
-    fitting = int((free_bytes() if free is None else free) * SHARE) // bytes_each
+    free = free_bytes() if free is None else free
+    fitting = int(free * SHARE) // bytes_each
+    if _asked.get():
+        fitting = max(fitting, min(max_context + 2 * ROOM, int(free * ASKED_SHARE) // bytes_each))
     return max(2 * ROOM, min(fitting, MOST_CONTEXTS * (max_context + ROOM)))
+
+
+@contextmanager
+def context_asked_for(asked: bool) -> Iterator[None]:
+    """Around the loading of a target, whichever engine calls :func:`cache_tokens` for it. If `asked`, the cache gets
+    more than its usual share where one text needs that: else `--max-context` could not help where memory is short.
+    """
+    token = _asked.set(asked)
+    try:
+        yield
+    finally:
+        _asked.reset(token)
 
 
 def _available() -> int | None:

@@ -9,7 +9,7 @@ from typing import Any
 
 import trio
 
-from dsdpmodels.base import promises_bits
+from dsdpmodels.base import ReportsUsage, promises_bits
 from dsdproto.commit.ballot import Ballot
 from dsdproto.commit.quorum import leader_of
 from dsdproto.identity import node_id_text
@@ -29,6 +29,7 @@ from dsdproto.roles.voter import Seat, Voter
 from reference_nodes.network.link import Link
 from reference_nodes.notices import notices
 from reference_nodes.running import Node
+from reference_nodes.runtime.executors import HasBackend
 
 FORMAT = 1
 MAX_DOCUMENT = 1 << 18
@@ -212,9 +213,9 @@ def _rate(mean: Mean | None) -> float | None:
 
 def _cache_usage(node: Node) -> float | None:
     """Share of the verifier's cache that sessions hold; None: its engine does not say."""
-    backend = getattr(node.host.executors.get(Role.VERIFIER), "backend", None)
-    usage = getattr(backend, "cache_usage", None)
-    return None if usage is None else round(usage, 4)
+    executor = node.host.executors.get(Role.VERIFIER)
+    backend = executor.backend if isinstance(executor, HasBackend) else None
+    return round(backend.cache_usage, 4) if isinstance(backend, ReportsUsage) else None
 
 
 def _totals(leader: Leader) -> dict[str, Any]:

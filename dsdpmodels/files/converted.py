@@ -11,14 +11,15 @@ import logging
 import os
 import re
 import shutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
 from dsdpmodels.base import UnsupportedModel
 
 from .gguf_files import GgufFile, Progress, describe, write_safetensors
-from .gguf_reader import parts_of
+from .gguf_reader import parts_of, read_gguf
 from .known import Seen, note, noted
 from .scratch import scratch
 
@@ -93,6 +94,19 @@ def open_gguf(gguf: Path, models: Path) -> tuple[Path, str]:
         if not _named(part):
             seen[part].keep(digest)
     return target, str(mark_of(target).get("refusal", ""))
+
+
+def header_of(gguf: Path) -> tuple[Mapping[str, Any], Collection[str]]:
+    """Of a GGUF file that was located: its keys without the long lists of its tokenizer, and its tensors' names."""
+    return _header(gguf, gguf.stat().st_ctime_ns)
+
+
+@lru_cache(maxsize=4)
+def _header(gguf: Path, changed: int) -> tuple[Mapping[str, Any], Collection[str]]:
+    """Several steps of a start ask for it, and each would have to read through the vocabulary."""
+    fields, tensors, _ = read_gguf(gguf)
+    long = {key for key, value in fields.items() if key.startswith("tokenizer.") and isinstance(value, list)}
+    return {key: value for key, value in fields.items() if key not in long}, tuple(tensors)
 
 
 def describe_into(file: GgufFile, target: Path, name: str) -> Path:

@@ -68,7 +68,9 @@ IN_GGUF = ("llama", "qwen2", "qwen3")
 """Those that GGUF files know, by the same names; a Mistral is a llama there."""
 ARCHITECTURES = tuple(family.architecture for family in FAMILIES.values())
 MAX_CONTEXT = 8192
-"""Positions of the longest path, unless the user asks for another number."""
+"""The shortest sliding window that the own engine takes, as the end of its context. It is less than the default
+context: a larger number would send models to another engine, and so change their numeric profile.
+"""
 FULL, SLIDING = "full_attention", "sliding_attention"
 
 

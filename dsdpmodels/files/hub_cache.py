@@ -26,6 +26,8 @@ SHORT = {
 USUAL = "Q4_K_M"
 """The quantisation that people who name none get, where a repository has it."""
 BRANCH = "main"
+_COMPANION = re.compile(r"mmproj|imatrix|(^|/)(mtp|dspark|dflash|eagle3)-[^/]*$|(^|/)(mtp|dspark)/", re.IGNORECASE)
+"""In the names of files that lie beside a model: its picture part, its draft heads, what it was quantised with."""
 
 
 @dataclass(frozen=True)
@@ -82,7 +84,7 @@ def cached_model(name: HubName) -> Path | None:
     folder = snapshot(name)
     if folder is None:
         return None
-    files = [path.relative_to(folder).as_posix() for path in folder.rglob("*.gguf")]
+    files = model_files(path.relative_to(folder).as_posix() for path in folder.rglob("*.gguf"))
     if not name.file and (folder / "config.json").is_file() and (any(folder.glob("*.safetensors")) or not files):
         return folder
     return folder / pick_gguf(name, files) if files and fitting(name.file, files) else None
@@ -99,9 +101,15 @@ def is_whole(name: HubName) -> bool:
     return found is not None and all(part.is_file() for part in parts_of(found))
 
 
+def model_files(files: Iterable[str]) -> list[str]:
+    """Of the files in a repository or folder, the .gguf files that may be a model, in order of name."""
+    found = sorted(file for file in files if file.endswith(".gguf"))
+    return [file for file in found if not _COMPANION.search(file)]
+
+
 def pick_gguf(name: HubName, files: Iterable[str]) -> str:
     """The file that is meant, of a model in parts the first. Raises UnsupportedModel where none fits, or several do."""
-    whole = sorted(file for file in files if file.endswith(".gguf") and "mmproj" not in file and "imatrix" not in file)
+    whole = model_files(files)
     found = fitting(name.file, whole)
     if not name.file and len(found) > 1:
         found = fitting(USUAL, whole) or found
@@ -139,9 +147,6 @@ def cached_names() -> list[HubName]:
             continue
         if (files / "tokenizer.json").is_file() and _writes_text(files / "config.json"):
             names.append(name)
-        names += [
-            HubName(name.repository, path.relative_to(files).as_posix())
-            for path in sorted(files.rglob("*.gguf"))
-            if "mmproj" not in path.name and path == parts_of(path)[0]
-        ]
+        ggufs = model_files(path.relative_to(files).as_posix() for path in files.rglob("*.gguf"))
+        names += [HubName(name.repository, file) for file in ggufs if Path(file) == parts_of(Path(file))[0]]
     return names

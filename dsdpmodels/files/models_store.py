@@ -21,7 +21,7 @@ from .gguf_files import Progress
 from .gguf_reader import is_gguf
 from .hf_files import own_architecture, read_json, refusal
 from .hf_weights import check_folder, weight_files
-from .hub_cache import SHORT, HubName, cached_model, fitting, parse_name
+from .hub_cache import SHORT, HubName, cached_model, fitting, model_files, parse_name
 from .ollama_models import PREFIX, ollama_file
 from .rounded import Pullable as _Pullable
 from .rounded import write_rounded
@@ -55,6 +55,13 @@ class ModelFiles:
     """of a target of kind "tm-1": milliseconds that it takes, as `dsdpmodels.pretended` reads them"""
     architecture: str = field(default="", compare=False)
     """of a model of kind "llama", as config.json names it; empty: nobody has looked"""
+
+    @property
+    def directory(self) -> Path:
+        """`path`. Raises ModelError for a model without files."""
+        if self.path is None:
+            raise ModelError(f"{self.name} has no files")
+        return self.path
 
 
 PULLABLE = {
@@ -170,8 +177,9 @@ def locate(name_or_path: str) -> ModelFiles:
         return _cached(hub)
     known = ", ".join([*sorted(PULLABLE), *SHORT, *sorted(SHIPPED), "tm-1", "ngram"])
     what = "has no config.json" if path.is_dir() else "is neither a known model nor an existing path"
-    if ggufs := sorted(path.glob("*.gguf")) if path.is_dir() else []:  # as LM Studio keeps them
-        raise ModelError(f"{name_or_path!r} is a folder with {len(ggufs)} .gguf file(s): name one, as in {ggufs[0]}")
+    if ggufs := model_files(file.name for file in path.glob("*.gguf")) if path.is_dir() else []:  # as in LM Studio
+        first = path / ggufs[0]
+        raise ModelError(f"{name_or_path!r} is a folder with {len(ggufs)} .gguf file(s): name one, as in {first}")
     raise ModelError(
         f"{name_or_path!r} {what}. Give one of: {known}; a Hugging Face directory "
         "(config.json, *.safetensors, tokenizer.json); a .gguf file; or ORG/NAME after `dsdp pull ORG/NAME`"

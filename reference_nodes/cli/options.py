@@ -9,7 +9,7 @@ import textwrap
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dsdpmodels.compute import ENGINES, Compute
+from dsdpmodels.compute import CONTEXT, ENGINES, Compute
 from dsdpmodels.disk import as_home
 from dsdpmodels.memory import ROOM
 from dsdproto.errors import LocalError
@@ -104,7 +104,10 @@ def add_network(parser: argparse.ArgumentParser) -> None:
 def add_compute(parser: argparse.ArgumentParser) -> None:
     """What models are computed with; see :func:`compute_of`."""
     parser.add_argument(
-        "--engine", choices=ENGINES, default="auto", help="what computes the model (default: the best that can)"
+        "--engine",
+        default="auto",
+        metavar="E",
+        help=f"what computes the model: {', '.join(ENGINES)}, or one that a package adds (default: the best that can)",
     )
     parser.add_argument("--device", default="auto", metavar="D", help="cpu, cuda, cuda:N, mps (default: auto)")
     parser.add_argument(
@@ -130,7 +133,7 @@ def add_room(parser: Any) -> None:
         type=count(2),
         default=None,
         metavar="N",
-        help="tokens of prompt and answer (default: what the model was made for, at most 8192)",
+        help=f"tokens of prompt and answer (default: the least of the model's own, {CONTEXT} and what memory holds)",
     )
 
 

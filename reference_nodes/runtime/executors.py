@@ -11,14 +11,17 @@ import logging
 import time
 from collections.abc import Callable, Hashable, Sequence
 from hashlib import sha256
-from typing import Any, Protocol, TypeVar, overload
+from typing import Any, Protocol, TypeVar, overload, runtime_checkable
 
 from dsdpmodels.base import (
     BackendError,
     Candidates,
     DraftBackend,
     ExpandRequest,
+    KeepsPrefixes,
+    MaskedRows,
     Rows,
+    SharesPrefixes,
     StateBackend,
     StateDiffers,
     TargetBackend,
@@ -62,6 +65,15 @@ class Executor(Protocol):
     """the work is so short that a thread switch would cost more: run it in the core task"""
 
     def run(self, work: Any) -> Any: ...
+
+
+@runtime_checkable
+class HasBackend(Protocol):
+    """An executor that runs a model of this process."""
+
+    @property
+    def backend(self) -> TargetBackend | DraftBackend | None:
+        """None: a target in parts is not yet whole."""
 
 
 class Samplers:
@@ -113,9 +125,11 @@ class VerifyExecutor:
             self._forget(key)
         for old, new in work.adopt:
             self._forget(old)
-            self.backend.rename(old, new)  # type: ignore[attr-defined]  # asked only of one that keeps_prefixes
+            assert isinstance(self.backend, KeepsPrefixes)
+            self.backend.rename(old, new)
         for source, new, length in work.share:
-            self.backend.share(new, source, length)  # type: ignore[attr-defined]
+            assert isinstance(self.backend, SharesPrefixes)
+            self.backend.share(new, source, length)
         had: dict[Hashable, int] = {}
         prefilled, differs = None, False
         if (read := work.prefill) is not None:
@@ -180,8 +194,9 @@ class VerifyExecutor:
         parameters = item.parameters
         sampler = self._samplers.get(item.session, item.sampling, None if parameters is None else parameters.min_p)
         adjuster = None if parameters is None else self._adjuster(item, parameters)
+        masked = rows.masked if item.matcher is not None and isinstance(rows, MaskedRows) else None
         try:
-            return judged(item, rows.row, sampler, adjuster, getattr(rows, "masked", None))
+            return judged(item, rows.row, sampler, adjuster, masked)
         except GrammarStuck as error:
             return Stuck(error)
         except (LocalError, GrammarError, BackendError) as error:

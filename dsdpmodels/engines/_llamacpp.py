@@ -1,0 +1,34 @@
+"""llama.cpp as an `Engine`. Of a Llama-type directory it writes a file, and serves that."""
+
+from __future__ import annotations
+
+from dsdpmodels import llamacpp
+from dsdpmodels.base import DraftBackend, TargetBackend
+from dsdpmodels.files.converted import header_of
+from dsdpmodels.files.models_store import ModelFiles
+
+from . import LoadRequest
+
+JOINED = (
+    "its picture part lies in the same file, as Ollama packs it, and llama.cpp does not load such a file. "
+    "Name the model's GGUF repository on the Hugging Face hub instead, as ORG/NAME-GGUF"
+)
+
+
+def refusal(files: ModelFiles) -> str:
+    if files.gguf is None:
+        return ""
+    keys, tensors = header_of(files.gguf)
+    return llamacpp.refusal(keys) or (JOINED if any(name.startswith("v.") for name in tensors) else "")
+
+
+def state_bytes(files: ModelFiles) -> tuple[int, int]:
+    return (0, 0) if files.gguf is None else llamacpp.state_bytes(header_of(files.gguf)[0])
+
+
+def load_target(request: LoadRequest) -> TargetBackend:
+    return llamacpp.load_target(request.files, request.compute, request.cache_tokens, request.max_context)
+
+
+def load_draft(request: LoadRequest) -> DraftBackend:
+    return llamacpp.load_draft(request.files, request.compute, request.cache_tokens, request.max_context)

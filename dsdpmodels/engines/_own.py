@@ -1,0 +1,106 @@
+"""The own engine as an `Engine` that `SplitsModels`."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+
+import numpy as np
+
+from dsdpmodels.base import DraftBackend, TargetBackend, UnsupportedModel
+from dsdpmodels.files._shipped_draft import read_shipped
+from dsdpmodels.files.converted import mark_of
+from dsdpmodels.files.gguf_blocks import FOUR_BITS
+from dsdpmodels.files.hf_files import function_digest, read_config
+from dsdpmodels.files.models_store import ModelFiles
+from dsdpmodels.files.tokens import vocabulary
+from dsdpmodels.own.draft import LlamaDraft
+from dsdpmodels.own.heads import ShortHead, WholeHead, common_ids
+from dsdpmodels.own.idle_layers import with_idle_layers
+from dsdpmodels.own.llama import Head, Llama
+from dsdpmodels.own.opening import Opened, build, open_model
+from dsdpmodels.own.opening import fitting as fitting
+from dsdpmodels.own.packing import FOUR
+from dsdpmodels.own.parted import LlamaHead, held
+from dsdpmodels.own.portion import cell_bytes
+from dsdpmodels.own.stage import LlamaStage
+from dsdpmodels.own.target import LlamaTarget
+from dsdpmodels.parts import ComputesHead, ComputesPart
+
+from . import LoadRequest
+
+log = logging.getLogger("dsdp.models")
+
+
+def refusal(files: ModelFiles) -> str:
+    return files.refusal
+
+
+def state_bytes(files: ModelFiles) -> tuple[int, int]:
+    if files.kind == "draft":  # its config.json is not a whole model's
+        return 0, 0
+    config, kinds = read_config(files.directory), mark_of(files.directory).get("contents", ())
+    four_bits = files.options or any(kind in FOUR_BITS for kind in kinds)
+    return cell_bytes(config, range(config.layers), 2 if four_bits else 4), 0
+
+
+def load_target(request: LoadRequest) -> TargetBackend:
+    files, opened = request.files, open_model(request.files)
+    digest = function_digest(opened.config, opened.weights, opened.digest)
+    if "lm_head.weight" not in opened.weights and not opened.config.tied:
+        log.warning("%s: no lm_head.weight, though tie_word_embeddings is not set: its embedding serves", files.name)
+    if request.layers_times != 1:
+        opened = Opened(*with_idle_layers(opened.config, opened.weights, request.layers_times))
+    return LlamaTarget(files.name, *_with_head(request, opened), digest)
+
+
+def load_draft(request: LoadRequest) -> DraftBackend:
+    files, shortlist, source = request.files, None, request.files.directory
+    if files.kind == "draft":
+        config, weights, shortlist, source = read_shipped(source, request.target)
+        opened = Opened(config, weights)
+    else:
+        opened = open_model(files)
+    model, panels = _build(request, opened)
+    size, rows = _size(source, opened), model.head_weight(opened.weights)
+    if model.packings != (FOUR,):
+        return LlamaDraft(files.name, model, WholeHead(Head(model, rows[:size], panels)), size)
+    ids = common_ids(size) if shortlist is None else shortlist
+    listed = rows[: len(ids)] if shortlist is None else rows[ids]  # the first ids are the common ones
+    return LlamaDraft(files.name, model, ShortHead(Head(model, listed, panels), rows, ids), size)
+
+
+def layers_of(files: ModelFiles) -> int:
+    return read_config(files.directory).layers
+
+
+def load_head(request: LoadRequest, layers: int) -> ComputesHead:
+    opened = open_model(request.files, range(layers))
+    return LlamaHead(request.files.name, *_with_head(request, opened), opened)
+
+
+def load_stage(request: LoadRequest, part: range) -> ComputesPart:
+    opened = open_model(request.files, part)
+    model, _ = _build(request, opened)
+    return LlamaStage(model, held(request.files.name, model, opened))
+
+
+def _build(request: LoadRequest, opened: Opened) -> tuple[Llama, np.ndarray | None]:
+    return build(request.files, opened, (request.cache_tokens, request.max_context), request.compute, request.say)
+
+
+def _with_head(request: LoadRequest, opened: Opened) -> tuple[Llama, Head, int]:
+    """The model, its output head, and the size of its vocabulary."""
+    model, panels = _build(request, opened)
+    size = _size(request.files.directory, opened)
+    return model, Head(model, model.head_weight(opened.weights)[:size], panels), size
+
+
+def _size(directory: Path, opened: Opened) -> int:
+    """The vocabulary's real entries; the model's embedding may be padded beyond them."""
+    size, rows = vocabulary(directory)[0], opened.config.vocab_rows
+    if size > rows:
+        raise UnsupportedModel(
+            f"{directory}: the tokenizer has {size} entries but the model only {rows}; they don't belong together"
+        )
+    return size

@@ -1,0 +1,38 @@
+"""The format of the shipped drafter: a Llama without the tensors that it shares with its target, and a shortlist."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+import numpy as np
+
+from dsdpmodels.base import ModelError, UnsupportedModel
+
+from .hf_files import LlamaConfig, parse_config, read_json, read_weights
+from .models_store import ModelFiles
+
+
+def read_shipped(
+    path: Path, target: ModelFiles | None
+) -> tuple[LlamaConfig, dict[str, np.ndarray], np.ndarray | None, Path]:
+    """(configuration, all weights, shortlist, the target's directory). Raises UnsupportedModel, ModelError."""
+    raw = read_json(path / "config.json")
+    notes = raw.get("dsdp_draft")
+    if not isinstance(notes, Mapping) or notes.get("format") != 1:
+        raise UnsupportedModel(f"{path}: dsdp_draft format is {notes!r}, supported is format 1")
+    if target is None or target.path is None:
+        raise ModelError(f"{path.name} shares tensors with {notes.get('target')}: name that model as the target too")
+    weights = read_weights(path)
+    shared = read_weights(target.path)
+    for name in notes.get("shared", ()):
+        if name not in shared:
+            raise UnsupportedModel(f"{target.path}: has no tensor {name} for {path.name} to share")
+        weights[name] = shared[name]
+    config = parse_config({"architectures": ["LlamaForCausalLM"], **raw}, str(path / "config.json"))
+    shortlist = weights.pop("dsdp.shortlist", None)
+    if shortlist is not None:
+        shortlist = np.sort(shortlist.astype(np.int32))
+        if not len(shortlist) or shortlist[0] < 0 or shortlist[-1] >= config.vocab_rows:
+            raise UnsupportedModel(f"{path}: the shortlist leaves the vocabulary of {config.vocab_rows} ids")
+    return config, weights, shortlist, target.path

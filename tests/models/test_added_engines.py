@@ -1,0 +1,73 @@
+"""An engine of another package: the example of docs/new-engine.md, installed as its page says."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from dsdpmodels.files.hf_files import from_bf16, read_weights
+from dsdpmodels.files.tokens import Text
+from reference_nodes.cli.main import main
+from tests.tiny_hf import write_folder
+
+PAGE = (Path(__file__).parents[2] / "docs" / "new-engine.md").read_text("utf-8")
+HANG = 120.0
+
+
+@pytest.fixture
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """What pip makes of the page's package, with two broken engines beside it; for this process and its children."""
+    blocks = dict(re.findall(r"^```(\w+)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL))
+    ((group, entries),) = tomllib.loads(blocks["toml"])["project"]["entry-points"].items()
+    entries |= {"gone": "no_such_module", "half": "bigram_engine:Bigram", "own": "no_such_module"}
+    folder = tmp_path / "site"
+    (about := folder / "bigram-1.dist-info").mkdir(parents=True)
+    (about / "METADATA").write_text("Metadata-Version: 2.1\nName: bigram\nVersion: 1\n")
+    (about / "entry_points.txt").write_text("\n".join([f"[{group}]", *map(" = ".join, entries.items())]))
+    (folder / "bigram_engine.py").write_text(blocks["python"])
+    monkeypatch.syspath_prepend(folder)
+    monkeypatch.setenv("PYTHONPATH", str(folder), prepend=os.pathsep if "PYTHONPATH" in os.environ else None)
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+    return folder
+
+
+def test_the_example_serves_and_drafts(site: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    model = write_folder(site / "tiny", eos_token_id=None)
+    assert main(["init"]) == 0
+    words = ["serve", "--roles", "leader,verifier,drafter", "--model", str(model), "--draft-model", str(model)]
+    words += ["--engine", "bigram", "--host", "127.0.0.1", "--no-mdns", "--json", "--until-eof"]
+    command = [sys.executable, "-m", "reference_nodes.cli.main", *words]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:
+        assert node.stdin is not None and node.stdout is not None
+        ready = json.loads(node.stdout.readline())
+        capsys.readouterr()
+        code = main(["run", "hello", "--raw", "-n", "20", "--peer", f"{ready['host']}:{ready['port']}", "--json"])
+        node.stdin.close()
+        assert (node.wait(HANG), code, ready["max_context"]) == (0, 0, 32768)
+    found, text = json.loads(capsys.readouterr().out), Text(model)
+    table = from_bf16(read_weights(model)["model.embed_tokens.weight"])
+    before = [text.encode("hello")[-1], *found["token_ids"][:-1]]
+    assert found["token_ids"] == [int((table @ table[token - 1]).argmax()) for token in before]
+    assert len(set(before)) > 5 and "kernels=bigram 1" in found["profile"]
+
+
+def test_its_verdict_and_those_of_broken_ones(site: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    llama = write_folder(site / "tiny")
+    other = write_folder(site / "phi3", architectures=["Phi3ForCausalLM"], model_type="phi3")
+    for model, engine, code, says in (
+        (llama, "bigram", 0, "bigram: you chose it"),
+        (other, "bigram", 1, "none: phi3: bigram reads Llama-type models only"),
+        (llama, "gone", 1, "the engine gone (no_such_module) does not start: ModuleNotFoundError"),
+        (llama, "half", 1, "lacks a function of dsdpmodels.engines.Engine"),
+        (llama, "own", 0, "own: you chose it"),
+        (llama, "trigram", 2, "there are: auto, own, llama.cpp, torch, bigram, gone, half"),
+    ):
+        assert main(["models", str(model), "--engine", engine]) == code
+        assert says in "".join(capsys.readouterr())
