@@ -2,16 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 from .base import ModelError, UnsupportedModel
+from .choice import served_by
 from .compute import Compute
 from .files import hub_layers
+from .files._preview import previewed
 from .files.gguf_files import Progress
-from .files.hub_cache import HubName, parse_name
-from .files.hub_listing import Listing
-from .files.models_store import PULLABLE, Q4, ModelFiles, locate, locate_layers, locate_some, locate_text, pull, quiet
+from .files.hub import Look, explained, text_here
+from .files.hub_cache import HubName, cache_folder, parse_name
+from .files.hub_listing import Listing, chosen
+from .files.models_store import (
+    PULLABLE,
+    Q4,
+    ModelFiles,
+    judged,
+    locate,
+    locate_layers,
+    locate_some,
+    locate_text,
+    pull,
+    quiet,
+)
 from .files.scratch import Say, silent
 from .room import DEFAULT, check_room, listed, wanted
 
@@ -28,8 +44,8 @@ def obtain(
 ) -> ModelFiles:
     """The files behind any name that `locate` takes; those of the hub are fetched where they are missing.
 
-    A model for which the memory of this machine is too small is refused, and before it is fetched where the hub says
-    how large it is.
+    A model that its engine does not serve is refused before it is fetched. So is one for which the memory of this
+    machine is too small, where the hub says how large it is.
 
     :param progress: called with (stage, done, total) while something is fetched.
     :param say: takes lines for people, the first before anything is fetched.
@@ -57,11 +73,56 @@ def obtain(
             else:
                 _check_engine(found.files, listing, name)
 
+            def judge(files: ModelFiles) -> None:
+                served_by(files, compute)
+                check_room([] if in_part else [replace(found, files=files)])  # now with its recurrent state
+
+            judge_download(name, judge)(hub, wanted_files, listing)
+
         pull(name, progress, say, look)
         files, say = locate(name), silent
+    served_by(files, compute)
     if not in_part:
         check_room([wanted(files, name, option, compute)], say)
     return files
+
+
+def judge_download(name: str, judge: Callable[[ModelFiles], object]) -> Look:
+    """For `pull`: before weights are fetched, `judge` gets the model's config.json or GGUF header, and may raise."""
+
+    def look(hub: HubName, files: Sequence[str], listing: Listing) -> None:
+        here = cache_folder(hub) / "snapshots" / listing.commit
+        # A header cannot be read of a file whose size a mirror does not say.
+        if listing.sizes[files[-1]] and not all((here / file).is_file() for file in files):
+            with previewed(hub, files[-1], listing) as found:
+                judge(_as_named(found, name))
+
+    return look
+
+
+@contextmanager
+def without_weights(name: str, progress: Progress = quiet) -> Iterator[ModelFiles]:
+    """A model that :func:`can_be_fetched`, with configuration and tokenizer, for as long as the block takes.
+
+    Raises ModelError and UnsupportedModel.
+    """
+    whole = name.removesuffix(Q4)
+    hub = parse_name(whole)
+    with ExitStack() as stack:
+        files = None
+        if hub is not None and locate_layers(whole) is None and text_here(hub) is None:
+            with explained(hub):
+                listing, wanted_files = chosen(hub, text_only=True)
+                if wanted_files[-1].endswith(".gguf"):
+                    files = stack.enter_context(previewed(hub, wanted_files[-1], listing, progress))
+        if files is None:
+            files = locate_text(whole, progress)
+            files = judged(files) if files.kind == "hf" else files
+        yield _as_named(files, name)
+
+
+def _as_named(files: ModelFiles, name: str) -> ModelFiles:
+    return replace(files, name=files.name + Q4, options="q4") if name.endswith(Q4) else files
 
 
 def obtain_layers(

@@ -10,6 +10,7 @@ from . import memory
 from .base import ModelError
 from .choice import LLAMA_CPP, OWN, TORCH, choose
 from .compute import Compute
+from .engines import engine_for
 from .files.converted import mark_of
 from .files.dense import ARCHITECTURES
 from .files.gguf_blocks import FLOATS, FOUR_BITS
@@ -49,7 +50,8 @@ class Wanted:
     """only some of its layers, which were chosen by the room that they take"""
 
     def bytes(self) -> int:
-        """Memory that it takes beside its cache; 0: it is on another device, or `mapped`.
+        """Memory that it takes beside its KV cache, without what is on another device or `mapped`. The recurrent state
+        of one session counts: without it nothing is served.
 
         Raises what :func:`~dsdpmodels.choice.choose` raises.
         """
@@ -57,7 +59,10 @@ class Wanted:
         if engine == OWN:
             four_bits = self.files.options == "q4" or self.files.kind == "draft"
             return own_bytes(self.weights, four_bits, beside=not self.in_part)
-        return _torch_bytes(self.weights, self.compute) if engine == TORCH else 0
+        held = _torch_bytes(self.weights, self.compute) if engine == TORCH else 0
+        if self.files.path is None or not (held or self.mapped()):  # a hub's listing does not tell the state
+            return held
+        return held + engine_for(self.files, engine).state_bytes(self.files)[1]
 
     def mapped(self) -> int:
         """Bytes of its file that llama.cpp reads again for each token where memory does not hold them."""

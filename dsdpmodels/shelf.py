@@ -10,8 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from .base import BackendError, ModelError
-from .choice import choose
+from .choice import choose, served_by
 from .compute import Compute
+from .files.context import own_context
 from .files.converted import MARK, mark_of
 from .files.gguf_reader import parts_of
 from .files.hf_weights import contents
@@ -86,7 +87,9 @@ def size_of(path: Path) -> int:
 
 
 def about(files: ModelFiles, compute: Compute) -> dict[str, Any]:
-    """What people want to know of a model before they serve it. Raises UnsupportedModel."""
+    """What people want to know of a model before they serve it; `engine` is None where it will not be served, and `why`
+    then says what to do. Raises UnsupportedModel.
+    """
     if files.path is None:
         return {"model": files.name, "kind": files.kind, "vocabulary": vocabulary_of(files)[0]}
     config = read_json(files.path / "config.json")
@@ -98,7 +101,7 @@ def about(files: ModelFiles, compute: Compute) -> dict[str, Any]:
         "architecture": next(iter(config.get("architectures") or ()), config.get("model_type")),
         "parameters": weights.total(),
         "precision": dict(weights.most_common()),
-        "context": config.get("max_position_embeddings"),
+        "context": own_context(files.path),
     }
     if files.kind != "draft":
         size, digest = vocabulary_of(files)
@@ -108,8 +111,9 @@ def about(files: ModelFiles, compute: Compute) -> dict[str, Any]:
             "chat_template": text.chats,
         }  # fmt: skip
     try:
-        choice = choose(files, compute)
-        return found | {"engine": choice.engine, "why": choice.why}
+        choice, (position, session) = choose(files, compute), served_by(files, compute).state_bytes(files)
+        state = {"bytes_per_position": position, "bytes_per_session": session}
+        return found | {"engine": choice.engine, "why": choice.why} | state
     except (BackendError, ModelError) as error:
         return found | {"engine": None, "why": str(error)}
 

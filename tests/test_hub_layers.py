@@ -146,7 +146,7 @@ def test_gguf_files_are_fetched_whole(hub: Hub) -> None:
     path = write_gguf(hub.folder / "acme" / "tiny-GGUF" / "tiny-Q8_0.gguf", seed=1)
     for name in ("acme/tiny-GGUF", "acme/tiny-GGUF:Q8_0"):
         assert obtain_layers(name, lambda files: only(1)).gguf is not None
-    assert hub.sent[path.name] == path.stat().st_size
+    assert hub.sent[path.name] == 2 * path.stat().st_size, "first as its own header: it is so small"
 
 
 def test_the_shelf_knows_them(hub: Hub) -> None:

@@ -32,7 +32,9 @@ def said(capsys: pytest.CaptureFixture[str], *words: str) -> str:
 
 
 @pytest.mark.usefixtures("empty")
-def test_list_explain_remove(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_explain_remove(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert said(capsys).startswith("no models yet: dsdp pull smollm2")
     path = str(write_gguf(tmp_path / "m.gguf"))
     text = said(capsys, path)
@@ -42,8 +44,10 @@ def test_list_explain_remove(tmp_path: Path, capsys: pytest.CaptureFixture[str])
     assert said(capsys).startswith("no models yet")
     assert "tm-1" in said(capsys, "tm-1")
     folder = write_folder(tmp_path / "phi3", architectures=["Phi3ForCausalLM"], model_type="phi3")
-    found = json.loads(said(capsys, str(folder), "--json"))
-    assert found["engine"] in ("torch", None) and "architectures is ['Phi3ForCausalLM']" in found["why"]
+    monkeypatch.setattr("dsdpmodels.choice.find_spec", lambda name: None)
+    assert main(["models", str(folder), "--json"]) == 1, "its engine is not installed"
+    found = json.loads(capsys.readouterr().out)
+    assert found["engine"] is None and "architectures is ['Phi3ForCausalLM']" in found["why"]
     assert found["architecture"] == "Phi3ForCausalLM" and found["stop_tokens"] == [2]
 
 

@@ -224,4 +224,4 @@ def test_a_disk_without_room_is_said_first(hub: Hub, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usual._replace(free=1000))
     with pytest.raises(ModelError, match=r"acme/large needs .* has 1 MB left; HF_HOME can name one on another disk"):
         obtain("acme/large:q4")
-    assert not hub.sent
+    assert set(hub.sent) == {"config.json"}

@@ -15,11 +15,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from dsdpmodels.base import ModelError, UnsupportedModel
 
 from ._hub_requests import Remote, has_digest, reason, without_secrets
 from ._hub_requests import place_of as place_of
 from .converted import describe_into, is_described
+from .gguf_config import config_of
 from .gguf_files import GgufFile, Progress
 from .hub_cache import HubName, cache_folder, is_whole, point_to, snapshot
 from .hub_listing import TEXT as TEXT
@@ -53,13 +56,18 @@ def fetch(name: HubName, progress: Progress, say: Say = silent, look: Look = uns
         _download(name, listing.commit, {file: listing.sizes[file] for file in files}, progress, say)
 
 
+def text_here(name: HubName) -> Path | None:
+    """The folder in the cache with the tokenizer of a model that is no .gguf file; None: there is none."""
+    folder = None if name.file else snapshot(name)
+    return folder if folder is not None and (folder / "tokenizer.json").is_file() else None
+
+
 def fetch_text(name: HubName, models: Path, progress: Progress) -> Path:
     """A folder with a model's tokenizer and configuration, no weights; that of a .gguf file is made in `models`.
 
     The hub is asked for it once. Raises ModelError and UnsupportedModel.
     """
-    folder = snapshot(name)
-    if not name.file and folder is not None and (folder / "tokenizer.json").is_file():
+    if (folder := text_here(name)) is not None:
         return folder
     made = models / f"text-{hashlib.sha256(str(name).encode()).hexdigest()[:16]}"
     if is_described(made, str(name)):
@@ -67,7 +75,8 @@ def fetch_text(name: HubName, models: Path, progress: Progress) -> Path:
     with explained(name):
         listing, wanted = chosen(name, text_only=True)
         if wanted[0].endswith(".gguf"):
-            return _read_head(name, wanted[0], listing, made, progress)
+            with scratch(models) as work:
+                return describe_into(read_head(name, wanted[0], listing, work, progress), made, str(name))
         _download(name, listing.commit, {file: listing.sizes[file] for file in wanted}, progress)
     folder = snapshot(name)
     assert folder is not None
@@ -179,23 +188,27 @@ def borrowed(name: HubName, commit: str, sha256: str, folder: Path, progress: Pr
         part.unlink(missing_ok=True)
 
 
-def _read_head(name: HubName, file: str, listing: Listing, target: Path, progress: Progress) -> Path:
-    """The keys of a .gguf file stand at its beginning: fetch that, and make a folder with the tokenizer of it."""
+def read_head(name: HubName, file: str, listing: Listing, folder: Path, progress: Progress) -> GgufFile:
+    """The keys of a .gguf file stand at its beginning: fetch that into `folder`. The rest of the file is a hole."""
     remote = Remote(name, file, listing.commit, listing.sizes[file])
-    size = remote.known_size()
-    with scratch(target.parent) as work:
-        for count in HEADS:
-            head, end = work / f"{count}.gguf", min(count, size)
-            with head.open("wb") as out:
-                remote.read(out, end, Bytes(progress, end).show, or_all=True)
-                out.truncate(size)  # the rest is a hole
-            try:
+    size, head = remote.known_size(), folder / Path(file).name
+    for count in HEADS:
+        end = min(count, size)
+        head.unlink(missing_ok=True)
+        with head.open("wb") as out:
+            remote.read(out, end, Bytes(progress, end).show, or_all=True)
+            out.truncate(size)
+        try:
+            with np.errstate(all="ignore"):
                 gguf = GgufFile(head, alone=True)
-                if gguf.begin <= count or count >= size:
-                    return describe_into(gguf, target, str(name))
-            except UnsupportedModel:
-                if count >= size or count == HEADS[-1]:
-                    raise
+        except UnsupportedModel:
+            if count >= size or count == HEADS[-1]:
+                raise
+            continue
+        if gguf.begin <= count < size:  # Llama 3's rope scaling is a tensor, and may lie in the hole
+            gguf.config = config_of(gguf.fields, gguf.tensors)
+        if gguf.begin <= count or count >= size:
+            return gguf
     raise UnsupportedModel(f"{name}: {file} has no end to its keys")
 
 

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import argparse
 import json
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
+from dsdpmodels.compute import CONTEXT, Compute
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_compute, add_json, compute_of
 from reference_nodes.cli.output import figures, table
 from reference_nodes.errors import UsageError
 
 if TYPE_CHECKING:
-    from dsdpmodels.compute import Compute
+    from dsdpmodels.files.models_store import ModelFiles
 
 
 def add(parsers: Any) -> None:
@@ -24,7 +26,7 @@ def add(parsers: Any) -> None:
         "List the models on this machine: fetched ones, those in the Hugging Face cache, .gguf files that were served, "
         "and four-bit forms (NAME:q4), which are kept once they are made. With WHAT, which is whatever --model takes, "
         "say what it is, which engine computes it, and why, and which models draft for it. Of a model of the hub that "
-        "is not here only the configuration is fetched.",
+        "is not here only the configuration and the tokenizer are fetched. Exits with 1 where it will not be served.",
         "dsdp models\n"
         "dsdp models smollm2\n"
         "dsdp models ~/Downloads/model.gguf --device cuda\n"
@@ -58,6 +60,7 @@ def run(args: argparse.Namespace) -> int:
     else:
         found = explained(args.model, compute_of(args))
         print(json.dumps(found) if args.json else text_of(found))
+        return 1 if found.get("engine", "") is None else 0
     return 0
 
 
@@ -66,20 +69,37 @@ def explained(name: str, compute: Compute) -> dict[str, Any]:
 
     Raises ModelError, UnsupportedModel.
     """
-    from dsdpmodels import shelf
-    from dsdpmodels.files.models_store import ModelError, locate, locate_text
-    from reference_nodes.draft_models import judged, size_of_files
+    from dsdpmodels.base import ModelError, UnsupportedModel
+    from dsdpmodels.files.hub_cache import is_whole, parse_name
+    from dsdpmodels.files.models_store import Q4, locate
+    from dsdpmodels.obtaining import can_be_fetched, without_weights
 
-    try:
-        found = shelf.about(locate(name), compute)
-    except ModelError:
-        files = judged(locate_text(name))
-        found = shelf.about(files, compute) | {"fetched": False}
-        size = size_of_files(files)
-        found["parameters"] = None if size is None else size.parameters
+    with ExitStack() as stack:
+        try:
+            files, fetched = locate(name), True
+        except (ModelError, UnsupportedModel):
+            hub = parse_name(name.removesuffix(Q4))
+            if not can_be_fetched(name) or (hub is not None and is_whole(hub)):
+                raise
+            files, fetched = stack.enter_context(without_weights(name)), False
+        found = _about(files, compute, fetched)
     if found.get("kind") in ("ngram", "server") or "vocabulary" not in found:
         return found  # it drafts only
     return found | {"draft_models": drafts_for(name)}
+
+
+def _about(files: ModelFiles, compute: Compute, fetched: bool) -> dict[str, Any]:
+    """Configuration, tokenizer and chat template are in `files.path`, whether the weights are ``fetched`` or not."""
+    from dsdpmodels import shelf
+    from reference_nodes.draft_models import size_of_files
+
+    found = shelf.about(files, compute)
+    if fetched:
+        return found
+    size = size_of_files(files)
+    counted = found["parameters"] or (size and size.parameters)
+    # The header of a GGUF file is not kept.
+    return found | {"fetched": False, "parameters": counted, "path": None if files.gguf else found["path"]}
 
 
 def drafts_for(target: str) -> list[dict[str, Any]]:
@@ -107,7 +127,11 @@ def text_of(found: dict[str, Any]) -> str:
         )
         rows["parameters"] = f"{found['parameters'] / 1e6:,.0f} million{': ' if kinds else ''}{kinds}"
     if "precision" in found:
-        rows["context"] = f"{found['context']} tokens"
+        rows["context"] = f"{found['context']} tokens" if found["context"] else "not known"
+    if found.get("bytes_per_position") or found.get("bytes_per_session"):
+        tokens = min(found["context"] or CONTEXT, CONTEXT)
+        size = tokens * found["bytes_per_position"] + found["bytes_per_session"]
+        rows["KV cache"] = f"{size_text(size)} for a text of {tokens} tokens"
     if "vocabulary" in found:
         rows["vocabulary"] = f"{found['vocabulary']} tokens"
     if "vocabulary_digest" in found:
@@ -116,11 +140,11 @@ def text_of(found: dict[str, Any]) -> str:
     if "engine" in found:
         rows["engine"] = f"{found['engine']}: {found['why']}" if found["engine"] else f"none: {found['why']}"
     if not found.get("fetched", True):
-        rows["on disk"] = f"no: run `dsdp pull {found['model']}`"
+        rows["on disk"] = f"no: run `dsdp pull {found['model']}`" if found["engine"] else "no"
     elif "path" in found:
         rows["on disk"] = f"{size_text(found['bytes'])}, {found['path']}"
     text = f"{found['model']}\n{figures(rows)}"
-    if drafts := found.get("draft_models"):
+    if found.get("engine", "") is not None and (drafts := found.get("draft_models")):
         text += "\n\n" + table(("draft model", "fetched", "expected speed-up"), [_row(each) for each in drafts])
     return text
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+from contextlib import suppress
 from typing import Any
 
 from reference_nodes.cli.commands import COMMANDS
@@ -28,18 +29,27 @@ def add(parsers: Any) -> None:
     parser.add_argument(
         "model", nargs="?", default="smollm2", help="smollm2, or ORG/NAME[:FILE] (default: %(default)s)"
     )
+    parser.add_argument("--force", action="store_true", help="also fetch a model that no engine here will serve")
     add_json(parser)
 
 
 def run(args: argparse.Namespace) -> int:
-    from dsdpmodels.base import BackendError, ModelError
-    from dsdpmodels.choice import choose
+    from dsdpmodels.base import BackendError, ModelError, UnsupportedModel
+    from dsdpmodels.choice import served_by
     from dsdpmodels.compute import Compute
-    from dsdpmodels.files.models_store import pull
+    from dsdpmodels.files.models_store import ModelFiles, pull
+    from dsdpmodels.obtaining import judge_download
+
+    def judge(files: ModelFiles) -> None:
+        try:
+            with suppress(ModelError):  # an engine that is missing can be installed afterwards
+                served_by(files, Compute())
+        except UnsupportedModel as error:
+            raise UnsupportedModel(f"{str(error).rstrip('.')}. With --force it is fetched all the same") from error
 
     progress = Progress()
     try:
-        files = pull(args.model, progress, say)
+        files = pull(args.model, progress, say, None if args.force else judge_download(args.model, judge))
     finally:
         progress.finish()
     place = files.gguf or files.path
@@ -48,7 +58,7 @@ def run(args: argparse.Namespace) -> int:
         return 0
     print(f"{files.name} is in {place}")
     try:
-        choose(files, Compute())
+        served_by(files, Compute())
     except (ModelError, BackendError) as error:
         say(f"note: {error}")  # better now than when it is to be served
     return 0

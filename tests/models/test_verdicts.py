@@ -1,0 +1,156 @@
+"""Whether a model will be served is known before its weights are fetched, and every command says the same."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from huggingface_hub import constants
+
+from dsdpmodels import llamacpp, memory
+from dsdpmodels.files import hub as fetching
+from dsdpmodels.files.hub_cache import HubName, cached_names, pick_gguf
+from dsdpmodels.files.models_store import ModelError, locate
+from dsdpmodels.room import NoRoom, check_room, wanted
+from reference_nodes.cli.main import main
+from tests.hub_server import Hub, allow_only, serving
+from tests.tiny_gguf import HEAD, write_gguf
+from tests.tiny_hf import write_folder
+
+pytest.importorskip("xllamacpp")
+
+HEADER = 1 << 14
+"""Bytes of a tiny file that stand for the first megabytes of a large one."""
+
+
+@pytest.fixture
+def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setattr(fetching, "HEADS", (HEADER,))
+    (tmp_path / "hub" / "acme" / "m").mkdir(parents=True)
+    with serving(tmp_path / "hub") as server:
+        allow_only(monkeypatch, server.url)
+        yield server
+
+
+def publish(hub: Hub, file: str = "m-Q4_K_M.gguf", **more: Any) -> Path:
+    return write_gguf(hub.folder / "acme" / "m" / file, **more)
+
+
+def verdict(capsys: pytest.CaptureFixture[str], name: str) -> tuple[int, dict[str, Any]]:
+    capsys.readouterr()
+    return main(["models", name, "--json"]), json.loads(capsys.readouterr().out)
+
+
+def llama3_divisors() -> np.ndarray:
+    turns = 8192 * 500000.0 ** -(np.arange(0, HEAD, 2) / HEAD) / (2 * np.pi)
+    blend = np.clip((turns - 1) / 3, 0, 1)
+    return (1 / (blend + (1 - blend) / 8)).astype(np.float32)
+
+
+@pytest.mark.filterwarnings("error::RuntimeWarning")
+@pytest.mark.parametrize(
+    ("more", "engine"),
+    [
+        ({}, "own"),
+        ({"tensors": {"rope_freqs.weight": llama3_divisors()}}, "own"),
+        ({"family": "smollm3"}, "llama.cpp"),
+        ({"family": "tomorrow"}, None),
+        ({"family": "smollm3", "tensors": {"v.patch_embd.weight": np.ones((32, 32), np.float32)}}, None),
+    ],
+)
+def test_the_header_gives_the_verdict_of_the_whole_file(
+    hub: Hub, capsys: pytest.CaptureFixture[str], more: dict[str, Any], engine: str | None
+) -> None:
+    file = publish(hub, **more)
+    (code, before), (same, after) = verdict(capsys, "acme/m"), verdict(capsys, str(file))
+    assert (code, same, before["engine"]) == (0 if engine else 1, code, engine)
+    assert hub.sent[file.name] == HEADER < file.stat().st_size / 10 and not before["fetched"]
+    for key in ("engine", "parameters", "precision", "context", "vocabulary_digest", "bytes_per_position"):
+        assert before.get(key) == after.get(key), key
+    assert ".work-" not in json.dumps(before) and not list(Path(constants.HF_HUB_CACHE).iterdir())
+
+
+@pytest.mark.parametrize("command", [["pull"], ["demo", "--model"], ["up", "--no-http", "--model"]])
+@pytest.mark.parametrize(
+    ("name", "more", "advice"),
+    [
+        ("acme/m", {"family": "tomorrow"}, "does not know the architecture 'tomorrow'. Get a newer build"),
+        ("acme/m", {"splitter": "unheard-of"}, "Name the model's Hugging Face repository"),
+        ("acme/m:q4", {"family": "smollm3"}, "leave out :q4"),
+    ],
+)
+def test_what_will_not_be_served_is_not_fetched(
+    hub: Hub, capsys: pytest.CaptureFixture[str], command: list[str], name: str, more: dict[str, Any], advice: str
+) -> None:
+    file = publish(hub, **more)
+    assert main([*command, name]) == 1
+    said = capsys.readouterr().err
+    assert advice in said and ".work-" not in said and hub.sent[file.name] == HEADER
+
+
+def test_pull_can_be_told_to_fetch_it_all_the_same(hub: Hub, capsys: pytest.CaptureFixture[str]) -> None:
+    file = publish(hub, family="tomorrow")
+    assert main(["pull", "acme/m"]) == 1 and "With --force it is fetched" in capsys.readouterr().err
+    assert main(["pull", "acme/m", "--force"]) == 0 and "note: " in capsys.readouterr().err
+    assert main(["pull", "acme/m"]) == 0 and hub.sent[file.name] == HEADER + file.stat().st_size
+
+
+def test_what_is_here_is_judged_without_the_hub(hub: Hub, capsys: pytest.CaptureFixture[str]) -> None:
+    publish(hub, splitter="unheard-of")
+    main(["pull", "acme/m", "--force"])
+    hub.asked.clear()
+    capsys.readouterr()
+    assert main(["models", "acme/m"]) == 1 and "'unheard-of'" in capsys.readouterr().err and not hub.asked
+
+
+def test_an_engine_that_is_missing_stops_no_pull(
+    hub: Hub, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    publish(hub, family="smollm3")
+    monkeypatch.setattr("dsdpmodels.choice.find_spec", lambda name: None)
+    code, found = verdict(capsys, "acme/m")
+    assert code == 1 and "pip install 'dsdp[gguf]'" in found["why"]
+    assert main(["pull", "acme/m"]) == 0 and "pip install 'dsdp[gguf]'" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_a_folder_is_judged_by_its_configuration(hub: Hub, capsys: pytest.CaptureFixture[str]) -> None:
+    pytest.importorskip("transformers")
+    write_folder(hub.folder / "acme" / "m", architectures=["TomorrowForCausalLM"], model_type="tomorrow")
+    assert main(["pull", "acme/m"]) == main(["demo", "--model", "acme/m"]) == 1 and set(hub.sent) == {"config.json"}
+    code, found = verdict(capsys, "acme/m")
+    assert code == 1 and "'tomorrow'" in found["why"] and "model.safetensors" not in hub.sent
+
+
+def test_files_beside_a_model_are_not_taken_for_it(hub: Hub, capsys: pytest.CaptureFixture[str]) -> None:
+    beside = ["mmproj-F16.gguf", "m-MMPROJ-F16.gguf", "mtp-m-F16.gguf", "MTP/m-F16.gguf", "dflash-m-F16.gguf"]
+    for model in ("m-F16.gguf", "m-MTP-F16.gguf", "m-DFlash-F16.gguf"):
+        assert {pick_gguf(HubName("a/b", wanted), [*beside, model]) for wanted in ("", "F16")} == {model}
+    file = publish(hub, "m-F16.gguf")
+    cached = Path(constants.HF_HUB_CACHE) / "models--acme--m"
+    for place, text in (("refs/main", "c"), ("snapshots/c/mmproj-F16.gguf", "another program has fetched this")):
+        (cached / place).parent.mkdir(parents=True)
+        (cached / place).write_text(text)
+    with pytest.raises(ModelError, match="run `dsdp pull acme/m:F16`"):
+        locate("acme/m:F16")
+    assert verdict(capsys, "acme/m:F16")[0] == 0 and cached_names() == []
+    (file.parent / "a-mmproj.gguf").touch()
+    with pytest.raises(ModelError, match=re.escape(f"with 1 .gguf file(s): name one, as in {file}")):
+        locate(str(file.parent))
+
+
+def test_the_recurrent_state_of_one_session_needs_room(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+    model = wanted(locate(str(publish(hub, family="smollm3"))), "m")
+    for name in ("free_bytes", "reachable_bytes"):
+        monkeypatch.setattr(memory, name, lambda: 500_000)
+    check_room([model])
+    monkeypatch.setattr(llamacpp, "state_bytes", lambda keys: (64, 2_000_000))
+    with pytest.raises(NoRoom, match="needs 2 MB of memory"):
+        check_room([model])
