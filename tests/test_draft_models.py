@@ -17,10 +17,12 @@ from huggingface_hub import constants
 from live import TARGET, Brake, Town, drafter, in_trio
 from tiny_hf import tokenizer_json, write_folder
 
-from dsdpmodels.compute import ONE_THREAD
+from dsdpmodels import memory
+from dsdpmodels.compute import ONE_THREAD, Compute
 from dsdpmodels.files.models_store import ModelError, locate, locate_text
 from dsdpmodels.files.tokens import vocabulary_of
 from dsdpmodels.obtaining import obtain
+from dsdpmodels.room import wanted
 from dsdproto.registry import Role
 from reference_nodes.client import open_session
 from reference_nodes.draft_models import candidates, forecast, size_of, size_of_files, speedup, survey, usual
@@ -36,7 +38,7 @@ from reference_nodes.node import open_node
 from reference_nodes.runtime.offers import load_drafter
 from reference_nodes.up.cluster import Cluster, cluster_of
 from reference_nodes.up.trial import weigh
-from reference_nodes.up.trying import explore
+from reference_nodes.up.trying import explore, first_draft
 
 ENDLESS = {"eos_token_id": None}
 """For random models, which would end their answers at any moment."""
@@ -89,15 +91,34 @@ def test_a_name_says_what_nobody_has_fetched(name: str, billions: float, bits: f
 def test_families_by_name_or_by_vocabulary() -> None:
     for name, member in {
         "HuggingFaceTB/SmolLM2-1.7B-Instruct": "smollm2:q4",
-        "meta-llama/Llama-3.3-70B-Instruct": "meta-llama/Llama-3.2-1B-Instruct:q4",
-        "Qwen/Qwen2.5-Coder-14B-Instruct": "Qwen/Qwen2.5-0.5B-Instruct:q4",
+        "meta-llama/Llama-3.3-70B-Instruct": "unsloth/Llama-3.2-1B-Instruct:q4",
+        "Qwen/Qwen2.5-14B-Instruct": "Qwen/Qwen2.5-0.5B-Instruct:q4",
+        "Qwen/Qwen2.5-Coder-14B-Instruct": "Qwen/Qwen2.5-Coder-0.5B-Instruct:q4",
         "unsloth/Qwen3-30B-A3B-GGUF:Q8_0": "Qwen/Qwen3-0.6B:q4",
-        "google/gemma-3-27b-it": "google/gemma-3-270m-it",
+        "ollama:qwen3.6:35b": "Qwen/Qwen3.5-0.8B",
+        "google/gemma-3-27b-it": "unsloth/gemma-3-270m-it",
+        "ollama:granite4:tiny-h": "ibm-granite/granite-4.0-350m",
     }.items():
         family = family_of(name)
         assert family is not None and family.members[-1].name == member
-    assert family_of("Qwen/Qwen3.5-27B") is None and family_of("google/gemma-3n-E4B-it") is None
+    assert family_of("google/gemma-3n-E4B-it") is None
     assert family_of("my-finetune", 128256) == family_of("meta-llama/Llama-3.1-8B")
+    assert family_of("my-finetune", 248320) == family_of("Qwen/Qwen3.8-27B")
+    assert family_of("NVIDIA-Nemotron-3-Nano-30B-A3B", 131072) != family_of("Devstral-Small-2"), "other special tokens"
+
+
+def test_a_mixture_gets_no_drafter_that_is_as_slow_as_itself() -> None:
+    large = "unsloth/gemma-4-E2B-it-GGUF:Q4_K_M"
+    for size, suits in (("31B", True), ("26B-A4B", False), ("E4B", False)):
+        assert (large in [each.name for each in candidates(f"a/gemma-4-{size}-it-GGUF:Q4_K_M")]) == suits
+
+
+def test_a_member_comes_in_the_form_that_runs_here(monkeypatch: pytest.MonkeyPatch) -> None:
+    file, folder = "unsloth/Qwen3.5-0.8B-GGUF:Q4_K_M", "Qwen/Qwen3.5-0.8B"
+    targets = "Qwen/Qwen3.8-27B", "a/Qwen3.8-27B-GGUF", "ollama:qwen3.8:27b", "Qwen3.8-27B-UD-Q4_K_XL"
+    for missing, names in (("", [folder, *[file] * 3]), ("torch", [file] * 4), ("xllamacpp", [folder] * 4)):
+        monkeypatch.setattr("dsdpmodels.choice.find_spec", missing.__ne__)
+        assert [candidates(target)[0].name for target in targets] == names
 
 
 # ---------------------------------------------------------------- candidates
@@ -124,11 +145,27 @@ def test_any_target_with_a_tokenizer_has_a_drafter_by_way_of_text(machine: Path)
     assert [each.name for each in candidates(str(machine / "nothing.gguf"))] == ["ngram", "ngram:3-1"]
 
 
-def test_what_is_gated_is_no_default() -> None:
-    names = [each.name for each in candidates("meta-llama/Llama-3.1-8B-Instruct")]
-    assert names[:2] == ["meta-llama/Llama-3.2-1B-Instruct:q4", "smollm2:q4"]
-    assert usual("meta-llama/Llama-3.1-8B-Instruct")[0] == "smollm2:q4"
+def test_what_is_gated_is_no_default(monkeypatch: pytest.MonkeyPatch) -> None:
     assert usual("Qwen/Qwen3-8B")[0] == "Qwen/Qwen3-0.6B:q4"
+    family = Family(re.compile("Qwen3"), frozenset(), (Member("Qwen/Qwen3-0.6B:q4", 596_049_920, gated=True),))
+    monkeypatch.setattr(table, "FAMILIES", (family,))
+    assert candidates("Qwen/Qwen3-8B")[0].name == "Qwen/Qwen3-0.6B:q4" and usual("Qwen/Qwen3-8B")[0] == "smollm2:q4"
+
+
+def test_the_next_one_drafts_where_the_best_cannot(
+    machine: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """It cannot be fetched, the user's engine does not take it, or it fits alone and not beside the target."""
+    monkeypatch.setattr(import_module("reference_nodes.draft_models.estimates"), "LEAST_SECONDS", 0.0)
+    target = str(write_folder(machine / "big"))
+    family = Family(re.compile("big"), frozenset(), (Member("acme/away", 1000),))
+    monkeypatch.setattr(table, "FAMILIES", (family,))
+    assert usual(target)[0] == "acme/away" and first_draft(target)[0] == f"{target}:q4"
+    assert "note: no drafts from acme/away: " in capsys.readouterr().err
+    assert first_draft(target, compute=Compute("llama.cpp"))[0] == "ngram"
+    for name in ("free_bytes", "reachable_bytes"):
+        monkeypatch.setattr(memory, name, lambda: wanted(locate(target), target).bytes() + 1)
+    assert first_draft(target)[0] == "ngram" and "of memory" in capsys.readouterr().err
 
 
 def test_a_machine_of_its_own_drafts_with_a_larger_model(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -143,7 +180,7 @@ def test_the_guide_says_what_the_program_says() -> None:
     """docs/models.md has a table for people who look for a pair."""
     guide = (Path(__file__).parents[1] / "docs" / "models.md").read_text("utf-8")
     rows = re.findall(r"^\| `(\S+)` \| `(\S+)` \| ([\d.]+), (measured|estimated) \|$", guide, re.MULTILINE)
-    assert len(rows) == 10
+    assert len(rows) == 12
     for target, name, gain, how in rows:
         first = max(candidates(target), key=lambda each: each.expected)
         assert (first.name, f"{first.expected:.1f}") == (name, gain)

@@ -82,6 +82,7 @@ def add(parsers: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     from reference_nodes.cli.local import check_models, draft_names
+    from reference_nodes.up.trying import first_draft
 
     sampling_of(args)
     compute = compute_of(args)
@@ -90,6 +91,9 @@ def run(args: argparse.Namespace) -> int:
     args.questions = [dataclasses.replace(prompt, raw=args.raw) for prompt in prompts]
     ensure_model(args.model, compute=compute)
     drafters = draft_names(args.drafters, args.model)  # now that its files say more than its name
+    if args.drafters.isdigit() and drafters:  # nobody asked for this one: where it cannot be had, the next one drafts
+        best, _ = first_draft(args.model)
+        drafters = [best if name == drafters[0] else name for name in drafters]
     check_models(args.model, drafters, compute)
     with log_directory(args.logs) as logs:
         return run_trio(_demo, args, drafters, logs)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, replace
 
-from dsdpmodels.files.models_store import Q4, locate
+from dsdpmodels.files.models_store import Q4, locate, meant
 from reference_nodes.draft_models.estimates import PAIRS, acceptance, estimate
 from reference_nodes.draft_models.families import family_of
 from reference_nodes.draft_models.here import is_here, is_of_the_hub, judged, published, relatives, rows_of, text_of
@@ -18,6 +19,8 @@ SMALL = 0.5
 """Share of a target's bytes a token from which on a model is too large to draft for it."""
 COPIED = 500_000_000
 """Parameters up to which a model's own four-bit copy is worth the time that it takes to make."""
+_GGUF = re.compile(r"gguf|^ollama:|[-._](i?q\d|mxfp4)", re.IGNORECASE)
+"""In the name of a GGUF file that is not here."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,8 +46,8 @@ def candidates(target: str, served: str = "") -> list[Candidate]:
 
     :param served: the name of the target, where ``target`` only has its vocabulary.
 
-    First those of the target's vocabulary, then :data:`ANY` by way of text, then :data:`REPEATS`; among equals the one
-    that is likely to bring the most.
+    First those of the target's vocabulary, then those by way of text, :data:`ANY` among them, then :data:`REPEATS`;
+    among equals the one that is likely to bring the most.
     """
     base, _, options = target.partition(":")
     if base.partition("@")[0] == "tm-1":
@@ -64,12 +67,15 @@ def candidates(target: str, served: str = "") -> list[Candidate]:
         add(target + Q4, size_of(target + Q4), fetched=is_here(target))
     for name in map(as_drafter, relatives(text)):
         add(name, size_of(name))
+    gguf = (text is not None and text.gguf is not None) or bool(_GGUF.search(served or target))
     family = family_of(served or target, rows_of(text))
     for member in () if family is None else family.members:
-        name = as_drafter(member.name)
-        bits = FOUR_BITS if name.endswith(Q4) else HALF
-        its = size_of(name) or Size(member.parameters, member.parameters, bits)
-        add(name, its, fetched=is_here(name), gated=member.gated)
+        name = as_drafter(member.form(gguf))
+        bits = FOUR_BITS if name.endswith(Q4) or name == member.gguf else HALF
+        its = Size(member.parameters, member.active or member.parameters, bits)
+        if meant(name, found) is None:  # a GGUF file that is here goes by the name of its file
+            its = (size_of(name) if is_here(name) else None) or its
+            add(name, its, fetched=is_here(name), gated=member.gated, same_words=member.same_words)
     if text is not None or is_of_the_hub(target):
         add(ANY, size_of(ANY), fetched=is_here(ANY), same_words=False)
     ranked = sorted(found.values(), key=lambda each: (not each.same_words, -each.expected))

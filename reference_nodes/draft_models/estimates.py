@@ -17,6 +17,8 @@ that much more for e times the parameters."""
 BY_TEXT, WRITING = 0.5, 4.0
 """Of different families: distilgpt2 with smollm2:q4, and the other way round. What a drafter writes is longer than what
 is used of it, so that a token takes this many times as long."""
+TEXT_AT = 135e6
+"""Parameters of that drafter. A larger one is taken to gain as much as a larger relative does."""
 REPEATS = 0.15
 """``ngram``: it is right 0.45 of the time, but many guesses in a row or none; this is what that is worth."""
 BYTES_PER_SECOND, SLOW = 2e10, 5e9
@@ -49,7 +51,7 @@ def acceptance(draft: Size | None, target: Size | None, *, same_words: bool, its
     if itself:
         return ITSELF
     if not same_words:
-        return BY_TEXT
+        return BY_TEXT + PER_E * log(max(draft.parameters / TEXT_AT, 1.0))
     if target is None or not (target.parameters and draft.parameters):
         return RELATED
     return min(max(RELATED + PER_E * log(draft.parameters / target.parameters / AT), BY_TEXT), ITSELF)

@@ -1,13 +1,15 @@
 """Small members of the families that people run: what to fetch where a target has no small relative on this machine.
 
 Sizes are those of the published weights. Whether a member really has its target's vocabulary is looked at when it is
-tried: one that has not drafts by way of text.
+tried: one that has not drafts by way of text. Names are the makers' own, or of open copies where those are gated.
 """
 
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+
+from dsdpmodels.choice import LLAMA_CPP, TORCH, is_installed
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,6 +21,19 @@ class Member:
     parameters: int
     gated: bool = False
     """the hub gives it to those alone who agreed to its licence"""
+    gguf: str = ""
+    """the same as a GGUF file, where the own engine may not take it"""
+    same_words: bool = True
+    """False: its vocabulary is known to be another one"""
+    active: int = 0
+    """parameters that a token goes through; 0: all"""
+
+    def form(self, gguf: bool) -> str:
+        """Its name in the form of its target, a GGUF file or not; in the other one where only that one's engine is
+        installed. The two forms of a model can differ in a few tokens, which is another vocabulary.
+        """
+        wanted = self.gguf and is_installed(LLAMA_CPP) and (gguf or not is_installed(TORCH))
+        return self.gguf if wanted else self.name
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,19 +50,45 @@ def _family(names: str, rows: tuple[int, ...], *members: Member) -> Family:
     return Family(re.compile(names, re.IGNORECASE), frozenset(rows), members)
 
 
+_QWEN3 = Member("Qwen/Qwen3-0.6B:q4", 596_049_920)
+_GEMMA3 = Member("unsloth/gemma-3-270m-it", 268_098_176, gguf="unsloth/gemma-3-270m-it-GGUF:Q4_K_M")
+_LFM2 = Member("LiquidAI/LFM2.5-350M", 354_483_968, gguf="LiquidAI/LFM2.5-350M-GGUF:Q4_K_M")
+
 FAMILIES = (
     _family(
         r"smollm2", (49152,),
         Member("HuggingFaceTB/SmolLM2-360M-Instruct:q4", 361_821_120), Member("smollm2:q4", 134_515_008),
     ),
     _family(r"deepseek-r1-distill-qwen", (), Member("deepseek-ai/DeepSeek-R1-Distill-Qwen-1.5B:q4", 1_777_088_000)),
-    _family(r"llama-?3", (128256,), Member("meta-llama/Llama-3.2-1B-Instruct:q4", 1_235_814_400, gated=True)),
+    _family(r"llama-?3", (128256,), Member("unsloth/Llama-3.2-1B-Instruct:q4", 1_235_814_400)),
+    _family(r"qwen-?2\.5-coder", (), Member("Qwen/Qwen2.5-Coder-0.5B-Instruct:q4", 494_032_768)),
     _family(r"qwen-?2\.5", (152064,), Member("Qwen/Qwen2.5-0.5B-Instruct:q4", 494_032_768)),
-    _family(r"qwen-?3(?![.\d])", (151936,), Member("Qwen/Qwen3-0.6B:q4", 596_049_920)),
-    _family(r"gemma-?3(?!n)", (262144, 262208), Member("google/gemma-3-270m-it", 268_098_176, gated=True)),
+    _family(r"qwen-?3(?![.\d])", (151936,), _QWEN3),
     _family(
-        r"(mistral|magistral)-small|devstral", (131072,), Member("alamios/Mistral-Small-3.1-DRAFT-0.5B", 593_000_000)
+        r"qwen-?3\.[5-8]", (248320,),
+        Member("Qwen/Qwen3.5-0.8B", 873_438_784, gguf="unsloth/Qwen3.5-0.8B-GGUF:Q4_K_M"),
     ),
+    _family(r"gemma-?3(?!n)", (262144, 262208), _GEMMA3),
+    _family(
+        r"gemma-?4", (),
+        Member("google/gemma-4-E2B-it", 5_123_178_051, gguf="unsloth/gemma-4-E2B-it-GGUF:Q4_K_M", active=2_300_000_000),
+        replace(_GEMMA3, same_words=False),
+    ),
+    _family(
+        r"(mistral|magistral)-small|devstral|ministral-3", (131072,),
+        Member(
+            "alamios/Mistral-Small-3.1-DRAFT-0.5B", 593_000_000,
+            gguf="bartowski/alamios_Mistral-Small-3.1-DRAFT-0.5B-GGUF:Q4_K_M",
+        ),
+    ),
+    _family(r"lfm2\.5-(8b|2\.6b)", (), replace(_LFM2, same_words=False)),  # these have a larger vocabulary
+    _family(r"lfm2", (), _LFM2),
+    _family(
+        r"granite-?4", (),
+        Member("ibm-granite/granite-4.0-350m", 352_379_904, gguf="ibm-granite/granite-4.0-350m-GGUF:Q4_K_M"),
+    ),
+    # No small model has the vocabulary of one of these.
+    _family(r"nemotron-3|gpt-oss|glm-4\.7|glimmer|laguna|inkling", (), replace(_QWEN3, same_words=False)),
 )  # fmt: skip
 
 

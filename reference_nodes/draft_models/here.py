@@ -81,7 +81,8 @@ def speaking(digest: bytes, name: str) -> str | None:
     :param name: of the target there: small members of its family are asked for at the hub.
     """
     family = family_of(name)
-    members = [member.name.removesuffix(Q4) for member in (() if family is None else family.members)]
+    alike = [member for member in (() if family is None else family.members) if member.same_words]
+    members = [form.removesuffix(Q4) for member in alike for form in (member.name, member.gguf) if form]
     for known in [*PULLABLE, *_with_words(digest), *members]:
         try:
             path = locate_text(known).path

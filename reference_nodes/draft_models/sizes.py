@@ -17,7 +17,9 @@ from dsdpmodels.files.models_store import PULLABLE, Q4, ModelFiles, locate_some,
 
 FOUR_BITS, HALF, WHOLE = 4.5, 16.0, 32.0
 """Bits of a weight, its share of a block's scale included; most processors have PyTorch compute in the last."""
-_BILLIONS = re.compile(r"(?<![\w.])(\d+(?:\.\d+)?)([bm])(?![a-z0-9])", re.IGNORECASE)
+_BILLIONS = re.compile(r"(?<![\w.])e?(\d+(?:\.\d+)?)([bm])(?![a-z0-9])", re.IGNORECASE)
+_ACTIVE = re.compile(r"-[AE](\d+(?:\.\d+)?)B(?![a-z0-9])", re.IGNORECASE)
+"""As in 35B-A3B and E4B: billions that a token goes through, where neither name nor GGUF file tells them otherwise."""
 _QUANTISED = re.compile(r"(?<![a-z0-9])(?:iq|q|mxfp)(\d)", re.IGNORECASE)
 _TWO_MATRICES = ("gpt2", "gpt_neox", "gptj", "opt", "bloom", "falcon", "phi", "starcoder2")
 """Families whose feed-forward part has two matrices; that of the others has a gate too."""
@@ -56,6 +58,8 @@ def size_of(name: str) -> Size | None:
         found = size_of_files(locate_text(whole) if whole in PULLABLE else locate_some(whole))
     except ModelError:
         found = _from_cache(whole) or _from_name(whole)
+    if found is not None and found.active == found.parameters and (active := _ACTIVE.search(whole)):
+        found = replace(found, active=min(found.active, round(float(active[1]) * 1e9)))
     return found and replace(found, bits=FOUR_BITS) if name.endswith(Q4) else found
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
@@ -19,17 +19,18 @@ Fetch = Callable[[str], object]
 """Brings a model to this machine. Raises ModelError."""
 
 
-def usual(target: str, *, apart: bool = False) -> list[str]:
+def usual(target: str, *, apart: bool = False, without: Container[str] = ()) -> list[str]:
     """Drafters of different kinds for a target, the best first, where nobody measures. Asks nobody; the first may have
     to be fetched.
 
     :param apart: each drafts on a machine of its own, not on the target's.
+    :param without: those that could not be had.
     """
 
     def gain(one: Candidate) -> float:
         return one.expected if apart else one.shared
 
-    found = candidates(target)
+    found = [each for each in candidates(target) if each.name not in without]
     heavy = [each for each in found if each.size is not None and gain(each) > 1.0]
     here = [each for each in heavy if each.fetched]
     # Whoever measures may meet with a licence; here nobody could choose another one then.

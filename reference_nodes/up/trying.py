@@ -11,7 +11,8 @@ import trio
 
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
-from dsdpmodels.room import BESIDE_FOUR
+from dsdpmodels.files.models_store import locate
+from dsdpmodels.room import BESIDE_FOUR, DEFAULT, check_room, wanted
 from dsdproto.registry import Role
 from dsdproto.wire.messages import ModelOffer
 from reference_nodes.cli.fetching import ensure_model, read_vocabulary
@@ -20,10 +21,10 @@ from reference_nodes.client import make_contract
 from reference_nodes.draft_models import (
     Forward,
     Said,
+    Size,
     Tried,
     candidates,
     is_here,
-    size_of,
     speaking,
     survey,
     try_all,
@@ -223,20 +224,25 @@ def _read_text(model: str | None, offered: Sequence[ModelOffer]) -> tuple[Vocabu
     return read_vocabulary(known), known
 
 
-def first_draft(target: str, room: int | None = None) -> tuple[str, Found]:
+def first_draft(target: str, room: int | None = None, compute: Compute = DEFAULT) -> tuple[str, Found]:
     """What a machine that computes ``target`` itself begins to draft with, fetched if need be, and what it may go on
     with. Raises ModelError where nothing drafts.
 
-    :param room: bytes of memory that are left for it; None: whatever is free.
+    :param room: bytes of memory that are left for it; None: whatever the whole target leaves.
+    :param compute: what it will be computed with; a model that the user's engine does not take is passed over.
     """
-    known = {each.name: each.shared for each in candidates(target) if _fits(each.name, room)}
-    for name in usual(target):
-        if not _fits(name, room):
+    found = {each.name: each for each in candidates(target)}
+    known = {name: each.shared for name, each in found.items() if _fits(each.size, room)}
+    whole = [wanted(locate(target), target, compute=compute)] if room is None else []
+    failed: list[str] = []
+    while name := next(iter(usual(target, without=failed)), None):
+        failed.append(name)
+        if name not in known:
             say(f"note: no drafts from {name}: the layers that lie here leave it no room")
             continue
         try:
-            ensure_model(name)
-        except ModelError as error:
+            check_room([*whole, wanted(ensure_model(name, compute=compute), name, "--draft-model", compute)])
+        except (ModelError, BackendError) as error:
             say(f"note: no drafts from {name}: {error}")
             continue
         others = ((each, gain) for each, gain in known.items() if is_here(each))
@@ -244,6 +250,5 @@ def first_draft(target: str, room: int | None = None) -> tuple[str, Found]:
     raise ModelError(f"no draft model for {target} is here, and none can be fetched")
 
 
-def _fits(name: str, room: int | None) -> bool:
-    size = size_of(name)
+def _fits(size: Size | None, room: int | None) -> bool:
     return room is None or size is None or BESIDE_FOUR * size.parameters * size.bits / 8 <= room
