@@ -258,11 +258,13 @@ class Cluster:
         number: int = 1,
         digest: bytes | None = None,
         step: float = EXPAND,
+        context: int | None = None,
         **config: Any,
     ) -> Drafter:
         """A TM-1 drafter that agrees with the target as often as ``agreement`` says, connected to the leader."""
         options = f"{TARGET},a={round(agreement * 65536)},d={number}"
         model = offer(Role.DRAFTER, f"tm-1:{options}", digest or VOCABULARY_DIGEST)
+        model = replace(model, max_context=context or model.max_context)
         drafter = Drafter(DrafterConfig(model, **config))
         node = SimNode(name, NodeMachine(hello(name, [Role.DRAFTER], [model]), {Role.DRAFTER: drafter}))
         node.run[Role.DRAFTER] = (DraftExecutor(tm1_draft(options)).run, lambda work: step)

@@ -36,7 +36,7 @@ def test_room_that_the_weights_take_is_not_promised_to_the_cache(tmp_path, monke
     parameters = sum(value.size for value in read_weights(path).values())
     monkeypatch.setattr(memory, "free_bytes", lambda: 8 * MB)
     target = load_target(ModelFiles("llama", "model", path, options))
-    each = 4 * (2 * SMALL["layers"] * SMALL["kv_heads"] * SMALL["head_dim"] + SMALL["hidden"])
+    each = (2 if options else 4) * 2 * SMALL["layers"] * SMALL["kv_heads"] * SMALL["head_dim"] + 4 * SMALL["hidden"]
     weights = 8 * MB - 3 * each * target.capacity
     assert weights == pytest.approx(parameters * (0.625 if options else 2), rel=0.1)
 

@@ -52,6 +52,7 @@ def give(monkeypatch: pytest.MonkeyPatch, free: int) -> None:
     monkeypatch.setattr(portion, "PROGRAM", 0)
 
 
+@pytest.mark.slow
 def test_texts_get_the_room_that_layers_leave(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = locate(str(write_model(tmp_path / "model", SMALL)))
     opened = open_model(files)

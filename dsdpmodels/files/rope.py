@@ -14,6 +14,8 @@ from typing import Any
 
 import numpy as np
 
+_AT_ONCE = 512
+"""Positions. All at once would take ten times the memory of the tables on the way."""
 _DIGITS = Context(prec=60)
 _HALF_PI = Fraction("1.570796326794896619231321691639751442098584699687552910487472296153908203143")
 
@@ -28,8 +30,12 @@ def tables(rope: Mapping[str, Any], head_dim: int, positions: int) -> tuple[np.n
         frequency = frequency / float(rope["factor"])
     if rope["rope_type"] == "llama3":
         frequency = _llama3(frequency, rope)
-    sine, cosine = _sine_and_cosine(np.arange(positions, dtype=np.float64)[:, None] * frequency[None, :])
-    return cosine.astype(np.float32), sine.astype(np.float32)
+    cosine, sine = (np.empty((positions, len(frequency)), np.float32) for _ in range(2))
+    for start in range(0, positions, _AT_ONCE):
+        some = np.arange(start, min(start + _AT_ONCE, positions), dtype=np.float64)
+        rows = slice(start, start + _AT_ONCE)
+        sine[rows], cosine[rows] = _sine_and_cosine(some[:, None] * frequency[None, :])
+    return cosine, sine
 
 
 def _powers(theta: float, size: int) -> np.ndarray:

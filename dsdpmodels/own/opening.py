@@ -101,7 +101,7 @@ def build(
     if len(part) < c.layers:
         slots = places(room[0], part) if room[0] else cache_tokens(c, part, number, size, context)
     else:  # what the weights are about to take is not free
-        slots = room[0] or memory.cache_tokens(cell_bytes(c, part), context, max(0, memory.free_bytes() - size))
+        slots = room[0] or memory.cache_tokens(cell_bytes(c, part, number), context, max(0, memory.free_bytes() - size))
     kept = None
     if opened.files and size >= WORTH_KEEPING and any(packing is not SIXTEEN for packing, _ in matrices):
         kept = _form(files, opened, part, q4).open(matrices, say)

@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from dsdpmodels.base import BackendError
-from dsdproto.registry import Role
+from dsdpmodels.files.context import remedy
+from dsdproto.registry import ErrorCode, Role
 from reference_nodes.cli.answer_text import document, summary_text, tell_stall, wire_bytes
 from reference_nodes.cli.fetching import read_vocabulary
 from reference_nodes.cli.network import client_config
@@ -23,7 +24,8 @@ from reference_nodes.cli.options import CLIENT_NAME, Prompt, UsageError, client_
 from reference_nodes.cli.output import Painter, WholeAnswer, say
 from reference_nodes.cli.question import gather_voters, request_of
 from reference_nodes.node import open_node
-from reference_nodes.text.answer import open_answer
+from reference_nodes.sessions import SessionFailed
+from reference_nodes.text.answer import open_answer, prompt_of
 from reference_nodes.text.catalogue import Target, engine_of
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.generation import read_all
@@ -78,6 +80,11 @@ class Leader:
                 raise UsageError(error.text) from error
             if isinstance(error.__cause__, BackendError):  # of a chat template; `--json` prints its code
                 raise error.__cause__ from None
+            raise
+        except SessionFailed as error:
+            if error.failure.code == ErrorCode.CONTEXT_TOO_LONG:
+                tokens = len(prompt_of(self._target(), request))
+                error.args = (f"{error}. {remedy(self.vocabulary.files.path, tokens, tokens)}",)
             raise
         delivery = None if done.stalls else wire_bytes(self.node, link.number) - before
         speedup = await estimated_speedup(link) if done.drafted and not done.stalls and not args.quiet else None

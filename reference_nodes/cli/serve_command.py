@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from dsdproto.registry import MAX_GROUP, Role
+from reference_nodes.cli._context import context_text
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import (
     UsageError,
@@ -278,7 +279,8 @@ async def _serve(args: argparse.Namespace, http: HttpOptions | None, identity: N
         from reference_nodes.up.trying import drafts_for, first_draft
 
         if Role.VERIFIER in args.roles:
-            args.draft_model, found = await trio.to_thread.run_sync(first_draft, args.model, abandon_on_cancel=True)
+            first = partial(first_draft, args.model, compute=compute_of(args))
+            args.draft_model, found = await trio.to_thread.run_sync(first, abandon_on_cancel=True)
         else:
             args.model, args.draft_model, found = await drafts_for(
                 identity, tuple(args.peer), places, args.model, None, compute_of(args)
@@ -342,6 +344,8 @@ def tell_ready(node: Node, side: HttpSide | None, as_json: bool) -> None:
     print(f"  serves   {', '.join(names)}{': ' if models else ''}{', '.join(models)}")
     if config.layers is not None:
         print(f"  holds    layers {config.layers} of {config.target}")
+    if context := context_text(node):
+        print(f"  context  {context}")
     places = ", ".join(dict.fromkeys((config.host or "", *config.hosts)))
     print(f"  listens  {places}, port {node.port}")
     found = f"announced by multicast DNS on {', '.join(config.interfaces or ())}" if node.announced else "not announced"

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from dsdproto.registry import Role
+from reference_nodes.cli._context import context_of, context_text
 from reference_nodes.cli.output import say
 from reference_nodes.plain import plain
 
@@ -41,6 +42,7 @@ def json_ready(node: Node, side: HttpSide | None, **more: Any) -> None:
         "addresses": list(announced_hosts(node.config)),
         "mdns": node.announced,
         "pid": os.getpid(),
+        "max_context": context_of(node),
         **({} if side is None else {"api": side.api, "page": side.page}),
     }
     json_line(**(said | more))
@@ -98,7 +100,7 @@ async def serve(
                     ready(node, side)
                     if beside is not None:
                         nursery.start_soon(beside, node)
-                    await _report_links(node, as_json, clients)
+                    await _report_links(node, as_json, clients, http is not None)
             except HostFailed as error:
                 # The host has logged what led to it, with a traceback.
                 if isinstance(error.__cause__, JournalError):
@@ -127,18 +129,23 @@ async def _end_on_eof(scope: trio.CancelScope) -> None:
     scope.cancel()
 
 
-async def _report_links(node: Node, as_json: bool, clients: bool) -> None:
-    """One line for each link that comes or goes, and for other models of this node, for ever."""
+async def _report_links(node: Node, as_json: bool, clients: bool, http: bool) -> None:
+    """One line for each link that comes or goes, and for other models of this node, for ever. A node that serves
+    ``http`` also tells the context of each target that comes: its programs depend on it.
+    """
     known: dict[int, Link] = {}
-    models = node.hello.models
+    models, context = node.hello.models, context_of(node)
     while True:
         if node.hello.models != models:
             models = node.hello.models
             names = [offer.name for offer in models]
             if as_json:
-                json_line(event="serves", models=names)
+                json_line(event="serves", models=names, max_context=context_of(node))
             else:
                 print(f"serves   {', '.join(names)}", flush=True)
+                if context_of(node) not in (context, None):  # a target in parts has become whole
+                    print(f"context  {context_text(node)}", flush=True)
+            context = context_of(node)
         live = {
             number: link
             for number, link in node.peers.links.items()
@@ -150,6 +157,9 @@ async def _report_links(node: Node, as_json: bool, clients: bool) -> None:
             if number not in known:
                 known[number] = link
                 _link_line("linked", link, as_json)
+                for offer in link.peer.models if link.peer is not None and http and not as_json else ():
+                    if offer.role == Role.VERIFIER:
+                        print(f"context  {offer.max_context:,} tokens of {plain(offer.name)} there", flush=True)
         await node.peers.wait_for_change()
 
 

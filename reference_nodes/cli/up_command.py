@@ -12,6 +12,7 @@ import trio
 
 from dsdproto.identity import JoinToken
 from dsdproto.registry import Role
+from reference_nodes.cli._context import context_text
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import (
     UsageError,
@@ -268,7 +269,8 @@ async def _part(
     draft, found = args.draft_model, None
     if Role.DRAFTER in wanted and draft is None:
         room = None if layers is None else left_beside()
-        draft, found = await trio.to_thread.run_sync(first_draft, model, room, abandon_on_cancel=True)
+        first = partial(first_draft, model, room, compute_of(args))
+        draft, found = await trio.to_thread.run_sync(first, abandon_on_cancel=True)
     if args.roles is not None:
         return chosen(wanted, model, draft), found
     if layers is None:
@@ -308,6 +310,8 @@ def _tell_ready(
     drafts = f", drafts with {part.draft_model}" if part.draft_model else ""
     print(f"this machine  {', '.join(names)}:{model}{drafts}")
     print(f"because       {part.why}")
+    if context := context_text(node):
+        print(f"context       {context}")
     if advice is not None:
         print(f"good for      {advice.expect}")
     if better:

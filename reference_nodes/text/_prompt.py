@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import NamedTuple
 
+from dsdpmodels.files.context import remedy
 from dsdpmodels.files.tokens import TooLong
 from reference_nodes.errors import UsageError
 from reference_nodes.text.calls import told
@@ -91,7 +92,7 @@ def _whole(target: Target, request: Request) -> list[int]:
     vocabulary, most = target.vocabulary, target.max_context
     field = "messages" if request.messages else "prompt"
     if len(request.messages) + len(request.tools) > most:  # no template writes less than a token for each
-        raise _too_long(target, f"over {most}", field)
+        raise _too_long(target, None, field)
     with _refusing(target, field):
         if request.messages:
             prompt = vocabulary.encode_chat(*_conversation(target, request), request.variables, most)
@@ -104,7 +105,7 @@ def _whole(target: Target, request: Request) -> list[int]:
     if max(prompt) >= vocabulary.size:
         raise RequestError(f"{max(prompt)} is no token of {target.name}.", param=field, code="invalid_value")
     if len(prompt) >= most:
-        raise _too_long(target, str(len(prompt)), field)
+        raise _too_long(target, len(prompt), field)
     return prompt
 
 
@@ -122,13 +123,16 @@ def _refusing(target: Target, field: str) -> Iterator[None]:
     except UsageError as error:
         raise RequestError(f"{str(error).capitalize()}.", code="empty_prompt") from error
     except TooLong as error:
-        raise _too_long(target, f"over {target.max_context}", field) from error
+        raise _too_long(target, None, field) from error
     except Exception as error:
         # A template is a program of the model's author; it says in its own words what it does not take.
         why = str(error).removeprefix(f"{target.vocabulary.files.path}: ")
         raise RequestError(f"{target.name} does not take these messages: {why}.", param="messages") from error
 
 
-def _too_long(target: Target, tokens: str, field: str) -> RequestError:
-    held = f"the context of {target.name} holds {target.max_context}, the answer included"
-    return RequestError(f"The prompt has {tokens} tokens; {held}.", param=field, code=TOO_LONG)
+def _too_long(target: Target, tokens: int | None, field: str) -> RequestError:
+    """`tokens`: of the prompt; None: they were not counted to the end."""
+    most = target.max_context
+    held = f"the context of {target.name} holds {most}, the answer included"
+    text = f"The prompt has {tokens or f'over {most}'} tokens; {held}."
+    return RequestError(f"{text} {remedy(target.vocabulary.files.path, most, tokens)}", param=field, code=TOO_LONG)

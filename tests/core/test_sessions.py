@@ -100,6 +100,20 @@ def test_context_full_ends_the_stream():
     assert len(cluster.streams[session]) == 4096 - 10
 
 
+@pytest.mark.parametrize(("context", "drafts"), [(10, False), (30, True)])
+def test_a_drafter_with_a_shorter_context_ends_no_session(context, drafts):
+    """It refuses a prompt that is too long and falls silent at its own limit; a shorter text gets its drafts."""
+    cluster = Cluster()
+    cluster.target()
+    cluster.drafter("drafter", 1.0, context=context)
+    for prompt, drafted in ((tuple(range(1, 11)), drafts), ((1,), True)):
+        terms = contract(prompt=prompt, max_tokens=80)
+        session = cluster.open(terms)
+        cluster.finish(session)
+        end = cluster.check(session, terms)
+        assert end.finish is Finish.LENGTH and bool(end.stats.accepted) == drafted and end.stats.accepted < context
+
+
 def test_four_sessions_share_forwards():
     cluster = Cluster()
     cluster.target()

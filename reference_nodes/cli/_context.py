@@ -1,0 +1,42 @@
+"""What a node says at its start about the context of its target: how long it is, why, and which option changes it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from dsdpmodels.compute import CONTEXT
+from dsdproto.registry import Role
+
+if TYPE_CHECKING:
+    from reference_nodes.node import Node
+
+
+def context_of(node: Node) -> int | None:
+    """Tokens of prompt and answer; None: it has no target, or one that still lacks layers."""
+    return next((offer.max_context for offer in node.hello.models if offer.role == Role.VERIFIER), None)
+
+
+def context_text(node: Node) -> str:
+    """For people; empty where :func:`context_of` has none."""
+    from dsdpmodels.files.context import own_context
+    from dsdpmodels.files.models_store import locate_some
+
+    config, context = node.config, context_of(node)
+    if context is None or config.target is None:
+        return ""
+    text, directory = f"{context:,} tokens", locate_some(config.target).path
+    if directory is None:
+        return text
+    own, asked = own_context(directory), config.compute.max_context
+    if own is not None and context >= own:
+        return f"{text}, the model's own limit"
+    wanted = min(asked or CONTEXT, own or asked or CONTEXT)
+    if context >= wanted:
+        return f"{text}; --max-context gives " + ("another number" if own is None else f"up to {own:,}")
+    if config.compute.cache_tokens:
+        return f"{text}: --cache-tokens holds no more; raise it, or leave it out"
+    if config.layers is not None:
+        return f"{text}: the memory of its machines holds no more; `--max-context {wanted}` on each takes fewer layers"
+    if asked:
+        return f"{text}: the free memory holds no more; take a smaller model, or overrule it with --cache-tokens"
+    return f"{text}: the KV cache's share of the free memory holds no more; `--max-context {wanted}` takes a larger one"

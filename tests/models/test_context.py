@@ -1,0 +1,156 @@
+"""How long texts may be: the default, what limits it, and what people are told to type for more."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+import tracemalloc
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+
+from dsdpmodels import memory
+from dsdpmodels.compute import Compute
+from dsdpmodels.files import rope
+from dsdpmodels.files.context import own_context, remedy
+from dsdpmodels.files.models_store import locate
+from reference_nodes.cli._context import context_text
+from reference_nodes.cli.main import main, make_parser
+from reference_nodes.cli.question import request_of
+from reference_nodes.runtime.offers import load_drafter, load_verifier
+from reference_nodes.text.answer import prompt_of
+from reference_nodes.text.catalogue import Target
+from reference_nodes.text.errors import RequestError
+from reference_nodes.text.vocabulary import Vocabulary
+from tests.tiny_gguf import write_gguf
+from tests.tiny_hf import write_folder
+
+MB = 1 << 20
+HANG = 120.0
+STRETCHED = {"max_position_embeddings": 131072, "original_max_position_embeddings": 4096}
+MISTRAL = {"architectures": ["MistralForCausalLM"], "model_type": "mistral"}
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+
+
+@pytest.fixture
+def long(tmp_path: Path) -> str:
+    """A model for 131,072 tokens, each of which takes 768 bytes."""
+    return str(write_folder(tmp_path / "long", max_position_embeddings=131072))
+
+
+def started(model: str, **wishes: Any) -> tuple[int, str]:
+    """The context that a verifier offers, and what its node says of it."""
+    compute = Compute(threads=1, **wishes)
+    offer = load_verifier(model, compute=compute).offer
+    config = SimpleNamespace(target=model, compute=compute, layers=None)
+    node: Any = SimpleNamespace(config=config, hello=SimpleNamespace(models=[offer]))
+    return offer.max_context, context_text(node)
+
+
+def test_the_least_of_the_models_own_and_what_agents_need(long: str, tmp_path: Path) -> None:
+    assert started(long) == (32768, "32,768 tokens; --max-context gives up to 131,072")
+    assert load_drafter(long).offer.max_context == 32768
+    short = str(write_folder(tmp_path / "short"))
+    assert started(short) == started(short, max_context=999) == (256, "256 tokens, the model's own limit")
+    assert started(long, cache_tokens=1256)[1].startswith("1,000 tokens: --cache-tokens holds no more")
+    assert started("tm-1") == (16384, "16,384 tokens")
+
+
+@pytest.mark.parametrize("engine", ["own", "llama.cpp"])
+def test_where_memory_is_short_the_option_that_is_named_helps(
+    engine: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("xllamacpp")
+    model = str(write_gguf(tmp_path / "m.gguf", fields={"llama.context_length": 131072}))
+    monkeypatch.setattr(memory, "free_bytes", lambda: (64 if engine == "own" else 32) * MB)
+    context, text = started(model, engine=engine)
+    assert 16384 < context < 32768 and "share of the free memory" in text
+    (named,) = re.findall(r"`--max-context (\d+)`", text)
+    assert started(model, engine=engine, max_context=int(named))[0] == 32768
+    most, text = started(model, engine=engine, max_context=131072)
+    assert most == pytest.approx(2 * context, rel=0.02) and "the free memory holds no more" in text
+    drafts = load_drafter(model, compute=Compute(engine, threads=1, max_context=131072)).offer.max_context
+    assert drafts == pytest.approx(context, rel=0.02), "a drafter keeps to its third"
+
+
+def test_a_window_below_the_default_stays_with_the_own_engine(tmp_path: Path) -> None:
+    fields = {"max_position_embeddings": 131072, "sliding_window": 8192, **MISTRAL}
+    model = str(write_folder(tmp_path / "mistral", **fields))
+    assert locate(model).kind == "llama" and started(model) == (8192, "8,192 tokens, the model's own limit")
+
+
+def test_tables_of_a_long_context_take_little_on_the_way(monkeypatch: pytest.MonkeyPatch) -> None:
+    plain = {"rope_type": "default", "rope_theta": 1e6}
+    tracemalloc.start()
+    try:
+        tables = rope.tables(plain, 16, 32700)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak < 1.5 * sum(table.nbytes for table in tables)
+    monkeypatch.setattr(rope, "_AT_ONCE", 1 << 20)
+    assert np.array_equal(tables, rope.tables(plain, 16, 32700))
+
+
+@pytest.mark.parametrize(
+    ("config", "own"),
+    [
+        ({"model_type": "qwen3_5", "text_config": {"max_position_embeddings": 262144}}, 262144),
+        ({"model_type": "gpt2", "n_positions": 1024}, 1024),
+        ({**STRETCHED, "rope_scaling": {"type": "longrope"}}, 4096),
+        ({**STRETCHED, "rope_scaling": {"rope_type": "yarn"}}, 131072),
+        ({"max_position_embeddings": "long", "text_config": 3, "rope_scaling": []}, None),
+        ([], None),
+    ],
+)
+def test_the_models_own_limit_is_read_from_its_configuration(config: Any, own: int | None, tmp_path: Path) -> None:
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    assert own_context(tmp_path) == own
+
+
+@pytest.mark.parametrize(
+    ("tokens", "context", "ends"),
+    [
+        (12700, 8192, "with `--max-context 16384`."),
+        (16000, 8192, "with `--max-context 32768`."),
+        (120000, 32768, "with `--max-context 131072`."),
+        (131072, 32768, "own limit of 131072 tokens is reached: shorten the prompt."),
+    ],
+)
+def test_a_prompt_that_is_too_long_is_told_what_would_help(long: str, tokens: int, context: int, ends: str) -> None:
+    target = Target("long", Vocabulary(long), context, True)
+    request = replace(request_of(make_parser(["run"]).parse_args(["run"]), "hello"), prompt=(5,) * tokens)
+    with pytest.raises(RequestError) as refused:
+        prompt_of(target, request)
+    assert refused.value.text.startswith(f"The prompt has {tokens} tokens; ") and refused.value.text.endswith(ends)
+    for named in re.findall(r"--max-context (\d+)", ends):
+        assert len(prompt_of(replace(target, max_context=int(named)), request)) == tokens
+
+
+def test_advice_where_something_is_not_known(long: str) -> None:
+    assert remedy(Path(long), 8192, None).endswith("`--max-context 131072`, the model's own limit.")
+    assert "is reached" in remedy(Path(long), 131072, None)
+    assert remedy(None, 100, 300).endswith("`--max-context 512`, if the model allows that.")
+
+
+def test_serve_says_it_and_run_is_told(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["init"]) == 0
+    words = ["serve", "--roles", "leader,verifier", "--model", "tm-1", "--max-context", "20", "--host", "127.0.0.1"]
+    command = [sys.executable, "-u", "-m", "reference_nodes.cli.main", *words, "--no-mdns", "--until-eof"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as node:
+        assert node.stdin is not None and node.stdout is not None
+        said = [node.stdout.readline().split() for _ in range(4)]
+        code = main(["run", "x" * 30, "--raw", "--peer", f"127.0.0.1:{said[3][-1]}"])
+        node.stdin.close()
+        assert (node.wait(HANG), code, said[2]) == (0, 1, ["context", "20", "tokens"])
+    assert "`--max-context 64`" in capsys.readouterr().err
