@@ -26,6 +26,7 @@ from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.http import live as live_side
 from reference_nodes.joining.join import join
 from reference_nodes.node import open_node
+from tests.families import DONE, FAMILIES, acting
 
 pytestmark = pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install")
 
@@ -109,6 +110,31 @@ async def test_a_chat_in_colours_goes_on_when_a_drafter_dies(town: Town, chromiu
         await page.until("document.querySelectorAll('.answer:not(.open)').length === 2")
         told = [*ASK, {"role": "assistant", "content": said(60, messages=ASK)}, {"role": "user", "content": "More."}]
         assert await page.js(f"{LAST}.textContent") == said(20, messages=told)
+        assert page.complaints() == []
+
+
+@in_trio
+async def test_thoughts_are_folded_kept_and_gone_on_from(tmp_path: Path, chromium: Browser) -> None:
+    page, fold = Page(chromium), "document.querySelector('details.thought')"
+    seen = f"[{fold}.open, {fold}.lastChild.textContent, document.querySelector('.answer .text').textContent]"
+    go_on = "[...document.querySelectorAll('.answer button')].find((each) => each.textContent === 'Go on').click()"
+    with acting(tmp_path, FAMILIES["gpt-oss"]) as actor:
+        await page.open(actor.side.page)
+        first, second = (
+            "<|channel|>analysis<|message|><b>One",
+            " two.<|end|><|start|>assistant<|channel|>final<|message|>Y",
+        )
+        await page.ask("Think.", len(actor.will_say(first)))
+        await page.until(ENDED)
+        assert await page.js(seen) == [False, "<b>One", ""]
+        for said_before, more in ((first, second), (first + second, f"es.{DONE}")):
+            await page.js(f"document.getElementById('longest').value = {len(actor.will_say(more))}")
+            await page.js(go_on)
+            await page.until(ENDED)
+            assert actor.vocabulary.whole(actor.target.prompt).endswith(f"assistant:{said_before}")
+        await page.visit(actor.side.address)
+        await page.until(ENDED)
+        assert await page.js(seen) == [False, "<b>One two.", "Yes."]
         assert page.complaints() == []
 
 

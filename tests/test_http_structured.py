@@ -131,8 +131,8 @@ async def _calls(client: openai.AsyncOpenAI) -> None:
         )
     ]
     assert not "".join(delta.content or "" for delta in chunks)
-    ((streamed,),) = [delta.tool_calls for delta in chunks if delta.tool_calls]
-    assert streamed.function is not None and streamed.function.name in schemas
+    first, *rest = (call.function for delta in chunks for call in delta.tool_calls or () if call.function)
+    assert fits("".join(each.arguments or "" for each in rest), schemas[first.name])
 
 
 async def _other_spellings(client: openai.AsyncOpenAI) -> None:

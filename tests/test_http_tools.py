@@ -154,5 +154,6 @@ async def test_a_model_calls_a_tool(tmp_path: Path) -> None:
             assert (await ask()).choices[0].message.content == "".join(pieces)
             chunks = [chunk.choices[0] async for chunk in await ask(tools=[WEATHER], stream=True)]
             assert "".join(chunk.delta.content or "" for chunk in chunks) == "I look now."
-            assert [call.function.name for chunk in chunks for call in chunk.delta.tool_calls or ()] == ["weather"]
+            first, *rest = (call.function for chunk in chunks for call in chunk.delta.tool_calls or ())
+            assert (first.name, "".join(each.arguments for each in rest)) == ("weather", OSLO.arguments)
             assert chunks[-1].finish_reason == "tool_calls"

@@ -61,6 +61,13 @@ class ChatTemplate:
                 return unescaped(text) if marked else text, marked
         raise UnsupportedModel(f"{self._where}: the chat template refuses this conversation: {refusal}") from refusal
 
+    def as_it_is(self, messages: Sequence[Mapping[str, Any]], tools: Sequence[Mapping[str, Any]]) -> str:
+        """The text of just these messages, never retold; empty where the template refuses them or is broken."""
+        try:
+            return self._program.run(Steps(), self._plain(messages, (), tools, {})[0])
+        except Exception:  # a stranger's program: any error is its own
+            return ""
+
     def _plain(
         self,
         messages: Sequence[Mapping[str, Any]],

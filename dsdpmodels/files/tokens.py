@@ -6,7 +6,7 @@ import hashlib
 import json
 import logging
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
 from itertools import accumulate
 from pathlib import Path
@@ -85,6 +85,7 @@ class Text:
         self._tokenizer = self._files.open()
         self._templates: dict[str, ChatTemplate] = {}
         """by source"""
+        self._parted: dict[frozenset[str], ControlTokens] = {}
 
     def encode(self, text: str, begin: bool = True) -> list[int]:
         """Plain text to ids, special tokens in the text recognised.
@@ -100,6 +101,24 @@ class Text:
         twice = len(ids) > 1 and ids[0] == ids[1] and encoding.special_tokens_mask[0]
         return ids[1:] if twice and text.startswith(self._tokenizer.id_to_token(ids[0])) else ids
 
+    def id_of(self, token: str) -> int | None:
+        """Of an entry of the vocabulary; None: there is none."""
+        number: int | None = self._tokenizer.token_to_id(token)
+        return number
+
+    def encode_parts(self, parts: Sequence[tuple[str, str]], control: Iterable[str]) -> list[int]:
+        """Ids of a text in parts, each an entry of the vocabulary (or empty) and a user's text behind it.
+
+        `control`: tokens that stay text there, as those of the chat template do.
+        """
+        added = {token.content for token in self._tokenizer.get_added_tokens_decoder().values()}
+        typed, ids = self._control | added.intersection(control), list(self._beginning)
+        for token, text in parts:
+            text, marked = mark(text, typed)
+            ids += [self._tokenizer.token_to_id(token)] if token else []
+            ids += self._apart(typed).encode(text) if marked else self.encode(text, begin=False)
+        return ids
+
     @cached_property
     def takes_tools(self) -> bool:
         """Whether the chat template has a place for tools."""
@@ -111,6 +130,11 @@ class Text:
         """All that the chat template, or that for tools, can write by itself; pieces parted by a zero character."""
         template = self._template_for(True)
         return "" if template is None else template.literals
+
+    def as_it_is(self, messages: Sequence[Mapping[str, Any]], tools: Sequence[Mapping[str, Any]]) -> str:
+        """See :meth:`ChatTemplate.as_it_is`; empty too for a model without a template."""
+        template = self._template_for(True)
+        return "" if template is None else template.as_it_is(messages, tools)
 
     def check_length(self, text: str, most: int) -> None:
         """Raise TooLong for a text that has far more than `most` tokens, after reading about as many."""
@@ -140,8 +164,8 @@ class Text:
         if most is not None:
             self.check_length(text, most)
         if self._template_for(bool(tools)) is None:
-            return [*self._beginning, *self._apart.encode(text)] if marked else self.encode(text)
-        return self._apart.encode(text) if marked else self.encode(text, begin=False)
+            return [*self._beginning, *self._apart(self._control).encode(text)] if marked else self.encode(text)
+        return self._apart(self._control).encode(text) if marked else self.encode(text, begin=False)
 
     def count_chat(
         self,
@@ -153,7 +177,7 @@ class Text:
         few tokens. Raises UnsupportedModel.
         """
         text, marked = self._render(messages, tools, variables)
-        encode = self._apart.encode if marked else partial(self.encode, begin=False)
+        encode = self._apart(self._control).encode if marked else partial(self.encode, begin=False)
         return sum(len(encode(piece)) for piece in _pieces(text, PIECE))
 
     def _render(
@@ -192,10 +216,15 @@ class Text:
         return self._tokenizer.decode(list(ids), skip_special_tokens=True)
 
     @cached_property
-    def silent(self) -> frozenset[int]:
-        """Ids that :meth:`decode` leaves out."""
+    def specials(self) -> dict[int, str]:
+        """Tokens that :meth:`decode` leaves out, as they are written."""
         added = self._tokenizer.get_added_tokens_decoder()
-        return frozenset(number for number, token in added.items() if token.special)
+        return {number: token.content for number, token in added.items() if token.special}
+
+    @cached_property
+    def silent(self) -> frozenset[int]:
+        """Their ids."""
+        return frozenset(self.specials)
 
     def whole(self, ids: Sequence[int]) -> str:
         """Ids to text with special tokens as they are written: what another model can go on from."""
@@ -257,9 +286,10 @@ class Text:
         encoding = self._tokenizer.encode("a")
         return list(encoding.ids[: encoding.special_tokens_mask.index(0)])
 
-    @cached_property
-    def _apart(self) -> ControlTokens:
-        return ControlTokens(self._tokenizer, self._control)
+    def _apart(self, control: frozenset[str]) -> ControlTokens:
+        if control not in self._parted:
+            self._parted[control] = ControlTokens(self._tokenizer, control)
+        return self._parted[control]
 
 
 def _pieces(text: str, most: int) -> Iterator[str]:

@@ -75,6 +75,7 @@ def document(done: Generation, text: str, delivery: int | None) -> dict[str, Any
     return {
         "model": done.model,
         "text": text,
+        **({"thought": done.thought} if done.thought else {}),
         "finish": STOPPED if done.stopped else finish_name(done.finish),
         "drafters": drafter_list([done]),
         **summary([done]),

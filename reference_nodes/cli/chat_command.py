@@ -162,6 +162,8 @@ class Chat:
 
     def _ask(self, messages: Sequence[dict[str, str]], again: bool = False) -> None:
         from dsdproto.errors import DsdpError
+        from reference_nodes.text.parsing import Kind
+        from reference_nodes.text.pieces import pieces_of
 
         args = self._args
         system = [] if self.system is None else [{"role": "system", "content": self.system}]
@@ -170,8 +172,9 @@ class Chat:
         try:
             with WholeAnswer(self._painter) as shown:
                 try:
-                    for pieces in answer.pieces():
-                        shown.say(pieces)
+                    for parts in answer.parts():
+                        shown.think(pieces_of(parts, Kind.THOUGHT))
+                        shown.say(pieces_of(parts))
                 except KeyboardInterrupt:
                     answer.close()
         except DsdpError as error:

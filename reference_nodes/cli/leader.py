@@ -73,6 +73,7 @@ class Leader:
                         watch=None if args.quiet else tell_stall,
                         news=None if args.json or args.quiet else WaitingLine(),
                         say=None if shown is None else shown.say,
+                        think=None if shown is None else shown.think,
                         receipt=request.receipt,
                     )
         except RequestError as error:

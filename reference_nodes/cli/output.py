@@ -86,6 +86,8 @@ class WholeAnswer:
         self._painter = painter or Painter()
         self._screen = Screen(self._painter.stream, sys.stderr)
         self._stack = ExitStack()
+        self._thought = ""
+        """the latest piece of a thought on the terminal, until text follows it"""
 
     def __enter__(self) -> WholeAnswer:
         self._stack.enter_context(redirect_stderr(cast(TextIO, self._screen)))
@@ -93,7 +95,16 @@ class WholeAnswer:
 
     def say(self, pieces: Sequence[tuple[str, int]]) -> None:
         """More of it, as :meth:`Painter.say`."""
+        if pieces and self._thought:
+            self._screen.answer("\n" if self._thought.endswith("\n") else "\n\n")
+            self._thought = ""
         self._screen.answer(self._painter.pieces(pieces))
+
+    def think(self, pieces: Sequence[tuple[str, int]]) -> None:
+        """More of a thought. A terminal shows it dimly before the answer; a file or a program gets the answer alone."""
+        if pieces and self._painter.stream.isatty():
+            self._thought = plain("".join(text for text, _ in pieces))
+            self._screen.answer(self._painter.dim(self._thought))
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,7 +16,8 @@ from reference_nodes.errors import UsageError
 from reference_nodes.receipts import receipt_of
 from reference_nodes.running import Node
 from reference_nodes.text.answer import Said, open_answer
-from reference_nodes.text.pieces import Piece
+from reference_nodes.text.parsing import Call, Kind
+from reference_nodes.text.pieces import Part, Piece, pieces_of
 from reference_nodes.text.reading import Reading
 from reference_nodes.text.request import Request
 
@@ -31,6 +33,8 @@ class Usage:
     tokens_per_second: float
     """after the first token"""
     first_token_seconds: float
+    cached_tokens: int = 0
+    """of the prompt, that needed no prefill"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,9 +43,10 @@ class _End:
     finish: str
     usage: Usage
     receipt: dict[str, Any] | None
+    calls: list[Call]
 
 
-_Item = tuple[Piece, ...] | _End | Exception | None
+_Item = tuple[Part, ...] | _End | Exception | None
 
 
 class Answer:
@@ -60,6 +65,10 @@ class Answer:
         self._over = False
         self.text = ""
         """all that has come so far"""
+        self.thought = ""
+        """what the model has thought so far, which is no part of the text"""
+        self.calls: list[Call] = []
+        """of tools, each with ``name`` and ``arguments`` in JSON; known at the end"""
         self.model = ""
         """that answered; empty until the end"""
         self.finish: str | None = None
@@ -81,19 +90,24 @@ class Answer:
             if not self._over:
                 await in_thread(self._ask)
             while self._comes():
-                if pieces := self._take(await self._mailbox.aget()):
+                if pieces := pieces_of(self._take(await self._mailbox.aget())):
                     yield "".join(text for text, _ in pieces)
         finally:
             self.close()
 
     def pieces(self) -> Iterator[tuple[Piece, ...]]:
         """As iteration, with who proposed each piece: (text, number of the drafter), 0 for the target itself."""
+        with closing(self.parts()) as blocks:
+            yield from filter(None, (tuple(pieces_of(parts)) for parts in blocks))
+
+    def parts(self) -> Generator[tuple[Part, ...], None, None]:
+        """As :meth:`pieces`, with thoughts and calls as they come: each has ``kind``, ``text``, ``origin``."""
         try:
             if not self._over:
                 self._ask()
             while self._comes():
-                if pieces := self._take(self._mailbox.get()):
-                    yield pieces
+                if parts := self._take(self._mailbox.get()):
+                    yield parts
         finally:
             self.close()
 
@@ -120,13 +134,14 @@ class Answer:
             self._asked, self._process = self._thread(), os.getpid()
             self._asked.start(self._answer, self._asked)
 
-    def _take(self, item: _Item) -> tuple[Piece, ...]:
+    def _take(self, item: _Item) -> tuple[Part, ...]:
         match item:
             case tuple():
-                self.text += "".join(text for text, _ in item)
+                self.text += "".join(text for text, _ in pieces_of(item))
+                self.thought += "".join(text for text, _ in pieces_of(item, Kind.THOUGHT))
                 return item
-            case _End(model, finish, usage, receipt):
-                self.model, self.finish, self.usage, self.receipt = model, finish, usage, receipt
+            case _End(model, finish, usage, receipt, calls):
+                self.model, self.finish, self.usage, self.receipt, self.calls = model, finish, usage, receipt, calls
             case Exception():
                 self._over = True
                 raise item
@@ -141,10 +156,11 @@ class Answer:
                 target = await thread.catalogue.find(self._request.model or thread.model())
                 async with open_answer(thread.node, target, self._request) as answer:
                     async for item in answer:
-                        if isinstance(item, Said) and item.pieces:
-                            self._mailbox.put(item.pieces)
+                        if isinstance(item, Said) and item.parts:
+                            self._mailbox.put(item.parts)
                     receipt = _receipt(thread.node, answer) if self._request.receipt else None
-                    last = _End(target.name, answer.finish or "", _usage(answer.usage(), answer.timings()), receipt)
+                    usage = _usage(answer.usage(), answer.timings())
+                    last = _End(target.name, answer.finish or "", usage, receipt, answer.calls)
         except Exception as error:
             last = error
         finally:
@@ -163,4 +179,5 @@ def _usage(usage: dict[str, Any], timings: dict[str, Any]) -> Usage:
         usage["completion_tokens_details"]["accepted_prediction_tokens"],
         timings["predicted_per_second"],
         timings["prompt_ms"] / 1000,
+        timings["cache_n"],
     )

@@ -21,7 +21,9 @@ from reference_nodes.embedded.thread import NodeThread
 from reference_nodes.errors import UsageError
 from reference_nodes.node import NodeConfig
 from reference_nodes.paths import home as usual_home
-from reference_nodes.text.request import DRAFTERS, FOLLOWERS, Request
+from reference_nodes.text.calls import Wanted
+from reference_nodes.text.parsing import TOOL_NAME
+from reference_nodes.text.request import DRAFTERS, FOLLOWERS, Request, Tool
 from reference_nodes.text.shapes import json_shape, schema_of
 from reference_nodes.trust import load_identity
 
@@ -87,6 +89,9 @@ class Cluster:
         receipt: bool = False,
         drafters: int = DRAFTERS,
         followers: int = FOLLOWERS,
+        tools: Sequence[Mapping[str, Any]] = (),
+        must_call: bool = False,
+        thinking: bool | None = None,
     ) -> Answer:
         """Ask for an answer, to be read with ``for`` or ``async for``.
 
@@ -112,6 +117,9 @@ class Cluster:
         :param drafters: most that draft for it.
         :param followers: further verifiers that may read along, so that it goes on at once when its own is lost; 0: no
             other machine gets the text for that.
+        :param tools: functions that the model may call, each with ``name``, ``description`` and a JSON schema of its
+            ``parameters``; see :attr:`Answer.calls`. ``must_call``: the answer is calls that fit their schemas.
+        :param thinking: whether a model that can do without thinks first; None: as its chat template has it.
 
         Raises :class:`dsdp.Error` for arguments that make no sense; the rest comes out of the iteration.
         """
@@ -127,6 +135,8 @@ class Cluster:
             messages = (*([] if system is None else [{"role": "system", "content": system}]), *given)
         elif system is not None or not isinstance(prompt, str):
             raise UsageError("a raw prompt is one text, without a system prompt: the model gets it as it is")
+        if (must_call and not tools) or (tools and raw):
+            raise UsageError("a call needs `tools`, and those need a conversation: a raw prompt has no place for them")
         request = Request(
             model=model,
             messages=messages,
@@ -152,6 +162,9 @@ class Cluster:
             drafters=drafters,
             followers=followers,
             wait=self._wait,
+            tools=tuple(map(_tool, tools)),
+            calls=Wanted(must_call),
+            variables={} if thinking is None else {"enable_thinking": thinking, "thinking": thinking},
         )
         return self.ask(request)
 
@@ -208,6 +221,18 @@ def _start_anew() -> None:
 
 if hasattr(os, "register_at_fork"):  # which Windows has not
     os.register_at_fork(after_in_child=_start_anew)
+
+
+def _tool(given: Mapping[str, Any]) -> Tool:
+    """As chat templates take it, of a function alone or in OpenAI's wrapping. Raises :class:`UsageError`."""
+    function = given.get("function", given) if isinstance(given, Mapping) else None
+    if not isinstance(function, Mapping) or not TOOL_NAME.fullmatch(str(function.get("name", ""))):
+        raise UsageError(
+            f"a tool is a mapping whose `name` has 1 to 128 letters, digits and _ . : / -, not {given!r:.80}"
+        )
+    schema = schema_of(function.get("parameters") or {"type": "object", "properties": {}})
+    described = {"name": str(function["name"]), "description": function.get("description") or "", "parameters": schema}
+    return {"type": "function", "function": described}
 
 
 def connect(

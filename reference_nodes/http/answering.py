@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
-from itertools import islice
+from itertools import groupby, islice
 from typing import Any
 from urllib.parse import quote
 
@@ -23,17 +23,17 @@ from reference_nodes.http.logprobs import of_chat, of_completion
 from reference_nodes.http.refusals import ApiError, invalid, not_asked, refused
 from reference_nodes.http.service import Service
 from reference_nodes.http.several import answer_several
-from reference_nodes.http.sorting import Sorter
-from reference_nodes.http.tools import Call, CallReader
+from reference_nodes.http.tools import Call
 from reference_nodes.sessions import NoLeader, SessionFailed
 from reference_nodes.text._lanes import in_lane, lane_for
 from reference_nodes.text.answer import Answer, Item, Said, open_answer
 from reference_nodes.text.calls import Wanted
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
+from reference_nodes.text.parsing import THINK, Kind
+from reference_nodes.text.pieces import Part
 from reference_nodes.text.reading import Judged
 from reference_nodes.text.request import Request
-from reference_nodes.text.thoughts import ThoughtReader, is_thinking
 from reference_nodes.text.vocabulary import Vocabulary
 
 Likely = Callable[[Sequence[Judged], Vocabulary], dict[str, Any]]
@@ -97,6 +97,8 @@ class Answering:
         if request.tools and not (target.vocabulary.takes_tools or request.calls.demanded):
             # Some programs bring tools to every chat. The model may answer without, and cannot otherwise.
             request = replace(request, tools=(), calls=Wanted(), ignored=(*request.ignored, "tools"))
+        if request.tools and not request.calls.demanded and target.vocabulary.dialect.strange:
+            request = replace(request, ignored=(*request.ignored, "tool_calls"))  # They may come as text.
         if request.ignored:
             sender.headers.append((IGNORED, _listed(request.ignored)))
         if error := await fault_of(partial(self.answer, api, request, target, sender)):
@@ -146,7 +148,9 @@ async def write_completion(answer: Answer, request: Request, sender: Sender) -> 
 
 async def _tell_openai(answer: Answer, request: Request, sender: Sender, likely: Likely, *, chat: bool) -> None:
     form = Form(answer.target.name, chat, request.include_usage)
-    await tell(answer, request, sender, Chunks(answer, form, None if request.logprobs is None else likely))
+    writer = Chunks(answer, form, None if request.logprobs is None else likely)
+    writer.thinks = chat and request.thoughts != "inline"
+    await tell(answer, request, sender, writer)
 
 
 class Chunks(Writer):
@@ -169,13 +173,22 @@ class Chunks(Writer):
         return self._likely(found, self._answer.target.vocabulary)
 
     def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
-        return self._form.whole(text, self._answer, calls, self._logprobs())
+        return self._form.whole(text, self._answer, calls, self._logprobs(), thought)
 
     def begin(self) -> Iterable[bytes]:
         return map(event, self._form.begin())
 
     def more(self, text: str) -> Iterable[bytes]:
         return [event(self._form.more(text, self._logprobs()))]
+
+    def think(self, text: str) -> Iterable[bytes]:
+        return [event(self._form.think(text))]
+
+    def call(self, name: str) -> Iterable[bytes]:
+        return [event(self._form.call(Call(name, "")))]
+
+    def arguments(self, text: str) -> Iterable[bytes]:
+        return [event(self._form.arguments(text))]
 
     def waiting(self) -> bytes:
         return WAITING
@@ -187,34 +200,51 @@ class Chunks(Writer):
 async def tell(answer: Answer, request: Request, sender: Sender, writer: Writer) -> None:
     """Send thoughts, text and calls, whole or while they come in."""
     await answer.begun()
-    sorter = Sorter(
-        _thoughts(answer, request) if writer.thinks else None,
-        CallReader(request.tools, request.one_call) if request.tools else None,
-    )
+    # Where thoughts have no place of their own they stand in the text, unless that has to look like something.
+    placed = _Placed(apart=writer.thinks, shown=request.shape is None and not request.calls.binds)
     if not request.stream:
-        said = sorter.push("".join([item.text async for item in answer if isinstance(item, Said)]))
-        thought, text = (first + rest for first, rest in zip(said, sorter.finish()))
-        await sender.whole(writer.whole(text, sorter.calls, thought))
+        parts = placed([part async for item in answer if isinstance(item, Said) for part in item.parts])
+        thought, text = ("".join(text for its, text in parts if its is kind) for kind in (Kind.THOUGHT, Kind.TEXT))
+        await sender.whole(writer.whole(text, answer.calls, thought))
         return
-
-    def more(thought: str, text: str) -> list[bytes]:
-        return [*(writer.think(thought) if thought else ()), *(writer.more(text) if text else ())]
-
+    ways = {
+        Kind.THOUGHT: writer.think,
+        Kind.TEXT: writer.more,
+        Kind.CALL: writer.call,
+        Kind.ARGUMENTS: writer.arguments,
+    }
     await sender.begin_events(*writer.begin(), kind=writer.kind)
-    async for item in unhurried(answer):
-        if item is None:
-            await sender.more(writer.waiting())
-        elif isinstance(item, Said) and (out := more(*sorter.push(item.text))):
-            await sender.more(*out)
-    await sender.end(*more(*sorter.finish()), *writer.end(sorter.calls))
+    while answer.finish is None:
+        out: list[bytes] = []
+        # The sign of life goes by what is sent: some APIs have nothing to send while a call is written.
+        with trio.move_on_after(QUIET_SECONDS) as quiet:
+            async for item in answer:
+                parts = placed(item.parts) if isinstance(item, Said) else []
+                if out := [data for kind, text in parts if kind in ways for data in ways[kind](text)]:
+                    break
+        if out or quiet.cancelled_caught:
+            await sender.more(*(out or [writer.waiting()]))
+    await sender.end(*writer.end(answer.calls))
 
 
-def _thoughts(answer: Answer, request: Request) -> ThoughtReader | None:
-    """None: the model does not think, or its thoughts are left out as the answer has a form."""
-    if request.shape is not None or request.calls.binds:
-        return None
-    begun = is_thinking(answer.target.vocabulary, answer.session.contract.prompt)
-    return None if begun is None else ThoughtReader(begun)
+class _Placed:
+    """Parts as a writer takes them. ``apart``: it has a place for thoughts; else ``shown``: they become text."""
+
+    def __init__(self, apart: bool, shown: bool) -> None:
+        self._apart, self._shown, self._thinking = apart, shown, False
+
+    def __call__(self, parts: Iterable[Part]) -> list[tuple[Kind, str]]:
+        found = []
+        for kind, run in groupby(parts, lambda part: part.kind):
+            texts, thinks = [part.text for part in run], kind is Kind.THOUGHT and not self._apart
+            if self._shown and thinks != self._thinking:
+                self._thinking = thinks
+                found.append((Kind.TEXT, f"{THINK.begin}\n" if thinks else f"{THINK.end}\n\n"))
+            if self._shown or not thinks:
+                found += [
+                    (Kind.TEXT if thinks else kind, text) for text in (texts if kind is Kind.CALL else ["".join(texts)])
+                ]
+        return found
 
 
 async def unhurried(answer: Answer, seconds: float = QUIET_SECONDS) -> AsyncIterator[Item | None]:

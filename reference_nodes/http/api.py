@@ -81,7 +81,7 @@ class Translated(Api):
 
 
 class Writer(ABC):
-    """One answer's bytes, in the form of an API. Calls of tools follow the text."""
+    """One answer's bytes, in the form of an API. In a stream, text may follow a call."""
 
     kind: bytes = EVENTS
     """content type of a stream"""
@@ -97,12 +97,20 @@ class Writer(ABC):
         """What comes before the first text of a stream."""
 
     def think(self, text: str) -> Iterable[bytes]:
-        """One piece of a thought, never empty. All of it comes before the text."""
+        """One piece of a thought, never empty."""
         return self.more(text)
 
     @abstractmethod
     def more(self, text: str) -> Iterable[bytes]:
         """One piece of text, never empty."""
+
+    def call(self, name: str) -> Iterable[bytes]:
+        """A call begins. A writer that says nothing here tells the calls at the :meth:`end`."""
+        return ()
+
+    def arguments(self, text: str) -> Iterable[bytes]:
+        """More JSON of the latest call, never empty."""
+        return ()
 
     @abstractmethod
     def waiting(self) -> bytes:
@@ -110,4 +118,4 @@ class Writer(ABC):
 
     @abstractmethod
     def end(self, calls: Sequence[Call]) -> Iterable[bytes]:
-        """What comes behind the last text."""
+        """What comes last. ``calls``: all of them, also those that were told."""

@@ -18,6 +18,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from reference_nodes.http._infill import Infilling
 from reference_nodes.http.answering import IGNORED, TRUNCATED, Answering, write_chat, write_completion
 from reference_nodes.http.api import Api, Plain
 from reference_nodes.http.chat import chat_routes
@@ -53,6 +54,7 @@ def make_app(service: Service) -> Starlette:
         routes=[
             Route("/v1/chat/completions", Answering(service, CHAT), methods=["POST"]),
             Route("/v1/completions", Answering(service, COMPLETION), methods=["POST"]),
+            Route("/infill", Answering(service, Infilling), methods=["POST"]),
             Route("/v1/responses", Answering(service, Responses), methods=["POST"]),
             Route("/v1/messages", Answering(service, Messages), methods=["POST"]),
             Route("/v1/messages/count_tokens", Counting(service, Counted), methods=["POST"]),

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import secrets
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from typing import Any
 
 import trio
@@ -18,6 +20,8 @@ MAX_BODY = 4 << 20
 BODY_SECONDS = 30.0
 """Within which some more of a request has to come."""
 EVENTS = b"text/event-stream; charset=utf-8"
+STAND_IN = secrets.token_hex(16)
+"""Holds a place while JSON is written. It is never sent, so no text has it."""
 
 
 class ClientGone(Exception):
@@ -63,9 +67,25 @@ class Sender:
         await self({"type": "http.response.body", "body": b"".join(parts), "more_body": False})
 
 
+@dataclass(frozen=True, slots=True)
+class Verbatim:
+    """Valid JSON that :func:`compact` writes as it is."""
+
+    text: str
+
+
 def compact(document: dict[str, Any]) -> bytes:
     """JSON on one line. Halves of characters, which a request may have held, are written as JSON has them."""
-    return json.dumps(document, ensure_ascii=False, separators=(",", ":")).encode("utf-8", "backslashreplace")
+    texts: list[str] = []
+
+    def stand_in(value: Verbatim) -> str:
+        texts.append(value.text.replace("\n", " ").replace("\r", " "))
+        return STAND_IN
+
+    written = json.dumps(document, ensure_ascii=False, separators=(",", ":"), default=stand_in)
+    if texts:
+        written = "".join(piece + text for piece, text in zip(written.split(f'"{STAND_IN}"'), [*texts, ""]))
+    return written.encode("utf-8", "backslashreplace")
 
 
 def answer_to(error: ApiError, document: dict[str, Any] | None = None) -> Response:

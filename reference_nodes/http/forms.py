@@ -38,12 +38,18 @@ class Form:
             "created": int(time.time()),
             "model": model,
         }
+        self._told = 0
+        """calls that have begun in a stream"""
 
-    def whole(self, text: str, answer: Answer, calls: Sequence[Call] = (), logprobs: Logprobs = None) -> dict[str, Any]:
-        """The answer in one piece. ``calls``: of tools, that were in it besides ``text``."""
+    def whole(
+        self, text: str, answer: Answer, calls: Sequence[Call] = (), logprobs: Logprobs = None, thought: str = ""
+    ) -> dict[str, Any]:
+        """The answer in one piece. ``calls`` and ``thought``: what was in a chat's answer besides ``text``."""
         said: dict[str, Any] = {"text": text}
         if self._chat:
             said = {"message": {"role": "assistant", "content": text or None if calls else text, "refusal": None}}
+        if thought:
+            said["message"]["reasoning_content"] = thought
         if calls:
             said["message"]["tool_calls"] = [_call(call) for call in calls]
         choice = {"index": 0, **said, "logprobs": logprobs, "finish_reason": _finish(answer, calls)}
@@ -59,11 +65,24 @@ class Form:
         """One piece of a stream."""
         return self._chunk({"delta": {"content": text}} if self._chat else {"text": text}, None, logprobs)
 
+    def think(self, text: str) -> dict[str, Any]:
+        """One piece of a chat's thought."""
+        return self._chunk({"delta": {"reasoning_content": text}}, None)
+
+    def call(self, call: Call) -> dict[str, Any]:
+        """A call, as far as it has come."""
+        self._told += 1
+        return self._chunk({"delta": {"tool_calls": [{"index": self._told - 1, **_call(call)}]}}, None)
+
+    def arguments(self, text: str) -> dict[str, Any]:
+        """More of the latest call."""
+        return self._chunk(
+            {"delta": {"tool_calls": [{"index": self._told - 1, "function": {"arguments": text}}]}}, None
+        )
+
     def end(self, answer: Answer, calls: Sequence[Call] = (), logprobs: Logprobs = None) -> Iterator[dict[str, Any]]:
-        """What comes behind the last text of a stream: calls, why it ended, figures."""
-        if calls:
-            listed = [{"index": number, **_call(call)} for number, call in enumerate(calls)]
-            yield self._chunk({"delta": {"tool_calls": listed}}, None)
+        """What comes behind the last text of a stream: calls that were not told, why it ended, figures."""
+        yield from map(self.call, calls[self._told :])
         yield {
             **self._chunk({"delta": {}} if self._chat else {"text": ""}, _finish(answer, calls), logprobs),
             "timings": answer.timings(),

@@ -19,7 +19,7 @@ from reference_nodes.http.refusals import ApiError, invalid
 from reference_nodes.http.several import MOST
 from reference_nodes.http.structured import SHAPES, read_shape
 from reference_nodes.http.tools import read_tools
-from reference_nodes.text.request import Message, Request
+from reference_nodes.text.request import Infill, Message, Request
 
 MAX_STOPS, MAX_STOP_CHARACTERS = 16, 256
 MAX_SALT_CHARACTERS = 256
@@ -40,6 +40,8 @@ KNOWN = (
 )  # fmt: skip
 """Fields that somebody would miss who has mistyped them."""
 MOST_UNKNOWN = 32
+INLINE, APART = ("none", "raw"), ("auto", "deepseek", "parsed")
+"""Values of ``reasoning_format``, as llama.cpp and Groq have them."""
 GIVEN = ("messages", "tools", "documents", "add_generation_prompt")
 """Variables of chat templates that have fields of their own."""
 
@@ -60,7 +62,9 @@ def read_chat(document: object, logprobs: bool = False) -> Request:
     one_call = fields.take("parallel_tool_calls", bool) is False
     variables = _variables(fields)
     truncate = fields.choose("truncation", ("auto", "disabled"), "disabled") == "auto"
-    found = _request(fields, messages, "", longest, None, count)
+    known = fields.left.get("reasoning_format") in (*INLINE, *APART)  # Any other value is named as ignored.
+    inline = known and fields.raw("reasoning_format") in INLINE
+    found = replace(_request(fields, messages, "", longest, None, count), thoughts="inline" if inline else "auto")
     if found.ignore_eos and calls.binds:
         raise invalid("ignore_eos", "cannot be had with a call that has to come: the answer ends behind it.")
     return replace(found, tools=tools, calls=calls, one_call=one_call, variables=variables, truncate=truncate)
@@ -70,7 +74,10 @@ def read_completion(document: object, logprobs: bool = False) -> Request:
     """The body of ``/v1/completions``, as :func:`read_chat` reads it. Raises :class:`ApiError`."""
     fields = Fields(document)
     count = read_logprobs(fields, chat=False) if logprobs else None
-    return _request(fields, (), _prompt(fields.raw("prompt")), None, PLAIN_TOKENS, count)
+    prompt, suffix = _prompt(fields.raw("prompt")), fields.take("suffix", str)
+    if suffix and not isinstance(prompt, str):
+        raise invalid("suffix", "needs a `prompt` that is text.", "unsupported_value")
+    return replace(_request(fields, (), prompt, None, PLAIN_TOKENS, count), infill=Infill(suffix) if suffix else None)
 
 
 def _request(

@@ -68,6 +68,7 @@ class Together:
         """the chunk with the usage, of a stream that has one"""
         self._usage: Counter[str] = Counter()
         self._details: Counter[str] = Counter()
+        self._cached: list[int] = []
         self._id = ""
 
     def one_of_all(self, document: dict[str, Any], number: int) -> dict[str, Any]:
@@ -77,7 +78,8 @@ class Together:
         return {**document, "id": self._id, "choices": [{**choice, "index": number}]}
 
     def count(self, usage: Mapping[str, Any]) -> None:
-        """The prompt counts once."""
+        """The prompt counts once, and as cached only as far as none of the answers had to read it."""
+        self._cached.append(usage.get("prompt_tokens_details", {}).get("cached_tokens", 0))
         self._usage.update({"completion_tokens": usage["completion_tokens"]})
         self._usage["prompt_tokens"] = usage["prompt_tokens"]
         self._details.update(usage["completion_tokens_details"])
@@ -85,7 +87,8 @@ class Together:
     @property
     def usage(self) -> dict[str, Any]:
         total = self._usage["prompt_tokens"] + self._usage["completion_tokens"]
-        return {**self._usage, "total_tokens": total, "completion_tokens_details": dict(self._details)}
+        cached = {"prompt_tokens_details": {"cached_tokens": min(self._cached, default=0)}}
+        return {**self._usage, "total_tokens": total, **cached, "completion_tokens_details": dict(self._details)}
 
     async def finish(self) -> None:
         """Send what comes once."""

@@ -1,4 +1,4 @@
-"""What a model says, sorted: what it thinks first, its words, the calls of tools. No I/O."""
+"""Text of an unknown model, sorted into thoughts, words and calls. Answers are read by ``text.parsing``. No I/O."""
 
 from __future__ import annotations
 
@@ -18,15 +18,17 @@ class Sorter:
 
     @property
     def calls(self) -> Sequence[Call]:
-        """Those that are whole."""
+        """As far as they have come."""
         return self.words.calls if self.words else ()
 
     def push(self, text: str) -> tuple[str, str]:
         """(what is certain to be a thought, what is certain to be text)."""
-        thought, text = self.thoughts.push(text) if self.thoughts else ("", text)
-        return thought, self.words.push(text) if self.words else text
+        return self._sort(*(self.thoughts.push(text) if self.thoughts else ("", text)), last=False)
 
     def finish(self) -> tuple[str, str]:
         """What was held back, at the end of the answer."""
-        thought, text = self.thoughts.finish() if self.thoughts else ("", "")
-        return thought, self.words.push(text) + self.words.finish() if self.words else text
+        return self._sort(*(self.thoughts.finish() if self.thoughts else ("", "")), last=True)
+
+    def _sort(self, thought: str, text: str, last: bool) -> tuple[str, str]:
+        more, text = self.words.sort(text, last) if self.words else ("", text)
+        return thought + more, text

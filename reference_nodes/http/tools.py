@@ -1,38 +1,24 @@
-"""Functions that a model may ask its client to call: their definitions in a request, the calls in an answer. No I/O.
-
-Models write calls in two ways, and both are understood wherever a request brings tools::
-
-    <tool_call>{"name": "weather", "arguments": {"city": "Oslo"}}</tool_call>      anywhere in the answer
-    {"name": "weather", "parameters": {"city": "Oslo"}}                            as the whole of it, or a list of such
-"""
+"""Functions that a model may ask its client to call: their definitions in a request, the calls in an answer. No I/O."""
 
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any
 
+from reference_nodes.http.exchange import Verbatim
 from reference_nodes.http.fields import Fields
 from reference_nodes.http.refusals import ApiError, invalid
 from reference_nodes.text._nesting import deeper_than
-from reference_nodes.text.calls import BEGIN, END, Wanted
-from reference_nodes.text.pieces import overlap
+from reference_nodes.text.calls import Wanted
+from reference_nodes.text.parsing import CALLS, THINK, THOUGHTS, TOOL_NAME, Calls, Reader
+from reference_nodes.text.parsing import Call as Call
 from reference_nodes.text.request import Tool
+from reference_nodes.text.thoughts import thought_and_text
 
-NAME = re.compile(r"[A-Za-z0-9_.:/-]{1,128}")
+NAME = TOOL_NAME
 DEEP = 64
 """Levels of a call's arguments; templates show deeper ones as text."""
-
-
-@dataclass(frozen=True, slots=True)
-class Call:
-    """A call that the model wants."""
-
-    name: str
-    arguments: str
-    """JSON"""
 
 
 # ---------------------------------------------------------------- in a request
@@ -120,63 +106,35 @@ def _arguments(text: str) -> object:
 
 
 class CallReader:
-    """Text in; out comes what is no call. Calls are in :attr:`calls` once they are whole.
+    """Text of an unknown model in; out comes what is no call. Calls are in :attr:`calls`.
 
     :param one: the client takes no more than the first.
     """
 
     def __init__(self, tools: Sequence[Tool], one: bool = False) -> None:
-        self._names = {tool["function"]["name"] for tool in tools}
-        self._most = 1 if one else None
-        self._held = ""
-        self._begun = False
-        """something came that is neither white space nor the beginning of JSON"""
-        self._called = False
-        """nothing but ends of lines has come since the last call"""
-        self.calls: list[Call] = []
+        # In some families calls and thoughts are messages of one form, and cannot be read apart.
+        self._reader = Reader([form for form in THOUGHTS if form != THINK], False, CALLS, tools, one=one)
+        self._calls = Calls()
+
+    @property
+    def calls(self) -> list[Call]:
+        """As far as they have come."""
+        return self._calls.all()
+
+    def sort(self, text: str, last: bool = False) -> tuple[str, str]:
+        """(what is certain to be a thought, what is certain to be text). ``last``: no more comes."""
+        spans = [*self._reader.push(text), *(self._reader.finish() if last else ())]
+        for span in spans:
+            self._calls.add(span.kind, span.text)
+        return thought_and_text(spans)
 
     def push(self, text: str) -> str:
         """The text that is certain to be no call; may be empty."""
-        self._held += text
-        if not self._begun and self._held.lstrip()[:1] in ("", "{", "["):
-            return ""  # all of it may be one call
-        self._begun = True
-        out = ""
-        self._between_calls()
-        while (at := self._held.find(BEGIN)) >= 0:
-            inside, end, rest = self._held[at + len(BEGIN) :].partition(END)
-            if not end:
-                break
-            out += self._held[:at]
-            found = calls_in(inside, self._names)
-            self._take(found)
-            # What looks like a call and is none is the reader's to see.
-            out += "" if found else BEGIN + inside + END
-            self._held, self._called = rest, bool(found)
-            self._between_calls()
-        keep = len(self._held) - at if at >= 0 else overlap(self._held, BEGIN)
-        out += self._held[: len(self._held) - keep]
-        self._held = self._held[len(self._held) - keep :]
-        return out
-
-    def _take(self, found: list[Call]) -> None:
-        self.calls = [*self.calls, *found][: self._most]
-
-    def _between_calls(self) -> None:
-        """Lines that only part a call from what follows are no text."""
-        if self._called:
-            self._held = self._held.lstrip("\n")
-            self._called = not self._held
+        return "".join(self.sort(text))
 
     def finish(self) -> str:
         """What was held back and is no call, at the end of the answer."""
-        text, self._held = self._held, ""
-        inside = text.removeprefix(BEGIN) if self._begun else text
-        # Some models leave out the end mark of their last call.
-        if (not self._begun or inside != text) and (found := calls_in(inside, self._names)):
-            self._take(found)
-            return ""
-        return text
+        return "".join(self.sort("", last=True))
 
 
 def calls_in(text: str, names: set[str]) -> list[Call]:
@@ -200,3 +158,12 @@ def arguments_of(call: Call) -> dict[str, Any]:
     """A call's arguments as an object, for APIs that know no others: a model may write anything."""
     found = _arguments(call.arguments)
     return found if isinstance(found, dict) else {"arguments": found}
+
+
+def verbatim(call: Call) -> Verbatim | dict[str, Any]:
+    """As :func:`arguments_of`, but an object stays as the model wrote it: ``1e999`` is no number to Python."""
+    try:
+        is_object = isinstance(json.loads(call.arguments, parse_constant=int), dict)
+    except (ValueError, RecursionError):
+        is_object = False
+    return Verbatim(call.arguments) if is_object else {"arguments": call.arguments}

@@ -42,5 +42,13 @@ PYDANTIC = {
     "fraction": "-?[0-9]+(/[1-9][0-9]*)?",
 }
 """What pydantic writes without a pattern; empty: any string does."""
+URI_LETTER = "([-A-Za-z0-9._~!$&'()*+,;=:@/?]|%[0-9A-Fa-f]{2})"
+CLOSER = {
+    "uuid": UUID,
+    "ipv4": IPV4,
+    "email": rf"[A-Za-z0-9_+-]+(\.[A-Za-z0-9_+-]+)*@{LABEL}(\.{LABEL})+",
+    "uri": rf"[a-z][a-z0-9+.-]*://[A-Za-z0-9.-]+(:[0-9]+)?([/?]{URI_LETTER}*)?(#{URI_LETTER}*)?",
+}
+"""Usual texts of formats that the engine knows in JSON alone."""
 ZOD_DURATION = r"^P(?:(\d+W)|(?!.*W)(?=\d|T\d)(\d+Y)?(\d+M)?(\d+D)?(T(?=\d)(\d+H)?(\d+M)?(\d+([.,]\d+)?S)?)?)$"
 """Stands beside the format ``duration``, whose texts all fit it."""

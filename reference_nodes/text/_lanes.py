@@ -38,7 +38,8 @@ def lane_for(size: int, grammar: bool = False) -> Lane:
 
 def size_of_request(request: Request) -> int:
     """About how many characters a chat template would get to see; the count ends at :data:`LONG_BYTES`."""
-    return size_of((request.messages, request.prompt, request.tools, request.variables), LONG_BYTES)
+    around = request.infill and (request.infill.suffix, request.infill.files)
+    return size_of((request.messages, request.prompt, around, request.tools, request.variables), LONG_BYTES)
 
 
 async def in_lane(lane: Lane, work: Callable[[], Result]) -> Result:

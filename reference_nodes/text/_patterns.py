@@ -41,6 +41,31 @@ def translated(pattern: str) -> list[str]:
     return [_written([*pieces[:1], *pieces[at:]], dots), *found]
 
 
+def whole_text(pattern: str) -> str:
+    """For a terminal of Lark, which has no anchors: the texts in which a translated pattern is found.
+
+    Raises :class:`Unkept`.
+    """
+    return _unanchored(list(_pieces(pattern)), False, False)
+
+
+def _unanchored(pieces: list[str], begun: bool, ended: bool) -> str:
+    """``begun``, ``ended``: an anchor stands before the pieces, or behind them."""
+    options, at = [], 0
+    while at <= len(pieces):
+        end = _end(pieces, at, "|")
+        inner, at = pieces[at:end], end + 1
+        begins, ends = inner[:1] in (["^"], [r"\A"]), inner[-1:] in (["$"], [r"\z"])
+        inner = inner[begins : len(inner) - ends]
+        if inner[:1] == ["("] and _end(inner, 1, ")") == len(inner) - 1:
+            options.append(_unanchored(inner[1:-1], begun or begins, ended or ends))
+        elif {"^", "$"} & set(inner):
+            raise Unkept("an anchor in its middle")
+        else:
+            options.append(f"{ANY}*" * (not (begun or begins)) + "".join(inner) + f"{ANY}*" * (not (ended or ends)))
+    return f"({'|'.join(options)})"
+
+
 def literal(text: str) -> str:
     """The pattern of just this text."""
     return "".join(map(_letter, text))

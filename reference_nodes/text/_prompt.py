@@ -11,6 +11,7 @@ from typing import NamedTuple
 from dsdpmodels.files.context import remedy
 from dsdpmodels.files.tokens import TooLong
 from reference_nodes.errors import UsageError
+from reference_nodes.text._infill import infill_prompt
 from reference_nodes.text.calls import told
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
@@ -96,6 +97,8 @@ def _whole(target: Target, request: Request) -> list[int]:
     with _refusing(target, field):
         if request.messages:
             prompt = vocabulary.encode_chat(*_conversation(target, request), request.variables, most)
+        elif isinstance(request.prompt, str) and request.infill is not None:
+            prompt = infill_prompt(vocabulary, request.prompt, request.infill, most)
         elif isinstance(request.prompt, str):
             prompt = vocabulary.encode(Prompt(request.prompt, raw=True), most)
         else:
@@ -120,6 +123,8 @@ def _refusing(target: Target, field: str) -> Iterator[None]:
     """Makes a :class:`RequestError` of whatever the tokenizer and the chat template raise."""
     try:
         yield
+    except RequestError:
+        raise
     except UsageError as error:
         raise RequestError(f"{str(error).capitalize()}.", code="empty_prompt") from error
     except TooLong as error:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -24,19 +24,22 @@ from dsdproto.wire.messages import Contract, Stats
 from reference_nodes.client import make_contract, open_session
 from reference_nodes.running import Node
 from reference_nodes.sessions import Session
+from reference_nodes.text._infill import infill_ends
 from reference_nodes.text._lanes import in_lane, lane_for, size_of_request
 from reference_nodes.text._prompt import fitted
 from reference_nodes.text._prompt import prompt_of as prompt_of
 from reference_nodes.text._voters import gather_voters
 from reference_nodes.text.catalogue import Target
-from reference_nodes.text.constraint import parameters_of
+from reference_nodes.text.constraint import binds_calls, parameters_of
+from reference_nodes.text.parsing import Call, Reader
 from reference_nodes.text.reading import Item as Item
 from reference_nodes.text.reading import Reading
 from reference_nodes.text.reading import Said as Said
 from reference_nodes.text.request import DRAFTERS as DRAFTERS
 from reference_nodes.text.request import FOLLOWERS as FOLLOWERS
 from reference_nodes.text.request import Request
-from reference_nodes.text.thoughts import stream_of
+from reference_nodes.text.thoughts import is_thinking
+from reference_nodes.text.vocabulary import Vocabulary
 
 SHORT_CHARACTERS = 4000
 FIGURES_SECONDS = 1.0
@@ -56,10 +59,15 @@ class Answer(Reading):
         left_out: int = 0,
         spare: float | None = FIGURES_SECONDS,
     ) -> None:
-        bound = request.shape is not None or request.calls.binds
-        stream = stream_of(target.vocabulary, session.contract.prompt, bound, goes_on=not request.messages)
-        # Signatures come with the figures, and are waited for.
-        super().__init__(node, session, begin, stream, request.stop, None if request.receipt else spare)
+        vocabulary, bound = target.vocabulary, request.shape is not None or request.calls.binds
+        # A grammar counts the space that a tokenizer would take off the beginning of a text.
+        stream = vocabulary.stream(begin=bool(request.messages) and not bound)
+        reader = reader_for(request, vocabulary, session.contract.prompt)
+        spare = None if request.receipt else spare  # Signatures come with the figures, and are waited for.
+        specials = vocabulary.specials
+        if request.infill is not None:
+            specials = {**specials, **dict.fromkeys(infill_ends(vocabulary), "")}
+        super().__init__(node, session, begin, stream, request.stop, spare, reader, specials)
         self.target = target
         self.left_out = left_out
         """the oldest messages that made room in the context, system messages apart"""
@@ -68,7 +76,7 @@ class Answer(Reading):
         """Text that is not certain yet is no news. Raises SessionFailed."""
         while True:
             item = await super().__anext__()
-            if not isinstance(item, Said) or item.pieces or self.finish is not None:
+            if not isinstance(item, Said) or item.parts or self.finish is not None:
                 return item
 
     @property
@@ -87,6 +95,11 @@ class Answer(Reading):
         return self._pieces.stop
 
     @property
+    def calls(self) -> list[Call]:
+        """Of tools, as far as they have come."""
+        return self._pieces.calls.all()
+
+    @property
     def tokens(self) -> int:
         """Of the text."""
         return len(self.done.tokens)
@@ -96,32 +109,54 @@ class Answer(Reading):
         """Of them those that were drafted."""
         return self._pieces.accepted
 
+    @property
+    def cached(self) -> int:
+        """Tokens of the prompt that needed no prefill; 0 until the end, and where nobody knows."""
+        return (self.stats and self.stats.cached) or 0
+
     def usage(self) -> dict[str, Any]:
         """OpenAI's ``usage``. Rejected ones are all that were drafted in vain; left out where nobody knows."""
         prompt = len(self.session.contract.prompt)
         details = {"accepted_prediction_tokens": self.accepted}
+        if self._pieces.thought_tokens:
+            details["reasoning_tokens"] = self._pieces.thought_tokens
         if self.stats is not None:
             details["rejected_prediction_tokens"] = max(self.stats.drafted - self.accepted, 0)
         return {
             "prompt_tokens": prompt,
             "completion_tokens": self.tokens,
             "total_tokens": prompt + self.tokens,
+            "prompt_tokens_details": {"cached_tokens": self.cached},
             "completion_tokens_details": details,
         }
 
     def timings(self) -> dict[str, Any]:
-        """llama.cpp's ``timings``; the time to the first token counts as the prompt's, and none of it as found."""
-        prompt = len(self.session.contract.prompt)
+        """llama.cpp's ``timings``; the time to the first token counts as the prompt's."""
+        prompt = len(self.session.contract.prompt) - self.cached
         reading, speaking = self.done.first, self.done.last - self.done.first
         drafted = 0 if self.stats is None else self.stats.drafted
         return {
-            "cache_n": 0,
+            "cache_n": self.cached,
             "prompt_n": prompt,
             **_pace("prompt", prompt, reading),
             "predicted_n": self.tokens,
             **_pace("predicted", self.tokens, speaking),
             **({"draft_n": drafted, "draft_n_accepted": self.accepted} if drafted else {}),
         }
+
+
+def reader_for(request: Request, vocabulary: Vocabulary, prompt: Sequence[int]) -> Reader | None:
+    """What tells the thoughts and calls of an answer from its text; None: it is all text."""
+    calls = binds_calls(request)
+    bound = calls or request.shape is not None
+    if not (request.messages or bound or request.thoughts in ("apart", "begun")):
+        return None
+    dialect, thinking = vocabulary.dialect, request.thoughts == "begun" or is_thinking(vocabulary, prompt)
+    # Under a grammar only what it allows is read: anything else that looks like a thought or a call is the answer.
+    thoughts = [dialect.thought] if dialect.thought and not (bound and thinking is None) else []
+    forms = [dialect.calls] if calls else [] if bound else dialect.forms()
+    begun, words = bool(thinking and thoughts), not request.calls.demanded
+    return Reader(thoughts, begun, forms, request.tools, one=request.one_call, words=words)
 
 
 def _pace(name: str, tokens: int, seconds: float) -> dict[str, float]:
@@ -183,13 +218,14 @@ def _contract(target: Target, request: Request) -> tuple[Contract, int]:
     (prompt, left_out), vocabulary = fitted(target, request), target.vocabulary
     room = target.max_context - len(prompt)
     seed = int.from_bytes(os.urandom(8)) if request.seed is None else request.seed
+    ends = dict.fromkeys((*vocabulary.stop_tokens, *(infill_ends(vocabulary) if request.infill else ())))
     contract = make_contract(
         (vocabulary.size, vocabulary.digest),
         prompt,
         max_tokens=min(request.max_tokens or room, room),
         sampling=request.sampling,
         seed=seed,
-        stop_tokens=(*(() if request.ignore_eos else vocabulary.stop_tokens), *request.stop_tokens),
+        stop_tokens=(*(() if request.ignore_eos else ends), *request.stop_tokens),
         model=target.name if target.offered else "",
         commit_profile=CommitProfile.QUORUM if request.quorum else CommitProfile.SOLO,
         parameters=parameters_of(request, target, prompt),

@@ -9,7 +9,8 @@ from typing import Any
 
 from dsdproto.registry import MAX_GRAMMAR, GrammarKind
 from reference_nodes.text.errors import RequestError
-from reference_nodes.text.shapes import Shape, json_shape, quoted
+from reference_nodes.text.parsing import BARE, CallForm, Dialect, bare_json, calls_grammar, hermes
+from reference_nodes.text.shapes import Shape, json_shape
 
 BEGIN, END = "<tool_call>", "</tool_call>"
 ANY = {"type": "object"}
@@ -34,13 +35,17 @@ class Wanted:
 
 @dataclass(frozen=True, slots=True)
 class Manner:
-    """How a model writes calls."""
+    """How a model writes calls in JSON. A ``Dialect`` knows the other forms too."""
 
     marked: bool
     """between the marks; else an answer is one call, or none"""
     lines: bool = False
     """the marks have lines of their own"""
     arguments: str = "arguments"
+
+    @property
+    def form(self) -> CallForm:
+        return hermes("\n" if self.lines else "", self.arguments) if self.marked else bare_json(self.arguments)
 
 
 def manner_of(template: str) -> Manner:
@@ -64,7 +69,7 @@ def shapes_of_tools(tools: Sequence[Mapping[str, Any]], wanted: Wanted) -> Itera
 
 
 def shape_of_calls(
-    tools: Sequence[Mapping[str, Any]], wanted: Wanted, manner: Manner, several: bool, answer: Shape | None
+    tools: Sequence[Mapping[str, Any]], wanted: Wanted, manner: Dialect | Manner, several: bool, answer: Shape | None
 ) -> Shape:
     """An answer that is a call, or has some.
 
@@ -73,48 +78,27 @@ def shape_of_calls(
 
     Raises RequestError.
     """
+    dialect = manner if isinstance(manner, Dialect) else Dialect(calls=manner.form)
     names = [name for name in map(_name, tools) if wanted.only in (None, name)]
-    among = [(name, shape.text) for name, shape in zip(names, shapes_of_tools(tools, wanted))]
-    if answer is not None and not manner.marked and not wanted.demanded:
-        return _either(answer, among, manner)
-    gap = "\n" if manner.lines else ""
-    one = f"({' | '.join(f'call{number}' for number in range(len(among)))})"
-    rules = [f"call{number}: {_rule(name, schema, manner)}" for number, (name, schema) in enumerate(among)]
-    end = quoted(gap + END)
-    whole = f"call: {quoted(BEGIN + gap)} {one} {end}" if manner.marked else f"call: {one}"
-    calls = 'call ("\\n" call)*' if several and manner.marked else "call"
-    if wanted.demanded:
-        begin = [f"start: {calls}", whole]
-    elif answer is not None:
-        begin = [f"start: answer | {calls}", f"answer: %json {answer.text}", whole]
-    elif manner.marked:
-        begin = [
-            f"start: {'call*' if several else 'call?'} text",
-            f"call: _before {quoted(gap) + ' ' if gap else ''}{one} {end}",
-            f"_before[lazy]: /(.|\\n)*{BEGIN}/",
-            "text: /(.|\\n)*/",
-        ]
-    else:  # text that does not begin as JSON does
-        begin = ["start: call | text?", whole, r"text: /[^{\[\s](.|\n)*/"]
-    return Shape(GrammarKind.LARK, "\n".join([*begin, *rules, ""]), "tools")
+    among = [(name, shape.text, shape.param) for name, shape in zip(names, shapes_of_tools(tools, wanted))]
+    if answer is not None and dialect.calls.name == BARE.name and not wanted.demanded:
+        return _either(answer, among, "arguments" if dialect.calls == BARE else "parameters")
+    schema = None if answer is None else answer.text
+    text = calls_grammar(dialect, among, several=several, demanded=wanted.demanded, answer=schema)
+    return Shape(GrammarKind.LARK, text, "tools")
 
 
-def _either(answer: Shape, tools: Sequence[tuple[str, str]], manner: Manner) -> Shape:
+def _either(answer: Shape, tools: Sequence[tuple[str, str, str]], arguments: str) -> Shape:
     """JSON that is the answer or a call. Both begin alike, so one schema has to tell them apart."""
     schema = json.loads(answer.text)
     shared = {keyword: schema.pop(keyword) for keyword in ("$defs", "definitions", "x-guidance") if keyword in schema}
     calls = []
-    for name, text in tools:
+    for name, text, _ in tools:
         bound = {**(ANY if "$ref" in text else json.loads(text))}
         bound.pop("x-guidance", None)
-        fields = {"name": {"const": name}, manner.arguments: bound}
+        fields = {"name": {"const": name}, arguments: bound}
         calls.append({"type": "object", "properties": fields, "required": list(fields), "additionalProperties": False})
     return Shape(GrammarKind.JSON_SCHEMA, json.dumps({"anyOf": [schema, *calls], **shared}), answer.param)
-
-
-def _rule(name: str, schema: str, manner: Manner) -> str:
-    head = f'{{"name": {json.dumps(name)}, "{manner.arguments}": '
-    return f"{quoted(head)} %json {schema} {quoted('}')}"
 
 
 def _bound(tool: Mapping[str, Any], wanted: Wanted) -> Mapping[str, Any]:

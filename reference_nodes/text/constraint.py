@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -14,7 +15,7 @@ from dsdpmodels.grammar import OverBudget, check_grammar, reason_of
 from dsdproto.registry import GrammarKind
 from dsdproto.sampling.grammar import GrammarError
 from dsdproto.wire.parameters import Parameters
-from reference_nodes.text.calls import manner_of, shape_of_calls, shapes_of_tools
+from reference_nodes.text.calls import shape_of_calls, shapes_of_tools
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.keywords import schemas_in
@@ -24,6 +25,7 @@ from reference_nodes.text.thoughts import is_thinking
 from reference_nodes.text.vocabulary import Vocabulary
 
 Part = TypeVar("Part")
+TOKEN = re.compile(r"<\[([0-9]{1,9})\]>")
 
 
 def parameters_of(request: Request, target: Target, prompt: Sequence[int]) -> Parameters:
@@ -34,31 +36,38 @@ def parameters_of(request: Request, target: Target, prompt: Sequence[int]) -> Pa
         raise RequestError(text, param="logit_bias", code="invalid_value")
     if strange := [token for token in request.stop_tokens if token >= target.vocabulary.size]:
         raise RequestError(f"{strange[0]} is no token of {target.name}.", param="stop_token_ids", code="invalid_value")
-    shape = _shape(request, target.vocabulary)
+    vocabulary, shape = target.vocabulary, request.shape
+    if calls := binds_calls(request):
+        shape = shape_of_calls(request.tools, request.calls, vocabulary.dialect, not request.one_call, shape)
     if shape is None:
         return asked
     try:
-        return replace(asked, **bound(shape, target.vocabulary, prompt, _engine(target, shape.param)))
+        return replace(asked, **bound(shape, vocabulary, prompt, _engine(target, shape.param), words=not calls))
     except GrammarError as error:
         raise _refusal(request, shape, error) from error
 
 
-def bound(shape: Shape, vocabulary: Vocabulary, prompt: Sequence[int], engine: str) -> dict[str, Any]:
-    """The parameters' fields that make an answer to ``prompt`` look like that. Raises GrammarError."""
-    thinking = is_thinking(vocabulary, prompt)
-    whole = shape if thinking is None else behind_thought(shape, thinking)
-    _check(whole.kind, whole.text.encode())
-    return {"engine": engine, "kind": int(whole.kind), "grammar": whole.text.encode()}
-
-
-def _shape(request: Request, vocabulary: Vocabulary) -> Shape | None:
+def binds_calls(request: Request) -> bool:
+    """Whether a grammar says how the answer's calls are written."""
     wanted, answer = request.calls, request.shape
-    if not request.tools or not (wanted.binds or answer is not None):
-        return answer
     if answer is not None and answer.kind != GrammarKind.JSON_SCHEMA and not wanted.demanded:
-        return answer  # whoever asks for certain words wants them, and no call
-    manner = manner_of(vocabulary.template)
-    return shape_of_calls(request.tools, wanted, manner, not request.one_call, answer)
+        return False  # Whoever asks for certain words wants them, and no call.
+    return bool(request.tools) and (wanted.binds or answer is not None)
+
+
+def bound(
+    shape: Shape, vocabulary: Vocabulary, prompt: Sequence[int], engine: str, words: bool = True
+) -> dict[str, Any]:
+    """The parameters' fields that make an answer to ``prompt`` look like that. Raises GrammarError.
+
+    :param words: as of :func:`~reference_nodes.text.shapes.behind_thought`.
+    """
+    thinking = is_thinking(vocabulary, prompt)
+    whole = shape if thinking is None else behind_thought(shape, thinking, vocabulary.dialect, words)
+    # The grammar is tried without the tokenizer, where a byte stands in for each special token.
+    tried = TOKEN.sub(lambda found: "<[1]>" if int(found[1]) in vocabulary.specials else found[0], whole.text)
+    _check(whole.kind, (whole.text if whole is shape and words else tried).encode())
+    return {"engine": engine, "kind": int(whole.kind), "grammar": whole.text.encode()}
 
 
 def _engine(target: Target, param: str) -> str:

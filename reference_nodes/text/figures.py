@@ -70,6 +70,8 @@ class Generation:
     """with all tokens that were signed, also those behind a stop string"""
     claimed: bool = True
     """all of it came under one numeric profile that its verifiers claimed (clause S-17)"""
+    thought: str = ""
+    """what the model thought apart from :attr:`text`"""
 
     def note(self, item: Item, now: float) -> None:
         """Something came, ``now`` seconds after OPEN."""

@@ -20,7 +20,8 @@ from reference_nodes.text.figures import drafter_list as drafter_list
 from reference_nodes.text.figures import finish_name as finish_name
 from reference_nodes.text.figures import ratio as ratio
 from reference_nodes.text.figures import summary as summary
-from reference_nodes.text.pieces import Piece, Stream
+from reference_nodes.text.parsing import Kind
+from reference_nodes.text.pieces import Piece, Stream, pieces_of
 from reference_nodes.text.reading import Reading, Said
 
 News = Callable[[Waiting | None], None]
@@ -87,8 +88,9 @@ async def read_all(
     enough: Callable[[], bool] | None = None,
     say: Say | None = None,
     receipt: bool = False,
+    think: Say | None = None,
 ) -> Generation:
-    """Read an open session to its end; arguments and errors are those of :func:`generate`."""
+    """Read an open session to its end; arguments and errors are those of :func:`generate`. ``think`` takes thoughts."""
     session, done = reading.session, reading.done
     ending = False
     stall: Stall | None = None
@@ -103,6 +105,10 @@ async def read_all(
             if show is not None and item.tokens:
                 show(item.tokens, item.origins)
             texts.append(item.text)
+            thought = pieces_of(item.parts, Kind.THOUGHT)
+            done.thought += "".join(text for text, _ in thought)
+            if think is not None:
+                think(thought)
             if say is not None:
                 say(item.pieces)
             if enough is not None and not ending and enough():

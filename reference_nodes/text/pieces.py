@@ -1,13 +1,34 @@
-"""Tokens to pieces of text, each with who proposed it; a stop string ends the text, wherever its tokens begin."""
+"""Tokens to the parts of an answer, each with who proposed it: thoughts first, then calls, then stop strings.
+
+A stop string ends the text wherever its tokens begin, but never a thought or a call.
+"""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
-from typing import Protocol
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple, Protocol
+
+from reference_nodes.text.parsing import Calls, Kind, Reader, Span
+from reference_nodes.text.parsing import overlap as overlap
 
 Piece = tuple[str, int]
 """Text, and the number of who proposed it; 0 is the target."""
+
+
+class Part(NamedTuple):
+    """A piece of a thought, of the text or of a call."""
+
+    kind: Kind
+    text: str
+    origin: int = 0
+    """who proposed a thought or text; 0 is the target"""
+
+
+def pieces_of(parts: Iterable[Part], kind: Kind = Kind.TEXT) -> list[Piece]:
+    """The parts of one kind."""
+    return [(part.text, part.origin) for part in parts if part.kind is kind]
 
 
 class Stream(Protocol):
@@ -28,23 +49,49 @@ class Mute:
         return ""
 
 
-class Pieces:
-    """Committed tokens in, text out as soon as it is certain."""
+@dataclass(slots=True)
+class _Chunk:
+    """Text that became certain with one token."""
 
-    def __init__(self, stream: Stream, stops: Sequence[str] = ()) -> None:
-        """:param stops: strings that end the text and are not part of it; none of them empty."""
-        self._stream = stream
-        self._cutter = StopCutter(stops)
-        self._waiting: deque[tuple[str, int, int]] = deque()
-        """pushed into the cutter, and not out yet: text, who proposed it, how many tokens it took"""
-        self._silent = 0
-        """tokens since the last text"""
-        self._length = 0
-        """characters that are out"""
+    end: int
+    """in all that the reader got"""
+    origin: int
+    special: str
+    """its text, where it is a special token: that may be a mark or a stop string, and is never shown"""
+    tokens: range
+    """that it took, by their numbers in the answer; empty once they are counted"""
+
+
+class Pieces:
+    """Committed tokens in, parts out as soon as they are certain.
+
+    :param stops: strings that end the text and are not part of it; none of them empty.
+    :param reader: tells thoughts and calls from text; None: all is text.
+    :param specials: as :attr:`~reference_nodes.text.vocabulary.Vocabulary.specials`.
+    """
+
+    def __init__(
+        self,
+        stream: Stream,
+        stops: Sequence[str] = (),
+        reader: Reader | None = None,
+        specials: Mapping[int, str] | None = None,
+    ) -> None:
+        self._stream, self._reader, self._specials = stream, reader, specials or {}
+        self._cutter, self._stops = StopCutter(stops), "\0".join(stops)
+        self._chunks: deque[_Chunk] = deque()
+        """that the reader may still hold"""
+        self._waiting: deque[tuple[str, _Chunk]] = deque()
+        """pushed into the cutter, and not out yet"""
+        self._read = self._chunked = self._length = 0
+        """characters that the reader got; tokens that these took; characters of the text that are out"""
         self.places: list[int] = []
         """for each token whose text is out, at which character that begins"""
-        self.tokens = self.accepted = 0
-        """of the text, up to the stop string's last one; of them those that were drafted"""
+        self.spoken: list[int] = []
+        """the numbers of those tokens in the answer"""
+        self.calls = Calls()
+        self.tokens = self.accepted = self.thought_tokens = 0
+        """of the answer, up to the stop string's last one; of them those that were drafted, and those of thoughts"""
 
     @property
     def stopped(self) -> bool:
@@ -57,48 +104,87 @@ class Pieces:
         return self._cutter.found
 
     def push(self, tokens: Sequence[int], origins: Sequence[int] = b"") -> list[Piece]:
+        """The text of :meth:`sort`."""
+        return pieces_of(self.sort(tokens, origins))
+
+    def finish(self) -> list[Piece]:
+        """The text of :meth:`end`."""
+        return pieces_of(self.end())
+
+    def sort(self, tokens: Sequence[int], origins: Sequence[int] = b"") -> list[Part]:
         """:param origins: for each token who proposed it; empty: nobody knows."""
-        out: list[Piece] = []
+        out: list[Part] = []
         # Token by token: where a text ends must not depend on the blocks that it came in.
         for token, origin in zip(tokens, origins or bytes(len(tokens))):
             if self.stopped:
                 break
             self.tokens += 1
             self.accepted += origin != 0
-            self._silent += 1
-            if text := self._stream.push([token]):
-                self._wait(text, origin)
-                out += self._release(self._cutter.push(text))
+            if (special := self._specials.get(token)) is None:
+                out += self._feed(self._stream.push([token]), origin)
+            elif special in self._stops or (self._reader is not None and self._reader.wants(special)):
+                out += self._feed(special, origin, special)
         return out
 
-    def finish(self) -> list[Piece]:
-        """What was held back, at the end of the stream."""
-        rest = "" if self.stopped else self._stream.finish()
-        if rest:
-            self._wait(rest, 0)
-        return self._release(self._cutter.push(rest)) + self._release(self._cutter.finish())
+    def end(self, cut: bool = False) -> list[Part]:
+        """What was held back, at the end of the stream. ``cut``: the model had more to say."""
+        if self.stopped:
+            return []
+        out = self._feed(self._stream.finish(), 0)
+        out += self._sorted(self._reader.finish(cut) if self._reader else ())
+        return out + self._release(self._cutter.finish())
 
-    def _wait(self, text: str, origin: int) -> None:
-        self._waiting.append((text, origin, self._silent))
-        self._silent = 0
+    def _feed(self, text: str, origin: int, special: str = "") -> list[Part]:
+        if not text:
+            return []
+        spans = self._reader.push(text) if self._reader else [Span(Kind.TEXT, text, self._read)]
+        self._read += len(text)
+        self._chunks.append(_Chunk(self._read, origin, special, range(self._chunked, self.tokens)))
+        self._chunked = self.tokens
+        return self._sorted(spans)
 
-    def _release(self, text: str) -> list[Piece]:
+    def _sorted(self, spans: Iterable[Span]) -> list[Part]:
+        out: list[Part] = []
+        for kind, text, at in spans:
+            if kind is not Kind.TEXT:
+                out += self._release(self._cutter.finish())
+            if self.stopped:
+                break
+            if kind not in (Kind.TEXT, Kind.THOUGHT):
+                self.calls.add(kind, text)
+                out.append(Part(kind, text))
+                continue
+            for piece, chunk in self._by_chunks(text, at):
+                if kind is Kind.THOUGHT:
+                    self.thought_tokens, chunk.tokens = self.thought_tokens + len(chunk.tokens), range(0)
+                    out += [] if chunk.special else [Part(kind, piece, chunk.origin)]
+                elif chunk.special in self._stops:
+                    self._waiting.append((piece, chunk))
+                    out += self._release(self._cutter.push(piece))
+        return out
+
+    def _by_chunks(self, text: str, at: int) -> Iterator[tuple[str, _Chunk]]:
+        while text:
+            while self._chunks[0].end <= at:
+                self._chunks.popleft()
+            piece = text[: self._chunks[0].end - at]
+            yield piece, self._chunks[0]
+            text, at = text[len(piece) :], at + len(piece)
+
+    def _release(self, text: str) -> list[Part]:
         """Give text that is certain back to who proposed it."""
         found, left = [], len(text)
         while left:
-            piece, origin, tokens = self._waiting.popleft()
+            piece, chunk = self._waiting.popleft()
             if len(piece) > left:
-                self._waiting.appendleft((piece[left:], origin, 0))
-            self.places += [self._length] * tokens
-            self._length += min(len(piece), left)
-            found.append((piece[:left], origin))
-            left -= len(found[-1][0])
+                self._waiting.appendleft((piece[left:], chunk))
+            piece, left = piece[:left], max(left - len(piece), 0)
+            if not chunk.special:
+                self.places += [self._length] * len(chunk.tokens)
+                self.spoken += chunk.tokens
+                self._length, chunk.tokens = self._length + len(piece), range(0)
+                found.append(Part(Kind.TEXT, piece, chunk.origin))
         return found
-
-
-def overlap(text: str, mark: str) -> int:
-    """How many letters at the end of a text may begin ``mark``."""
-    return next((n for n in range(min(len(mark) - 1, len(text)), 0, -1) if mark.startswith(text[-n:])), 0)
 
 
 class StopCutter:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -18,7 +18,8 @@ from reference_nodes.running import Node
 from reference_nodes.sessions import Item as SessionItem
 from reference_nodes.sessions import Session, SessionFailed
 from reference_nodes.text.figures import Generation
-from reference_nodes.text.pieces import Mute, Piece, Pieces, Stream
+from reference_nodes.text.parsing import Reader
+from reference_nodes.text.pieces import Mute, Part, Piece, Pieces, Stream, pieces_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +31,8 @@ class Said:
     tokens: tuple[int, ...] = ()
     origins: bytes = b""
     """for each token who proposed it"""
+    parts: tuple[Part, ...] = ()
+    """the same pieces among those of thoughts and calls, in the order in which they were said"""
 
     @property
     def text(self) -> str:
@@ -55,6 +58,7 @@ class Reading:
     :param stream: makes text of tokens; None: nobody wants any.
     :param stops: strings that end the text and are not part of it. The cluster is then to do no more.
     :param spare: seconds that a leader has to say what such a text cost; None: as long as it takes.
+    :param reader: as of :class:`~reference_nodes.text.pieces.Pieces`, like ``specials``.
     """
 
     def __init__(
@@ -65,6 +69,8 @@ class Reading:
         stream: Stream | None = None,
         stops: Sequence[str] = (),
         spare: float | None = None,
+        reader: Reader | None = None,
+        specials: Mapping[int, str] | None = None,
     ) -> None:
         self.begin = begin
         self.done = Generation()
@@ -72,7 +78,7 @@ class Reading:
         self.finish: str | None = None
         """``stop`` or ``length``, once it is over"""
         self._node, self.session = node, session
-        self._pieces = Pieces(stream or Mute(), stops)
+        self._pieces = Pieces(stream or Mute(), stops, reader, specials)
         self._judged: list[tuple[int, Logprob]] = []
         """tokens with what the target thought of them, where that was asked for"""
         self._spare = spare
@@ -89,7 +95,7 @@ class Reading:
         """Raises :class:`~reference_nodes.sessions.SessionFailed`."""
         while self.finish is None:
             if self._pieces.stopped:
-                await self._stop()
+                await self.end_early()
                 break
             try:
                 item = await anext(self.session)
@@ -107,28 +113,30 @@ class Reading:
 
     def _take(self, block: Committed) -> Said:
         before, origins = self._pieces.tokens, block.origins or bytes(len(block.tokens))
-        pieces = self._pieces.push(block.tokens, origins)
+        parts = self._pieces.sort(block.tokens, origins)
         self._judged += zip(block.tokens, block.logprobs)
         taken = self._pieces.tokens - before  # up to the end of a stop string
-        said = Said(tuple(pieces), block.tokens[:taken], origins[:taken])
+        said = Said(tuple(pieces_of(parts)), block.tokens[:taken], origins[:taken], tuple(parts))
         self._note(replace(block, tokens=said.tokens, origins=said.origins))
         return said
 
     def judged(self, begin: int = 0) -> list[Judged]:
         """The tokens whose text is out, from number ``begin`` on, where logprobs were asked for."""
-        places = self._pieces.places[begin:]
-        return [Judged(place, *each) for place, each in zip(places, self._judged[begin:])]
+        spoken = zip(self._pieces.places[begin:], self._pieces.spoken[begin:])
+        return [Judged(place, *self._judged[number]) for place, number in spoken if number < len(self._judged)]
 
     def _end(self) -> Said:
         """The stream is over: what was held back belongs to it."""
-        pieces = self._pieces.finish()
         cut = self.done.finish in (Finish.LENGTH, Finish.CONTEXT_FULL)
+        parts = self._pieces.end(cut)
         self.finish = "length" if cut and not self._pieces.stopped else "stop"
         self.done.stopped = self._pieces.stopped
-        return Said(tuple(pieces))
+        return Said(tuple(pieces_of(parts)), parts=tuple(parts))
 
-    async def _stop(self) -> None:
-        """A stop string: the cluster is to do no more, and to say what it did."""
+    async def end_early(self) -> None:
+        """The text is whole, as at a stop string: the cluster is to do no more, and to say what it did."""
+        if self.finish is not None:
+            return
         self.finish, self.done.stopped = "stop", True
         if self._spare is None:
             await self._rest()

@@ -22,6 +22,16 @@ Tool = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
+class Infill:
+    """What a model gets beside the prompt, when it is to fill in the middle."""
+
+    suffix: str
+    """stands behind the answer"""
+    files: tuple[tuple[str, str], ...] = ()
+    """others that may help, each with its name and its text"""
+
+
+@dataclass(frozen=True, slots=True)
 class Request:
     """One answer that is asked for."""
 
@@ -73,6 +83,11 @@ class Request:
     """fields that are not known here, and were left out"""
     truncate: bool = False
     """a conversation that the context does not hold loses its oldest turns; else it is refused"""
+    thoughts: Literal["auto", "inline", "apart", "begun"] = "auto"
+    """auto: those of a chat come apart from its text; inline: a chat's go back into the text on their way to the
+    client; apart: those of a plain completion come apart too; begun: and its prompt ends within one"""
+    infill: Infill | None = None
+    """of a plain completion: the answer is what belongs between the prompt and a suffix"""
     drafters: int = DRAFTERS
     """most that draft for it, if ``drafts``"""
     followers: int = FOLLOWERS

@@ -20,6 +20,8 @@ from reference_nodes.text._references import gathered
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.exact import made_exact
 from reference_nodes.text.keywords import INNER, LISTED, NAMED
+from reference_nodes.text.parsing import THINK, Dialect, regex, thought_grammar
+from reference_nodes.text.parsing import quoted as quoted
 
 ESCAPES, CONTROL = r"nrbtf\"", re.compile(r"\\u00[01]|\x7f")
 """What may follow a backslash, unless the schema itself needs more. Else a property could be written as `\\u0061`, and
@@ -39,6 +41,7 @@ OPENING = ("additionalProperties", "patternProperties", "unevaluatedProperties",
 LITERAL = re.compile(r'"(?:\\.|[^"\\])*+"?|//[^\n]*|/(?:\\.|[^/\\\n])*+/?|#[^\n]*|(?<![\w-])start(?![\w-])')
 """In a Lark grammar: what may hold any letters, and the name of its first rule. What is not closed matches too, or the
 search would begin anew at each of its quotes."""
+THINKER = Dialect(THINK)
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,29 +136,21 @@ def choice_shape(words: Sequence[str], param: str) -> Shape:
     return Shape(GrammarKind.LARK, f"start: CHOICE\nCHOICE: {' | '.join(map(quoted, words))}\n", param)
 
 
-def quoted(text: str) -> str:
-    """Text in a Lark grammar."""
-    return json.dumps(text, ensure_ascii=False)
-
-
-def behind_thought(shape: Shape, begun: bool) -> Shape:
+def behind_thought(shape: Shape, begun: bool, dialect: Dialect = THINKER, words: bool = True) -> Shape:
     """The same for a model that thinks first.
 
     :param begun: the prompt ends with the mark that begins a thought; else the model may leave it out.
+    :param words: False for a shape of calls, which has all the marks that it needs.
     """
-    thought = r"/(.|\n)*<\/think>/" if begun else r"/<think>(.|\n)*<\/think>/"
     own = "dsdp_"
-    if own in shape.text:  # The names of the rules that are added must be none of the grammar's own.
+    if own in shape.text.lower():  # The names of the rules that are added must be none of the grammar's own.
         own += f"{sha256(shape.text.encode()).hexdigest()[:16]}_"
     if shape.kind == GrammarKind.LARK:
         answer = LITERAL.sub(lambda found: f"{own}answer" if found[0] == "start" else found[0], shape.text)
     elif shape.kind == GrammarKind.JSON_SCHEMA:
         answer = f"{own}answer: %json {shape.text}\n"
     else:
-        pattern = re.sub(r"\\.|/|\n", lambda found: {"/": r"\/", "\n": r"\n"}.get(found[0], found[0]), shape.text)
-        answer = f"{own}answer: /{pattern}/\n"
-    begin = (
-        f"start: {own}thought{'' if begun else '?'} {own}answer\n"
-        f"{own}thought: {own}marked /\\n{{0,2}}/\n{own}marked[lazy]: {thought}\n"
+        answer = f"{own}answer: {regex(shape.text)}\n"
+    return replace(
+        shape, kind=GrammarKind.LARK, text=thought_grammar(dialect, begun, f"{own}answer", own, words) + answer
     )
-    return replace(shape, kind=GrammarKind.LARK, text=begin + answer)

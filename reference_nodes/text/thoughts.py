@@ -1,23 +1,24 @@
-"""Models that think first: where an answer begins that has to look like something."""
+"""Models that think first: where a prompt leaves them, and the readers of ``<think>`` alone that programs may use."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
-from reference_nodes.text.pieces import Stream, overlap
+from reference_nodes.text.parsing import THINK, Kind, Reader, Span
+from reference_nodes.text.pieces import Stream
 from reference_nodes.text.vocabulary import Vocabulary
 
-BEGIN, END = "<think>", "</think>"
+BEGIN, END = THINK.begin, THINK.end
 LAST = 8
 """Tokens at the end of a prompt that may begin or end a thought."""
 
 
 def is_thinking(vocabulary: Vocabulary, prompt: Sequence[int]) -> bool | None:
     """Whether the prompt ends in a thought. None: the model does not think, or has done so."""
-    if END not in vocabulary.template:
+    if (form := vocabulary.dialect.thought) is None:
         return None
     end = vocabulary.whole(prompt[-LAST:]).rstrip()
-    return None if end.endswith(END) else end.endswith(BEGIN)
+    return None if end.endswith(form.end.strip()) and not form.opener else end.endswith(form.begin.strip())
 
 
 def stream_of(vocabulary: Vocabulary, prompt: Sequence[int], bound: bool, goes_on: bool = False) -> Stream:
@@ -27,42 +28,15 @@ def stream_of(vocabulary: Vocabulary, prompt: Sequence[int], bound: bool, goes_o
     :param goes_on: it continues the prompt's own text, and is no message of its own.
     """
     thinking = is_thinking(vocabulary, prompt) if bound else None
-    # A grammar counts the space that a tokenizer would take off the beginning of a text.
     stream: Stream = vocabulary.stream(begin=not (bound or goes_on))
     return stream if thinking is None else Afterwards(stream, thinking)
 
 
-class Afterwards:
-    """A stream of text without the thought that it begins with.
-
-    :param begun: it begins in the middle of one; else there may be none.
-    """
-
-    def __init__(self, stream: Stream, begun: bool) -> None:
-        self._stream, self._begun, self._held = stream, begun, ""
-        self._over = False
-
-    def push(self, ids: Sequence[int]) -> str:
-        return self._behind(self._stream.push(ids))
-
-    def finish(self) -> str:
-        text = self._behind(self._stream.finish())
-        return text if self._over or self._begun else self._held
-
-    def _behind(self, text: str) -> str:
-        if self._over:
-            return text
-        self._held += text
-        if not self._begun:
-            begin = self._held.lstrip()[: len(BEGIN)]
-            if not BEGIN.startswith(begin):
-                self._over = True
-                return self._held
-            self._begun = begin == BEGIN
-        _, end, rest = self._held.partition(END)
-        rest = rest.lstrip("\n")
-        self._over = bool(end and rest)
-        return rest if self._over else ""
+def thought_and_text(spans: Iterable[Span]) -> tuple[str, str]:
+    """What of either is among the spans."""
+    found = list(spans)
+    thought, text = ("".join(span.text for span in found if span.kind is kind) for kind in (Kind.THOUGHT, Kind.TEXT))
+    return thought, text
 
 
 class ThoughtReader:
@@ -72,39 +46,25 @@ class ThoughtReader:
     """
 
     def __init__(self, begun: bool) -> None:
-        self._within: bool | None = True if begun else None
-        """None: nobody knows yet"""
-        self._held = ""
-        self._fresh = False
-        """after a mark, until something comes that is no end of a line"""
+        self._reader = Reader([THINK], begun)
 
     def push(self, text: str) -> tuple[str, str]:
         """(more of the thought, more of the rest); either may be empty."""
-        self._held += text
-        if self._within is None:
-            head = self._held.lstrip()
-            if len(head) < len(BEGIN) and BEGIN.startswith(head):
-                return "", ""
-            self._within = self._fresh = head.startswith(BEGIN)
-            if self._within:
-                self._held = head[len(BEGIN) :]
-        thought = ""
-        if self._within:
-            thought, end, rest = self._held.partition(END)
-            if not end:
-                return self._let_go(len(self._held) - overlap(self._held, END)), ""
-            thought = thought.lstrip("\n") if self._fresh else thought
-            self._held, self._within, self._fresh = rest, False, True
-        return thought, self._let_go(len(self._held))
+        return thought_and_text(self._reader.push(text))
 
     def finish(self) -> tuple[str, str]:
         """What was held back, at the end of the answer."""
-        rest = self._let_go(len(self._held))
-        return (rest, "") if self._within else ("", rest)
+        return thought_and_text(self._reader.finish())
 
-    def _let_go(self, length: int) -> str:
-        out, self._held = self._held[:length], self._held[length:]
-        if self._fresh:
-            out = out.lstrip("\n")
-            self._fresh = not out
-        return out
+
+class Afterwards:
+    """A stream of text without the thought that it begins with. ``begun``: as of :class:`ThoughtReader`."""
+
+    def __init__(self, stream: Stream, begun: bool) -> None:
+        self._stream, self._reader = stream, ThoughtReader(begun)
+
+    def push(self, ids: Sequence[int]) -> str:
+        return self._reader.push(self._stream.push(ids))[1]
+
+    def finish(self) -> str:
+        return self._reader.push(self._stream.finish())[1] + self._reader.finish()[1]

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property
 from typing import Any
 
 from dsdpmodels.files.models_store import ModelError, ModelFiles, Progress, locate_text, quiet
@@ -10,6 +11,7 @@ from dsdpmodels.files.served import recall
 from dsdpmodels.files.tokens import Text, vocabulary_of
 from dsdproto.testmodel import EOS, TestModel
 from reference_nodes.errors import UsageError
+from reference_nodes.text.parsing import Dialect, dialect_of
 from reference_nodes.text.pieces import Stream as Stream
 from reference_nodes.text.prompt_files import Prompt
 
@@ -63,6 +65,19 @@ class Vocabulary:
         """All that the model's chat template can write by itself, in pieces."""
         return "" if self._text is None else self._text.written
 
+    @cached_property
+    def dialect(self) -> Dialect:
+        """How the model thinks and calls tools. Raises UnsupportedModel for a broken chat template."""
+        if self._text is None:
+            return Dialect()
+        tokens = {text: number for number, text in self._text.specials.items()}
+        return dialect_of(self._text.as_it_is, self.template, tokens)
+
+    @cached_property
+    def specials(self) -> Mapping[int, str]:
+        """Tokens that are no part of a text, as they are written; those that end an answer as empty text."""
+        return {} if self._text is None else self._text.specials | dict.fromkeys(self._text.eos_ids, "")
+
     def encode_chat(
         self,
         messages: Sequence[Mapping[str, Any]],
@@ -100,6 +115,16 @@ class Vocabulary:
         if not ids:
             raise UsageError("the prompt is empty")
         return ids
+
+    def id_of(self, token: str) -> int | None:
+        """Of an entry of the vocabulary; None: there is none."""
+        return None if self._text is None or not token else self._text.id_of(token)
+
+    def encode_parts(self, parts: Sequence[tuple[str, str]], control: Iterable[str], most: int) -> list[int]:
+        """See :meth:`dsdpmodels.files.tokens.Text.encode_parts`. Raises TooLong perhaps, as :meth:`encode` does."""
+        assert self._text is not None
+        self._text.check_length("".join(text for _, text in parts), most)
+        return self._text.encode_parts(parts, control)
 
     def encode_more(self, text: str) -> list[int]:
         """Ids of text that another text goes on with; empty for the test model."""

@@ -90,6 +90,7 @@ BODIES: dict[str, tuple[str, dict[str, Any]]] = {
         **OPENAI, "messages": TALK, "tools": [{"type": "function", "function": FUNCTION}], "truncation": "auto",
         "tool_choice": {"type": "function", "function": {"name": "f"}}, "parallel_tool_calls": False,
         "chat_template_kwargs": {"a": ["b"]}, "reasoning_effort": "low", "logprobs": True, "top_logprobs": 1,
+        "reasoning_format": "none",
     }),
     "schema": (CHAT, {**ONE, "response_format": {"type": "json_schema", "json_schema": {"schema": SCHEMA}}}),
     "schema as text": (CHAT, {**ONE, "guided_json": '{"const": "a"}', "logit_bias": [[5, 1]]}),
@@ -98,6 +99,11 @@ BODIES: dict[str, tuple[str, dict[str, Any]]] = {
     "gbnf": (CHAT, {**ONE, "grammar": 'root ::= "a"'}),
     "lark": (CHAT, {**ONE, "grammar": 'start: "a"'}),
     "completion": ("/v1/completions", {**OPENAI, "prompt": "hello", "logprobs": 1}),
+    "suffix": ("/v1/completions", {"prompt": "hello", "suffix": "the", "max_tokens": 1}),
+    "infill": ("/infill", {
+        "input_prefix": "a", "input_suffix": "b", "prompt": "c", "input_extra": [{"filename": "f", "text": "d"}],
+        "n_predict": 1, "n_indent": 1, "t_max_predict_ms": 9, "samplers": ["top_k"], "top_k": 5,
+    }),
     "tokens": ("/v1/completions", {"prompt": [5, 6], "max_tokens": 1}),
     "messages": ("/v1/messages", MESSAGES),
     "count": ("/v1/messages/count_tokens", {"messages": MESSAGES["messages"][:2], "system": "be kind"}),
@@ -105,7 +111,7 @@ BODIES: dict[str, tuple[str, dict[str, Any]]] = {
     "ollama": ("/api/chat", {**OLLAMA, "format": SMALL, "messages": [*TALK, {"role": "tool", "tool_name": "f"}]}),
     "generate": ("/api/generate", {**OLLAMA, "format": "json", "prompt": "hello", "system": "be kind", "raw": False}),
     "show": ("/api/show", {"model": "parrot", "name": "parrot"}),
-    "page": ("/dsdp/chat", {**ONE, "begun": "so", "truncation": "auto"}),
+    "page": ("/dsdp/chat", {**ONE, "begun": "so", "thought": "hm", "truncation": "auto"}),
     "markdown": ("/dsdp/markdown", {"texts": ["*a*"]}),
 }  # fmt: skip
 

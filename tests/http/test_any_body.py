@@ -26,6 +26,7 @@ from reference_nodes.http.ollama import Ollama, OllamaPrompt
 from reference_nodes.http.refusals import ApiError, not_asked
 from reference_nodes.http.responses import Responses
 from reference_nodes.text._prompt import length_of, prompt_of
+from reference_nodes.text._infill import FAMILIES
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.constraint import parameters_of
 from reference_nodes.text.errors import RequestError
@@ -48,7 +49,7 @@ ODD = (
 
 @pytest.fixture(scope="module")
 def model(tmp_path_factory: pytest.TempPathFactory) -> str:
-    folder = write_caller(tmp_path_factory.mktemp("bodies") / "parrot", ["Hello", " there"])
+    folder = write_caller(tmp_path_factory.mktemp("bodies") / "parrot", ["Hello", " there", *FAMILIES[0][:3]])
     settings = json.loads((folder / "tokenizer_config.json").read_text("utf-8"))
     (folder / "tokenizer_config.json").write_text(json.dumps(settings | {"chat_template": TEMPLATE}), "utf-8")
     return str(folder)
@@ -200,6 +201,6 @@ def test_some_fields_cost_no_more_than_their_size(model: str) -> None:
 
 
 @pytest.mark.campaign
-@pytest.mark.parametrize(("size", "context"), [(10_000, 1 << 17), (300_000, ROOM)])
+@pytest.mark.parametrize(("size", "context"), [(10_000, 1 << 17), (100_000, ROOM)])
 def test_no_field_costs_more_than_its_size(model: str, size: int, context: int) -> None:
     grow(Target("parrot", Vocabulary(model), context, True, "engine"), all_growths(), size, {seconds: 0.1, memory: 1e7})

@@ -213,3 +213,24 @@ def test_costly_work_holds_up_only_its_like_and_is_not_begun_for_who_has_gone() 
 
     trio.run(play)
     assert len(begun) == THREADS
+
+
+# ---------------------------------------------------------------- what was not read again
+
+
+def test_each_api_says_how_much_of_a_prompt_was_cached(client: httpx.Client) -> None:
+    talk = [*LONG[:2], HELLO]
+
+    def ask(path: str, **body: Any) -> Any:
+        return client.post(path, json={"cache_salt": "cached", "temperature": 0, **body}).raise_for_status().json()
+
+    first, again = (ask("/v1/chat/completions", messages=talk) for _ in range(2))
+    whole, cached = again["usage"]["prompt_tokens"], again["usage"]["prompt_tokens_details"]["cached_tokens"]
+    assert first["usage"]["prompt_tokens_details"] == {"cached_tokens": 0} and whole - 1 <= cached <= whole
+    assert (again["timings"]["cache_n"], again["timings"]["prompt_n"]) == (cached, whole - cached)
+    assert ask("/v1/responses", input=talk)["usage"]["input_tokens_details"]["cached_tokens"] == cached
+    assert ask("/api/chat", messages=talk, stream=False, temperature=None)["prompt_eval_count"] == whole
+    marked = {**HELLO, "content": [{"type": "text", "text": "hello", "cache_control": {"type": "ephemeral"}}]}
+    for last, read in ((HELLO, 0), (marked, cached)):
+        usage = ask("/v1/messages", messages=[*talk[:-1], last], max_tokens=9)["usage"]
+        assert (usage["input_tokens"], usage["cache_read_input_tokens"]) == (whole - read, read)

@@ -13,33 +13,48 @@ from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.request import Request
+from reference_nodes.text.thoughts import is_thinking
+from reference_nodes.text.vocabulary import Vocabulary
 
 
-async def fit(target: Target, request: Request, begun: str) -> tuple[Request, dict[str, int]]:
-    """What asks for an answer that begins with ``begun``, and the ``context`` event of that answer.
+async def fit(target: Target, request: Request, begun: str, thought: str = "") -> tuple[Request, dict[str, int]]:
+    """What asks for an answer that begins with ``thought`` and ``begun``, and the ``context`` event of that answer.
 
     Raises :class:`RequestError`; its ``param`` is ``truncation`` for a chat that would fit without its oldest turns.
     """
-    lane = lane_for(size_of_request(request) + len(begun))
-    return await in_lane(lane, partial(_fit_or_advise, target, request, begun))
+    lane = lane_for(size_of_request(request) + len(begun) + len(thought))
+    return await in_lane(lane, partial(_fit_or_advise, target, request, begun, thought))
 
 
-def _fit_or_advise(target: Target, request: Request, begun: str) -> tuple[Request, dict[str, int]]:
+def _fit_or_advise(target: Target, request: Request, begun: str, thought: str) -> tuple[Request, dict[str, int]]:
     try:
-        return _fit(target, request, begun)
+        return _fit(target, request, begun, thought)
     except RequestError as error:
         if error.code == TOO_LONG and not request.truncate:
             with suppress(RequestError):
-                _fit(target, replace(request, truncate=True), begun)
+                _fit(target, replace(request, truncate=True), begun, thought)
                 error.param = "truncation"
         raise
 
 
-def _fit(target: Target, request: Request, begun: str) -> tuple[Request, dict[str, int]]:
-    prompt, left_out = _with_more(target, request, begun) if begun else fitted(target, request)
-    if begun:
-        request = replace(request, messages=(), tools=(), prompt=tuple(prompt))
+def _fit(target: Target, request: Request, begun: str, thought: str) -> tuple[Request, dict[str, int]]:
+    prompt, left_out = fitted(target, request)
+    if said := _as_said(target.vocabulary, prompt, thought, begun):
+        prompt, left_out = _with_more(target, request, said)
+        request = replace(request, messages=(), tools=(), prompt=tuple(prompt), thoughts="auto" if begun else "begun")
     return request, {"size": target.max_context, "used": len(prompt), "left_out": left_out}
+
+
+def _as_said(vocabulary: Vocabulary, prompt: list[int], thought: str, text: str) -> str:
+    """The beginning of an answer with the marks that the model wrote. Without text it ends within the thought."""
+    if not (thought or text) or (opened := is_thinking(vocabulary, prompt)) is None:
+        return text
+    form = vocabulary.dialect.thought
+    assert form is not None
+    said = ("" if opened or not thought else form.begin) + thought
+    if text and (said or opened):
+        said += form.end + (form.opener or "\n\n")
+    return said + ("".join(form.words[:1]) + text if text else "")
 
 
 def _with_more(target: Target, request: Request, begun: str) -> tuple[list[int], int]:

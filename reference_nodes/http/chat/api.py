@@ -1,9 +1,10 @@
 """The endpoints of the page's chat: streams of server-sent events, one JSON object each.
 
 An answer's events: ``answer``, by which it can be read again; ``context``, with its ``size``, the tokens ``used`` by
-the prompt and the number of messages ``left_out``; ``pieces`` of text, each with the short id of who proposed it (null:
-the target), with ``tokens`` and ``accepted`` so far and, from a number on, the ``units`` that have changed (see
-:mod:`~reference_nodes.http.chat.growing`); ``waiting``, ``interrupted``, ``resumed``; ``done``, or ``error``.
+the prompt and the number of messages ``left_out``; more of its ``thought``, or ``pieces`` of text, each with the short
+id of who proposed it (null: the target); with both ``tokens`` and ``accepted`` so far, and with pieces, from a number
+on, the ``units`` that have changed (see :mod:`~reference_nodes.http.chat.growing`); ``waiting``, ``interrupted``,
+``resumed``; ``done``, or ``error``.
 """
 
 from __future__ import annotations
@@ -46,14 +47,15 @@ class PageApi(Api):
 
     def __init__(self) -> None:
         self.heard = Heard()
-        self.begun = ""
-        """how the answer begins: the rest of it is wanted"""
+        self.begun = self.thought = ""
+        """how the answer begins, and what was thought before: the rest of it is wanted"""
 
     def read(self, document: object) -> Request:
         if isinstance(document, dict) and "begun" in document:
             self.begun = checked(document["begun"], str, "begun")
-            document = {name: value for name, value in document.items() if name != "begun"}
-            if self.begun and document.get("json_schema"):
+            self.thought = checked(document.get("thought", ""), str, "thought")
+            document = {name: value for name, value in document.items() if name not in ("begun", "thought")}
+            if (self.begun or self.thought) and document.get("json_schema"):
                 raise invalid("json_schema", "cannot hold for the rest of an answer: ask for all of it again.")
         return read_chat(document)
 
@@ -70,7 +72,7 @@ class Chatting(Answering):
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         assert isinstance(api, PageApi)
-        request, context = await fit(target, request, api.begun)
+        request, context = await fit(target, request, api.begun, api.thought)
         api.heard.note({"context": context})
         await api.heard.go_on(api.begun)
         with api.heard.seat():  # else the next question could take its place before its first event is out

@@ -17,6 +17,8 @@ from reference_nodes.http.chat._apart import RUNNING
 from reference_nodes.http.chat.growing import Growing, Unit, units_of
 from reference_nodes.http.refusals import ApiError
 from reference_nodes.text.answer import Answer, Said
+from reference_nodes.text.parsing import Kind
+from reference_nodes.text.pieces import pieces_of
 from reference_nodes.text.waiting import waiting_text
 
 LOOK_SECONDS = 1.0
@@ -30,7 +32,7 @@ class Seat:
     """How far one reader is."""
 
     def __init__(self) -> None:
-        self.pieces = self.units = self.news = 0
+        self.thoughts = self.pieces = self.units = self.news = 0
 
 
 class Heard:
@@ -43,6 +45,7 @@ class Heard:
         self.over = False
         self.read = trio.current_time()
         """when somebody read it last"""
+        self._thoughts: list[str] = []
         self._pieces: list[Piece] = []
         self._markdown, self._units = Growing(RUNNING), list[Unit]()
         self._begun = ""
@@ -78,8 +81,11 @@ class Heard:
                 case None:
                     news = answer.session.waiting
                     self._waiting = None if news is None else waiting_text(news)
-                case Said(pieces) if pieces:
-                    await self.say(named(pieces, answer), answer.tokens, answer.accepted)
+                case Said(pieces):
+                    self._thoughts += (text for text, _ in pieces_of(item.parts, Kind.THOUGHT))
+                    self._tokens, self._accepted = answer.tokens, answer.accepted
+                    if pieces:
+                        await self.say(named(pieces, answer), answer.tokens, answer.accepted)
                 case Interrupted(reason):
                     self._news.append({"interrupted": reason})
                 case Resumed():
@@ -158,6 +164,9 @@ class Heard:
         pieces, units, news = self._pieces[seat.pieces :], self._units[seat.units :], self._news[seat.news :]
         first = seat.units
         seat.pieces, seat.units, seat.news = len(self._pieces), len(self._units), len(self._news)
+        thought, seat.thoughts = "".join(self._thoughts[seat.thoughts :]), len(self._thoughts)
+        if thought:
+            yield {"thought": thought, "tokens": self._tokens, "accepted": self._accepted}
         if pieces or units:
             said = {"pieces": joined(pieces), "tokens": self._tokens, "accepted": self._accepted}
             yield {**said, "units": [first, units]}

@@ -22,13 +22,23 @@ KINDS = {
 """What Anthropic's clients call a status."""
 
 
+def _has_cache_control(value: object, depth: int = 4) -> bool:
+    """It may stand in the body, in a tool, and in a block of the system prompt or of a message."""
+    inner = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
+    found = isinstance(value, dict) and "cache_control" in value
+    return found or (depth > 0 and any(_has_cache_control(each, depth - 1) for each in inner))
+
+
 class Messages(Translated):
     """``/v1/messages``."""
 
     _warms = False
     """no token is wanted: the prompt is only to be prefilled, for the requests that follow"""
 
+    _caches = False
+
     def translate(self, body: Translation) -> None:
+        self._caches = _has_cache_control(dict(body.fields.left))
         self._warms = body.fields.left.get("max_tokens") == 0
         if self._warms:
             body.fields.take("max_tokens", int)
@@ -36,7 +46,7 @@ class Messages(Translated):
         translate(body)
 
     async def write(self, answer: Answer, request: Request, sender: Sender) -> None:
-        await tell(answer, request, sender, (SilentWriter if self._warms else MessageWriter)(answer))
+        await tell(answer, request, sender, (SilentWriter if self._warms else MessageWriter)(answer, self._caches))
 
     def refusal(self, error: ApiError) -> dict[str, Any]:
         kind = KINDS.get(error.status, "api_error" if error.status >= 500 else KINDS[400])

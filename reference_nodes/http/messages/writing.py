@@ -2,33 +2,37 @@
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 from reference_nodes.http.api import Writer
 from reference_nodes.http.forms import event
-from reference_nodes.http.tools import Call, arguments_of
+from reference_nodes.http.tools import Call, verbatim
 from reference_nodes.text.answer import Answer
 
 
 class MessageWriter(Writer):
-    """One answer."""
+    """One answer.
+
+    :param caches: the client has asked for prefix caching, and so adds cached tokens to ``input_tokens`` itself.
+    """
 
     thinks = True
 
-    def __init__(self, answer: Answer) -> None:
-        self._answer = answer
+    def __init__(self, answer: Answer, caches: bool = False) -> None:
+        self._answer, self._caches = answer, caches
         self._id = f"msg_{os.urandom(12).hex()}"
         self._open = ""
         """type of the block that has begun"""
-        self._index = 0
+        self._index = self._told = 0
+        """of that block; calls that have begun"""
 
     def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
         said = [{"type": "thinking", "thinking": thought, "signature": ""}] if thought else []
         said += [{"type": "text", "text": text}] if text or not (calls or said) else []
-        return self._message([*said, *map(_use, calls)], self._ending(calls), self._usage())
+        uses = [_use(call.name, verbatim(call)) for call in calls if not call.cut]
+        return self._message([*said, *uses], self._ending(calls), self._usage())
 
     def begin(self) -> Iterator[bytes]:
         usage = {**self._usage(), "output_tokens": 0}
@@ -46,13 +50,19 @@ class MessageWriter(Writer):
         yield from self._begin("text", text="")
         yield self._delta("text_delta", text=text)
 
-    def end(self, calls: Sequence[Call]) -> Iterator[bytes]:
+    def call(self, name: str) -> Iterator[bytes]:
+        self._told += 1
         yield from self._close()
-        for call in calls:
-            use = _use(call)
-            yield from self._begin("tool_use", id=use["id"], name=use["name"], input={})
-            yield self._delta("input_json_delta", partial_json=json.dumps(use["input"]))
-            yield from self._close()
+        yield from self._begin("tool_use", **_use(name, {}))
+
+    def arguments(self, text: str) -> Iterator[bytes]:
+        yield self._delta("input_json_delta", partial_json=text)
+
+    def end(self, calls: Sequence[Call]) -> Iterator[bytes]:
+        for call in calls[self._told :]:
+            yield from self.call(call.name)
+            yield from self.arguments(call.arguments)
+        yield from self._close()
         yield _event("message_delta", delta=self._ending(calls), usage=self._usage())
         yield _event("message_stop")
 
@@ -83,11 +93,11 @@ class MessageWriter(Writer):
         return {"stop_reason": reason, "stop_sequence": stop if reason == "stop_sequence" else None}
 
     def _usage(self) -> dict[str, Any]:
-        usage = self._answer.usage()
+        usage, cached = self._answer.usage(), self._answer.cached if self._caches else 0
         return {
-            "input_tokens": usage["prompt_tokens"],
+            "input_tokens": usage["prompt_tokens"] - cached,
             "cache_creation_input_tokens": 0,
-            "cache_read_input_tokens": 0,
+            "cache_read_input_tokens": cached,
             "output_tokens": usage["completion_tokens"],
         }
 
@@ -101,7 +111,10 @@ class SilentWriter(MessageWriter):
     def _nothing(self, text: str) -> Iterator[bytes]:
         yield from ()
 
-    think = more = _nothing
+    think = more = call = arguments = _nothing  # type: ignore[assignment]
+
+    def end(self, calls: Sequence[Call]) -> Iterator[bytes]:
+        return super().end(())
 
     def _ending(self, calls: Sequence[Call]) -> dict[str, Any]:
         return {"stop_reason": "max_tokens", "stop_sequence": None}
@@ -114,5 +127,5 @@ def _event(kind: str, **fields: Any) -> bytes:
     return event({"type": kind, **fields}, kind)
 
 
-def _use(call: Call) -> dict[str, Any]:
-    return {"type": "tool_use", "id": f"toolu_{os.urandom(12).hex()}", "name": call.name, "input": arguments_of(call)}
+def _use(name: str, arguments: object) -> dict[str, Any]:
+    return {"type": "tool_use", "id": f"toolu_{os.urandom(12).hex()}", "name": name, "input": arguments}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 from reference_nodes.http.answering import Answering, tell
@@ -31,6 +32,10 @@ class Ollama(Translated):
         self.unloads = at_once and not self.asks
         if self.unloads:
             body.ignored.append("keep_alive")  # A target stays until its node ends.
+
+    def read(self, document: object) -> Request:
+        request = super().read(document)
+        return request if request.infill else replace(request, thoughts="apart")
 
     async def write(self, answer: Answer, request: Request, sender: Sender) -> None:
         await tell(answer, request, sender, LineWriter(answer, self.chat))

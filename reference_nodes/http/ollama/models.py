@@ -13,8 +13,8 @@ from reference_nodes.http.exchange import ClientGone, read_body
 from reference_nodes.http.fields import Fields, read_json
 from reference_nodes.http.ollama.reading import LATEST
 from reference_nodes.http.service import Service
+from reference_nodes.text._infill import marks_of
 from reference_nodes.text.catalogue import Target
-from reference_nodes.text.thoughts import END
 
 VERSION = "0.12.6"
 """Of the API that is spoken here: programs leave out what they think an older one has not."""
@@ -49,7 +49,8 @@ def model_routes(service: Service) -> list[Route]:
         name = fields.take("model", str) or fields.take("name", str)
         target = await service.catalogue.find(name and name.removesuffix(LATEST))
         entry = _entry(service, target)
-        able = {"tools": target.vocabulary.takes_tools, "thinking": END in target.vocabulary.template}
+        vocabulary = target.vocabulary
+        able = {"tools": vocabulary.takes_tools, "thinking": vocabulary.dialect.thought, "insert": marks_of(vocabulary)}
         return JSONResponse({
             "details": entry["details"],
             "modified_at": entry["modified_at"],

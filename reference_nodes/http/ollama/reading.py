@@ -74,10 +74,11 @@ def translate_prompt(body: Translation) -> bool:
         raise invalid("context", "is not supported: send the whole conversation to /api/chat.", "unsupported_parameter")
     body.put("chat_template", fields.raw("template") or None, "template")
     prompt, system = fields.raw("prompt") or "", fields.raw("system")
-    if fields.take("raw", bool):
+    if fields.take("raw", bool) or fields.left.get("suffix"):
         body.plain = True
         body.put("prompt", prompt, "prompt")
-        return bool(prompt)
+        body.ignored += ["system"] if system else []
+        return bool(prompt or fields.left.get("suffix"))
     if system:
         body.say({"role": "system", "content": system}, "system")
         body.call("messages[0].content", "system")

@@ -8,7 +8,7 @@ from typing import Any
 
 from reference_nodes.http.api import Writer
 from reference_nodes.http.exchange import compact
-from reference_nodes.http.tools import Call, arguments_of
+from reference_nodes.http.tools import Call, verbatim
 from reference_nodes.text.answer import Answer
 
 
@@ -51,14 +51,14 @@ class LineWriter(Writer):
         return line(self._piece("", (), False))
 
     def end(self, calls: Sequence[Call]) -> Iterator[bytes]:
-        if calls:
+        if any(not call.cut for call in calls):
             yield line(self._piece("", calls, False))
         yield line(self._last("", ()))
 
     def _piece(self, text: str, calls: Sequence[Call], done: bool) -> dict[str, Any]:
         found = piece(self._answer.target.name, text, self._chat)
-        if calls:
-            listed = [{"function": {"name": call.name, "arguments": arguments_of(call)}} for call in calls]
+        # Arguments are an object here, so a call comes whole or not at all.
+        if listed := [{"function": {"name": call.name, "arguments": verbatim(call)}} for call in calls if not call.cut]:
             found["message"]["tool_calls"] = listed
         return {**found, "done": done}
 
@@ -75,7 +75,7 @@ class LineWriter(Writer):
             "done_reason": self._answer.finish,
             "total_duration": reading + speaking,
             "load_duration": 0,
-            "prompt_eval_count": timings["prompt_n"],
+            "prompt_eval_count": timings["prompt_n"] + timings["cache_n"],
             "prompt_eval_duration": reading,
             "eval_count": timings["predicted_n"],
             "eval_duration": speaking,

@@ -6,8 +6,11 @@ import { Words } from "./words.js";
 import { Written } from "./written.js";
 
 export class AnswerView {
-  // runs: what it says already.
-  constructor(runs = []) {
+  // runs, thought: what it says already, and what the model thought before.
+  constructor(runs = [], thought = "") {
+    this.thought = element("p");
+    this.fold = element("details", { class: "thought" }, element("summary", {}, "Thoughts"), this.thought);
+    this.think(thought);
     this.words = new Words();
     this.words.add(runs);
     this.text = new Written((place, text) => this.words.show(place, text));
@@ -15,15 +18,28 @@ export class AnswerView {
     this.facts = element("p", {}, "reading …");
     this.buttons = element("p", { class: "actions" });
     const foot = element("footer", {}, this.facts, this.buttons);
-    this.element = element("li", { class: "answer open" }, this.text.element, this.notes, foot);
+    this.element = element("li", { class: "answer open" }, this.fold, this.text.element, this.notes, foot);
     this.begin = null;
+    this.written = false;
     // As plain text, until somebody has read the Markdown.
     if (this.words.length) this.text.show(0, [[0, null, ["p", [0, this.words.text]]]]);
   }
 
+  // All that has been thought so far.
+  think(text) {
+    const shown = this.thought.textContent;
+    if (text.startsWith(shown)) this.thought.append(text.slice(shown.length));
+    else this.thought.replaceChildren(text);
+    this.fold.hidden = !text;
+  }
+
   say({ pieces, units, tokens, accepted }) {
-    this.words.add(pieces);
-    this.text.show(...units);
+    if (pieces) {
+      this.words.add(pieces);
+      this.text.show(...units);
+      this.written = true;
+    }
+    this.fold.firstChild.textContent = pieces ? "Thoughts" : "Thinking …";
     const now = performance.now();
     // The first block begins the clock: what came before it was the prompt.
     if (this.begin === null) [this.begin, this.before] = [now, tokens];
@@ -33,7 +49,7 @@ export class AnswerView {
 
   // Its text as the server has read it, unless newer words have come meanwhile.
   typeset(units) {
-    if (this.begin === null) this.text.show(0, units);
+    if (!this.written) this.text.show(0, units);
   }
 
   wait(text) {
@@ -61,6 +77,7 @@ export class AnswerView {
   // It is over. figures: as above, where they are known, and `cut`: why it is not whole.
   end(figures, ...buttons) {
     this.element.classList.remove("open");
+    this.fold.firstChild.textContent = "Thoughts";
     if (figures?.tokens) this.figures(figures);
     else this.facts.replaceChildren();
     if (figures?.cut) this.facts.append(element("span", { class: figures.fault && "fault", role: figures.fault && "alert" }, figures.cut));

@@ -37,7 +37,7 @@ function rest() {
 // Returns whether it is over.
 export async function hear(chat, message, view, source, fitted) {
   const mine = (reading = { message, controller: new AbortController(), stopped: false });
-  const { length = 0, tokens = 0, accepted = 0 } = message.begun ?? {};
+  const { length = 0, thought = 0, tokens = 0, accepted = 0 } = message.begun ?? {};
   send.textContent = "Stop";
   byId("said").textContent = "The answer begins.";
   let figures = { tokens, accepted, cut: "stopped" };
@@ -50,9 +50,13 @@ export async function hear(chat, message, view, source, fitted) {
         keep(chat);
         if (mine.left) mine.controller.abort();
       }
-      if (event.pieces) {
+      if (event.pieces || event.thought) {
         // It is read from its beginning. Until then the page keeps what it has: the server may have lost the rest.
-        if (written === null) view.words.cut(length);
+        if (written === null) {
+          view.words.cut(length);
+          message.thought &&= message.thought.slice(0, thought);
+        }
+        if (event.thought) view.think((message.thought = (message.thought ?? "") + event.thought));
         written = event.tokens;
         Object.assign(figures, { tokens: tokens + event.tokens, accepted: accepted + event.accepted });
         view.say({ ...event, ...figures });

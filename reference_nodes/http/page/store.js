@@ -53,10 +53,10 @@ async function inside(mode, work) {
   return Promise.all(work(transaction.objectStore(CHATS), transaction.objectStore(RUNNING)).map(asked));
 }
 
-// running: { id: the chat's, message: that one's, runs }.
+// running: { id: the chat's, message: that one's, runs, thought }.
 function joined(chat, running) {
   const message = running && chat?.messages.find(({ id }) => id === running.message);
-  if (message) message.runs = running.runs;
+  if (message) Object.assign(message, { runs: running.runs }, running.thought && { thought: running.thought });
   return chat;
 }
 
@@ -68,6 +68,6 @@ export async function all() {
 
 export const find = async (id) => joined(...(await inside("readonly", (chats, running) => [chats.get(id), running.get(id)])));
 export const save = (chat) => inside("readwrite", (chats, running) => [chats.put(chat), running.delete(chat.id)]);
-export const saveRunning = (chat, { id, runs }) =>
-  inside("readwrite", (_, running) => [running.put({ id: chat.id, message: id, runs })]);
+export const saveRunning = (chat, { id, runs, thought }) =>
+  inside("readwrite", (_, running) => [running.put({ id: chat.id, message: id, runs, thought })]);
 export const remove = (id) => inside("readwrite", (chats, running) => [chats.delete(id), running.delete(id)]);

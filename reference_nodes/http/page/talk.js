@@ -41,7 +41,7 @@ function answer(more = {}) {
 
 async function listen(message, source) {
   const mine = chat;
-  const view = new AnswerView(message.runs);
+  const view = new AnswerView(message.runs, message.thought);
   now.append(view.element);
   follow(true);
   if (message.runs.length) typeset([view]);
@@ -81,7 +81,7 @@ function waysOut(view, message) {
 
 function actions(message) {
   const bar = [switcher(message), copyButton(() => textOf(message)), button("Try again", () => again(message), "quiet")];
-  if (message.figures?.cut && textOf(message)) bar.push(button("Go on", () => goOn(message), "quiet at-end"));
+  if (message.figures?.cut && (textOf(message) || message.thought)) bar.push(button("Go on", () => goOn(message), "quiet at-end"));
   return bar;
 }
 
@@ -95,7 +95,7 @@ function questionOf(message) {
 }
 
 function again(message) {
-  const repeated = Boolean(textOf(message));
+  const repeated = Boolean(textOf(message) || message.thought);
   const followed = chat.messages.some(({ parent }) => parent === message.id);
   if (!repeated && !followed) chat.messages = chat.messages.filter((other) => other !== message);
   chat.last = message.parent;
@@ -105,10 +105,10 @@ function again(message) {
 
 function goOn(message) {
   const { tokens, accepted } = message.figures;
-  const text = textOf(message);
-  message.begun = { length: text.length, tokens, accepted };
+  const [text, thought] = [textOf(message), message.thought ?? ""];
+  message.begun = { length: text.length, thought: thought.length, tokens, accepted };
   now.lastChild.remove();
-  listen(message, (signal) => events("/dsdp/chat", { ...request(message), begun: text }, signal));
+  listen(message, (signal) => events("/dsdp/chat", { ...request(message), begun: text, thought }, signal));
 }
 
 // Leads to what was said in a message's place.
@@ -148,7 +148,7 @@ function show() {
   const views = [];
   const items = messages.map((message) => {
     if (message.role === "user") return questionOf(message);
-    const view = new AnswerView(message.runs);
+    const view = new AnswerView(message.runs, message.thought);
     end(view, message);
     views.push(view);
     return view.element;

@@ -31,5 +31,6 @@ function isChat(chat) {
 
 function isMessage(message) {
   if (!isText(message?.id) || !(message.parent === null || isText(message.parent))) return false;
+  if (!isText(message.thought ?? "")) return false;
   return message.role === "user" ? isText(message.content) : message.role === "assistant" && Array.isArray(message.runs) && message.runs.every(isRun);
 }

@@ -49,9 +49,10 @@ class ResponseWriter(Writer):
         }
         self._items: list[dict[str, Any]] = []
         self._open: dict[str, Any] | None = None
-        """the item that text goes into"""
+        """the item that text or arguments go into"""
         self._text: list[str] = []
-        self._sent = 0
+        self._sent = self._told = 0
+        """events; calls that have begun"""
 
     def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
         if thought:
@@ -74,20 +75,24 @@ class ResponseWriter(Writer):
     def more(self, text: str) -> Iterator[bytes]:
         yield from self._say("message", text)
 
-    def end(self, calls: Sequence[Call]) -> Iterator[bytes]:
-        if self._open is None and not calls:
-            yield from self.more("")
+    def call(self, name: str) -> Iterator[bytes]:
         yield from self._close()
-        for call in calls:
-            item = self._call(call)
-            begun = {**item, "arguments": "", "status": "in_progress"}
-            place = {"item_id": item["id"], **self._at}
-            yield self._event("response.output_item.added", item=begun, **self._at)
-            yield self._event("response.function_call_arguments.delta", delta=call.arguments, **place)
-            yield self._event(
-                "response.function_call_arguments.done", arguments=call.arguments, name=call.name, **place
-            )
-            yield self._done(item)
+        self._open = {**self._call(Call(name, "")), "status": "in_progress"}
+        self._told += 1
+        yield self._event("response.output_item.added", item=self._open, **self._at)
+
+    def arguments(self, text: str) -> Iterator[bytes]:
+        assert self._open is not None
+        self._text.append(text)
+        yield self._event("response.function_call_arguments.delta", delta=text, item_id=self._open["id"], **self._at)
+
+    def end(self, calls: Sequence[Call]) -> Iterator[bytes]:
+        for call in calls[self._told :]:
+            yield from self.call(call.name)
+            yield from self.arguments(call.arguments)
+        if self._open is None:
+            yield from self.more("")
+        yield from self._close(cut=any(call.cut for call in calls))
         yield self._event(f"response.{self._status}", response=self._response(self._status))
 
     def fail(self, error: ApiError) -> Iterator[bytes]:
@@ -115,13 +120,18 @@ class ResponseWriter(Writer):
         self._text.append(text)
         yield self._event(f"response.{PARTS[kind]}.delta", delta=text, logprobs=[], **self._part(self._open))
 
-    def _close(self) -> Iterator[bytes]:
-        """What the text went into is whole."""
+    def _close(self, cut: bool = False) -> Iterator[bytes]:
+        """No more goes into the open item. ``cut``: it is a call that is not whole."""
         if self._open is None:
             return
-        kind, text = self._open["type"], "".join(self._text)
-        done, place = _said(kind, text, self._status, self._open["id"]), self._part(self._open)
+        item, kind, text = self._open, self._open["type"], "".join(self._text)
         self._open, self._text = None, []
+        if kind == "function_call":
+            said = {"arguments": text, "name": item["name"], "item_id": item["id"]}
+            yield self._event("response.function_call_arguments.done", **said, **self._at)
+            yield self._done({**item, "arguments": text, "status": "incomplete" if cut else "completed"})
+            return
+        done, place = _said(kind, text, self._status, item["id"]), self._part(item)
         yield self._event(f"response.{PARTS[kind]}.done", text=text, logprobs=[], **place)
         yield self._event("response.content_part.done", part=done["content"][0], **place)
         yield self._done(done)
@@ -141,7 +151,8 @@ class ResponseWriter(Writer):
     def _call(self, call: Call) -> dict[str, Any]:
         space, name = self._spaces.get(call.name, (None, call.name))
         found = {"type": "function_call", "id": _id("fc"), "call_id": _id("call"), "name": name}
-        return {**found, **({"namespace": space} if space else {}), "arguments": call.arguments, "status": "completed"}
+        found |= {"namespace": space} if space else {}
+        return {**found, "arguments": call.arguments, "status": "incomplete" if call.cut else "completed"}
 
     def _response(self, status: str) -> dict[str, Any]:
         return {
@@ -159,7 +170,7 @@ def _usage(answer: Answer) -> dict[str, Any]:
     usage = answer.usage()
     return {
         "input_tokens": usage["prompt_tokens"],
-        "input_tokens_details": {"cached_tokens": 0, "cache_write_tokens": 0},
+        "input_tokens_details": {**usage["prompt_tokens_details"], "cache_write_tokens": 0},
         "output_tokens": usage["completion_tokens"],
         "output_tokens_details": {"reasoning_tokens": 0, **usage["completion_tokens_details"]},
         "total_tokens": usage["total_tokens"],

@@ -1,0 +1,100 @@
+"""llama.cpp's ``/infill``, which plug-ins of editors ask for the code at the cursor."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from typing import Any
+
+from reference_nodes.http.answering import unhurried
+from reference_nodes.http.api import Translated
+from reference_nodes.http.exchange import Sender
+from reference_nodes.http.fields import Fields
+from reference_nodes.http.forms import WAITING, event
+from reference_nodes.http.translation import Translation
+from reference_nodes.text.answer import Answer, Said
+from reference_nodes.text.request import Infill, Request
+
+USUAL = {"temperature": 0.8, "top_k": 40, "top_p": 0.95, "min_p": 0.05}
+"""What llama.cpp takes where a request says nothing."""
+LINE = re.compile(r"\n([ \t]*)(?=[^\s])")
+"""A line that is not empty, to its first letter."""
+
+
+class Infilling(Translated):
+    """``/infill``."""
+
+    _infill = Infill("")
+    _indent = 0
+    """the answer ends before a line that is indented less"""
+    _seconds = 0.0
+    """after which it ends with the line that is being written; 0: no bound"""
+    _warms = False
+    """no token is wanted: the other files are only to be prefilled, for the requests that follow"""
+
+    def translate(self, body: Translation) -> None:
+        fields = body.fields
+        body.plain = True
+        before = (fields.take("input_prefix", str) or "") + (fields.take("prompt", str) or "")
+        body.put("prompt", before, "input_prefix")
+        body.call("suffix", "input_suffix")
+        files = [Fields(each, f"input_extra[{n}]") for n, each in enumerate(fields.take("input_extra", list) or [])]
+        named = tuple((file.take("filename", str) or "", file.need("text", str)) for file in files)
+        self._infill = Infill(fields.take("input_suffix", str) or "", named)
+        self._indent = fields.take("n_indent", int) or 0
+        self._seconds = max(fields.take("t_max_predict_ms", float) or 0, 0) / 1000
+        length = fields.take("n_predict", int)
+        self._warms = length == 0
+        if length is not None or not fields.has("max_tokens"):
+            body.put("max_tokens", -1 if length is None or length < 0 else length or 1, "n_predict")
+        body.drop("response_fields", "t_max_prompt_ms")
+        if fields.raw("samplers"):
+            body.ignored.append("samplers")
+        for name, value in USUAL.items():
+            body.put(name, fields.raw(name) if fields.has(name) else value, name)
+
+    def read(self, document: object) -> Request:
+        return replace(super().read(document), infill=self._infill)
+
+    async def write(self, answer: Answer, request: Request, sender: Sender) -> None:
+        await answer.begun()
+        if request.stream:
+            await sender.begin_events()
+        text, sent, end = "", 0, None
+        async for item in unhurried(answer):
+            more = item.text if isinstance(item, Said) and not self._warms else ""
+            text += more
+            end = self._end(text, sent, late=0 < self._seconds < answer.done.last - answer.done.first)
+            # The blanks at the end may turn out to stand before a line that ends the answer.
+            certain = len(text.rstrip()) if end is None else end
+            if request.stream and (item is None or certain > sent):
+                piece = {"content": text[sent:certain], "stop": False}
+                await sender.more(WAITING if item is None else event(piece))
+            sent = certain
+            if end is not None:
+                await answer.end_early()
+                break
+        last = _last(answer, text[sent if request.stream else 0 : end], limited=end is not None)
+        await (sender.end(event(last)) if request.stream else sender.whole(last))
+
+    def _end(self, text: str, begin: int, late: bool) -> int | None:
+        """Where the answer ends, at ``begin`` or behind it; None: it goes on."""
+        lines = (line for line in LINE.finditer(text, begin) if late or len(line[1]) < self._indent)
+        return next((line.start() + 1 for line in lines), None)
+
+
+def _last(answer: Answer, text: str, limited: bool) -> dict[str, Any]:
+    usage = answer.usage()
+    why = "limit" if limited or answer.finish == "length" else "eos" if answer.stop is None else "word"
+    return {
+        "content": text,
+        "stop": True,
+        "stop_type": why,
+        "stopping_word": answer.stop or "",
+        "model": answer.target.name,
+        "truncated": False,
+        "tokens_evaluated": usage["prompt_tokens"],
+        "tokens_predicted": usage["completion_tokens"],
+        "tokens_cached": usage["prompt_tokens_details"]["cached_tokens"],
+        "timings": answer.timings(),
+    }

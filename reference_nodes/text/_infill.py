@@ -1,0 +1,71 @@
+"""Fill-in-the-middle: the prompt that asks a model for the code between a prefix and a suffix. No I/O.
+
+The order of the parts is that of Bavarian et al., "Efficient Training of Language Models to Fill in the Middle" (2022).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from dsdpmodels.files.tokens import TooLong
+from reference_nodes.text.errors import RequestError
+from reference_nodes.text.request import Infill
+from reference_nodes.text.vocabulary import Vocabulary
+
+
+class Marks(NamedTuple):
+    """The tokens of one family."""
+
+    prefix: str
+    suffix: str
+    middle: str = ""
+    """empty: the suffix comes first, and the model goes on from the prefix"""
+    file: str = ""
+    """stands before the name of each file, where the model has learnt to read several"""
+    ends: tuple[str, ...] = ()
+    """with which the model ends the middle, beside its usual ones"""
+
+
+FAMILIES = (
+    Marks("<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>", "<|file_sep|>",
+          ("<|endoftext|>", "<|fim_pad|>", "<|repo_name|>", "<|file_separator|>")),
+    Marks("<fim_prefix>", "<fim_suffix>", "<fim_middle>", "<file_sep>", ("<|endoftext|>", "<fim_pad>", "<repo_name>")),
+    Marks("<｜fim▁begin｜>", "<｜fim▁hole｜>", "<｜fim▁end｜>", ends=("<｜end▁of▁sentence｜>",)),
+    Marks("<|code_prefix|>", "<|code_suffix|>", "<|code_middle|>", ends=("<|endoftext|>",)),
+    Marks("▁<PRE>", "▁<SUF>", "▁<MID>", ends=("▁<EOT>",)),
+    Marks("[PREFIX]", "[SUFFIX]"),
+)  # fmt: skip
+
+
+def marks_of(vocabulary: Vocabulary) -> Marks | None:
+    """None: the vocabulary has no such tokens."""
+    return next((marks for marks in FAMILIES if None not in map(vocabulary.id_of, filter(None, marks[:3]))), None)
+
+
+def infill_ends(vocabulary: Vocabulary) -> tuple[int, ...]:
+    """Tokens that end the middle."""
+    marks = marks_of(vocabulary)
+    tokens = () if marks is None else (*marks[:4], *marks.ends)
+    return tuple(number for number in map(vocabulary.id_of, tokens) if number is not None)
+
+
+def infill_prompt(vocabulary: Vocabulary, prefix: str, infill: Infill, most: int) -> list[int]:
+    """Ids. Such a token in the user's code stays text. ``most``: how many are of use. Raises RequestError, TooLong."""
+    if (marks := marks_of(vocabulary)) is None:
+        text = f"{vocabulary.name} has no tokens for fill-in-the-middle: ask a model for code, such as Qwen2.5-Coder."
+        raise RequestError(text, param="suffix", code="unsupported_parameter")
+    if len(infill.files) > most:
+        raise TooLong(most)
+    return vocabulary.encode_parts(list(_parts(vocabulary, marks, prefix, infill)), (*marks[:4], *marks.ends), most)
+
+
+def _parts(vocabulary: Vocabulary, marks: Marks, prefix: str, infill: Infill) -> Iterator[tuple[str, str]]:
+    """Each is a token, perhaps none, and the text behind it."""
+    named = vocabulary.id_of(marks.file) is not None
+    for name, text in infill.files:
+        yield (marks.file, f"{name}\n{text}") if named else ("", f"{text}\n\n")
+    if named and infill.files:
+        yield marks.file, "\n"
+    around = [(marks.prefix, prefix), (marks.suffix, infill.suffix)]
+    yield from [*around, (marks.middle, "")] if marks.middle else reversed(around)

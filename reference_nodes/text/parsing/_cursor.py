@@ -1,0 +1,123 @@
+"""A place in a text that is still being written.
+
+Methods that look at the text are generators: they yield while too little has come to decide. What is built of them
+reads like a parser of whole texts, and its result cannot depend on the pieces in which the text came.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Generator
+from functools import cache
+from typing import TypeVar
+
+Result = TypeVar("Result")
+Waits = Generator[None, None, Result]
+Sink = Callable[[str], object]
+"""Takes text as soon as the cursor has passed it."""
+
+SPACE = re.compile(r"\s*")
+
+
+@cache
+def words_of(mark: str) -> tuple[str, ...]:
+    """The parts of a mark between which models put white space, or leave it out."""
+    return tuple(filter(None, re.split(r"\s+|(?<=[>\]])(?=[<\[])", mark)))
+
+
+@cache
+def _any_of(words: tuple[str, ...]) -> re.Pattern[str]:
+    return re.compile("|".join(map(re.escape, words)) or "(?!)")
+
+
+def overlap(text: str, mark: str) -> int:
+    """How many letters at the end of a text may begin ``mark``."""
+    return next((n for n in range(min(len(mark) - 1, len(text)), 0, -1) if mark.startswith(text[-n:])), 0)
+
+
+class Cursor:
+    """Whoever has more text adds it to :attr:`text`, and resumes the generator."""
+
+    def __init__(self, text: str = "", over: bool = False) -> None:
+        self.text, self.at = text, 0
+        self.over = over
+        """no more text comes"""
+        self.starved = False
+        """something was not found because the text ended"""
+
+    def peek(self, count: int = 1) -> Waits[str]:
+        """The next letters; fewer at the end."""
+        while len(self.text) < self.at + count and not self.over:
+            yield
+        self.starved |= self.at == len(self.text)
+        return self.text[self.at : self.at + count]
+
+    def take(self, word: str) -> Waits[bool]:
+        """Pass a word if it stands here."""
+        while not self.text.startswith(word, self.at):
+            if not word.startswith(self.text[self.at : self.at + len(word)]):
+                return False
+            if self.over:
+                self.starved = True
+                return False
+            yield
+        self.at += len(word)
+        return True
+
+    def run(self, letters: re.Pattern[str], sink: Sink | None = None) -> Waits[str]:
+        """Pass all letters of a class, which ``letters`` repeats with a star."""
+        begin = self.at
+        while True:
+            found = letters.match(self.text, self.at)
+            assert found is not None
+            self._pass(found.end(), sink)
+            if self.at < len(self.text) or self.over:
+                self.starved |= self.at == len(self.text)
+                return self.text[begin : self.at]
+            yield
+
+    def mark(self, *choices: str) -> Waits[bool]:
+        """Pass the first of the marks that stands here. White space behind it is passed only where the mark has it."""
+        begin = self.at
+        for mark in choices:
+            for word in words_of(mark):
+                yield from self.run(SPACE)
+                if not (yield from self.take(word)):
+                    self.at = begin
+                    break
+            else:
+                yield from self.take(mark[len(mark.rstrip()) :])
+                return True
+        return False
+
+    def until(self, words: tuple[str, ...], sink: Sink) -> Waits[bool]:
+        """Pass all before the first of the words. False: none came."""
+        while True:
+            found = _any_of(words).search(self.text, self.at)
+            end = len(self.text)
+            if not self.over:
+                end = max(self.at, end - max((overlap(self.text, word) for word in words), default=0))
+            if found is not None and found.start() <= end:
+                self._pass(found.start(), sink)
+                return True
+            self._pass(end, sink)
+            if self.over:
+                self.starved = True
+                return False
+            yield
+
+    def through(self, mark: str, sink: Sink, ends: Callable[[], Waits[bool]] | None = None) -> Waits[bool]:
+        """Pass all up to a mark, and the mark. ``ends``: says by what follows whether it is one, or only its text."""
+        word = words_of(mark)[0]
+        while (yield from self.until((mark[: mark.index(word)] + word, word), sink)):
+            at = self.at
+            if (yield from self.mark(mark)) and (ends is None or (yield from ends())):
+                return True
+            self.at = at
+            self._pass(at + 1, sink)
+        return False
+
+    def _pass(self, end: int, sink: Sink | None) -> None:
+        text, self.at = self.text[self.at : end], end
+        if text and sink is not None:
+            sink(text)

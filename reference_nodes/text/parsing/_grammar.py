@@ -1,0 +1,95 @@
+"""Grammars that have a model think and call in its own form. Whatever they allow, the reader reads."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ._dialect import Dialect
+from ._forms import ARGUMENTS, ID, NAME, CallForm, Slot
+from ._rules import ANY, Rules, either
+from ._schemas import Arguments
+from ._values import quoted
+
+GAP = r"/\n{0,2}/"
+IDS = "/[A-Za-z0-9]{1,9}/"
+
+
+def thought_grammar(dialect: Dialect, begun: bool, answer: str, prefix: str, words: bool) -> str:
+    """The rules from ``start`` on, of a thought and then the rule ``answer``.
+
+    :param begun: the prompt ends within the thought; else the model may leave it out.
+    :param prefix: of the names of the rules that are added.
+    :param words: the answer is text for the user, which some forms begin with a mark.
+    """
+    form, rules = dialect.thought, Rules(dialect.tokens, prefix)
+    assert form is not None
+    thought = rules.closed(rules.without(ANY, form.end), rules.atoms(form.end + form.opener))
+    thought += "" if form.opener else f" {GAP}"
+    if not begun:
+        # Some templates leave it to the model to open its first message.
+        thought = f"{f'({rules.mark(form.opener)})?' if form.opener else ''} ({rules.mark(form.begin)} {thought})?"
+    return f"start: {thought} {rules.mark(form.words[0]) if words and form.words else ''} {answer}\n{rules.text()}"
+
+
+def calls_grammar(
+    dialect: Dialect, tools: Sequence[tuple[str, str, str]], *, several: bool, demanded: bool, answer: str | None
+) -> str:
+    """A Lark grammar of what stands behind the thought.
+
+    :param tools: for each its name, the schema of its arguments as the engine takes it, and what errors call that.
+    :param several: any number of calls may come.
+    :param demanded: the answer is calls alone.
+    :param answer: the schema of an answer without calls; None: any text.
+
+    Raises RequestError for a schema that cannot be kept in this form.
+    """
+    form, thought, rules = dialect.calls, dialect.thought, Rules(dialect.tokens)
+    one = _call(rules, form, tools)
+    more = []
+    if several and form.between is not None:
+        loose = form.between == "\n"  # Templates of one form differ in the line ends between calls, and behind them.
+        more = [f"({GAP if loose else rules.mark(form.between)} {' '.join(one)})*", *([GAP] if loose else [])]
+    atoms = [*rules.atoms(form.opening), *one, *more, *rules.atoms(form.closing)]
+    calls = " ".join([GAP, *atoms] if thought and not thought.opener and not form.anchored else atoms)
+    preface = rules.mark(thought.words[0]) if thought and thought.words else ""
+    if demanded:
+        start = calls
+    elif answer is not None:
+        start = f"{preface} %json {answer} | {calls}"
+    elif form.anchored:
+        text = ANY if preface else r"/([^{\[\s][\s\S]*)?/"  # which does not begin as JSON does
+        start = f"{preface} {rules.lexeme(_unthought(dialect, text))} | {calls}"
+    else:
+        text = rules.without(_unthought(dialect, ANY), form.lead)
+        start = f"({rules.closed(text, atoms)}){'*' if several else '?'} {rules.lexeme(text)}"
+    return f"start: {start}\n{rules.text()}"
+
+
+def _unthought(dialect: Dialect, text: str) -> str:
+    """Else a thought would count as text, and a call that the model only thinks of would have to be made in it."""
+    if dialect.thought is None or dialect.thought.opener:
+        return text
+    return f"({text} & ~(/\\s*/ {quoted(dialect.thought.begin.strip())} {ANY}))"
+
+
+def _call(rules: Rules, form: CallForm, tools: Sequence[tuple[str, str, str]]) -> list[str]:
+    """The atoms of one call: what all tools have in common, around the choice among them."""
+    elements = list(form.elements())
+    first, last = elements.index(NAME), elements.index(ARGUMENTS)
+
+    def atoms(part: Sequence[str | tuple[str, ...] | Slot], name: str = "") -> list[str]:
+        found: list[str] = []
+        for element in part:
+            if isinstance(element, Slot):
+                found.append(IDS if element is ID else quoted(name))
+            elif isinstance(element, str):
+                found += rules.atoms(element)
+            else:
+                found.append(rules.rule(either(map(rules.mark, filter(None, element))) + "?" * ("" in element)))
+        return found
+
+    options = (
+        " ".join([*atoms(elements[first:last], name), Arguments(rules, form, schema, param).grammar()])
+        for name, schema, param in tools
+    )
+    return [*atoms(elements[:first]), rules.rule(either(options)), *atoms(elements[last + 1 :])]

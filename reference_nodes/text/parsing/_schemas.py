@@ -1,0 +1,307 @@
+"""The schema of a tool's arguments as rules, in the notation of a form.
+
+The engine knows schemas only as JSON, so it gets all that a form writes as JSON. The rest is compiled here.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+from reference_nodes.text._formats import CLOSER
+from reference_nodes.text._patterns import Unkept, whole_text
+from reference_nodes.text.errors import RequestError
+from reference_nodes.text.keywords import resolve, schemas_in
+
+from ._forms import GEMMA, PYTHON, CallForm
+from ._rules import ANY, Rules, either, regex
+from ._values import BEGINS, WORDS, quoted, type_of
+
+Schema = dict[str, Any]
+TYPES = ("string", "number", "boolean", "null", "array", "object")
+SHARED = ("$defs", "definitions", "x-guidance")
+UNKEPT = frozenset((
+    "not", "if", "contains", "uniqueItems", "additionalItems", "unevaluatedItems", "unevaluatedProperties",
+    "minProperties", "maxProperties", "patternProperties", "propertyNames", "dependentRequired", "dependentSchemas",
+    "dependencies",
+))  # fmt: skip
+TOGETHER = ({"properties", "additionalProperties"}, {"items", "prefixItems"})
+"""Keywords whose meaning depends on each other."""
+MOST_STEPS = 20_000
+"""Schemas that are looked at for one tool. References within `anyOf` can double them at each level."""
+INTEGER = r"-?(0|[1-9][0-9]*)"
+NUMBERS = {"integer": INTEGER, "number": rf"{INTEGER}(\.[0-9]+)?([eE][+-]?[0-9]+)?"}
+KEY = r"/[A-Za-z_][A-Za-z0-9_]*/"
+"""Of a property that the schema does not name."""
+PYTHON_LETTER = r"""([^'\\]|\\[\\'"nrt])"""
+
+
+class Arguments:
+    """Of one tool. ``schema``: as the engine takes it; ``param``: what errors call it."""
+
+    def __init__(self, rules: Rules, form: CallForm, schema: str, param: str) -> None:
+        self._rules, self._form, self._notation, self._param = rules, form, form.notation, param
+        self._text = schema
+        self._whole = json.loads(schema)
+        self._lenient = isinstance(self._whole, dict) and bool(self._whole["x-guidance"].get("lenient"))
+        self._named: dict[str, str] = {}
+        self._steps = 0
+
+    def grammar(self) -> str:
+        """An expression of the rules. Raises :class:`RequestError`."""
+        if self._notation.sorts:
+            for place, part in schemas_in(self._whole):
+                if "properties" in part and (place == "#" or self._notation == GEMMA):
+                    part["properties"] = dict(sorted(part["properties"].items(), key=lambda item: item[0].lower()))
+        if self._form.pair is None and self._notation != GEMMA:
+            return self._json(self._whole, whole=True)
+        try:
+            objects = [option for option in self._options(self._whole) if option["type"] == "object"]
+            if not objects or any("enum" in option for option in objects):
+                raise Unkept("arguments that are no object with properties")
+            return either(self._object(option, top=True) for option in objects)
+        except (Unkept, RecursionError) as error:
+            what = error if isinstance(error, Unkept) else "references that lead back to themselves"
+            advice = "" if self._lenient else " Without `strict` it is left out of account."
+            text = (
+                f"`{self._param}` is not taken: it has {what}, which calls in the form {self._form.name} cannot keep."
+            )
+            raise RequestError(text + advice, param=self._param, code="invalid_value") from error
+
+    def _unkept(self, what: str) -> None:
+        if not self._lenient:
+            raise Unkept(what)
+
+    def _json(self, schema: Any, whole: bool = False) -> str:
+        if not isinstance(self._whole, dict):
+            return f"%json {self._text}"
+        spacing = {"item_separator": self._notation.comma, "key_separator": self._notation.colon}
+        shared = {"x-guidance": self._whole["x-guidance"] | spacing}
+        if whole or '"$ref"' not in json.dumps(schema):
+            return self._rules.rule(f"%json {json.dumps(schema | shared, ensure_ascii=False)}")
+        # A part of a schema needs the definitions, and `#` has to go on meaning the whole.
+        shared |= {keyword: self._whole[keyword] for keyword in SHARED[:2] if keyword in self._whole}
+        if '"$ref": "#"' in self._text:
+            own = {keyword: value for keyword, value in self._whole.items() if keyword not in SHARED}
+            shared["$defs"] = shared.get("$defs", {}) | {"-": own}
+        text = json.dumps(schema | shared, ensure_ascii=False).replace('"$ref": "#"', '"$ref": "#/$defs/-"')
+        return self._rules.rule(f"%json {text}")
+
+    # ---------------------------------------------------------------- schemas as a choice among plain ones
+
+    def _options(self, schema: Any) -> Iterator[Schema]:
+        """Schemas of one `type` each, without references and choices, of which a value has to fit one."""
+        self._steps += 1
+        if self._steps > MOST_STEPS:
+            raise Unkept(f"more than {MOST_STEPS} choices")
+        if schema is False:
+            return
+        rest = {} if schema is True else {key: value for key, value in schema.items() if key not in SHARED}
+        if "$ref" in rest:
+            yield from self._options(self._both(self._target(rest.pop("$ref")), rest))
+        elif choice := next((keyword for keyword in ("anyOf", "oneOf") if keyword in rest), None):
+            for option in rest.pop(choice):
+                yield from self._options(self._both(option, rest))
+        elif any(not isinstance(part, dict) or part.keys() != {"pattern"} for part in rest.get("allOf", ())):
+            first, *others = rest.pop("allOf")
+            yield from self._options(self._both(first, rest | ({"allOf": others} if others else {})))
+        else:
+            yield from self._by_type(rest)
+
+    def _target(self, reference: Any) -> Any:
+        if not isinstance(target := resolve(reference, self._whole), dict | bool):
+            raise Unkept(f"the reference {reference!r}, which leads nowhere")
+        return target
+
+    def _both(self, one: Any, other: Schema) -> Any:
+        """A schema that demands what two do."""
+        if not isinstance(one, dict):
+            return other if one is True else False
+        both = other | one
+        for keyword in one.keys() & other.keys() & {"required", "allOf"}:
+            both[keyword] = [*one[keyword], *other[keyword]]
+        differ = [key for key in one if key not in ("required", "allOf") and other.get(key, one[key]) != one[key]]
+        if differ or any(group & one.keys() and group & other.keys() for group in TOGETHER):
+            self._unkept("schemas that lie over each other")
+        return both
+
+    def _by_type(self, schema: Schema) -> Iterator[Schema]:
+        named = schema.get("type", list(TYPES))
+        types = [str(name) for name in (named if isinstance(named, list) else [named])]
+        if strange := [name for name in types if name not in (*TYPES, "integer")]:
+            raise Unkept(f"the type {strange[0]!r}")
+        if "const" not in schema and "enum" not in schema:
+            yield from (schema | {"type": name} for name in types)
+            return
+        if others := sorted(schema.keys() - {"type", "const" if "const" in schema else "enum"}):
+            self._unkept(f"`{others[0]}` beside given values")
+        values = [schema["const"]] if "const" in schema else schema["enum"]
+        for name in dict.fromkeys(map(type_of, values)):
+            if name in types or (name == "integer" and "number" in types):
+                yield {"type": name, "enum": [value for value in values if type_of(value) == name]}
+
+    # ---------------------------------------------------------------- objects and arrays
+
+    def _object(self, schema: Schema, top: bool = False) -> str:
+        """``top``: it is the arguments themselves."""
+        self._check(schema)
+        pair, rules = self._form.pair if top else None, self._rules
+        needed, other = schema.get("required", []), schema.get("additionalProperties", True)
+        named = schema.get("properties", {}) | {
+            name: other for name in needed if name not in schema.get("properties", ())
+        }
+        members = [
+            (self._member(name, value, pair), "" if name in needed else "?")
+            for name, value in named.items()
+            if value is not False or name in needed
+        ]
+        if other is not False:
+            free = f"{KEY} & ~{either(map(quoted, named))}" if named else KEY
+            members.append((self._member(None, other, pair, rules.lexeme(free)), "*"))
+        comma = "" if pair and pair[0] else rules.mark(self._notation.comma)
+        # Any member up to the first one that is needed may come first; all behind it come with a comma.
+        options, rest = list[str](), ""
+        for member, count in reversed(members):
+            again = f"({comma} {member}){count} {rest}"
+            options = [f"{member} {again if count == '*' else rest}", *(options if count else ())]
+            rest = rules.rule(again)
+        inside = either(options) + ("" if needed else "?") if options else '""'
+        return inside if pair else f'"{{" {inside} "}}"'
+
+    def _member(self, name: str | None, schema: Any, pair: tuple[str, str, str] | None, free: str = "") -> str:
+        rules = self._rules
+        if pair is not None:
+            key = free if name is None else quoted(name)
+            value = self._value(schema) if self._notation.quote else self._unquoted(schema, pair[2])
+            return rules.rule(f"{rules.mark(pair[0])} {key} {rules.mark(pair[1])} {value}")
+        key = free if name is None else quoted(name)
+        if self._notation == PYTHON:
+            key = either([f'"\\"" {free} "\\""', f'"\'" {free} "\'"']) if name is None else self._literal(name)
+        return rules.rule(f"{key} {rules.mark(self._notation.colon)} {self._value(schema)}")
+
+    def _array(self, schema: Schema) -> str:
+        self._check(schema)
+        items, least, most = schema.get("items", True), schema.get("minItems", 0), schema.get("maxItems")
+        heads = schema.get("prefixItems", items if isinstance(items, list) else [])[:most]
+        items = False if isinstance(items, list) else items
+        comma, fixed = self._rules.mark(self._notation.comma), [self._value(head) for head in heads]
+        if items is False or most == len(fixed):
+            return f'"[" {f" {comma} ".join(fixed)} "]"'
+        item, count = self._value(items), len(fixed) or 1
+        counts = f"{{{max(least - count, 0)},{'' if most is None else most - count}}}"
+        inside = f" {comma} ".join(fixed or [item]) + ("" if most == count else f" ({comma} {item}){counts}")
+        return f'"[" ({inside}){"" if least else "?"} "]"'
+
+    def _check(self, schema: Schema) -> None:
+        if unkept := sorted(UNKEPT & schema.keys()):
+            self._unkept(f"`{unkept[0]}`")
+
+    # ---------------------------------------------------------------- values
+
+    def _value(self, schema: Any) -> str:
+        """In a notation whose strings have quotes."""
+        key = json.dumps(schema)
+        if key not in self._named:
+            name = self._named[key] = self._rules.name()
+            options = [self._plain(option) for option in self._options(schema)]
+            if not options:
+                raise Unkept("a value that nothing fits")
+            self._rules.define(name, either(options))
+        return self._named[key]
+
+    def _plain(self, schema: Schema) -> str:
+        kind, quote = schema["type"], self._notation.quote
+        if values := _values(schema):
+            return either(map(self._literal, values))
+        if kind in ("object", "array"):
+            return self._object(schema) if kind == "object" else self._array(schema)
+        if kind != "string":
+            return self._json(schema)
+        text = self._string(schema)
+        if self._notation == GEMMA:
+            atoms = self._rules.atoms(quote)
+            return f"{' '.join(atoms)} {self._rules.closed(self._rules.without(text, quote), atoms)}"
+        counted = schema.keys() <= {"type", "minLength", "maxLength"}
+        letters = f"/{PYTHON_LETTER}{_lengths(schema)}/" if counted else rf"({text} & /[^'\\]*/)"
+        return either([self._rules.lexeme(f'"\'" {letters} "\'"'), self._json(schema)])
+
+    def _literal(self, value: Any) -> str:
+        mark, notation = self._rules.mark, self._notation
+        if isinstance(value, list):
+            return f'"[" {f" {mark(notation.comma)} ".join(map(self._literal, value))} "]"'
+        if isinstance(value, dict):
+            keys = [self._literal(key) if notation == PYTHON else quoted(key) for key in value]
+            members = (f"{key} {mark(notation.colon)} {self._literal(item)}" for key, item in zip(keys, value.values()))
+            return f'"{{" {f" {mark(notation.comma)} ".join(members)} "}}"'
+        if not isinstance(value, str):
+            return either(map(quoted, _spellings(value)))
+        if notation == GEMMA:
+            return f"{mark(notation.quote)} {self._rules.closed(quoted(value), self._rules.atoms(notation.quote))}"
+        raw = [] if {"'", "\\"} & set(value) else [f"'{value}'"]
+        return either(map(quoted, (quoted(value), *raw, *([] if "\\U" in repr(value) else [repr(value)]))))
+
+    def _string(self, schema: Schema) -> str:
+        """A terminal of its texts."""
+        self._check(schema)
+        if "enum" in schema:
+            return either(map(quoted, schema["enum"]))
+        patterns = [part["pattern"] for part in (schema, *schema.get("allOf", ())) if "pattern" in part]
+        if "format" in schema and schema["format"] not in CLOSER:
+            self._unkept(f"the format {schema['format']!r}")
+        parts = [regex(CLOSER[schema["format"]])] if schema.get("format") in CLOSER else []
+        for pattern in patterns:
+            try:
+                parts.append(regex(whole_text(pattern)))
+            except Unkept as error:
+                self._unkept(f"a `pattern` with {error}")
+        if schema.keys() & {"minLength", "maxLength"}:
+            parts.append(rf"/[\s\S]{_lengths(schema)}/")
+        return f"({' & '.join(parts)})" if parts else ANY
+
+    def _unquoted(self, schema: Any, mark: str) -> str:
+        """A value and the mark behind it, where strings stand as they are."""
+        rules, atoms = self._rules, self._rules.atoms(mark)
+        if schema in (True, {}):
+            return rules.closed(rules.without(ANY, mark), atoms)
+        options = list(self._options(schema))
+        strings = [rules.without(self._string(option), mark) for option in options if option["type"] == "string"]
+        words, others = list[str](), list[Schema]()
+        for option in options:
+            if option["type"] in ("object", "array"):
+                others.append(option)
+            elif option["type"] != "string" and (values := _values(option)):
+                words += [quoted(word) for value in values for word in _spellings(value)]
+            elif strings and option.keys() == {"type"} and option["type"] in NUMBERS:
+                words.append(regex(NUMBERS[option["type"]]))
+            elif option["type"] != "string":
+                others.append(option)
+        if taken := sorted({BEGINS[option["type"]] for option in options if option in others or _is_few(option)}):
+            # The reader would take such a string for a value of another type, which it need not fit.
+            strings = [rf"({text} & ~(/\s*({'|'.join(taken)})/ {ANY}))" for text in strings]
+        found = [rules.closed(either([*strings, *words]), atoms)] if strings or words else []
+        if others:
+            found.append(f"{self._json(others[0] if len(others) == 1 else {'anyOf': others})} {' '.join(atoms)}")
+        if not found:
+            raise Unkept("a value that nothing fits")
+        return either(found)
+
+
+def _lengths(schema: Schema) -> str:
+    return f"{{{schema.get('minLength', 0)},{schema.get('maxLength', '')}}}"
+
+
+def _values(schema: Schema) -> list[Any]:
+    """All that fit, where they can be listed; else none."""
+    found: list[Any] = schema.get("enum", {"boolean": [True, False], "null": [None]}.get(schema["type"], []))
+    return found
+
+
+def _is_few(schema: Schema) -> bool:
+    return "enum" in schema and schema["type"] != "string"
+
+
+def _spellings(value: Any) -> list[str]:
+    """Templates write `true` or `True`, as their authors happened to."""
+    word = json.dumps(value)
+    return [word, *(python for python, same in WORDS.items() if same == word)]

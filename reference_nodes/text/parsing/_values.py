@@ -1,0 +1,196 @@
+"""Values as models write them become JSON, letter by letter.
+
+What is JSON already is not touched, so a number keeps its digits. What a model gets wrong without doubt about its
+meaning is mended: a line end in a string, Python's words and quotes, a comma too many.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from reference_nodes.text.keywords import resolve
+
+from ._cursor import SPACE, Cursor, Sink, Waits
+from ._forms import GEMMA, JSON, PYTHON, Notation
+
+Ends = Callable[[], Waits[bool]]
+"""Whether what follows the cursor is what follows an argument. It leaves the cursor where it is."""
+
+TYPES = {dict: "object", list: "array", str: "string", bool: "boolean", int: "integer", float: "number"}
+EVERY = frozenset((*TYPES.values(), "null"))
+BEGINS = {
+    "object": r"\{", "array": r"\[", "boolean": "true|false|True|False", "null": "null|None", "integer": r"-?[0-9]",
+    "number": r"-?[0-9]",
+}  # fmt: skip
+"""How values begin that are no strings."""
+WORDS = {"True": "true", "False": "false", "None": "null"}
+OPENS, CLOSES = {"{": "{", "[": "[", "(": "["}, {"}": "}", "]": "]", ")": "]"}
+WORD = re.compile(r"""[^\n,:{}\[\]()<"']*""")
+PLAIN = {quote: re.compile(rf"[^{quote}\\]*") for quote in "\"'"}
+ESCAPE = re.compile(r"""["\\/bfnrt']|u[0-9a-fA-F]{4}|x[0-9a-fA-F]{2}""")
+
+
+def type_of(value: object) -> str:
+    """As JSON Schema calls it."""
+    return TYPES.get(type(value), "null")
+
+
+def types_of(schema: Any, name: str) -> frozenset[str]:
+    """The types that the property ``name`` of a tool's arguments may have; all where the schema does not say."""
+    found = set[str]()
+    objects = _options(schema, schema)
+    for option in (each for whole in objects for each in _options(_property(whole, name), schema)):
+        named = option.get("type")
+        values = [option["const"]] if "const" in option else option.get("enum")
+        if isinstance(values, list):
+            found.update(map(type_of, values))
+        else:
+            found.update(str(each) for each in (named if isinstance(named, list) else [named]))
+    return (EVERY & (found | {"integer"} if "number" in found else found)) or EVERY
+
+
+def _property(schema: Mapping[str, Any], name: str) -> Any:
+    named = schema.get("properties")
+    return named[name] if isinstance(named, Mapping) and name in named else schema.get("additionalProperties")
+
+
+def _options(schema: Any, whole: Any) -> list[Mapping[str, Any]]:
+    """A schema and all that it refers to or consists of, each once."""
+    found: dict[int, Mapping[str, Any]] = {}
+    left = [schema]
+    while left:
+        if isinstance(part := left.pop(), Mapping) and id(part) not in found:
+            found[id(part)] = part
+            left.append(resolve(part.get("$ref"), whole))
+            for keyword in ("anyOf", "oneOf", "allOf"):
+                left += part[keyword] if isinstance(part.get(keyword), list) else ()
+    return list(found.values())
+
+
+def copy_value(cursor: Cursor, out: Sink, notation: Notation = JSON, ends: Ends | None = None) -> Waits[bool]:
+    """Pass one value, and write it as JSON. False: it broke off.
+
+    :param ends: for Python's notation, in which templates leave quotes within strings as they are.
+    """
+    quotes = ('"', "'", GEMMA.quote) if notation == GEMMA else ('"', "'")
+    depth, held = 0, ""
+
+    def closes() -> Waits[bool]:
+        if ends is not None and not depth:
+            return (yield from ends())
+        at = cursor.at
+        yield from cursor.run(SPACE)
+        follows, cursor.at = (yield from cursor.peek()), at
+        return follows in ",:}])"
+
+    yield from cursor.run(SPACE)
+    while letter := (yield from cursor.peek()):
+        if letter in CLOSES or letter in ",:":
+            if not depth:
+                return False
+            cursor.at += 1
+            if letter == ",":
+                held += letter + (yield from cursor.run(SPACE))
+                continue
+            depth -= letter in CLOSES
+            out(held.removeprefix(",") + CLOSES.get(letter, letter))
+        elif letter in OPENS:
+            cursor.at, depth = cursor.at + 1, depth + 1
+            out(held + OPENS[letter])
+        elif quote := (yield from _first(cursor, quotes)):
+            out(held + '"')
+            if not (yield from _string(cursor, out, quote, closes if notation == PYTHON else None)):
+                return False
+        elif word := (yield from cursor.run(WORD)):
+            bare, is_key = word.rstrip(), depth and (yield from cursor.peek()) == ":"
+            out(held + (quoted(bare) if is_key else WORDS.get(bare, bare)) + word[len(bare) :])
+        else:
+            return False
+        if not depth:
+            return True
+        held = yield from cursor.run(SPACE)
+    return False
+
+
+def _first(cursor: Cursor, words: tuple[str, ...]) -> Waits[str]:
+    for word in words:
+        if (yield from cursor.take(word)):
+            return word
+    return ""
+
+
+def quoted(text: str) -> str:
+    """A string in JSON, and in Lark."""
+    return json.dumps(text, ensure_ascii=False)
+
+
+def _escaping(out: Sink) -> Sink:
+    return lambda text: out(quoted(text)[1:-1])
+
+
+def _string(cursor: Cursor, out: Sink, quote: str, closes: Ends | None) -> Waits[bool]:
+    """The rest of a string whose first quote has been passed."""
+    letters = _escaping(out)
+    if quote not in PLAIN:
+        return (yield from _as_it_is(cursor, out, quote, None))
+    while True:
+        yield from cursor.run(PLAIN[quote], letters)
+        if (yield from cursor.take(quote)):
+            if closes is None or (yield from closes()):
+                out('"')
+                return True
+            letters(quote)
+        elif (yield from cursor.take("\\")):
+            count = {"u": 5, "x": 3}.get((yield from cursor.peek()), 1)
+            found = ESCAPE.match((yield from cursor.peek(count)))
+            escape = found[0] if found else ""
+            cursor.at += len(escape)
+            out({"": "\\\\", "'": "'", "x": f"\\u00{escape[1:]}"}.get(escape[:1], f"\\{escape}"))
+        else:
+            return False
+
+
+def _as_it_is(cursor: Cursor, out: Sink, mark: str, ends: Ends | None) -> Waits[bool]:
+    """The rest of a string without escapes."""
+    if closed := (yield from cursor.through(mark, _escaping(out), ends)):
+        out('"')
+    return closed
+
+
+def copy_unquoted(cursor: Cursor, out: Sink, types: frozenset[str], mark: str, ends: Ends) -> Waits[bool]:
+    """Pass a value up to ``mark``, and the mark. Only its ``types`` tell ``2`` from ``"2"``. False: it broke off."""
+    begin = cursor.at
+    yield from cursor.run(SPACE)
+    head = yield from cursor.peek(len("false"))
+    cursor.at = begin
+    seems = {name for name in types & BEGINS.keys() if re.match(BEGINS[name], head)}
+    if "string" in types and not seems:
+        out('"')
+        return (yield from _as_it_is(cursor, out, mark, ends))
+    if "string" not in types and seems & {"object", "array"}:
+        return (yield from copy_value(cursor, out)) and (yield from cursor.mark(mark))
+    pieces: list[str] = []
+    if not (yield from cursor.through(mark, pieces.append, ends)):
+        return False
+    out(_typed("".join(pieces), types))
+    return True
+
+
+def _typed(text: str, types: frozenset[str]) -> str:
+    """As JSON of one of the types; else as a string, of which the client can tell the model what is wrong."""
+    cursor, pieces = Cursor(text.strip(), over=True), list[str]()
+    next(copy_value(cursor, pieces.append), None)
+    written = "".join(pieces)
+    try:
+        found = type_of(json.loads(written, parse_constant=_refuse))
+    except (ValueError, RecursionError):
+        return quoted(text)
+    fits = cursor.at == len(cursor.text) and (found in types or "string" not in types)
+    return written if fits else quoted(text)
+
+
+def _refuse(word: str) -> None:
+    raise ValueError(f"{word} is no JSON")

@@ -1,0 +1,83 @@
+"""Code completion: `suffix` in OpenAI's and Ollama's API, and llama.cpp's `/infill`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import httpx
+import ollama
+import openai
+import pytest
+
+from reference_nodes.text._infill import FAMILIES, infill_prompt
+from reference_nodes.text.errors import RequestError
+from reference_nodes.text.request import Infill
+from reference_nodes.text.vocabulary import Vocabulary
+from tests.families import Actor, Family, acting, write_family
+
+CODER = Family("", "", special="<|fim_prefix|> <|fim_suffix|> <|fim_middle|> <|file_sep|> <|fim_pad|>")
+BEFORE, BEHIND = "def add(a, b):\n    ", "\n\nprint(add(1, 2))"
+PROMPT = f"<|fim_prefix|>{BEFORE}<|fim_suffix|>{BEHIND}<|fim_middle|>"
+
+
+@pytest.fixture(scope="module")
+def coder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Actor]:
+    with acting(tmp_path_factory.mktemp("coder"), CODER) as actor:
+        yield actor
+
+
+def infill(coder: Actor, **more: Any) -> httpx.Response:
+    body = {"input_prefix": BEFORE[:-2], "prompt": BEFORE[-2:], "input_suffix": BEHIND, **more}
+    return httpx.post(f"{coder.side.address}/infill", json=body, timeout=120)
+
+
+def test_each_door_asks_for_the_middle_and_ends_where_the_model_ends_it(coder: Actor) -> None:
+    coder.will_say("return a + b<|file_sep|>other.py")
+    client, asked = openai.OpenAI(base_url=coder.side.api, api_key="none"), {"prompt": BEFORE, "suffix": BEHIND}
+    other = ollama.Client(host=coder.side.address)
+    for ask in (
+        lambda: client.completions.create(model="m", max_tokens=99, **asked).choices[0].text,
+        lambda: other.generate("m", **asked).response,
+        lambda: infill(coder).json()["content"],
+    ):
+        assert (ask(), coder.vocabulary.whole(coder.target.prompt)) == ("return a + b", PROMPT)
+    assert "insert" in (other.show("m").capabilities or ())
+
+
+@pytest.mark.parametrize("stream", [False, True])
+def test_the_request_of_an_editor(coder: Actor, stream: bool) -> None:
+    coder.will_say("c = a + b\n\n    return c\n\ndef other():<|fim_pad|>")
+    answer = infill(
+        coder, input_extra=[{"filename": "a.py", "text": "A = 1\n", "time": 7}], n_predict=128, n_indent=4, stop=[],
+        top_k=40, top_p=0.9, samplers=["top_k", "top_p", "infill"], cache_prompt=True, t_max_prompt_ms=500,
+        t_max_predict_ms=600_000, response_fields=["content"], stream=stream,
+    )  # fmt: skip
+    events = [json.loads(line.removeprefix("data: ")) for line in answer.text.split("\n") if line]
+    assert "".join(event["content"] for event in events) == "c = a + b\n\n    return c\n\n"
+    assert [event["stop"] for event in events] == [False] * (len(events) - 1) + [True] and (len(events) > 1) == stream
+    assert (events[-1]["stop_type"], answer.headers["dsdp-ignored"]) == ("limit", "samplers")
+    assert coder.vocabulary.whole(coder.target.prompt) == f"<|file_sep|>a.py\nA = 1\n<|file_sep|>\n{PROMPT}"
+
+
+def test_a_late_answer_ends_with_its_line_and_none_is_wanted_for_a_prefill(coder: Actor) -> None:
+    coder.will_say("c = a + b\n    return c<|fim_pad|>")
+    assert infill(coder, t_max_predict_ms=1e-9).json()["content"] == "c = a + b\n"
+    assert infill(coder, n_predict=0).json()["content"] == ""
+
+
+@pytest.mark.parametrize("marks", FAMILIES, ids=lambda marks: marks.prefix)
+def test_each_family_has_its_order_and_its_tokens_in_code_stay_text(tmp_path: Path, marks: Any) -> None:
+    vocabulary = Vocabulary(write_family(tmp_path / "m", Family("", "", special=" ".join(marks[:3]))))
+    tokens = infill_prompt(vocabulary, f"a{marks.suffix}", Infill("z", (("f", "x"),)), 999)
+    before, behind = f"{marks.prefix}a{marks.suffix}", f"{marks.suffix}z"
+    assert vocabulary.whole(tokens) == "x\n\n" + (before + behind + marks.middle if marks.middle else behind + before)
+    assert tokens.count(vocabulary.id_of(marks.suffix) or -1) == 1
+
+
+def test_a_model_without_the_tokens_is_refused_by_name(tmp_path: Path) -> None:
+    with pytest.raises(RequestError, match="m has no tokens for fill-in-the-middle") as caught:
+        infill_prompt(Vocabulary(write_family(tmp_path / "m", Family("", ""))), "a", Infill("z"), 999)
+    assert caught.value.param == "suffix"

@@ -1,0 +1,144 @@
+"""What the reader makes of text that no template would write: slips of models, marks within values, cuts."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from reference_nodes.text.parsing import CALLS, THOUGHTS, Call, Calls, Kind, Reader, _cursor
+from reference_nodes.text.thoughts import thought_and_text
+
+PROPERTIES = {
+    "s": {"type": "string"}, "n": {"type": "integer"}, "list": {"type": "array"}, "any": {},
+    "maybe": {"anyOf": [{"$ref": "#/$defs/word"}, {"type": "null"}]},
+}  # fmt: skip
+SCHEMA = {"properties": PROPERTIES, "$defs": {"word": {"type": "string"}}}
+TOOLS = [{"function": {"name": "f", "parameters": SCHEMA}}, {"function": {"name": "a:b"}}]
+
+
+def read(*pieces: str, cut: bool = False, **how: Any) -> tuple[str, str, list[Call]]:
+    reader, calls = Reader(THOUGHTS, False, CALLS, TOOLS, **how), Calls()
+    spans = [*(span for piece in pieces for span in reader.push(piece)), *reader.finish(cut)]
+    for kind, text, at in spans:
+        calls.add(kind, text)
+        assert kind not in (Kind.TEXT, Kind.THOUGHT) or "".join(pieces).startswith(text, at)
+    return *thought_and_text(spans), calls.all()
+
+
+def xml(**values: str) -> str:
+    pairs = "".join(f"<parameter={key}>\n{value}\n</parameter>\n" for key, value in values.items())
+    return f"<tool_call>\n<function=f>\n{pairs}</function>\n</tool_call>"
+
+
+def hermes(arguments: str) -> str:
+    return f'<tool_call>{{"name": "f", "arguments": {arguments}}}</tool_call>'
+
+
+@pytest.mark.parametrize(
+    ("said", "arguments"),
+    [
+        # Only the schema tells a number from its text.
+        (xml(s="2", n="2", any="2", other="true"), '{"s": "2", "n": 2, "any": 2, "other": true}'),
+        (xml(s='{"a": 1}', list="['a', None,]", any="[1] of 2"),
+         r'{"s": "{\"a\": 1}", "list": ["a", null], "any": "[1] of 2"}'),
+        (xml(n="two", maybe="None"), '{"n": "two", "maybe": null}'),
+        (xml(n="1e999", maybe="None at all", any="NaN"), '{"n": 1e999, "maybe": "None at all", "any": "NaN"}'),
+        (xml(s="\n  indented\n"), r'{"s": "\n  indented\n"}'),
+        (xml(s=""), '{"s": ""}'),
+        # Marks within values.
+        (xml(s="a </parameter> b\n</tool_call>"), r'{"s": "a </parameter> b\n</tool_call>"}'),
+        (hermes('{"s": "</tool_call>"}'), '{"s": "</tool_call>"}'),
+        ("<|tool_call_start|>[f(s='print('a')', n=1)]<|tool_call_end|>", """{"s": "print('a')", "n": 1}"""),
+        ("<|tool_call_start|>[f(s='it\\'s\\x41\\d', list=(1, True))]",
+         r"""{"s": "it's\u0041\\d", "list": [1, true]}"""),
+        ('<|tool_call>call:f{first name:<|"|>a"\\<|"|>,1:None}<tool_call|>', r'{"first name":"a\"\\","1":null}'),
+        # Slips that leave no doubt.
+        (hermes('{"s": "a\nb"}'), r'{"s": "a\nb"}'),
+        (hermes(json.dumps('{"n": 1}')), '{"n": 1}'),
+        ('<tool_call>{"arguments": {"n": 1}, "id": "7", "name": "f"}</tool_call>', '{"n": 1}'),
+        ('<tool_call>{"name": "f", "arguments": {"n": 1}\n</tool_call>', '{"n": 1}'),
+        ('<tool_call>{"name": "f"}</tool_call>', "{}"),
+        ("<tool_call><function=f><parameter=s>a</parameter></function>", '{"s": "a"}'),
+        ("<tool_call>f\n<arg_key>n</arg_key> <arg_value>1</arg_value>", '{"n": 1}'),
+        # As the model writes it, and not its template.
+        ('<|channel|>commentary to=functions.f <|constrain|>json<|message|>{"n": 1}', '{"n": 1}'),
+        ('[TOOL_CALLS] [{"name": "f", "arguments": {}}]', "{}"),
+    ],
+)  # fmt: skip
+def test_arguments(said: str, arguments: str) -> None:
+    assert read(said) == read(*said) == ("", "", [Call("f", arguments)])
+
+
+def test_several_calls() -> None:
+    one = '{"name": "f", "parameters": {}}'
+    for said in (f"{one}; {one}", f"[{one}, {one}]", f"<tool_call>[{one}, {one}]</tool_call>", xml() + xml()):
+        assert read(*said) == ("", "", [Call("f", "{}")] * 2)
+        assert read(*said, one=True) == ("", "", [Call("f", "{}")])
+    kimi = "<|tool_calls_section_begin|><|tool_call_begin|>functions.a:b:0<|tool_call_argument_begin|>{}"
+    assert read(kimi)[2] == [Call("a:b", "{}")]
+
+
+@pytest.mark.parametrize(
+    "said",
+    [
+        "Write <tool_call>f is for calls.", xml().replace("=f", "=g"), '{"name": "f", "age": 3}', "[1] f(x)", "f to=x",
+        "So: to=functions.f<|message|>{}", "Yes. <think>", "<tool_call>",
+    ],
+)  # fmt: skip
+def test_what_only_looks_like_a_call_is_text(said: str) -> None:
+    assert read(*said) == ("", said, [])
+
+
+def test_json_that_is_no_call_is_not_held_back() -> None:
+    for begun in ('{"title": "A long', '{"name": "Ann", "sto', "[1, 2"):
+        assert thought_and_text(Reader((), False, CALLS, TOOLS).push(begun)) == ("", begun)
+
+
+@pytest.mark.parametrize("call", [xml(s="ab", n="12"), hermes('{"n": 12}'), "<|tool_call_start|>[f(n=12, s='a')]"])
+def test_a_cut_call_is_never_text_and_never_lacks_an_argument(call: str) -> None:
+    (whole,) = read(call)[2]
+    for length in range(call.index(">") + 2, len(call)):
+        _, text, calls = read("So. " + call[:length], cut=True)
+        assert text == "So. ", length
+        assert calls in ([], [whole]) or (calls[0].cut and not calls[0].arguments.endswith("}")), length
+
+
+def test_a_call_that_breaks_off_is_no_json() -> None:
+    (call,) = read(xml(n="1").replace("</function>", "<parameter s>a</parameter>"))[2]
+    assert not call.cut
+    with pytest.raises(json.JSONDecodeError):
+        json.loads(call.arguments)
+
+
+MARKS = sorted({*(mark for form in CALLS for mark in form.marks()), *(each.begin for each in THOUGHTS), "</think>"})
+PARTS = st.sampled_from([*MARKS, *"f{}[](),:=\"'\\\n 1s", '<|"|>', '{"name": "f", "arguments": {', xml(s="a")[:-30]])
+
+
+@settings(deadline=None, max_examples=150)
+@given(st.lists(PARTS, max_size=14), st.booleans())
+def test_any_text_is_read_alike_in_any_pieces(parts: list[str], cut: bool) -> None:
+    text = "".join(parts)
+    assert read(text, cut=cut) == read(*text, cut=cut) == read(*parts, cut=cut)
+
+
+@pytest.mark.parametrize(
+    "unit", ['<tool_call>{"id": "', "<tool_call>", "[", " ", "</parameter> ", "'", "<tool_call>f  "]
+)
+@pytest.mark.parametrize("before", ["", xml(s="a")[:40], "<|tool_call_start|>[f(s='"])
+def test_work_is_linear(monkeypatch: pytest.MonkeyPatch, before: str, unit: str) -> None:
+    """A grammar can have a model say any text at no cost."""
+    passed, real = [0], _cursor.Cursor._pass
+
+    def counting(self: _cursor.Cursor, end: int, sink: Any) -> None:
+        passed[0] += 1 + end - self.at
+        real(self, end, sink)
+
+    monkeypatch.setattr(_cursor.Cursor, "_pass", counting)
+    read(before, *[unit] * 20)
+    short, passed[0] = passed[0], 0
+    read(before, *[unit] * 200)
+    assert passed[0] <= 12 * short
