@@ -224,6 +224,23 @@ class HasCapacity(Protocol):
 
 
 @runtime_checkable
+class LimitsSessions(Protocol):
+    """A backend in which a session takes memory whatever its length, as a recurrent state does."""
+
+    @property
+    def max_sessions(self) -> int | None:
+        """That it holds at one time; None: any number."""
+
+
+@runtime_checkable
+class PrefersChains(Protocol):
+    """A target for which a branch may cost a forward of its own. It still has to take trees."""
+
+    trees: bool
+    """False: its node asks for chains"""
+
+
+@runtime_checkable
 class ReportsUsage(Protocol):
     """A target that tells monitors how full its KV cache is."""
 
@@ -259,6 +276,16 @@ class RemembersRows(Protocol):
 def capacity_of(backend: object) -> int | None:
     """See :class:`HasCapacity`; None: it knows no limit."""
     return backend.capacity if isinstance(backend, HasCapacity) else None
+
+
+def sessions_of(backend: object, most: int) -> int:
+    """Sessions that a node computes at one time, of `most`: more than are held would push out each other's states."""
+    return min(most, (backend.max_sessions or most) if isinstance(backend, LimitsSessions) else most)
+
+
+def takes_trees(backend: object) -> bool:
+    """See :class:`PrefersChains`."""
+    return not isinstance(backend, PrefersChains) or backend.trees
 
 
 def keeps_prefixes(backend: object) -> bool:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from importlib.util import find_spec
 
 from .base import UnsupportedModel
-from .compute import Compute
+from .compute import OWN_BUILD, Compute
 from .engines import LLAMA_CPP, OWN, TORCH, Engine, engine_for
 from .files.dense import FAMILIES
 from .files.models_store import ModelError, ModelFiles
@@ -50,6 +51,8 @@ def choose(files: ModelFiles, compute: Compute) -> Choice:
 
 def is_installed(engine: str) -> bool:
     """Whether the packages that an engine needs are there; none is imported."""
+    if engine == LLAMA_CPP and os.environ.get(OWN_BUILD):
+        return True
     return engine not in EXTRAS or all(find_spec(package) for package in EXTRAS[engine][1])
 
 

@@ -12,6 +12,8 @@ if TYPE_CHECKING:
 ENGINES = ("auto", "own", "llama.cpp", "torch")
 CONTEXT = 32768
 """Positions of the longest path, unless the user asks for another number: an agent's first prompt takes 13,000."""
+OWN_BUILD = "DSDP_LIBLLAMA"
+"""Environment variable that names another build of llama.cpp: its libllama, or the folder of that."""
 _DEVICE = re.compile(r"auto|cpu|mps|cuda(:\d+)?")
 
 

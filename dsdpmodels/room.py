@@ -18,6 +18,7 @@ from .files.hf_weights import contents
 from .files.hub_cache import HubName
 from .files.hub_listing import Listing
 from .files.models_store import Q4, ModelFiles
+from .files.safetensors_files import read_json
 from .files.scratch import Say, silent, size_text
 
 FLOAT, SIXTEEN, EIGHT, FOUR = 4, 2, 34 / 32, 20 / 32
@@ -59,7 +60,7 @@ class Wanted:
         if engine == OWN:
             four_bits = self.files.options == "q4" or self.files.kind == "draft"
             return own_bytes(self.weights, four_bits, beside=not self.in_part)
-        held = _torch_bytes(self.weights, self.compute) if engine == TORCH else 0
+        held = _torch_bytes(self) if engine == TORCH else 0
         if self.files.path is None or not (held or self.mapped()):  # a hub's listing does not tell the state
             return held
         return held + engine_for(self.files, engine).state_bytes(self.files)[1]
@@ -128,14 +129,25 @@ def own_bytes(weights: Mapping[str, int], four_bits: bool = False, beside: bool 
     return int(total)
 
 
-def _torch_bytes(weights: Mapping[str, int], compute: Compute) -> int:
+def _unpacked(weights: Mapping[str, int]) -> int:
+    """Their number at most: MXFP4 has two in each element of U8."""
+    return sum(weights.values()) + weights.get("U8", 0)
+
+
+def _torch_bytes(model: Wanted) -> int:
     import torch
 
-    from .pytorch.devices import device_for, precision
+    from .pytorch import weight_bytes
+    from .pytorch.devices import find_device, precision
 
-    device, stored = device_for(compute), max(weights, key=lambda kind: weights[kind])
-    held = precision({"BF16": torch.bfloat16, "F16": torch.float16}.get(stored, torch.float32), device)
-    return int(sum(weights.values()) * held.itemsize * BESIDE) if device.type == "cpu" else 0
+    device, weights = find_device(model.compute), model.weights
+    if device.type != "cpu":
+        return 0
+    if model.files.path is not None and not model.in_part:  # without the picture part, and with what is unpacked
+        return int(weight_bytes(read_json(model.files.path / "config.json"), model.compute) * BESIDE)
+    stored = max(weights, key=lambda kind: weights[kind])
+    held = precision({"F32": torch.float32, "F16": torch.float16}.get(stored, torch.bfloat16), device)
+    return int(_unpacked(weights) * held.itemsize * BESIDE)
 
 
 def check_room(models: Sequence[Wanted], say: Say = silent) -> None:
@@ -146,7 +158,7 @@ def check_room(models: Sequence[Wanted], say: Say = silent) -> None:
     for model in models:
         model.engine()
     free = memory.free_bytes()
-    if sum(sum(model.weights.values()) for model in models) * FLOAT * BESIDE <= free:
+    if sum(_unpacked(model.weights) for model in models) * FLOAT * BESIDE <= free:
         return  # whatever computes them
     sizes = [model.bytes() for model in models]
     total, most = sum(sizes), memory.reachable_bytes()

@@ -17,8 +17,10 @@ from dsdpmodels.base import (
     keeps_prefixes,
     promises_bits,
     remembers_rows,
+    sessions_of,
     shares_prefixes,
     state_form,
+    takes_trees,
 )
 from dsdpmodels.files.models_store import locate, locate_some
 from dsdpmodels.files.served import remember
@@ -143,6 +145,8 @@ def hello_of(config: NodeConfig, loaded: Mapping[Role, Any]) -> Hello:
     """What the node says of itself on every link; a new instance each time."""
     identity = config.identity
     features = set(Feature) - (set() if identity else {Feature.RECEIPTS})  # nobody signs without a key
+    if isinstance(target := loaded.get(Role.VERIFIER), LoadedTarget) and not takes_trees(target.backend):
+        features.remove(Feature.TREES)
     # A head offers its target when all layers have a place.
     models: tuple[ModelOffer, ...] = tuple(item.offer for item in loaded.values() if not isinstance(item, LoadedHead))
     return Hello(
@@ -173,9 +177,8 @@ def machine_of(
         machine.roles[Role.VOTER] = Voter(config.voter, hello.node_id)
     if Role.DRAFTER in loaded:
         draft = loaded[Role.DRAFTER]
-        machine.roles[Role.DRAFTER] = Drafter(
-            DrafterConfig(draft.offer, max_sessions=config.max_drafted, positions=capacity_of(draft.backend))
-        )
+        sessions = sessions_of(draft.backend, config.max_drafted)
+        machine.roles[Role.DRAFTER] = Drafter(DrafterConfig(draft.offer, sessions, capacity_of(draft.backend)))
     target = loaded.get(Role.VERIFIER)
     if isinstance(target, Seated):
         machine.roles[Role.VERIFIER] = target.machine
@@ -198,7 +201,7 @@ def _verifying(
         offer,
         max_nodes=min(config.max_nodes, rows - 1),
         max_rows=rows,
-        max_sessions=config.max_verified,
+        max_sessions=sessions_of(backend, config.max_verified),
         max_waiting=config.max_waiting,
         max_wait=config.max_wait,
         positions=capacity_of(backend),

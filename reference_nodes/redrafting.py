@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from dsdpmodels.base import capacity_of
+from dsdpmodels.base import capacity_of, sessions_of
 from dsdproto.effects import Effect
 from dsdproto.node import NodeMachine
 from dsdproto.registry import Role
@@ -24,6 +24,7 @@ async def draft_with(node: Node, loaded: LoadedDraft) -> None:
         node.host.executors[Role.DRAFTER] = loaded.executor
         others = (offer for offer in node.hello.models if offer.role != Role.DRAFTER)
         node.hello = machine.hello = replace(node.hello, models=(*others, loaded.offer))
-        return machine.perform(Role.DRAFTER, drafter.change(loaded.offer, capacity_of(loaded.backend)), now)
+        room = capacity_of(loaded.backend), sessions_of(loaded.backend, node.config.max_drafted)
+        return machine.perform(Role.DRAFTER, drafter.change(loaded.offer, *room), now)
 
     await node.host.call(change)

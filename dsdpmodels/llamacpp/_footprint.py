@@ -7,11 +7,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from dsdpmodels import memory
+from dsdpmodels.compute import CONTEXT
 
 SLACK = 256
 """Cells of a sliding window's cache beyond the window."""
-USUAL_CONTEXT = 32768
-"""What a model is judged for where nobody names a context."""
 SPARE = 2
 """Cells for a position: sessions' caches grow by doubling."""
 LEAST, MOST = (3, 4), (7, 8)
@@ -96,7 +95,7 @@ def state_bytes(metadata: Mapping[str, Any]) -> tuple[int, int]:
     """
     try:
         footprint = estimate(metadata)
-        context = min(USUAL_CONTEXT, int(metadata.get(f"{metadata.get('general.architecture')}.context_length", 0)))
+        context = min(CONTEXT, int(metadata.get(f"{metadata.get('general.architecture')}.context_length", 0)))
     except (TypeError, ValueError, OverflowError):
         return 0, 0  # keys of the wrong type: loading the file says which
     if footprint.chains(context):

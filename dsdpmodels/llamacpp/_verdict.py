@@ -10,11 +10,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from dsdpmodels.compute import OWN_BUILD
 from dsdpmodels.files.gguf_config import CHAT, other_purpose
 from dsdpmodels.files.gguf_reader import ARRAY, MAGIC, STRING
 from dsdpmodels.files.gguf_tokenizer import tokenizer_refusal
 
-from .library import OWN_BUILD, LibraryError, about, complaint, load_library
+from .library import LibraryError, about, complaint, load_library
 
 NEWER = f"Get a newer build of llama.cpp, and name its library: {OWN_BUILD}=/path/to/libllama.so"
 

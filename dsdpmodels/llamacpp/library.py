@@ -18,14 +18,13 @@ from pathlib import Path
 from typing import Any
 
 from dsdpmodels.base import BackendError
+from dsdpmodels.compute import OWN_BUILD
 
 from ._builds import digest_of, file_named
 from .structs import BOOL, CONTEXT_LAYOUTS, FLOAT, INT, MODEL_LAYOUTS, POINTER, UINT, Batch, fits
 
 PACKAGE = "xllamacpp"
 INSTALL = "pip install 'dsdp[gguf]'"
-OWN_BUILD = "DSDP_LIBLLAMA"
-"""Environment variable that names another build: its libllama, or the folder of that."""
 TILED = "GGML_CPU_TILED_MM"
 """Environment variable for another product of K-quants from 8 rows on, with other bits. The library reads it once, at
 the first product of the process."""

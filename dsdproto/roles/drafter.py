@@ -166,16 +166,18 @@ class Drafter(Speaker):
         self._start(now)
         return self.taken()
 
-    def change(self, offer: ModelOffer, positions: int | None) -> list[Effect]:
+    def change(self, offer: ModelOffer, positions: int | None, max_sessions: int | None = None) -> list[Effect]:
         """Draft with another model of the same vocabulary from here on (clause D-20). It leaves the sessions that it
         has: what it knows of them is in the other model. Their leaders may attach it to the next ones.
 
         :param positions: as in :class:`DrafterConfig`.
+        :param max_sessions: likewise; None: as before.
         """
         self.out += [Send(*key, Detach(reason=int(DetachReason.LEAVING))) for key in self.sessions]
         for key in list(self.sessions):
             self._drop(key)
-        self.config = replace(self.config, offer=offer, positions=positions)
+        max_sessions = max_sessions or self.config.max_sessions
+        self.config = replace(self.config, offer=offer, positions=positions, max_sessions=max_sessions)
         self.admission, self.acceptance = Admission(self.config.max_sessions, positions), AcceptanceEstimator()
         return self.taken()
 

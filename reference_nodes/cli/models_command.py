@@ -16,6 +16,11 @@ from reference_nodes.errors import UsageError
 if TYPE_CHECKING:
     from dsdpmodels.files.models_store import ModelFiles
 
+_CALLS = {
+    None: "only where a request demands one: its chat template has no place for tools",
+    "unknown": "not understood: they come as text, unless a request demands one",
+}
+
 
 def add(parsers: Any) -> None:
     parser = add_command(
@@ -94,12 +99,29 @@ def _about(files: ModelFiles, compute: Compute, fetched: bool) -> dict[str, Any]
     from reference_nodes.draft_models import size_of_files
 
     found = shelf.about(files, compute)
+    if found.get("chat_template"):
+        found |= _forms(files)
     if fetched:
         return found
     size = size_of_files(files)
     counted = found["parameters"] or (size and size.parameters)
     # The header of a GGUF file is not kept.
     return found | {"fetched": False, "parameters": counted, "path": None if files.gguf else found["path"]}
+
+
+def _forms(files: ModelFiles) -> dict[str, Any]:
+    """``calls``: the name of the form, "unknown" for one that is not read, None where the template has no tools."""
+    from dsdpmodels.base import UnsupportedModel
+    from dsdpmodels.files.tokens import Text
+    from reference_nodes.text.vocabulary import dialect_in
+
+    text = Text(files.directory)
+    try:
+        dialect, tools = dialect_in(text), text.takes_tools
+    except UnsupportedModel:  # a broken template, with which plain completions still work
+        return {"calls": "unknown", "thoughts": False}
+    calls = "unknown" if dialect.strange else dialect.calls.name if dialect.known or tools else None
+    return {"calls": calls, "thoughts": dialect.thought is not None}
 
 
 def drafts_for(target: str) -> list[dict[str, Any]]:
@@ -137,6 +159,9 @@ def text_of(found: dict[str, Any]) -> str:
     if "vocabulary_digest" in found:
         rows["vocabulary"] += f", {found['vocabulary_digest'][:12]}"
         rows["chat template"] = "yes" if found["chat_template"] else "none: prompts are continued as they are"
+    if "calls" in found:
+        rows["tool calls"] = _CALLS.get(found["calls"], f"read, in the form {found['calls']}")
+        rows["thoughts"] = "read, and kept apart from the answer" if found["thoughts"] else "none"
     if "engine" in found:
         rows["engine"] = f"{found['engine']}: {found['why']}" if found["engine"] else f"none: {found['why']}"
     if not found.get("fetched", True):

@@ -16,6 +16,11 @@ from reference_nodes.text.pieces import Stream as Stream
 from reference_nodes.text.prompt_files import Prompt
 
 
+def dialect_in(text: Text) -> Dialect:
+    """How the model of this tokenizer and chat template thinks and calls tools. Raises UnsupportedModel."""
+    return dialect_of(text.as_it_is, text.written, {mark: number for number, mark in text.specials.items()})
+
+
 class Vocabulary:
     """What a client must know of the target: its name, its vocabulary, and how text becomes ids."""
 
@@ -68,10 +73,7 @@ class Vocabulary:
     @cached_property
     def dialect(self) -> Dialect:
         """How the model thinks and calls tools. Raises UnsupportedModel for a broken chat template."""
-        if self._text is None:
-            return Dialect()
-        tokens = {text: number for number, text in self._text.specials.items()}
-        return dialect_of(self._text.as_it_is, self.template, tokens)
+        return Dialect() if self._text is None else dialect_in(self._text)
 
     @cached_property
     def specials(self) -> Mapping[int, str]:
