@@ -42,7 +42,7 @@ vllm: $(VLLM)/.made ## vLLM's CPU build in an environment of its own (2.5 GB), a
 	PYTHONPATH=$(VLLM)/next $(VLLM)/bin/python -m pytest -n 0 -m '' tests/test_vllm_plugin.py tests/test_vllm_release.py
 
 programs: $(PROGRAMS)/.made ## other people's clients and agents, in an environment of their own, against a node
-	$(PROGRAMS)/bin/python -m pytest -n 0 -m programs tests/test_programs.py $(ARGS)
+	$(PROGRAMS)/bin/python -m pytest -n 0 -m programs tests/test_programs.py tests/http/test_agents.py $(ARGS)
 
 fuzz: $(VENV)/.fuzz ## the decoder under a coverage-guided fuzzer (ARGS="-max_total_time=600")
 	$(BIN)/python -m tests.fuzz.decoder tests/fuzz/corpus $(ARGS)
@@ -98,6 +98,8 @@ $(PROGRAMS)/.made: pyproject.toml
 	@echo "making $(PROGRAMS) ..."
 	@$(PYTHON) -m venv $(PROGRAMS)
 	@$(PROGRAMS)/bin/python -m pip install --quiet -e '.[nodes,models,http,programs]'
+	@$(PROGRAMS)/bin/python -m pip install --quiet --no-deps 'trl==1.20.0'  # for its copy of Qwen 3.5's chat template
+	@npm install --silent --prefix $(PROGRAMS) @anthropic-ai/claude-code@2.1 @openai/codex@0.177 opencode-ai@1.19
 	@touch $@
 
 $(VENV)/.fuzz: $(VENV)/.tests

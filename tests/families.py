@@ -265,7 +265,10 @@ class Scripted:
         self.script: Sequence[int] = ()
         self.prompt: Sequence[int] = ()
         """of the latest answer"""
-        self._prompts: dict[Hashable, int] = {}
+        self._answers: dict[Hashable, tuple[int, Sequence[int]]] = {}
+
+    def answer(self, prompt: Sequence[int]) -> Sequence[int]:
+        return self.script
 
     def cached(self, key: Hashable, prefix: Sequence[int]) -> int:
         return len(prefix)
@@ -277,17 +280,19 @@ class Scripted:
         return [self._rows(request) for request in requests]
 
     def _rows(self, request: TreeRequest) -> _Rows:
-        if request.key not in self._prompts:
-            self.prompt, self._prompts[request.key] = list(request.prefix), len(request.prefix)
-        places = [len(request.prefix) - self._prompts[request.key]]
+        if request.key not in self._answers:
+            self.prompt = list(request.prefix)
+            self._answers[request.key] = len(self.prompt), self.answer(self.prompt)
+        begin, script = self._answers[request.key]
+        places = [len(request.prefix) - begin]
         for parent in request.parents:
             places.append(places[parent] + 1)
         logits = np.zeros((len(places), self.vocab_size), np.float32)
-        logits[range(len(places)), [self.script[min(place, len(self.script) - 1)] for place in places]] = 50
+        logits[range(len(places)), [script[min(place, len(script) - 1)] for place in places]] = 50
         return _Rows(logits)
 
     def release(self, key: Hashable) -> None:
-        self._prompts.pop(key, None)
+        self._answers.pop(key, None)
 
 
 class _Rows(list[np.ndarray]):

@@ -1,0 +1,49 @@
+"""An engine whose model reads `note.txt` with whichever tool an agent offers, in Qwen 3.5's form, and says what it found."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from dsdpmodels.engines import LoadRequest
+from dsdpmodels.files.context import own_context
+from dsdpmodels.files.models_store import ModelFiles
+from dsdpmodels.files.tokens import Text, vocabulary
+from tests.families import Scripted
+
+TOOLS = {"Read": ("file_path", "{}"), "read": ("filePath", "{}"), "exec_command": ("cmd", "cat {}")}
+"""Of Claude Code, opencode and Codex: the parameter, and its value."""
+
+
+class FileReader(Scripted):
+    def __init__(self, request: LoadRequest) -> None:
+        folder = request.files.directory
+        context = min(request.max_context, own_context(folder) or 0)
+        super().__init__(request.files.name, vocabulary(folder)[0], context)
+        self._text = Text(folder)
+
+    def answer(self, prompt: Sequence[int]) -> Sequence[int]:
+        said = self._said(self._text.decode(prompt))
+        return [*self._text.encode(f"Let me see.\n</think>\n\n{said}"), self._text.eos_ids[0]]
+
+    def _said(self, prompt: str) -> str:
+        if found := re.search(r"<tool_response>.*?password is (\w+)", prompt, re.DOTALL):
+            return f"I found {found[1].upper()}."
+        tool = next((name for name in TOOLS if f'"name": "{name}"' in prompt), None)
+        file = re.search(r"What is in (\S+/note\.txt)", prompt)
+        if tool is None or file is None or "</tool_response>" in prompt:
+            return "I found nothing."
+        key, value = TOOLS[tool]
+        parameter = f"<parameter={key}>\n{value.format(file[1])}\n</parameter>"
+        return f"<tool_call>\n<function={tool}>\n{parameter}\n</function>\n</tool_call>"
+
+
+load_target = load_draft = FileReader
+
+
+def refusal(files: ModelFiles) -> str:
+    return ""
+
+
+def state_bytes(files: ModelFiles) -> tuple[int, int]:
+    return 0, 0

@@ -1,0 +1,82 @@
+"""Coding agents, set up as docs/http.md says and with nothing else, against `dsdp up` on a machine with loopback alone."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import shlex
+import shutil
+import sys
+from collections.abc import Iterator
+from importlib.metadata import distribution
+from pathlib import Path
+
+import pytest
+
+from dsdpmodels.files.models_store import locate_text
+from tests.lan.lan import namespaces_fault
+from tests.lan.namespaces import open_namespaces, run
+from tests.lan.terminals import Machines
+from tests.tiny_hf import config_json, random_tensors
+
+pytestmark = [
+    pytest.mark.programs,
+    pytest.mark.model,
+    pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}"),
+]
+
+ROOT, MODEL = Path(__file__).parents[2], "qwen"
+PAGE = (ROOT / "docs" / "http.md").read_text("utf-8").partition("### Coding agents")[2].partition("\n## ")[0]
+SETTINGS = dict(re.findall(r"^```(\w+)\n(.*?)^```", PAGE.replace("MODEL=MODEL", f"MODEL={MODEL}"), re.M | re.S))
+FILES = {
+    path: SETTINGS[kind].replace("MODEL", MODEL)
+    for path, kind in re.findall(r"in `~/(\S+\.(toml|json))`", PAGE)
+}  # fmt: skip
+COMMANDS = {"claude": f"{SETTINGS['sh'].strip()} --print", "codex": "codex exec", "opencode": "opencode run"}
+
+
+def write_model(folder: Path) -> None:
+    """SmolLM2's tokenizer has Qwen's marks of turns, and needs more tokens for the same text."""
+    from safetensors.numpy import save_file
+
+    folder.mkdir()
+    shutil.copy(locate_text("smollm2").directory / "tokenizer.json", folder)
+    template = distribution("trl").locate_file("trl/chat_templates/qwen3_5_think.jinja").read_text("utf-8")
+    (folder / "tokenizer_config.json").write_text(json.dumps({"eos_token": "<|im_end|>", "chat_template": template}))
+    shape = config_json(vocab_size=49152, eos_token_id=2, max_position_embeddings=262144)
+    (folder / "config.json").write_text(json.dumps(shape))
+    save_file(random_tensors(rows=49152), folder / "model.safetensors")
+
+
+@pytest.fixture(scope="module")
+def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
+    folder = tmp_path_factory.mktemp("agents")
+    write_model(folder / MODEL)
+    (about := folder / "script-1.dist-info").mkdir()
+    (about / "METADATA").write_text("Metadata-Version: 2.1\nName: script\nVersion: 1\n")
+    (about / "entry_points.txt").write_text("[dsdp.engines]\nscript = tests.http.file_reader\n")
+    with open_namespaces(("a",), None) as lan, contextlib.ExitStack() as stack:
+        run("ip", "-n", lan.namespace("a"), "link", "delete", "eth0")
+        machines = Machines(lan, folder, stack)
+        machines.environment["a"]["PYTHONPATH"] = os.pathsep.join(map(str, (folder, ROOT, ROOT / "tests")))
+        up = machines.type("a", f"dsdp up --model {folder / MODEL} --engine script")
+        up.shows(r"context +32,768 tokens")
+        up.shows(r"127\.0\.0\.1:7180/v1")
+        yield machines
+
+
+@pytest.mark.parametrize("agent", COMMANDS)
+def test_an_agent_carries_out_a_tool_call(machine: Machines, tmp_path: Path, agent: str) -> None:
+    home, project = tmp_path / "home", tmp_path / "project"
+    for path, text in FILES.items():
+        (home / path).parent.mkdir(parents=True)
+        (home / path).write_text(text)
+    run("git", "init", str(project))
+    (project / "note.txt").write_text("The password is marzipan.\n")
+    path = os.pathsep.join([str(Path(sys.prefix, "node_modules", ".bin")), os.environ["PATH"]])
+    bare = shlex.join(["env", "-i", f"HOME={home}", f"PATH={path}"])
+    line = f"cd {project} && {bare} {COMMANDS[agent]} 'What is in {project}/note.txt ?'"
+    said = machine.shell("a", line, {}).ends()
+    assert "I found MARZIPAN." in said and "think>" not in said and "<tool_call>" not in said, said
