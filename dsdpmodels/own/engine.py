@@ -96,7 +96,7 @@ class Engine:
         return 1 - len(self._slots) / self.model.slots
 
     def cached(self, key: Hashable, prefix: Sequence[int]) -> int:
-        """How many leading positions of `prefix` are computed; with recurrent layers, as far as their state is at hand."""
+        """How many leading positions of `prefix` are computed, as far as their recurrent state is at hand."""
         cache = self._sessions.get(key)
         if cache is None:
             return 0

@@ -120,7 +120,9 @@ class Plan:
         seen = at < lengths
         return seen if window is None else seen & (at >= lengths - window)
 
-    def _group(self, rows: Sequence[int], seen: np.ndarray, places: np.ndarray, before: np.ndarray, begin: int) -> Group:
+    def _group(
+        self, rows: Sequence[int], seen: np.ndarray, places: np.ndarray, before: np.ndarray, begin: int
+    ) -> Group:
         differ = None
         if len(before) == len(places):
             found = np.flatnonzero(before != places)

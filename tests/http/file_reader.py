@@ -1,4 +1,4 @@
-"""An engine whose model reads `note.txt` with whichever tool an agent offers, in Qwen 3.5's form, and says what it found."""
+"""An engine whose model reads `note.txt` by an agent's tool, in Qwen 3.5's form, and says what it found."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Coding agents, set up as docs/http.md says and with nothing else, against `dsdp up` on a machine with loopback alone."""
+"""Coding agents, set up as docs/http.md says and with nothing else, against `dsdp up` with loopback alone."""
 
 from __future__ import annotations
 

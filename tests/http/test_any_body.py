@@ -25,8 +25,8 @@ from reference_nodes.http.messages import Counted, Messages
 from reference_nodes.http.ollama import Ollama, OllamaPrompt
 from reference_nodes.http.refusals import ApiError, not_asked
 from reference_nodes.http.responses import Responses
-from reference_nodes.text._prompt import length_of, prompt_of
 from reference_nodes.text._infill import FAMILIES
+from reference_nodes.text._prompt import length_of, prompt_of
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.constraint import parameters_of
 from reference_nodes.text.errors import RequestError

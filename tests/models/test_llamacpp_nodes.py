@@ -6,14 +6,18 @@ import json
 import subprocess
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
+import trio
 
 from dsdpmodels.compute import Compute
+from dsdpmodels.llamacpp import loading
+from dsdpmodels.llamacpp._footprint import plan
 from dsdpmodels.llamacpp._marks import NEAR
-from dsdproto.registry import Role
+from dsdproto.registry import Feature, Role
 from reference_nodes.client import make_contract, open_session
 from reference_nodes.node import NodeConfig, open_node
 from tests.live import in_trio, vocabulary
@@ -53,6 +57,27 @@ async def test_a_second_turn_reads_only_what_is_new(tmp_path: Path, name: str) -
         answer, rows = await ask(chat)
         assert len(third) <= rows <= NEAR + len(third)
         assert await ask(chat, domain=bytes(32)) == (answer, len(chat))
+
+
+@in_trio
+async def test_a_node_asks_for_chains_and_takes_the_sessions_that_it_has_states_for(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = str(popular_gguf(tmp_path, "mamba2", "Q8_0"))
+    monkeypatch.setattr(loading, "plan", lambda *given: replace(plan(*given), sessions=2))
+    roles = (Role.CLIENT, Role.LEADER, Role.VERIFIER, Role.DRAFTER)
+    config = NodeConfig(roles, target=path, draft=path, plain_loopback=True, compute=Compute(threads=1))
+    async with open_node(config) as node, trio.open_nursery() as nursery:
+
+        async def ask(first: int) -> None:
+            async with open_session(node, make_contract(vocabulary(path), [first] * 20, max_tokens=12)) as session:
+                await session.finish()
+            assert len(session.tokens) == 12
+
+        assert Feature.TREES not in node.hello.features
+        assert [node.host.machine.roles[role].config.max_sessions for role in roles[2:]] == [2, 2]
+        for first in range(5):
+            nursery.start_soon(ask, first)
 
 
 @pytest.mark.slow

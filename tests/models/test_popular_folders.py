@@ -16,7 +16,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from dsdplab.bench.random_models import VOCABULARY, write_random_model
-from dsdpmodels import memory
+from dsdpmodels import memory, room
 from dsdpmodels.base import ExpandRequest, TreeRequest, UnsupportedModel, state_form
 from dsdpmodels.choice import TORCH
 from dsdpmodels.compute import Compute
@@ -91,6 +91,14 @@ def test_logits_are_those_of_transformers(folders: Folders, name: str) -> None:
     held = {*loaded._decoder.parameters(), *loaded._head.parameters()}
     text_alone = {*whole.get_decoder().parameters(), *whole.get_output_embeddings().parameters()}
     assert weight_bytes(config) == sum(weight.nbytes for weight in held) == sum(weight.nbytes for weight in text_alone)
+
+
+def test_room_is_needed_for_the_unpacked_weights(folders: Folders, monkeypatch: pytest.MonkeyPatch) -> None:
+    folder = folders("gpt-oss-20b")
+    for reading in ("free_bytes", "reachable_bytes"):
+        monkeypatch.setattr(memory, reading, lambda: weight_bytes(config_of(folder)))
+    with pytest.raises(room.NoRoom):
+        room.check_room([room.wanted(locate(str(folder)), "m")])
 
 
 @pytest.mark.slow

@@ -18,6 +18,7 @@ from dsdpmodels.files.hub_cache import HubName, cached_names, pick_gguf
 from dsdpmodels.files.models_store import ModelError, locate
 from dsdpmodels.room import NoRoom, check_room, wanted
 from reference_nodes.cli.main import main
+from tests.families import FAMILIES, STRANGE, Family, write_family
 from tests.hub_server import Hub, allow_only, serving
 from tests.tiny_gguf import HEAD, write_gguf
 from tests.tiny_hf import write_folder
@@ -154,3 +155,18 @@ def test_the_recurrent_state_of_one_session_needs_room(hub: Hub, monkeypatch: py
     monkeypatch.setattr(llamacpp, "state_bytes", lambda keys: (64, 2_000_000))
     with pytest.raises(NoRoom, match="needs 2 MB of memory"):
         check_room([model])
+
+
+@pytest.mark.parametrize(
+    ("family", "template", "calls", "thoughts"),
+    [
+        (FAMILIES["Gemma 4"], None, "read, in the form Gemma 4", "read"),
+        (STRANGE, None, "not understood", "none"),
+        (STRANGE, "{% for m in messages %}{{ m.content }}{% endfor %}", "only where a request demands one", "none"),
+    ],
+)
+def test_it_says_whether_calls_are_understood(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], family: Family, template: str | None, calls: str, thoughts: str
+) -> None:
+    assert main(["models", write_family(tmp_path / "m", family, template)]) == 0
+    assert re.search(f"tool calls +{calls}.*\n +thoughts +{thoughts}", capsys.readouterr().out)
