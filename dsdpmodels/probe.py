@@ -21,7 +21,7 @@ ComputesChains = Callable[[Sequence[Sequence[int]]], np.ndarray]
 rows of one chain after those of the other."""
 
 EVERY = 32  # up to so many rows, `probe_chains` tries every size
-DEPTH = 4  # tokens of its longest chains
+DEPTH = 4  # tokens of its short chains
 SEEN = 12  # rows that are compared at least in each size: another kernel gives some rows the same bits
 REPEATED = 3  # every so many rows are one and the same: mixtures of experts then compute groups of unequal sizes
 
@@ -59,7 +59,7 @@ def probe_chains(compute: ComputesChains, vocab_size: int, most: int, seed: int 
 
     Gates have a few numbers for each row, and those behind the last whole vector get other bits. Which sizes leave some
     over depends on the model, and what a gate does to a recurrent state shows only in later rows. For `most` = 32 this
-    computes 61 forwards of 632 rows together.
+    computes 62 forwards of 664 rows together.
     """
     rng = np.random.default_rng(seed)
     tokens = _tokens(rng, vocab_size, most)
@@ -71,12 +71,18 @@ def probe_chains(compute: ComputesChains, vocab_size: int, most: int, seed: int 
 
     known = dict(bits(chains))
 
+    def same(size: int, lengths: Sequence[int]) -> bool:
+        """Chains of these lengths, then short ones. Those may come twice, so that a mixture's groups differ."""
+        asked = [tokens[:length] for length in lengths]
+        while left := size - sum(map(len, asked)):
+            asked.append(chains[rng.integers(len(chains))][: min(left, int(rng.integers(2, DEPTH + 1)))])
+        return all(row == known.setdefault(path, row) for path, row in bits(asked))
+
     def agrees(size: int) -> bool:
-        asked = []
-        while size:  # some chains come twice, so that the groups of a mixture's experts differ
-            asked.append(chains[rng.integers(len(chains))][: min(size, int(rng.integers(2, DEPTH + 1)))])
-            size -= len(asked[-1])
-        return all(row == known[path] for path, row in bits(asked))
+        """The rows of a chain may share a call of attention, so its length may choose a kernel too."""
+        if size < most:
+            return same(size, [int(rng.integers(1, size + 1))])
+        return same(size, [size]) and same(size, [n for n in range(1, size) if n * (n + 1) <= 2 * size])
 
     return _floor(agrees, sorted({*sizes(most), *range(1, min(most, EVERY) + 1)}, reverse=True))
 

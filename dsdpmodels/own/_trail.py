@@ -87,7 +87,9 @@ class Route:
         for slot, parent, row, taken in self.steps:
             if row is not None:
                 taken[layer] = inputs(row)
-            state, output = step(states.pop(parent) if last_child[parent] == slot else states[parent], taken[layer])
+            # A state is missing only where a head builds on slots that it has overwritten. No row is right then.
+            before = states.pop(parent, empty) if last_child[parent] == slot else states.get(parent, empty)
+            state, output = step(before, taken[layer])
             if slot in last_child:
                 states[slot] = state
             if slot in self.marks:

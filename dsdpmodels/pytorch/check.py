@@ -13,7 +13,7 @@ import torch
 
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.own._trail import Advice
-from dsdpmodels.probe import DEPTH, Compute, ComputesChains, Probed, answers, probe, probe_chains, sizes
+from dsdpmodels.probe import Compute, ComputesChains, Probed, answers, probe, probe_chains, sizes
 
 from ._recurrent import without_kernels
 from .model import PathModel
@@ -89,7 +89,7 @@ def _has_window(place: Any) -> bool:
     return isinstance(window, int) and window > 0
 
 
-def chains(model: PathModel, depth: int = DEPTH) -> ComputesChains:
+def chains(model: PathModel, depth: int) -> ComputesChains:
     """For a probe: logits of chains of at most `depth` tokens that follow one context."""
     held = np.arange(HELD, dtype=np.int32)
     context = np.resize(held, max(1, min(CONTEXT, model.max_context - depth)))
@@ -126,7 +126,7 @@ def settle(compute: Compute, vocab_size: int, most: int, cpu: bool) -> tuple[Pro
 def settle_chains(model: PathModel, most: int, cpu: bool) -> tuple[Probed, int]:
     """The same by chains in forwards of every size. Only one of them goes through all layers of a deep model."""
     with model.shallow(PROBED):
-        compute = chains(model)
+        compute = chains(model, most)
         floor, most = _cheap(lambda rows: probe_chains(compute, model.vocab_size, rows), most, cpu)
     # The profile names the floor. Those of earlier versions, which tried fewer sizes, name the same function.
     floor = floor and min(size for size in sizes(most) if size >= floor)

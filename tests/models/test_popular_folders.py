@@ -215,7 +215,7 @@ def test_the_probe_of_a_deep_model_computes_a_quarter_of_it(tmp_path: Path) -> N
     for layer in loaded._decoder.layers:
         layer.ffn_norm.register_forward_pre_hook(lambda _, given: rows.append(given[0].shape[1]))
     assert settle_chains(loaded, 32, cpu=True)[0].floor is not None
-    assert len(rows) <= 12 * 18 and sum(rows) <= 12 * 210
+    assert len(rows) <= 12 * 18 and sum(rows) <= 12 * 248
 
 
 def test_others_who_use_transformers_notice_nothing(folders: Folders) -> None:
