@@ -16,10 +16,9 @@ from dsdpmodels.files.hf_files import bf16_bits, read_config, read_weights
 from dsdpmodels.files.models_store import ModelError, ModelFiles, locate
 from dsdpmodels.loading import load_target
 from dsdpmodels.own.jit import Emitter, Library, f32p
-from dsdpmodels.own.kernels import Shape, compile_forward, compile_product, pack, padded
+from dsdpmodels.own.kernels import Shape, compile_forward, pack, padded
 from dsdpmodels.own.llama import Head
-from dsdpmodels.own.matrix16 import gemm16, scratch_bytes
-from dsdpmodels.own.products import has
+from dsdpmodels.own.matrix16 import scratch_bytes
 from dsdpmodels.own.scoring import LazyRows
 from dsdproto.registry import Method
 from dsdproto.roles.work import ScoreItem, VerifyWork, Walked
@@ -124,23 +123,6 @@ def test_a_product_of_numbers_that_integers_can_hold_is_exact(rows: int) -> None
     bits = bf16_bits(weight / np.float32(64))
     found = product((x / 1024).astype(np.float32), bits)
     assert np.array_equal(found * 65536, (x @ weight.T).astype(np.float32))
-
-
-@pytest.mark.parametrize("one_stream", [False, True])
-@pytest.mark.parametrize("feature", ["avx2", "avx512bw"])
-def test_every_processor_s_tiles_have_the_same_bits(feature: str, one_stream: bool) -> None:
-    """Each height of a tile, and more rows than a chunk; held against the code for a processor without vectors."""
-    if not has(feature, None):
-        pytest.skip(f"this processor has no {feature}")
-    module = ir.Module("tiles")
-    gemm16(module, avx2=True, avx512=feature == "avx512bw", one_stream=one_stream)
-    tiles, plain = Library(module), compile_product(16, "", "")
-    rng = np.random.default_rng(0)
-    x = rng.standard_normal((35, 2 * 192 + 8), np.float32)
-    bits = bf16_bits(rng.standard_normal((70, x.shape[1]), np.float32))
-    expected = product(x, bits, plain)
-    for rows in [*range(1, 18), len(x)]:
-        assert np.array_equal(product(x[:rows], bits, tiles), expected[:rows]), f"{rows} rows"
 
 
 def test_the_heaviest_columns_and_rows_do_not_overflow() -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import ctypes
 import math
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
@@ -134,10 +135,25 @@ class Emitter:
         rounded = b.add(b.add(bits, ir.Constant(i32x8, [0x7FFF] * LANES)), odd)
         self.store8(b.trunc(b.lshr(rounded, sixteen), i16x8), pointer)
 
-    def splat(self, scalar: ir.Value) -> ir.Value:
-        vector = ir.VectorType(scalar.type, LANES)
-        one = self.b.insert_element(ir.Constant(vector, ir.Undefined), scalar, i32(0))
-        return self.b.shuffle_vector(one, ir.Constant(vector, ir.Undefined), ir.Constant(i32x8, [0] * LANES))
+    def splat(self, scalar: ir.Value, lanes: int = LANES) -> ir.Value:
+        one = self.b.insert_element(ir.Constant(ir.VectorType(scalar.type, LANES), ir.Undefined), scalar, i32(0))
+        return self.lanes([0] * lanes, one)
+
+    def lanes(self, which: Sequence[int], x: ir.Value, y: ir.Value | None = None) -> ir.Value:
+        """A vector of these lanes; those of `y` count on behind those of `x`."""
+        mask = ir.Constant(ir.VectorType(i32, len(which)), list(which))
+        return self.b.shuffle_vector(x, ir.Constant(x.type, ir.Undefined) if y is None else y, mask)
+
+    def join(self, vectors: Sequence[ir.Value]) -> ir.Value:
+        """One, two or four vectors, one behind the other."""
+        if len(vectors) == 1:
+            return vectors[0]
+        x, y = self.join(vectors[: len(vectors) // 2]), self.join(vectors[len(vectors) // 2 :])
+        return self.lanes(range(2 * x.type.count), x, y)
+
+    def floats(self, whole: ir.Value) -> ir.Value:
+        """A vector of signed integers, as float32."""
+        return self.b.sitofp(whole, ir.VectorType(f32, whole.type.count))
 
     def const8(self, value: float) -> ir.Value:
         return ir.Constant(f32x8, [value] * LANES)
@@ -150,10 +166,13 @@ class Emitter:
         return self._intrinsic(intrinsic, x)
 
     def _intrinsic(self, name: str, *args: ir.Value) -> ir.Value:
-        name = f"{name}.{'f32' if args[0].type == f32 else 'v8f32'}"
-        known = self.module.globals.get(name)
-        kind = ir.FunctionType(args[0].type, [arg.type for arg in args])
-        return self.b.call(known or ir.Function(self.module, kind, name), args)
+        kind = args[0].type
+        return self.call(f"{name}.{'f32' if kind == f32 else f'v{kind.count}f32'}", kind, *args)
+
+    def call(self, name: str, result: ir.Type, *args: ir.Value) -> ir.Value:
+        """An intrinsic function, by its whole name."""
+        kind = ir.FunctionType(result, [arg.type for arg in args])
+        return self.b.call(self.module.globals.get(name) or ir.Function(self.module, kind, name), args)
 
     def prefetch(self, pointer: ir.Value) -> None:
         """Hint that this cache line will be read soon; any address is allowed."""
@@ -227,14 +246,32 @@ class Emitter:
 def host_features() -> str:
     """The CPU's features as LLVM lists them; empty where it can't tell."""
     try:
-        return llvm.get_host_cpu_features().flatten()
+        listed = [llvm.get_host_cpu_features().flatten()]
     except RuntimeError:  # LLVM can't tell on every platform; the CPU's name implies most of them
-        return ""
+        listed = []
+    if llvm.get_process_triple().startswith("aarch64") and sys.platform == "linux":
+        # LLVM leaves these to the name, and does not know every processor's. They are bits of AT_HWCAP and AT_HWCAP2.
+        told = ctypes.CDLL(None).getauxval
+        listed += [name for name, word, bit in (("+dotprod", 16, 20), ("+i8mm", 26, 13)) if told(word) >> bit & 1]
+    return ",".join(filter(None, listed))
 
 
 def host_cpu() -> str:
     """The CPU's name as LLVM has it."""
     return llvm.get_host_cpu_name()
+
+
+def optimised(module: ir.Module, machine: llvm.TargetMachine) -> llvm.ModuleRef:
+    """A module as it goes to the code generator."""
+    parsed = llvm.parse_assembly(str(module))
+    parsed.verify()
+    options = llvm.create_pipeline_tuning_options(speed_level=2)
+    # The kernels are blocked by hand: a second, automatic vectorisation only bloats them.
+    options.loop_vectorization = options.slp_vectorization = False
+    llvm.create_pass_builder(machine, options).getModulePassManager().run(
+        parsed, llvm.create_pass_builder(machine, options)
+    )
+    return parsed
 
 
 class Library:
@@ -243,7 +280,7 @@ class Library:
     def __init__(self, module: ir.Module, cpu: str | None = None, features: str | None = None) -> None:
         llvm.initialize_native_target()
         llvm.initialize_native_asmprinter()
-        llvm.initialize_native_asmparser()  # for the text in `quantised`
+        llvm.initialize_native_asmparser()  # for the text in `_isa`
         module.triple = llvm.get_process_triple()
         self._types = {f.name: f.function_type for f in module.functions}
         machine = llvm.Target.from_triple(module.triple).create_target_machine(
@@ -251,16 +288,8 @@ class Library:
             features=host_features() if features is None else features,
             opt=3,
         )
-        parsed = llvm.parse_assembly(str(module))
-        parsed.verify()
-        options = llvm.create_pipeline_tuning_options(speed_level=2)
-        # The kernels are blocked by hand: a second, automatic vectorisation only bloats them.
-        options.loop_vectorization = options.slp_vectorization = False
-        llvm.create_pass_builder(machine, options).getModulePassManager().run(
-            parsed, llvm.create_pass_builder(machine, options)
-        )
-        self._parsed = parsed
-        self._engine = llvm.create_mcjit_compiler(parsed, machine)
+        self._parsed = optimised(module, machine)
+        self._engine = llvm.create_mcjit_compiler(self._parsed, machine)
         self._engine.finalize_object()
 
     def function(self, name: str) -> Callable[..., None]:

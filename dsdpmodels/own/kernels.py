@@ -17,13 +17,13 @@ from functools import lru_cache
 
 from llvmlite import ir
 
+from ._isa import instruction_set
 from .jit import LANES, Emitter, Library, f32, f32p, f32x8, host_cpu, i16p, i32p, i64, i64p
-from .matrix8 import gemm_q8
-from .matrix16 import gemm16, pack
+from .matrix8 import Bytes
+from .matrix16 import Words, pack
 from .norms import before_rope, rmsnorm
-from .panels import GROUP, MANY, padded
-from .products import has, has_avx2
-from .quantised import gemm_q4
+from .panels import GROUP, MANY, padded, product
+from .quantised import Nibbles
 from .shape import Shape
 from .team import Part, share
 
@@ -294,11 +294,10 @@ ONE_STREAM = ("znver4",)
 
 
 def _product(module: ir.Module, bits: int, cpu: str | None, features: str | None) -> ir.Function:
-    avx2, f16c, fma = has_avx2(features), has("f16c", features), has("fma", features)
-    avx512 = has("avx512bw", features)
+    isa, one_stream = instruction_set(cpu, features), (host_cpu() if cpu is None else cpu) in ONE_STREAM
     if bits == 16:
-        return gemm16(module, avx2, avx512, one_stream=(host_cpu() if cpu is None else cpu) in ONE_STREAM)
-    return gemm_q4(module, avx2=avx2, f16c=f16c, fma=fma) if bits == 4 else gemm_q8(module, avx2, f16c, avx512)
+        return product(module, Words(one_stream=one_stream, isa=isa))
+    return product(module, Nibbles(isa=isa) if bits == 4 else Bytes(isa=isa))
 
 
 @lru_cache(maxsize=8)

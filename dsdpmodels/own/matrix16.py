@@ -18,21 +18,9 @@ from llvmlite import ir
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files.gguf_blocks import Matrix
 
+from ._isa import X86, InstructionSet
 from .jit import LANES, Allocate, Emitter, aligned, f32, f32p, i16, i32p, i32x8, i64
-from .panels import (
-    AVX512_TILE_ROWS,
-    CHUNK_ROWS,
-    TILE,
-    TILE_ROWS,
-    TOGETHER,
-    Kind,
-    keep_sums,
-    least,
-    padded,
-    product,
-    sums_before,
-)
-from .products import Products, WordSums
+from .panels import CHUNK_ROWS, TILE, TOGETHER, Kind, keep_sums, least, padded, product, sums_before
 from .rounding import heaviest, in_panels, part_by_part, side_by_side, sixteen_bits, sizes
 
 BLOCK = 192  # k that are summed as integers
@@ -99,12 +87,14 @@ class Words(Kind):
 
     name = "i16"
     block, record = BLOCK, RECORD
-    streams, tallest, strip = 4, TILE_ROWS, BLOCK
+    streams, strip = 4, BLOCK
 
-    def __init__(self, avx2: bool, avx512: bool = False, one_stream: bool = False) -> None:
-        self._avx2, self._avx512 = avx2, avx512
-        if avx512:
-            self.tallest = AVX512_TILE_ROWS
+    def __init__(
+        self, avx2: bool = False, avx512: bool = False, one_stream: bool = False, isa: InstructionSet | None = None
+    ) -> None:
+        """`isa`: None is x86 with the extensions that are named."""
+        self._isa = isa or X86(avx2, avx512=avx512)
+        self.tallest = self._isa.tallest(16)
         if one_stream:
             self.streams = 1
 
@@ -139,21 +129,22 @@ class Words(Kind):
         panels = range(together)
         e = Emitter(module, f"tile_{self.name}_{rows}x{together}", TILE)
         x, stride, depth, w, first, last, ahead, pace, sums = e.fn.args
-        b, products, panel = e.b, Products(e, self._avx2), self.panel(e.b, depth)
+        b, panel = e.b, self.panel(e.b, depth)
         cells = [(r, p) for r in range(rows) for p in panels]
         total = dict(zip(cells, sums_before(e, sums, first, len(cells))))
         values, fetched = e.var(e.at(x, b.mul(b.sdiv(first, i64(BLOCK)), stride))), e.var(ahead)
         with e.loop(first, last, BLOCK) as start:
             record, words = e.get(values), b.sdiv(least(b, i64(BLOCK), b.sub(last, start)), i64(2))
             base = [e.at(w, b.mul(panel, i64(p)), self.place(b, start)) for p in panels]
-            whole = WordSums(e, products, rows, together, self._avx512)
-            with e.loop(i64(0), words, 2) as j:
+            whole = self._isa.word_sums(e, rows, together)
+            with e.loop(i64(0), words, self._isa.turn) as j:
                 offset = b.mul(j, i64(LANES))
-                if together == TOGETHER:  # few rows are faster if the processor fetches what it expects by itself
-                    for p in panels:
-                        e.prefetch(e.at(e.get(fetched), b.mul(panel, i64(p))))
-                    e.set(fetched, e.at(e.get(fetched), pace))
-                for step in (0, 1):
+                for step in range(self._isa.turn):
+                    # Few rows are faster if the processor fetches what it expects by itself.
+                    if together == TOGETHER and step % 2 == 0:
+                        for p in panels:
+                            e.prefetch(e.at(e.get(fetched), b.mul(panel, i64(p))))
+                        e.set(fetched, e.at(e.get(fetched), pace))
                     q = [e.load8(e.at(base[p], offset, step * LANES), i32x8) for p in panels]
                     whole.add(q, [e.at(record, j, r * RECORD + step) for r in range(rows)])
             for r in range(rows):

@@ -16,17 +16,15 @@ from llvmlite import ir
 
 from dsdpmodels.files.gguf_blocks import Blocks, Matrix
 
+from ._isa import X86, InstructionSet
 from .jit import LANES, Allocate, Emitter, aligned, f32, f32p, i16x8, i32p, i32x8, i64
-from .panels import AVX512_TILE_ROWS, TILE, TILE_ROWS, Kind, keep_sums, padded, product, sums_before
-from .products import Products, WordSums, i8, i16x16
+from .panels import TILE, Kind, keep_sums, padded, product, sums_before
 from .rounding import part_by_part
 
 BLOCK = 32  # k per scale
 LARGEST = 32767  # of a row's values: 32 products with 128 stay far below 2^31
 RECORD = BLOCK // 2 + 1  # words of a row's block: 32 values of two bytes, and their scale
 WORDS = BLOCK * LANES // 4  # of eight columns' block, without scales
-
-i8x16 = ir.VectorType(i8, 16)
 
 
 def q8_bytes(n: int, k: int) -> int:
@@ -76,12 +74,14 @@ class Bytes(Kind):
 
     name = "i8"
     block, record = BLOCK, RECORD
-    streams, tallest, strip = 4, TILE_ROWS, 2048
+    streams, strip = 4, 2048
 
-    def __init__(self, avx2: bool, f16c: bool, avx512: bool = False) -> None:
-        self._avx2, self._f16c, self._avx512 = avx2, f16c, avx512
-        if avx512:
-            self.tallest = AVX512_TILE_ROWS
+    def __init__(
+        self, avx2: bool = False, f16c: bool = False, avx512: bool = False, isa: InstructionSet | None = None
+    ) -> None:
+        """`isa`: None is x86 with the extensions that are named."""
+        self._isa = isa or X86(avx2, f16c, avx512=avx512)
+        self.tallest = self._isa.tallest(8)
 
     def place(self, b: ir.IRBuilder, k: ir.Value) -> ir.Value:
         return b.mul(b.sdiv(k, i64(BLOCK)), i64(WORDS))
@@ -106,7 +106,7 @@ class Bytes(Kind):
             record = e.get(target)
             for j, value in enumerate(values):
                 whole = b.fptosi(e.unary("llvm.rint", b.fmul(value, factor)), i32x8)
-                e.store8(b.trunc(whole, i16x8), e.at(record, j * LANES // 2))
+                self._isa.keep_values(e, b.trunc(whole, i16x8), record, j)
             b.store(b.fdiv(top, f32(float(LARGEST))), e.at(b.bitcast(record, f32p), BLOCK // 2))
             e.set(target, e.at(record, stride))
         return e.finish()
@@ -115,30 +115,29 @@ class Bytes(Kind):
         panels = range(together)
         e = Emitter(module, f"tile_{self.name}_{rows}x{together}", TILE)
         x, stride, depth, w, first, last, ahead, pace, sums = e.fn.args
-        b, products, panel = e.b, Products(e, self._avx2, self._f16c), self.panel(e.b, depth)
+        b, panel = e.b, self.panel(e.b, depth)
         before = b.sdiv(first, i64(BLOCK))
         cells = [(r, p) for r in range(rows) for p in panels]
         total = dict(zip(cells, sums_before(e, sums, first, len(cells))))
         values, fetched = e.var(e.at(x, b.mul(before, stride))), e.var(ahead)
         weights = e.var(e.at(w, self.place(b, first)))
         scales = e.var(e.at(w, self.place(b, depth), b.mul(before, i64(LANES // 2))))
+
+        def fetch() -> None:
+            for p in panels:
+                e.prefetch(e.at(e.get(fetched), b.mul(panel, i64(p))))
+            e.set(fetched, e.at(e.get(fetched), pace))
+
         with e.loop(first, last, BLOCK):
             record, block, steps = e.get(values), e.get(weights), e.get(scales)
-            whole = WordSums(e, products, rows, together, self._avx512)
-            with e.loop(i64(0), i64(BLOCK // 2), 4) as j:  # 64 bytes of each panel
-                line = [e.at(block, b.mul(panel, i64(p)), b.mul(j, i64(LANES // 2))) for p in panels]
-                for p in panels:
-                    e.prefetch(e.at(e.get(fetched), b.mul(panel, i64(p))))
-                e.set(fetched, e.at(e.get(fetched), pace))
-                for step in range(4):
-                    q = [b.sext(e.load8(e.at(at, step * LANES // 2), i8x16), i16x16) for at in line]
-                    whole.add(q, [e.at(record, j, r * RECORD + step) for r in range(rows)])
+            base = [e.at(block, b.mul(panel, i64(p))) for p in panels]
+            whole = self._isa.byte_sums(e, base, [e.at(record, r * RECORD) for r in range(rows)], fetch)
             floats = b.bitcast(record, f32p)
             for p in panels:
-                scale = products.halves(e.at(steps, b.mul(panel, i64(p))))
+                scale = self._isa.halves(e, e.at(steps, b.mul(panel, i64(p))))
                 for r in range(rows):
                     factor = b.fmul(scale, e.splat(b.load(e.at(floats, r * RECORD + BLOCK // 2))))
-                    e.set(total[r, p], e.fma(whole.floats(r, p), factor, e.get(total[r, p])))
+                    e.set(total[r, p], e.fma(whole(r, p), factor, e.get(total[r, p])))
             e.set(values, e.at(record, stride))
             e.set(weights, e.at(block, WORDS))
             e.set(scales, e.at(steps, LANES // 2))

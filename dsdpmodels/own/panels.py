@@ -12,7 +12,7 @@ from typing import Protocol
 
 from llvmlite import ir
 
-from .jit import LANES, Emitter, f32p, f32x8, i32p, i64, i64p
+from .jit import LANES, Emitter, f32, f32p, f32x8, i32p, i64, i64p
 from .team import Part, share
 
 FEW = 2  # rows that wait for memory when there are no others
@@ -90,16 +90,17 @@ def parts(b: ir.IRBuilder, whole: ir.Value, most: int) -> ir.Value:
     return b.sdiv(b.add(whole, i64(most - 1)), i64(most))
 
 
-def sums_before(e: Emitter, sums: ir.Value, first: ir.Value, count: int) -> list[ir.Value]:
+def sums_before(e: Emitter, sums: ir.Value, first: ir.Value, count: int, lanes: int = LANES) -> list[ir.Value]:
     """Variables with what a tile is given: `count` vectors, 0 where `first` is the first k of all."""
-    fresh = e.b.icmp_signed("==", first, i64(0))
-    return [e.var(e.b.select(fresh, e.const8(0.0), e.load8(e.at(sums, cell * LANES)))) for cell in range(count)]
+    fresh, kind = e.b.icmp_signed("==", first, i64(0)), ir.VectorType(f32, lanes)
+    given = (e.load8(e.at(sums, cell * lanes), kind) for cell in range(count))
+    return [e.var(e.b.select(fresh, ir.Constant(kind, None), vector)) for vector in given]
 
 
 def keep_sums(e: Emitter, found: Iterable[ir.Value], sums: ir.Value) -> None:
     """Store what those variables hold now."""
-    for cell, value in enumerate(found):
-        e.store8(e.get(value), e.at(sums, cell * LANES))
+    for cell, vector in enumerate(map(e.get, found)):
+        e.store8(vector, e.at(sums, cell * vector.type.count))
 
 
 def _round_rows(module: ir.Module, kind: Kind) -> ir.Function:

@@ -24,7 +24,7 @@ class Products:
         b = self._e.b
         x, y = b.bitcast(x, i8x32), b.bitcast(y, i8x32)
         if self._avx2:
-            return self._call("llvm.x86.avx2.pmadd.ub.sw", i16x16, x, y)
+            return self._e.call("llvm.x86.avx2.pmadd.ub.sw", i16x16, x, y)
         wide = ir.VectorType(i16, 32)
         return self._neighbours(b.mul(b.zext(x, wide), b.sext(y, wide)))
 
@@ -33,14 +33,14 @@ class Products:
         b = self._e.b
         x, y = b.bitcast(x, i16x16), b.bitcast(y, i16x16)
         if self._avx2:
-            return self._call("llvm.x86.avx2.pmadd.wd", i32x8, x, y)
+            return self._e.call("llvm.x86.avx2.pmadd.wd", i32x8, x, y)
         wide = ir.VectorType(i32, 16)
         return self._neighbours(b.mul(b.sext(x, wide), b.sext(y, wide)))
 
     def of_wide_words(self, x: ir.Value, y: ir.Value) -> ir.Value:
         """`of_words` for i32x16; it takes AVX-512."""
         b = self._e.b
-        return self._call("llvm.x86.avx512.pmaddw.d.512", i32x16, b.bitcast(x, i16x32), b.bitcast(y, i16x32))
+        return self._e.call("llvm.x86.avx512.pmaddw.d.512", i32x16, b.bitcast(x, i16x32), b.bitcast(y, i16x32))
 
     def added(self, x: ir.Value) -> ir.Value:
         """i32x8: the sums of two neighbours of i16x16."""
@@ -59,15 +59,7 @@ class Products:
         return b.bitcast(b.or_(b.bitcast(value, i32x8), sign), f32x8)
 
     def _neighbours(self, x: ir.Value) -> ir.Value:
-        b, undefined = self._e.b, ir.Constant(x.type, ir.Undefined)
-        halves = [ir.Constant(ir.VectorType(i32, x.type.count // 2), list(range(i, x.type.count, 2))) for i in (0, 1)]
-        even, odd = (b.shuffle_vector(x, undefined, half) for half in halves)
-        return b.add(even, odd)
-
-    def _call(self, name: str, result: ir.Type, x: ir.Value, y: ir.Value) -> ir.Value:
-        module = self._e.module
-        known = module.globals.get(name)
-        return self._e.b.call(known or ir.Function(module, ir.FunctionType(result, [x.type, y.type]), name), [x, y])
+        return self._e.b.add(*(self._e.lanes(range(first, x.type.count, 2), x) for first in (0, 1)))
 
 
 class WordSums:
@@ -87,10 +79,9 @@ class WordSums:
         e, b = self._e, self._e.b
         if self._paired:
             weights = [b.bitcast(vector, i32x8) for vector in weights]
-            weights = [self._lanes(x, y, range(2 * LANES)) for x, y in zip(weights[::2], weights[1::2], strict=True)]
+            weights = [e.join(pair) for pair in zip(weights[::2], weights[1::2], strict=True)]
         for sums, place in zip(self._sums, values, strict=True):
-            value = e.splat(b.load(place))
-            value = self._lanes(value, value, [0] * 2 * LANES) if self._paired else value
+            value = e.splat(b.load(place), 2 * LANES if self._paired else LANES)
             for cell, vector in zip(sums, weights, strict=True):
                 e.set(cell, b.add(e.get(cell), self._times(vector, value)))
 
@@ -98,11 +89,8 @@ class WordSums:
         """f32x8: what they have come to."""
         whole = self._e.get(self._sums[row][panel // 2 if self._paired else panel])
         if self._paired:
-            whole = self._lanes(whole, whole, range(panel % 2 * LANES, (panel % 2 + 1) * LANES))
+            whole = self._e.lanes(range(panel % 2 * LANES, (panel % 2 + 1) * LANES), whole)
         return self._e.b.sitofp(whole, f32x8)
-
-    def _lanes(self, x: ir.Value, y: ir.Value, lanes: Sequence[int]) -> ir.Value:
-        return self._e.b.shuffle_vector(x, y, ir.Constant(ir.VectorType(i32, len(lanes)), list(lanes)))
 
 
 def has(feature: str, features: str | None) -> bool:

@@ -12,7 +12,7 @@ gives the factors of four k.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 from llvmlite import ir
@@ -20,9 +20,9 @@ from llvmlite import ir
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files.gguf_blocks import FOUR_BITS, Blocks, Matrix
 
-from .jit import LANES, Allocate, Emitter, aligned, f32, f32p, f32x8, i32, i32p, i32x8, i64
-from .panels import FEW, TILE, TILE_ROWS, TOGETHER, Kind, keep_sums, padded, product, sums_before
-from .products import Products, i16x16
+from ._isa import X86, InstructionSet
+from .jit import LANES, Allocate, Emitter, aligned, f32, f32p, i32p, i32x8, i64
+from .panels import TILE, Kind, keep_sums, padded, product, sums_before
 from .rounding import GROUP, bounds, four_bits, in_panels, part_by_part, side_by_side, sizes
 
 BLOCK = GROUP  # k per scale
@@ -30,8 +30,6 @@ VECTORS = 5  # words per lane, column and block: also the bits per weight
 LARGEST = 127  # 8 sums of two products, 15 * 127 each, still fit 16 bits
 RECORD = 10  # words of a row's block: 32 bytes, their scale, their sum
 SMALLEST = 2.0**-14  # of a matrix's largest weight: below it half precision runs out of steps
-LOW_HALVES, ONES = 0x0F0F0F0F, 0x00010001  # in a lane: the low half of each byte; two numbers of sixteen bits
-TALL = 6  # rows of a tile whose registers are chosen here: 12 sums, two panels' factors, a row's, a product
 
 i8x8 = ir.VectorType(ir.IntType(8), LANES)
 
@@ -122,9 +120,12 @@ class Nibbles(Kind):
     block, record = BLOCK, RECORD
     streams, strip = 1, 2048
 
-    def __init__(self, avx2: bool, f16c: bool, fma: bool) -> None:
-        self._avx2, self._f16c, self._assembled = avx2, f16c, avx2 and f16c and fma
-        self.tallest = TALL if self._assembled else TILE_ROWS
+    def __init__(
+        self, avx2: bool = False, f16c: bool = False, fma: bool = False, isa: InstructionSet | None = None
+    ) -> None:
+        """`isa`: None is x86 with the extensions that are named."""
+        self._isa = isa or X86(avx2, f16c, fma)
+        self.tallest = self._isa.tallest(4)
 
     def place(self, b: ir.IRBuilder, k: ir.Value) -> ir.Value:
         return b.mul(b.sdiv(k, i64(BLOCK)), i64(VECTORS * LANES))
@@ -158,12 +159,13 @@ class Nibbles(Kind):
         return e.finish()
 
     def tile(self, module: ir.Module, rows: int, together: int) -> ir.Function:
-        panels, cells = range(together), [(r, p) for r in range(rows) for p in range(together)]
+        panels, joined = range(together), self._isa.joined(together)
+        cells = [(r, p) for r in range(rows) for p in panels[::joined]]
         e = Emitter(module, f"tile_{self.name}_{rows}x{together}", TILE)
         x, stride, depth, w, first, last, ahead, pace, sums = e.fn.args
         b, panel = e.b, self.panel(e.b, depth)
-        total = dict(zip(cells, sums_before(e, sums, first, len(cells))))
-        assembled = self._assembled and rows > FEW and together == TOGETHER
+        total = dict(zip(cells, sums_before(e, sums, first, len(cells), joined * LANES)))
+        assembled = self._isa.assembled(rows, together)
         if assembled:
             keep_sums(e, total.values(), sums)
         values = e.var(e.at(x, b.mul(b.sdiv(first, i64(BLOCK)), stride)))
@@ -171,10 +173,11 @@ class Nibbles(Kind):
         with e.loop(first, last, BLOCK):
             record, block, fetching = e.get(values), e.get(weights), e.get(fetched)
             base = [e.at(block, b.mul(panel, i64(p))) for p in panels]
+            records = [e.at(record, r * RECORD) for r in range(rows)]
             if assembled:
-                _assembled_block(e, rows, record, base, sums)
+                assembled(e, base, records, sums)
             else:
-                self._block(e, record, base, total)
+                self._block(e, base, records, total)
             for p in panels:
                 for line in range(0, VECTORS * LANES, 2 * LANES):
                     e.prefetch(e.at(fetching, b.mul(panel, i64(p)), line))
@@ -186,94 +189,22 @@ class Nibbles(Kind):
         return e.finish()
 
     def _block(
-        self, e: Emitter, record: ir.Value, base: Sequence[ir.Value], total: Mapping[tuple[int, int], ir.Value]
+        self, e: Emitter, base: Sequence[ir.Value], rows: Sequence[ir.Value], total: Mapping[tuple[int, int], ir.Value]
     ) -> None:
-        """Add a block's products to `total`, by row and panel."""
-        b, products, panels = e.b, Products(e, self._avx2, self._f16c), range(len(base))
-        low_halves, four = ir.Constant(i32x8, [LOW_HALVES] * LANES), ir.Constant(i32x8, [4] * LANES)
-        sums = {cell: e.var(ir.Constant(i16x16, [0] * 16)) for cell in total}
-        for j in _steps(e, unrolled=len(total) <= 2):
-            words = [e.load8(e.at(base[p], b.mul(j, i64(LANES)), LANES), i32x8) for p in panels]
-            for half in (0, 1):
-                q = [b.and_(b.lshr(word, four) if half else word, low_halves) for word in words]
-                values: dict[int, ir.Value] = {}
-                for (r, p), cell in sums.items():
-                    if r not in values:
-                        values[r] = e.splat(b.load(e.at(record, b.mul(j, i64(2)), r * RECORD + half)))
-                    e.set(cell, b.add(e.get(cell), products.of_bytes(q[p], values[r])))
-        floats = b.bitcast(record, f32p)
-        for p in panels:
-            step, low = products.halves(base[p]), products.halves(e.at(base[p], LANES // 2))
-            for r in range(len(total) // len(base)):
-                factor = b.fmul(step, e.splat(b.load(e.at(floats, r * RECORD + BLOCK // 4))))
-                whole = b.sitofp(products.added(e.get(sums[r, p])), f32x8)
-                partial = e.fma(whole, factor, e.get(total[r, p]))
-                sum_of_row = e.splat(b.load(e.at(floats, r * RECORD + BLOCK // 4 + 1)))
-                e.set(total[r, p], e.fma(low, sum_of_row, partial))
+        """Add a block's products to `total`, by row and by the first of the panels that share a vector."""
+        b, isa, joined = e.b, self._isa, self._isa.joined(len(base))
+        whole = isa.nibble_sums(e, [e.at(panel, LANES) for panel in base], rows)
+        for p in range(0, len(base), joined):
+            step, low = (
+                e.join([isa.halves(e, e.at(panel, at)) for panel in base[p : p + joined]]) for at in (0, LANES // 2)
+            )
+            for r, row in enumerate(rows):
+                sums, floats = whole(r, p), b.bitcast(e.at(row, BLOCK // 4), f32p)
+                scale, sum_of_row = (e.splat(b.load(e.at(floats, at)), joined * LANES) for at in (0, 1))
+                e.set(total[r, p], e.fma(low, sum_of_row, e.fma(sums, b.fmul(step, scale), e.get(total[r, p]))))
 
     def scales(self, e: Emitter, panels: Sequence[ir.Value], depth: ir.Value) -> list[ir.Value]:
         return []
-
-
-def _steps(e: Emitter, unrolled: bool) -> Iterator[ir.Value]:
-    """The vectors of a block. Unrolled they take less time, but many rows' steps mix and run out of registers."""
-    if unrolled:
-        yield from (i64(j) for j in range(VECTORS - 1))
-    else:
-        with e.loop(i64(0), i64(VECTORS - 1)) as j:
-            yield j
-
-
-def _assembled_block(e: Emitter, rows: int, record: ir.Value, base: Sequence[ir.Value], total: ir.Value) -> None:
-    """The same as `Nibbles._block`, bit for bit, for two panels and processors with AVX2, F16C and FMA.
-
-    LLVM finds no registers for more than a few rows, and waits for the stack. Here `total` is in memory, and nothing
-    else is.
-    """
-    constants = e.module.globals.get("nibbles")
-    if constants is None:
-        words = [LOW_HALVES] * LANES + [ONES] * LANES
-        constants = ir.GlobalVariable(e.module, ir.ArrayType(i32, len(words)), "nibbles")
-        constants.initializer = ir.Constant(constants.value_type, words)
-        constants.global_constant, constants.linkage, constants.align = True, "internal", 32
-    given = [record, *base, total, e.b.bitcast(constants, i32p)]
-    used = ",".join(f"~{{xmm{register}}}" for register in range(16))
-    kind = ir.FunctionType(ir.VoidType(), [value.type for value in given])
-    text = "\\0A".join(_assembled(rows))
-    e.b.call(ir.InlineAsm(kind, text, f"r,r,r,r,r,{used},~{{memory}}", side_effect=True), given)
-
-
-def _assembled(rows: int) -> Iterator[str]:
-    """$0: the rows' records; $1 and $2: the panels; $3: totals; $4: constants. Each cell, a row times a panel, has its
-    sum in the register of its number.
-    """
-    cells = 2 * rows
-    q, value, product = (cells, cells + 1), cells + 2, cells + 3
-    for step in range(2 * (VECTORS - 1)):  # four k each
-        for p in (0, 1):
-            yield f"vmovdqu {32 * (step // 2 + 1)}(${p + 1}), %ymm{q[p]}"
-            if step % 2:
-                yield f"vpsrld $$4, %ymm{q[p]}, %ymm{q[p]}"
-            yield f"vpand ($4), %ymm{q[p]}, %ymm{q[p]}"
-        for cell in range(cells):
-            if cell % 2 == 0:
-                yield f"vpbroadcastd {4 * (step + cell // 2 * RECORD)}($0), %ymm{value}"
-            yield f"vpmaddubsw %ymm{value}, %ymm{q[cell % 2]}, %ymm{product if step else cell}"
-            if step:
-                yield f"vpaddw %ymm{product}, %ymm{cell}, %ymm{cell}"
-    for part in (0, 1):  # d and the row's scale, then m and the row's sum
-        yield from (f"vcvtph2ps {16 * part}(${p + 1}), %ymm{q[p]}" for p in (0, 1))
-        for cell in range(cells):
-            if cell % 2 == 0:
-                yield f"vbroadcastss {BLOCK + 4 * (part + cell // 2 * RECORD)}($0), %ymm{value}"
-            if part:
-                yield f"vfmadd231ps %ymm{q[cell % 2]}, %ymm{value}, %ymm{cell}"
-                yield f"vmovups %ymm{cell}, {32 * cell}($3)"
-            else:
-                yield f"vpmaddwd 32($4), %ymm{cell}, %ymm{cell}"
-                yield f"vcvtdq2ps %ymm{cell}, %ymm{cell}"
-                yield f"vmulps %ymm{q[cell % 2]}, %ymm{value}, %ymm{product}"
-                yield f"vfmadd213ps {32 * cell}($3), %ymm{product}, %ymm{cell}"
 
 
 def gemm_q4(

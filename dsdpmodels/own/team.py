@@ -131,6 +131,8 @@ def _rest(module: ir.Module) -> ir.Function:
     b = e.b
     if llvm.get_process_triple().startswith(("x86_64", "i686")):
         b.call(ir.Function(module, ir.FunctionType(ir.VoidType(), []), "llvm.x86.sse2.pause"), [])
+    elif llvm.get_process_triple().startswith(("aarch64", "arm64")):
+        e.call("llvm.aarch64.hint", ir.VoidType(), i32(1))  # yield
     offer = ir.Function(module, ir.FunctionType(i32, []), "dsdp_offer")
     with b.if_then(b.icmp_signed(">", e.fn.args[0], i64(PATIENCE))):
         b.call(offer, [])

@@ -1,0 +1,185 @@
+"""ARM64: NEON, which all have, the dot products of a Raspberry Pi 5 and of Apple's M1, and i8mm.
+
+A register has four words, so a panel takes two: its *sides*.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import cache
+from itertools import cycle
+
+import llvmlite.binding as llvm
+from llvmlite import ir
+
+from dsdpmodels.own.jit import LANES, Emitter, i16x8, i32
+from dsdpmodels.own.products import Products, i8, i16x16
+
+from ._portable import LINES, VECTORS, Accumulator, InstructionSet, Places, Sums, i8x16
+
+i32x4, i8x8 = ir.VectorType(i32, 4), ir.VectorType(i8, 8)
+ZERO = ir.Constant(i32x4, None)
+SIDES = (0, 1)
+
+
+class Neon(InstructionSet):
+    """Widening multiply-adds by one element."""
+
+    turn = 4
+
+    def word_sums(self, e: Emitter, rows: int, panels: int) -> Accumulator:
+        return _WordSums(e, rows, panels)
+
+    def _products(self, e: Emitter) -> Products:
+        return Products(e, avx2=False, f16c=True)
+
+
+class _WordSums:
+    """`add` is called for four neighbouring words in a row, which one register holds."""
+
+    def __init__(self, e: Emitter, rows: int, panels: int) -> None:
+        self._e, self._sums = e, [[[e.var(ZERO) for _ in SIDES] for _ in range(panels)] for _ in range(rows)]
+        self._words = cycle(range(4))
+
+    def add(self, weights: Sequence[ir.Value], values: Sequence[ir.Value]) -> None:
+        e, b = self._e, self._e.b
+        word = next(self._words)
+        eights = [e.load8(e.at(place, -word), i16x8) for place in values]
+        for panel, vector in enumerate(weights):
+            for k in (0, 1):
+                columns = e.lanes(range(k, 2 * LANES, 2), b.bitcast(vector, i16x16))  # which becomes `ld2`
+                for sums, eight in zip(self._sums, eights):
+                    for side, cell in enumerate(sums[panel]):
+                        factors = e.lanes(range(4 * side, 4 * side + 4), columns), e.lanes([2 * word + k] * 4, eight)
+                        e.set(cell, b.add(e.get(cell), e.call("llvm.aarch64.neon.smull.v4i32", i32x4, *factors)))
+
+    def floats(self, row: int, panel: int) -> ir.Value:
+        return self._e.floats(self._e.join([self._e.get(cell) for cell in self._sums[row][panel]]))
+
+
+class DotProduct(Neon):
+    """`sdot` adds four products of signed bytes to each word."""
+
+    unsigned = False
+    """whether it has `usdot` too"""
+
+    def keep_values(self, e: Emitter, values: ir.Value, row: ir.Value, number: int) -> None:
+        """High bytes first, then the low ones. Where those have to be signed, they are 128 too small."""
+        b = e.b
+        e.store8(b.trunc(b.ashr(values, i16x8([8] * LANES)), i8x8), e.at(row, 2 * number))
+        e.store8(b.xor(b.trunc(values, i8x8), i8x8([0 if self.unsigned else -128] * LANES)), e.at(row, 2 * number + 8))
+
+    def byte_sums(self, e: Emitter, panels: Places, rows: Places, fetch: Callable[[], None]) -> Sums:
+        b = e.b
+        for _ in range(LINES):
+            fetch()
+
+        @cache
+        def side_of(panel: int, side: int) -> list[ir.Value]:
+            zipped = [lane + LANES * second for lane in range(4 * side, 4 * side + 4) for second in (0, 1)]
+            pairs = [e.load8(e.at(panels[panel], 4 * step), i16x8) for step in range(4 * LINES)]
+            fours = [e.lanes(zipped, *pairs[at : at + 2]) for at in range(0, len(pairs), 2)]
+            weights, sums = ZERO, [ZERO] * len(rows)
+            for step, four in enumerate(fours):
+                weights = weights if self.unsigned else _dot(e, "sdot", weights, four, i8x16([1] * 16))
+                sums = [_dot(e, "sdot", high, four, _word(e, row, step)) for high, row in zip(sums, rows)]
+            sums = [b.add(b.shl(high, i32x4([8] * 4)), b.shl(weights, i32x4([7] * 4))) for high in sums]
+            for step, four in enumerate(fours, len(fours)):
+                sums = [self._low(e, before, four, _word(e, row, step)) for before, row in zip(sums, rows)]
+            return sums
+
+        return lambda row, panel: e.floats(e.join([side_of(panel, side)[row] for side in SIDES]))
+
+    def _low(self, e: Emitter, sums: ir.Value, weights: ir.Value, values: ir.Value) -> ir.Value:
+        return _dot(e, "usdot", sums, values, weights) if self.unsigned else _dot(e, "sdot", sums, weights, values)
+
+    def nibble_sums(self, e: Emitter, panels: Places, rows: Places) -> Sums:
+        @cache
+        def weights(panel: int, side: int) -> list[ir.Value]:
+            return [half for word in _vectors(e, panels[panel], side) for half in _unpacked(e, word)]
+
+        def sums(row: int, panel: int) -> ir.Value:
+            found = [ZERO, ZERO]
+            for side in SIDES:
+                for step, four in enumerate(weights(panel, side)):
+                    found[side] = _dot(e, "sdot", found[side], four, _word(e, rows[row], step))
+            return e.floats(e.join(found))
+
+        return sums
+
+
+class MatrixMultiply(DotProduct):
+    """i8mm: `smmla` multiplies two rows by two columns, eight k deep."""
+
+    unsigned = True
+
+    def nibble_sums(self, e: Emitter, panels: Places, rows: Places) -> Sums:
+        single = super().nibble_sums(e, panels, rows)
+
+        @cache
+        def columns(panel: int, first: int) -> list[ir.Value]:
+            """Two of them. Of sixteen k, the low halves of their bytes have a row's even words, the high the odd."""
+            words, one, other = _vectors(e, panels[panel], first // 4), first % 4, first % 4 + 1
+            zipped = [e.lanes([one, one + 4, other, other + 4], *words[at : at + 2]) for at in (0, 2)]
+            return [half for word in zipped for half in _unpacked(e, word)]
+
+        @cache
+        def pair(first: int, panel: int) -> ir.Value:
+            """Of two rows: for each two columns, those of the one and those of the other."""
+            sixteens = [[e.load8(e.at(row, at), i32x4) for row in rows[first : first + 2]] for at in (0, 4)]
+            values, found = [e.lanes(range(odd, 8, 2), *both) for both in sixteens for odd in (0, 1)], [ZERO] * 4
+            for at in range(4):
+                for value, weights in zip(values, columns(panel, 2 * at)):
+                    found[at] = _dot(e, "smmla", found[at], value, weights)
+            return e.join(found)
+
+        def sums(row: int, panel: int) -> ir.Value:
+            if row % 2 == 0 and row == len(rows) - 1:
+                return single(row, panel)
+            lanes = [4 * (column // 2) + 2 * (row % 2) + column % 2 for column in range(LANES)]
+            return e.floats(e.lanes(lanes, pair(row - row % 2, panel)))
+
+        return sums
+
+
+def arm(cpu: str, features: str) -> Neon:
+    """By LLVM's name and list of features."""
+    if _has("usdot", "zext", cpu, features):
+        return MatrixMultiply()
+    return DotProduct() if _has("sdot", "sext", cpu, features) else Neon()
+
+
+@cache
+def _has(instruction: str, extension: str, cpu: str, features: str) -> bool:
+    """Whether LLVM takes it for a dot product. It lists few features on ARM, and knows the rest by the name."""
+    module = llvm.parse_assembly(f"""
+        declare i32 @llvm.vector.reduce.add.v16i32(<16 x i32>)
+        define i32 @dot(<16 x i8> %x, <16 x i8> %y) {{
+            %left = {extension} <16 x i8> %x to <16 x i32>
+            %right = sext <16 x i8> %y to <16 x i32>
+            %products = mul <16 x i32> %left, %right
+            %sum = call i32 @llvm.vector.reduce.add.v16i32(<16 x i32> %products)
+            ret i32 %sum
+        }}""")
+    llvm.initialize_native_target()
+    llvm.initialize_native_asmprinter()
+    machine = llvm.Target.from_triple(llvm.get_process_triple()).create_target_machine(cpu=cpu, features=features)
+    return f"\t{instruction}" in machine.emit_assembly(module)
+
+
+def _dot(e: Emitter, name: str, sums: ir.Value, x: ir.Value, y: ir.Value) -> ir.Value:
+    return e.call(f"llvm.aarch64.neon.{name}.v4i32.v16i8", i32x4, sums, e.b.bitcast(x, i8x16), e.b.bitcast(y, i8x16))
+
+
+def _word(e: Emitter, row: ir.Value, number: int) -> ir.Value:
+    """A word of a row, four times. Instructions take that as an element of a register, for nothing."""
+    return e.lanes([number % 4] * 4, e.load8(e.at(row, number - number % 4), i32x4))
+
+
+def _vectors(e: Emitter, panel: ir.Value, side: int) -> list[ir.Value]:
+    return [e.load8(e.at(panel, j * LANES + 4 * side), i32x4) for j in range(VECTORS)]
+
+
+def _unpacked(e: Emitter, word: ir.Value) -> tuple[ir.Value, ir.Value]:
+    both = e.b.bitcast(word, i8x16)
+    return e.b.and_(both, i8x16([15] * 16)), e.b.lshr(both, i8x16([4] * 16))

@@ -1,0 +1,142 @@
+"""x86: AVX2, AVX-512 and VNNI.
+
+Eight-bit weights stay widened to sixteen. Their values have sixteen bits, so `vpdpbusd` would be needed twice for four
+k, as `vpdpwssd` is, which LLVM chooses by itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+from llvmlite import ir
+
+from dsdpmodels.own.jit import LANES, Emitter, i16, i32, i32p
+from dsdpmodels.own.panels import AVX512_TILE_ROWS, FEW, TILE_ROWS, TOGETHER
+from dsdpmodels.own.products import Products, WordSums, has, i8, i16x32
+
+from ._portable import LOW_HALVES, VECTORS, Accumulator, InstructionSet, Places, Sums, nibbles
+
+TALL = 6
+"""Rows of a four-bit tile in sixteen registers: 12 sums, two panels' weights, a row's values, and one more."""
+ONES = 0x00010001
+SCALES = 32
+"""Bytes of a row's block before its scale and its sum."""
+
+
+@dataclass(frozen=True, slots=True)
+class X86(InstructionSet):
+    """With these extensions."""
+
+    avx2: bool = False
+    f16c: bool = False
+    fma: bool = False
+    avx512: bool = False
+    vnni: bool = False
+
+    def tallest(self, bits: int) -> int:
+        if self.avx512:
+            return AVX512_TILE_ROWS
+        return TALL if bits == 4 and self.avx2 and self.f16c and self.fma else TILE_ROWS
+
+    def joined(self, panels: int) -> int:
+        return 2 if self.avx512 and panels % 2 == 0 else 1
+
+    def word_sums(self, e: Emitter, rows: int, panels: int) -> Accumulator:
+        return WordSums(e, self._products(e), rows, panels, self.avx512)
+
+    def nibble_sums(self, e: Emitter, panels: Places, rows: Places) -> Sums:
+        joined = self.joined(len(panels))
+        if not self.vnni and joined == 1:
+            return InstructionSet.nibble_sums(self, e, panels, rows)
+        b, lanes = e.b, LANES * joined
+        kind = ir.VectorType(i32, lanes) if self.vnni else ir.VectorType(i16, 2 * lanes)
+        sums = [[e.var(ir.Constant(kind, None)) for _ in panels[::joined]] for _ in rows]
+        for weights, at in nibbles(e, panels, self.vnni, joined):
+            for row, cells in zip(rows, sums):
+                value = e.splat(b.load(e.at(row, at)), lanes)
+                for q, cell in zip(weights, cells):
+                    e.set(cell, (_dot if self.vnni else _pairs)(e, e.get(cell), q, value))
+
+        def found(row: int, panel: int) -> ir.Value:
+            whole = e.get(sums[row][panel // joined])
+            return e.floats(whole if self.vnni else self._products(e).of_wide_words(whole, i16x32([1] * 32)))
+
+        return found
+
+    def assembled(self, rows: int, panels: int) -> Callable[[Emitter, Places, Places, ir.Value], None] | None:
+        plain = self.avx2 and self.f16c and self.fma and not (self.avx512 or self.vnni)
+        return _assembled_block if plain and rows > FEW and panels == TOGETHER else None
+
+    def _products(self, e: Emitter) -> Products:
+        return Products(e, self.avx2, self.f16c)
+
+
+def x86(features: str) -> X86:
+    """By LLVM's list of features."""
+    avx512 = has("avx512bw", features)
+    vnni = has("avx512vnni", features) and has("avx512vl", features) if avx512 else has("avxvnni", features)
+    return X86(has("avx2", features), has("f16c", features), has("fma", features), avx512, vnni)
+
+
+def _dot(e: Emitter, sums: ir.Value, weights: ir.Value, values: ir.Value) -> ir.Value:
+    """VNNI adds four products of bytes to each lane."""
+    return e.call(f"llvm.x86.avx512.vpdpbusd.{32 * sums.type.count}", sums.type, sums, weights, values)
+
+
+def _pairs(e: Emitter, sums: ir.Value, weights: ir.Value, values: ir.Value) -> ir.Value:
+    """AVX-512 without it adds two of them to each half of a lane."""
+    factors = (e.b.bitcast(each, ir.VectorType(i8, 64)) for each in (weights, values))
+    return e.b.add(sums, e.call("llvm.x86.avx512.pmaddubs.w.512", sums.type, *factors))
+
+
+def _assembled_block(e: Emitter, panels: Places, rows: Places, total: ir.Value) -> None:
+    """A block of `quantised.Nibbles`, bit for bit, with AVX2, F16C and FMA.
+
+    LLVM finds no registers for more than a few rows, and waits for the stack. Here `total` is in memory, and nothing
+    else is.
+    """
+    constants = e.module.globals.get("nibbles")
+    if constants is None:
+        words = [LOW_HALVES] * LANES + [ONES] * LANES
+        constants = ir.GlobalVariable(e.module, ir.ArrayType(i32, len(words)), "nibbles")
+        constants.initializer = ir.Constant(constants.value_type, words)
+        constants.global_constant, constants.linkage, constants.align = True, "internal", 32
+    given = [rows[0], *panels, total, e.b.bitcast(constants, i32p)]
+    used = ",".join(f"~{{xmm{register}}}" for register in range(16))
+    kind = ir.FunctionType(ir.VoidType(), [value.type for value in given])
+    text = "\\0A".join(_assembled(len(rows)))
+    e.b.call(ir.InlineAsm(kind, text, f"r,r,r,r,r,{used},~{{memory}}", side_effect=True), given)
+
+
+def _assembled(rows: int) -> Iterator[str]:
+    """$0: the rows' blocks; $1 and $2: the panels' blocks; $3: totals; $4: constants. Each cell, a row times a panel,
+    has its sum in the register of its number.
+    """
+    cells, record = 2 * rows, SCALES + 8
+    q, value, product = (cells, cells + 1), cells + 2, cells + 3
+    for step in range(2 * VECTORS):  # four k each
+        for p in (0, 1):
+            yield f"vmovdqu {32 * (step // 2 + 1)}(${p + 1}), %ymm{q[p]}"
+            if step % 2:
+                yield f"vpsrld $$4, %ymm{q[p]}, %ymm{q[p]}"
+            yield f"vpand ($4), %ymm{q[p]}, %ymm{q[p]}"
+        for cell in range(cells):
+            if cell % 2 == 0:
+                yield f"vpbroadcastd {4 * step + cell // 2 * record}($0), %ymm{value}"
+            yield f"vpmaddubsw %ymm{value}, %ymm{q[cell % 2]}, %ymm{product if step else cell}"
+            if step:
+                yield f"vpaddw %ymm{product}, %ymm{cell}, %ymm{cell}"
+    for part in (0, 1):  # d and the row's scale, then m and the row's sum
+        yield from (f"vcvtph2ps {16 * part}(${p + 1}), %ymm{q[p]}" for p in (0, 1))
+        for cell in range(cells):
+            if cell % 2 == 0:
+                yield f"vbroadcastss {SCALES + 4 * part + cell // 2 * record}($0), %ymm{value}"
+            if part:
+                yield f"vfmadd231ps %ymm{q[cell % 2]}, %ymm{value}, %ymm{cell}"
+                yield f"vmovups %ymm{cell}, {32 * cell}($3)"
+            else:
+                yield f"vpmaddwd 32($4), %ymm{cell}, %ymm{cell}"
+                yield f"vcvtdq2ps %ymm{cell}, %ymm{cell}"
+                yield f"vmulps %ymm{q[cell % 2]}, %ymm{value}, %ymm{product}"
+                yield f"vfmadd213ps {32 * cell}($3), %ymm{product}, %ymm{cell}"

@@ -1,0 +1,133 @@
+"""The own engine's matrix products as programs for other processors, run under qemu.
+
+    python -m tests.platforms.instructions [CPU ...]
+
+prints the instructions that one multiply-add takes: those of 64 more columns, so without the rounding of rows.
+"""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from unittest import mock
+
+import llvmlite.binding as llvm
+import numpy as np
+from llvmlite import ir
+
+from dsdpmodels.own import kernels
+from dsdpmodels.own.jit import optimised
+from dsdpmodels.own.matrix16 import scratch_bytes
+from tests.platforms.place import PLATFORMS
+
+AVX2, AVX512 = "+avx2,+fma,+f16c", ",+avx512f,+avx512bw,+avx512vl"
+CPUS = {
+    "cortex-a72": ("aarch64", ""),
+    "cortex-a76": ("aarch64", ""),
+    "neoverse-v2": ("aarch64", ""),
+    "apple-m1": ("aarch64", ""),
+    "apple-m4": ("aarch64", ""),
+    "znver3": ("x86_64", AVX2),
+    "alderlake": ("x86_64", AVX2 + ",+avxvnni"),
+    "skylake-avx512": ("x86_64", AVX2 + AVX512),
+    "znver4": ("x86_64", AVX2 + AVX512 + ",+avx512vnni"),
+}
+"""Their architectures, and the features that LLVM lists there. On a Mac it may list none."""
+DEPTH = 192
+CALLS = {
+    "aarch64": ("e80303aa 010000d4 c0035fd6", 64, 93),  # mov x8, x3; svc 0; ret
+    "x86_64": ("4889c8 0f05 c3", 1, 60),  # mov rax, rcx; syscall; ret
+}
+"""A function that calls Linux, as llvmlite has no assembler for ARM here; and the numbers of write and exit."""
+
+
+class Product:
+    """`gemm` for one processor, with its files in `folder`."""
+
+    def __init__(self, cpu: str, bits: int, folder: Path) -> None:
+        llvm.initialize_all_targets()
+        llvm.initialize_all_asmprinters()
+        llvm.initialize_native_asmparser()
+        self._cpu, (self._arch, features), self._folder = cpu, CPUS[cpu], folder
+        module, triple = ir.Module("product"), f"{self._arch}-unknown-linux-gnu"
+        with mock.patch.object(llvm, "get_process_triple", return_value=triple):
+            kernels._product(module, bits, cpu, features)
+        module.triple = triple
+        self._machine = llvm.Target.from_triple(triple).create_target_machine(cpu, features, 3, "static", "small")
+        self._module = optimised(module, self._machine)
+        self._code = self._machine.emit_object(self._module.clone())
+
+    @property
+    def assembly(self) -> str:
+        return self._machine.emit_assembly(self._module.clone())
+
+    def of(self, x: np.ndarray, packed: np.ndarray, heights: Sequence[int]) -> list[np.ndarray]:
+        """For each height, so many rows of `x` times the packed weights: float32 [height, columns]."""
+        said = self._run(self._code, x, packed, len(packed) // 8, heights)
+        return np.split(np.frombuffer(said, np.float32).reshape(sum(heights), -1), np.cumsum(heights)[:-1])
+
+    def cost(self, *heights: int) -> list[float]:
+        """Instructions for each multiply-add."""
+        code, log = self._code, self._folder / "trace"
+        if self._arch == "x86_64":  # qemu has neither AVX-512 nor VNNI, and no jump depends on a vector
+            text = re.sub(r"(?m)^\t(\{e?vex\}\s*)?[vk]\w+\b.*$", "\tnop", self.assembly).replace('"', "\\22")
+            code = self._object("\n".join(f'module asm "{line}"' for line in text.splitlines()))
+
+        def count(rows: int, groups: int) -> int:
+            x, packed = np.zeros((rows, DEPTH), np.float32), np.zeros(300 * DEPTH, np.uint8)
+            self._run(code, x, packed, groups, [rows], "-one-insn-per-tb", "-d", "exec,nochain", "-D", str(log))
+            return log.read_text().count("Trace")
+
+        return [(count(rows, 2) - count(rows, 1)) / (rows * 64 * DEPTH) for rows in heights]
+
+    def _object(self, text: str) -> bytes:
+        return self._machine.emit_object(llvm.parse_assembly(f'target triple = "{self._module.triple}"\n{text}'))
+
+    def _run(
+        self, code: bytes, x: np.ndarray, packed: np.ndarray, groups: int, heights: Sequence[int], *options: str
+    ) -> bytes:
+        (system, write, leave), depth, columns = CALLS[self._arch], x.shape[1], 64 * groups
+        calls = "\n".join(
+            f"call void @gemm(ptr @x, i64 {depth}, i64 {rows}, ptr @w, i64 {depth}, i64 {groups}, ptr @out, "
+            f"i64 {columns}, i64 0, ptr @scratch)\n"
+            f"call void @system(i64 1, ptr @out, i64 {4 * rows * columns}, i64 {write})"
+            for rows in heights
+        )
+        start = f"""
+            @system = constant {_bytes(bytes.fromhex(system))}, section ".text", align 4
+            @x = global {_bytes(x.tobytes())}, align 64
+            @w = global {_bytes(packed.tobytes())}, align 64
+            @out = global [{len(x) * columns} x float] zeroinitializer, align 64
+            @scratch = global [{scratch_bytes(depth)} x i8] zeroinitializer, align 64
+            declare void @gemm(ptr, i64, i64, ptr, i64, i64, ptr, i64, i64, ptr)
+            define i32 @dsdp_offer() {{ ret i32 0 }}
+            define void @_start() "stackrealign" {{
+                {calls}
+                call void @system(i64 0, ptr null, i64 0, i64 {leave})
+                unreachable
+            }}"""
+        (self._folder / "gemm.o").write_bytes(code)
+        (self._folder / "start.o").write_bytes(self._object(start))
+        subprocess.run([PLATFORMS / "lld/bin/ld.lld", "gemm.o", "start.o"], cwd=self._folder, check=True)
+        # A processor that qemu knows by name refuses the instructions that the real one lacks.
+        cpu = self._cpu if self._cpu.startswith("cortex") else "cortex-a76" if self._cpu == "apple-m1" else "max"
+        qemu = [PLATFORMS / f"qemu/usr/bin/qemu-{self._arch}", "-cpu", cpu, *options, self._folder / "a.out"]
+        return subprocess.run(qemu, stdout=subprocess.PIPE, check=True).stdout
+
+
+def _bytes(data: bytes) -> str:
+    escaped = "\\" + data.hex("\\")
+    return f'[{len(data)} x i8] c"{escaped}"'
+
+
+if __name__ == "__main__":
+    print("processor       bits  1 row  4 rows  8 rows")
+    for name in sys.argv[1:] or CPUS:
+        for width in (4, 8, 16):
+            with tempfile.TemporaryDirectory() as work:
+                costs = Product(name, width, Path(work)).cost(1, 4, 8)
+            print(f"{name:16}{width:4}", *(f"{each:6.3f} " for each in costs), flush=True)

@@ -1,0 +1,9 @@
+"""Where the scripts of `setup/` have put other platforms."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+PLATFORMS = Path(os.environ.get("PLATFORMS", ROOT / ".platforms"))
