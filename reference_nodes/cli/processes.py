@@ -66,6 +66,11 @@ class Child:
             case "serves":
                 self.ready = self.ready | {"models": line["models"]}
 
+    def loads(self, before: str) -> bool:
+        """Whether its log, whose :func:`tail` was ``before``, has gone on, and says last that it is loading."""
+        now = tail(self.log)
+        return not self.ended and now != before and "still loading" in now.rpartition("\n")[2]
+
     def fault(self, text: str) -> ChildFailed:
         return ChildFailed(f"{self.name} {text}. The end of its log ({self.log}):\n{tail(self.log)}")
 
@@ -114,8 +119,17 @@ class Nursery:
         await self._wait_until(lambda one: not gone & set(one.links), [child], "keeps its links", seconds)
 
     async def wait_ready(self, *children: Child, seconds: float = READY_SECONDS) -> None:
-        """Wait until all of them serve. Raises :class:`ChildFailed`."""
-        await self._wait_until(lambda child: bool(child.ready), children, "is not ready", seconds)
+        """Wait until all of them serve. Raises :class:`ChildFailed`.
+
+        The time begins anew while they say that they are still loading: on a small machine that may take long.
+        """
+        while True:
+            before = {child: tail(child.log) for child in children}
+            try:
+                return await self._wait_until(lambda child: bool(child.ready), children, "is not ready", seconds)
+            except ChildFailed:
+                if not all(child.ready or child.loads(before[child]) for child in children):
+                    raise
 
     async def wait_serving(self, child: Child, seconds: float = READY_SECONDS) -> None:
         """Wait until it has a model that is whole. Raises :class:`ChildFailed`."""

@@ -1,0 +1,34 @@
+"""How long a command waits for the nodes that it has started."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from reference_nodes.cli.processes import READY_SECONDS, Child, ChildFailed, Nursery
+
+
+@pytest.mark.parametrize(("line", "periods"), [("still loading m, {} s so far", 5), ("cannot dial, try {}", 1)])
+def test_only_a_child_that_is_loading_gets_more_time(tmp_path: Path, line: str, periods: int) -> None:
+    child = Child("target", Mock(), tmp_path / "target.log")
+
+    async def write() -> None:
+        for seconds in range(0, int(3.5 * READY_SECONDS), 15):
+            with child.log.open("a") as log:
+                print(line.format(seconds), file=log)
+            await trio.sleep(15)
+
+    async def wait() -> float:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(write)
+            begun = trio.current_time()
+            with pytest.raises(ChildFailed, match="target is not ready"):
+                await Nursery(tmp_path, tmp_path, nursery).wait_ready(child)
+            nursery.cancel_scope.cancel()
+        return trio.current_time() - begun
+
+    assert trio.run(wait, clock=MockClock(autojump_threshold=0)) == periods * READY_SECONDS
