@@ -126,7 +126,7 @@ def smollm2() -> ModelFiles:
 
 
 @pytest.mark.model
-@pytest.mark.parametrize("options", ["", "q4"], ids=["sixteen bits", "four bits"])
+@pytest.mark.parametrize("options", [pytest.param("", marks=pytest.mark.slow), "q4"], ids=["16 bits", "4 bits"])
 def test_smollm2_rows_equal_decoding_alone(smollm2: ModelFiles, options: str) -> None:
     files = replace(smollm2, options=options)
     target = load_target(files, cache_tokens=300)

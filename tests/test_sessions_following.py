@@ -360,6 +360,7 @@ def test_running_sessions_move_to_a_verifier_that_joins_and_then_stay() -> None:
         assert stream == alone(replace(each, max_tokens=len(stream)))
 
 
+@pytest.mark.slow
 def test_sessions_with_long_texts_move_to_a_verifier_that_serves_others_by_then() -> None:
     """Whoever moved first keeps the newcomer busy: what only follows there would never catch up (clause V-16)."""
     town = Town("one", leader=LeaderConfig())

@@ -174,9 +174,12 @@ def test_who_gives_wrong_state_is_not_asked_again() -> None:
     assert exchange.shunned.keys() == {b"one".ljust(32, b"\0")}
 
 
-@settings(max_examples=60, deadline=None, derandomize=True)
-@given(st.data())
-def test_whatever_happens_to_state_no_token_changes(data: st.DataObject) -> None:
+@pytest.mark.parametrize("examples", [20, pytest.param(100, marks=pytest.mark.slow)])
+def test_whatever_happens_to_state_no_token_changes(examples: int) -> None:
+    settings(max_examples=examples, deadline=None, derandomize=True)(given(st.data())(no_token_changes))()
+
+
+def no_token_changes(data: st.DataObject) -> None:
     """Messages of the plane are lost, late, repeated or damaged, and its connections break: what suffers is time."""
     here = town()
     chances = data.draw(st.tuples(*[st.sampled_from([0, 0, 3, 30])] * 4), label="percent lost, late, twice, damaged")

@@ -90,7 +90,9 @@ def test_a_width_with_padding_and_layers_that_two_have(tmp_path: Path) -> None:
     check(ModelFiles("llama", "random", write_model(tmp_path, ODD)), (2,), 3, more=1)
 
 
-@pytest.mark.parametrize("family", ["mistral", "qwen2", "qwen3"])
+@pytest.mark.parametrize(
+    "family", ["qwen3", *(pytest.param(name, marks=pytest.mark.slow) for name in ("mistral", "qwen2"))]
+)
 def test_other_families(tmp_path: Path, family: str) -> None:
     pytest.importorskip("transformers")
     files = locate(str(write_random_model(family, tmp_path / family)))
