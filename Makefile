@@ -13,7 +13,7 @@ ARGS   ?=
 PYTEST := PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest -n auto --maxprocesses 4 --dist loadfile --no-loadscope-reorder
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test core slow campaign lint vllm programs fuzz bench-wire bench-speed bench-identity screenshots clean
+.PHONY: help demo test core slow campaign lint vllm programs platforms fuzz bench-wire bench-speed bench-identity screenshots clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | awk -F'\t' '{printf "  make %-15s %s\n", $$1, $$2}'
@@ -44,6 +44,10 @@ vllm: $(VLLM)/.made ## vLLM's CPU build in an environment of its own (2.5 GB), a
 programs: $(PROGRAMS)/.made ## other people's clients and agents, in an environment of their own, against a node
 	$(PROGRAMS)/bin/python -m pytest -n 0 -m programs tests/test_programs.py tests/http/test_agents.py $(ARGS)
 
+platforms: $(VENV)/.tests ## ARM, old x86, Windows, newer Pythons and GPUs under emulators, in an hour (as root; ARGS="-k arm")
+	for each in arm64 windows pythons vulkan actionlint; do tests/platforms/setup/$$each.sh || exit; done
+	$(PYTEST) -n 2 -m platforms tests/platforms $(ARGS)
+
 fuzz: $(VENV)/.fuzz ## the decoder under a coverage-guided fuzzer (ARGS="-max_total_time=600")
 	$(BIN)/python -m tests.fuzz.decoder tests/fuzz/corpus $(ARGS)
 
@@ -60,7 +64,7 @@ screenshots: $(VENV)/.tests ## the pictures of the page in docs/
 	$(BIN)/python -m tests.screenshots docs
 
 clean: ## remove what was made here; pulled models stay
-	rm -rf $(VENV) $(VLLM) $(PROGRAMS) build dist *.egg-info .pytest_cache .hypothesis .mypy_cache .ruff_cache
+	rm -rf $(VENV) $(VLLM) $(PROGRAMS) .platforms build dist *.egg-info .pytest_cache .hypothesis .mypy_cache .ruff_cache
 
 $(VENV)/.made:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "$(PYTHON) is Python %d.%d; 3.11 or newer is needed: make PYTHON=python3.12" % sys.version_info[:2])'
