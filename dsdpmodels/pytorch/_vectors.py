@@ -11,6 +11,7 @@ from torch.overrides import TorchFunctionMode
 ELEMENTWISE = frozenset({torch.sigmoid, torch.Tensor.sigmoid, F.silu, F.softplus, F.gelu})
 VECTORS = 64  # numbers: a multiple of what any processor takes at once
 UNSHARED = 1 << 14  # numbers that one thread computes alone; more are shared out at any place
+SMALL = 16**3  # multiplications up to which a product in 16 bits has a kernel of its own
 
 
 class WholeVectors(TorchFunctionMode):  # type: ignore[misc]  # torch's types are not read
@@ -26,8 +27,17 @@ class WholeVectors(TorchFunctionMode):  # type: ignore[misc]  # torch's types ar
             count = given[0].numel()
             pieces = F.pad(given[0].reshape(-1), (0, -count % VECTORS)).split(UNSHARED)
             return torch.cat([function(piece, *given[1:], **named) for piece in pieces])[:count].view(given[0].shape)
-        if function is F.linear and len(given[1]) == 1 and not named:
-            # A product with one column takes four rows at a time, and those that are left over in another way.
-            doubled = (None if each is None else torch.cat([each, each]) for each in given[1:])
-            return function(given[0], *doubled)[..., :1]
+        if function is F.linear and not named and (copies := _copies(given[1])) > 1:
+            wider = (None if each is None else torch.cat([each] * copies) for each in given[1:])
+            return function(given[0], *wider)[..., : len(given[1])]
         return function(*given, **named)
+
+
+def _copies(weight: torch.Tensor) -> int:
+    """How often a narrow matrix has to be repeated, so that any number of rows takes one kernel.
+
+    A product with one column takes four rows at a time, and those that are left over in another way. In 16 bits the
+    probe cannot be left to find such things: rounding hides them in all but one of some thousand numbers.
+    """
+    small = weight.dtype.itemsize < 4 and 2 * weight.numel() <= SMALL  # such forwards have at least two rows
+    return SMALL // weight.numel() + 1 if small else 2 if len(weight) == 1 else 1

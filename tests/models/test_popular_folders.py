@@ -198,6 +198,14 @@ def test_the_probe_finds_gates_behind_the_last_whole_vector(folders: Folders, mo
     assert settle_chains(loaded, 32, cpu=False)[0].floor == 32
 
 
+def test_small_products_in_sixteen_bits_do_not_mind_the_number_of_rows() -> None:
+    seeded = torch.Generator().manual_seed(1)
+    rows, weight = (torch.randn(count, 64, generator=seeded).bfloat16() for count in (6000, 16))
+    with model.WholeVectors():
+        found = [torch.cat([torch.nn.functional.linear(some, weight) for some in rows.split(size)]) for size in (2, 30)]
+    assert found[0].equal(found[1])
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["qwen3.8-27b", "qwen3.6-35b-a3b", "glm-4.7-flash"])
 def test_a_promise_holds_with_the_gates_as_pytorch_computes_them(folders: Folders, monkeypatch: Any, name: str) -> None:
