@@ -14,6 +14,9 @@ CONTEXT = 32768
 """Positions of the longest path, unless the user asks for another number: an agent's first prompt takes 13,000."""
 OWN_BUILD = "DSDP_LIBLLAMA"
 """Environment variable that names another build of llama.cpp: its libllama, or the folder of that."""
+PINNED = "2026.10.11549"
+"""The version of `xllamacpp` that the extra `gguf` installs. It ends with llama.cpp's own build number."""
+PINNED_BUILD = int(PINNED.rpartition(".")[2])
 _DEVICE = re.compile(r"auto|cpu|mps|cuda(:\d+)?")
 
 

@@ -5,12 +5,32 @@ from __future__ import annotations
 import ctypes
 import hashlib
 import os
+import re
+import sys
 from functools import cache
 from pathlib import Path
+from typing import Any
 
-NAMES = ("libllama.so", "libllama.dylib")
-FOLDERS = (".", "lib", "bin", "build/bin")
+NAMES = ("libllama.so", "libllama.dylib", "llama.dll")
+FOLDERS = (".", "lib", "bin", "Library/bin", "build/bin", "build/bin/Release")
 """Where the library lies in an unpacked release, an installation, a build's folder and a checkout."""
+GGML = ("ggml.dll", "ggml-base.dll")
+"""Beside llama.dll. Other systems find a function in what a library depends on; Windows does not."""
+_NUMBER = re.compile(r"llama(?:\.so\.0\.0\.|\.0\.0\.|\.cpp-|-b)(\d{4,})")
+"""In the names of the library's file, of conda's record, and of a release. Clones without history count from 1."""
+_BY_ADDRESS = 6  # GET_MODULE_HANDLE_EX_FLAG_FROM_ADDRESS | GET_MODULE_HANDLE_EX_FLAG_UNCHANGED_REFCOUNT
+
+
+class Libraries(ctypes.CDLL):
+    """A library, and further ones in which a function is looked for."""
+
+    def __init__(self, file: Path, *others: Path) -> None:
+        self._others = [ctypes.CDLL(str(other)) for other in others]
+        super().__init__(str(file))
+
+    def __getitem__(self, name: str) -> Any:
+        other = next((other for other in self._others if hasattr(other, name)), None)
+        return super().__getitem__(name) if other is None else other[name]
 
 
 class _Found(ctypes.Structure):
@@ -25,19 +45,38 @@ def file_named(path: Path) -> Path | None:
     return next((place.absolute() for place in places if os.path.isfile(place)), None)
 
 
+def open_build(file: Path) -> ctypes.CDLL:
+    """The library with the functions of ggml. Raises OSError."""
+    if file.suffix == ".dll":  # ggml loads a device's code by itself, and that looks for CUDA's DLLs along the path
+        os.environ["PATH"] = f"{file.parent}{os.pathsep}{os.environ.get('PATH', '')}"
+    return Libraries(file, *(other for name in GGML if (other := file.with_name(name)).is_file()))
+
+
+def number_of(file: Path) -> int | None:
+    """llama.cpp's number of the build that a library is of, as names around it tell; the C interface does not."""
+    file = file.resolve()
+    records = [record for folder in file.parents[:3] for record in folder.glob("conda-meta/llama.cpp-*.json")]
+    return next((int(found[1]) for path in (file, file.parent, *records) if (found := _NUMBER.search(path.name))), None)
+
+
 @cache
 def digest_of(library: ctypes.CDLL) -> str:
     """Of the files that compute (hex): libllama, ggml, and the code of each device, wherever the system found them."""
     addresses = [ctypes.cast(each, ctypes.c_void_p).value for each in (library.llama_decode, library.ggml_init)]
     addresses += [library.ggml_backend_reg_get(number) for number in range(library.ggml_backend_reg_count())]
     digests = []
-    for name in {_file_at(address) for address in addresses} - {b""}:
+    for name in {file_at(address) for address in addresses} - {""}:
         with open(name, "rb") as file:
             digests.append(hashlib.file_digest(file, "sha256").digest())
     return hashlib.sha256(b"".join(sorted(digests))).hexdigest()[:16]
 
 
-def _file_at(address: int | None) -> bytes:
+def file_at(address: int | None) -> str:
     """The library that lies at an address; empty: none does."""
+    if sys.platform == "win32":
+        system, module, name = ctypes.WinDLL("kernel32"), ctypes.c_void_p(), ctypes.create_unicode_buffer(1 << 15)
+        if system.GetModuleHandleExW(_BY_ADDRESS, ctypes.c_void_p(address), ctypes.byref(module)):
+            system.GetModuleFileNameW(module, name, len(name))
+        return name.value
     found = _Found()
-    return found.file if ctypes.CDLL(None).dladdr(ctypes.c_void_p(address), ctypes.byref(found)) else b""
+    return os.fsdecode(found.file) if ctypes.CDLL(None).dladdr(ctypes.c_void_p(address), ctypes.byref(found)) else ""

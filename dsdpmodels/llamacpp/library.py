@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import Any
 
 from dsdpmodels.base import BackendError
-from dsdpmodels.compute import OWN_BUILD
+from dsdpmodels.compute import OWN_BUILD, PINNED_BUILD
 
-from ._builds import digest_of, file_named
-from .structs import BOOL, CONTEXT_LAYOUTS, FLOAT, INT, MODEL_LAYOUTS, POINTER, UINT, Batch, fits
+from ._builds import digest_of, file_named, number_of, open_build
+from .structs import BOOL, CONTEXT_LAYOUTS, FLOAT, INT, MODEL_LAYOUTS, OLDEST, POINTER, UINT, Batch, fits
 
 PACKAGE = "xllamacpp"
 INSTALL = "pip install 'dsdp[gguf]'"
@@ -65,16 +65,19 @@ def load_library() -> ctypes.CDLL:
     """
     named = os.environ.get(OWN_BUILD)
     if named:
-        what, instead = f"{OWN_BUILD}={named}", f"Name the libllama of a recent build, or unset {OWN_BUILD}"
+        what = f"{OWN_BUILD}={named}"
+        instead = f"Name a build of llama.cpp from {OLDEST} to {PINNED_BUILD}, or unset {OWN_BUILD}"
         file = file_named(Path(named).expanduser())
         if file is None:
-            raise LibraryError(f"{what} is no file, nor a folder with libllama.so or libllama.dylib. {instead}")
+            raise LibraryError(f"{what} is no file, nor a folder with libllama.so, .dylib or llama.dll. {instead}")
+        if number := number_of(file):
+            what += f" (build {number})"
     else:
         file = _packaged()
         what, instead = about(), f"Install the pinned version: {INSTALL}"
     os.environ[TILED] = "0"
     try:
-        library = ctypes.CDLL(str(file))
+        library = open_build(file)
         if not _declare(library):
             known = instead if named else f"{INSTALL} has known ones"
             raise LibraryError(f"{what} has parameter structures that are not known here; {known}")
@@ -96,7 +99,7 @@ def _packaged() -> Path:
     folders = [Path(folder) for folder in spec.submodule_search_locations or ()]
     files = sorted(file for folder in folders for file in folder.glob(f"{PACKAGE}*.so"))
     if not files:
-        raise LibraryError(f"{PACKAGE} for {sys.platform} exports no C interface; llama.cpp runs on Linux and macOS")
+        raise LibraryError(f"{PACKAGE} for {sys.platform} exports no C interface; name a build with {OWN_BUILD}")
     return files[0]
 
 
@@ -158,10 +161,9 @@ def _declare(library: ctypes.CDLL) -> bool:
         "llama_state_seq_get_size_ext": (size, POINTER, INT, UINT),
         "llama_state_seq_get_data_ext": (size, POINTER, POINTER, size, INT, UINT),
         "llama_state_seq_set_data_ext": (size, POINTER, POINTER, size, INT, UINT),
-        "llama_n_rs_seq": (UINT, POINTER),
     }
-    if hasattr(library, "llama_get_causal_attn"):  # older builds lack it
-        signatures["llama_get_causal_attn"] = (BOOL, POINTER)
+    newer = {"llama_get_causal_attn": (BOOL, POINTER), "llama_n_rs_seq": (UINT, POINTER)}
+    signatures |= {name: types for name, types in newer.items() if hasattr(library, name)}
     for name, (result, *arguments) in signatures.items():
         function = getattr(library, name)
         function.restype, function.argtypes = result, arguments

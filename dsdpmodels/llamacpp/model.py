@@ -156,8 +156,8 @@ class Context:
         if hasattr(library, "llama_get_causal_attn") and not library.llama_get_causal_attn(self._handle):
             raise UnsupportedModel(f"{model.description} does not write one token after another")
         self._memory = library.llama_get_memory(self._handle)
-        self.snapshots: int = library.llama_n_rs_seq(self._handle)
-        """0 for architectures that have none, whatever was asked for"""
+        self.snapshots: int = library.llama_n_rs_seq(self._handle) if hasattr(library, "llama_n_rs_seq") else 0
+        """0 for architectures and builds that have none, whatever was asked for"""
 
     def __del__(self) -> None:
         if self._handle:

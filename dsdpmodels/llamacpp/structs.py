@@ -17,7 +17,7 @@ SPLIT_NONE = 0
 _SPARE = ("spare", ctypes.c_byte * 256)  # room for what a newer library appends: it writes there, not into our memory
 
 
-def _model_fields(modes: str, flags: str) -> list[tuple[str, Any]]:
+def _model_fields(modes: str = "", flags: str = "", last: str = "no_alloc load_mtp") -> list[tuple[str, Any]]:
     """Of llama_model_params, which say how a file is read by `modes` now, and did by `flags` before."""
     return [
         ("devices", POINTER),
@@ -27,8 +27,7 @@ def _model_fields(modes: str, flags: str) -> list[tuple[str, Any]]:
         ("progress_callback", POINTER),
         ("progress_callback_user_data", POINTER),
         ("kv_overrides", POINTER),
-        *((name, BOOL) for name in f"vocab_only {flags} check_tensors use_extra_bufts no_host no_alloc".split()),
-        ("load_mtp", BOOL),
+        *((name, BOOL) for name in f"vocab_only {flags} check_tensors use_extra_bufts no_host {last}".split()),
         _SPARE,
     ]
 
@@ -36,14 +35,21 @@ def _model_fields(modes: str, flags: str) -> list[tuple[str, Any]]:
 class ModelParams(ctypes.Structure):
     """llama_model_params."""
 
-    _fields_ = _model_fields("load_mode lazy_mode", "")
+    _fields_ = _model_fields("load_mode lazy_mode")
 
 
-class _EarlierModelParams(ctypes.Structure):
-    _fields_ = _model_fields("", "use_mmap use_direct_io use_mlock")
+def _earlier(fields: list[tuple[str, Any]]) -> type[ctypes.Structure]:
+    return type("ModelParams", (ctypes.Structure,), {"_fields_": fields})
 
 
-MODEL_LAYOUTS = (_EarlierModelParams, ModelParams)
+OLDEST = 6999
+"""The oldest build that has been tried."""
+MODEL_LAYOUTS = (
+    _earlier(_model_fields(flags="use_mmap use_mlock", last="")),
+    _earlier(_model_fields(flags="use_mmap use_direct_io use_mlock")),  # from build 7668 on
+    _earlier(_model_fields("load_mode")),  # 10105
+    ModelParams,
+)
 """All that are known, oldest first."""
 
 
@@ -61,13 +67,15 @@ class Batch(ctypes.Structure):
     ]
 
 
-def _context_params(*between: tuple[str, Any], outputs: bool = True) -> type[ctypes.Structure]:
+def _context_params(*between: tuple[str, Any], outputs: int = 2, snapshots: bool = True) -> type[ctypes.Structure]:
     """llama_context_params with the fields `between` those of the cache and those for aborting.
 
-    `outputs`: with those that limit the rows of logits.
+    `outputs`: how many fields limit the rows of logits. Without `snapshots` it may end before the samplers.
     """
-    unsigned = "n_ctx n_batch n_ubatch n_seq_max n_rs_seq" + " n_outputs_max n_outputs_max_per_seq" * outputs
-    signed = "n_threads n_threads_batch ctx_type rope_scaling_type pooling_type attention_type flash_attn_type"
+    limits = " ".join(["n_outputs_max", "n_outputs_max_per_seq"][:outputs])
+    unsigned = f"n_ctx n_batch n_ubatch n_seq_max {'n_rs_seq' * snapshots} {limits}"
+    kinds = "rope_scaling_type pooling_type attention_type flash_attn_type"
+    signed = f"n_threads n_threads_batch {'ctx_type' * snapshots} {kinds}"
     floats = "rope_freq_base rope_freq_scale yarn_ext_factor yarn_attn_factor yarn_beta_fast yarn_beta_slow"
     flags = "embeddings offload_kqv no_perf op_offload swa_full kv_unified"
 
@@ -86,9 +94,7 @@ def _context_params(*between: tuple[str, Any], outputs: bool = True) -> type[cty
             ("abort_callback", POINTER),
             ("abort_callback_data", POINTER),
             *((name, BOOL) for name in flags.split()),
-            ("samplers", POINTER),
-            ("n_samplers", ctypes.c_size_t),
-            ("ctx_other", POINTER),
+            *[("samplers", POINTER), ("n_samplers", ctypes.c_size_t), ("ctx_other", POINTER)] * snapshots,
             _SPARE,
         ]
 
@@ -97,8 +103,10 @@ def _context_params(*between: tuple[str, Any], outputs: bool = True) -> type[cty
 
 _CACHE_SIZE, _CPU_SHARE = ("moe_cache_size", ctypes.c_size_t), ("moe_cache_cpu_share", FLOAT)
 CONTEXT_LAYOUTS = (
-    _context_params(outputs=False),
-    _context_params(),
+    _context_params(outputs=0, snapshots=False),
+    _context_params(outputs=0),  # from build 9180 on
+    _context_params(outputs=1),  # 9460
+    _context_params(),  # 10355
     _context_params(_CACHE_SIZE),
     _context_params(_CACHE_SIZE, _CPU_SHARE),
 )
@@ -120,7 +128,7 @@ _CONTEXT_DEFAULTS = {
 def fits(params: ctypes.Structure) -> bool:
     """Whether the library's defaults, read in this layout, are the known ones."""
     defaults = _MODEL_DEFAULTS if isinstance(params, MODEL_LAYOUTS) else _CONTEXT_DEFAULTS
-    return all(_read(params, name) == value for name, value in defaults.items())
+    return all(_read(params, name) == value for name, value in defaults.items() if hasattr(params, name))
 
 
 def _read(params: ctypes.Structure, name: str) -> Any:

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import ctypes
 import hashlib
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from dsdpmodels.compute import Compute
-from dsdpmodels.llamacpp import library, open_target, refusal
-from dsdpmodels.llamacpp.structs import MODEL_LAYOUTS, fits
+from dsdpmodels.compute import PINNED, Compute
+from dsdpmodels.llamacpp import _builds, library, open_target, refusal, structs
+from dsdpmodels.llamacpp.structs import CONTEXT_LAYOUTS, MODEL_LAYOUTS, fits
 from tests.tiny_gguf import write_gguf
 
 pytest.importorskip("xllamacpp")
@@ -68,3 +69,49 @@ def test_structures_of_another_layout_are_refused(monkeypatch: pytest.MonkeyPatc
     named(monkeypatch, library._packaged())
     with pytest.raises(library.LibraryError, match=r"structures that are not known here; .* or unset DSDP_LIBLLAMA"):
         library.load_library()
+
+
+@pytest.mark.parametrize("layouts", [MODEL_LAYOUTS, CONTEXT_LAYOUTS], ids=["model", "context"])
+def test_no_layout_is_taken_for_another(layouts: tuple[type[ctypes.Structure], ...]) -> None:
+    """With the defaults that are not checked, as llama.cpp has them."""
+    others = {"use_mmap": 1, "pooling_type": -1, "attention_type": -1, "n_threads": 4, "n_threads_batch": 4}
+    defaults = structs._MODEL_DEFAULTS | structs._CONTEXT_DEFAULTS | others
+    for layout in layouts:
+        raw = bytes(layout(**defaults)) + bytes(64)
+        assert [other for other in layouts if fits(other.from_buffer_copy(raw))] == [layout]
+
+
+@pytest.mark.parametrize(
+    ("file", "record", "number"),
+    [
+        ("llama-b5000-bin-win-vulkan-x64/llama.dll", "", " (build 5000)"),
+        ("llama-b12000/libllama.dylib", "", " (build 12000)"),
+        ("env/lib/libllama.so", "env/conda-meta/llama.cpp-6441-cpu_0.json", " (build 6441)"),
+        ("env/Library/bin/llama.dll", "env/conda-meta/llama.cpp-6441-cpu_0.json", " (build 6441)"),
+        ("clone/build/bin/Release/llama.dll", "", ""),
+    ],
+)
+def test_a_build_is_refused_by_its_number(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, file: str, record: str, number: str
+) -> None:
+    monkeypatch.setenv("PATH", "")
+    for name in filter(None, (file, record)):
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).touch()
+    named(monkeypatch, folder := tmp_path / Path(file).parts[0])
+    said = refusal({"general.architecture": "llama"})
+    assert said.startswith(f"DSDP_LIBLLAMA={folder}{number} can't be used") and "from 6999 to 11549" in said
+
+
+def test_functions_of_ggml_are_found_beside_the_library(tmp_path: Path) -> None:
+    """As on Windows, where llama.dll has none of them."""
+    (tmp_path / "ggml-base.dll").symlink_to(library._packaged())
+    (tmp_path / "other.so").symlink_to(np._core._multiarray_umath.__file__)
+    both = _builds.open_build(tmp_path / "other.so")
+    assert both.PyInit__multiarray_umath and not hasattr(both, "no_such_function")
+    assert Path(_builds.file_at(ctypes.cast(both.ggml_init, ctypes.c_void_p).value)).samefile(library._packaged())
+
+
+def test_the_pin_is_that_of_the_extra() -> None:
+    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text("utf-8"))["project"]
+    assert any(each.startswith(f"xllamacpp=={PINNED};") for each in project["optional-dependencies"]["gguf"])
