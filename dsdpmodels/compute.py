@@ -14,6 +14,11 @@ CONTEXT = 32768
 """Positions of the longest path, unless the user asks for another number: an agent's first prompt takes 13,000."""
 OWN_BUILD = "DSDP_LIBLLAMA"
 """Environment variable that names another build of llama.cpp: its libllama, or the folder of that."""
+NO_GPU = "DSDP_NO_GPU"
+"""Environment variable with which the device ``auto`` is the CPU, in child processes too."""
+EQUAL_BITS = "DSDP_EQUAL_BITS"
+"""Environment variable that has PyTorch compute attention on a GPU as on the CPU: slower, and perhaps with equal bits.
+"""
 PINNED = "2026.10.11549"
 """The version of `xllamacpp` that the extra `gguf` installs. It ends with llama.cpp's own build number."""
 PINNED_BUILD = int(PINNED.rpartition(".")[2])

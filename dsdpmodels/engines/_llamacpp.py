@@ -5,19 +5,21 @@ from __future__ import annotations
 from dsdpmodels import llamacpp
 from dsdpmodels.base import DraftBackend, TargetBackend
 from dsdpmodels.files.converted import header_of
+from dsdpmodels.files.hf_files import read_config
 from dsdpmodels.files.models_store import ModelFiles
 
 from . import LoadRequest
 
+ON_THE_HUB = "Name the model's GGUF repository on the Hugging Face hub instead, as ORG/NAME-GGUF"
 JOINED = (
-    "its picture part lies in the same file, as Ollama packs it, and llama.cpp does not load such a file. "
-    "Name the model's GGUF repository on the Hugging Face hub instead, as ORG/NAME-GGUF"
+    f"its picture part lies in the same file, as Ollama packs it, and llama.cpp does not load such a file. {ON_THE_HUB}"
 )
 
 
 def refusal(files: ModelFiles) -> str:
-    if files.gguf is None:
-        return ""
+    if files.gguf is None or files.options:
+        rope = read_config(files.directory).rope["rope_type"]
+        return "" if rope == "default" else f"its rope of type {rope!r} is not written to a GGUF file. {ON_THE_HUB}"
     keys, tensors = header_of(files.gguf)
     return llamacpp.refusal(keys) or (JOINED if any(name.startswith("v.") for name in tensors) else "")
 
@@ -27,8 +29,8 @@ def state_bytes(files: ModelFiles) -> tuple[int, int]:
 
 
 def load_target(request: LoadRequest) -> TargetBackend:
-    return llamacpp.load_target(request.files, request.compute, request.cache_tokens, request.max_context)
+    return llamacpp.load_target(request.files, request.compute, request.cache_tokens, request.max_context, request.say)
 
 
 def load_draft(request: LoadRequest) -> DraftBackend:
-    return llamacpp.load_draft(request.files, request.compute, request.cache_tokens, request.max_context)
+    return llamacpp.load_draft(request.files, request.compute, request.cache_tokens, request.max_context, request.say)

@@ -18,12 +18,14 @@ from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.disk import NoHome, home, replace_file
 
 from ._footprint import MOST
-from .model import Model, Row
+from .model import MAX_SEQUENCES, Model, Row
 
 PREFIX = 16
 """Positions before the rows that are compared."""
 SEEN = 12
 """Rows that are compared at least in each size: another kernel gives some rows the same bits."""
+FULLER = 256
+"""Cells by which llama.cpp widens its attention."""
 REPEATED = 3
 """Every so many rows are one and the same: mixtures of experts then compute groups of unequal sizes."""
 LARGE = 1 << 28
@@ -63,6 +65,8 @@ def probe(model: Model, threads: int, most: int, name: str = "") -> Found:
         if not trial.agrees(size):
             break
         floor = size
+    if floor is not None and model.offloaded and isinstance(trial, _Trees) and not trial.agrees_in_a_fuller_cache():
+        floor = None
     found = Found(floor, isinstance(trial, _Chains) and trial.goes_back(floor), answers)
     if file is not None:
         with contextlib.suppress(OSError):  # the next start tries again
@@ -107,6 +111,13 @@ class _Trees:
                 if self._known.setdefault(path, row.tobytes()) != row.tobytes():
                     return False
         return True
+
+    def agrees_in_a_fuller_cache(self) -> bool:
+        """A GPU shares attention out by the cells in use, so drafts that fill further ones could change a row."""
+        most = len(self._tokens)
+        for start in range(0, FULLER, most):
+            self.context.decode([Row(0, at, (MAX_SEQUENCES - 1,), False) for at in range(start, start + most)])
+        return self.agrees(most)
 
 
 class _Chains:

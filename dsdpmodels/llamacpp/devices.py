@@ -1,4 +1,4 @@
-"""Which of the library's devices holds the layers. Not run on a GPU: the prebuilt wheels for Linux know CPUs only."""
+"""Which of the library's devices holds the layers. Run on Vulkan in software only, never on a real GPU."""
 
 from __future__ import annotations
 
@@ -18,13 +18,16 @@ class Device:
     handle: int | None
     """ggml_backend_dev_t; None: the processor"""
     name: str
+    shared: bool = False
+    """its memory is the machine's"""
 
 
 PROCESSOR = Device(None, "CPU")
 
 
 def choose_device(library: ctypes.CDLL, wanted: str) -> Device:
-    """The device that `wanted` (see `Compute.device`) means; "cuda" is any GPU but Apple's, "auto" the first GPU.
+    """The device that `wanted` (see `Compute.device`) means; "cuda" is any GPU but Apple's, "auto" the first GPU, one
+    with memory of its own before an integrated one.
 
     Raises LibraryError where the library has no such device.
     """
@@ -32,7 +35,7 @@ def choose_device(library: ctypes.CDLL, wanted: str) -> Device:
         return PROCESSOR
     found = _gpus(library)
     if wanted == "auto":
-        return found[0] if found else PROCESSOR
+        return min(found, key=lambda device: device.shared, default=PROCESSOR)
     family, _, number = wanted.partition(":")
     fitting = [device for device in found if device.name.startswith(_METAL) == (family == "mps")]
     if int(number or 0) < len(fitting):
@@ -40,7 +43,7 @@ def choose_device(library: ctypes.CDLL, wanted: str) -> Device:
     seen = ", ".join(device.name for device in found) or "processors only"
     raise LibraryError(
         f"{about()} has no device {wanted!r}; it was built for {seen}. Choose another --device, or install a build of "
-        "it for that GPU (its README names the package index)"
+        "it for that GPU: `dsdp doctor` says how"
     )
 
 
@@ -55,7 +58,8 @@ def _gpus(library: ctypes.CDLL) -> list[Device]:
     found = []
     for number in range(library.ggml_backend_dev_count()):
         handle = library.ggml_backend_dev_get(number)
-        if library.ggml_backend_dev_type(handle) in (_GPU, _INTEGRATED_GPU):
-            name, kind = library.ggml_backend_dev_name(handle), library.ggml_backend_dev_description(handle)
-            found.append(Device(handle, f"{name.decode()} {kind.decode()}"))
+        if (kind := library.ggml_backend_dev_type(handle)) in (_GPU, _INTEGRATED_GPU):
+            words = library.ggml_backend_dev_name(handle), library.ggml_backend_dev_description(handle)
+            name = b" ".join(words).decode(errors="replace")
+            found.append(Device(handle, name, kind == _INTEGRATED_GPU or name.startswith(_METAL)))
     return found

@@ -2,31 +2,61 @@
 
 from __future__ import annotations
 
-import os
-import tempfile
+import hashlib
 from pathlib import Path
+from typing import Any
 
+from dsdpmodels.base import ModelError
+from dsdpmodels.files.converted import mark_of, place, sha256_of
 from dsdpmodels.files.gguf_export import write_gguf
 from dsdpmodels.files.hf_files import read_config, read_weights, weights_digest
-from dsdpmodels.files.models_store import ModelFiles, home
+from dsdpmodels.files.models_store import Q4, ModelFiles, home
+from dsdpmodels.files.scratch import Say, check_space, silent
+from dsdpmodels.own.opening import open_model
 
 KIND = "BF16"
 """Holds exactly what the own engine reads."""
+FOUR_BITS = "Q4_1"
+"""Has the groups, scales and offsets of the own engine's four-bit form."""
 
 
-def gguf_of(files: ModelFiles) -> Path:
-    """The file that the user named, or one made of a Llama-type directory.
+def gguf_of(files: ModelFiles, say: Say = silent) -> Path:
+    """The file that the user named, or one made of a Llama-type directory or for a four-bit form.
 
-    Raises UnsupportedModel for a rope that such a file cannot say.
+    Raises UnsupportedModel for a rope that such a file cannot say, ModelError where the disk has no room for it.
     """
-    if files.gguf is not None:
+    if files.gguf is not None and not files.options:
         return files.gguf
-    assert files.path is not None
-    config, weights = read_config(files.path), read_weights(files.path)
-    path = home() / "models" / f"exported-{weights_digest(weights)[:16]}.gguf"
-    if not path.is_file():
-        path.parent.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(prefix=".export-", dir=path.parent) as work:
-            write_gguf(Path(work) / path.name, config, weights, None, KIND)
-            os.replace(Path(work) / path.name, path)
-    return path
+    models, opened = home() / "models", open_model(files)
+    if not files.options and any(models.glob("exported-*.gguf")):  # as versions up to 0.3.0 wrote them
+        earlier = models / f"exported-{weights_digest(read_weights(files.directory))[:16]}.gguf"
+        if earlier.is_file():
+            return earlier
+    digest = hashlib.sha256(f"{opened.digest} {opened.config} {files.options}".encode()).hexdigest()
+    file = models / f"exported-{digest[:16]}" / "model.gguf"
+
+    def fill(work: Path) -> dict[str, Any]:
+        export(files, work / file.name)
+        return {"packed_of": _name(files), "gguf_sha256": sha256_of(work / file.name)}
+
+    if not (mark_of(file.parent) and file.is_file()):
+        size = sum(part.stat().st_size for part in opened.files) // (3 if files.options else 1)
+        try:
+            check_space(f"a GGUF file of {files.name} for llama.cpp", size, models)
+        except ModelError as error:
+            raise ModelError(f"{error}; `--engine own` needs none") from None
+        say(f"writing a GGUF file of {files.name} for llama.cpp, once")
+        place(file.parent, fill)
+    return file
+
+
+def export(files: ModelFiles, path: Path) -> None:
+    """Write a Llama-type model there. Raises as :func:`gguf_of`."""
+    kind = FOUR_BITS if files.options else KIND
+    write_gguf(path, read_config(files.directory), read_weights(files.directory), None, kind)
+
+
+def _name(files: ModelFiles) -> str:
+    """By which `dsdp models` lists and removes the file: of a user's own files their path."""
+    path, name = files.gguf or files.directory, files.name.removesuffix(Q4)
+    return str(path.absolute() if name in (path.stem, path.resolve().name) else name) + Q4 * bool(files.options)

@@ -120,7 +120,7 @@ def _declare(library: ctypes.CDLL) -> bool:
         return False
     size = ctypes.c_size_t
     text = ctypes.c_char_p
-    signatures = {
+    signatures: dict[str, tuple[Any, ...]] = {
         "llama_backend_init": (None,),
         "llama_log_set": (None, type(_log), POINTER),
         "ggml_backend_reg_count": (size,),
@@ -138,6 +138,7 @@ def _declare(library: ctypes.CDLL) -> bool:
         "llama_model_free": (None, POINTER),
         "llama_model_get_vocab": (POINTER, POINTER),
         "llama_model_n_ctx_train": (INT, POINTER),
+        "llama_model_n_layer": (INT, POINTER),
         "llama_model_size": (ctypes.c_uint64, POINTER),
         "llama_model_n_swa": (INT, POINTER),
         "llama_model_is_recurrent": (BOOL, POINTER),

@@ -10,13 +10,15 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.cores import usable_processors, usual_threads
 from dsdpmodels.files.converted import mark_of, sha256_of
 from dsdpmodels.files.models_store import ModelFiles
+from dsdpmodels.files.scratch import Say, silent
 from dsdpmodels.files.tokens import vocabulary
 from dsdpmodels.probe import Probed
 
 from ._chains import ChainEngine
 from ._footprint import SPARE, plan
+from ._offload import layers_fitting
 from ._probe import Found, probe
-from .devices import choose_device, free_bytes_of
+from .devices import PROCESSOR, choose_device, free_bytes_of
 from .draft import LlamaCppDraft
 from .engine import Engine, Forward
 from .exported import gguf_of
@@ -37,22 +39,26 @@ LONE = 256
 MOST_PADDING = 4
 """A processor takes about as long for four rows as for two; padding up to more would cost too much for a promise."""
 DEVICE_SHARE = 2
-"""Times the usual share of free memory that a cache takes on an accelerator, where no other programs need much."""
+"""Times the usual share of free memory that a target's cache takes on a GPU, where only a drafter needs the rest."""
 
 
-def load_target(files: ModelFiles, compute: Compute, cache_tokens: int | None, max_context: int) -> TargetBackend:
+def load_target(
+    files: ModelFiles, compute: Compute, cache_tokens: int | None, max_context: int, say: Say = silent
+) -> TargetBackend:
     """The target behind a .gguf file, or a Llama-type directory, of which it makes one.
 
     Raises LibraryError, UnsupportedModel, BackendError.
     """
-    assert files.path is not None
-    read = mark_of(files.path).get("gguf_sha256") if files.gguf is not None else None  # when the model was located
-    return open_target(gguf_of(files), files.name, compute, cache_tokens, max_context, _entries(files), read)
+    gguf = gguf_of(files, say)
+    read = mark_of(files.directory if gguf == files.gguf else gguf.parent).get("gguf_sha256")  # when located or made
+    return open_target(gguf, files.name, compute, cache_tokens, max_context, _entries(files), read)
 
 
-def load_draft(files: ModelFiles, compute: Compute, cache_tokens: int | None, max_context: int) -> DraftBackend:
+def load_draft(
+    files: ModelFiles, compute: Compute, cache_tokens: int | None, max_context: int, say: Say = silent
+) -> DraftBackend:
     """The drafter behind such a model."""
-    return open_draft(gguf_of(files), files.name, compute, cache_tokens, max_context, _entries(files))
+    return open_draft(gguf_of(files, say), files.name, compute, cache_tokens, max_context, _entries(files))
 
 
 def _entries(files: ModelFiles) -> int:
@@ -75,18 +81,20 @@ def open_target(
     Raises LibraryError, UnsupportedModel, BackendError.
     """
     model, threads = _model(gguf, compute), thread_count(compute)
-    on_processor = model.device.handle is None
+    on_processor = model.offloaded < model.layers  # some of them at least
     weights = sha256 or sha256_of(gguf)
     hardware = processor_features(model.library) if on_processor else model.device.name
+    if on_processor and model.offloaded:
+        hardware = f"{model.offloaded} of {model.layers} layers on {model.device.name}; {hardware}"
     library = f"llama.cpp in {about()}; {hardware}"
     most, found = _probed(model, threads, f"{weights} {library}")
     floor, lone = found.floor, 0
     if floor is not None and on_processor:
-        lone = 0 if floor > 1 else LONE if threads > 1 else max_context
+        lone = 0 if floor > 1 or model.offloaded else LONE if threads > 1 else max_context
         floor = max(floor, LEAST_ROWS)
     if floor is not None and floor > MOST_PADDING and (on_processor or model.recurrent):
         floor = None  # a recurrent state would have to go back over the padding, in each round
-    forward = Forward(floor or LEAST_ROWS, most, lone, 0 if on_processor or floor else BULK)
+    forward = Forward(floor or LEAST_ROWS, most, lone, BULK if model.offloaded and not floor else 0)
     engine = _engine(model, threads, forward, cache_tokens, max_context, vocab_size, found)
     switches = f"flash attention, not repacked, {TILED}=0, {forward.least} to {forward.most} rows"
     profile = NumericProfile(
@@ -102,7 +110,8 @@ def open_target(
 def _probed(model: Model, threads: int, name: str) -> tuple[int, Found]:
     """The most rows of a forward, and what the probe shows for them."""
     found = probe(model, threads, TARGET_ROWS, name)
-    if found.floor == TARGET_ROWS and model.device.handle is None:  # builds with BLAS give it products from 32 rows on
+    # From 32 rows on, the products of the processor's layers go to BLAS or to the GPU, where a build has one.
+    if found.floor == TARGET_ROWS and model.offloaded < model.layers:
         return TARGET_ROWS - 1, probe(model, threads, TARGET_ROWS - 1, name)
     return TARGET_ROWS, found
 
@@ -124,7 +133,22 @@ def thread_count(compute: Compute) -> int:
 
 def _model(gguf: Path, compute: Compute, fast: bool = False) -> Model:
     library = load_library()
-    return Model(library, gguf, choose_device(library, compute.device), fast)
+    device, layers = choose_device(library, compute.device), None
+    if device.handle is not None:
+        layers = layers_fitting(gguf, free_bytes_of(library, device), compute)
+        if layers == 0:  # a device that was asked for is used, or says why it cannot be
+            device, layers = (PROCESSOR, None) if compute.device == "auto" else (device, 1)
+    return Model(library, gguf, device, fast, layers)
+
+
+def _free_bytes(model: Model, times: int) -> int:
+    """For KV caches, whose layers lie where those of the model do. A GPU's count so many `times`."""
+    there, limits = model.offloaded / model.layers, []
+    if there < 1:  # the system counts the mapped file as free, though each forward reads all of it
+        limits.append(max(0, memory.free_bytes() - (1 - there) * model.size) / (1 - there))
+    if there > 0:
+        limits.append(times * free_bytes_of(model.library, model.device) / there)
+    return int(min(limits))
 
 
 def _engine(
@@ -143,11 +167,7 @@ def _engine(
             f"{model.description}: the tokenizer has {size} entries but the model only {model.vocab_size}; "
             "they don't belong together"
         )
-    if model.device.handle is None:
-        # The system counts the mapped file as free, though each forward reads all of it.
-        free = max(0, memory.free_bytes() - model.size)
-    else:
-        free = DEVICE_SHARE * free_bytes_of(model.library, model.device)
+    free = _free_bytes(model, 1 if found is None else DEVICE_SHARE)
     context, counters = min(max_context, model.trained_context), Counters()
     room = plan(model.footprint(threads), context, cache_tokens, free, found is not None and found.snapshots)
 

@@ -21,6 +21,7 @@ MAX_SEQUENCES = 34
 """Of a context. The library allows 256, but keeps room for the logits of as many rows."""
 _PARTIAL = 1  # LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY: recurrent state and sliding windows
 _ALL = -1  # sequences
+_EVERY = 1 << 16  # layers; older builds do not know -1
 
 
 class Row(NamedTuple):
@@ -37,8 +38,11 @@ class Row(NamedTuple):
 class Model:
     """The weights of one file. Closed when nothing refers to it any more, contexts included."""
 
-    def __init__(self, library: ctypes.CDLL, path: Path, device: Device, fast: bool = False) -> None:
+    def __init__(
+        self, library: ctypes.CDLL, path: Path, device: Device, fast: bool = False, layers: int | None = None
+    ) -> None:
         """`fast` rearranges weights on the processor; what a row gives then depends on how many are computed with it.
+        `layers`: those that go to a GPU, of which the output head is one; None: all.
 
         Raises UnsupportedModel for what llama.cpp can't load, or what does not write text.
         """
@@ -46,7 +50,7 @@ class Model:
         params = library.llama_model_default_params()
         chosen = (ctypes.c_void_p * 2)(device.handle, None)  # ends with a null; nothing before it: the processor alone
         params.devices = ctypes.cast(chosen, ctypes.c_void_p)
-        params.n_gpu_layers = 0 if device.handle is None else -1
+        params.n_gpu_layers = 0 if device.handle is None else _EVERY if layers is None else layers
         params.split_mode = SPLIT_NONE if device.handle is not None else params.split_mode
         params.use_extra_bufts = fast
         complaint()
@@ -58,6 +62,9 @@ class Model:
         self.description = text.value.decode("utf-8", "replace")
         """architecture, size and kind of weights, in the library's words"""
         self._refuse(path)
+        self.layers: int = library.llama_model_n_layer(self._handle) + 1
+        self.offloaded: int = min(params.n_gpu_layers, self.layers)
+        """those of its `layers` that lie on a GPU"""
         self.vocab_size: int = library.llama_vocab_n_tokens(library.llama_model_get_vocab(self._handle))
         self.trained_context: int = library.llama_model_n_ctx_train(self._handle)
         self.size: int = library.llama_model_size(self._handle)

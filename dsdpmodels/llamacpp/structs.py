@@ -67,6 +67,9 @@ class Batch(ctypes.Structure):
     ]
 
 
+_SAMPLERS: list[tuple[str, Any]] = [("samplers", POINTER), ("n_samplers", ctypes.c_size_t), ("ctx_other", POINTER)]
+
+
 def _context_params(*between: tuple[str, Any], outputs: int = 2, snapshots: bool = True) -> type[ctypes.Structure]:
     """llama_context_params with the fields `between` those of the cache and those for aborting.
 
@@ -94,7 +97,7 @@ def _context_params(*between: tuple[str, Any], outputs: int = 2, snapshots: bool
             ("abort_callback", POINTER),
             ("abort_callback_data", POINTER),
             *((name, BOOL) for name in flags.split()),
-            *[("samplers", POINTER), ("n_samplers", ctypes.c_size_t), ("ctx_other", POINTER)] * snapshots,
+            *(_SAMPLERS if snapshots else ()),
             _SPARE,
         ]
 

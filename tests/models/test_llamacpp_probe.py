@@ -11,7 +11,9 @@ import pytest
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.compute import Compute
 from dsdpmodels.llamacpp import _probe, open_target
-from dsdpmodels.llamacpp.model import Context, Row
+from dsdpmodels.llamacpp.devices import PROCESSOR
+from dsdpmodels.llamacpp.library import load_library
+from dsdpmodels.llamacpp.model import Context, Model, Row
 from dsdpmodels.llamacpp.target import LlamaCppTarget
 from tests.models.popular_gguf import popular_gguf
 from tests.tiny_gguf import write_gguf
@@ -101,3 +103,11 @@ def test_a_state_that_does_not_come_back_is_refused(files: dict[str, Path], monk
     monkeypatch.setattr(Context, "restore", another)
     with pytest.raises(UnsupportedModel, match=r"does not bring its recurrent state back.* DSDP_LIBLLAMA"):
         target_of(files["hybrid"])
+
+
+def test_on_a_gpu_bits_have_to_hold_in_a_fuller_cache(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+    model, far = Model(load_library(), files["dense"], PROCESSOR), list[bool]()
+    model.offloaded = model.layers
+    assert _probe.probe(model, 1, 16).floor is not None
+    watched(monkeypatch, lambda rows: far.append(rows[-1].position > 200) or any(far))
+    assert _probe.probe(model, 1, 16).floor is None
