@@ -35,8 +35,8 @@ from dsdpmodels.files.models_store import ModelError, ModelFiles
 from dsdpmodels.pytorch import attention, devices, load_draft, load_target
 
 ONE = Compute(threads=1)
-SOME = ("qwen3", "qwen3_moe")
-"""Of the default tests; one with windows is among those that follow."""
+SOME = ("qwen3",)
+"""Of the default tests; one with windows is among those that follow, and test_popular_folders.py has a mixture."""
 
 
 def families(*usual: str) -> Any:

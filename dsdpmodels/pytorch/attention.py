@@ -1,8 +1,11 @@
 """One attention for all families of transformers: a row sees the cache places on its own path, in the path's order.
 
 Neither drafts nor batch nor the history of the cache can then touch a row's bits: what it sums up is a function of its
-path alone, and so is how far that is padded. transformers calls :func:`attend` where a family's own code would run one
-of its attentions, with what that family asks for: scaling, a window, capped scores, sinks, a bias by distance.
+path alone, and so is how far that is padded. That takes a copy of each path, and a call for each leaf; a GPU reads the
+cache in place instead (see :mod:`._in_place`).
+
+transformers calls :func:`attend` where a family's own code would run one of its attentions, with what that family asks
+for: scaling, a window, capped scores, sinks, a bias by distance.
 """
 
 from __future__ import annotations
@@ -10,12 +13,15 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 import numpy as np
 import torch
 import torch.nn.functional as F
 from transformers import AttentionInterface
+
+from ._in_place import Span
 
 NAME = "dsdp_paths"
 BUCKET = 256  # what a row sees begins and ends at multiples of this
@@ -30,8 +36,9 @@ class Cache:
     are their sizes known. The last place is for rows that only fill a forward up.
     """
 
-    def __init__(self, slots: int) -> None:
-        self.spare = slots
+    def __init__(self, slots: int, in_place: bool = False) -> None:
+        """`in_place`: attention reads them where they lie, and promises no bits."""
+        self.spare, self.in_place = slots, in_place
         self._pools: dict[Hashable, Pool] = {}
 
     @property
@@ -76,7 +83,7 @@ class Plan:
         self._device = torch.device("cpu")
         self._slots = np.concatenate([slots, np.full(rows - len(slots), cache.spare)]).astype(np.int64)
         self._paths, self._lengths = paths, lengths
-        self._lines = _lines(paths, lengths)
+        self._spans: dict[int | None, Span] = {}
         self._groups: dict[int | None, list[Group]] = {}
         self._calls = Counter[torch.nn.Module]()
 
@@ -95,6 +102,16 @@ class Plan:
         """Each row that asks for something with the places on its path, parents first."""
         rows = np.argsort(self._lengths, kind="stable").tolist()
         return [(row, self._tensor(self._paths[row, : self._lengths[row]].astype(np.int64))) for row in rows]
+
+    def span(self, window: int | None) -> Span:
+        """What all rows see together, where each sees no more than the last `window` positions of its path."""
+        if window not in self._spans:
+            self._spans[window] = Span(self._paths, self._lengths, window, self._tensor)
+        return self._spans[window]
+
+    @cached_property
+    def _lines(self) -> dict[int, list[int]]:
+        return _lines(self._paths, self._lengths)
 
     def groups(self, window: int | None) -> list[Group]:
         """All rows that ask for something, where each sees no more than the last `window` positions of its path."""
@@ -128,7 +145,8 @@ class Plan:
             found = np.flatnonzero(before != places)
             if len(found) < len(places) // 2:  # branches of one tree
                 differ, places = self._tensor(found), places[found]
-        return Group(*map(self._tensor, (np.array(rows), seen[:, None, None], places)), differ, begin)
+        moved = self._tensor
+        return Group(moved(np.array(rows)), moved(seen[:, None, None]), moved(places), differ, begin)
 
     def _tensor(self, values: np.ndarray) -> torch.Tensor:
         return torch.from_numpy(values).to(self._device)
@@ -194,6 +212,11 @@ def attend(
     out = queries.new_zeros(*queries.shape[:3], value.shape[-1])
     held: tuple[torch.Tensor, ...] = ()
     window = window_of(module) if sliding_window == UNSAID else sliding_window
+    if dsdp_plan.cache.in_place:
+        span, table = dsdp_plan.span(window or None), None if position_bias is None else position_bias.table
+        sink = s_aux if sinks is None else sinks[0, :, :, 0].T
+        out[: span.rows] = span.attend(queries, pools, scaling, softcap, sink, dsdp_chosen, table)
+        return out.reshape(1, rows, heads, -1), None
     for group in dsdp_plan.groups(window or None):
         if group.differ is None:
             held = tuple(pool[group.places] for pool in pools)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
+
 import torch
 
-from dsdpmodels.compute import Compute
+from dsdpmodels.compute import EQUAL_BITS, Compute
 from dsdpmodels.cores import usual_threads
 from dsdpmodels.files.models_store import ModelError
 
@@ -28,6 +30,11 @@ def find_device(compute: Compute) -> torch.device:
     if device.type == "cuda" and device.index is not None and device.index >= torch.cuda.device_count():
         raise ModelError(f"device {wanted}: there are {torch.cuda.device_count()} here, counted from 0")
     return device
+
+
+def reads_in_place(device: torch.device) -> bool:
+    """Whether attention is one call over the KV cache as it lies there, which gives no equal bits."""
+    return device.type != "cpu" and os.environ.get(EQUAL_BITS, "0") in ("", "0")
 
 
 def free_bytes(device: torch.device) -> int | None:

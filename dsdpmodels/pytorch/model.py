@@ -15,6 +15,7 @@ from ._lookback import lead
 from ._recurrent import Recurrence
 from ._vectors import WholeVectors
 from .attention import NAME, Cache, Plan
+from .devices import reads_in_place
 from .families import recurs, shallow
 
 FIRST = 256  # places, until somebody knows what one costs
@@ -65,6 +66,7 @@ class PathModel:
         self.device = next(whole.parameters()).device
         self.dtype: torch.dtype = whole.dtype
         self.max_context, self.vocab_size = max_context, vocab_size
+        self.in_place = reads_in_place(self.device)
         self.floor = 1  # the least rows of a forward; smaller ones are filled up
         self._decoder, self._head = whole.get_decoder(), whole
         self._known = StandIn(self._decoder)
@@ -82,7 +84,7 @@ class PathModel:
 
     def reserve(self, slots: int, sessions: int = 1) -> None:
         """A new cache of so many places, and for the recurrent states of so many sessions; the old one is gone."""
-        self.slots, self._cache = slots, Cache(slots)
+        self.slots, self._cache = slots, Cache(slots, self.in_place)
         self.trail = Trail(sessions) if self._recurs else None
 
     @property

@@ -1,0 +1,100 @@
+"""Attention for a GPU: one call for all rows of a layer, over keys and values where they lie, and a mask.
+
+A row's sums then run in the order of the cache's places, which depends on earlier drafts and on other sessions. So its
+last bits do too, and nothing is promised.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+SPARSE, WIDE = 4, 4096
+"""Where the places in use are fewer than one in so many, of a stretch wider than this, copying them is less work than
+reading all that lies between them."""
+
+
+class Span:
+    """The stretch of the cache that the rows of one forward see. All layers with the same window share it."""
+
+    def __init__(
+        self, paths: np.ndarray, lengths: np.ndarray, window: int | None, moved: Callable[[np.ndarray], Tensor]
+    ) -> None:
+        """`paths` [rows, longest] and `lengths` [rows] as of `Plan`; `moved` takes an array to the device."""
+        self.rows, self._lengths, self._moved = len(lengths), lengths, moved
+        begins = [0 if window is None else max(0, length - window) for length in lengths.tolist()]
+        self._columns = [path[begin:end] for path, begin, end in zip(paths, begins, lengths.tolist())]
+        used = np.zeros(max(int(places.max()) for places in self._columns) + 1, bool)
+        for places in self._columns:
+            used[places] = True
+        first, count = int(used.argmax()), int(used.sum())
+        self._places: slice | Tensor = slice(first, len(used))
+        self._width, column = len(used) - first, np.arange(len(used)) - first
+        if self._width > max(WIDE, SPARSE * count):
+            self._places, self._width, column = moved(np.flatnonzero(used)), count, used.cumsum() - 1
+        self._columns = [column[places] for places in self._columns]
+        seen = np.zeros((self.rows, self._width), bool)
+        for row, columns in enumerate(self._columns):
+            seen[row, columns] = True
+        self._seen = moved(seen)
+        self._masks: dict[tuple[int, torch.dtype], Tensor] = {}
+        self._back: Tensor | None = None
+
+    def attend(
+        self,
+        queries: Tensor,
+        pools: Sequence[Tensor],
+        scaling: float,
+        softcap: float | None,
+        sinks: Tensor | None,
+        chosen: Tensor | None,
+        bias: Tensor | None,
+    ) -> Tensor:
+        """[at least rows, key heads, share, size] -> [rows, key heads, share, size of a value].
+
+        `sinks`: [heads], or [at least rows, heads]; `chosen`: bool [at least rows, longest], by position; `bias`: [at
+        least rows, heads, distances].
+        """
+        keys, values = (pool[self._places].transpose(0, 1) for pool in pools)  # [key heads, width, size]
+        rows, (groups, share) = self.rows, queries.shape[1:3]
+        # Heads that share keys become further rows, so that no key is repeated for them.
+        asked = queries[:rows].transpose(0, 1).flatten(1, 2)
+        if keys.shape == values.shape and all(more is None for more in (softcap, sinks, chosen, bias)):
+            mask = self._mask(share, asked.dtype)
+            found = F.scaled_dot_product_attention(asked[None], keys[None], values[None], mask, scale=scaling)[0]
+            return found.unflatten(1, (rows, share)).transpose(0, 1)
+        scores = ((asked * scaling) @ keys.mT).float().unflatten(1, (rows, share))  # [key heads, rows, share, width]
+        seen = self._seen
+        if softcap is not None:
+            scores = torch.tanh(scores / softcap) * softcap
+        if chosen is not None:
+            seen = seen & chosen[:rows].gather(1, self._moved(self._lengths[:, None] - 1) - self._distances())
+        if bias is not None:
+            near = self._distances().clamp(max=bias.shape[-1])[:, None].expand(-1, groups * share, -1)
+            scores = scores + F.pad(bias[:rows], (0, 1)).gather(2, near).unflatten(1, (groups, share)).transpose(0, 1)
+        scores = scores.masked_fill(~seen[:, None], -torch.inf)
+        if sinks is not None:  # one more position, whose value is nothing
+            each = sinks.float().view(-1, groups, share, 1)[:rows].expand(rows, -1, -1, -1)
+            scores = torch.cat([scores, each.transpose(0, 1)], -1)
+        weights = scores.softmax(-1)[..., : self._width].to(values.dtype)
+        return (weights.flatten(1, 2) @ values).unflatten(1, (rows, share)).transpose(0, 1)
+
+    def _mask(self, share: int, dtype: torch.dtype) -> Tensor:
+        """What is added to the scores, [rows * share, width]. Of a bool one PyTorch would make this in each layer."""
+        if (share, dtype) not in self._masks:
+            hidden = ~self._seen.repeat_interleave(share, 0)
+            self._masks[share, dtype] = torch.zeros_like(hidden, dtype=dtype).masked_fill_(hidden, -torch.inf)
+        return self._masks[share, dtype]
+
+    def _distances(self) -> Tensor:
+        """[rows, width]: how far back on a row's path each place lies; 0 for those that it does not see."""
+        if self._back is None:
+            back = np.zeros((self.rows, self._width), np.int64)
+            for row, columns in enumerate(self._columns):
+                back[row, columns] = np.arange(len(columns))[::-1]
+            self._back = self._moved(back)
+        return self._back

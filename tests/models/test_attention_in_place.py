@@ -1,0 +1,102 @@
+"""PyTorch's attention for GPUs, here on the CPU: the logits of the other attention, without its copies and calls."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from dsdplab.bench.random_models import FAMILIES, write_random_model
+from dsdpmodels.base import ExpandRequest
+from dsdpmodels.compute import EQUAL_BITS, Compute
+from dsdpmodels.files.models_store import ModelFiles
+from dsdpmodels.pytorch import _in_place, devices, load_draft, load_target, loading, model
+from tests.models.popular_folders import KINDS, write
+
+ONE = Compute(threads=1)
+TEXT = np.random.default_rng(1).integers(20, 200, 300).tolist()
+TREE = range(30, 37), [0, 0, 0, 0, 1, 2, 5], range(8)
+"""Tokens, parents and nodes of one with four leaves."""
+USUAL = ("gemma2", "gpt_oss")
+"""With windows and capped scores, and with sinks."""
+
+
+@pytest.fixture(autouse=True)
+def floats(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(loading, "precision", lambda stored, device: torch.float32)
+
+
+def files_of(name: str, folder: Path) -> ModelFiles:
+    return ModelFiles("hf", name, write(name, folder / name) if name in KINDS else write_random_model(name, folder))
+
+
+def trees(draft: Any, length: int) -> np.ndarray:
+    """Logits of two sessions in one forward, twice: the second time behind a branch that was not the first."""
+    texts = {"a": TEXT[:length], "b": TEXT[5:25]}
+    calls = [[ExpandRequest(key, text + more, *TREE) for key, text in texts.items()] for more in ([], [31])]
+    return np.array([row.logits for call in calls for rows in draft.expand(call) for row in rows])
+
+
+@pytest.mark.parametrize(
+    "name", [name if name in USUAL else pytest.param(name, marks=pytest.mark.slow) for name in (*FAMILIES, *KINDS)]
+)
+def test_logits_are_those_of_the_other_attention(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    draft: Any = load_draft(files_of(name, tmp_path), ONE, 900, 600)
+    wanted = trees(draft, 70)
+    draft._engine.model._cache.in_place = True
+    for wide in (_in_place.WIDE, 0):  # the second time the places in use are copied
+        monkeypatch.setattr(_in_place, "WIDE", wide)
+        monkeypatch.setattr(_in_place, "SPARSE", 0)
+        draft.release("a"), draft.release("b")
+        assert (np.linalg.norm(trees(draft, 70) - wanted, axis=1) < 1e-4 * np.linalg.norm(wanted, axis=1)).all()
+
+
+class Counting(TorchDispatchMode):
+    """Operations by name, and the numbers of the largest tensor that is made of a cache's."""
+
+    def __init__(self, cache: Any) -> None:
+        super().__init__()
+        self.calls, self.copied = Counter[str](), 0
+        self._pools = {part.untyped_storage().data_ptr() for pool in cache._pools.values() for part in pool}
+
+    def _of_cache(self, value: Any) -> bool:
+        return isinstance(value, torch.Tensor) and value.untyped_storage().data_ptr() in self._pools
+
+    def __torch_dispatch__(self, operation: Any, _: Any, given: Any = (), named: Any = None) -> Any:
+        found = operation(*given, **named or {})
+        self.calls[operation.overloadpacket.__name__] += 1
+        if given and self._of_cache(given[0]) and isinstance(found, torch.Tensor) and not self._of_cache(found):
+            self.copied += found.numel()
+        return found
+
+
+def test_one_call_for_each_layer_and_no_copy_of_the_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(model, "reads_in_place", lambda device: True)
+    files = files_of("llama", tmp_path)
+    assert not load_target(files, ONE, 900, 600).profile.identical
+    draft: Any = load_draft(files, ONE, 2000, 600)
+    cache, layers, counts = draft._engine.model._cache, loading.layers_of(files.directory), {}
+    draft.expand([ExpandRequest(key, TEXT[key:100]) for key in range(2)])
+    for cache.in_place in (True, False):
+        with Counting(cache) as counted:
+            draft.expand([ExpandRequest(key, [*TEXT[key:100], 5 + cache.in_place], *TREE) for key in range(2)])
+        counts[cache.in_place] = sum(n for name, n in counted.calls.items() if "attention" in name), counted.copied
+    assert counts[True] == (layers, 0)
+    assert counts[False][0] == 8 * layers and counts[False][1] > 0, "as it has to be for equal bits"
+
+
+def test_a_few_places_far_apart_are_copied_and_not_all_between_them_read() -> None:
+    span = _in_place.Span(np.array([[3, 4, 90_000]]), np.array([3]), None, torch.from_numpy)
+    assert span._seen.shape == (1, 3)
+
+
+def test_it_is_for_gpus_unless_equal_bits_are_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(EQUAL_BITS, raising=False)
+    assert devices.reads_in_place(torch.device("cuda")) and not devices.reads_in_place(torch.device("cpu"))
+    monkeypatch.setenv(EQUAL_BITS, "1")
+    assert not devices.reads_in_place(torch.device("mps"))

@@ -1,0 +1,109 @@
+"""A device for PyTorch that is not the CPU, computes on the CPU, and counts. Importing this registers it for good.
+
+As on a GPU, an operation that mixes its tensors with the CPU's fails, but for indices, scalars and copies. As on
+Apple's, float64 fails.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch.overrides import TorchFunctionMode
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves, tree_map
+
+torch.utils.backend_registration._setup_privateuseone_for_python_backend("standin")
+DEVICE, CPU = torch.device("standin", 0), torch.device("cpu")
+WAITS = {"_local_scalar_dense", "item", "is_nonzero", "nonzero", "bincount", "equal", "masked_select", "_unique2"}
+MIXED = {"copy_", "index", "index_put_", "index_put", "_index_put_impl_", "_has_compatible_shallow_copy_type"}
+count = Counter[str]()
+""""operations" on the device, copies "to device", "waits" of the host, and numbers "gathered" by indices."""
+
+
+class There(torch.Tensor):
+    """A tensor of that device."""
+
+    __torch_function__ = torch._C._disabled_torch_function_impl
+
+    @staticmethod
+    def __new__(cls, real: torch.Tensor) -> There:
+        layout = {"strides": real.stride(), "storage_offset": real.storage_offset(), "dtype": real.dtype}
+        with torch.inference_mode(False):
+            made = torch.Tensor._make_wrapper_subclass(cls, real.shape, device=DEVICE, **layout)
+        made.real_ = real
+        return made
+
+    def __tensor_flatten__(self) -> tuple[list[str], None]:
+        return ["real_"], None
+
+    @staticmethod
+    def __tensor_unflatten__(inner: dict[str, torch.Tensor], *_: Any) -> There:
+        return There(inner["real_"])
+
+    def tolist(self) -> Any:
+        return self.cpu().tolist()
+
+    @classmethod
+    def __torch_dispatch__(cls, operation: Any, _: Any, given: Any = (), named: Any = None) -> Any:
+        return _run(operation, given, named or {})
+
+
+def _tensors(values: Any) -> list[Any]:
+    return [each for each in tree_leaves(values) if isinstance(each, torch.Tensor)]
+
+
+def _plain(value: Any) -> Any:
+    return value.real_ if isinstance(value, There) else CPU if isinstance(value, torch.device) else value
+
+
+def _run(operation: Any, given: Any, named: Any) -> Any:
+    name, tensors = operation.overloadpacket.__name__, _tensors((given, named))
+    known = {id(each.real_): each for each in tensors if isinstance(each, There)}
+    wanted = named.get("device") or next((each for each in given if isinstance(each, torch.device)), None)
+    goes = bool(known) if wanted is None else torch.device(wanted).type == DEVICE.type
+    if not known and not goes:
+        return operation(*given, **named)
+    goes = isinstance(given[0], There) if name == "copy_" else goes
+    here = any(each.ndim and not isinstance(each, There) for each in tensors)
+    if known and here and name not in MIXED:
+        raise RuntimeError(f"{operation}: tensors on two devices")
+    found = operation(*tree_map(_plain, given), **tree_map(_plain, named))
+    if goes and any(each.dtype == torch.float64 for each in _tensors(found)):
+        raise RuntimeError(f"{operation}: float64 on the device")
+    count["to device"] += here and goes
+    count["waits"] += not goes or name in WAITS
+    count["operations"] += not operation.is_view
+    count["gathered"] += found.numel() if name == "index" else 0
+
+    def there(value: Any) -> Any:
+        if not isinstance(value, torch.Tensor):
+            return value
+        return known[id(value)] if id(value) in known and not operation.is_view else There(value)
+
+    return tree_map(there, found) if goes else found
+
+
+class _Everything(TorchDispatchMode):
+    def __torch_dispatch__(self, operation: Any, _: Any, given: Any = (), named: Any = None) -> Any:
+        return _run(operation, given, named or {})
+
+
+class _Made(TorchFunctionMode):
+    """`torch.tensor(..., device=...)` goes past the dispatcher."""
+
+    def __torch_function__(self, function: Any, _: Any, given: Any = (), named: Any = None) -> Any:
+        named = named or {}
+        if function in (torch.tensor, torch.as_tensor) and torch.device(named.get("device") or CPU).type == DEVICE.type:
+            return function(*given, **named | {"device": CPU}).to(DEVICE)
+        return function(*given, **named)
+
+
+@contextmanager
+def present() -> Iterator[None]:
+    """The device works within this block."""
+    with _Made(), _Everything():
+        yield
