@@ -1,23 +1,31 @@
-"""Which engine computes a model: the fastest that can, unless the user names one."""
+"""Which engine computes a model, and where: the fastest that can, unless the user names one."""
 
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from importlib.util import find_spec
 
+from ._placing import place
 from .base import UnsupportedModel
-from .compute import OWN_BUILD, Compute
+from .compute import NO_GPU, OWN_BUILD, PINNED_BUILD, Compute
 from .engines import LLAMA_CPP, OWN, TORCH, Engine, engine_for
 from .files.dense import FAMILIES
 from .files.models_store import ModelError, ModelFiles
-from .gpus import llama_cpp_finds_gpu, torch_finds_gpu
+from .gpus import Card, llama_cpp_finds_gpu, torch_finds_gpu
 
 EXTRAS = {LLAMA_CPP: ("gguf", ("xllamacpp",)), TORCH: ("torch", ("torch", "transformers"))}
 """What brings an engine: the extra of this package, and what is imported."""
+ON_WINDOWS = (
+    f"unpack the archive win-vulkan of llama.cpp's release b{PINNED_BUILD}, run setx {OWN_BUILD} FOLDER, and open a "
+    "new terminal"
+)
+"""What brings llama.cpp there, where its extra does not. That archive serves the CPU and every maker's GPUs."""
 PROCESSOR = ("auto", "cpu")
 LLAMA = FAMILIES["llama"].architecture
-"""Goes to a GPU only where the user names one."""
+"""Its pipeline stages go to a GPU only where the user names one."""
 FINDS_GPU = {LLAMA_CPP: llama_cpp_finds_gpu, TORCH: torch_finds_gpu}
 _UNREAD = {
     (LLAMA_CPP, "hf"): "llama.cpp reads .gguf files; name one, or choose --engine torch",
@@ -27,14 +35,30 @@ _UNREAD = {
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """An engine, and the reason, as a sentence that begins with "the model" or "you"."""
+    """An engine, and the reason, as a sentence that begins with "the" or "you"."""
 
     engine: str
     why: str
+    on_gpu: float = 0.0
+    """about which share of the model goes to a GPU, 0 to 1"""
+    card: Card | None = None
+    """that GPU, where the model's size is known"""
+    gpu_left: bool = False
+    """the engine is not to take a GPU, though it may find one"""
+
+    def compute(self, asked: Compute) -> Compute:
+        """What the engine is to be told."""
+        return replace(asked, device="cpu") if self.gpu_left else asked
 
 
-def choose(files: ModelFiles, compute: Compute) -> Choice:
-    """The engine for a model, on the device that `compute` names.
+def choose(
+    files: ModelFiles, compute: Compute, weights: Mapping[str, int] | None = None, in_part: bool = False
+) -> Choice:
+    """The engine for a model, on the device that `compute` names. Where it names none, a GPU that has room and is
+    faster than the CPU; the first time, finding that out takes some seconds.
+
+    :param weights: their number by type, for a model whose files are not here.
+    :param in_part: for some of its layers, as a pipeline stage.
 
     Raises UnsupportedModel where the engine asked for can't compute it, ModelError where it is not installed.
     """
@@ -42,11 +66,22 @@ def choose(files: ModelFiles, compute: Compute) -> Choice:
         return Choice(OWN, "the model is of a kind that only this package has")
     choice = _by_need(files, compute) if compute.engine == "auto" else _as_told(files, compute)
     if not is_installed(choice.engine):
-        raise ModelError(
-            f"{files.name} needs the engine {choice.engine}, since {choice.why}; it is not installed: "
-            f"run pip install 'dsdp[{EXTRAS[choice.engine][0]}]'"
-        )
-    return choice
+        windows = choice.engine == LLAMA_CPP and sys.platform == "win32"
+        how = ON_WINDOWS if windows else f"run pip install 'dsdp[{EXTRAS[choice.engine][0]}]'"
+        needs = f"{files.name} needs the engine {choice.engine}, since {choice.why}"
+        raise ModelError(f"{needs}; it is not installed: {how}")
+    if compute.device == "cpu" or compute.engine == OWN:
+        return choice
+    if compute.device == "auto" and os.environ.get(NO_GPU, "0") not in ("", "0"):
+        return replace(choice, gpu_left=True)
+    return _for_stage(choice, files) if in_part else _with_gpu(choice, files, compute, weights or {})
+
+
+def gpu_engines(files: ModelFiles) -> tuple[str, ...]:
+    """Those that could take a model to a GPU. Of a directory llama.cpp needs a copy, so it comes last."""
+    if files.gguf is not None or files.options:
+        return (LLAMA_CPP,)
+    return (TORCH, LLAMA_CPP) if files.kind == "llama" else (TORCH,)
 
 
 def is_installed(engine: str) -> bool:
@@ -68,18 +103,40 @@ def served_by(files: ModelFiles, compute: Compute) -> Engine:
 
 
 def _by_need(files: ModelFiles, compute: Compute) -> Choice:
-    if files.options:
-        if files.refusal:
-            raise UnsupportedModel(f"{files.name}: leave out :q4, which only the own engine makes: {files.refusal}")
-        _refuse_device(files, compute)
-        return Choice(OWN, "you chose its four-bit form, which the own engine makes")
-    other = TORCH if files.gguf is None else LLAMA_CPP
+    if files.options and files.refusal:
+        raise UnsupportedModel(f"{files.name}: leave out :q4, which only the own engine makes: {files.refusal}")
     if files.kind == "llama" and compute.device in PROCESSOR:
-        if compute.device == "auto" and files.architecture not in ("", LLAMA) and FINDS_GPU[other]():
-            return Choice(other, "the model can go to this machine's GPU, which the own engine does not use")
+        if files.options:
+            return Choice(OWN, "you chose its four-bit form, which the own engine makes")
         return Choice(OWN, "the model is of the Llama type, which the own engine verifies fastest on a processor")
-    reason = f"the own engine can't: {files.refusal}" if files.refusal else f"you chose the device {compute.device}"
-    return Choice(other, reason)
+    able = gpu_engines(files)
+    if files.refusal:
+        return Choice(able[0], f"the own engine can't: {files.refusal}")
+    finding = next((engine for engine in able if FINDS_GPU[engine]()), able[0])
+    return Choice(finding, f"you chose the device {compute.device}")
+
+
+def _with_gpu(choice: Choice, files: ModelFiles, compute: Compute, weights: Mapping[str, int]) -> Choice:
+    """`choice`, or the first engine that is better on a GPU; the reason says what became of the GPU."""
+    own, reasons = choice.engine == OWN, []
+    for engine in gpu_engines(files) if own else [choice.engine]:
+        if not (engine in FINDS_GPU and is_installed(engine) and FINDS_GPU[engine]()):
+            continue
+        placed = place(files, engine, compute, weights, own)
+        if placed.share or compute.device != "auto":
+            return Choice(engine, placed.why if own else f"{choice.why}; {placed.why}", placed.share, placed.card)
+        reasons.append(placed.why)
+    if own and not reasons and files.options and FINDS_GPU[TORCH]():
+        reasons.append("PyTorch finds a GPU, but only llama.cpp takes that form there")
+    return replace(choice, why="; ".join([choice.why, *reasons]), gpu_left=bool(reasons))
+
+
+def _for_stage(choice: Choice, files: ModelFiles) -> Choice:
+    """All stages of a model need the same engine, so that neither room nor speed may decide. llama.cpp has none."""
+    other = choice.engine == OWN and files.architecture not in ("", LLAMA) and TORCH in gpu_engines(files)
+    if other and FINDS_GPU[TORCH]():
+        return Choice(TORCH, "the model can go to this machine's GPU, which the own engine does not use", 1.0)
+    return choice
 
 
 def _as_told(files: ModelFiles, compute: Compute) -> Choice:
@@ -89,7 +146,7 @@ def _as_told(files: ModelFiles, compute: Compute) -> Choice:
             raise UnsupportedModel(f"{files.name}: the own engine can't compute it: {files.refusal}")
         _refuse_device(files, compute)
     elif files.options:
-        raise UnsupportedModel(f"{files.name}: only the own engine makes a model's four-bit form; leave out --engine")
+        raise UnsupportedModel(f"{files.name}: a four-bit form chooses its engine by itself; leave out --engine")
     elif why := _UNREAD.get((compute.engine, files.kind)):
         raise UnsupportedModel(f"{files.name}: {why}")
     return Choice(compute.engine, "you chose it")

@@ -44,11 +44,13 @@ def load_target(
         raise ModelError(f"{files.name} proposes drafts only; a target is smollm2, tm-1, a model directory or a .gguf")
     if layers_times != 1 and files.kind != "llama":
         raise ModelError(f"{files.name} has no layers that could be multiplied by {layers_times}")
+    if layers_times != 1 and compute.device == "auto":
+        compute = replace(compute, device="cpu")
     if layers_times != 1 and choose(files, compute).engine != OWN:
         raise ModelError(f"{files.name}: only the own engine multiplies layers; leave out --engine and --device")
-    request = _request(files, compute, say, cache_tokens, max_context)
+    engine, request = _chosen(_request(files, compute, say, cache_tokens, max_context))
     with context_asked_for(request.compute.max_context is not None):
-        return _chosen(files, compute).load_target(replace(request, layers_times=layers_times))
+        return engine.load_target(replace(request, layers_times=layers_times))
 
 
 def layers_of(files: ModelFiles) -> int:
@@ -78,16 +80,20 @@ def load_head(files: ModelFiles, layers: int, compute: Compute = DEFAULT, say: S
 
     Raises UnsupportedModel or ModelError.
     """
-    return _for_layers(files, range(layers), compute).load_head(_request(files, compute, say), layers)
+    engine, request = _for_layers(_request(files, compute, say), range(layers))
+    return engine.load_head(request, layers)
 
 
 def load_stage(files: ModelFiles, part: range, compute: Compute = DEFAULT, say: Say = silent) -> ComputesPart:
     """Some neighbouring layers of a target, for a head elsewhere; otherwise as :func:`load_head`."""
-    return _for_layers(files, part, compute).load_stage(_request(files, compute, say), part)
+    engine, request = _for_layers(_request(files, compute, say), part)
+    return engine.load_stage(request, part)
 
 
-def _chosen(files: ModelFiles, compute: Compute) -> Engine:
-    return engine_for(files, choose(files, compute).engine)
+def _chosen(request: LoadRequest) -> tuple[Engine, LoadRequest]:
+    """The engine, and the request with the device that it is to take."""
+    choice = choose(request.files, request.compute)
+    return engine_for(request.files, choice.engine), replace(request, compute=choice.compute(request.compute))
 
 
 def _splitting(files: ModelFiles) -> SplitsModels:
@@ -98,15 +104,15 @@ def _splitting(files: ModelFiles) -> SplitsModels:
     return engine
 
 
-def _for_layers(files: ModelFiles, part: range, compute: Compute) -> SplitsModels:
-    """The engine that is chosen for them. Raises ModelError also where a machine has fetched other layers alone."""
-    _splitting(files)
+def _for_layers(request: LoadRequest, part: range) -> tuple[SplitsModels, LoadRequest]:
+    """As `_chosen`, for these layers. Raises ModelError also where a machine has fetched other layers alone."""
+    _splitting(files := request.files)
     if files.path is not None and missing(files.path, part):
         raise ModelError(f"{files.name}: not all tensors of these layers are here; `dsdp serve --layers` fetches them")
-    if not isinstance(engine := _chosen(files, compute), SplitsModels):
-        chosen = choose(files, compute).engine
+    choice = choose(files, request.compute, in_part=True)
+    if not isinstance(engine := engine_for(files, chosen := choice.engine), SplitsModels):
         raise ModelError(f"{files.name}: {NO_PARTS}, and {chosen} was chosen: leave out --engine and --device")
-    return engine
+    return engine, replace(request, compute=choice.compute(request.compute))
 
 
 def _request(
@@ -132,9 +138,9 @@ def load_draft(
     """
     if files.kind == "server" and (target is None or target.path is None):
         raise ModelError(f"{files.options} drafts in text: name a model with a tokenizer as its target, with --model")
-    request = replace(_request(files, compute, say, cache_tokens, max_context), target=target)
+    engine, request = _chosen(replace(_request(files, compute, say, cache_tokens, max_context), target=target))
     if target is None or target.path is None or not speaks_otherwise(files, target):
-        return _chosen(files, compute).load_draft(request)
+        return engine.load_draft(request)
     from .translate import LocalWriter, ServerError, TranslatingDraft, connect
 
     spoken = Text(target.path)
@@ -144,7 +150,7 @@ def load_draft(
         except ServerError as error:
             raise ModelError(str(error)) from error
     assert files.path is not None
-    backend = _chosen(files, compute).load_draft(request)
+    backend = engine.load_draft(request)
     log.info("%s drafts for %s in another vocabulary, by way of text", files.name, target.name)
     return TranslatingDraft(LocalWriter(backend, Text(files.path)), spoken, vocabulary(target.path)[0])
 

@@ -7,8 +7,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from . import memory
+from ._placing import llama_cpp_bytes
 from .base import ModelError
-from .choice import LLAMA_CPP, OWN, TORCH, choose
+from .choice import LLAMA_CPP, OWN, TORCH, Choice, choose
 from .compute import Compute
 from .engines import engine_for
 from .files.converted import mark_of
@@ -69,19 +70,15 @@ class Wanted:
         """Bytes of its file that llama.cpp reads again for each token where memory does not hold them."""
         if self.engine() != LLAMA_CPP:
             return 0
-        from gguf import GGML_QUANT_SIZES
-
-        from .llamacpp.devices import choose_device
-        from .llamacpp.library import load_library
-
-        if choose_device(load_library(), self.compute.device).handle is not None:
-            return 0
-        sizes = {kind.name: size / block for kind, (block, size) in GGML_QUANT_SIZES.items()}
-        return int(sum(count * sizes[kind] for kind, count in self.weights.items()))
+        return int((1 - self.choice().on_gpu) * llama_cpp_bytes(self.files, self.weights))
 
     def engine(self) -> str:
         """Raises what :func:`~dsdpmodels.choice.choose` raises."""
-        return choose(self.files, self.compute).engine if self.weights else OWN
+        return self.choice().engine if self.weights else OWN
+
+    def choice(self) -> Choice:
+        """Raises what :func:`~dsdpmodels.choice.choose` raises."""
+        return choose(self.files, self.compute, self.weights, self.in_part)
 
 
 def wanted(
@@ -140,11 +137,12 @@ def _torch_bytes(model: Wanted) -> int:
     from .pytorch import weight_bytes
     from .pytorch.devices import find_device, precision
 
-    device, weights = find_device(model.compute), model.weights
+    compute = model.choice().compute(model.compute)
+    device, weights = find_device(compute), model.weights
     if device.type != "cpu":
         return 0
     if model.files.path is not None and not model.in_part:  # without the picture part, and with what is unpacked
-        return int(weight_bytes(read_json(model.files.path / "config.json"), model.compute) * BESIDE)
+        return int(weight_bytes(read_json(model.files.path / "config.json"), compute) * BESIDE)
     stored = max(weights, key=lambda kind: weights[kind])
     held = precision({"F32": torch.float32, "F16": torch.float16}.get(stored, torch.bfloat16), device)
     return int(_unpacked(weights) * held.itemsize * BESIDE)

@@ -47,7 +47,7 @@ def stored() -> list[Stored]:
         made = [model for model in made if model not in mine]
         some = any(model.in_part for model in mine) and not any(path.glob("*.safetensors"))
         hub.append(Stored(str(name), size_of(path) + sum(model.size for model in mine), path, some))
-    return [*_pulled(), *made, *hub]
+    return [*_joined([*_pulled(), *made]), *hub]
 
 
 def _joined(models: Iterable[Stored]) -> list[Stored]:
@@ -113,7 +113,7 @@ def about(files: ModelFiles, compute: Compute) -> dict[str, Any]:
     try:
         choice, (position, session) = choose(files, compute), served_by(files, compute).state_bytes(files)
         state = {"bytes_per_position": position, "bytes_per_session": session}
-        return found | {"engine": choice.engine, "why": choice.why} | state
+        return found | {"engine": choice.engine, "why": choice.why, "on_gpu": choice.on_gpu} | state
     except (BackendError, ModelError) as error:
         return found | {"engine": None, "why": str(error)}
 

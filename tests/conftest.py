@@ -22,6 +22,7 @@ os.environ["GGML_CPU_TILED_MM"] = "0"
 # Whatever reads models by name finds what is on this machine, or says so. Tests of fetching bring a hub of their own.
 _OUTSIDE = dict(os.environ)
 os.environ["HF_HUB_OFFLINE"] = "1"
+os.environ["DSDP_NO_GPU"] = "1"  # tests expect the CPU's engines and bits, on a machine with a GPU too
 
 MODEL = "smollm2"
 

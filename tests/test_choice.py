@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -29,6 +29,7 @@ FILES = {
 @pytest.fixture(autouse=True)
 def all_installed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(choice, "find_spec", lambda name: name)
+    monkeypatch.setattr(choice, "FINDS_GPU", dict.fromkeys((TORCH, LLAMA_CPP), lambda: False))
 
 
 @pytest.mark.parametrize(
@@ -41,6 +42,7 @@ def all_installed(monkeypatch: pytest.MonkeyPatch) -> None:
         ("qwen folder", "auto", TORCH),
         ("folder", "cuda:1", TORCH),
         ("file", "mps", LLAMA_CPP),
+        ("q4", "mps", LLAMA_CPP),
         *((name, "cuda", OWN) for name in ("tm-1", "ngram", "draft")),
     ],
 )
@@ -49,20 +51,6 @@ def test_by_what_the_model_needs(model: str, device: str, engine: str) -> None:
     assert found.engine == engine and found.why.startswith(("the ", "you "))
     if "qwen" in model:
         assert "it is a qwen3" in found.why
-
-
-@pytest.mark.parametrize("there", [True, False])
-def test_a_gpu_goes_on_computing_what_it_computed(monkeypatch: pytest.MonkeyPatch, there: bool) -> None:
-    """Before the own engine knew these families, other engines took them to the GPU unasked; not so a Llama."""
-    folder = replace(FILES["folder"], architecture="Qwen3ForCausalLM")
-    file = replace(FILES["file"], architecture="Qwen2ForCausalLM")
-    llama = replace(FILES["folder"], architecture="LlamaForCausalLM")
-    monkeypatch.setattr(choice, "FINDS_GPU", dict.fromkeys((TORCH, LLAMA_CPP), lambda: there))
-    assert choose(folder, Compute()).engine == (TORCH if there else OWN)
-    assert choose(file, Compute()).engine == (LLAMA_CPP if there else OWN)
-    for files, compute in ((llama, Compute()), (folder, Compute(device="cpu")), (folder, Compute(OWN))):
-        assert choose(files, compute).engine == OWN
-    assert choose(replace(folder, options="q4"), Compute()).engine == OWN
 
 
 def test_pytorch_is_asked_for_a_gpu_only_where_there_may_be_one(
@@ -90,7 +78,6 @@ def test_by_what_the_user_says(engine: str) -> None:
     [
         ("qwen file", Compute(OWN), "own engine can't compute it: it is a qwen3"),
         ("folder", Compute(OWN, "cuda"), "on the CPU only, not on cuda"),
-        ("q4", Compute(device="mps"), "on the CPU only, not on mps"),
         ("q4", Compute(LLAMA_CPP), "leave out --engine"),
         ("qwen folder", Compute(LLAMA_CPP), "reads .gguf files"),
         ("qwen file", Compute(TORCH), "choose --engine llama.cpp"),
@@ -107,3 +94,10 @@ def test_a_missing_engine_names_its_extra(monkeypatch: pytest.MonkeyPatch, model
     with pytest.raises(ModelError, match=rf"it is a qwen3; it is not installed: run pip install 'dsdp\[{extra}\]'"):
         choose(FILES[model], Compute())
     assert choose(FILES["folder"], Compute()).engine == OWN
+
+
+def test_on_windows_no_extra_brings_llama_cpp(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(choice, "find_spec", lambda name: None)
+    monkeypatch.setattr(choice, "sys", SimpleNamespace(platform="win32"))
+    with pytest.raises(ModelError, match=r"not installed: unpack .* setx DSDP_LIBLLAMA"):
+        choose(FILES["qwen file"], Compute())

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from reference_nodes.cli._computing import engine_rows
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.fetching import ensure_model as ensure_model
 from reference_nodes.cli.fetching import read_vocabulary
@@ -95,6 +96,8 @@ def run(args: argparse.Namespace) -> int:
         best, _ = first_draft(args.model)
         drafters = [best if name == drafters[0] else name for name in drafters]
     check_models(args.model, drafters, compute)
+    for name, text in engine_rows(args.model, compute).items():
+        say(f"{name.replace('gpu', 'GPU')} {text}")
     with log_directory(args.logs) as logs:
         return run_trio(_demo, args, drafters, logs)
 

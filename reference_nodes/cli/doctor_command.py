@@ -7,6 +7,7 @@ import dataclasses
 import json
 from typing import TYPE_CHECKING, Any
 
+from reference_nodes.cli._computing import gpu_findings
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, add_node, address, home_of, seconds
 from reference_nodes.cli.output import Painter, say
@@ -90,6 +91,7 @@ async def _diagnose(args: argparse.Namespace) -> int:
         seconds=args.seconds,
         ask=lambda host, port: _notices(args, host, port),
     )
+    findings += gpu_findings()
     wrong = sum(finding.severity is Severity.ERROR for finding in findings)
     if args.json:
         print(json.dumps({"findings": [dataclasses.asdict(finding) for finding in findings], "errors": wrong}))

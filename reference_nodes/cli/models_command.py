@@ -96,9 +96,12 @@ def explained(name: str, compute: Compute) -> dict[str, Any]:
 def _about(files: ModelFiles, compute: Compute, fetched: bool) -> dict[str, Any]:
     """Configuration, tokenizer and chat template are in `files.path`, whether the weights are ``fetched`` or not."""
     from dsdpmodels import shelf
+    from dsdpmodels._gpu_advice import gpu_text
     from reference_nodes.draft_models import size_of_files
 
     found = shelf.about(files, compute)
+    if gpu := gpu_text(files, compute):
+        found["gpu"] = gpu
     if found.get("chat_template"):
         found |= _forms(files)
     if fetched:
@@ -164,6 +167,8 @@ def text_of(found: dict[str, Any]) -> str:
         rows["thoughts"] = "read, and kept apart from the answer" if found["thoughts"] else "none"
     if "engine" in found:
         rows["engine"] = f"{found['engine']}: {found['why']}" if found["engine"] else f"none: {found['why']}"
+    if "gpu" in found:
+        rows["GPU"] = found["gpu"]
     if not found.get("fetched", True):
         rows["on disk"] = f"no: run `dsdp pull {found['model']}`" if found["engine"] else "no"
     elif "path" in found:

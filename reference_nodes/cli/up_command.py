@@ -12,6 +12,7 @@ import trio
 
 from dsdproto.identity import JoinToken
 from dsdproto.registry import Role
+from reference_nodes.cli._computing import engine_rows, promise_text
 from reference_nodes.cli._context import context_text
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import (
@@ -147,7 +148,7 @@ async def _up(args: argparse.Namespace, http: HttpOptions | None) -> int:
     def ready(node: Node, side: HttpSide | None) -> None:
         nonlocal running
         running = True
-        _tell_ready(node, side, part, place, args, advice)
+        _tell_ready(node, side, part, place, args, advice, rows)
 
     beside = partial(_beside, place, args)
     try:
@@ -155,6 +156,8 @@ async def _up(args: argparse.Namespace, http: HttpOptions | None) -> int:
             config, part = await _config(args, place, http)
             whole = part.model if config.target and part.layers is None else None
             advice = await trio.to_thread.run_sync(advise, whole) if whole else None
+            computed = config.target or config.draft, config.compute, part.layers is not None
+            rows = await trio.to_thread.run_sync(engine_rows, *computed, abandon_on_cancel=True)
         return await serve(config, http, ready, command="up", as_json=args.json, clients=args.json, beside=beside)
     except Exception:
         if place.how == "joined" and not running:
@@ -280,7 +283,13 @@ async def _part(
 
 
 def _tell_ready(
-    node: Node, side: HttpSide | None, part: Part, place: Place, args: argparse.Namespace, advice: Advice | None
+    node: Node,
+    side: HttpSide | None,
+    part: Part,
+    place: Place,
+    args: argparse.Namespace,
+    advice: Advice | None,
+    rows: dict[str, str],
 ) -> None:
     from reference_nodes.network.interfaces import is_loopback
     from reference_nodes.node import announced_hosts
@@ -292,6 +301,8 @@ def _tell_ready(
     better = advice and advice.better
     named = "" if args.name == DEFAULT_NAME else f" --name {args.name}"
     command = f"dsdp up{named} --model {better.name}" if better else None
+    if promise := promise_text(node):
+        rows = rows | {"promise": promise}
     if args.json:
         more = {} if side is None else {"page": page}
         more |= {} if advice is None else {"expect": advice.expect, "better": command}
@@ -304,12 +315,15 @@ def _tell_ready(
             draft_model=part.draft_model,
             why=part.why,
             **more,
+            **rows,
         )
         return
     model = f" {part.model}" if part.model else ""
     drafts = f", drafts with {part.draft_model}" if part.draft_model else ""
     print(f"this machine  {', '.join(names)}:{model}{drafts}")
     print(f"because       {part.why}")
+    for name, text in rows.items():
+        print(f"{name.replace('gpu', 'GPU'):14}{text}")
     if context := context_text(node):
         print(f"context       {context}")
     if advice is not None:

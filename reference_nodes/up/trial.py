@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from math import inf
 
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
-from dsdpmodels.files.models_store import locate_text
+from dsdpmodels.files.models_store import ModelFiles, locate_text
 from dsdpmodels.memory import free_bytes
 from dsdproto.wire.messages import Contract
 from reference_nodes.draft_models import (
@@ -17,10 +18,13 @@ from reference_nodes.draft_models import (
     Tried,
     forecast,
     size_of,
+    size_of_files,
     speedup,
     together,
     try_all,
 )
+from reference_nodes.draft_models.forecast import choice_for
+from reference_nodes.draft_models.sizes import Size
 from reference_nodes.runtime.offers import Say
 from reference_nodes.text.figures import Generation
 from reference_nodes.up.cluster import Cluster
@@ -51,20 +55,34 @@ def measure(
 
 
 def forward_here(model: str, compute: Compute, say: Say) -> Forward:
-    """Of the cluster's target on this machine; infinite where it has no engine or no room for it."""
+    """Of the cluster's target on the device that would compute it; infinite without an engine or room for it."""
     say(f"reckoning how {model} itself would run here")
-    size = size_of(model)
-    needed = 0.0 if size is None else ROOM * size.parameters * size.bits / 8
-    if needed > free_bytes():
-        say(f"  it needs {needed / 1e9:.1f} GB of memory, and {free_bytes() / 1e9:.1f} GB are free here")
-        return Forward(inf, ())
     try:
-        found = forecast(locate_text(model), size, compute)
+        text = locate_text(model)
+        size = _size(model, text)
+        choice = choice_for(text, size, compute)
+        card, needed = choice.card, 0.0 if size is None else ROOM * size.parameters * size.bits / 8
+        if choice.on_gpu == 1 or not (card and card.shared):  # a part on an integrated GPU takes the same memory
+            needed *= 1 - choice.on_gpu
+        if needed > free_bytes():
+            beside = " beside the GPU's" if choice.on_gpu else ""
+            say(f"  it needs {needed / 1e9:.1f} GB of memory{beside}, and {free_bytes() / 1e9:.1f} GB are free here")
+            return Forward(inf, ())
+        found = forecast(text, size, compute)
     except (ModelError, BackendError) as error:
         say(f"  it does not: {error}")
         return Forward(inf, ())
-    say(f"  {1000 * found.seconds:.1f} ms a token")
+    where = "" if card is None else f", {choice.on_gpu:.0%} of it on {card.name}"
+    say(f"  {1000 * found.seconds:.1f} ms a token{where}")
     return found
+
+
+def _size(model: str, text: ModelFiles) -> Size | None:
+    """Of a GGUF file on the hub, the name tells weights and bits, and the header the layers."""
+    size = size_of(model)
+    if size is None or size.layers or (shape := size_of_files(text)) is None:
+        return size
+    return replace(size, layers=shape.layers, hidden=shape.hidden, head=shape.head)
 
 
 def weigh(there: float, here: Forward, tried: Sequence[Tried], cluster: Cluster) -> Costs:

@@ -1,0 +1,69 @@
+"""A few layers of random weights that stand in for a model, where only the time of a forward is wanted."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from .engines import LLAMA_CPP
+from .files.models_store import ModelFiles
+from .files.safetensors_files import bf16_bits, write_safetensors
+
+ENOUGH = 64_000_000
+"""Weights that no processor keeps in its cache."""
+HEAD = 64
+"""Width of an attention head."""
+STEP = 256
+"""Sizes of matrices that every engine takes are multiples of it."""
+VOCABULARY = 64
+
+
+def dummy_for(engine: str, folder: Path, four_bits: bool) -> ModelFiles:
+    """What :func:`write_dummy` wrote, as that engine reads it. Nothing of it comes into the data directory."""
+    files = ModelFiles("llama", "dummy", folder, "q4" if four_bits else "")
+    if engine != LLAMA_CPP:
+        return files
+    from .llamacpp.exported import export
+
+    export(files, folder / "dummy.gguf")
+    return replace(files, options="", gguf=folder / "dummy.gguf")
+
+
+def write_dummy(folder: Path, hidden: int, each: int, most: int) -> int:
+    """A Llama about so wide, with about `each` weights in a layer, and at most `most` layers. Returns how many weights
+    a token reads there.
+    """
+    hidden = max(STEP, round(hidden / STEP) * STEP)
+    attention = min(4 * hidden * hidden, each // 2)
+    groups = max(1, round((attention / (2 * hidden) - hidden) / HEAD))
+    heads = hidden // HEAD
+    kv_heads = max(count for count in range(1, heads + 1) if heads % count == 0 and count <= groups)
+    wide = max(STEP, round((each - 2 * hidden * (hidden + HEAD * kv_heads)) / (3 * hidden) / STEP) * STEP)
+    weights = hidden * (2 * (hidden + HEAD * kv_heads) + 3 * wide)
+    layers = max(1, min(most, -(-ENOUGH // weights)))
+    config: dict[str, Any] = {
+        "architectures": ["LlamaForCausalLM"], "model_type": "llama", "vocab_size": VOCABULARY, "hidden_size": hidden,
+        "num_hidden_layers": layers, "num_attention_heads": heads, "num_key_value_heads": kv_heads, "head_dim": HEAD,
+        "intermediate_size": wide, "rms_norm_eps": 1e-5, "max_position_embeddings": 512, "rope_theta": 10000.0,
+        "tie_word_embeddings": True, "hidden_act": "silu", "dtype": "bfloat16",
+    }  # fmt: skip
+    (folder / "config.json").write_text(json.dumps(config), "utf-8")
+    words = {"version": "1.0", "model": {"type": "WordLevel", "vocab": {"a": 0}, "unk_token": "a"}}
+    (folder / "tokenizer.json").write_text(json.dumps(words), "utf-8")
+    some = bf16_bits(np.random.default_rng(0).normal(0, 0.02, 1 << 16).astype(np.float32))
+    key = HEAD * kv_heads
+    shapes = {
+        "self_attn.q_proj": (hidden, hidden), "self_attn.k_proj": (key, hidden), "self_attn.v_proj": (key, hidden),
+        "self_attn.o_proj": (hidden, hidden), "mlp.gate_proj": (wide, hidden), "mlp.up_proj": (wide, hidden),
+        "mlp.down_proj": (hidden, wide), "input_layernorm": (hidden,), "post_attention_layernorm": (hidden,),
+    }  # fmt: skip
+    layer = {name: np.resize(some, shape) for name, shape in shapes.items()}
+    tensors = {f"model.layers.{n}.{name}.weight": value for n in range(layers) for name, value in layer.items()}
+    tensors["model.embed_tokens.weight"] = np.resize(some, (VOCABULARY, hidden))
+    tensors["model.norm.weight"] = np.resize(some, (hidden,))
+    write_safetensors(folder / "model.safetensors", tensors)
+    return layers * weights

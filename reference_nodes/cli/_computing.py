@@ -1,0 +1,64 @@
+"""What commands say of where a model is computed, and of what that means for the text."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from dsdpmodels.compute import EQUAL_BITS, Compute
+from dsdproto.registry import Role
+
+if TYPE_CHECKING:
+    from reference_nodes.cli.diagnose import Finding
+    from reference_nodes.node import Node
+
+NO_BITS = (
+    '"bit-identical to the target alone" does not hold here: logits depend a little on what is computed beside them, '
+    "so drafts can tip a near tie. Every token is still the target's own choice. Receipts cannot be checked"
+)
+
+
+def engine_rows(model: str | None, compute: Compute, in_part: bool = False) -> dict[str, str]:
+    """``engine`` and ``gpu``, where there is something to say. Before the model is loaded, which fills the GPU.
+
+    Blocks for as long as :func:`dsdpmodels.choice.choose`, and raises the same.
+    """
+    from dsdpmodels._gpu_advice import gpu_text
+    from dsdpmodels.choice import choose
+    from dsdpmodels.files.models_store import locate_some
+
+    if model is None or (files := locate_some(model)).path is None:
+        return {}
+    choice, gpu = choose(files, compute, in_part=in_part), "" if in_part else gpu_text(files, compute)
+    return {"engine": f"{choice.engine}: {choice.why}"} | ({"gpu": gpu} if gpu else {})
+
+
+def promise_text(node: Node) -> str:
+    """Empty unless its target promises no equal bits."""
+    from dsdpmodels.base import promises_bits
+
+    texts = [offer.profile_text or "" for offer in node.hello.models if offer.role == Role.VERIFIER]
+    if all(map(promises_bits, texts)):
+        return ""
+    if node.config.layers is not None or node.config.compute.device == "cpu":
+        return f"{NO_BITS}. `--engine own` brings the promise back, for models of the Llama type"
+    tried = f", and {EQUAL_BITS}=1 tries for it on the GPU" if any("kernels=torch " in text for text in texts) else ""
+    return f"{NO_BITS}. `--device cpu` brings the promise back{tried}"
+
+
+def gpu_findings() -> list[Finding]:
+    """For ``dsdp doctor``: none without a GPU."""
+    from dsdpmodels._cards import found_gpus
+    from reference_nodes.cli.diagnose import Finding, Severity
+
+    if not (gpus := found_gpus()):
+        return []
+    names = ", ".join(map(str, gpus))
+    try:
+        from dsdpmodels._gpu_advice import what_to_type
+
+        advice = what_to_type(gpus[0])
+    except ImportError:
+        advice = "run pip install 'dsdp[models]', then `dsdp doctor` again"
+    if advice:
+        return [Finding("gpu-idle", Severity.INFO, f"no engine here can use the GPU {names}.", f"To use it, {advice}")]
+    return [Finding("gpu", Severity.OK, f"an engine can use the GPU {names}; `dsdp models NAME` says whether it does.")]

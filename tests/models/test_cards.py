@@ -1,0 +1,151 @@
+"""The GPUs that each system tells of, and what people are told to type. The systems are made up."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from dsdpmodels import _cards, _gpu_advice, choice
+from dsdpmodels._cards import Gpu, found_gpus
+from dsdpmodels.choice import LLAMA_CPP, TORCH
+from dsdpmodels.compute import OWN_BUILD, PINNED, PINNED_BUILD, Compute
+from dsdpmodels.files.models_store import ModelFiles
+from reference_nodes.cli._computing import engine_rows, gpu_findings
+from reference_nodes.cli.models_command import explained, text_of
+from tests.tiny_hf import write_folder
+
+RTX = "NVIDIA GeForce RTX 4070, 12282"
+PCI = """\
+1002  Advanced Micro Devices, Inc. [AMD/ATI]
+# a remark
+\t744c  Navi 31 [Radeon RX 7900 XTX]
+\t\t1002 0e3b  A board
+10de  NVIDIA Corporation
+\t2786  AD104 [GeForce RTX 4070]
+8086  Intel Corporation
+\t1234  Something else
+9999  Another maker
+\t46a6  Not Intel's
+"""
+
+
+@pytest.fixture(autouse=True)
+def bare(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]:
+    """A machine without a GPU and without engines for one."""
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.delenv(OWN_BUILD, raising=False)
+    monkeypatch.setattr(_cards, "DRM", tmp_path)
+    monkeypatch.setattr(choice, "find_spec", lambda name: None)
+    for engine in (LLAMA_CPP, TORCH):
+        monkeypatch.setitem(choice.FINDS_GPU, engine, lambda: False)
+    system(monkeypatch, "linux")
+    found_gpus.cache_clear()
+    yield
+    found_gpus.cache_clear()
+
+
+def system(monkeypatch: pytest.MonkeyPatch, name: str, *said: str) -> None:
+    for module in (_cards, _gpu_advice):
+        monkeypatch.setattr(module, "sys", SimpleNamespace(platform=name))
+    if said:
+        monkeypatch.setattr(_cards, "_said_by", lambda *command: list(said))
+    found_gpus.cache_clear()
+
+
+def names() -> list[str]:
+    return [str(gpu) for gpu in found_gpus()]
+
+
+def test_linux_tells_them_without_a_driver_of_nvidia(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    assert names() == [] and gpu_findings() == []
+    cards = ("0x8086", "0x46a6"), ("0x1002", "0x744c", str(24 << 30)), ("0x10de", "0x2786"), ("0x1af4", "0x1050"), ()
+    for number, told in enumerate(cards, 128):
+        (device := tmp_path / f"renderD{number}" / "device").mkdir(parents=True)
+        for name, text in zip(("vendor", "device", "mem_info_vram_total"), told):
+            (device / name).write_text(f"{text}\n")
+    (tmp_path / "pci.ids").write_text(PCI)
+    monkeypatch.setattr(_cards, "PCI_NAMES", (tmp_path / "none", tmp_path / "pci.ids"))
+    system(monkeypatch, "linux")
+    assert names() == ["AMD Radeon RX 7900 XTX (24 GB)", "Intel GPU", "NVIDIA GeForce RTX 4070"]
+    system(monkeypatch, "linux", RTX, "NVIDIA GB10, [N/A]", "No devices were found", "")
+    assert names() == ["AMD Radeon RX 7900 XTX (24 GB)", "NVIDIA GeForce RTX 4070 (12 GB)", "NVIDIA GB10", "Intel GPU"]
+
+
+def test_a_program_that_fails_or_hangs_tells_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert _cards._said_by(sys.executable, "-Ic", "print('a, 1'); exit(9)") == []
+    monkeypatch.setattr(_cards, "SECONDS", 0.01)
+    assert _cards._said_by(sys.executable, "-Ic", "while True: pass") == []
+
+
+def test_macos(monkeypatch: pytest.MonkeyPatch) -> None:
+    for machine, found in (("arm64", ["Apple M2 Pro (16 GB)"]), ("x86_64", [])):
+        monkeypatch.setattr(_cards.platform, "machine", lambda machine=machine: machine)
+        system(monkeypatch, "darwin", "Apple M2 Pro", str(16 << 30))
+        assert names() == found
+
+
+def test_windows(monkeypatch: pytest.MonkeyPatch) -> None:
+    radeon = {"DriverDesc": "AMD Radeon RX 6600", "MatchingDeviceId": r"PCI\VEN_1002&DEV_73FF"}
+    adapters = {
+        "0000": {"DriverDesc": "Microsoft Remote Display Adapter", "MatchingDeviceId": "RdpIdd_IndirectDisplay"},
+        "0002": radeon | {"HardwareInformation.qwMemorySize": 8 << 30},
+    }
+
+    def opened(_: object, path: str) -> contextlib.nullcontext[list[tuple[str, object]]]:
+        if path[-4:] not in adapters:
+            raise FileNotFoundError(path)
+        return contextlib.nullcontext(list(adapters[path[-4:]].items()))
+
+    registry = SimpleNamespace(
+        HKEY_LOCAL_MACHINE=0, OpenKey=opened, QueryInfoKey=lambda key: (0, len(key)), EnumValue=list.__getitem__
+    )
+    monkeypatch.setitem(sys.modules, "winreg", registry)
+    system(monkeypatch, "win32")
+    assert names() == ["AMD Radeon RX 6600 (8 GB)"]
+
+
+@pytest.mark.parametrize(
+    ("name", "cuda", "engine", "says"),
+    [
+        ("linux", True, LLAMA_CPP, rf"pip install --force-reinstall --no-deps xllamacpp=={PINNED} .*/cu128$"),
+        ("linux", False, LLAMA_CPP, rf"xllamacpp=={PINNED} --index-url https://\S+/vulkan$"),
+        ("darwin", False, LLAMA_CPP, r"pip install 'dsdp\[gguf\]'$"),
+        ("win32", True, LLAMA_CPP, rf"win-vulkan of llama.cpp's release b{PINNED_BUILD}, run setx DSDP_LIBLLAMA"),
+        ("linux", True, TORCH, r"pip install 'dsdp\[torch\]'$"),
+        ("linux", False, TORCH, r"^name its GGUF repository.*/vulkan$"),
+        ("win32", True, TORCH, r"^name its GGUF repository.*setx"),
+    ],
+)
+def test_what_to_type(monkeypatch: pytest.MonkeyPatch, name: str, cuda: bool, engine: str, says: str) -> None:
+    pytest.importorskip("xllamacpp")
+    system(monkeypatch, name)
+    assert re.search(says, _gpu_advice.what_to_type(Gpu("G", cuda=cuda), [engine]))
+
+
+def test_without_the_package_a_release_of_the_pinned_build_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    release = f"ubuntu-vulkan of llama.cpp's release b{PINNED_BUILD}"
+    monkeypatch.setenv(OWN_BUILD, "a build without a GPU")
+    assert release in _gpu_advice.what_to_type(Gpu("G"))
+    monkeypatch.delenv(OWN_BUILD)
+    monkeypatch.setattr(sys, "path", [])
+    assert release in _gpu_advice.what_to_type(Gpu("G"))
+
+
+def test_commands_say_that_a_gpu_is_idle(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    model, card = str(write_folder(tmp_path / "m")), "NVIDIA GeForce RTX 4070 (12 GB)"
+    assert list(engine_rows(model, Compute())) == ["engine"]
+    system(monkeypatch, "linux", RTX)
+    idle = engine_rows(model, Compute())["gpu"]
+    assert idle.startswith(f"{card}: idle") and idle in " ".join(text_of(explained(model, Compute())).split())
+    assert [(each.code, card in each.text) for each in gpu_findings()] == [("gpu-idle", True)]
+    assert engine_rows(model, Compute(device="cpu"))["gpu"] == card and engine_rows("tm-1", Compute()) == {}
+    monkeypatch.setitem(choice.FINDS_GPU, TORCH, lambda: True)
+    assert engine_rows(model, Compute())["gpu"] == card and [each.code for each in gpu_findings()] == ["gpu"]
+    assert "idle" in _gpu_advice.gpu_text(ModelFiles("llama", "m", gguf=Path("m.gguf")), Compute())

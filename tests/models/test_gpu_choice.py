@@ -1,0 +1,220 @@
+"""Which models go to a GPU, and how much of them. The GPU and its speed are made up."""
+
+from __future__ import annotations
+
+import math
+import subprocess
+from collections.abc import Iterator
+from dataclasses import replace
+from importlib import import_module
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+
+from dsdpmodels import _placing, _race, choice, memory, room, shelf
+from dsdpmodels._race import Times
+from dsdpmodels.base import NumericProfile, TreeRequest
+from dsdpmodels.choice import LLAMA_CPP, OWN, TORCH, choose
+from dsdpmodels.compute import NO_GPU, Compute
+from dsdpmodels.engines import _llamacpp, _own
+from dsdpmodels.files.converted import set_mark
+from dsdpmodels.files.gguf_export import write_gguf as export
+from dsdpmodels.files.gguf_reader import read_gguf
+from dsdpmodels.files.hf_files import read_config, read_weights, weights_digest
+from dsdpmodels.files.models_store import ModelFiles, locate
+from dsdpmodels.gpus import Card
+from dsdpmodels.llamacpp._offload import BUFFERS, layers_fitting
+from dsdpmodels.llamacpp.exported import gguf_of
+from dsdpmodels.loading import load_stage, load_target
+from dsdproto.registry import Role
+from reference_nodes.cli._computing import promise_text
+from reference_nodes.draft_models.sizes import Size
+from reference_nodes.up import trial
+from tests.tiny_gguf import write_gguf
+from tests.tiny_hf import write_folder
+
+pytest.importorskip("xllamacpp")
+AUTO, GB = Compute(), 10**9
+LARGE = {"Q8_0": 8 * GB}
+"""Weights of a model that is not here."""
+
+
+@pytest.fixture(autouse=True)
+def gpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[SimpleNamespace]:
+    """One that llama.cpp finds: four times as fast as the own engine, and ten times as llama.cpp on the CPU."""
+    gpu = SimpleNamespace(free=16 * GB, shared=False, times=Times(1, 10, 4), engines={LLAMA_CPP}, races=[])
+    monkeypatch.delenv(NO_GPU)
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+    monkeypatch.setattr(memory, "free_bytes", lambda: 64 * GB)
+    monkeypatch.setattr(_placing, "race", lambda *asked: gpu.races.append(asked) or gpu.times)
+    for engine in (LLAMA_CPP, TORCH):
+        monkeypatch.setitem(choice.FINDS_GPU, engine, lambda engine=engine: engine in gpu.engines)
+        monkeypatch.setitem(_placing.CARDS, engine, lambda device: Card("G", gpu.free, gpu.shared, "1"))
+    yield gpu
+    _race._remembered.cache_clear()
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> ModelFiles:
+    return locate(str(write_folder(tmp_path / "m")))
+
+
+@pytest.fixture
+def far(folder: ModelFiles) -> ModelFiles:
+    """A GGUF file of the Llama type, of which the configuration alone is here."""
+    (folder.directory / "model.safetensors").unlink()
+    return replace(folder, gguf=Path("elsewhere.gguf"))
+
+
+def test_every_form_of_a_llama_goes_there(folder: ModelFiles, tmp_path: Path, gpu: Any) -> None:
+    for files in (folder, replace(folder, options="q4"), locate(str(write_gguf(tmp_path / "m.gguf")))):
+        found = choose(files, AUTO)
+        assert (found.engine, found.on_gpu, found.why) == (LLAMA_CPP, 1.0, "the model fits on the GPU G")
+        assert choose(files, Compute(device="cpu")).engine == choose(files, Compute(OWN)).engine == OWN
+        assert choose(files, Compute(device="cuda")).engine == LLAMA_CPP
+    assert [four_bits for *_, four_bits in gpu.races] == [False, True, False]
+
+
+def test_the_variable_keeps_it_on_the_cpu(folder: ModelFiles, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(NO_GPU, "1")
+    assert choose(folder, AUTO).engine == OWN and choose(folder, Compute(LLAMA_CPP)).compute(AUTO).device == "cpu"
+    assert choose(folder, Compute(device="cuda")).on_gpu == 1
+
+
+def test_what_llama_cpp_cannot_take_stays(tmp_path: Path) -> None:
+    files = locate(str(write_folder(tmp_path / "m", rope_scaling={"rope_type": "linear", "factor": 2.0})))
+    found = choose(files, AUTO)
+    assert found.engine == OWN and "can't take it to the GPU" in found.why and "ORG/NAME-GGUF" in found.why
+
+
+@pytest.mark.parametrize(("seconds", "says"), [(20, "was measured to take 5.0 times as long"), (math.inf, "failed")])
+def test_a_slow_gpu_slows_nobody_down(
+    folder: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch, seconds: float, says: str
+) -> None:
+    gpu.times = Times(seconds, 10, 4)
+    found = choose(folder, AUTO)
+    assert found.engine == OWN and f"the GPU G {says}" in found.why and "`--device cuda`" in found.why
+    monkeypatch.setattr(_llamacpp, "load_target", lambda request: request.compute.device)
+    assert load_target(folder, compute=Compute(LLAMA_CPP)) == "cpu"
+    assert load_target(folder, compute=Compute(device="cuda")) == "cuda"
+
+
+def test_a_part_goes_there_where_that_is_faster(far: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    other = replace(far, kind="gguf", refusal="it is no Llama")
+    for free, files, engine, share in (
+        (8 * GB, far, LLAMA_CPP, 0.88),
+        (4 * GB, far, OWN, 0),  # the rest would be slower than all of it in the own engine
+        (4 * GB, other, LLAMA_CPP, 0.41),
+        (BUFFERS, other, LLAMA_CPP, 0),
+    ):
+        gpu.free = free
+        found = choose(files, AUTO, LARGE)
+        assert (found.engine, round(found.on_gpu, 2), found.gpu_left) == (engine, share, not share)
+        assert "GPU" in found.why
+    gpu.free = 8 * GB
+    assert room.Wanted(far, LARGE, "m").mapped() == pytest.approx(0.12 * 8.5 * GB, rel=0.05)
+    monkeypatch.setattr(memory, "free_bytes", lambda: GB // 2)
+    assert choose(far, AUTO, LARGE).engine == OWN, "which shares it with other machines"
+
+
+def test_pytorch_takes_a_model_whole_or_not_at_all(far: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_placing, "_bytes", lambda *_: (8 * GB, GB))
+    files, gpu.engines = replace(far, gguf=None, kind="hf", refusal="it is no Llama"), {TORCH}
+    assert choose(files, AUTO).on_gpu == 1
+    gpu.free = 9 * GB
+    found = choose(files, AUTO)
+    assert found.compute(AUTO).device == "cpu" and "needs 9.5 GB on the GPU, where 9.0 GB are free" in found.why
+
+
+def test_stages_keep_to_one_engine(folder: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_own, "load_stage", lambda request, part: OWN)
+    assert load_stage(folder, range(1)) == OWN
+    gpu.engines, qwen = {TORCH, LLAMA_CPP}, replace(folder, architecture="Qwen3ForCausalLM")
+    found = [choose(files, AUTO, in_part=True).engine for files in (folder, qwen, replace(qwen, options="q4"))]
+    assert found == [OWN, TORCH, OWN]
+
+
+def test_a_race_is_run_once_and_a_failure_is_not_kept(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    crash = subprocess.CalledProcessError(-6, "race", stderr="out of memory\n")
+    results = [crash, Times(1, 2, 3), subprocess.TimeoutExpired("race", 1), Times(4, 5, 6)]
+
+    def apart(*_: object) -> Times:
+        if isinstance(found := results.pop(0), Exception):
+            raise found
+        return found
+
+    def started_anew(card: str, hidden: int) -> float:
+        _race._remembered.cache_clear()
+        return _race.race(LLAMA_CPP, card, hidden, False).gpu
+
+    monkeypatch.setattr(_race, "_apart", apart)
+    assert [started_anew("G", hidden) for hidden in (4096, 4096, 8192)] == [math.inf, 1, 1]
+    assert [started_anew("software", 4096) for _ in range(2)] == [math.inf] * 2
+    for file in (tmp_path / "home" / "probes").iterdir():
+        file.write_text('{"gpu": "fast"}')
+    assert started_anew("G", 4096) == 4
+
+
+def test_layers_are_counted_from_the_head_back(tmp_path: Path) -> None:
+    path, small = write_gguf(tmp_path / "m.gguf", layers=3), Compute(cache_tokens=2)
+    sizes = {name: tensor.data.nbytes for name, tensor in read_gguf(path)[1].items()}
+    head = sizes.get("output.weight", sizes["token_embd.weight"])
+    layer = sum(size for name, size in sizes.items() if name.startswith("blk.0.")) + 1024
+    frees = [0, BUFFERS + head - 1, *(BUFFERS + head + count * layer for count in range(4))]
+    assert [layers_fitting(path, free, small) for free in frees] == [0, 0, 1, 2, 3, None]
+    assert layers_fitting(path, frees[-1], Compute(max_context=4096)) == 1, "their KV cache needs room too"
+
+
+def test_the_file_for_llama_cpp_is_made_once_listed_and_removed(folder: ModelFiles, tmp_path: Path) -> None:
+    said: list[str] = []
+    four, name = locate(f"{folder.path}:q4"), str(folder.path)
+    files = [gguf_of(each, said.append) for each in (folder, four, folder)]
+    assert len(said) == 2 and files[0] == files[2] and files[1].stat().st_size < files[0].stat().st_size / 2
+    one = Compute(threads=1, cache_tokens=512, max_context=256)
+    targets = [load_target(each, compute=one) for each in (folder, four)]
+    whole, rounded = (target.score([TreeRequest("s", [5, 6, 7])])[0].row(0) for target in targets)
+    assert "Q4_1" in targets[1].profile.dtype and np.corrcoef(whole, rounded)[0, 1] > 0.9
+    assert {name, f"{name}:q4"} <= {model.name for model in shelf.stored()}
+    shelf.remove(name)
+    assert not any(file.exists() for file in files)
+    weights = read_weights(folder.directory)
+    earlier = tmp_path / "home" / "models" / f"exported-{weights_digest(weights)[:16]}.gguf"
+    export(earlier, read_config(folder.directory), weights, None, "BF16")
+    assert gguf_of(folder) == earlier
+
+
+def test_a_joining_machine_is_judged_by_its_gpu(far: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The cluster's model is a GGUF file of the hub, whose name alone tells its size."""
+    forecast, timed, said = import_module("reference_nodes.draft_models.forecast"), [], list[str]()
+    set_mark(far.directory, {"text_of": "acme/Big-8B-GGUF"})
+    monkeypatch.setattr(trial, "locate_text", lambda name: ModelFiles("hf", name, far.path))
+    monkeypatch.setattr(trial, "size_of", lambda name: Size(8 * GB, 8 * GB, 8.5))
+    monkeypatch.setattr(trial, "free_bytes", lambda: 2 * GB)
+    monkeypatch.setattr(forecast, "write_dummy", lambda *_: 8 * GB)
+    monkeypatch.setattr(forecast, "dummy_for", lambda *_: None)
+    monkeypatch.setattr(forecast, "_loaded", lambda files, compute: timed.append(compute.engine) or compute.device)
+    monkeypatch.setattr(forecast, "_seconds", lambda device, drafts: 0.1 if device == "cpu" else 0.01)
+    whole = trial.forward_here("m", AUTO, said.append).seconds
+    assert timed == [LLAMA_CPP] and said[-1].endswith("100% of it on G")
+    gpu.free = 8 * GB
+    assert trial.forward_here("m", AUTO, said.append).seconds == pytest.approx(whole * (0.88 + 1.2), rel=0.03)
+    gpu.shared = True
+    assert trial.forward_here("m", AUTO, said.append).seconds == math.inf and "2.0 GB are free" in said[-1]
+    assert trial.forward_here("m", Compute(device="cpu"), said.append).seconds == math.inf
+
+
+@pytest.mark.parametrize(
+    ("kernels", "device", "way"),
+    [("llama.cpp", "auto", "`--device cpu`"), ("torch 2", "cuda", "DSDP_EQUAL_BITS=1"), ("torch 2", "cpu", "own")],
+)
+def test_a_promise_that_does_not_hold_is_taken_back(kernels: str, device: str, way: str) -> None:
+    def said(identical: bool) -> str:
+        text = NumericProfile("w", "d", kernels, identical=identical).text
+        hello = SimpleNamespace(models=[SimpleNamespace(role=Role.VERIFIER, profile_text=text)])
+        node: Any = SimpleNamespace(hello=hello, config=SimpleNamespace(layers=None, compute=Compute(device=device)))
+        return promise_text(node)
+
+    assert said(True) == "" and all(part in said(False) for part in ("does not hold", "target's own choice", way))

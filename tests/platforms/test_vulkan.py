@@ -1,0 +1,105 @@
+"""llama.cpp on a Vulkan device: conda-forge's build, and Mesa's driver that computes on the processor (lavapipe)."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from itertools import takewhile
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from dsdpmodels.base import TreeRequest
+from dsdpmodels.compute import NO_GPU, OWN_BUILD, Compute
+from dsdpmodels.llamacpp import library, loading, open_target
+from dsdpmodels.llamacpp._offload import BUFFERS, layers_fitting
+from reference_nodes.up.trial import forward_here
+from tests.tiny_gguf import write_gguf
+
+pytestmark = pytest.mark.platforms
+BUILD = Path(os.environ.get("PLATFORMS", ".platforms")).absolute() / "llama"
+DSDP = [sys.executable, "-m", "reference_nodes.cli.main"]
+TEXT = [(7 * i * i + 3 * i + 1) % 200 for i in range(24)]
+
+
+@pytest.fixture(autouse=True)
+def lavapipe(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]:
+    (driver,) = BUILD.glob("share/vulkan/icd.d/lvp*")  # setup/vulkan.sh makes it
+    for name, value in {
+        OWN_BUILD: BUILD,
+        "VK_DRIVER_FILES": driver,
+        "GGML_VK_VISIBLE_DEVICES": 0,  # else llama.cpp passes over a device in software
+        "LP_NUM_THREADS": 1,
+        "MESA_SHADER_CACHE_DIR": BUILD / "shaders",
+        "DSDP_HOME": tmp_path / "home",
+    }.items():
+        monkeypatch.setenv(name, str(value))
+    monkeypatch.delenv(NO_GPU)
+    library.load_library.cache_clear()
+    yield
+    library.load_library.cache_clear()
+
+
+@pytest.fixture
+def model(tmp_path: Path) -> Path:
+    return write_gguf(tmp_path / "m.gguf", layers=3)
+
+
+def logits(target: Any) -> np.ndarray:
+    """Of a tree, and behind a branch of it that is not the first."""
+    (tree,) = target.score([TreeRequest("s", TEXT, [5, 6, 7, 8], [0, 0, 1, 2])])
+    (behind,) = target.score([TreeRequest("s", [*TEXT, 6, 8, 9])])
+    return np.array([*(tree.row(node) for node in range(5)), behind.row(0)])
+
+
+@pytest.mark.parametrize(
+    ("layers", "hardware"), [(None, "; Vulkan0 llvmpipe"), (2, "; 2 of 4 layers on Vulkan0"), (0, "SSE3")]
+)
+def test_as_many_layers_as_fit_lie_on_the_device(
+    model: Path, monkeypatch: pytest.MonkeyPatch, layers: int | None, hardware: str
+) -> None:
+    compute = Compute(threads=1, cache_tokens=1024)
+    frees = (BUFFERS + (size << 14) for size in range(1000))
+    free = next(free for free in frees if layers_fitting(model, free, compute) == layers)
+    monkeypatch.setattr(loading, "free_bytes_of", lambda library, device: free)
+    wanted = logits(open_target(model, "m", Compute(device="cpu", threads=1), 1024, 256))
+    target = open_target(model, "m", compute, 1024, 256)
+    found = logits(target)
+    assert hardware in target.profile.kernels and np.array_equal(found, wanted) == (layers == 0)
+    assert np.abs(found - wanted).max() < 0.05 * np.abs(wanted).max()
+
+
+def test_a_device_in_software_is_measured_once_and_left(model: Path) -> None:
+    runs = [subprocess.run([*DSDP, "models", model, "--json"], capture_output=True, text=True) for _ in range(2)]
+    first, second = (json.loads(run.stdout) for run in runs)
+    assert first == second and first["engine"] == "own" and "llvmpipe" in first["why"]
+    assert "was measured to take" in first["why"]
+    assert ["timing llama.cpp" in run.stderr for run in runs] == [True, False]
+
+
+def test_a_joining_machine_times_the_device(model: Path) -> None:
+    said: list[str] = []
+    found = forward_here(str(model), Compute(device="cuda", threads=1), said.append)
+    assert 0 < found.seconds < np.inf and "100% of it on Vulkan0" in said[-1]
+
+
+def test_up_says_what_does_not_hold_there(model: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+    options = ["--device", "cuda", "--roles", "leader,verifier", "--no-http", "--no-mdns", "--unattended"]
+    command = [*DSDP, "up", "--model", str(model), *options, "--interface", "127.0.0.1", "--port", str(port)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as node:
+        try:
+            assert node.stdout is not None
+            lines = takewhile(lambda line: not line.startswith("Ctrl-C"), node.stdout)
+            said = dict(line.split(maxsplit=1) for line in lines)
+        finally:
+            node.kill()
+    assert said["engine"].startswith("llama.cpp: you chose the device cuda; the model fits on the GPU Vulkan0")
+    assert "does not hold here" in said["promise"] and "`--device cpu`" in said["promise"]
