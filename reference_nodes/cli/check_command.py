@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import json
+import re
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -58,6 +60,8 @@ def run(args: argparse.Namespace) -> int:
     if not args.json:
         _tell_signers(receipt, signers, own)
     check_profile(receipt)
+    if compute.device == "auto" and not re.search(r"kernels=(llama\.cpp|torch) ", receipt.profile_text):
+        compute = replace(compute, device="cpu")  # a GPU would take the model to another engine than the receipt's
     name = args.model or receipt.model
     ensure_model(name, compute=compute)
     target, vocabulary = load_verifier(name, say, compute=compute), read_vocabulary(name)

@@ -14,6 +14,8 @@ import pytest
 import trio
 
 import dsdp
+from dsdpmodels import choice
+from dsdpmodels.compute import NO_GPU
 from dsdproto.registry import Role
 from reference_nodes.cli.main import main
 from reference_nodes.client import open_session
@@ -128,6 +130,14 @@ def test_a_bound_answer_is_not_what_the_model_says_by_itself(
     assert lines[-1].startswith("the same, but bound by") and lines[-1].endswith("not show what parrot says by itself")
     assert any(shown in line for line in lines) and report["bound_by"] == [bound]
     assert report["forced_tokens"] == (report["tokens"] if bound == "grammar" else 0)
+
+
+def test_a_gpu_does_not_take_the_model_from_the_receipts_engine(
+    made: dict[Any, Document], check: Check, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv(NO_GPU)
+    monkeypatch.setattr(choice, "_with_gpu", lambda *_: pytest.fail("the GPU was considered"))
+    assert check(made["free"])
 
 
 def test_somebody_has_to_sign(made: dict[Any, Document], check: Check) -> None:
