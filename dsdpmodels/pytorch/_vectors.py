@@ -9,8 +9,10 @@ import torch.nn.functional as F
 from torch.overrides import TorchFunctionMode
 
 ELEMENTWISE = frozenset({torch.sigmoid, torch.Tensor.sigmoid, F.silu, F.softplus, F.gelu})
+PRODUCTS = frozenset({torch.matmul, torch.Tensor.matmul, torch.Tensor.__matmul__})
 VECTORS = 64  # numbers: a multiple of what any processor takes at once
 UNSHARED = 1 << 14  # numbers that one thread computes alone; more are shared out at any place
+ROWS = 32  # of each float32 product in a model of 16 bits
 SMALL = 16**3  # multiplications up to which a product in 16 bits has a kernel of its own
 
 
@@ -21,12 +23,25 @@ class WholeVectors(TorchFunctionMode):  # type: ignore[misc]  # torch's types ar
     routers have a few numbers for each row, so which ones are left over would depend on the other rows.
     """
 
+    def __init__(self, dtype: torch.dtype = torch.float32) -> None:
+        """`dtype`: of the model."""
+        super().__init__()
+        self._rounds = dtype.itemsize < 4
+
     def __torch_function__(self, function: Any, _: Any, given: Any = (), named: Any = None) -> Any:
         named = named or {}
         if function in ELEMENTWISE:
             count = given[0].numel()
             pieces = F.pad(given[0].reshape(-1), (0, -count % VECTORS)).split(UNSHARED)
             return torch.cat([function(piece, *given[1:], **named) for piece in pieces])[:count].view(given[0].shape)
+        if function in PRODUCTS and given[1].ndim == 2 and self._rounds:
+            function, given = F.linear, (given[0], given[1].T)
+        if function is F.linear and self._rounds and given[1].dtype == torch.float32:
+            # Such as a router. Its result is rounded to 16 bits, which hides from the probe what kernel it took.
+            rows = given[0].reshape(-1, given[0].shape[-1])
+            blocks = F.pad(rows, (0, 0, 0, -len(rows) % ROWS)).split(ROWS)
+            found = torch.cat([function(block, *given[1:], **named) for block in blocks])
+            return found[: len(rows)].view(*given[0].shape[:-1], -1)
         if function is F.linear and not named and (copies := _copies(given[1])) > 1:
             wider = (None if each is None else torch.cat([each] * copies) for each in given[1:])
             return function(given[0], *wider)[..., : len(given[1])]

@@ -131,7 +131,7 @@ class PathModel:
         return shallow(self._decoder, share)
 
     def _evenly(self) -> Any:
-        return WholeVectors() if self.device.type == "cpu" else nullcontext()
+        return WholeVectors(self.dtype) if self.device.type == "cpu" else nullcontext()
 
     @torch.inference_mode()
     def logits(self, hidden: np.ndarray) -> np.ndarray:

@@ -198,11 +198,13 @@ def test_the_probe_finds_gates_behind_the_last_whole_vector(folders: Folders, mo
     assert settle_chains(loaded, 32, cpu=False)[0].floor == 32
 
 
-def test_small_products_in_sixteen_bits_do_not_mind_the_number_of_rows() -> None:
+@pytest.mark.parametrize("times", [torch.nn.functional.linear, lambda rows, weight: rows @ weight.T])
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32], ids=str)
+def test_small_products_in_sixteen_bits_do_not_mind_the_number_of_rows(times: Any, dtype: Any) -> None:
     seeded = torch.Generator().manual_seed(1)
-    rows, weight = (torch.randn(count, 64, generator=seeded).bfloat16() for count in (6000, 16))
-    with model.WholeVectors():
-        found = [torch.cat([torch.nn.functional.linear(some, weight) for some in rows.split(size)]) for size in (2, 30)]
+    rows, weight = (torch.randn(count, 64, generator=seeded).to(dtype) for count in (6000, 16))
+    with model.WholeVectors(torch.bfloat16):
+        found = [torch.cat([times(some, weight) for some in rows.split(size)]) for size in (2, 30)]
     assert found[0].equal(found[1])
 
 
