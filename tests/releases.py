@@ -11,7 +11,7 @@ from typing import NamedTuple
 import pytest
 
 ROOT = Path(__file__).parents[1]
-PACKAGES = ("dsdp", "dsdproto", "dsdpmodels", "reference_nodes", "conformance")
+PACKAGES = ("dsdp", "dsdproto", "dsdpsystem", "dsdpmodels", "reference_nodes", "conformance")
 
 
 class Release(NamedTuple):

@@ -1,0 +1,88 @@
+"""Which processors this process may use, and how many cores they are."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+
+from . import _windows
+
+DEVICES = Path("/sys/devices")
+LEAST_CAPACITY = 2 / 3
+"""Of the fastest core's. ARM's little cores have about half of it or less, and middle ones three quarters or more."""
+GROUP = 64
+"""Processors that Windows can name in an affinity mask."""
+
+
+def usable() -> frozenset[int]:
+    """Numbers of the processors that the system would run this process on."""
+    if hasattr(os, "sched_getaffinity"):
+        return frozenset(os.sched_getaffinity(0))
+    count = os.cpu_count() or 1
+    if sys.platform == "win32" and count <= GROUP:
+        import psutil
+
+        return frozenset(psutil.Process().cpu_affinity())
+    return frozenset(range(count))
+
+
+def physical_cores(processors: frozenset[int]) -> int:
+    """How many cores these processors are. Beyond Linux: the machine's, but no more than there are processors."""
+    if sys.platform == "linux":
+        # psutil counts the whole machine's. A processor that Linux tells nothing of is a core of its own.
+        return len({_of_processor(number, "topology/thread_siblings_list") or number for number in processors})
+    import psutil
+
+    return min(psutil.cpu_count(logical=False) or len(processors), len(processors))
+
+
+def performance_cores(processors: frozenset[int]) -> int:
+    """:func:`physical_cores` without the efficiency cores, unless there are no others."""
+    if sys.platform == "win32":
+        classes = list(_windows.core_classes(_windows.core_records()))
+        return min(classes.count(max(classes, default=0)), len(processors)) or physical_cores(processors)
+    if sys.platform == "darwin":
+        levels = [f"hw.perflevel{number}" for number in range(_number(_sysctl("hw.nperflevels")))]
+        fast = [level for level in levels if not _sysctl(f"{level}.name").startswith(b"Efficiency")]
+        return sum(_number(_sysctl(f"{level}.physicalcpu")) for level in fast) or physical_cores(processors)
+    return physical_cores(_fast_on_linux(processors))
+
+
+def _fast_on_linux(processors: frozenset[int]) -> frozenset[int]:
+    """Intel's efficiency cores are listed as a device; of ARM's cores Linux tells the capacity."""
+    left = processors.difference(_listed(_read(DEVICES / "cpu_atom/cpus"))) or processors
+    capacities = {number: int(_of_processor(number, "cpu_capacity") or 0) for number in left}
+    least = LEAST_CAPACITY * max(capacities.values())
+    return frozenset(number for number, capacity in capacities.items() if capacity >= least)
+
+
+def _listed(text: str) -> Iterable[int]:
+    """The numbers of a list such as "0-3,8"."""
+    spans = [part.split("-") for part in text.split(",") if part]
+    return (number for span in spans for number in range(int(span[0]), int(span[-1]) + 1))
+
+
+def _of_processor(number: int, name: str) -> str:
+    return _read(DEVICES / f"system/cpu/cpu{number}" / name)
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text("ascii").strip()
+    except OSError:
+        return ""
+
+
+def _sysctl(name: str) -> bytes:
+    """What macOS says under this name; empty where it has no such thing."""
+    value = ctypes.create_string_buffer(64)
+    size = ctypes.c_size_t(len(value))
+    failed = ctypes.CDLL(None).sysctlbyname(name.encode(), value, ctypes.byref(size), None, ctypes.c_size_t(0))
+    return b"" if failed else value.raw[: size.value]
+
+
+def _number(value: bytes) -> int:
+    return int.from_bytes(value, sys.byteorder)

@@ -1,0 +1,78 @@
+"""The calls of Windows that neither Python nor psutil wraps. It can be imported anywhere, and called on Windows."""
+
+from __future__ import annotations
+
+import ctypes
+import struct
+import sys
+from collections.abc import Iterator
+from functools import cache
+from typing import Any
+
+RELATION_PROCESSOR_CORE = 0
+FSCTL_SET_SPARSE = 0x900C4
+ENABLE_VIRTUAL_TERMINAL_PROCESSING = 0x4
+JOB_OBJECT_EXTENDED_LIMIT_INFORMATION = 9
+JOB_OBJECT_LIMIT_PROCESS_MEMORY = 0x100
+JOB_LIMITS = struct.Struct("<16xI92xQ24x")
+"""JOBOBJECT_EXTENDED_LIMIT_INFORMATION in 64 bits, of which LimitFlags and ProcessMemoryLimit are set."""
+CORE = struct.Struct("<4xIxB")
+"""The beginning of a core's SYSTEM_LOGICAL_PROCESSOR_INFORMATION_EX: Size and EfficiencyClass."""
+FILE_BASIC_INFO = 0
+FILE_TIMES = struct.Struct("<24xq8x")
+"""What that class of information gives, of which ChangeTime is read."""
+THIS_PROCESS = ctypes.c_void_p(-1)
+
+if sys.platform == "win32":
+    import msvcrt
+
+    @cache
+    def _kernel() -> Any:
+        kernel = ctypes.WinDLL("kernel32")
+        kernel.CreateJobObjectW.restype = ctypes.c_void_p
+        return kernel
+
+    def _handle(descriptor: int) -> ctypes.c_void_p:
+        return ctypes.c_void_p(msvcrt.get_osfhandle(descriptor))
+
+    def core_records() -> bytes:
+        """One record for each physical core, for :func:`core_classes`; empty where Windows does not say."""
+        ask, size = _kernel().GetLogicalProcessorInformationEx, ctypes.c_uint32()
+        ask(RELATION_PROCESSOR_CORE, None, ctypes.byref(size))
+        records = ctypes.create_string_buffer(size.value)
+        return records.raw[: size.value] if ask(RELATION_PROCESSOR_CORE, records, ctypes.byref(size)) else b""
+
+    def make_sparse(descriptor: int) -> bool:
+        """Let what is never written of a file take no room. False: its file system cannot, as FAT."""
+        size = ctypes.byref(ctypes.c_uint32())
+        return bool(_kernel().DeviceIoControl(_handle(descriptor), FSCTL_SET_SPARSE, None, 0, None, 0, size, None))
+
+    def change_time(descriptor: int) -> int:
+        """When a file or its attributes were last changed, in Windows' own units; 0 where it does not say."""
+        times = ctypes.create_string_buffer(FILE_TIMES.size)
+        _kernel().GetFileInformationByHandleEx(_handle(descriptor), FILE_BASIC_INFO, times, len(times))
+        return FILE_TIMES.unpack(times.raw)[0]
+
+    def obey_escapes(descriptor: int) -> None:
+        """Have a console obey escape sequences, which it would else print."""
+        mode = ctypes.c_uint32()
+        if _kernel().GetConsoleMode(_handle(descriptor), ctypes.byref(mode)):
+            _kernel().SetConsoleMode(_handle(descriptor), mode.value | ENABLE_VIRTUAL_TERMINAL_PROCESSING)
+
+    def cap_memory(most: int) -> bool:
+        """Put this process into a job that lets it commit so many bytes. False: Windows has refused."""
+        job = ctypes.c_void_p(_kernel().CreateJobObjectW(None, None))
+        limits = JOB_LIMITS.pack(JOB_OBJECT_LIMIT_PROCESS_MEMORY, most)
+        return bool(
+            _kernel().SetInformationJobObject(job, JOB_OBJECT_EXTENDED_LIMIT_INFORMATION, limits, len(limits))
+            and _kernel().AssignProcessToJobObject(job, THIS_PROCESS)
+        )
+
+
+def core_classes(records: bytes) -> Iterator[int]:
+    """The efficiency class of each core: the higher, the faster."""
+    at = 0
+    while at < len(records):
+        size, efficiency = CORE.unpack_from(records, at)
+        yield efficiency
+        at += size
