@@ -6,16 +6,24 @@ import os
 from functools import cache
 from pathlib import Path
 
+from dsdpsystem import _processors
+
 from .groups import folders
 
-CPUS = Path("/sys/devices/system/cpu")
 NO_QUOTA = 1 << 16
 
 
 def usual_threads() -> int:
-    """For whoever was not told a number: what OMP_NUM_THREADS says, as to other programs, or one for each core."""
+    """For whoever was not told a number: what OMP_NUM_THREADS says, as to other programs, or one for each
+    performance core. A forward pass is as slow as its slowest thread.
+    """
     said = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()
-    return int(said) if said.isdigit() and int(said) else physical_cores()
+    return int(said) if said.isdigit() and int(said) else _performance_cores()
+
+
+@cache
+def _performance_cores() -> int:
+    return min(_processors.performance_cores(usable_processors()), _granted())
 
 
 @cache
@@ -24,7 +32,7 @@ def physical_cores() -> int:
 
     Knows affinity, and the quota of a container; where neither is to be had, the machine's processors.
     """
-    return min(len(_cores(CPUS, usable_processors())), _granted())
+    return min(_processors.physical_cores(usable_processors()), _granted())
 
 
 def worth_starting() -> int:
@@ -41,20 +49,7 @@ def _granted() -> int:
 
 def usable_processors() -> frozenset[int]:
     """Numbers of the processors that the system would run this process on."""
-    if hasattr(os, "sched_getaffinity"):
-        return frozenset(os.sched_getaffinity(0))
-    return frozenset(range(os.cpu_count() or 1))
-
-
-def _cores(directory: Path, processors: frozenset[int]) -> set[str]:
-    """A name for each core; a processor that the system tells nothing of is one of its own."""
-    found = set()
-    for number in processors:
-        try:
-            found.add((directory / f"cpu{number}/topology/thread_siblings_list").read_text().strip())
-        except OSError:
-            found.add(f"processor {number}")
-    return found
+    return _processors.usable()
 
 
 def _quota(*paths: Path) -> int:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import errno
 import json
 import os
 import secrets
@@ -12,9 +11,11 @@ from pathlib import Path
 from typing import Any
 
 from dsdproto.errors import NodeError
+from dsdpsystem._files import CANNOT_SYNC as CANNOT_SYNC
+from dsdpsystem._files import replace
+from dsdpsystem._files import sync_directory as sync_directory
 
 HOME_VARIABLE = "DSDP_HOME"
-CANNOT_SYNC = (errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EBADF)
 
 
 class NoHome(NodeError):
@@ -60,7 +61,7 @@ def replace_file(target: Path, content: bytes, mode: int) -> None:
     draft = target.with_name(f".{target.name}.{secrets.token_hex(6)}")
     try:
         write_new(draft, content, mode)
-        os.replace(draft, target)
+        replace(draft, target)
     finally:
         with contextlib.suppress(FileNotFoundError):
             draft.unlink()
@@ -75,21 +76,6 @@ def write_new(path: Path, content: bytes, mode: int) -> None:
         file.write(content)
         file.flush()
         os.fsync(file.fileno())
-
-
-def sync_directory(path: Path) -> None:
-    """Make names that were added to or taken from the directory survive a crash, where the system lets us ask."""
-    if os.name != "posix":
-        return
-    handle = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(handle)
-    except OSError as error:
-        # Some network file systems cannot: they keep names by themselves, or nobody can make them.
-        if error.errno not in CANNOT_SYNC:
-            raise
-    finally:
-        os.close(handle)
 
 
 def from_json(text: str | bytes) -> Any:

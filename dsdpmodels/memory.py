@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
+
+from dsdpsystem import _memory
 
 from .groups import folders
 
@@ -41,25 +42,25 @@ _asked = ContextVar("asked", default=False)
 
 def free_bytes() -> int:
     """Memory that this process may still fill: what the system has left, or the tightest limit of a control group."""
-    return min([each for each in (_available(), *_left(LIMITS)) if each is not None], default=UNKNOWN)
+    machine = _memory.machine()
+    return min(_left(LIMITS) + ([machine.available] if machine else []), default=UNKNOWN)
 
 
 def taken_bytes() -> int:
     """Memory that this process has for itself now; 0 where the system does not say."""
-    try:
-        resident, shared = (int(pages) for pages in Path("/proc/self/statm").read_text().split()[1:3])
-        return (resident - shared) * os.sysconf("SC_PAGE_SIZE")
-    except (OSError, ValueError):
-        return 0
+    return _memory.taken()
 
 
 def reachable_bytes() -> int | None:
-    """`free_bytes` with the swap: a process that wants more than this is ended. None: the system does not say."""
-    system = _meminfo()
-    if not {"MemAvailable", "SwapFree"} <= system.keys():
-        return _installed()  # other programs are compressed or moved out as far as it takes
-    memory = min([system["MemAvailable"], *_left(LIMITS)])
-    swap = min([system["SwapFree"], *_left(SWAP_LIMITS)])
+    """`free_bytes` with the swap: a process that wants more than this is ended. None: the system does not say.
+
+    On macOS and Windows, whose swap grows, it is what is installed.
+    """
+    machine = _memory.machine()
+    if machine is None:
+        return None
+    memory = min([machine.available, *_left(LIMITS)])
+    swap = min([machine.yielded, *_left(SWAP_LIMITS)])
     return min([memory + swap, *_left(JOINT_LIMITS)])
 
 
@@ -85,28 +86,6 @@ def context_asked_for(asked: bool) -> Iterator[None]:
         yield
     finally:
         _asked.reset(token)
-
-
-def _available() -> int | None:
-    """MemAvailable counts what the system can drop at once, such as its file cache; elsewhere there is less to read."""
-    found, installed = _meminfo().get("MemAvailable"), _installed()
-    return found if found is not None or installed is None else installed // 2
-
-
-def _meminfo() -> dict[str, int]:
-    """What Linux says of its memory, in bytes; empty elsewhere."""
-    try:
-        lines = [line.split() for line in Path("/proc/meminfo").read_text().splitlines()]
-        return {words[0].rstrip(":"): int(words[1]) << 10 for words in lines}
-    except (OSError, ValueError, IndexError):
-        return {}
-
-
-def _installed() -> int | None:
-    try:
-        return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    except (AttributeError, ValueError, OSError):
-        return None
 
 
 def _left(limits: Sequence[tuple[str, str]]) -> list[int]:

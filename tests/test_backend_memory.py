@@ -18,6 +18,7 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.files.hf_files import read_weights
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.loading import load_target
+from dsdpsystem import _memory
 from reference_nodes.runtime.offers import load_verifier
 
 MB = 1 << 20
@@ -72,7 +73,7 @@ def test_the_tightest_group_around_the_process_counts(tmp_path, monkeypatch, ver
         (where["cpu"] / "cpu.cfs_period_us").write_text("100000\n")
     for module in (memory, cores):
         monkeypatch.setattr(module, "folders", lambda controller: groups.folders(controller, top, own))
-    monkeypatch.setattr(memory, "_meminfo", lambda: {"MemAvailable": 8192 * MB, "SwapFree": 0})
+    monkeypatch.setattr(_memory, "machine", lambda: _memory.Machine(8192 * MB, 0))
     assert memory.free_bytes() == memory.reachable_bytes() == 500 * MB, "files that it has read can be dropped"
     assert cores.worth_starting() == 1
 
@@ -84,7 +85,7 @@ def made_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own: str, files: di
         (tmp_path / name).write_text(f"{value}\n")
     for module in (memory, cores):
         monkeypatch.setattr(module, "folders", lambda name: groups.folders(name, tmp_path, tmp_path / "own"))
-    monkeypatch.setattr(memory, "_meminfo", lambda: {"MemAvailable": 8192 * MB, "SwapFree": 4096 * MB})
+    monkeypatch.setattr(_memory, "machine", lambda: _memory.Machine(8192 * MB, 4096 * MB))
 
 
 @pytest.mark.parametrize(

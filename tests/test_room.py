@@ -28,6 +28,7 @@ from dsdpmodels.files.safetensors_files import read_tensors
 from dsdpmodels.obtaining import obtain
 from dsdpmodels.room import KNOWN, NoRoom, Wanted, check_room, listed, own_bytes, wanted
 from dsdproto.registry import Role
+from dsdpsystem import _memory
 from reference_nodes.assembly import load_models
 from reference_nodes.cli.main import main
 from reference_nodes.config import NodeConfig
@@ -100,15 +101,14 @@ def test_a_swap_makes_it_slow_and_not_impossible(monkeypatch: pytest.MonkeyPatch
 def test_swap_and_limits_of_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
     left: dict[str, int | None] = {"memory.max": None, "memory.swap.max": None}
     monkeypatch.setattr(memory, "_left_in_group", lambda folder, limit, used: left.get(limit))
-    monkeypatch.setattr(memory, "_meminfo", lambda: {"MemAvailable": 8 * GB, "SwapFree": 2 * GB})
+    monkeypatch.setattr(_memory, "machine", lambda: _memory.Machine(8 * GB, 2 * GB))
     assert memory.reachable_bytes() == 10 * GB
     left["memory.max"] = 3 * GB
     assert (memory.reachable_bytes(), memory.free_bytes()) == (5 * GB, 3 * GB)
     left["memory.swap.max"] = 0
     assert memory.reachable_bytes() == 3 * GB
-    monkeypatch.setattr(memory, "_meminfo", dict)
-    monkeypatch.setattr(memory, "_installed", lambda: 16 * GB)
-    assert memory.reachable_bytes() == 16 * GB, "macOS does not say what is free"
+    monkeypatch.setattr(_memory, "machine", lambda: None)
+    assert (memory.reachable_bytes(), memory.free_bytes()) == (None, 3 * GB), "a system that does not say"
 
 
 def test_headers_say_how_large_a_model_is(tmp_path: Path) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import logging
-import os
 import re
 import shutil
 from collections.abc import Callable, Collection, Mapping
@@ -17,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from dsdpmodels.base import UnsupportedModel
+from dsdpsystem._files import changed, replace
 
 from .gguf_files import GgufFile, Progress, describe, write_safetensors
 from .gguf_reader import parts_of, read_gguf
@@ -81,7 +81,7 @@ def open_gguf(gguf: Path, models: Path) -> tuple[Path, str]:
             file = GgufFile(gguf)
             describe(file, work)
             if mark.get("gguf_sha256") == digest and not file.refusal and (target / WEIGHTS).is_file():
-                os.replace(target / WEIGHTS, work / WEIGHTS)  # an older format converted them as this one does
+                replace(target / WEIGHTS, work / WEIGHTS)  # an older format converted them as this one does
             return {
                 "format": FORMAT, "gguf_sha256": digest, "refusal": file.refusal, "gguf": str(gguf.absolute()),
                 "contents": dict(file.contents.most_common()), "judged": JUDGED,
@@ -98,11 +98,11 @@ def open_gguf(gguf: Path, models: Path) -> tuple[Path, str]:
 
 def header_of(gguf: Path) -> tuple[Mapping[str, Any], Collection[str]]:
     """Of a GGUF file that was located: its keys without the long lists of its tokenizer, and its tensors' names."""
-    return _header(gguf, gguf.stat().st_ctime_ns)
+    return _header(gguf, changed(gguf))
 
 
 @lru_cache(maxsize=4)
-def _header(gguf: Path, changed: int) -> tuple[Mapping[str, Any], Collection[str]]:
+def _header(gguf: Path, version: int) -> tuple[Mapping[str, Any], Collection[str]]:
     """Several steps of a start ask for it, and each would have to read through the vocabulary."""
     fields, tensors, _ = read_gguf(gguf)
     long = {key for key, value in fields.items() if key.startswith("tokenizer.") and isinstance(value, list)}
@@ -142,7 +142,7 @@ def add_weights(directory: Path, progress: Progress = lambda stage, done, total:
     weights = file.weights(progress)
     with scratch(directory) as work:
         write_safetensors(work / WEIGHTS, weights)
-        os.replace(work / WEIGHTS, directory / WEIGHTS)
+        replace(work / WEIGHTS, directory / WEIGHTS)
     return True
 
 
@@ -154,7 +154,7 @@ def place(target: Path, fill: Callable[[Path], dict[str, Any]]) -> None:
         if target.exists() and mark_of(target) != mark:
             shutil.rmtree(target)  # an older format
         try:
-            work.rename(target)
+            replace(work, target)
         except OSError:
             if mark_of(target) != mark:  # otherwise another process was faster: its copy is as good
                 raise

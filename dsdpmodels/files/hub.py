@@ -11,13 +11,14 @@ import logging
 import os
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from dsdpmodels.base import ModelError, UnsupportedModel
+from dsdpsystem._files import extend, remove, replace
 
 from ._hub_requests import Remote, has_digest, reason, without_secrets
 from ._hub_requests import place_of as place_of
@@ -129,12 +130,13 @@ def _fetch_file(remote: Remote, blob: Path, link: Path, bar: Bytes) -> None:
             return  # another process was faster
         if new := not blob.is_file():
             _receive(remote, _part(blob), bar)
-            os.replace(_part(blob), blob)
+            replace(_part(blob), blob)
         link.unlink(missing_ok=True)  # one whose blob was deleted
         try:
             link.symlink_to(os.path.relpath(blob, link.parent))
+            link.stat()  # Some systems take the order and make none, or follow none.
         except OSError:  # without links, as on most Windows machines, the snapshot holds the file itself
-            os.replace(blob if new else shutil.copyfile(blob, _part(blob)), link)
+            replace(blob if new else shutil.copyfile(blob, _part(blob)), link)
 
 
 def _fetch_huge(name: HubName, file: str, remote: Remote, bar: Bytes) -> None:
@@ -185,7 +187,8 @@ def borrowed(name: HubName, commit: str, sha256: str, folder: Path, progress: Pr
     try:
         yield part
     finally:
-        part.unlink(missing_ok=True)
+        with suppress(PermissionError):  # On Windows an error that is on its way may hold the file mapped.
+            remove(part)
 
 
 def read_head(name: HubName, file: str, listing: Listing, folder: Path, progress: Progress) -> GgufFile:
@@ -194,10 +197,10 @@ def read_head(name: HubName, file: str, listing: Listing, folder: Path, progress
     size, head = remote.known_size(), folder / Path(file).name
     for count in HEADS:
         end = min(count, size)
-        head.unlink(missing_ok=True)
+        remove(head)
         with head.open("wb") as out:
             remote.read(out, end, Bytes(progress, end).show, or_all=True)
-            out.truncate(size)
+            extend(out, size)
         try:
             with np.errstate(all="ignore"):
                 gguf = GgufFile(head, alone=True)
@@ -209,6 +212,7 @@ def read_head(name: HubName, file: str, listing: Listing, folder: Path, progress
             gguf.config = config_of(gguf.fields, gguf.tensors)
         if gguf.begin <= count or count >= size:
             return gguf
+        del gguf  # It has the file mapped.
     raise UnsupportedModel(f"{name}: {file} has no end to its keys")
 
 

@@ -17,6 +17,7 @@ from dsdpmodels.base import ModelError
 from dsdpmodels.disk import home
 from dsdproto.policy.splitting import gaps
 from dsdproto.roles.stage import said
+from dsdpsystem._files import extend
 
 from ._hub_requests import Remote
 from .converted import FORMAT, mark_of, place, set_mark
@@ -163,7 +164,8 @@ def _beginnings(
 
 def _fetch_header(remote: Remote, out: BinaryIO, bar: Bytes) -> int:
     """Make `out` as long as the file of weights; returns how many bytes at its beginning were fetched."""
-    size = out.truncate(remote.known_size())
+    size = remote.known_size()
+    extend(out, size)
     remote.read(out, min(size, BEGINNING), bar.show)
     came = out.tell()
     out.seek(0)

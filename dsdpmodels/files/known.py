@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from dsdpmodels.disk import replace_file
+from dsdpsystem._files import changed
 
 
 def noted(path: Path) -> dict[str, Any]:
@@ -36,7 +37,7 @@ class Seen:
         """bytes of all"""
         self._written = max(status.st_mtime_ns for status in found)
         # An archive can bring other content of the same size and date.
-        self._changed = max(status.st_ctime_ns for status in found)
+        self._changed = max(changed(file) for file in files)
 
     def recall(self) -> str:
         """What was kept of them; empty where nothing was, or one has changed since."""

@@ -56,18 +56,23 @@ def scratch(parent: Path) -> Iterator[Path]:
         try:
             yield folder
         finally:
-            shutil.rmtree(folder, ignore_errors=True)
-            place.unlink(missing_ok=True)
+            _remove(folder, place)
+
+
+def _remove(folder: Path, lock: Path) -> None:
+    """While the lock is held. On Windows a file that is still mapped stays, until the next :func:`clean`."""
+    shutil.rmtree(folder, ignore_errors=True)
+    with suppress(PermissionError):  # Windows removes no open file. There filelock does it, at the release.
+        lock.unlink(missing_ok=True)
 
 
 def clean(parent: Path) -> None:
     """Remove the folders in `parent` whose processes have ended."""
     from filelock import FileLock, Timeout
 
-    for place in parent.glob(f"{PREFIX}*.lock"):
+    for place in {each.with_suffix(".lock") for each in parent.glob(f"{PREFIX}*")}:
         with suppress(Timeout, OSError), FileLock(place, timeout=0):
-            shutil.rmtree(place.with_suffix(""), ignore_errors=True)
-            place.unlink(missing_ok=True)
+            _remove(place.with_suffix(""), place)
     for folder in parent.iterdir():
         with suppress(OSError):
             if folder.name.startswith(OLDER) and time.time() - folder.stat().st_mtime > DAY:

@@ -26,9 +26,8 @@ from typing import IO, Any, NamedTuple
 import numpy as np
 
 from dsdproto.sampling.grammar import GrammarError, GrammarStuck
+from dsdpsystem._processes import APART, FORKS
 
-FORKS = hasattr(os, "fork")
-"""Workers are copies of one process that has read the tokenizer; else each one reads it for itself."""
 BYTES = 257
 """Entries of the vocabulary that needs no tokenizer: each byte, and a token that ends a text."""
 OWN_BYTES = 96 << 20
@@ -145,11 +144,11 @@ class Workers:
             try:
                 pickle.dump(Question(source, forced, stream, seconds), worker.writing)
                 worker.writing.flush()
-                reply = pickle.load(worker.reading)
-            except BrokenPipeError:
+            except OSError:
                 continue  # Something else ended it before it got the question, so the grammar is not at fault.
-            except (EOFError, OSError, pickle.UnpicklingError):
-                pass
+            else:
+                with contextlib.suppress(EOFError, OSError, pickle.UnpicklingError):
+                    reply = pickle.load(worker.reading)
             finally:
                 self._put_back(worker, matcher, reply)
             return reply
@@ -241,7 +240,7 @@ class WorkerMatcher:
 
 
 class _Starter:
-    """Makes workers."""
+    """Makes workers: as copies of one process that has read the tokenizer, or else each one reads it for itself."""
 
     def __init__(self, directory: Path | None) -> None:
         program = "from dsdpmodels.grammar.trial import main; main()"
@@ -283,11 +282,9 @@ class _Starter:
             "OPENBLAS_NUM_THREADS": "1",
             "TOKENIZERS_PARALLELISM": "false",
         }
-        # In a session of their own, workers get no Ctrl-C: the node finishes its answers with them.
+        # Apart from us, workers get no Ctrl-C: the node finishes its answers with them.
         quiet = subprocess.DEVNULL
-        return subprocess.Popen(
-            self._command, stdin=stdin, stdout=stdout, stderr=quiet, env=environment, start_new_session=True
-        )
+        return subprocess.Popen(self._command, stdin=stdin, stdout=stdout, stderr=quiet, env=environment, **APART)
 
     def end(self) -> None:
         if self._parent is not None:

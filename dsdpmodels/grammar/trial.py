@@ -7,10 +7,8 @@ comes over it for each worker that is wanted. Else this process is the worker, o
 from __future__ import annotations
 
 import contextlib
-import faulthandler
 import gc
 import json
-import mmap
 import os
 import pickle
 import signal
@@ -27,6 +25,8 @@ import numpy as np
 
 from dsdpmodels.files.tokenizer_files import TokenizerFiles
 from dsdproto.sampling.grammar import GrammarError
+from dsdpsystem._limits import cap_memory, end_after
+from dsdpsystem._memory import writable
 
 from ._matcher import STACK_BYTES, LibraryMatcher, build
 from ._workers import BYTES, OWN_BYTES, Question, Reply, Source
@@ -36,6 +36,8 @@ from .words import Words
 
 KEPT = 8
 """Compiled grammars that a worker remembers: programs send the same ones again and again."""
+PATIENCE = 4
+"""Times as long by the clock as by the processor, where the system has no timer for the second."""
 
 
 class _Vocabulary:
@@ -72,6 +74,7 @@ def main() -> None:
 
 def _fork_workers(vocabulary: _Vocabulary, control: socket.socket) -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # Nobody waits for the workers.
+    writable()  # What it imports is then there for all workers.
     gc.freeze()  # A collection would write to the pages that they share.
     while given := socket.recv_fds(control, 1, 1)[1]:
         with socket.socket(fileno=given[0]) as link:
@@ -91,8 +94,9 @@ def _work(vocabulary: _Vocabulary, reading: IO[bytes], writing: IO[bytes]) -> No
 
 
 def _serve(vocabulary: _Vocabulary, reading: IO[bytes], writing: IO[bytes]) -> None:
-    begun = _mapped()
-    _cap_memory(begun)
+    begun = writable()
+    if begun:
+        cap_memory(begun + OWN_BYTES)
     writing.write(b"+")
     matcher: LibraryMatcher | None = None
     with contextlib.suppress(EOFError):
@@ -100,7 +104,7 @@ def _serve(vocabulary: _Vocabulary, reading: IO[bytes], writing: IO[bytes]) -> N
             writing.flush()
             question: Question = pickle.load(reading)
             before = time.process_time()
-            _end_after(question.seconds)
+            end_after(question.seconds, PATIENCE)
             found: Any
             try:
                 if question.source is not None:
@@ -109,40 +113,11 @@ def _serve(vocabulary: _Vocabulary, reading: IO[bytes], writing: IO[bytes]) -> N
                 found = _answer(matcher, question)
             except GrammarError as error:
                 found = error
-            _end_after(0)
-            pickle.dump(Reply(found, time.process_time() - before, max(_mapped() - begun, 0)), writing)
+            end_after(0, PATIENCE)
+            pickle.dump(Reply(found, time.process_time() - before, max(writable() - begun, 0)), writing)
 
 
 def _answer(matcher: LibraryMatcher, question: Question) -> list[int] | bytes:
     if question.forced:
         return matcher.forced(question.stream)
     return np.packbits(matcher.allowed(question.stream)).tobytes()
-
-
-def _end_after(seconds: float) -> None:
-    """End this process when it has worked for so long, also in the middle of the library. 0: never."""
-    if hasattr(signal, "setitimer"):
-        signal.setitimer(signal.ITIMER_PROF, seconds)
-    elif seconds:  # This one goes by the clock, so it leaves time for other processes.
-        faulthandler.dump_traceback_later(4 * seconds, exit=True)
-    else:
-        faulthandler.cancel_dump_traceback_later()
-
-
-def _mapped() -> int:
-    """Bytes that this process may write to; 0 where the system does not say."""
-    try:
-        with open("/proc/self/statm", "rb") as file:
-            return int(file.read().split()[5]) * mmap.PAGESIZE
-    except OSError:
-        return 0
-
-
-def _cap_memory(mapped: int) -> None:
-    """Where the system has no such cap, that on time bounds what a grammar can fill."""
-    with contextlib.suppress(ImportError, ValueError, OSError):
-        import resource
-
-        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-        if mapped:
-            resource.setrlimit(resource.RLIMIT_DATA, (mapped + OWN_BYTES, mapped + OWN_BYTES))

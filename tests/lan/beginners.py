@@ -44,7 +44,8 @@ class Beginners(Machines):
             enter = ["nsenter", f"--net=/run/netns/{self.lan.namespace(machine)}"]
             return ["sh", "-c", 'echo $$ > "$0" && exec "$@"', str(group / "cgroup.procs"), *enter]
         told = self.folder / f"meminfo-{machine}"
-        told.write_text(f"MemTotal: {size >> 10} kB\nMemAvailable: {size >> 10} kB\nSwapFree: 0 kB\n")
+        lines = [f"Mem{name}: {size >> 10} kB\n" for name in ("Total", "Free", "Available")]
+        told.write_text("".join(lines) + "SwapTotal: 0 kB\nSwapFree: 0 kB\n")
         return [*command, "sh", "-c", 'mount --bind "$0" /proc/meminfo && exec "$@"', str(told)]
 
     def serve_hub(self, folder: Path, stack: contextlib.ExitStack) -> None:

@@ -50,7 +50,7 @@ class Guests(Beginners):
         if machine != self.little:
             return command
         told = self.folder / "meminfo"
-        told.write_text("MemTotal: 1000 kB\nMemAvailable: 10 kB\nSwapFree: 0 kB\n")
+        told.write_text("MemTotal: 1000 kB\nMemFree: 10 kB\nMemAvailable: 10 kB\nSwapTotal: 0 kB\nSwapFree: 0 kB\n")
         return [*command, "sh", "-c", 'mount --bind "$0" /proc/meminfo && exec "$@"', str(told)]
 
     def fetched(self, machine: str, model: str) -> set[str]:
