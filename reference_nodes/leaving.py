@@ -11,6 +11,7 @@ from dsdproto.effects import LOCAL_FAR
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.verifier import Verifier
+from dsdpsystem._processes import ENDING
 from reference_nodes.running import Node
 
 LEAVE_SECONDS = 60.0
@@ -18,7 +19,9 @@ LEAVE_SECONDS = 60.0
 LOOK_EVERY = 0.05
 DRAIN = getattr(signal, "SIGUSR1", None)
 """Asks for time for all sessions, those too that nobody else can take over; None: this system has no such signal."""
-SIGNALS = tuple(number for number in (signal.SIGINT, signal.SIGTERM, DRAIN) if number is not None)
+SIGNALS = tuple(number for number in (*ENDING, DRAIN) if number is not None)
+REQUESTED = -1
+"""Stands among signals for a request of `dsdp drain`, which asks for the same as :data:`DRAIN`."""
 
 
 def verifying(node: Node) -> int:
@@ -68,9 +71,9 @@ async def farewell(signals: AsyncIterator[int], running: Callable[[], Node | Non
     """Returns when the process is to end: after a signal, and once nobody depends on its node; a second signal ends it
     at once.
 
-    :param signals: :data:`SIGNALS` as they come.
+    :param signals: :data:`SIGNALS` and :data:`REQUESTED` as they come.
     """
-    finish = await anext(signals) == DRAIN
+    finish = await anext(signals) in (DRAIN, REQUESTED)
     node = running()
     if node is None:
         return

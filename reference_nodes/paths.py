@@ -23,6 +23,7 @@ from dsdpmodels.disk import NoHome as NoHome
 from dsdpmodels.disk import home as home
 from dsdpmodels.disk import replace_file as replace_file
 from dsdpmodels.disk import sync_directory, write_new
+from dsdpsystem._files import replace
 from reference_nodes.errors import NodeError
 
 DEFAULT_NAME = "default"
@@ -83,7 +84,7 @@ def publish_directory(target: Path, files: Mapping[str, tuple[bytes, int]]) -> N
             write_new(draft / name, content, mode)
         sync_directory(draft)
         try:
-            draft.rename(target)
+            replace(draft, target)
         except OSError as fault:
             if fault.errno not in (errno.EEXIST, errno.ENOTEMPTY, errno.ENOTDIR, errno.EACCES):
                 raise

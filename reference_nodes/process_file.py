@@ -6,9 +6,11 @@ import logging
 import os
 import platform
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from dsdpsystem._files import LOCKED_BYTES
+from dsdpsystem._processes import place as place
 from reference_nodes import locks
 from reference_nodes.errors import NodeError
 
@@ -17,6 +19,10 @@ log = logging.getLogger("dsdp.node")
 NAME = "node.pid"
 PLACE = "node.place"
 """File beside it: where that number means this process, and the name of the machine."""
+REQUEST = "node.drain"
+"""File beside it that asks the node to drain. The node removes it when it has seen it."""
+REQUEST_EVERY = 0.25
+"""Seconds between two looks for it."""
 
 
 class Elsewhere(NodeError):
@@ -26,20 +32,21 @@ class Elsewhere(NodeError):
 
 
 @contextmanager
-def announced(directory: Path) -> Iterator[None]:
-    """For the time of the block this process is the one. Nothing happens where another one is already."""
-    with open(directory / NAME, "a+") as file:
+def announced(directory: Path) -> Iterator[bool]:
+    """For the time of the block this process is the one. Gives False, and does nothing, where another one is."""
+    with open(directory / NAME, "a+", encoding="ascii") as file:
         try:
             free = locks.take(file)
         except locks.NoLocks as error:
             log.info("`dsdp drain` will not find this node: %s", error.text)
             free = False
         if free:
+            take_request(directory)  # It was meant for an earlier node.
             file.truncate(0)
             (directory / PLACE).write_text(f"{place()}\n{platform.node()}\n", "utf-8")
-            file.write(str(os.getpid()))
+            file.write(" " * LOCKED_BYTES + str(os.getpid()))
             file.flush()
-        yield
+        yield free
 
 
 def process_of(directory: Path) -> int | None:
@@ -48,9 +55,10 @@ def process_of(directory: Path) -> int | None:
     Raises :class:`Elsewhere` where it runs in another container or on another machine.
     """
     try:
-        with open(directory / NAME) as file:
+        with open(directory / NAME, "rb") as file:
             if locks.take(file, shared=True):
                 return None
+            file.seek(LOCKED_BYTES)
             process = int(file.read())
     except (OSError, ValueError, locks.NoLocks):
         return None
@@ -65,10 +73,16 @@ def process_of(directory: Path) -> int | None:
     return process
 
 
-def place() -> str:
-    """Two processes with the same can know each other by their ids: one start of a system, one container in it."""
+def ask_to_drain(directory: Path) -> None:
+    """Leave a request for the node. Raises OSError."""
+    with suppress(FileExistsError):
+        (directory / REQUEST).touch(exist_ok=False)
+
+
+def take_request(directory: Path) -> bool:
+    """Whether there was one. Of several who try at once, one gets it."""
     try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        return f"{boot} {os.readlink('/proc/self/ns/pid')}"
+        (directory / REQUEST).unlink()
     except OSError:
-        return platform.system()  # no containers
+        return False
+    return True

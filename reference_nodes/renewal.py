@@ -155,7 +155,7 @@ def identities(base: Path) -> Iterator[NodeIdentity]:
 def denied(cluster: Cluster) -> set[bytes]:
     """Node ids whose certificates run out. Raises IdentityError where the file holds something else."""
     path = cluster.directory / DENIED
-    return {parse_node_id(line) for line in path.read_text().split()} if path.exists() else set()
+    return {parse_node_id(line) for line in path.read_text("utf-8").split()} if path.exists() else set()
 
 
 def barred(cluster: Cluster) -> set[bytes]:

@@ -202,7 +202,7 @@ def test_interfaces_are_explained():
 
 
 def test_the_hint_names_the_firewall_that_is_there(tmp_path, monkeypatch):
-    monkeypatch.setattr(doctor.sys, "platform", "linux")
+    monkeypatch.setattr("sys.platform", "linux")
     assert "both machines" in firewall_hint(tmp_path)
     (tmp_path / "run/firewalld").mkdir(parents=True)
     assert "firewall-cmd" in firewall_hint(tmp_path)

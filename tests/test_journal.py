@@ -263,7 +263,7 @@ def test_a_file_system_without_locks_is_told_as_such(path, monkeypatch):
     def flock(*_: object) -> None:
         raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
 
-    monkeypatch.setattr(locks.fcntl, "flock", flock)
+    monkeypatch.setattr(locks, "try_lock", flock)
     with pytest.raises(JournalError, match=r"has no locks \(No locks available\).*--no-voter") as found:
         open_journal(path)
     assert not isinstance(found.value, JournalBusy)

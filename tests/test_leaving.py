@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
 import signal
+import subprocess
+import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -18,10 +21,11 @@ from dsdproto.roles.client import Committed, Completed
 from reference_nodes import locks
 from reference_nodes.cli.main import main
 from reference_nodes.client import Session, SessionFailed, end_session, open_session
-from reference_nodes.leaving import DRAIN, farewell, leading, leave, replaceable, verifying
+from reference_nodes.leaving import DRAIN, REQUESTED, farewell, leading, leave, replaceable, verifying
 from reference_nodes.node import Node, open_node
 from reference_nodes.process_file import PLACE, Elsewhere, announced, process_of
 from reference_nodes.status import status_document
+from tests.releases import ROOT, unpack
 
 LONG = 20_000
 """Tokens of a stream that is still running when it matters."""
@@ -118,12 +122,12 @@ async def test_ctrl_c_waits_only_for_what_others_can_take_over(town: Town) -> No
             assert verifying(node) == 1 and not replaceable(node)
             await farewell(signals(signal.SIGINT), lambda: node, said.append)
             assert said == []
-            if DRAIN is not None:
+            for call in (DRAIN, REQUESTED):
                 again = trio.Event()
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(farewell, signals(DRAIN, signal.SIGINT, when=again), lambda: node, said.append)
+                    nursery.start_soon(farewell, signals(call, signal.SIGINT, when=again), lambda: node, said.append)
                     await read(session, 5)
-                    assert "1 session(s)" in said[0]
+                    assert "1 session(s)" in said.pop()
                     again.set()
             await end_session(client, session)
             await session.finish()
@@ -150,7 +154,7 @@ def test_a_process_id_of_another_container_is_none_of_ours(tmp_path: Path) -> No
 def test_a_process_id_without_a_lock_is_nobodys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a crash it may be that of any program, which `dsdp drain` would send a signal."""
     (tmp_path / "node.pid").write_text("1")
-    monkeypatch.setattr(locks.fcntl, "flock", no_locks)
+    monkeypatch.setattr(locks, "try_lock", no_locks)
     assert process_of(tmp_path) is None
     with announced(tmp_path):
         assert process_of(tmp_path) is None
@@ -167,3 +171,23 @@ def test_drain_says_when_there_is_nothing_to_drain(
     assert main(["init"]) == 0
     assert main(["drain"]) == 1
     assert "no node of this machine runs under the name" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("released", ["node", "drain"])
+def test_drain_and_locks_hold_beside_a_released_version(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, released: str
+) -> None:
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+    assert main(["init"]) == 0
+    old = unpack("0.3.0", tmp_path / "old")
+    of_node, of_drain = (old, ROOT) if released == "node" else (ROOT, old)
+    dsdp, pipe = [sys.executable, "-m", "reference_nodes.cli.main"], subprocess.PIPE
+    serve = [*dsdp, "serve", "--roles", "leader", "--no-mdns", "--host", "127.0.0.1", "--json", "--until-eof"]
+    with subprocess.Popen(serve, cwd=of_node, stdin=pipe, stdout=pipe) as node:
+        assert node.stdout is not None and json.loads(node.stdout.readline())["event"] == "ready"
+        with subprocess.Popen(serve, cwd=of_drain, stdin=pipe, stdout=pipe) as second:
+            assert second.stdout is not None and b"journal-busy" in second.stdout.readline()
+        subprocess.run([*dsdp, "drain"], cwd=of_drain, check=True, timeout=240)
+        assert node.wait(240) == 0
+    assert not list(tmp_path.rglob("node.drain"))

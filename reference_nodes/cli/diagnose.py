@@ -7,7 +7,6 @@ changes anything, on this machine or on others; a probed peer sees a connection 
 from __future__ import annotations
 
 import secrets
-import sys
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
@@ -21,6 +20,8 @@ from dsdproto.registry import VERSION, Role
 from dsdproto.wire.codec import decode_message
 from dsdproto.wire.frames import FrameDecoder
 from dsdproto.wire.messages import Error, Hello
+from dsdpsystem._network import firewall_hint as firewall_hint
+from dsdpsystem._network import permission_hint
 from reference_nodes.errors import NodeError
 from reference_nodes.network import tls
 from reference_nodes.network.connect_errors import ConnectError, explain
@@ -219,7 +220,7 @@ async def check_multicast(interface: Interface, *, seconds: float = LISTEN_SECON
         "multicast-silent",
         Severity.ERROR,
         f"this machine does not hear its own multicast DNS on {interface.name} within {seconds:g} s.",
-        f"{firewall_hint()} Or do without: --peer HOST:PORT.",
+        f"{firewall_hint()} Or do without: --peer HOST:PORT.{permission_hint()}",
     )
 
 
@@ -277,7 +278,8 @@ async def check_announcements(
                 f"no other node of this cluster announced itself within {seconds:g} s.",
                 "Is `dsdp serve` running there? If the self-test above was good, look at what lies between: "
                 "guest networks and many Wi-Fi access points keep their stations apart or drop multicast, "
-                f"routers and VPNs do not carry it. {firewall_hint()} Or do without: --peer HOST:PORT.",
+                f"routers and VPNs do not carry it. {firewall_hint()} Or do without: --peer HOST:PORT."
+                f"{permission_hint()}",
             )
         )
     return list(found.values()), findings
@@ -334,25 +336,6 @@ async def _first_message(stream: tls.Stream) -> object:
             if message is not None:
                 return message
     raise trio.BrokenResourceError  # the end of the stream in good order, but too early
-
-
-def firewall_hint(root: Path = Path("/")) -> str:
-    """What to tell the firewall of this machine, as far as one can be recognised."""
-    need = "UDP port 5353 in and out, and the node's TCP port in"
-    if sys.platform == "darwin":
-        return f"Firewall: System Settings, Network, Firewall: allow incoming connections for Python ({need})."
-    if sys.platform == "win32":
-        return f"Firewall: allow Python on private networks ({need})."
-    try:
-        enabled = "ENABLED=yes" in (root / "etc/ufw/ufw.conf").read_text()
-    except OSError:
-        enabled = False
-    if enabled:
-        return f"Firewall: ufw is on; it must let through {need} (ufw allow 5353/udp; ufw allow PORT/tcp)."
-    if (root / "run/firewalld").exists():
-        how = "firewall-cmd --add-service=mdns --add-port=PORT/tcp"
-        return f"Firewall: firewalld is on; it must let through {need} ({how})."
-    return f"Firewall, on both machines: it must let through {need}."
 
 
 def _from_error(fault: NodeError, code: str = "") -> Finding:

@@ -6,6 +6,7 @@ import argparse
 import json
 import os
 import time
+from pathlib import Path
 from typing import Any
 
 import trio
@@ -17,6 +18,8 @@ from reference_nodes.cli.runner import run_trio
 from reference_nodes.errors import NodeError
 
 LOOK_EVERY = 0.1
+TAKEN_WITHIN = 1.0
+"""Seconds after which a node that has not taken the request gets the signal instead."""
 
 
 class NotRunning(NodeError):
@@ -44,21 +47,33 @@ def run(args: argparse.Namespace) -> int:
     return run_trio(_drain, args)
 
 
-async def _drain(args: argparse.Namespace) -> int:
+async def _ask(directory: Path, process: int) -> None:
+    """By a file. Nodes up to version 0.3.0 know only the signal, and a second call would end a node at once."""
     from reference_nodes.leaving import DRAIN
+    from reference_nodes.process_file import REQUEST, ask_to_drain, process_of, take_request
+
+    ask_to_drain(directory)
+    with trio.move_on_after(TAKEN_WITHIN):
+        while (directory / REQUEST).exists():
+            await trio.sleep(LOOK_EVERY)
+    if DRAIN is not None and take_request(directory) and process_of(directory) == process:
+        os.kill(process, DRAIN)
+
+
+async def _drain(args: argparse.Namespace) -> int:
     from reference_nodes.process_file import process_of
     from reference_nodes.trust import load_identity
 
     directory = load_identity(home_of(args), args.name).directory
     process = process_of(directory)
-    if process is None or DRAIN is None:
+    if process is None:
         raise NotRunning(
             f"no node of this machine runs under the name {args.name!r}.",
             "Nodes of another name: --name. One that another user started: ask as that user.",
         )
     begin = time.monotonic()
     try:
-        os.kill(process, DRAIN)
+        await _ask(directory, process)
     except PermissionError as error:
         raise NotRunning(f"the node (process {process}) is another user's.", "Drain it as that user.") from error
     if not args.json:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import shlex
 import statistics
 import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -17,6 +16,7 @@ import trio
 from dsdpmodels.base import BackendError
 from dsdpmodels.files.context import remedy
 from dsdproto.registry import ErrorCode, Role
+from dsdpsystem._processes import quoted
 from reference_nodes.cli.answer_text import document, summary_text, tell_stall, wire_bytes
 from reference_nodes.cli.fetching import read_vocabulary
 from reference_nodes.cli.network import client_config
@@ -97,7 +97,7 @@ class Leader:
         if done.receipt is not None:
             args.receipt.write_text(json.dumps(done.receipt.document(), indent=1) + "\n", "utf-8")
             if not args.quiet:
-                say(f"receipt: {args.receipt}; `dsdp check {shlex.quote(str(args.receipt))}` checks it")
+                say(f"receipt: {args.receipt}; `dsdp check {quoted(str(args.receipt))}` checks it")
         return report
 
     def _target(self) -> Target:

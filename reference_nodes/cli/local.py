@@ -183,7 +183,7 @@ async def open_local(
     if mdns and fault:
         say(f"multicast DNS does not work on this machine ({fault}); the nodes get each other's addresses instead")
     async with AsyncExitStack() as stack:
-        home = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dsdp-")))
+        home = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dsdp-", ignore_cleanup_errors=True)))
         authority = await trio.to_thread.run_sync(init_cluster, home / "cluster", "local")
         for name in (TARGET, *(member.name for member in (*leaders, *drafters))):
             create_identity(authority, home, name)

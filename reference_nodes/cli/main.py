@@ -76,9 +76,9 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _run(words: list[str]) -> int:
     args = argparse.Namespace(command=next((word for word in words if not word.startswith("-")), ""), json=False)
-    for stream in (sys.stdout, sys.stderr):
-        show_anything(stream)
     try:
+        for stream in (sys.stdout, sys.stderr):
+            show_anything(stream)
         parser = make_parser([args.command])
         if words in (["-h"], ["--help"]) and (text := missing_text_of_nodes()):
             print(f"dsdp: most commands need packages that are missing here: {text}", file=sys.stderr, flush=True)
@@ -120,11 +120,9 @@ def show_anything(stream: TextIO) -> None:
 
     Files and pipes get UTF-8 where nobody asked for something else, so that nothing is lost in them.
     """
-    if not hasattr(stream, "reconfigure"):
-        return  # replaced by a test, or by a program that embeds this one
-    if not stream.isatty() and "PYTHONIOENCODING" not in os.environ:
-        stream.reconfigure(encoding="utf-8")
-    stream.reconfigure(errors="replace")
+    from dsdpsystem import _console  # here, where a clone that was installed without it is told so
+
+    _console.show_anything(stream)
 
 
 def _failed(args: argparse.Namespace, text: str, code: object, status: int) -> int:

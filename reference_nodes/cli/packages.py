@@ -32,7 +32,7 @@ def missing_extra(package: str) -> str | None:
 def missing_text(package: str) -> str | None:
     """One line with what to install, or None as :func:`missing_extra`."""
     top = package.partition(".")[0]
-    if top in ("dsdplab", "dsdpmodels"):  # they ship with this package: a clone is installed as it was long ago
+    if top in ("dsdplab", "dsdpmodels", "dsdpsystem"):  # they ship with this package: a clone was installed long ago
         clone = shlex.quote(str(Path(__file__).parents[2]))
         return f"{top} came after this clone was installed: pip install -e {clone}"
     extra = missing_extra(package)

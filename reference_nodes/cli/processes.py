@@ -18,6 +18,7 @@ from typing import Any
 
 import trio
 
+from dsdpsystem._processes import APART, ask_to_end
 from reference_nodes.errors import NodeError
 
 READY_SECONDS = 180.0
@@ -102,7 +103,7 @@ class Nursery:
                 stderr=file,
                 env={**os.environ, **(ONE_THREAD if shares else {})},
                 # Ctrl-C is for us; we tell the children.
-                start_new_session=True,
+                **APART,
             )
         child = Child(name, process, log)
         self.children.append(child)
@@ -183,7 +184,7 @@ class Nursery:
         """End all children: politely, then by force."""
         for child in self.children:
             if child.process.poll() is None:
-                child.process.terminate()
+                await ask_to_end(child.process)
         with trio.move_on_after(STOP_SECONDS):
             for child in self.children:
                 await child.process.wait()

@@ -6,13 +6,15 @@ import json
 import logging
 import os
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import ExitStack
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import trio
 
 from dsdproto.registry import Role
+from dsdpsystem._stdin import stdin_ended
 from reference_nodes.cli._context import context_of, context_text
 from reference_nodes.cli.output import say
 from reference_nodes.plain import plain
@@ -59,8 +61,8 @@ async def serve(
     clients: bool = True,
     beside: Callable[[Node], Awaitable[None]] | None = None,
 ) -> int:
-    """Run a node until SIGINT, SIGTERM or, if asked for, the end of stdin; returns the exit code. What others can take
-    over goes there first (:mod:`reference_nodes.leaving`).
+    """Run a node until SIGINT, SIGTERM, `dsdp drain` or, if asked for, the end of stdin; returns the exit code. What
+    others can take over goes there first (:mod:`reference_nodes.leaving`).
 
     :param ready: called once it listens.
     :param command: that the user typed, for messages.
@@ -80,16 +82,20 @@ async def serve(
     raise_limit()
     failed = False
     running: list[Node] = []
+    call, calls = trio.open_memory_channel[int](0)
 
     async def end_on_signal() -> None:
-        await farewell(signals, lambda: running[0] if running else None, say)
+        await farewell(calls, lambda: running[0] if running else None, say)
         logging.getLogger("dsdp.serve").info("leaving")
         nursery.cancel_scope.cancel()
 
     with trio.open_signal_receiver(*SIGNALS) as signals, ExitStack() as stack:
-        if config.identity is not None:
-            stack.enter_context(announced(config.identity.directory))
+        identity = config.identity
+        findable = identity is not None and stack.enter_context(announced(identity.directory))
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(_pass_on_signals, signals, call)
+            if identity is not None and findable:
+                nursery.start_soon(_pass_on_requests, identity.directory, call)
             nursery.start_soon(end_on_signal)
             if until_eof:
                 nursery.start_soon(_end_on_eof, nursery.cancel_scope)
@@ -121,11 +127,25 @@ def tell(text: str) -> None:
         say(text)
 
 
+async def _pass_on_signals(signals: AsyncIterator[int], call: trio.MemorySendChannel[int]) -> None:
+    async for number in signals:
+        await call.send(number)
+
+
+async def _pass_on_requests(directory: Path, call: trio.MemorySendChannel[int]) -> None:
+    """Those of `dsdp drain`."""
+    from reference_nodes.leaving import REQUESTED
+    from reference_nodes.process_file import REQUEST_EVERY, take_request
+
+    while True:
+        await trio.sleep(REQUEST_EVERY)
+        if take_request(directory):
+            await call.send(REQUESTED)
+
+
 async def _end_on_eof(scope: trio.CancelScope) -> None:
     """Whoever started us holds the other end of stdin, and lets go of it however it dies."""
-    async with trio.lowlevel.FdStream(os.dup(sys.stdin.fileno())) as stdin:
-        while await stdin.receive_some():
-            continue
+    await stdin_ended()
     scope.cancel()
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -18,6 +17,7 @@ import trio
 
 from dsdproto.identity import node_id_text
 from dsdproto.registry import Role
+from dsdpsystem._stdin import stdin_ended
 from reference_nodes.cli.options import address
 from reference_nodes.client import NoLeader, SessionFailed, open_session
 from reference_nodes.door.verbs import TARGET, contract_of, held, leaders
@@ -36,9 +36,7 @@ async def run(config: NodeConfig, target: str) -> None:
         print(json.dumps({"event": "ready", "port": node.port, "node": node_id_text(node.node_id)}), flush=True)
         if Role.CLIENT in config.roles:
             nursery.start_soon(_ask_everybody, node, target, nursery)
-        async with trio.lowlevel.FdStream(os.dup(sys.stdin.fileno())) as stdin:
-            while await stdin.receive_some():
-                continue
+        await stdin_ended()
         nursery.cancel_scope.cancel()
 
 

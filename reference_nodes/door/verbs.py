@@ -113,7 +113,7 @@ class Door:
         directory.mkdir(mode=0o700)
         for file, key in zip(NODE_FILES, ("key", "certificate", "authority")):
             (directory / file).touch(mode=0o600)
-            (directory / file).write_text(identity[key])
+            (directory / file).write_text(identity[key], "utf-8")
         roles = tuple(sorted(Role[role.upper()] for role in request["roles"]))
         target = wanted.get("target", TARGET)
         store = Path(wanted["store"]) if "store" in wanted else None

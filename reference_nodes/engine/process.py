@@ -32,6 +32,7 @@ from dsdproto.sampling import SamplingParameters
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import Contract, ModelOffer
+from dsdpsystem._stdin import open_stdin
 from reference_nodes.client import make_contract
 from reference_nodes.config import config_of
 from reference_nodes.engine.board import WIDTH, Board
@@ -182,7 +183,7 @@ async def serve(told: Mapping[str, Any]) -> None:
 
 async def _listen(service: Service, node: Node) -> None:
     received = bytearray()
-    async with trio.lowlevel.FdStream(sys.stdin.fileno()) as pipe:
+    async with open_stdin() as pipe:
         while data := await pipe.receive_some(1 << 20):
             received += data
             while len(received) >= HEAD:

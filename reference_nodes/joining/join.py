@@ -20,6 +20,7 @@ from dsdproto.errors import PeerError
 from dsdproto.identity import JOIN_CONTEXT, JoinToken, PrivateKey, join_payload, node_id_of, sign, spki_of
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Error, Join, Joined
+from dsdpsystem._network import permission_hint
 from reference_nodes.joining.join_service import Admitted, JoinDesk, OfferEnded, offer
 from reference_nodes.joining.join_wire import (
     EXCHANGE_SECONDS,
@@ -144,7 +145,8 @@ async def _reach(token: JoinToken) -> tls.Stream:
     reasons = " ".join(fault.text for fault in failures)
     raise JoinUnreachable(
         f"none of the token's addresses led to the authority. {reasons}",
-        "Is `dsdp token` still waiting there, are both machines on one network, does a firewall drop the port?",
+        "Is `dsdp token` still waiting there, are both machines on one network, does a firewall drop the port?"
+        + permission_hint(),
     )
 
 

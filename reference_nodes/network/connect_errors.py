@@ -5,13 +5,13 @@ OpenSSL report.
 from __future__ import annotations
 
 import errno
-import os
 import socket
 import ssl
 from collections.abc import Iterator
 
 import trio
 
+from dsdpsystem._network import permission_hint
 from reference_nodes.errors import NodeError
 
 
@@ -114,6 +114,14 @@ _FOREIGN_PROTOCOL = (
 )
 
 
+# Windows has no words of its own in os.strerror for the errors of sockets.
+_UNREACHABLE = {
+    errno.ENETUNREACH: "network is unreachable",
+    errno.EHOSTUNREACH: "no route to host",
+    errno.EADDRNOTAVAIL: "cannot assign requested address",
+}
+
+
 def explain(where: str, fault: BaseException) -> ConnectError:
     """The :class:`ConnectError` for what :mod:`trio`, :mod:`ssl` or the operating system raised about
     ``where``.
@@ -141,8 +149,9 @@ def explain(where: str, fault: BaseException) -> ConnectError:
             )
         if number == errno.ETIMEDOUT:
             return TimedOut(f"{where} did not answer.", "A firewall that drops packets looks like this.")
-        if number in (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL):
-            return Unreachable(f"{where} cannot be reached: {_strerror(number)}.", "Check the address and the network.")
+        if number in _UNREACHABLE:
+            advice = f"Check the address and the network.{permission_hint()}"
+            return Unreachable(f"{where} cannot be reached: {_UNREACHABLE[number]}.", advice)
         if number in (errno.ECONNRESET, errno.EPIPE, errno.ECONNABORTED):
             return _hung(where)
     if any(isinstance(cause, trio.BrokenResourceError | trio.ClosedResourceError) for cause in causes):
@@ -193,10 +202,6 @@ def _hung(where: str) -> Hung:
         f"{where} closed the connection without saying why.",
         "It may have stopped, be at its limit of connections, or not be a DSDP node; its own log says more.",
     )
-
-
-def _strerror(number: int) -> str:
-    return os.strerror(number).lower()
 
 
 def _causes(fault: BaseException | None) -> Iterator[BaseException]:

@@ -10,12 +10,11 @@ from __future__ import annotations
 import ipaddress
 import re
 import socket
-import sys
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
-from pathlib import Path
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from dsdpsystem import _network
 from reference_nodes.errors import NodeError
 
 if TYPE_CHECKING:
@@ -24,11 +23,16 @@ if TYPE_CHECKING:
 IPAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 _VIRTUAL = (
-    (r"docker|br-[0-9a-f]{12}$|podman|cni|flannel|cali|lxc|lxd|vEthernet", "container bridge"),
+    (r"docker|br-[0-9a-f]{12}$|podman|cni|flannel|cali|lxc|lxd", "container bridge"),
     (r"veth", "one end of a container's cable"),
     (r"virbr|vmnet|vboxnet|vnet|bridge1\d\d", "network of virtual machines"),
     (r"tun|tap|wg|utun|tailscale|zt|ppp|ipsec", "tunnel: multicast does not pass"),
     (r"awdl|llw|anpi|ap\d", "Apple peer-to-peer link"),
+    # Windows. A switch of Hyper-V that somebody has made may be the one through which the machine has its network.
+    (r"vEthernet \((WSL|Default Switch|nat\)|DockerNAT)", "container bridge"),
+    (r"VirtualBox Host-Only|VMware Virtual Ethernet", "network of virtual machines"),
+    (r"WireGuard|Wintun|TAP-Win|OpenVPN|Tailscale|ZeroTier", "tunnel: multicast does not pass"),
+    (r"Microsoft Wi-Fi Direct|Bluetooth Device", "peer-to-peer link"),
 )
 _WILDCARDS = {"all", "*", "any", "0.0.0.0", "::"}
 
@@ -50,6 +54,8 @@ class Interface:
     """link-local ones carry their zone: ``fe80::1%eth0``"""
     skip: str = ""
     """why it is left out by default; empty: it is not"""
+    description: str = ""
+    """of its driver, on Windows; it names the interface too"""
 
     @property
     def loopback(self) -> bool:
@@ -80,17 +86,17 @@ def list_interfaces(
         from ifaddr import get_adapters  # comes with zeroconf, which a node whose peers are named does without
 
         adapters = get_adapters()
-    is_up = is_up or _is_up
+    is_up = is_up or _network.is_up
     found = []
     for adapter in adapters:
-        name = adapter.nice_name if sys.platform == "win32" else adapter.name
-        name = name.decode() if isinstance(name, bytes) else name
-        ipv4 = tuple(str(item.ip) for item in adapter.ips if item.is_IPv4)
-        ipv6 = tuple(_with_zone(item.ip, name) for item in adapter.ips if isinstance(item.ip, tuple))
-        if not (ipv4 or ipv6):
+        if not adapter.ips:
             continue
-        interface = Interface(name, adapter.index or 0, ipv4, ipv6)
-        found.append(Interface(name, adapter.index or 0, ipv4, ipv6, _reason_to_skip(interface, is_up(name))))
+        name, description = _network.adapter_names(adapter)
+        zone = _network.zone(adapter)
+        ipv4 = tuple(str(item.ip) for item in adapter.ips if item.is_IPv4)
+        ipv6 = tuple(_with_zone(item.ip, zone) for item in adapter.ips if isinstance(item.ip, tuple))
+        interface = Interface(name, adapter.index or 0, ipv4, ipv6, description=description)
+        found.append(replace(interface, skip=_reason_to_skip(interface, is_up(name))))
     return sorted(found, key=lambda item: (item.loopback, item.index, item.name))
 
 
@@ -150,7 +156,7 @@ def _find(text: str, available: Sequence[Interface]) -> Interface:
             f"Name one by its name or address. {_overview(available)}",
         )
     for item in available:
-        if item.name == text:
+        if text in (item.name, item.description or item.name):
             return item
         if text in item.ipv4:
             return Interface(item.name, item.index, (text,), (), item.skip)
@@ -179,7 +185,7 @@ def _reason_to_skip(interface: Interface, up: bool) -> str:
     if interface.loopback:
         return "loopback: reaches only this machine"
     for pattern, reason in _VIRTUAL:
-        if re.match(pattern, interface.name):
+        if re.match(pattern, interface.name) or re.match(pattern, interface.description):
             return reason
     if not up:
         return "down, or without a cable or network"
@@ -188,17 +194,8 @@ def _reason_to_skip(interface: Interface, up: bool) -> str:
     return ""
 
 
-def _is_up(name: str) -> bool:
-    """Linux tells; elsewhere an interface with an address counts as up."""
-    state = Path("/sys/class/net") / name / "operstate"
-    try:
-        return state.read_text().strip() not in ("down", "lowerlayerdown", "notpresent", "dormant")
-    except OSError:
-        return True
-
-
-def _with_zone(ip: tuple[str, int, int], name: str) -> str:
-    return f"{ip[0]}%{name}" if _address(ip[0]).is_link_local else ip[0]
+def _with_zone(ip: tuple[str, int, int], zone: str) -> str:
+    return f"{ip[0]}%{zone}" if _address(ip[0]).is_link_local else ip[0]
 
 
 def _address(text: str) -> IPAddress:

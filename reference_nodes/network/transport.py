@@ -6,8 +6,6 @@ The counter sits below TLS, so it sees records as they are on the wire, handshak
 from __future__ import annotations
 
 import contextlib
-import os
-import socket
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,6 +14,7 @@ import trio
 from dsdproto.registry import ALPN, ALPN_STATE, MAX_TEXT, ErrorCode
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Error
+from dsdpsystem._network import write_socket
 from reference_nodes.errors import NodeError
 from reference_nodes.network import tls
 from reference_nodes.network.connect_errors import ConnectError, PlainForbidden, explain
@@ -49,7 +48,7 @@ class CountingStream(trio.abc.Stream):
     def send_nowait(self, data: bytes) -> int:
         """Send as much as the kernel takes at once; returns how many bytes that is. Faults are left to ``send_all``."""
         try:
-            sent = _write(self.stream.socket.fileno(), data)
+            sent = write_socket(self.stream.socket.fileno(), data)
         except OSError:
             return 0
         self.count.sent += sent
@@ -66,22 +65,6 @@ class CountingStream(trio.abc.Stream):
 
     async def aclose(self) -> None:
         await self.stream.aclose()
-
-
-def _write(number: int, data: bytes) -> int:
-    """To a socket by its number, as much as goes at once. Raises OSError."""
-    if os.name == "posix":
-        return os.write(number, data)
-    return _send(number, data)
-
-
-def _send(number: int, data: bytes) -> int:
-    """The same where a socket's number is no file descriptor: on Windows."""
-    again = socket.socket(fileno=number)
-    try:
-        return again.send(data)
-    finally:
-        again.detach()
 
 
 @dataclass(slots=True)

@@ -6,7 +6,6 @@ other tools.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
@@ -18,6 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from dsdproto.identity import IdentityError, PrivateKey, PublicKey, load_spki, node_id_of
+from dsdpsystem._files import open_to_others
 from reference_nodes.errors import NodeError
 
 E = TypeVar("E", bound=x509.ExtensionType)
@@ -154,7 +154,7 @@ def certificate_file(certificate: x509.Certificate) -> tuple[bytes, int]:
 
 
 def load_key(path: Path) -> PrivateKey:
-    if os.name == "posix" and path.stat().st_mode & 0o077:
+    if open_to_others(path):
         raise BadIdentity(
             f"{path} can be read by other users of this machine (mode {path.stat().st_mode & 0o777:04o}).",
             f"Run: chmod 600 {path}",

@@ -5,10 +5,8 @@ It reads pickles of ``(seconds, function, arguments)``, and writes a pickle of e
 
 from __future__ import annotations
 
-import contextlib
 import faulthandler
 import pickle
-import signal
 import sys
 from pathlib import Path
 from types import ModuleType
@@ -18,17 +16,12 @@ PATIENCE = 10
 """Times as long by the clock as by the processor: the only limit on a system that has no timer for the second."""
 
 
-def seconds_left() -> float:
-    """Of the processor, for the function that runs; infinite where nobody counts them."""
-    return (signal.getitimer(signal.ITIMER_PROF)[0] if hasattr(signal, "getitimer") else 0) or float("inf")
-
-
 def main() -> None:
     """The process is ended where a function takes more than its seconds of the processor."""
-    with contextlib.suppress(ImportError, ValueError, OSError):  # not on this system
-        import resource
+    sys.path.append(str(Path(__file__).parents[3]))  # for a clone that is not installed
+    from dsdpsystem._limits import cap_memory, end_after
 
-        resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES, MEMORY_BYTES))
+    cap_memory(MEMORY_BYTES)
     # The packages above would import a whole node, which takes ten times as long as all that is needed here.
     packages = ("reference_nodes.http.chat", "reference_nodes.http", "reference_nodes")
     for name, folder in zip(packages, Path(__file__).parents):
@@ -37,11 +30,9 @@ def main() -> None:
     while sys.stdin.buffer.peek(1):  # type: ignore[union-attr]
         seconds, function, arguments = pickle.load(sys.stdin.buffer)
         faulthandler.dump_traceback_later(PATIENCE * seconds, exit=True)
-        if hasattr(signal, "setitimer"):
-            signal.setitimer(signal.ITIMER_PROF, seconds)
+        end_after(seconds, PATIENCE)
         result = pickle.dumps(function(*arguments))
-        if hasattr(signal, "setitimer"):
-            signal.setitimer(signal.ITIMER_PROF, 0)
+        end_after(0, PATIENCE)
         faulthandler.cancel_dump_traceback_later()
         sys.stdout.buffer.write(result)
         sys.stdout.buffer.flush()

@@ -12,7 +12,7 @@ from pygments.lexer import Lexer
 from pygments.lexers import get_all_lexers, get_lexer_by_name
 from pygments.token import Comment, Generic, Keyword, Literal, Name, Number, Operator, String
 
-from reference_nodes.http.chat._worker import seconds_left
+from dsdpsystem._limits import seconds_left
 
 KINDS = {
     Comment: "comment", Keyword: "keyword", Operator.Word: "keyword", Name.Tag: "keyword", String: "string",
