@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import shlex
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -17,6 +16,8 @@ from conformance.report.make import Keep, version
 from conformance.versions.frozen import NOW, names
 from dsdproto.errors import DsdpError
 from dsdproto.registry import Role
+from dsdpsystem._console import show_anything
+from dsdpsystem._processes import quoted
 
 ABOUT = """\
 Finds out whether a node, in any language, speaks DSDP, and says so in a report.
@@ -256,8 +257,10 @@ def _factor(text: str) -> float:
 
 def main(argv: Sequence[str] | None = None) -> int:
     words = list(sys.argv[1:] if argv is None else argv)
+    for stream in (sys.stdout, sys.stderr):
+        show_anything(stream)
     options = parser().parse_args(words)
-    options.command_line = shlex.join([PROG, *words])
+    options.command_line = quoted(PROG, *words)
     if options.command == "run" and not any(getattr(options, name) is not None for name in TESTEES):
         parser().error("run: name the testee: --exec, --dial, --token-command or --join-command")
     try:

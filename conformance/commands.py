@@ -7,7 +7,6 @@ import json
 import os
 import platform
 import secrets
-import shlex
 import sys
 import time
 from dataclasses import replace
@@ -32,6 +31,7 @@ from conformance.teaching import in_order
 from conformance.testee import Door
 from dsdproto.errors import DsdpError
 from dsdproto.registry import Role
+from dsdpsystem._processes import quoted
 
 PASSED, FAILED, USAGE, INTERRUPTED = 0, 1, 2, 130
 PROG = "dsdp-conformance"
@@ -81,7 +81,7 @@ def run(options: argparse.Namespace) -> int:
     with _door(options) as door:
         about = door.about()
         if options.dial and options.certificates != CERTIFICATES:
-            about = replace(about, door=f"{about.door} --certificates {shlex.quote(str(options.certificates))}")
+            about = replace(about, door=f"{about.door} --certificates {quoted(str(options.certificates))}")
         if version.name != NOW:
             about = replace(about, door=f"{about.door} --spec {version.name}")
         runner = Runner(door, how, progress)
@@ -124,7 +124,7 @@ def _node_door(options: argparse.Namespace) -> Door | None:
         from conformance.door.exec import ExecDoor
         from conformance.door.mixed import MixedDoor
 
-        doors = [ExecDoor(command) for command in options.exec]
+        doors = [ExecDoor(command, patience=options.patience) for command in options.exec]
         return doors[0] if len(doors) == 1 else MixedDoor(doors)
     if options.dial is None:
         return None
@@ -331,6 +331,6 @@ def certificates(options: argparse.Namespace) -> int:
     _, node = issue(options.directory)
     print(f"for the node: {node}  (node.key, node.pem, authority.pem)")
     print(
-        f"for the suite: {PROG} run --dial HOST:PORT --role ROLE --certificates {shlex.quote(str(options.directory))}"
+        f"for the suite: {PROG} run --dial HOST:PORT --role ROLE --certificates {quoted(str(options.directory))}"
     )
     return PASSED

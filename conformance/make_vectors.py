@@ -62,10 +62,10 @@ def main() -> int:
         vectors = make()
         ids.update(each["id"] for each in vectors)
         text = document(name, vectors)
-        if not path.exists() or path.read_text() != text:
+        if not path.exists() or path.read_text("utf-8") != text:
             changed.append(path.name)
             if not check:
-                path.write_text(text)
+                path.write_text(text, "utf-8", newline="\n")
         print(f"{len(vectors):5}  {name}")
     twice = [name for name, count in ids.items() if count > 1]
     if twice:

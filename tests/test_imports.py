@@ -20,6 +20,7 @@ from reference_nodes._moved import MOVED
 ROOT = Path(__file__).resolve().parents[1]
 CORE = sorted((ROOT / "dsdproto").rglob("*.py"))
 SUITE = sorted((ROOT / "conformance").rglob("*.py"))
+SYSTEM = sorted((ROOT / "dsdpsystem").rglob("*.py"))
 MODELS = sorted((ROOT / "dsdpmodels").rglob("*.py"))
 NODES = sorted((ROOT / "reference_nodes").rglob("*.py"))
 LAB = sorted((ROOT / "dsdplab").rglob("*.py"))
@@ -59,6 +60,8 @@ dsdproto.commit dsdproto.node dsdproto.state dsdproto.trie
 dsdproto.policy
 dsdproto.roles
 dsdproto.invariants
+
+dsdpsystem
 
 dsdpmodels.disk dsdpmodels.groups dsdpmodels.shipped
 dsdpmodels.base dsdpmodels.compute dsdpmodels.cores dsdpmodels.memory dsdpmodels.repeats
@@ -250,9 +253,16 @@ def test_models_know_no_nodes(path: Path) -> None:
 
 
 def test_nodes_run_without_the_workshop() -> None:
-    paths = [*MODELS, *NODES]
+    paths = [path for path in (*MODELS, *NODES) if "dsdplab" in path.read_text("utf-8")]
     found = [(module_of(path), line) for path in paths for line, name in imports(parse(path)) if "dsdplab" in name]
     assert found == []
+
+
+def test_what_a_system_lacks_is_asked_for_in_one_room() -> None:
+    """Elsewhere these would end in a traceback on Windows, or do nothing there."""
+    lacking = re.compile(r"import (fcntl|resource)\b|FdStream|os\.killpg|setitimer|start_new_session|shlex\.split")
+    sources = {module_of(path): path.read_text("utf-8") for path in (*MODELS, *NODES, *SUITE)}
+    assert {module: found[0] for module, text in sources.items() if (found := lacking.search(text))} == {}
 
 
 def floor_of(module: str) -> int | None:
@@ -319,8 +329,8 @@ def order_faults(module: str, package: str, tree: ast.AST) -> list[str]:
 
 @pytest.mark.parametrize(
     "paths",
-    [CORE, MODELS, NODES, LAB, SUITE],
-    ids=["dsdproto", "dsdpmodels", "reference_nodes", "dsdplab", "conformance"],
+    [CORE, SYSTEM, MODELS, NODES, LAB, SUITE],
+    ids=["dsdproto", "dsdpsystem", "dsdpmodels", "reference_nodes", "dsdplab", "conformance"],
 )
 def test_no_room_knows_what_is_above_it(paths: list[Path]) -> None:
     faults = []

@@ -1,30 +1,51 @@
-"""What differs between systems and their file systems, tried on this one."""
+"""What differs between systems and their file systems, tried on this one, whichever it is."""
 
 from __future__ import annotations
 
 import errno
+import json
 import os
 import socket
 import stat
+import subprocess
+import sys
 from pathlib import Path
+from types import SimpleNamespace
 
+import numpy as np
+import psutil
 import pytest
 
-from reference_nodes.network.transport import _send
-from reference_nodes.paths import replace_file, sync_directory
+from conformance.door.exec import ExecDoor
+from conformance.reach import command
+from dsdpmodels import cores, memory
+from dsdpmodels.files.scratch import clean, scratch
+from dsdproto.errors import LocalError
+from dsdpsystem import _files, _memory, _network, _processes, _windows
+from reference_nodes.cli import drain_command
+from reference_nodes.cli.main import main
+from reference_nodes.network.interfaces import list_interfaces
+from reference_nodes.paths import publish_directory, replace_file, sync_directory
+from reference_nodes.process_file import announced, ask_to_drain, process_of, take_request
+
+MB = 1 << 20
+HANG = 240.0
+WINDOWS = sys.platform == "win32"
 
 
-def test_a_socket_is_written_to_where_its_number_is_no_file_descriptor() -> None:
+def test_a_socket_is_written_to_where_its_number_is_no_file_descriptor(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_network, "sys", SimpleNamespace(platform="win32"))
     near, far = socket.socketpair()
     with near, far:
         near.setblocking(False)
-        assert _send(near.fileno(), b"abc") == 3 and far.recv(9) == b"abc"
+        assert _network.write_socket(near.fileno(), b"abc") == 3 and far.recv(9) == b"abc"
         with pytest.raises(BlockingIOError):
             while True:
-                _send(near.fileno(), bytes(1 << 16))
+                _network.write_socket(near.fileno(), bytes(1 << 16))
         assert near.fileno() > 0, "it is open still"
 
 
+@pytest.mark.skipif(WINDOWS, reason="it syncs no folders")
 def test_a_file_system_that_cannot_sync_folders_is_good_enough(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     real = os.fsync
 
@@ -40,3 +61,105 @@ def test_a_file_system_that_cannot_sync_folders_is_good_enough(monkeypatch: pyte
     fault = errno.EIO
     with pytest.raises(OSError, match="no"):
         sync_directory(tmp_path)
+
+
+def test_memory_and_cores_are_this_machines() -> None:
+    assert 0 < memory.free_bytes() != memory.UNKNOWN and (memory.reachable_bytes() or 0) > 0
+    taken, writable = memory.taken_bytes(), _memory.writable()
+    filled = np.ones(64 * MB, np.uint8)
+    assert memory.taken_bytes() - taken > filled.nbytes // 2 < _memory.writable() - writable
+    processors = cores.usable_processors()
+    assert 1 <= cores._performance_cores() <= cores.physical_cores() <= len(processors)
+
+
+def test_the_machine_has_a_loopback_interface() -> None:
+    assert any("127.0.0.1" in each.ipv4 and each.loopback for each in list_interfaces())
+
+
+@pytest.mark.skipif(not WINDOWS, reason="calls of Windows")
+def test_windows_takes_our_structures(tmp_path: Path) -> None:
+    assert len(list(_windows.core_classes(_windows.core_records()))) == psutil.cpu_count(logical=False)
+    assert _windows.cap_memory(1 << 40)
+    with (tmp_path / "a").open("wb") as file:
+        assert _windows.make_sparse(file.fileno())
+
+
+def mapped_in_a_cycle(path: Path) -> None:
+    path.write_bytes(b"weights")
+    cycle: list[object] = [np.memmap(path, np.uint8, "r")]
+    cycle.append(cycle)
+
+
+def test_a_file_that_was_mapped_is_removed_and_replaced(tmp_path: Path) -> None:
+    mapped_in_a_cycle(tmp_path / "a")
+    replace_file(tmp_path / "a", b"new", 0o644)
+    assert (tmp_path / "a").read_bytes() == b"new"
+    mapped_in_a_cycle(tmp_path / "a")
+    _files.remove(tmp_path / "a")
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_folder_is_published_in_the_place_of_an_empty_one(tmp_path: Path) -> None:
+    (tmp_path / "node").mkdir()
+    publish_directory(tmp_path / "node", {"key": (b"a\nb", 0o600)})
+    assert (tmp_path / "node" / "key").read_bytes() == b"a\nb"
+
+
+def test_work_that_could_not_be_removed_is_removed_later_and_none_that_is_in_use(tmp_path: Path) -> None:
+    (tmp_path / ".work-left").mkdir()
+    with scratch(tmp_path) as work:
+        clean(tmp_path)
+        (work / "a").write_bytes(b"weights")
+        held = np.memmap(work / "a", np.uint8, "r")
+    del held
+    clean(tmp_path)
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_file_is_extended_with_zeros(tmp_path: Path) -> None:
+    with (tmp_path / "a").open("wb") as file:
+        file.write(b"head")
+        _files.extend(file, 4)
+        _files.extend(file, MB)
+        file.write(b"er")
+    assert (tmp_path / "a").read_bytes() == b"header".ljust(MB, b"\0")
+
+
+def test_a_process_is_killed_with_its_children() -> None:
+    child = "import time; print(flush=True); time.sleep(3600)"
+    parent = f"import subprocess, sys; subprocess.run([sys.executable, '-S', '-c', {child!r}], stdout=sys.stdout)"
+    with subprocess.Popen([sys.executable, "-S", "-c", parent], stdout=subprocess.PIPE, **_processes.APART) as process:
+        assert process.stdout is not None and process.stdout.readline()
+        _processes.kill_all(process.pid)
+        process.communicate(timeout=HANG)  # The output ends with the last process that has it.
+
+
+def test_the_suite_reads_commands_with_this_systems_paths(tmp_path: Path) -> None:
+    words = [sys.executable, str(tmp_path / "two words"), "#1"]
+    assert ExecDoor(_processes.quoted(*words)).command == command.filled(_processes.quoted(*words)) == words
+    with pytest.raises(LocalError, match="No closing quotation"):
+        ExecDoor("'node")
+
+
+def test_a_node_is_found_and_takes_only_a_request_that_is_meant_for_it(tmp_path: Path) -> None:
+    ask_to_drain(tmp_path)
+    with announced(tmp_path) as first:
+        assert first and process_of(tmp_path) == os.getpid() and not take_request(tmp_path)
+        ask_to_drain(tmp_path)
+        with announced(tmp_path) as second:
+            assert not second
+        assert take_request(tmp_path) and not take_request(tmp_path)
+    assert process_of(tmp_path) is None
+
+
+def test_a_node_is_drained_without_a_signal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path))
+    assert main(["init"]) == 0
+    words = ["serve", "--roles", "leader", "--no-mdns", "--host", "127.0.0.1", "--json", "--until-eof"]
+    pipe = subprocess.PIPE
+    with subprocess.Popen([sys.executable, "-m", "reference_nodes.cli.main", *words], stdin=pipe, stdout=pipe) as node:
+        assert node.stdout is not None and json.loads(node.stdout.readline())["event"] == "ready"
+        monkeypatch.setattr(drain_command, "TAKEN_WITHIN", HANG)
+        monkeypatch.setattr(drain_command, "os", None)
+        assert main(["drain"]) == 0
+        assert node.wait(HANG) == 0

@@ -1,10 +1,8 @@
-"""Processes of the testees for rung 4. A node that is to crash has one of its own, which is killed with SIGKILL."""
+"""Processes of the testees for rung 4. A node that is to crash has one of its own, which is killed."""
 
 from __future__ import annotations
 
 import contextlib
-import os
-import signal
 import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -15,6 +13,7 @@ import trio
 from conformance.reach.pki import Authority
 from conformance.reach.process import DoorBroken, Process
 from conformance.testee import About
+from dsdpsystem._processes import kill_all
 
 RESET_SECONDS = 5.0
 
@@ -28,9 +27,7 @@ class Mortal(Process):
             if child is None:
                 return
             self._requests.put(None)
-            # It leads a session of its own: whatever it started dies with it.
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.killpg(child.pid, signal.SIGKILL)
+            kill_all(child.pid)
             child.wait()
 
 
@@ -55,6 +52,7 @@ class Pool:
         default_factory=lambda: tempfile.TemporaryDirectory(prefix="dsdp-chaos-")
     )
     _stores: int = 0
+    patience: float = 1.0
 
     def take(self, stock: Stock) -> Mortal:
         """A process without nodes; it starts with its first request."""
@@ -71,7 +69,7 @@ class Pool:
         if process.running:
             # A broken one was ended, and starts anew when it is taken.
             with contextlib.suppress(DoorBroken):
-                await trio.to_thread.run_sync(process.ask, {"verb": "reset"}, RESET_SECONDS)
+                await trio.to_thread.run_sync(process.ask, {"verb": "reset"}, RESET_SECONDS * self.patience)
         stock.idle.append(process)
 
     def store(self) -> Path:

@@ -24,6 +24,7 @@ from conformance.trial import STEP_SECONDS, Trial
 from conformance.verdict import DOOR, Conclusion, Failed, Unsupported
 from dsdproto.errors import LocalError
 from dsdproto.registry import Feature, Role
+from dsdpsystem._processes import quoted, split
 
 DOOR_VERSION = 1
 TARGET = "tm-1:v=4096,s=7"
@@ -42,14 +43,21 @@ class ExecDoor:
 
     :param command: what to run, as a shell would split it, or its parts.
     :param seconds: how long one answer may take, before patience.
+    :param patience: factor on the time for the start of the testee and of its nodes, which is never made shorter.
     """
 
-    def __init__(self, command: str | list[str], seconds: float = STEP_SECONDS, cwd: str | None = None) -> None:
-        self.command = shlex.split(command) if isinstance(command, str) else list(command)
+    def __init__(
+        self, command: str | list[str], seconds: float = STEP_SECONDS, cwd: str | None = None, patience: float = 1.0
+    ) -> None:
+        try:
+            self.command = split(command) if isinstance(command, str) else list(command)
+        except ValueError as error:
+            raise LocalError(f"--exec {command!r}: {error}") from error
         if not self.command:
             raise LocalError("--exec needs a command, for example --exec 'python testee.py'")
         self.process = Process(self.command, cwd)
         self.seconds = seconds
+        self.patience = max(1.0, patience)
         self._about: About | None = None
         self._authority: Authority | None = None
         self._starting = trio.Lock()
@@ -63,7 +71,7 @@ class ExecDoor:
         """Asks the testee to describe itself, once. Raises LocalError with what to do when it does not."""
         if self._about is None:
             try:
-                answer = self.process.ask({"verb": "describe"}, START_SECONDS)
+                answer = self.process.ask({"verb": "describe"}, START_SECONDS * self.patience)
             except DoorBroken as error:
                 said = "".join(f"\n  {line}" for line in list(self.process.stderr)[-SHOWN_STDERR:])
                 raise LocalError(f"{shlex.join(self.command)}: {error}{said}") from error
@@ -87,7 +95,7 @@ class ExecDoor:
         return About(
             name=str(said.get("name", "?")),
             version=str(said.get("version", "?")),
-            door=f"--exec {shlex.quote(shlex.join(self.command))}",
+            door=f"--exec {quoted(shlex.join(self.command))}",
             roles=tuple(roles),
             supports=tuple(supports),
         )
@@ -131,7 +139,7 @@ class ExecDoor:
 
     def _pool(self) -> Pool:
         if self._processes is None:
-            self._processes = Pool((self.stock(),))
+            self._processes = Pool((self.stock(),), patience=self.patience)
         return self._processes
 
     def stock(self) -> Stock:
@@ -182,7 +190,7 @@ class ExecDoor:
             "config": {"target": TARGET, "draft": DRAFT},
         }
         try:
-            answer = self.process.ask(request, START_SECONDS)
+            answer = self.process.ask(request, START_SECONDS * self.patience)
         except DoorBroken as error:
             raise Failed(DOOR, f"start of a {role.name.lower()}: {error}", "an address", "none") from error
         if answer.unsupported is not None:

@@ -7,7 +7,6 @@ Neither an authority nor a newcomer has a role or says HELLO, so this door stand
 from __future__ import annotations
 
 import contextlib
-import shlex
 import tempfile
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager
@@ -26,6 +25,7 @@ from conformance.testee import About, Door
 from conformance.trial import Trial
 from conformance.verdict import Conclusion, Skipped, Unsupported
 from dsdproto.errors import LocalError
+from dsdpsystem._processes import quoted, split
 
 __all__ = ["START_SECONDS", "TOKEN", "JoinDoor", "Running", "filled", "running"]
 
@@ -50,7 +50,7 @@ class JoinDoor:
             if command is None:
                 continue
             try:
-                words = shlex.split(command)
+                words = split(command)
             except ValueError as error:
                 raise LocalError(f"--{name} {command!r}: {error}") from error
             if not words:
@@ -65,7 +65,7 @@ class JoinDoor:
         return Authority.new()
 
     def about(self) -> About:
-        given = [f"--{name} {shlex.quote(command)}" for name, command in self.commands.items() if command is not None]
+        given = [f"--{name} {quoted(command)}" for name, command in self.commands.items() if command is not None]
         if self.node is None:
             return About("joining", "", " ".join(given))
         about = self.node.about()

@@ -69,9 +69,9 @@ def schema() -> dict[str, Any]:
 def main() -> int:
     check = "--check" in sys.argv[1:]
     text = json.dumps(schema(), indent=1, ensure_ascii=False) + "\n"
-    same = SCHEMA.exists() and SCHEMA.read_text() == text
+    same = SCHEMA.exists() and SCHEMA.read_text("utf-8") == text
     if not same and not check:
-        SCHEMA.write_text(text)
+        SCHEMA.write_text(text, "utf-8", newline="\n")
     print(f"{SCHEMA.name}: {'up to date' if same else 'differs' if check else 'written'}")
     return 1 if check and not same else 0
 

@@ -46,7 +46,7 @@ class MixedDoor:
     @asynccontextmanager
     async def live_trial(self, trial: Trial) -> AsyncIterator[Town]:
         if self._processes is None:
-            self._processes = Pool(tuple(door.stock() for door in self.doors))
+            self._processes = Pool(tuple(door.stock() for door in self.doors), patience=self.doors[0].patience)
         async with chaos_trial(trial, self._processes) as town:
             yield town
 

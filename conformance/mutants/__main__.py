@@ -12,12 +12,12 @@ import json
 import runpy
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 
 from conformance.mutants.kinds import CHAOS, EXEC
 from conformance.mutants.patching import PATCHES, Patch, PatchError, install
 from conformance.mutants.table import MUTANTS, ODD
+from dsdpsystem._limits import cap_memory
 
 PROGRAMS = {EXEC: "conformance.examples.python", CHAOS: "reference_nodes.door"}
 NODE = "reference_nodes.door.testee"
@@ -26,13 +26,6 @@ UNCHANGED = "none"
 MEMORY = 400 << 20
 """Bytes, several times what such a node needs. Some mutants, left without a check, collect for ever: they are to end
 alone, and before they slow the machine down so much that the suite cannot judge them."""
-
-
-def _bound_memory() -> None:
-    with suppress(ImportError, ValueError, OSError):  # no such limit on this system, or a lower one already
-        import resource
-
-        resource.setrlimit(resource.RLIMIT_DATA, (MEMORY, MEMORY))
 
 
 def main() -> None:
@@ -47,7 +40,7 @@ def main() -> None:
         sys.exit(2)
     kind = found.role if found else (arguments or [""])[0]
     program = PROGRAMS.get(kind, NODE)
-    _bound_memory()
+    cap_memory(MEMORY)
     try:
         install(patches)
         sys.argv = [program, *([] if kind in PROGRAMS else arguments)]

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 import os
-import selectors
+import queue
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import IO
@@ -110,7 +111,8 @@ def _door(order: Order) -> Iterator[Door]:
             path.write_text(json.dumps([asdict(patch) for patch in order.patches]), "utf-8")
             subject = f"{PATCHES}{path}"
         if order.role in (EXEC, CHAOS):
-            with ExecDoor([sys.executable, "-m", "conformance.mutants", subject, order.role]) as door:
+            command = [sys.executable, "-m", "conformance.mutants", subject, order.role]
+            with ExecDoor(command, patience=order.patience) as door:
                 yield door
             return
         # Each node has an identity and a vote journal of its own.
@@ -119,14 +121,15 @@ def _door(order: Order) -> Iterator[Door]:
         dials = order.ids and any("peers" in case.needs for case in chosen(order))
         with free_places(1 if dials else 0) as listen:
             told = [part for host, port in listen for part in ("--peer", f"{host}:{port}")]
-            with _node([subject, "--roles", roles, "--identity", str(identity), *told, *order.arguments]) as port:
+            arguments = [subject, "--roles", roles, "--identity", str(identity), *told, *order.arguments]
+            with _node(arguments, START_SECONDS * max(1.0, order.patience)) as port:
                 dial = Dial.at(f"127.0.0.1:{port}", authority)
                 with DialDoor(dial, (Role[order.role.upper()],), listen) as door:
                     yield door
 
 
 @contextmanager
-def _node(arguments: Sequence[str]) -> Iterator[int]:
+def _node(arguments: Sequence[str], seconds: float) -> Iterator[int]:
     """Port of a live node. It ends when its input does, and is killed if it does not."""
     (stdin, give), (take, stdout) = os.pipe(), os.pipe()
     with tempfile.TemporaryFile() as said, os.fdopen(take, "rb") as output:
@@ -134,17 +137,20 @@ def _node(arguments: Sequence[str]) -> Iterator[int]:
         os.close(stdin)
         os.close(stdout)
         try:
-            yield _port(output, said)
+            yield _port(output, said, seconds)
         finally:
             os.close(give)
             if not node.ended(END_SECONDS):
                 node.kill()
 
 
-def _port(output: IO[bytes], said: IO[bytes]) -> int:
-    with selectors.DefaultSelector() as selector:
-        selector.register(output, selectors.EVENT_READ)
-        line = output.readline() if selector.select(START_SECONDS) else b""
+def _port(output: IO[bytes], said: IO[bytes], seconds: float) -> int:
+    # In a thread: not every system can wait for a pipe.
+    lines: queue.SimpleQueue[bytes] = queue.SimpleQueue()
+    threading.Thread(target=lambda: lines.put(output.readline()), daemon=True).start()
+    line = b""
+    with suppress(queue.Empty):
+        line = lines.get(timeout=seconds)
     if not line:
         said.seek(0)
         tail = said.read().decode(errors="replace").strip().splitlines()[-3:]

@@ -19,6 +19,8 @@ import time
 from collections.abc import Sequence
 from functools import cache
 
+from dsdpsystem._processes import APART, FORKS, kill_all
+
 PACKAGES = (
     "asyncio", "cbor2", "cryptography.hazmat.primitives.asymmetric.ec", "cryptography.x509", "numpy", "platformdirs",
     "sqlite3", "ssl", "trio", "zeroconf.asyncio",
@@ -51,8 +53,26 @@ class Child:
         return server.recv(16) == ENDED
 
 
+class Cold(Child):
+    """A process that was started in the usual way, on a system where none is forked."""
+
+    def __init__(self, process: subprocess.Popen[bytes]) -> None:
+        super().__init__(process.pid)
+        self._process = process
+
+    def _ask(self, number: int) -> bool:
+        return self._process.poll() is not None
+
+    def kill(self) -> None:
+        kill_all(self.number)
+        self._process.wait()
+
+
 def start(arguments: Sequence[str], stdin: int, stdout: int, stderr: int) -> Child:
     """Runs ``python -m conformance.mutants ARGUMENTS`` with these file descriptors."""
+    if not FORKS:
+        command = [sys.executable, "-m", "conformance.mutants", *arguments]
+        return Cold(subprocess.Popen(command, stdin=stdin, stdout=stdout, stderr=stderr, **APART))
     server = _server()
     socket.send_fds(server, [json.dumps(list(arguments)).encode()], [stdin, stdout, stderr])
     return Child(int(server.recv(16)))

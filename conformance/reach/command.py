@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 import re
-import shlex
-import signal
 import subprocess
 from collections import deque
 from collections.abc import AsyncIterator
@@ -16,6 +12,7 @@ import trio
 
 from conformance.trial import Trial
 from conformance.verdict import DOOR, Failed
+from dsdpsystem._processes import APART, kill_all, split, terminate_all
 
 START_SECONDS = 20.0
 """For the first word of a command: interpreters and compilers take their time."""
@@ -91,16 +88,12 @@ class Running:
         return Failed(DOOR, f"--{self.name} {said}", wanted, "\n".join(list(self.lines)[-SHOWN_LINES:]) or "nothing")
 
     async def end(self) -> None:
-        """With whatever it started: it leads a session of its own."""
-        self._signal(signal.SIGTERM)
+        """With whatever it started."""
+        terminate_all(self.process.pid)
         with trio.move_on_after(END_SECONDS):
             await self.process.wait()
-        self._signal(signal.SIGKILL)
+        kill_all(self.process.pid)
         await self.process.wait()
-
-    def _signal(self, number: int) -> None:
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(self.process.pid, number)
 
 
 @asynccontextmanager
@@ -111,7 +104,7 @@ async def running(name: str, words: list[str], trial: Trial) -> AsyncIterator[Ru
     """
     try:
         process = await trio.lowlevel.open_process(
-            words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True
+            words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, **APART
         )
     except OSError as error:
         said = f"--{name}: {words[0]} cannot be started: {error.strerror}"
@@ -130,7 +123,7 @@ async def running(name: str, words: list[str], trial: Trial) -> AsyncIterator[Ru
 
 def filled(command: str, **values: str) -> list[str]:
     """The words of a command as a shell would split it, `{name}` replaced in each."""
-    words = shlex.split(command)
+    words = split(command)
     for name, value in values.items():
         words = [word.replace(f"{{{name}}}", value) for word in words]
     return words

@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import queue
-import signal
 import subprocess
 import threading
 from collections import deque
@@ -19,6 +17,7 @@ from typing import Any
 
 from conformance.wirelog import WireLog
 from dsdproto.errors import DsdpError
+from dsdpsystem._processes import APART, kill_all
 
 MAX_LINE = 64 << 20
 STDERR_LINES = 200
@@ -123,7 +122,7 @@ class Process:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
-                start_new_session=True,
+                **APART,
             )
         except OSError as error:
             raise DoorBroken(f"{self.command[0]} cannot be started: {error.strerror}") from error
@@ -156,7 +155,7 @@ class Process:
     def _listen(self, pipe: Any) -> None:
         with contextlib.suppress(OSError, ValueError):
             while line := pipe.readline(1 << 16):
-                self.stderr.append(line.decode(errors="replace").rstrip("\n"))
+                self.stderr.append(line.decode(errors="replace").rstrip("\r\n"))
 
     def _how(self) -> str:
         assert self._child is not None
@@ -173,9 +172,7 @@ class Process:
         try:
             child.wait(EXIT_SECONDS if child.poll() is None else 0)
         except subprocess.TimeoutExpired:
-            # It leads a session of its own, so that whatever it started ends with it.
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.killpg(child.pid, signal.SIGKILL)
+            kill_all(child.pid)
             child.wait()
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections import Counter
 from collections.abc import Collection, Iterable
 from enum import StrEnum
@@ -17,6 +16,7 @@ from conformance.testee import About
 from conformance.verdict import Verdict
 from conformance.wirelog import Entry
 from dsdproto.registry import Role
+from dsdpsystem._processes import quoted
 
 WIRE_BYTES = 4096
 """Of one entry, in a report."""
@@ -146,4 +146,4 @@ def reproduce(about: About, options: Options, case_id: str) -> str:
     """The command line that runs one case again with the same randomness."""
     patience = [] if options.patience == 1.0 else ["--patience", f"{options.patience:g}"]
     rest = ["--seed", str(options.seed), *patience, "--case", case_id]
-    return f"dsdp-conformance run {about.door} {shlex.join(rest)}"
+    return f"dsdp-conformance run {about.door} {quoted(*rest)}"

@@ -136,7 +136,7 @@ def document(name: str, vectors: list[Vector], kind: str = "vectors") -> str:
 @cache
 def load(name: str, directory: Path = VECTORS, kind: str = "vectors") -> tuple[Vector, ...]:
     """The vectors of one file, in full."""
-    return tuple(expand(json.loads((directory / f"{name}.json").read_text())[kind]))
+    return tuple(expand(json.loads((directory / f"{name}.json").read_text("utf-8"))[kind]))
 
 
 def files(directory: Path = VECTORS) -> list[str]:

@@ -75,10 +75,10 @@ def main() -> int:
         path = HERE / f"{name}.json"
         text = document(name, transcripts, KIND)
         total += len(transcripts)
-        if not path.exists() or path.read_text() != text:
+        if not path.exists() or path.read_text("utf-8") != text:
             changed.append(path.name)
             if not check:
-                path.write_text(text)
+                path.write_text(text, "utf-8", newline="\n")
     print(f"{total} transcripts; files that {'differ' if check else 'were written'}: {', '.join(changed) or 'none'}")
     return 1 if check and changed else 0
 

@@ -41,7 +41,7 @@ def context(identity: dict[str, str], server: bool) -> ssl.SSLContext:
     with tempfile.TemporaryDirectory() as room:  # the library takes files alone
         path = Path(room, "node.pem")
         path.touch(mode=0o600)
-        path.write_text(identity["key"] + identity["certificate"])
+        path.write_text(identity["key"] + identity["certificate"], "utf-8")
         out.load_cert_chain(path)
     out.set_alpn_protocols([ALPN])
     if server:

@@ -7,6 +7,7 @@ and for single refusals at last, up to the first case that fails.
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 import tempfile
 import time
@@ -14,7 +15,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from math import inf
 from pathlib import Path
-from resource import RUSAGE_CHILDREN, RUSAGE_SELF, getrusage
 
 from conformance.case import Case, Rung, load
 from conformance.door.exec import TOGETHER, ExecDoor
@@ -77,8 +77,7 @@ def hunt(error: Planted, seed: int, limit: float = inf, *, lives: bool = False) 
 
 def computed() -> float:
     """Seconds for which this process, and those of it that have ended, had a processor."""
-    both = [getrusage(who) for who in (RUSAGE_SELF, RUSAGE_CHILDREN)]
-    return sum(use.ru_utime + use.ru_stime for use in both)
+    return sum(os.times()[:4])
 
 
 def main() -> int:
