@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import ast
+import plistlib
 import re
 import shlex
 import shutil
 import subprocess
 import sys
 from pathlib import Path
+from xml.etree import ElementTree
 
 import pytest
 
@@ -92,7 +94,7 @@ def test_links_of_the_guides_lead_somewhere(guide: Path) -> None:
 
 def test_sources_name_documents_that_there_are() -> None:
     known = {path.name for path in ROOT.glob("*.md")} | {path.name for path in (ROOT / "conformance").rglob("*.md")}
-    for package in ("conformance", "dsdp", "dsdplab", "dsdpmodels", "dsdproto", "reference_nodes"):
+    for package in ("conformance", "dsdp", "dsdplab", "dsdpmodels", "dsdproto", "dsdpsystem", "reference_nodes"):
         for path in (ROOT / package).rglob("*.py"):
             named = set(re.findall(r"\b[A-Z]{3,}\.md\b", path.read_text("utf-8")))
             assert named <= known, f"{path.relative_to(ROOT)} names {named - known}"
@@ -111,6 +113,18 @@ def test_the_service_file_is_well_formed(tmp_path: Path) -> None:
     copy.write_text(unit.replace("/opt/dsdp/bin/dsdp", str(program)))
     done = subprocess.run(["systemd-analyze", "verify", str(copy)], capture_output=True, text=True)
     assert "dsdp.service" not in done.stderr, done.stderr
+
+
+def test_the_files_for_launchd_and_for_windows_say_what_the_unit_says() -> None:
+    unit = dict(re.findall(r"^(\w+)=(.*)$", (ROOT / "deploy" / "dsdp.service").read_text(), re.M))
+    daemon = plistlib.loads((ROOT / "deploy" / "dsdp.plist").read_bytes())
+    assert daemon["ProgramArguments"] == unit["ExecStart"].split()
+    assert daemon["EnvironmentVariables"] == dict(each.split("=") for each in unit["Environment"].split())
+    assert daemon["ExitTimeOut"] == int(unit["TimeoutStopSec"])
+    command = ElementTree.parse(ROOT / "deploy" / "dsdp-task.xml").findtext(".//{*}Command", "")
+    script = (ROOT / "deploy" / command.rpartition("\\")[2]).read_bytes()
+    assert unit["ExecStart"].partition(" ")[2].encode() in script
+    assert script.count(b"\n") == script.count(b"\r\n"), "cmd.exe misses labels in a file with other line ends"
 
 
 def test_the_container_file_names_what_there_is() -> None:

@@ -1,0 +1,28 @@
+<!-- A node as a task of Windows' scheduler, from the start of the system: docs/operate.md. -->
+<Task version="1.2" xmlns="http://schemas.microsoft.com/windows/2004/02/mit/task">
+  <RegistrationInfo>
+    <Description>DSDP node</Description>
+  </RegistrationInfo>
+  <Triggers>
+    <BootTrigger/>
+  </Triggers>
+  <Principals>
+    <Principal id="node">
+      <!-- LOCAL SERVICE, which has few rights and needs no password. -->
+      <UserId>S-1-5-19</UserId>
+    </Principal>
+  </Principals>
+  <!-- By default a task ends after three days and on battery, and has a low priority. -->
+  <Settings>
+    <MultipleInstancesPolicy>IgnoreNew</MultipleInstancesPolicy>
+    <DisallowStartIfOnBatteries>false</DisallowStartIfOnBatteries>
+    <StopIfGoingOnBatteries>false</StopIfGoingOnBatteries>
+    <ExecutionTimeLimit>PT0S</ExecutionTimeLimit>
+    <Priority>4</Priority>
+  </Settings>
+  <Actions Context="node">
+    <Exec>
+      <Command>%ProgramFiles%\dsdp\dsdp-task.cmd</Command>
+    </Exec>
+  </Actions>
+</Task>
