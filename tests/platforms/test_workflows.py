@@ -1,0 +1,21 @@
+"""The workflows for GitHub, as far as they can be checked without it: setup/actionlint.sh."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+
+import pytest
+
+from tests.platforms.place import PLATFORMS, ROOT
+
+pytestmark = pytest.mark.platforms
+
+
+def test_they_are_well_formed_and_name_tests_that_there_are() -> None:
+    workflows = sorted((ROOT / ".github" / "workflows").glob("*.yml"))
+    assert workflows
+    done = subprocess.run([PLATFORMS / "actionlint" / "bin" / "actionlint", *workflows], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    named = {name for each in workflows for name in re.findall(r"tests/[\w/.]+", each.read_text("utf-8"))}
+    assert [name for name in named if not (ROOT / name).exists()] == []
