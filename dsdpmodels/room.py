@@ -155,6 +155,8 @@ def check_room(models: Sequence[Wanted], say: Say = silent) -> None:
     """
     for model in models:
         model.engine()
+    if not any(model.weights for model in models):
+        return  # The test model runs without the packages for models, one of which tells the memory.
     free = memory.free_bytes()
     if sum(_unpacked(model.weights) for model in models) * FLOAT * BESIDE <= free:
         return  # whatever computes them

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import shutil
+import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -32,6 +33,7 @@ from dsdpsystem import _memory
 from reference_nodes.assembly import load_models
 from reference_nodes.cli.main import main
 from reference_nodes.config import NodeConfig
+from reference_nodes.up.trial import forward_here
 
 GB = 10**9
 LARGE = {"BF16": 1_711_376_384}
@@ -96,6 +98,12 @@ def test_a_swap_makes_it_slow_and_not_impossible(monkeypatch: pytest.MonkeyPatch
     free(monkeypatch, 3 * GB, swap=2 * GB)
     check_room([model()], said.append)
     assert said == ["note: acme/large needs 3.9 GB of memory, and 3.0 GB are free: this machine will be slow"]
+
+
+def test_the_test_model_is_had_without_the_packages_for_models(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "psutil", None)
+    assert obtain("tm-1").kind == locate("tm-1").kind
+    assert forward_here("tm-1", Compute(), lambda text: None).seconds < float("inf")
 
 
 def test_swap_and_limits_of_a_group(monkeypatch: pytest.MonkeyPatch) -> None:

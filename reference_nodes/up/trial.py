@@ -64,7 +64,7 @@ def forward_here(model: str, compute: Compute, say: Say) -> Forward:
         card, needed = choice.card, 0.0 if size is None else ROOM * size.parameters * size.bits / 8
         if choice.on_gpu == 1 or not (card and card.shared):  # a part on an integrated GPU takes the same memory
             needed *= 1 - choice.on_gpu
-        if needed > free_bytes():
+        if needed and needed > free_bytes():
             beside = " beside the GPU's" if choice.on_gpu else ""
             say(f"  it needs {needed / 1e9:.1f} GB of memory{beside}, and {free_bytes() / 1e9:.1f} GB are free here")
             return Forward(inf, ())
