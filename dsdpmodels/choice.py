@@ -111,7 +111,8 @@ def _by_need(files: ModelFiles, compute: Compute) -> Choice:
         return Choice(OWN, "the model is of the Llama type, which the own engine verifies fastest on a processor")
     able = gpu_engines(files)
     if files.refusal:
-        return Choice(able[0], f"the own engine can't: {files.refusal}")
+        reason = files.refusal.rpartition("config.json: ")[2].partition(". Supported")[0]  # every start prints it
+        return Choice(able[0], f"the own engine can't: {reason}")
     finding = next((engine for engine in able if FINDS_GPU[engine]()), able[0])
     return Choice(finding, f"you chose the device {compute.device}")
 
