@@ -35,7 +35,7 @@ campaign: $(VENV)/.tests ## long campaigns
 
 lint: $(VENV)/.tests ## ruff over everything, mypy over the sources that .ci/untyped does not name
 	$(BIN)/ruff check .
-	$(BIN)/mypy $$(find dsdp dsdproto dsdpmodels reference_nodes dsdplab conformance -name '*.py' | grep -vxFf .ci/untyped)
+	$(BIN)/mypy $$(find dsdp dsdproto dsdpsystem dsdpmodels reference_nodes dsdplab conformance -name '*.py' | grep -vxFf .ci/untyped)
 
 vllm: $(VLLM)/.made ## vLLM's CPU build in an environment of its own (2.5 GB), and drafts for it
 	$(VLLM)/bin/python -m pytest -n 0 -m vllm tests/test_vllm_engine.py $(ARGS)

@@ -6,4 +6,4 @@ import os
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-PLATFORMS = Path(os.environ.get("PLATFORMS", ROOT / ".platforms"))
+PLATFORMS = Path(os.environ.get("PLATFORMS", ROOT / ".platforms")).absolute()

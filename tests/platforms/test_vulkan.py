@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import socket
 import subprocess
 import sys
@@ -20,10 +19,11 @@ from dsdpmodels.compute import NO_GPU, OWN_BUILD, Compute
 from dsdpmodels.llamacpp import library, loading, open_target
 from dsdpmodels.llamacpp._offload import BUFFERS, layers_fitting
 from reference_nodes.up.trial import forward_here
+from tests.platforms.place import PLATFORMS
 from tests.tiny_gguf import write_gguf
 
 pytestmark = pytest.mark.platforms
-BUILD = Path(os.environ.get("PLATFORMS", ".platforms")).absolute() / "llama"
+BUILD = PLATFORMS / "llama"
 DSDP = [sys.executable, "-m", "reference_nodes.cli.main"]
 TEXT = [(7 * i * i + 3 * i + 1) % 200 for i in range(24)]
 

@@ -1,0 +1,34 @@
+"""ARM64 Linux and an x86 without AVX, under qemu: setup/arm64.sh. Unless a test says otherwise, ARM is a Cortex-A76."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.platforms import guests
+from tests.platforms.guests import ARM, OLD_X86
+
+pytestmark = pytest.mark.platforms
+
+
+@pytest.mark.model
+def test_the_demo_on_arm() -> None:
+    """A row takes the emulator a third of a second, so the text is short."""
+    guests.check_demo(ARM, "--raw", "--prompt", "The sun is", "--max-tokens", "8", "--threads", "1")
+
+
+def test_the_core_on_arm() -> None:
+    guests.check_tests(ARM, ["tests/core"])
+
+
+@pytest.mark.parametrize("rung", guests.RUNGS)
+def test_a_rung_of_the_suite_on_arm(tmp_path: Path, rung: int) -> None:
+    guests.check_rung(ARM, ARM, rung, tmp_path, patience=12)
+
+
+@pytest.mark.parametrize("cpu", ["cortex-a76", "cortex-a72", "Nehalem"])
+def test_in_a_cluster_with_this_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cpu: str) -> None:
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+    monkeypatch.setenv("QEMU_CPU", cpu)
+    guests.check_cluster(OLD_X86 if cpu == "Nehalem" else ARM, tmp_path)
