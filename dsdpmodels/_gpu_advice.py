@@ -8,7 +8,8 @@ import re
 import sys
 from collections.abc import Sequence
 
-from ._cards import Gpu, found_gpus
+from dsdpsystem._cards import Gpu, found_gpus
+
 from .choice import FINDS_GPU, ON_WINDOWS, gpu_engines, is_installed
 from .compute import OWN_BUILD, PINNED, PINNED_BUILD, Compute
 from .engines import LLAMA_CPP, OWN, TORCH

@@ -6,10 +6,11 @@ import ctypes
 import hashlib
 import os
 import re
-import sys
 from functools import cache
 from pathlib import Path
 from typing import Any
+
+from dsdpsystem._native import file_at
 
 NAMES = ("libllama.so", "libllama.dylib", "llama.dll")
 FOLDERS = (".", "lib", "bin", "Library/bin", "build/bin", "build/bin/Release")
@@ -18,7 +19,6 @@ GGML = ("ggml.dll", "ggml-base.dll")
 """Beside llama.dll. Other systems find a function in what a library depends on; Windows does not."""
 _NUMBER = re.compile(r"llama(?:\.so\.0\.0\.|\.0\.0\.|\.cpp-|-b)(\d{4,})")
 """In the names of the library's file, of conda's record, and of a release. Clones without history count from 1."""
-_BY_ADDRESS = 6  # GET_MODULE_HANDLE_EX_FLAG_FROM_ADDRESS | GET_MODULE_HANDLE_EX_FLAG_UNCHANGED_REFCOUNT
 
 
 class Libraries(ctypes.CDLL):
@@ -31,12 +31,6 @@ class Libraries(ctypes.CDLL):
     def __getitem__(self, name: str) -> Any:
         other = next((other for other in self._others if hasattr(other, name)), None)
         return super().__getitem__(name) if other is None else other[name]
-
-
-class _Found(ctypes.Structure):
-    """Dl_info."""
-
-    _fields_ = [("file", ctypes.c_char_p), ("others", ctypes.c_void_p * 3)]
 
 
 def file_named(path: Path) -> Path | None:
@@ -69,14 +63,3 @@ def digest_of(library: ctypes.CDLL) -> str:
         with open(name, "rb") as file:
             digests.append(hashlib.file_digest(file, "sha256").digest())
     return hashlib.sha256(b"".join(sorted(digests))).hexdigest()[:16]
-
-
-def file_at(address: int | None) -> str:
-    """The library that lies at an address; empty: none does."""
-    if sys.platform == "win32":
-        system, module, name = ctypes.WinDLL("kernel32"), ctypes.c_void_p(), ctypes.create_unicode_buffer(1 << 15)
-        if system.GetModuleHandleExW(_BY_ADDRESS, ctypes.c_void_p(address), ctypes.byref(module)):
-            system.GetModuleFileNameW(module, name, len(name))
-        return name.value
-    found = _Found()
-    return os.fsdecode(found.file) if ctypes.CDLL(None).dladdr(ctypes.c_void_p(address), ctypes.byref(found)) else ""

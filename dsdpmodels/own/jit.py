@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import ctypes
 import math
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 import llvmlite.binding as llvm
 import numpy as np
 from llvmlite import ir
+
+from dsdpsystem._native import arm_extensions
 
 LANES = 8  # width of every vector in this package; part of the kernel class, since it orders the reductions
 
@@ -249,10 +250,7 @@ def host_features() -> str:
         listed = [llvm.get_host_cpu_features().flatten()]
     except RuntimeError:  # LLVM can't tell on every platform; the CPU's name implies most of them
         listed = []
-    if llvm.get_process_triple().startswith("aarch64") and sys.platform == "linux":
-        # LLVM leaves these to the name, and does not know every processor's. They are bits of AT_HWCAP and AT_HWCAP2.
-        told = ctypes.CDLL(None).getauxval
-        listed += [name for name, word, bit in (("+dotprod", 16, 20), ("+i8mm", 26, 13)) if told(word) >> bit & 1]
+    listed += [f"+{name}" for name in arm_extensions()]  # LLVM leaves these to the name, and does not know every name
     return ",".join(filter(None, listed))
 
 

@@ -7,8 +7,6 @@ number of threads.
 
 from __future__ import annotations
 
-import ctypes
-import sys
 import threading
 import weakref
 from collections.abc import Callable, Sequence
@@ -17,6 +15,8 @@ from functools import lru_cache
 import llvmlite.binding as llvm
 import numpy as np
 from llvmlite import ir
+
+from dsdpsystem._native import yield_address
 
 from .jit import Emitter, Library, aligned, i32, i64, i64p
 
@@ -139,15 +139,6 @@ def _rest(module: ir.Module) -> ir.Function:
     return e.finish()
 
 
-def _offer_address() -> int:
-    """The system's function that lets another thread run."""
-    if sys.platform == "win32":
-        function = ctypes.WinDLL("kernel32").SwitchToThread
-    else:
-        function = ctypes.CDLL(None).sched_yield
-    return ctypes.cast(function, ctypes.c_void_p).value or 0
-
-
 @lru_cache(maxsize=1)
 def _helper() -> Library:
     """`help(team, worker)`: do parts of whatever is posted, until the team is closed."""
@@ -177,7 +168,7 @@ def _helper() -> Library:
     return Library(module)
 
 
-llvm.add_symbol("dsdp_offer", _offer_address())
+llvm.add_symbol("dsdp_offer", yield_address())
 
 
 class Team:

@@ -47,7 +47,7 @@ def promise_text(node: Node) -> str:
 
 def gpu_findings() -> list[Finding]:
     """For ``dsdp doctor``: none without a GPU."""
-    from dsdpmodels._cards import found_gpus
+    from dsdpsystem._cards import found_gpus
     from reference_nodes.cli.diagnose import Finding, Severity
 
     if not (gpus := found_gpus()):

@@ -59,7 +59,7 @@ def forecast(target: ModelFiles, size: Size | None, compute: Compute) -> Forward
     engine = OWN if choice.engine == LLAMA_CPP and not on_gpu else choice.engine  # which needs no probe
     four = size.bits < (FOUR_BITS + HALF) / 2 and engine != TORCH
     seconds = np.zeros(MOST_DRAFTS + 1)
-    with tempfile.TemporaryDirectory(prefix="dsdp-") as folder:
+    with tempfile.TemporaryDirectory(prefix="dsdp-", ignore_cleanup_errors=True) as folder:
         each = max(size.active - size.head, size.layers) // size.layers
         computed = write_dummy(Path(folder), size.hidden, each, size.layers) * (FOUR_BITS if four else HALF) / 8
         files = dummy_for(engine, Path(folder), four)

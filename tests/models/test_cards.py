@@ -11,11 +11,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsdpmodels import _cards, _gpu_advice, choice
-from dsdpmodels._cards import Gpu, found_gpus
+from dsdpmodels import _gpu_advice, choice
 from dsdpmodels.choice import LLAMA_CPP, TORCH
 from dsdpmodels.compute import OWN_BUILD, PINNED, PINNED_BUILD, Compute
 from dsdpmodels.files.models_store import ModelFiles
+from dsdpsystem import _cards
+from dsdpsystem._cards import Gpu, found_gpus
 from reference_nodes.cli._computing import engine_rows, gpu_findings
 from reference_nodes.cli.models_command import explained, text_of
 from tests.tiny_hf import write_folder

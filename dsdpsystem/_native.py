@@ -1,0 +1,44 @@
+"""What generated code and loaded libraries need to know of the system."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import platform
+import sys
+
+_BY_ADDRESS = 6  # GET_MODULE_HANDLE_EX_FLAG_FROM_ADDRESS | GET_MODULE_HANDLE_EX_FLAG_UNCHANGED_REFCOUNT
+_ARM = (("dotprod", 16, 20), ("i8mm", 26, 13))  # bits of AT_HWCAP and AT_HWCAP2
+
+
+class _Found(ctypes.Structure):
+    """Dl_info."""
+
+    _fields_ = [("file", ctypes.c_char_p), ("others", ctypes.c_void_p * 3)]
+
+
+def file_at(address: int | None) -> str:
+    """The library that lies at an address; empty: none does."""
+    if sys.platform == "win32":
+        system, module, name = ctypes.WinDLL("kernel32"), ctypes.c_void_p(), ctypes.create_unicode_buffer(1 << 15)
+        if system.GetModuleHandleExW(_BY_ADDRESS, ctypes.c_void_p(address), ctypes.byref(module)):
+            system.GetModuleFileNameW(module, name, len(name))
+        return name.value
+    found = _Found()
+    return os.fsdecode(found.file) if ctypes.CDLL(None).dladdr(ctypes.c_void_p(address), ctypes.byref(found)) else ""
+
+
+def yield_address() -> int:
+    """The system's function that lets another thread run."""
+    if sys.platform == "win32":
+        function = ctypes.WinDLL("kernel32").SwitchToThread
+    else:
+        function = ctypes.CDLL(None).sched_yield
+    return ctypes.cast(function, ctypes.c_void_p).value or 0
+
+
+def arm_extensions() -> list[str]:
+    """Those for products of bytes, by LLVM's names, where Linux tells them."""
+    if sys.platform != "linux" or platform.machine() != "aarch64":
+        return []
+    return [name for name, word, bit in _ARM if ctypes.CDLL(None).getauxval(word) >> bit & 1]
