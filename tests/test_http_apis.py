@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
@@ -73,16 +74,15 @@ async def test_each_client_hears_of_a_cluster_that_is_lost_in_mid_answer(town: T
             brake.go()
 
 
-async def halting(answer: Answer) -> AsyncIterator[Item | None]:
-    """As where nothing has happened for a while, again and again."""
-    async for item in answer:
-        yield None
-        yield item
+async def silence() -> AsyncIterator[Item]:
+    yield await trio.sleep_forever()
 
 
 @in_trio
 async def test_a_long_silence_is_filled_with_what_clients_skip(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(answering, "unhurried", halting)
+    silent = itertools.cycle([True, False])
+    monkeypatch.setattr(Answer, "__aiter__", lambda answer: silence() if next(silent) else answer)
+    monkeypatch.setattr(answering, "QUIET_SECONDS", 0.001)
     expected = said(9, messages=HELLO)
     async with (
         open_node(town.config(*AT_ONCE)) as node,
@@ -163,7 +163,11 @@ async def test_thoughts_come_apart_from_the_text(town: Town, tmp_path: Path) -> 
         assert "".join(part.message.thinking or "" for part in parts) == "Say rain."
         assert "".join(part.message.content or "" for part in parts) == "It rains."
         chat = await first.chat.completions.create(messages=HELLO, temperature=0, **asked)
-        assert chat.choices[0].message.content == "".join(THOUGHT), "as it always was"
+        message: Any = chat.choices[0].message
+        assert (message.reasoning_content, message.content) == ("Say rain.", "It rains.")
+        within = {"extra_body": {"reasoning_format": "none"}}
+        chat = await first.chat.completions.create(messages=HELLO, temperature=0, **within, **asked)
+        assert chat.choices[0].message.content == "<think>\nSay rain.</think>\n\nIt rains."
 
     back = {"role": "user", "content": "again"}
     for api, body in (
