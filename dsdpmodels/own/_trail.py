@@ -236,8 +236,9 @@ class Trail:
         return (self._made - mark.made) / (number & -number)
 
     def _forget(self, slots: Sequence[int]) -> None:
-        for kept in (*self._kinds.values(), self.tape):
-            for slot in slots:
+        for slot in slots:
+            self.tape.pop(slot, None)
+            for kept in self._kinds.values():
                 kept.pop(slot, None)
 
 

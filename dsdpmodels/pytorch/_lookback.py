@@ -9,11 +9,10 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from ._recurrent import Recurrence
 from .attention import ByDistance, Plan
-
-Tensor = torch.Tensor
 
 
 def lead(decoder: Any, recurrence: Recurrence) -> None:

@@ -17,11 +17,11 @@ from typing import Any
 
 import torch
 import torch.nn.functional as F
+from torch import Tensor
 from transformers.activations import ACT2FN
 
 from dsdpmodels.own._trail import Route
 
-Tensor = torch.Tensor
 FUNCTIONS = {"causal_conv1d_fn": "convolution", "torch_chunk_gated_delta_rule": "delta", "mamba2_chunk_scan": "mamba2"}
 """By their names in transformers: the methods of `Recurrence` that take their places."""
 
