@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from dsdpmodels.files.models_store import locate_text
+from dsdpmodels.files.safetensors_files import bf16_bits, write_safetensors
 from tests.lan.lan import namespaces_fault
 from tests.lan.namespaces import open_namespaces, run
 from tests.lan.terminals import Machines
@@ -39,15 +40,14 @@ COMMANDS = {"claude": f"{SETTINGS['sh'].strip()} --print", "codex": "codex exec"
 
 def write_model(folder: Path) -> None:
     """SmolLM2's tokenizer has Qwen's marks of turns, and needs more tokens for the same text."""
-    from safetensors.numpy import save_file
-
     folder.mkdir()
     shutil.copy(locate_text("smollm2").directory / "tokenizer.json", folder)
     template = distribution("trl").locate_file("trl/chat_templates/qwen3_5_think.jinja").read_text("utf-8")
     (folder / "tokenizer_config.json").write_text(json.dumps({"eos_token": "<|im_end|>", "chat_template": template}))
     shape = config_json(vocab_size=49152, eos_token_id=2, max_position_embeddings=262144)
     (folder / "config.json").write_text(json.dumps(shape))
-    save_file(random_tensors(rows=49152), folder / "model.safetensors")
+    weights = {name: bf16_bits(value) for name, value in random_tensors(rows=49152).items()}
+    write_safetensors(folder / "model.safetensors", weights)
 
 
 @pytest.fixture(scope="module")
