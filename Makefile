@@ -44,7 +44,7 @@ vllm: $(VLLM)/.made ## vLLM's CPU build in an environment of its own (2.5 GB), a
 programs: $(PROGRAMS)/.made ## other people's clients and agents, in an environment of their own, against a node
 	$(PROGRAMS)/bin/python -m pytest -n 0 -m programs tests/test_programs.py tests/http/test_agents.py $(ARGS)
 
-platforms: $(VENV)/.tests ## ARM, old x86, Windows, newer Pythons and GPUs under emulators, in an hour (as root; ARGS="-k arm")
+platforms: $(VENV)/.tests ## ARM, old x86, Windows, newer Pythons and GPUs under emulators, in half an hour (as root; ARGS="-k arm")
 	for each in arm64 windows pythons vulkan actionlint; do tests/platforms/setup/$$each.sh || exit; done
 	$(PYTEST) -n 2 -m platforms tests/platforms $(ARGS)
 
