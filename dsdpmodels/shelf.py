@@ -12,7 +12,7 @@ from typing import Any
 from .base import BackendError, ModelError
 from .choice import choose, served_by
 from .compute import Compute
-from .files.context import own_context
+from .files._context import own_context
 from .files.converted import MARK, mark_of
 from .files.gguf_reader import parts_of
 from .files.hf_weights import contents

@@ -18,7 +18,7 @@ def context_of(node: Node) -> int | None:
 
 def context_text(node: Node) -> str:
     """For people; empty where :func:`context_of` has none."""
-    from dsdpmodels.files.context import own_context
+    from dsdpmodels.files._context import own_context
     from dsdpmodels.files.models_store import locate_some
 
     config, context = node.config, context_of(node)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from dsdpmodels.base import BackendError
-from dsdpmodels.files.context import remedy
+from dsdpmodels.files._context import remedy
 from dsdproto.registry import ErrorCode, Role
 from dsdpsystem._processes import quoted
 from reference_nodes.cli.answer_text import document, summary_text, tell_stall, wire_bytes

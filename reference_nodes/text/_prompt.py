@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import NamedTuple
 
-from dsdpmodels.files.context import remedy
+from dsdpmodels.files._context import remedy
 from dsdpmodels.files.tokens import TooLong
 from reference_nodes.errors import UsageError
 from reference_nodes.text._infill import infill_prompt

@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 
 from dsdpmodels.engines import LoadRequest
-from dsdpmodels.files.context import own_context
+from dsdpmodels.files._context import own_context
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.tokens import Text, vocabulary
 from tests.families import Scripted

@@ -18,7 +18,7 @@ import pytest
 from dsdpmodels import memory
 from dsdpmodels.compute import Compute
 from dsdpmodels.files import rope
-from dsdpmodels.files.context import own_context, remedy
+from dsdpmodels.files._context import own_context, remedy
 from dsdpmodels.files.models_store import locate
 from reference_nodes.cli._context import context_text
 from reference_nodes.cli.main import main, make_parser
