@@ -57,7 +57,13 @@ class Kind(StrEnum):
 
 
 PACKAGES = {Rung.STATIC: "static", Rung.TRANSCRIPT: "transcripts", Rung.LIVE: "live", Rung.CHAOS: "chaos"}
-"""Where the cases of a rung are: modules, or packages of modules, whose name begins with `cases`."""
+"""Where the cases of a rung are: modules, or packages of modules, whose name begins with `cases` or `_cases`."""
+_EXTENSIONS: dict[str | Role | None, str] = {
+    "FOLLOWERS": "followers", "AUDITS": "followers", "STATE": "state", "LAYERS": "layers", "PARAMETERS": "parameters",
+    "LOGPROBS": "parameters", "RECEIPTS": "receipts", "RENEWAL": "cluster", TOKEN_COMMAND: "cluster",
+    JOIN_COMMAND: "cluster", Role.VOTER: "quorum", Role.STAGE: "layers",
+}  # fmt: skip
+"""The document that a need or a role belongs to, where that is not the core."""
 
 
 @dataclass(frozen=True)
@@ -93,6 +99,14 @@ class Case:
     @property
     def family(self) -> str:
         return self.id.partition("/")[0]
+
+    @property
+    def document(self) -> str:
+        """The extension without which it cannot be asked; else `advice` if it is about nothing else; else `core`."""
+        cited = [spec.known()[name].document for name in self.clauses if name in spec.known()]
+        needed = [_EXTENSIONS[each] for each in (*self.needs, self.role) if each in _EXTENSIONS]
+        extensions = [name for name in (*needed, *cited) if name not in (spec.CORE, spec.ADVICE)]
+        return extensions[0] if extensions else spec.ADVICE if set(cited) == {spec.ADVICE} else spec.CORE
 
     @property
     def joining(self) -> str:
@@ -204,7 +218,7 @@ def load() -> Registry:
 def _load_cases(package: str) -> None:
     module = importlib.import_module(package)
     for found in pkgutil.iter_modules(module.__path__):
-        if found.name.startswith("cases"):
+        if found.name.startswith(("cases", "_cases")):
             inner = f"{package}.{found.name}"
             importlib.import_module(inner)
             if found.ispkg:

@@ -22,6 +22,21 @@ START = re.compile(
 )
 HEADING = re.compile(r"^(#{2,3}) (.+?)\s*$", re.M)
 
+CORE, ADVICE = "core", "advice"
+_SECTIONS = {
+    "cluster": "5.1 5.2 6.0 21.6",
+    "quorum": "16.3 16.4 16.5 16.6 16.7 16.8 16.9 16.10",
+    "followers": "14.10 15.3",
+    "state": "14.4 14.5 14.6",
+    "layers": "14.7 14.8 14.9",
+    "parameters": "11.7 11.8 17.8",
+    "receipts": "11.9",
+    ADVICE: "15.4 17.7",
+}
+"""The sections with clauses that stand in `spec/NAME.md`; a test compares this with the files."""
+DOCUMENTS = (CORE, *_SECTIONS)
+"""The core, its extensions, and the advice."""
+
 
 class Level(IntEnum):
     """Requirement level of BCP 14; a larger one is stronger."""
@@ -45,6 +60,8 @@ class Clause:
     """The heading of the first level that it stands under; the same as ``heading`` where there is no other."""
     text: str
     """As in SPEC.md, with a line for each paragraph."""
+    document: str = CORE
+    """One of :data:`DOCUMENTS`. Versions up to `draft-3` were one document."""
 
     @property
     def place(self) -> str:
@@ -78,7 +95,8 @@ def read(markdown: str) -> dict[str, Clause]:
         above = [match for match in headings if match.start() < here.start()]
         number, _, words = above[-1][2].partition(" ")
         chapter = next(match[2] for match in reversed(above) if match[1] == "##").partition(" ")[2]
-        found[name] = Clause(name, Level[level], int(revision or 1), title or "", number, words, chapter, body)
+        home = next((each for each, sections in _SECTIONS.items() if number in sections.split()), CORE)
+        found[name] = Clause(name, Level[level], int(revision or 1), title or "", number, words, chapter, body, home)
     return found
 
 

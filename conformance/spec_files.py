@@ -6,6 +6,9 @@ A heading of SPEC.md whose text stands elsewhere says so in one line; there it h
 
     Stands in [spec/quorum.md](spec/quorum.md#165-promises).
 
+An extension lists the fields that it adds to messages of the core in a table of its own, whose first column names the
+message or record. In the whole text they stand in the table of that message.
+
 Whatever reads clauses, tables and examples reads :func:`whole`, so nobody has to know what stands where. To search or
 print it: ``python -m conformance.spec_files > dsdp.md``.
 """
@@ -20,6 +23,7 @@ SPEC = Path(__file__).parents[1] / "SPEC.md"
 POINTER = re.compile(
     r"^(?P<heading>#+ (?P<title>[^\n]+))\n\nStands in \[(?P<file>spec/[\w-]+\.md)\]\([^)\n]+\)\.\n", re.M
 )
+ADDED = re.compile(r"^\| in \| key \|.*\n.*\n((?:\|.*\n)+)", re.M)
 
 
 def files(spec: Path = SPEC) -> list[Path]:
@@ -30,7 +34,12 @@ def files(spec: Path = SPEC) -> list[Path]:
 
 def whole(spec: Path = SPEC) -> str:
     """The text with each pointer replaced by what it points to. Raises ValueError where that has no such heading."""
-    return POINTER.sub(lambda match: _there(spec, match), spec.read_text("utf-8"))
+    text = POINTER.sub(lambda match: _there(spec, match), spec.read_text("utf-8"))
+    for path in files(spec):
+        for table in ADDED.findall(path.read_text("utf-8")):
+            for row in table.splitlines():
+                text = _with_field(text, row)
+    return text
 
 
 def anchor(title: str) -> str:
@@ -54,6 +63,15 @@ def _there(spec: Path, pointer: re.Match[str]) -> str:
     end = re.search(rf"^#{{1,{len(found[1])}}} ", text[found.end() :], re.M)
     body = text[found.end() : found.end() + end.start() if end else len(text)]
     return f"{pointer['heading']}\n{body}"
+
+
+def _with_field(text: str, added: str) -> str:
+    owner, _, cells = added.removeprefix("| ").partition(" ")
+    table = re.search(rf"^#### (?:Record {owner}$|{owner} \()(?s:.*?)^\|---.*\n((?:\|.*\n)+)", text, re.M)
+    if table is None:
+        raise ValueError(f"there is no message or record {owner} for the field {cells}")
+    rows = sorted([*table[1].splitlines(), cells], key=lambda row: int(row.split("|")[1]))
+    return text[: table.start(1)] + "\n".join(rows) + "\n" + text[table.end(1) :]
 
 
 if __name__ == "__main__":

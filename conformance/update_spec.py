@@ -22,13 +22,15 @@ from pathlib import Path
 from typing import Any
 
 from conformance import example_identity, example_session
-from conformance.clauses import Clause, read
+from conformance.clauses import START, Clause, read
 from conformance.spec_files import files, whole
 from dsdproto.errors import LocalError
 from dsdproto.registry import VERSION
 from dsdproto.wire.cddl import cddl
 
 CLAUSES = Path(__file__).with_name("clauses.json")
+ERRORS = re.compile(r"(<!-- begin: errors -->\n).*?(\n<!-- end: errors -->)", re.S)
+ERROR_ROW = re.compile(r"^\| (0x\w{4}) \| (\w+) \| (?:connection|session) \| ([^|]+) \| ([^|]+) \|$", re.M)
 PARTS = {
     "cddl": lambda: f"```cddl\n{cddl()}```",
     "session": example_session.markdown,
@@ -46,7 +48,17 @@ def updated(texts: Mapping[Path, str]) -> dict[Path, str]:
             raise LocalError(f"no markers 'begin: {name}' and 'end: {name}' in the text")
         part = make()
         out[path] = pattern.sub(lambda match, part=part: match[1] + part + match[2], out[path])
-    return out
+    return {path: _with_errors(text, out) for path, text in out.items()}
+
+
+def _with_errors(text: str, texts: Mapping[Path, str]) -> str:
+    """An extension with its table of errors: the rows of the registry that cite one of its clauses."""
+    own = [match[1] for match in START.finditer(text)]
+    lines = ["| code | name | cited with | means |", "|---|---|---|---|"]
+    for code, name, cited, means in ERROR_ROW.findall("".join(texts.values())):
+        if mine := [each for each in cited.split(", ") if each.partition(" ")[0] in own]:
+            lines.append(f"| {code} | {name} | {', '.join(mine)} | {means} |")
+    return ERRORS.sub(lambda match: match[1] + "\n".join(lines) + match[2], text)
 
 
 class Undecided(LocalError):

@@ -48,14 +48,14 @@ FAMILIES = re.compile(r"\b((?:S-(?:PFX|RNG|SAMP|TM1|PAR)|TRIE|ROLE|REJ|SEC|DI|CH
 
 
 def check_clauses(text: str) -> None:
-    """Ids are unique, bold ids are all in the usual form, and no word of a clause is stronger than its level."""
+    """Ids are unique, bold ids are all in the usual form, and the strongest key word of a clause is its level."""
     known = clauses(text)
     assert len(known) > 150
     for match in re.finditer(r"^\*\*([A-Z][A-Z0-9-]*-\d+)", text, re.M):
         assert match[1] in known, f"{match[0]!r} does not begin a clause in the form of section 2.2"
     for name, (level, body) in known.items():
-        strongest = max(re.findall(r"\b(MUST|SHOULD|MAY)\b", body), key=LEVELS.index, default=level)
-        assert LEVELS.index(strongest) <= LEVELS.index(level), f"clause {name} is {level}, but says {strongest}"
+        strongest = max(re.findall(r"\b(MUST|SHOULD|MAY)\b", body), key=LEVELS.index, default="none")
+        assert strongest == level, f"clause {name} is {level}, but says {strongest}"
 
 
 def check_key_words(text: str) -> None:
@@ -64,7 +64,7 @@ def check_key_words(text: str) -> None:
     for level, body in clauses(rest).values():
         rest = rest.replace(f"({level}) {body}", "")
     for match in re.finditer(r"^.*\b(MUST|SHOULD|MAY)\b.*$", rest, re.M):
-        assert "every MUST below" in match[0], f"outside of any clause: {match[0]}"
+        raise AssertionError(f"outside of any clause: {match[0]}")
 
 
 def check_references(text: str) -> None:
@@ -305,14 +305,10 @@ def check_numbers_in_clauses(text: str) -> None:
     for name, phrase in {
         "F-2": f"no longer than {connection.HANDSHAKE_MAX_PAYLOAD} bytes",
         "C-5": f"not open after {connection.HANDSHAKE_SECONDS:g} seconds",
-        "C-11": f"{connection.ALLOWANCE} at once, {connection.REFILL_PER_SECOND} a second",
         "H-3": {4: "four heartbeat intervals"}[connection.SILENT_HEARTBEATS],
         "B-5": f"at most {registry.MAX_DEPTH} deep",
         "N-3": f"modulo {identity.CHECK_MODULUS}",
         "D-5": f"neutral score {UNSCORED}",
-        "L-4": f"{LeaderConfig().verifier_patience:g} seconds by default",
-        "L-8": f"{LeaderConfig().answer_patience:g} seconds by default",
-        "D-19": f"{LeaderConfig().useless_messages} by default",
         "Q-1": f"the leader's to choose ({LeaderConfig().group_size} by default)",
         "Q-36": f"({LeaderConfig().pipeline} by default)",
         "Q-39": f"({1000 * LeaderConfig().tell_within:g} ms at most by default)",
@@ -330,6 +326,16 @@ def check_numbers_in_clauses(text: str) -> None:
         end = CLAUSE.search(body, begin.end() - begin.start())
         assert phrase in " ".join(body[: end.start() if end else None].split()), f"{name}: {phrase}"
         assert name in known
+
+
+def check_defaults(text: str) -> None:
+    leader = LeaderConfig()
+    assert [(row[0], row[2]) for row in rows(text, "15.5 Defaults")[:4]] == [
+        ("C-11", f"{connection.ALLOWANCE} at once, {connection.REFILL_PER_SECOND} a second"),
+        ("D-19", str(leader.useless_messages)),
+        ("L-4", f"{leader.verifier_patience:g} seconds"),
+        ("L-8", f"{leader.answer_patience:g} seconds"),
+    ]
 
 
 def check_times(text: str) -> None:
@@ -421,6 +427,7 @@ CHECKS: list[Callable[[str], None]] = [
     check_limits,
     check_planes,
     check_numbers_in_clauses,
+    check_defaults,
     check_times,
     check_turns,
     check_role_numbers,
@@ -441,6 +448,7 @@ MISTAKES: list[tuple[Callable[[str], None], str, str]] = [
     (check_clauses, "**S-3** (MUST) A drafter", "**S-2** (MUST) A drafter"),
     (check_clauses, "**S-3** (MUST) A drafter", "**S-3.** A drafter"),
     (check_clauses, "**S-13** (SHOULD)", "**S-13** (MAY)"),
+    (check_clauses, "A receiver MUST refuse a payload whose item", "A receiver refuses a payload whose item"),
     (check_key_words, "It does not fix", "It MUST NOT fix"),
     (check_references, "by S-9", "by S-99"),
     (check_links, "(#18-tm-1-the-test-model)", "(#18-tm-1)"),
@@ -469,6 +477,7 @@ MISTAKES: list[tuple[Callable[[str], None], str, str]] = [
     (check_planes, "| RESUME | client | voter |", "| RESUME | client | leader |"),
     (check_numbers_in_clauses, "after 10 seconds", "after 20 seconds"),
     (check_numbers_in_clauses, "(16 by default)", "(8 by default)"),
+    (check_defaults, "| 60 seconds |", "| 6 seconds |"),
     (check_times, "| retention | 600 s |", "| retention | 60 s |"),
     (check_turns, "asks for view 6", "asks for view 7"),
     (check_limits, "| MAX_NODES | 255 |", "| MAX_NODES | 256 |"),

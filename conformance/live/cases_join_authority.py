@@ -218,7 +218,7 @@ async def guess_on_one_line(t: AuthorityTestee) -> None:
     "faulty-requests",
     "A request that fails by its key, proof or name leaves the token good, however many come",
     "J-5",
-    quote="A request that fails here leaves the token good",
+    quote="A request that fails here MUST leave the token good",
     bracket=True,
 )
 async def faulty_requests(t: AuthorityTestee) -> None:
@@ -261,7 +261,7 @@ def _proof(key: ec.EllipticCurvePrivateKey, token: JoinToken, public: bytes) -> 
     return key.sign(_stated(token, public), ec.ECDSA(hashes.SHA256()))
 
 
-@authority_case("once", "A secret lets one node in", "J-6", quote="A secret lets one node in.")
+@authority_case("once", "A secret lets one node in", "J-6", quote="A secret MUST let no more than one node in.")
 async def once(t: AuthorityTestee) -> None:
     token = await t.token()
     join = request(token)

@@ -73,7 +73,7 @@ async def error_first(t: AuthorityTestee) -> None:
     "J-10",
     "R-1",
     "F-4",
-    quote="Frames of unknown odd types are ignored there as everywhere (R-1)",
+    quote="Frames of unknown odd types MUST be ignored there as everywhere (R-1)",
 )
 async def unknown_and_in_pieces(t: AuthorityTestee) -> None:
     token = await t.token()
@@ -121,7 +121,7 @@ async def malformed(t: AuthorityTestee) -> None:
     "J-10",
     "F-3",
     bracket=True,
-    quote="On a joining connection a payload has at most 32768 bytes",
+    quote="On a joining connection a payload MUST have at most 32768 bytes",
 )
 async def payload_too_long(t: AuthorityTestee) -> None:
     token = await t.token()
@@ -156,7 +156,7 @@ async def cut_off(t: AuthorityTestee) -> None:
     "Who names another protocol (ALPN), or none, does not join",
     "J-2",
     bracket=True,
-    quote="Joining uses a TLS connection with ALPN dsdp-join/1",
+    quote="Joining MUST use a TLS connection with ALPN dsdp-join/1",
 )
 async def other_protocol(t: AuthorityTestee) -> None:
     token = await t.token()

@@ -38,7 +38,7 @@ def newcomer_case(name: str, title: str, *clauses: str, **more: Any) -> Callable
     "J-3",
     "J-5",
     "J-10",
-    quote="It then sends one JOIN",
+    quote="It MUST then send one JOIN",
 )
 async def joins(t: NewcomerTestee) -> None:
     async with t.invited() as guest:
@@ -57,7 +57,7 @@ async def joins(t: NewcomerTestee) -> None:
     "J-10",
     "R-1",
     "F-4",
-    quote="Frames of unknown odd types are ignored there as everywhere (R-1)",
+    quote="Frames of unknown odd types MUST be ignored there as everywhere (R-1)",
 )
 async def answer_in_pieces(t: NewcomerTestee) -> None:
     async with t.invited() as guest:
@@ -208,7 +208,7 @@ _no_node(
         0, Error(code=int(ErrorCode.JOIN_REFUSED), clause="J-6", text="the token was used already")
     ),
     "ERROR JOIN_REFUSED",
-    quote="the server answers with JOINED or ERROR and closes",
+    quote="The server MUST answer with JOINED or ERROR, and close",
 )
 _no_node(
     "hung-up-on",
@@ -241,7 +241,7 @@ _no_node(
         + encode_message(0, t.answer(join))
     ),
     "a frame of 32769 bytes, and JOINED behind it",
-    quote="On a joining connection a payload has at most 32768 bytes",
+    quote="On a joining connection a payload MUST have at most 32768 bytes",
 )
 
 
