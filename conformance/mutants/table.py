@@ -3,6 +3,13 @@
 from __future__ import annotations
 
 from conformance.mutants import (
+    _bytes,
+    _drafts,
+    _links,
+    _sessions,
+    _verdicts,
+    _views,
+    _voters,
     broken_audits,
     broken_bytes,
     broken_company,
@@ -40,6 +47,13 @@ PARTS = (
     broken_audits,
     broken_histories,
     broken_guesses,
+    _bytes,
+    _drafts,
+    _links,
+    _sessions,
+    _verdicts,
+    _views,
+    _voters,
 )
 MUTANTS: dict[str, Mutant] = {mutant.name: mutant for part in PARTS for mutant in part.MUTANTS}
 ODD: dict[str, Odd] = {odd.name: odd for odd in ALL_ODD}

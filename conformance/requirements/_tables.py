@@ -1,0 +1,129 @@
+"""Reads the tables of requirements, and finds what is wrong with them."""
+
+from __future__ import annotations
+
+import tomllib
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from functools import cache
+from importlib import resources
+from typing import Any
+
+from conformance.clauses import CORE, Clause, known
+from conformance.mutants.table import MUTANTS
+from conformance.requirements._sentences import sentences
+
+HELD = (CORE, "quorum")
+"""The documents that are held requirement by requirement. The others are held clause by clause."""
+_KEYS = {"quote", "nodes", "excused", "excuse", "same"}
+_LEAST_WORDS = 5
+
+Tables = Mapping[str, Mapping[str, Any]]
+
+
+@dataclass(frozen=True)
+class Situation:
+    """One way to break a requirement. It has a mutant and the cases that find it, or an excuse."""
+
+    name: str
+    mutant: str = ""
+    cases: tuple[str, ...] = ()
+    excuse: str = ""
+
+
+@dataclass(frozen=True)
+class Requirement:
+    """:param same: ids of requirements that a node breaks whenever it breaks this one."""
+
+    id: str
+    clause: Clause
+    text: str
+    situations: tuple[Situation, ...] = ()
+    same: tuple[str, ...] = ()
+
+    @property
+    def cases(self) -> tuple[str, ...]:
+        """Ids of the cases that hold it."""
+        return tuple(dict.fromkeys(case for situation in self.situations for case in situation.cases))
+
+    @property
+    def covered(self) -> bool:
+        return bool(self.situations or self.same)
+
+
+@cache
+def tables() -> Tables:
+    """The entries of all files, by requirement. Raises ValueError for one that stands in two files."""
+    found: dict[str, Any] = {}
+    for path in sorted(resources.files("conformance.requirements").joinpath("tables").iterdir(), key=str):
+        entries = tomllib.loads(path.read_text("utf-8"))
+        if twice := sorted(found.keys() & entries.keys()):
+            raise ValueError(f"{path.name} has {twice[0]}, which another table has too")
+        found |= entries
+    return found
+
+
+@cache
+def requirements() -> dict[str, Requirement]:
+    """Those of the documents in :data:`HELD`, by id, in the order of the specification."""
+    return _requirements(known(), tables())
+
+
+def _requirements(clauses: Mapping[str, Clause], entries: Tables) -> dict[str, Requirement]:
+    found = {}
+    for clause in clauses.values():
+        if clause.document in HELD:
+            for name, text in sentences(clause).items():
+                entry = entries.get(name, {})
+                found[name] = Requirement(name, clause, text, tuple(_situations(entry)), tuple(entry.get("same", ())))
+    return found
+
+
+def _situations(entry: Mapping[str, Any]) -> Iterator[Situation]:
+    for name in entry.get("nodes", ()):
+        if name in MUTANTS:
+            yield Situation(MUTANTS[name].breaks, name, MUTANTS[name].killers)
+    for situation, why in entry.get("excused", {}).items():
+        yield Situation(situation, excuse=why)
+    if "excuse" in entry:
+        yield Situation("", excuse=entry["excuse"])
+
+
+def faults(clauses: Mapping[str, Clause], entries: Tables) -> list[str]:
+    """What is missing in these tables, or does not fit these clauses. Each line begins with a requirement's id."""
+    found = _requirements(clauses, entries)
+    named = Counter(node for entry in entries.values() for node in entry.get("nodes", ()))
+    lines = [f"{name}: the specification has no such requirement" for name in entries if name not in found]
+    for name, each in found.items():
+        if name in entries:
+            lines += [f"{name}: {fault}" for fault in _faults(each, entries[name], found, named)]
+        if not each.covered:
+            lines.append(f"{name}: neither a broken node nor an excuse: {each.text}")
+    return lines
+
+
+def _faults(
+    each: Requirement, entry: Mapping[str, Any], others: Mapping[str, Requirement], named: Counter[str]
+) -> Iterator[str]:
+    for key in sorted(entry.keys() - _KEYS):
+        yield f"unknown key {key!r}"
+    quote = entry.get("quote", "")
+    if not quote or quote not in each.text:
+        yield f"its quote is not in its sentence: {each.text}"
+    elif sum(quote in text for text in sentences(each.clause).values()) > 1:
+        yield "its quote fits another sentence of the clause too"
+    for node in entry.get("nodes", ()):
+        if node not in MUTANTS:
+            yield f"there is no mutant {node}"
+        elif MUTANTS[node].clause != each.clause.id:
+            yield f"{node} breaks {MUTANTS[node].clause}"
+        elif named[node] > 1:
+            yield f"{node} stands for another requirement too"
+    if "excuse" in entry and entry.keys() & {"nodes", "excused", "same"}:
+        yield "excused as a whole, and held"
+    if any(not one.mutant and len(one.excuse.split()) < _LEAST_WORDS for one in each.situations):
+        yield "excused without a reason that one can follow"
+    for name in each.same:
+        if name not in others or not others[name].cases:
+            yield f"said to be the same as {name}, which has no case"

@@ -1,0 +1,59 @@
+"""Each sentence that says MUST has a broken node or an excuse, and a sentence that is added without is noticed."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from conformance.clauses import known
+from conformance.requirements import faults, sentences
+
+C5 = {"C-5": known()["C-5"]}
+RIGHT: dict[str, dict[str, Any]] = {
+    "C-5.1": {"quote": "IDENTITY_MISMATCH", "nodes": ["hello-any-node-id"]},
+    "C-5.2": {"quote": "CLUSTER_MISMATCH", "nodes": ["hello-any-cluster"]},
+    "C-5.3": {"quote": "HANDSHAKE_TIMEOUT", "excuse": "nobody can wait as long as that"},
+}
+
+
+def test_a_clause_is_cut_at_its_full_stops() -> None:
+    text = (
+        "It explains. A node MUST count 1, 2, ... for 0.1 s (section 4.2). It MAY rest. `x` MUST NOT be:\n\n"
+        "```\nMUST. MUST.\n```\n\n1. Then it MUST stop."
+    )
+    assert sentences(replace(known()["C-5"], text=text)) == {
+        "C-5.1": "A node MUST count 1, 2, ... for 0.1 s (section 4.2).",
+        "C-5.2": "`x` MUST NOT be:",
+        "C-5.3": "Then it MUST stop.",
+    }
+
+
+def test_a_sentence_that_is_added_is_noticed() -> None:
+    assert faults(C5, RIGHT) == []
+    clause = C5["C-5"]
+    behind = faults({"C-5": replace(clause, text=f"{clause.text} It MUST smile.")}, RIGHT)
+    assert behind == ["C-5.4: neither a broken node nor an excuse: It MUST smile."]
+    before = faults({"C-5": replace(clause, text=f"It MUST smile. {clause.text}")}, RIGHT)
+    assert [line.partition(":")[0] for line in before] == ["C-5.1", "C-5.2", "C-5.3", "C-5.4"]
+
+
+@pytest.mark.parametrize(
+    ("name", "entry", "fault"),
+    [
+        ("C-5.4", {"quote": "x"}, "no such requirement"),
+        ("C-5.3", {"quote": "HANDSHAKE_TIMEOUT"}, "neither a broken node nor an excuse"),
+        ("C-5.3", {**RIGHT["C-5.3"], "quote": "MUST"}, "fits another sentence"),
+        ("C-5.3", {**RIGHT["C-5.3"], "excuse": "hard"}, "without a reason"),
+        ("C-5.3", {**RIGHT["C-5.3"], "node": "x"}, "unknown key 'node'"),
+        ("C-5.3", {**RIGHT["C-5.3"], "same": ["C-5.1"]}, "excused as a whole, and held"),
+        ("C-5.3", {"quote": "HANDSHAKE_TIMEOUT", "nodes": ["nobody"]}, "there is no mutant nobody"),
+        ("C-5.3", {"quote": "HANDSHAKE_TIMEOUT", "nodes": ["tls-tickets"]}, "tls-tickets breaks T-7"),
+        ("C-5.3", {"quote": "HANDSHAKE_TIMEOUT", "nodes": ["hello-any-cluster"]}, "another requirement too"),
+        ("C-5.2", {"quote": "CLUSTER_MISMATCH", "same": ["C-5.3"]}, "C-5.3, which has no case"),
+    ],
+)
+def test_faults_of_a_table_are_found(name: str, entry: dict[str, Any], fault: str) -> None:
+    found = faults(C5, {**RIGHT, name: entry})
+    assert [line for line in found if line.startswith(f"{name}: ") and fault in line], found
