@@ -68,6 +68,11 @@ class Page:
         await self.visit(address)
         await self.until("document.querySelector('#nodes li')")
 
+    async def load_anew(self, address: str) -> None:
+        """Once the browser has written what it was given to keep: a reading of its database waits for that."""
+        await self.js("import('/page/store.js').then(({ all }) => all()).then(() => true)")
+        await self.visit(address)
+
     async def ask(self, text: str, tokens: int = 60) -> None:
         await self.js(f"document.getElementById('longest').value = {tokens}")
         await self.type("#question", text)
@@ -102,7 +107,7 @@ async def test_a_chat_in_colours_goes_on_when_a_drafter_dies(town: Town, chromiu
         assert await page.js(f"{LAST}.textContent") == said(60, messages=ASK)
         assert "% drafted by " in await page.js("document.querySelector('.answer footer').textContent")
         # It is kept, colours and all, and can go on.
-        await page.visit(side.address)
+        await page.load_anew(side.address)
         await page.until("document.querySelector('.answer .who-1')")
         assert await page.js(f"{LAST}.textContent") == said(60, messages=ASK)
         assert await page.js("document.querySelectorAll('.answer .who-1').length") > 0
@@ -132,7 +137,7 @@ async def test_thoughts_are_folded_kept_and_gone_on_from(tmp_path: Path, chromiu
             await page.js(go_on)
             await page.until(ENDED)
             assert actor.vocabulary.whole(actor.target.prompt).endswith(f"assistant:{said_before}")
-        await page.visit(actor.side.address)
+        await page.load_anew(actor.side.address)
         await page.until(ENDED)
         assert await page.js(seen) == [False, "<b>One two.", "Yes."]
         assert page.complaints() == []
@@ -171,7 +176,7 @@ async def test_an_answer_goes_on_while_the_page_is_loaded_anew(town: Town, chrom
         await page.ask("Count.")
         await brake.stopped()
         await page.until("document.querySelector('.answer.open .text p')")
-        await page.visit(side.address)
+        await page.load_anew(side.address)
         await page.until("document.querySelector('.answer.open .text p')")
         (before,) = brake.leader.sessions
         brake.go()
