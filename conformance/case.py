@@ -95,6 +95,8 @@ class Case:
     of that role."""
     waits: float = 0.0
     """Seconds that it mostly waits, by its nature. Such cases begin first."""
+    extension: str = ""
+    """The document whose messages it uses, where neither its clauses, needs nor role tell."""
 
     @property
     def family(self) -> str:
@@ -105,7 +107,7 @@ class Case:
         """The extension without which it cannot be asked; else `advice` if it is about nothing else; else `core`."""
         cited = [spec.known()[name].document for name in self.clauses if name in spec.known()]
         needed = [_EXTENSIONS[each] for each in (*self.needs, self.role) if each in _EXTENSIONS]
-        extensions = [name for name in (*needed, *cited) if name not in (spec.CORE, spec.ADVICE)]
+        extensions = [name for name in (self.extension, *needed, *cited) if name not in ("", spec.CORE, spec.ADVICE)]
         return extensions[0] if extensions else spec.ADVICE if set(cited) == {spec.ADVICE} else spec.CORE
 
     @property
@@ -184,6 +186,7 @@ def case(
     since: str = "",
     serial: str = "",
     waits: float = 0.0,
+    extension: str = "",
     registry: Registry = CASES,
 ) -> Callable[[CheckFunction], CheckFunction]:
     """Registers the decorated function as a case. ``level`` is by default the strongest level of its clauses.
@@ -197,7 +200,7 @@ def case(
             Case(
                 id=case_id, title=title, clauses=tuple(clauses), rung=rung, check=check, role=role,
                 level=strongest or Level.MUST, revision=revision, needs=tuple(needs), bracket=bracket, timeout=timeout,
-                quote=quote, since=since, serial=serial, waits=waits,
+                quote=quote, since=since, serial=serial, waits=waits, extension=extension,
             )
         )  # fmt: skip
         return check

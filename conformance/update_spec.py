@@ -48,14 +48,14 @@ def updated(texts: Mapping[Path, str]) -> dict[Path, str]:
             raise LocalError(f"no markers 'begin: {name}' and 'end: {name}' in the text")
         part = make()
         out[path] = pattern.sub(lambda match, part=part: match[1] + part + match[2], out[path])
-    return {path: _with_errors(text, out) for path, text in out.items()}
+    return {path: with_errors(text, "".join(out.values())) for path, text in out.items()}
 
 
-def _with_errors(text: str, texts: Mapping[Path, str]) -> str:
-    """An extension with its table of errors: the rows of the registry that cite one of its clauses."""
+def with_errors(text: str, core: str) -> str:
+    """An extension with its table of errors: the rows of the core's registry that cite one of its clauses."""
     own = [match[1] for match in START.finditer(text)]
     lines = ["| code | name | cited with | means |", "|---|---|---|---|"]
-    for code, name, cited, means in ERROR_ROW.findall("".join(texts.values())):
+    for code, name, cited, means in ERROR_ROW.findall(core):
         if mine := [each for each in cited.split(", ") if each.partition(" ")[0] in own]:
             lines.append(f"| {code} | {name} | {', '.join(mine)} | {means} |")
     return ERRORS.sub(lambda match: match[1] + "\n".join(lines) + match[2], text)

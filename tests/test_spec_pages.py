@@ -12,7 +12,7 @@ from spec_text import ROOT, between, spec
 from conformance import pages
 from conformance.case import load
 from conformance.clauses import Level, read
-from conformance.spec_files import whole
+from conformance.spec_files import anchor, files, whole
 from dsdproto.registry import Role
 
 REMEDY = "run: python -m conformance.update_spec"
@@ -72,6 +72,26 @@ def test_the_round_of_the_short_page_is_that_of_the_example() -> None:
     for header, payload in frames:
         codes = "".join(re.match(r"(?:[0-9a-f]{2,}(?: +|$))*", line.strip())[0] for line in payload.splitlines())
         assert re.sub(r"\s", "", header + codes) in example, header
+
+
+def test_the_fields_of_an_extension_stand_in_the_table_of_their_message(tmp_path: Path) -> None:
+    (tmp_path / "spec").mkdir()
+    added = "| in | key | field |\n|---|---|---|\n| OPEN | 3 | more |\n\n### 2.1 Who\n\nAll.\n"
+    (tmp_path / "spec" / "votes.md").write_text(added)
+    head, rows = "\n\n| key | field |\n|---|---|\n", "| 1 | one |\n| 10 | ten |\n\n"
+    pointer = "### 2.1 Who\n\nStands in [spec/votes.md](spec/votes.md#21-who).\n"
+    (tmp_path / "SPEC.md").write_text(f"#### OPENED (0x22){head}{rows}#### OPEN (0x20){head}{rows}{pointer}")
+    assert re.findall(r"\| (\d+) \|", whole(tmp_path / "SPEC.md")) == ["1", "10", "1", "3", "10"]
+    (tmp_path / "spec" / "votes.md").write_text(added.replace("OPEN", "SHUT"))
+    with pytest.raises(ValueError, match="no message or record SHUT"):
+        whole(tmp_path / "SPEC.md")
+
+
+def test_links_between_the_documents_lead_somewhere() -> None:
+    for path in files():
+        for target, mark in re.findall(r"\]\(([\w./-]*)#?([^):]*)\)", path.read_text("utf-8")):
+            text = (path.parent / target if target else path).read_text("utf-8")
+            assert not mark or mark in map(anchor, re.findall(r"^#+ (.+)$", text, re.M)), (path.name, target, mark)
 
 
 def test_a_pointer_stands_for_the_text_that_it_names(tmp_path: Path) -> None:

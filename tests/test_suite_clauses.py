@@ -12,7 +12,8 @@ from spec_text import spec
 
 from conformance import coverage, update_spec
 from conformance.case import Case, Rung, load
-from conformance.clauses import document, known, read
+from conformance.clauses import ADVICE, CORE, DOCUMENTS, document, known, read
+from conformance.spec_files import files
 from dsdproto.errors import LocalError
 
 
@@ -41,6 +42,49 @@ def test_sections_are_those_of_the_headings() -> None:
     top = {clause.anchor for clause in known().values() if "." not in clause.section}
     assert top, "some clauses stand right below a heading of the first level"
     assert top <= anchors
+
+
+def test_each_clause_stands_in_the_file_of_its_document() -> None:
+    homes = {
+        name: CORE if path.name == "SPEC.md" else path.stem
+        for path in files()
+        for name in clauses_of_tests(path.read_text("utf-8"))
+    }
+    assert homes == {name: clause.document for name, clause in known().items()}
+
+
+def test_no_clause_of_the_core_cites_another_document() -> None:
+    others = [clause for clause in known().values() if clause.document != CORE]
+    theirs = {clause.id for clause in others} | {f"section {clause.section}" for clause in others}
+    for clause in known().values():
+        if clause.document == CORE:
+            assert theirs.isdisjoint(re.findall(r"[A-Z][A-Z0-9-]*-\d+|section \d+(?:\.\d+)?", clause.text)), clause.id
+
+
+@pytest.mark.parametrize("name", [name for name in DOCUMENTS if name not in (CORE, ADVICE)])
+def test_an_extension_has_its_maturity_fields_errors_and_security(name: str) -> None:
+    texts = {path: path.read_text("utf-8") for path in files()}
+    (path,) = (path for path in texts if path.stem == name)
+    maturity = re.search(r"^\| maturity \| \*\*(\w+)\*\*", texts[path], re.M)
+    assert maturity and re.search(rf"^\| \[{name}\]\(spec/{name}\.md\) \|.*\| {maturity[1]} \|$", spec(), re.M)
+    assert {"Fields", "Errors", "Security considerations"} <= set(re.findall(r"^## (.+)$", texts[path], re.M))
+    assert update_spec.with_errors(texts[path], spec()) == texts[path], "run: python -m conformance.update_spec"
+
+
+@pytest.mark.parametrize(
+    ("case", "home"),
+    [
+        ("verifier/greedy", CORE),
+        ("message/opened-least", CORE),
+        ("message/opened-full", "quorum"),
+        ("message/enlist-least", "quorum"),
+        ("message/join-least", "cluster"),
+        ("voter/promise", "quorum"),
+        ("stage/chain", "layers"),
+    ],
+)
+def test_a_case_belongs_to_the_document_without_which_it_cannot_be_asked(case: str, home: str) -> None:
+    assert load()[case].document == home
 
 
 def test_a_changed_text_without_a_revision_is_noticed() -> None:

@@ -4,18 +4,40 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import cbor2
+
 from conformance.case import Level, Rung, case
 from conformance.reach.exec import ExecTestee
 from conformance.static import vectors
 from conformance.static.compare import difference
 from conformance.static.vectors import Vector
 from conformance.verdict import Failed
+from dsdproto.registry import MessageType
+
+_JOINING = (MessageType.JOIN, MessageType.JOINED)
+_VOTING = (MessageType.RESUME, *range(MessageType.ENLIST, MessageType.DISMISS + 1, 2))
+_OF_A_GROUP = frozenset({5, 7})
+"""The keys of `group` and `view` in OPENED."""
 
 
 def needs(each: Vector) -> str:
     """What the testee has to support to be asked."""
     request = each["request"]
     return request.get("function", request["verb"])
+
+
+def extension(each: Vector) -> str:
+    """The document of a vector's message, if a node of the core alone would not know it or one of its fields."""
+    request = each["request"]
+    if request["verb"] == "encode":
+        kind, grouped = MessageType[request["type"]].value, "group" in request["fields"]
+    elif request.get("layer") == "message":
+        frame = bytes.fromhex(request["bytes"])
+        kind = frame[3]
+        grouped = kind == MessageType.OPENED and not _OF_A_GROUP.isdisjoint(cbor2.loads(frame[8:]))
+    else:
+        return ""
+    return "cluster" if kind in _JOINING else "quorum" if grouped or kind in _VOTING else ""
 
 
 def check_of(each: Vector) -> Callable[[ExecTestee], None]:
@@ -42,4 +64,5 @@ for name in vectors.files():
             revision=each["revision"],
             since=each.get("since", ""),
             needs=(needs(each),),
+            extension=extension(each),
         )(check_of(each))
