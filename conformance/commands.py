@@ -16,7 +16,7 @@ from pathlib import Path
 from conformance import case as cases
 from conformance import stories
 from conformance.case import Level, Registry, Rung
-from conformance.clauses import known
+from conformance.clauses import Clause, known
 from conformance.coverage import coverage
 from conformance.expectations import read as read_expectations
 from conformance.mutants.results import SelfTest
@@ -25,6 +25,7 @@ from conformance.report.compare import text as comparison_text
 from conformance.report.make import report
 from conformance.report.model import Report, ReportError, built, plain
 from conformance.report.terminal import TerminalProgress, summary
+from conformance.requirements import HELD, Requirement, requirements
 from conformance.runner import Options, Runner
 from conformance.selection import Selection
 from conformance.teaching import in_order
@@ -195,7 +196,9 @@ def _clauses(registry: Registry, options: argparse.Namespace) -> int:
     ]
     if options.json:
         entries = [
-            clause.to_json() | {"cases": table.cases.get(clause.id, ()), "excused": table.excused.get(clause.id, "")}
+            clause.to_json()
+            | {"cases": table.cases.get(clause.id, ()), "excused": table.excused.get(clause.id, "")}
+            | _as_json(_own(clause))
             for clause in chosen
         ]
         print(json.dumps(entries, indent=1, ensure_ascii=False))
@@ -205,20 +208,46 @@ def _clauses(registry: Registry, options: argparse.Namespace) -> int:
         tested = f"{count} case{'s' * (count != 1)}" if count else "excused" if clause.id in table.excused else "-"
         words = clause.title or clause.text.partition(". ")[0][:80]
         print(f"{clause.id:<10} r{clause.revision} {clause.level.name:<6} {clause.section:<5} {tested:<9} {words}")
+        for each in _own(clause) if options.clause else ():
+            _show(each)
     return PASSED
+
+
+def _own(clause: Clause) -> list[Requirement]:
+    return [each for each in requirements().values() if each.clause.id == clause.id]
+
+
+def _as_json(own: list[Requirement]) -> dict[str, object]:
+    keys = ("id", "text", "situations", "same")
+    return {"requirements": plain([{key: getattr(each, key) for key in keys} for each in own])}
+
+
+def _show(each: Requirement) -> None:
+    print(f"  {each.id}  {each.text}")
+    for one in each.situations:
+        print(f"      {one.name or 'always'}: {' '.join(one.cases) or f'excused. {one.excuse}'}")
+    if each.same:
+        print(f"      as {', '.join(each.same)}")
 
 
 def _uncovered(registry: Registry, as_json: bool) -> int:
     table = coverage(registry)
     musts = [clause for clause in table.uncovered if clause.level is Level.MUST]
+    lacking = table.open_requirements
     if as_json:
-        print(json.dumps([clause.to_json() for clause in table.uncovered], indent=1, ensure_ascii=False))
+        found = dict.fromkeys([*table.uncovered, *(each.clause for each in lacking)])
+        entries = [clause.to_json() | _as_json([each for each in lacking if each.clause == clause]) for clause in found]
+        print(json.dumps(entries, indent=1, ensure_ascii=False))
     else:
         for clause in table.uncovered:
             print(f"{clause.id:<10} {clause.level.name:<6} {clause.section:<5} {clause.title or clause.text[:80]}")
+        for each in lacking:
+            print(f"{each.id:<10} MUST   {each.clause.section:<5} {each.text}")
         total = sum(clause.level is Level.MUST for clause in known().values())
         print(f"{len(musts)} of {total} MUST clauses have neither case nor excuse")
-    return FAILED if musts else PASSED
+        held = f"requirements of {' and '.join(HELD)}"
+        print(f"{len(lacking)} of {len(requirements())} {held} have neither a broken node nor an excuse")
+    return FAILED if musts or lacking else PASSED
 
 
 # ---------------------------------------------------------------- vectors

@@ -1,6 +1,7 @@
 """Which clauses have cases, which are excused, which have neither: ``dsdp-conformance list --uncovered``.
 
-`excused.json` says why a clause cannot be tested from outside. A MUST has a case or an excuse.
+A MUST has a case or an excuse. The core and `quorum` have that for each requirement (:mod:`conformance.requirements`);
+for the other documents, `excused.json` says why a clause cannot be tested from outside.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from dataclasses import dataclass
 
 from conformance.case import Case
 from conformance.clauses import Clause, Level, excused, known
+from conformance.requirements import Requirement, excused_clauses, requirements
 
 
 @dataclass(frozen=True)
@@ -23,6 +25,11 @@ class Coverage:
     def uncovered(self) -> list[Clause]:
         """Without case and without excuse, of every level, in the order of SPEC.md."""
         return [clause for name, clause in self.clauses.items() if name not in self.cases and name not in self.excused]
+
+    @property
+    def open_requirements(self) -> list[Requirement]:
+        """Those without a broken node and without an excuse."""
+        return [each for each in requirements().values() if not each.covered]
 
     def faults(self) -> list[str]:
         """What is wrong with the tables."""
@@ -48,4 +55,6 @@ def coverage(cases: Iterable[Case], excuses: Mapping[str, str] | None = None) ->
     for case in cases:
         for name in case.clauses:
             by_clause[name] = (*by_clause.get(name, ()), case.id)
-    return Coverage(known(), by_clause, excused() if excuses is None else excuses)
+    if excuses is None:
+        excuses = {name: why for name, why in excused_clauses().items() if name not in by_clause} | excused()
+    return Coverage(known(), by_clause, excuses)

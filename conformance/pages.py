@@ -18,6 +18,7 @@ from typing import Any
 import dsdproto.wire.messages  # noqa: F401  (fills the table)
 from conformance.case import Case, Rung, load
 from conformance.clauses import START, Clause, Level, excused, read
+from conformance.requirements import HELD, Requirement, requirements, sentences
 from conformance.spec_files import direct, whole
 from conformance.teaching import CHAPTERS, EARLY, FIRST, SOON, TO_BEGIN, VECTORS
 from dsdproto import registry
@@ -58,7 +59,7 @@ def clauses_of(role: Role, cases: Collection[Case]) -> frozenset[str]:
 
 
 def musts(markdown: str, cases: Collection[Case]) -> str:
-    """Every MUST, numbered, with the cases that are about it."""
+    """Every MUST, numbered, with the cases that are about it; where it is held by requirement, with each of those."""
     asked: dict[str, list[str]] = {}
     for case in cases:
         for name in case.clauses:
@@ -66,10 +67,21 @@ def musts(markdown: str, cases: Collection[Case]) -> str:
     lines = ["# Every MUST, and who asks", "", NOTE, ""]
     found = [clause for clause in read(markdown).values() if clause.level is Level.MUST]
     for number, clause in enumerate(found, 1):
-        lines.append(
-            f"{number}. [{clause.id}](../SPEC.md#{clause.anchor}) {_first_words(clause)}: {_cases(clause, asked)}"
-        )
+        start = f"{number}. [{clause.id}](../SPEC.md#{clause.anchor})"
+        if clause.document in HELD:
+            lines.append(f"{start} {clause.title}".rstrip())
+            own = [requirements()[name] for name in sentences(clause)]
+            lines += [f"     - {each.id}: {each.text} {_held(each)}" for each in own]
+        else:
+            lines.append(f"{start} {_first_words(clause)}: {_cases(clause, asked)}")
     return "\n".join(lines) + "\n"
+
+
+def _held(each: Requirement) -> str:
+    said = [f"`{name}`" for name in each.cases] + [f"as {name}" for name in each.same]
+    if any(one.excuse for one in each.situations):
+        said.append(f"[{'partly ' * bool(said)}not seen from outside](../conformance/survivors.md)")
+    return f"({', '.join(said) or 'no case yet'})"
 
 
 def _first_words(clause: Clause) -> str:

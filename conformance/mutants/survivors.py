@@ -18,6 +18,7 @@ from pathlib import Path
 from conformance.clauses import excused
 from conformance.mutants.patching import Patch, Unchecked
 from conformance.mutants.trial_runs import Order, carry_out
+from conformance.requirements import requirements
 
 PAGE = Path(__file__).parents[1] / "survivors.md"
 LEADER, VOTER = "leader", "voter"
@@ -118,7 +119,7 @@ def page(survivors: Iterable[Survivor] = SURVIVORS) -> str:
     lines = [
         "# What no case can see",
         "",
-        "<!-- made by `python -m conformance.mutants.survivors`; change it there and in excused.json -->",
+        "<!-- made by `python -m conformance.mutants.survivors`; change it there, in requirements/tables and in excused.json -->",
         "",
         "A node that passes may still do what stands here: it does not show on the wire.",
         "",
@@ -128,7 +129,18 @@ def page(survivors: Iterable[Survivor] = SURVIVORS) -> str:
         "|---|---|---|",
         *(f"| {each.role}: {each.does} | {each.clause} | {each.why} |" for each in survivors),
         "",
-        "## Clauses without a case",
+        "## Requirements of the core and of `quorum` without a case",
+        "",
+        "| requirement | situation | why |",
+        "|---|---|---|",
+        *(
+            f"| {name} | {one.name or 'any'} | {one.excuse} |"
+            for name, each in requirements().items()
+            for one in each.situations
+            if one.excuse
+        ),
+        "",
+        "## Clauses of other documents without a case",
         "",
         "| clause | why |",
         "|---|---|",

@@ -14,6 +14,6 @@ breaking those.
 """
 
 from conformance.requirements._sentences import sentences
-from conformance.requirements._tables import HELD, Requirement, Situation, faults, requirements, tables
+from conformance.requirements._tables import HELD, Requirement, Situation, excused_clauses, faults, requirements, tables
 
-__all__ = ["HELD", "Requirement", "Situation", "faults", "requirements", "sentences", "tables"]
+__all__ = ["HELD", "Requirement", "Situation", "excused_clauses", "faults", "requirements", "sentences", "tables"]

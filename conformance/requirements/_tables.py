@@ -70,6 +70,18 @@ def requirements() -> dict[str, Requirement]:
     return _requirements(known(), tables())
 
 
+def excused_clauses() -> dict[str, str]:
+    """The clauses of which every requirement is excused, each with the reasons."""
+    by_clause: dict[str, list[Requirement]] = {}
+    for each in requirements().values():
+        by_clause.setdefault(each.clause.id, []).append(each)
+    return {
+        name: " ".join(dict.fromkeys(one.excuse for each in own for one in each.situations))
+        for name, own in by_clause.items()
+        if all(each.situations and not each.cases for each in own)
+    }
+
+
 def _requirements(clauses: Mapping[str, Clause], entries: Tables) -> dict[str, Requirement]:
     found = {}
     for clause in clauses.values():
