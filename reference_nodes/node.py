@@ -35,6 +35,7 @@ from reference_nodes.assembly import hello_of, load_models, machine_of, restore_
 from reference_nodes.config import ConfigError, NodeConfig, config_of, parse_address
 from reference_nodes.errors import NodeError, leaves
 from reference_nodes.leaving import SIGNALS, farewell
+from reference_nodes.network._key_log import key_log
 from reference_nodes.network.interfaces import choose_interfaces, is_loopback, present_interfaces
 from reference_nodes.network.link import Link, LinkOptions
 from reference_nodes.network.peers import Peers
@@ -73,6 +74,7 @@ async def open_node(
     validity raises, :class:`~reference_nodes.runtime.job_trace.TraceError`, :class:`HostFailed` for a bug; never an
     exception group.
     """
+    key_log()  # before a model is fetched or a draft server is asked
     loaded = await load_models(config, say, seats)
     hello = hello_of(config, loaded)
     book = SessionBook()

@@ -19,6 +19,7 @@ from dsdproto.roles.head import Head
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.leader.audits import judges_at_all
 from dsdproto.wire.messages import ModelOffer
+from reference_nodes.network import _key_log
 from reference_nodes.running import Node
 from reference_nodes.trust.certificates import utc_now
 
@@ -46,7 +47,7 @@ class Notice:
 def notices(node: Node) -> list[Notice]:
     """All that is wrong now."""
     found = [_certificate, _doubles, _passed_drafters, _passing_leaders, _missing_layers, _short_texts]
-    found += [_unchecked, _wrong_verifiers]
+    found += [_unchecked, _wrong_verifiers, _logged_secrets]
     return [notice for find in found for notice in find(node)]
 
 
@@ -72,6 +73,16 @@ def _certificate(node: Node) -> Iterable[Notice]:
             "after that no node takes a new link with it.",
             "It is renewed once this node is linked to one on the authority's machine. Or run `dsdp token` there, and "
             f"`dsdp join TOKEN --name {identity.name}` here; no restart is needed.",
+        )
+
+
+def _logged_secrets(node: Node) -> Iterable[Notice]:
+    if node.identity is not None and (path := _key_log.asked_for()):
+        yield Notice(
+            "tls-secrets-logged",
+            f"this node ({node.identity.name}) writes its TLS secrets to {path}: whoever has that file can read all "
+            "that it sends and receives, prompts and answers included.",
+            _key_log.ADVICE,
         )
 
 

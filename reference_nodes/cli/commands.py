@@ -28,6 +28,9 @@ COMMANDS = {
 WORKSHOP = ("bench", "profile", "record", "sim")
 """Commands that no node needs. They are loaded by name: nothing here imports ``dsdplab``."""
 
+WITHOUT_TLS = ("init", "renew", "drain", "sim")
+"""Commands to which ``SSLKEYLOGFILE`` means nothing."""
+
 
 def module_of(command: str) -> str:
     """The module whose ``add(parsers)`` makes the command's parser."""

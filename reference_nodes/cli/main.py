@@ -17,7 +17,7 @@ from typing import TextIO
 from dsdproto.errors import DsdpError
 from dsdproto.registry import VERSION
 from reference_nodes.about import version
-from reference_nodes.cli.commands import COMMANDS, module_of
+from reference_nodes.cli.commands import COMMANDS, WITHOUT_TLS, module_of
 from reference_nodes.cli.packages import missing_text
 from reference_nodes.errors import UsageError
 from reference_nodes.plain import plain
@@ -42,6 +42,7 @@ environment:
   DSDP_HOME   where identities and models are kept (default: the user's data directory)
   NO_COLOR    any value: no colours
   DSDP_DRAFT_KEY   the key of a server that drafts (--draft-model http://...)
+  SSLKEYLOGFILE    for debugging: a file that gets the secrets of all TLS connections
 """
 
 
@@ -86,6 +87,10 @@ def _run(words: list[str]) -> int:
         if unknown:
             # The command's own usage: that of `dsdp` would not help.
             args.parser.error(f"unrecognized arguments: {' '.join(unknown)}")
+        if args.command not in WITHOUT_TLS:
+            from reference_nodes.network._key_log import key_log  # here, for the reason given in show_anything
+
+            key_log()
         return args.run(args)
     except UsageError as error:
         return _failed(args, str(error), "usage", 2)

@@ -5,6 +5,8 @@ Host names play no part: a peer *is* its key. :func:`peer_node_id` reads it off 
 caller compares it with the HELLO. In TLS 1.3 a dialer's handshake ends before the acceptor has looked at its
 certificate, so a stream from :func:`connect` may still be refused: its first read then fails, and
 :func:`explain` says why.
+
+Every context honours ``SSLKEYLOGFILE``; making one raises a :class:`NodeError` if that file cannot be written.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from cryptography import x509
 
 from dsdproto.registry import ALPN, ALPN_JOIN
 from reference_nodes.errors import NodeError
+from reference_nodes.network._key_log import key_log
 from reference_nodes.network.connect_errors import (
     ConnectError,
     PlainForbidden,
@@ -76,6 +79,8 @@ def _bare(protocol: int, *alpn: str) -> ssl.SSLContext:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(list(alpn))
+    if path := key_log():
+        context.keylog_filename = str(path)
     return context
 
 
