@@ -8,7 +8,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from conformance import commands
+from conformance import _dissector, commands
 from conformance.case import Level, Rung
 from conformance.commands import CERTIFICATES, INTERRUPTED, PROG, USAGE
 from conformance.mutants import command as selftest
@@ -98,6 +98,7 @@ def parser() -> argparse.ArgumentParser:
     judge.set_defaults(act=commands.judge)
 
     selftest.add(verbs)
+    _dissector.add(verbs)
 
     again = verbs.add_parser("report", help="render a JSON report again")
     again.add_argument("report", type=Path, metavar="REPORT.json")
