@@ -133,7 +133,7 @@ conformance.example_identity conformance.example_session conformance.examples
 conformance.transcripts
 conformance.report
 conformance.make_vectors conformance.mutants conformance.pages conformance.update_spec
-conformance._dissector conformance.versions
+conformance._dissector conformance._draft conformance.versions
 conformance.commands
 conformance.cli
 conformance.__main__

@@ -1,0 +1,24 @@
+"""Prints the core of the specification as an Internet-Draft, for xml2rfc."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from pathlib import Path
+
+from conformance._draft.document import draft
+from conformance.spec_files import SPEC
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m conformance._draft", description=__doc__)
+    parser.add_argument("spec", nargs="?", type=Path, default=SPEC, help="default: SPEC.md of this checkout")
+    spec = parser.parse_args().spec
+    try:
+        sys.stdout.buffer.write(draft(spec))
+    except (OSError, ValueError) as error:
+        parser.exit(2, f"{spec}: {error}\n")
+
+
+if __name__ == "__main__":
+    main()

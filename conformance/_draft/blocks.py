@@ -1,0 +1,82 @@
+"""Paragraphs, clauses, lists, notes and tables."""
+
+from __future__ import annotations
+
+from xml.etree.ElementTree import Element, SubElement
+
+from markdown_it.tree import SyntaxTreeNode
+
+from conformance._draft.figures import figure
+from conformance._draft.inline import Inline, append, plain
+from conformance.clauses import START
+
+WIDTH = 69
+"""Columns of the text page that are left within a section."""
+NESTED = {"bullet_list": ("ul", 6), "ordered_list": ("ol", 8), "list_item": ("li", 0), "blockquote": ("aside", 9)}
+"""Elements that hold blocks, and the columns that they take from a figure in them."""
+READABLE = 20
+"""Columns that the prose in a table needs."""
+Row = list[SyntaxTreeNode]
+
+
+def write(parent: Element, node: SyntaxTreeNode, inline: Inline, width: int = WIDTH) -> None:
+    """Append one block. Raises ValueError for one that a draft cannot show."""
+    if node.type == "paragraph":
+        _paragraph(SubElement(parent, "t"), node.children[0], inline)
+    elif node.type in NESTED:
+        tag, indent = NESTED[node.type]
+        # A note's margin leaves no room for a digest in hexadecimal, so a note that has one goes without.
+        if tag != "aside" or all(len(word) <= width - indent for word in plain(node).split()):
+            parent = SubElement(parent, tag, {name: str(value) for name, value in node.attrs.items()})
+            width -= indent
+        for child in node.children:
+            write(parent, child, inline, width)
+    elif node.type in ("fence", "code_block"):
+        parent.append(figure(node.content, node.info, width))
+    elif node.type == "table":
+        head, *rows = ([cell.children[0] for cell in row.children] for part in node.children for row in part.children)
+        (_table if _fits([head, *rows], width) else _entries)(parent, head, rows, inline)
+    elif not (node.type == "html_block" and node.content.startswith("<!--") and node.content.strip().endswith("-->")):
+        raise ValueError(f"a draft cannot show {node.type} {plain(node)!r}")
+
+
+def _paragraph(made: Element, text: SyntaxTreeNode, inline: Inline) -> None:
+    inline.write(made, text)
+    if clause := START.match(text.content):
+        made.set("anchor", clause[1])
+        label = made[0]  # the id heads its clause, and is no reference to it
+        label[:], label.text = [], "".join(label.itertext())
+
+
+def _fits(rows: list[Row], width: int) -> bool:
+    """Whether each column has room for its longest word, and the one with the most text for some more."""
+    columns = [[plain(cell) for cell in column] for column in zip(*rows)]
+    needed = [max((len(word) for cell in column for word in cell.split()), default=0) for column in columns]
+    most, place = max((max(map(len, column)), place) for place, column in enumerate(columns))
+    needed[place] = max(needed[place], min(most, READABLE))
+    return sum(needed) + 3 * len(columns) + 1 <= width
+
+
+def _table(parent: Element, head: Row, rows: list[Row], inline: Inline) -> None:
+    table = SubElement(parent, "table", align="left")
+    heading = [("thead", "th", [head])] if any(cell.content for cell in head) else []
+    for part, tag, lines in [*heading, ("tbody", "td", rows)]:
+        holder = SubElement(table, part)
+        for line in lines:
+            row = SubElement(holder, "tr")
+            for cell in line:
+                inline.write(SubElement(row, tag), cell)
+
+
+def _entries(parent: Element, head: Row, rows: list[Row], inline: Inline) -> None:
+    """A table that is too wide, as a list: an entry for each row, and in it a line for each cell."""
+    entries = SubElement(parent, "dl", newline="true")
+    for row in rows:
+        term, rest = SubElement(entries, "dt"), SubElement(entries, "dd")
+        for place, (name, cell) in enumerate(zip(head, row)):
+            if cell.content:
+                line = rest if place else term
+                if line.text is not None:
+                    SubElement(line, "br")
+                append(line, f"{plain(name)}: " if name.content else "")
+                inline.write(line, cell)

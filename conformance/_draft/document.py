@@ -1,0 +1,162 @@
+"""The draft as a whole: front page, sections with the numbers that they have in SPEC.md, references, appendices."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from pathlib import Path
+from xml.etree.ElementTree import Element, SubElement, tostring
+
+from markdown_it import MarkdownIt
+from markdown_it.tree import SyntaxTreeNode
+
+from conformance._draft import blocks
+from conformance._draft.inline import Inline, plain
+from conformance._draft.references import reference
+from conformance.clauses import START
+from conformance.spec_files import POINTER, SPEC, anchor
+
+NAME = "draft-dsdp-core-00"
+TITLE = "The Distributed Speculative Decoding Protocol (DSDP), Version 1"
+AUTHOR = "The DSDP project"
+ABSTRACT = (
+    "In speculative decoding a small language model guesses the next tokens, and a large one checks many guesses in "
+    "one forward pass. DSDP is a wire protocol for doing this across machines, with the same output as the large "
+    "model gives alone. This document is its core: what every node needs. Extensions are documents of their own."
+)
+STATUS = (
+    "This document has the form of an Internet-Draft. It has not been submitted to the IETF or to any other body.",
+    "It is generated from SPEC.md in the repository of the DSDP project, and has the same section numbers and clause "
+    "ids. Where the two differ, SPEC.md is right. File names, such as spec/quorum.md, are those of that repository.",
+    "Long lines in figures are folded as RFC 8792 says.",
+)
+FOLDING = (
+    '[RFC8792] Watsen, K., Auerswald, E., Farrel, A., Wu, Q., "Handling Long Lines in Content of Internet-Drafts and '
+    'RFCs", RFC 8792, June 2020. <https://www.rfc-editor.org/info/rfc8792>'
+)
+WRITTEN_OUT = ("spec/schema.md", "spec/session.md", "spec/identities.md")
+"""Files of their own that are no extensions: the draft has their text in the place of the pointer."""
+HEADING = re.compile(r"(?:Appendix (?P<letter>[A-Z]): |(?P<number>(?:\d+|[A-Z](?=\.))(?:\.\d+)*) )?(?P<name>.+)")
+
+
+@dataclass
+class Section:
+    title: str
+    """as in SPEC.md, without markup"""
+    blocks: list[SyntaxTreeNode] = field(default_factory=list)
+    sections: list[Section] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        found = HEADING.fullmatch(self.title)
+        self.number = (found["letter"] or found["number"] or "") if found else ""
+        self.name = found["name"] if found else ""
+        self.anchor = f"s-{anchor(self.title)}"
+
+    def walk(self) -> list[Section]:
+        return [self, *(each for section in self.sections for each in section.walk())]
+
+
+def draft(spec: Path = SPEC) -> bytes:
+    """RFCXML. Raises ValueError where the text has something that a draft cannot keep, with what it is."""
+    text = POINTER.sub(lambda pointer: _written_out(spec, pointer), spec.read_text("utf-8"))
+    top = _outline(SyntaxTreeNode(MarkdownIt("commonmark").enable("table").parse(text)))
+    chapters = [each for each in top.sections if each.number.isdigit()]
+    appendices = [each for each in top.sections if not each.number.isdigit()]
+    if not chapters or chapters[-1].name != "References":
+        raise ValueError("the last numbered section has to be References: a draft has them there")
+    _check_numbers(chapters, [str(place) for place in range(1, len(chapters) + 1)])
+    _check_numbers(appendices, [chr(ord("A") + place) for place in range(len(appendices))])
+
+    references = _references(chapters[-1])
+    sections = top.walk()[1:]
+    anchors = {name: each.anchor for each in sections for name in (each.number, f"#{anchor(each.title)}") if name}
+    works = [each.attrib["anchor"] for each in references.iter("reference")]
+    inline = Inline({found[1] for found in START.finditer(text)}, anchors, works)
+
+    # With any other value of ipr, xml2rfc writes "This Internet-Draft is submitted" and a copyright of the IETF Trust.
+    rfc = Element("rfc", version="3", docName=NAME, ipr="none", category="exp", submissionType="independent")
+    rfc.attrib |= {"tocDepth": "2", "sortRefs": "true", "xml:lang": "en"}
+    rfc.append(_front(top, inline))
+    SubElement(rfc, "middle").extend([_section(each, inline) for each in chapters[:-1]])
+    SubElement(rfc, "back").extend([references, *(_section(each, inline) for each in appendices)])
+    for element in rfc.iter():
+        if element.tag in ("section", "t", "tr", "li", "reference"):
+            element.tail = "\n"
+    return tostring(rfc, "utf-8", xml_declaration=True) + b"\n"
+
+
+def _written_out(spec: Path, pointer: re.Match[str]) -> str:
+    if pointer["file"] not in WRITTEN_OUT:
+        return pointer[0]
+    _, found, text = (spec.parent / pointer["file"]).read_text("utf-8").partition(f"# {pointer['title']}\n")
+    if not found:
+        raise ValueError(f"{pointer['file']} has no heading {pointer['title']!r}")
+    return f"{pointer['heading']}\n{text}"
+
+
+def _outline(root: SyntaxTreeNode) -> Section:
+    """The document as a section, whose own blocks are the first screen of SPEC.md."""
+    trail = [Section("")]
+    for node in root.children:
+        if node.type != "heading":
+            trail[-1].blocks.append(node)
+        elif depth := int(node.tag[1]) - 1:
+            del trail[depth:]
+            section = Section(plain(node))
+            trail[-1].sections.append(section)
+            trail.append(section)
+    return trail[0]
+
+
+def _check_numbers(sections: list[Section], counted: list[str]) -> None:
+    """xml2rfc counts sections by itself, so those of SPEC.md must leave no gap."""
+    for section, number in zip(sections, counted):
+        if section.number not in (number, ""):
+            raise ValueError(f"the section {section.title!r} would be number {number} in a draft")
+        below = [each for each in section.sections if not each.number.endswith(".0")]
+        _check_numbers(below, [f"{number}.{place}" for place in range(1, len(below) + 1)])
+
+
+def _section(section: Section, inline: Inline) -> Element:
+    made = Element("section", anchor=section.anchor)
+    SubElement(made, "name").text = section.name
+    for block in section.blocks:
+        blocks.write(made, block, inline)
+    for each in section.sections:
+        if each.number.endswith(".0"):  # xml2rfc counts from 1: this is the text before the first subsection
+            SubElement(SubElement(made, "t", anchor=each.anchor), "strong").text = each.title
+            made.extend(_section(each, inline)[1:])
+        else:
+            made.append(_section(each, inline))
+    return made
+
+
+def _references(section: Section) -> Element:
+    made = Element("references", anchor=section.anchor)
+    SubElement(made, "name").text = section.name
+    for kind in section.sections:
+        group = SubElement(made, "references", anchor=kind.anchor)
+        SubElement(group, "name").text = f"{kind.name} References"
+        entries = [node.content for block in kind.blocks for node in block.walk() if node.type == "inline"]
+        if kind.name == "Informative":
+            entries.append(FOLDING)
+        group.extend([reference(entry) for entry in entries])
+    return made
+
+
+def _front(top: Section, inline: Inline) -> Element:
+    front = Element("front")
+    SubElement(front, "title", abbrev="DSDP").text = TITLE
+    SubElement(front, "seriesInfo", name="Internet-Draft", value=NAME)
+    SubElement(SubElement(front, "author"), "organization").text = AUTHOR
+    SubElement(SubElement(front, "abstract"), "t").text = ABSTRACT
+    note = SubElement(front, "note")
+    SubElement(note, "name").text = "Status of This Document"
+    for paragraph in STATUS:
+        inline.text(SubElement(note, "t"), paragraph)
+    for row in (node for block in top.blocks for node in block.walk() if node.type == "tr"):
+        if plain(row.children[0]) == "maturity":
+            maturity = SubElement(note, "t")
+            maturity.text = "Maturity: "
+            inline.write(maturity, row.children[1].children[0])
+    return front

@@ -1,0 +1,120 @@
+"""Running text: key words of BCP 14 are marked; clauses, sections and cited works become cross-references."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from xml.etree.ElementTree import Element, SubElement
+
+from markdown_it.tree import SyntaxTreeNode
+
+KEY_WORD = r"(?:MUST|SHALL|SHOULD)(?: NOT)?|REQUIRED|(?:NOT )?RECOMMENDED|MAY|OPTIONAL"
+CLAUSE = r"(?P<id>[A-Z][A-Z0-9]*(?:-[A-Z][A-Z0-9]*)?-\d+)(?:r\d+)?(?:\.\d+)?"
+NUMBER = r"(?:\d+(?:\.\d+)*|[A-Z])\b"
+SECTIONS = rf"(?:[Ss]ections?|Appendix) {NUMBER}(?:(?:,| to| and| or) {NUMBER})*"
+
+
+class Inline:
+    """Writes the running text of one document.
+
+    :param clauses: ids of the clauses that it has. Those of extensions stay plain text.
+    :param sections: anchors, by a section's number and by `#` with its anchor in Markdown.
+    :param works: keys of the references. The text may name `RFC8446` as `RFC 8446` or `[RFC8446]`.
+    """
+
+    def __init__(self, clauses: Collection[str], sections: Mapping[str, str], works: Collection[str]) -> None:
+        self.clauses, self.sections = clauses, sections
+        self.works = {key: re.compile(_mention(key)) for key in works}
+        self.cited: set[str] = set()
+        work = "|".join(pattern.pattern for pattern in self.works.values())
+        kinds = rf"(?P<work>{work})|(?P<word>{KEY_WORD})|(?P<sections>{SECTIONS})|{CLAUSE}"
+        self._special = re.compile(rf"(?<![\w-])(?:{kinds})(?![\w-])")
+
+    def write(self, parent: Element, node: SyntaxTreeNode) -> None:
+        """Append what ``node`` holds. Raises ValueError for markup that a draft cannot show."""
+        run = ""  # a line may end within "MUST NOT" or "section 4"
+        for child in node.children:
+            if child.type in ("text", "softbreak"):
+                run += plain(child)
+                continue
+            self.text(parent, run)
+            run = ""
+            if child.type in ("strong", "em"):
+                self.write(SubElement(parent, child.type), child)
+            elif child.type == "code_inline":
+                SubElement(parent, "tt").text = child.content
+            elif child.type == "link":
+                self._link(parent, child)
+            else:
+                raise ValueError(f"a draft cannot show {child.type} {child.content!r}; put it between backticks")
+        self.text(parent, run)
+
+    def text(self, parent: Element, text: str) -> None:
+        """Append text without markup."""
+        done = 0
+        for found in self._special.finditer(text):
+            append(parent, text[done : found.start()])
+            done = found.end()
+            if found["word"]:
+                SubElement(parent, "bcp14").text = found[0]
+            elif found["work"]:
+                self._cite(parent, found[0])
+            elif found["id"] in self.clauses:
+                SubElement(parent, "xref", target=found["id"], format="none").text = found[0]
+            elif found["sections"] and not _of_another_document(found):
+                self._sections(parent, found[0])
+            else:
+                append(parent, found[0])
+        append(parent, text[done:])
+
+    def _cite(self, parent: Element, words: str) -> None:
+        key = next(key for key, pattern in self.works.items() if pattern.fullmatch(words))
+        if key.isalpha() and key in self.cited and words != f"[{key}]":
+            append(parent, words)  # a name such as Philox is cited once, not wherever it is used
+        else:
+            SubElement(parent, "xref", target=key).text = None if words == f"[{key}]" else words
+            self.cited.add(key)
+
+    def _sections(self, parent: Element, words: str) -> None:
+        for piece in re.split(rf"(?<= )({NUMBER})", words):
+            if piece in self.sections:
+                SubElement(parent, "xref", target=self.sections[piece], format="none").text = piece
+            else:
+                append(parent, piece)
+
+    def _link(self, parent: Element, node: SyntaxTreeNode) -> None:
+        target, words = str(node.attrs["href"]), plain(node)
+        if target.startswith("#"):
+            if target not in self.sections:
+                raise ValueError(f"the link [{words}]({target}) leads to no section")
+            SubElement(parent, "xref", target=self.sections[target], format="none").text = words
+        elif "://" in target:
+            SubElement(parent, "eref", target=target).text = None if words == target else words
+        else:  # a file of the repository, which has no address that a draft could give
+            file = target.partition("#")[0]
+            append(parent, words if words == file else f"{words} ({file})")
+
+
+def _of_another_document(section: re.Match[str]) -> bool:
+    before, behind = section.string[: section.start()], section.string[section.end() :]
+    return bool(re.search(r"(?:RFC ?\d+\]?,|\bits) $", before) or re.match(r" of \[?RFC", behind))
+
+
+def _mention(key: str) -> str:
+    if key.isalpha():
+        return rf"\[{key}\]|{key}[\w-]*(?: et al\.)?"
+    return rf"\[{re.escape(key)}\]|" + re.sub(r"(?<=[A-Za-z])(?=\d)", " ?", re.escape(key))
+
+
+def plain(node: SyntaxTreeNode) -> str:
+    """Its words without markup."""
+    leaves = (each for each in node.walk() if not each.children)
+    return "".join(" " if each.type == "softbreak" else each.content for each in leaves)
+
+
+def append(parent: Element, text: str) -> None:
+    """Text behind whatever ``parent`` holds."""
+    if len(parent):
+        parent[-1].tail = (parent[-1].tail or "") + text
+    else:
+        parent.text = (parent.text or "") + text
