@@ -4,27 +4,21 @@ from __future__ import annotations
 
 import re
 import textwrap
-from xml.etree.ElementTree import Element, SubElement
+from xml.etree.ElementTree import Element
 
 FOLDED = "NOTE: '\\\\' line wrapping per RFC 8792"
 ARROW = re.compile(r"--->|<---")
-CELL = (8.5, 17)
-"""Width and height of a character of 14 pixels in a drawing."""
 
 
 def figure(text: str, language: str, width: int) -> Element:
-    """A fenced block whose lines have at most ``width`` characters."""
+    """A fenced block whose lines have at most ``width`` characters. Raises ValueError for a wider diagram."""
     lines = textwrap.dedent(text).splitlines()
     art = Element("sourcecode", type=language) if language else Element("artwork", type="ascii-art")
     fits = all(len(line) <= width for line in lines)
     art.text = "\n".join(lines if fits else [FOLDED, "", *(piece for line in lines for piece in _fold(line, width))])
-    if fits or language or not ARROW.search(text):
-        return art
-    # Nobody can read a folded diagram. HTML and PDF take the drawing instead.
-    both = Element("artset")
-    SubElement(both, "artwork", type="svg").append(_drawing(lines))
-    both.append(art)
-    return both
+    if not fits and not language and ARROW.search(text):
+        raise ValueError(f"nobody can read a folded diagram; draw it in {width} columns: {lines[0].strip()!r}")
+    return art
 
 
 def _fold(line: str, width: int) -> list[str]:
@@ -37,13 +31,3 @@ def _fold(line: str, width: int) -> list[str]:
         pieces.append(line[:end] + "\\")
         line = lead + line[end:]
     return [*pieces, line]
-
-
-def _drawing(lines: list[str]) -> Element:
-    box = f"0 0 {CELL[0] * max(map(len, lines)):g} {CELL[1] * (len(lines) + 1)}"
-    svg = Element("svg", {"xmlns": "http://www.w3.org/2000/svg", "viewBox": box})
-    group = SubElement(svg, "g", {"font-family": "monospace", "font-size": "14"})
-    for row, line in enumerate(lines, 1):
-        for words in re.finditer(r"\S+(?: \S+)*", line):
-            SubElement(group, "text", x=f"{CELL[0] * words.start():g}", y=str(CELL[1] * row)).text = words[0]
-    return svg

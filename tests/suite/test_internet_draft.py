@@ -45,7 +45,7 @@ NOT break T-2.3, Q-9 or SHA-256 (RFC 8446, section 2), says Philox4x32; see sect
 ### 1.1 Figures
 
 ```
-  OPEN {"-" * 80}> DONE
+  OPEN ---> DONE
 ```
 
 > ```
@@ -136,8 +136,8 @@ def test_what_is_marked_and_linked(tmp_path: Path) -> None:
 
 def test_xml2rfc_takes_each_kind_of_block(tmp_path: Path) -> None:
     text, html = rendered(tmp_path, written(tmp_path, SMALL))
-    assert text.count(DIGEST) == 2 and "3.  third" in text and text.count(FOLDED) == 2
-    assert f"OPEN {'-' * 80}&gt; DONE" in html and html.count("line wrapping per") == 1
+    assert text.count(DIGEST) == 2 and "3.  third" in text and text.count(FOLDED) == 1
+    assert "OPEN ---&gt; DONE" in html and html.count("line wrapping per") == 1
     assert "has not been submitted" in " ".join(text.split()) and "IETF Trust" not in text
 
 
@@ -168,6 +168,7 @@ def test_folding_loses_nothing() -> None:
         (", August 2018", "", "is not of the form"),
         ("#11-figures", "#nowhere", "leads to no section"),
         ("A node MAY.", "A node MAY send <name>.", "cannot show html_inline '<name>'"),
+        ("--->", f"{'-' * 80}>", "draw it in 69 columns"),
         ("3. third", "***\n\n3. third", "cannot show hr"),
     ],
 )
