@@ -8,7 +8,7 @@ import sys
 from contextlib import nullcontext
 from typing import Any
 
-from dsdplab.cli import sim_check, sim_explore, sim_machines, sim_paper, sim_plan, sim_plot, sim_sweep
+from dsdplab.cli import _sim_replay, sim_check, sim_explore, sim_machines, sim_paper, sim_plan, sim_plot, sim_sweep
 from dsdplab.simulator.examples import EXAMPLES, example_chart, page
 from dsdplab.simulator.mutants import MUTANTS, planted
 from dsdplab.simulator.progress import SwarmProgress
@@ -72,6 +72,7 @@ def add(parsers: Any) -> None:
     _add_jobs(mutants)
     add_json(mutants)
     sim_explore.add(kinds)
+    _sim_replay.add(kinds, seed_range)
 
 
 def _add_swarm(kinds: Any) -> None:

@@ -71,9 +71,16 @@ class Outcome:
         return log.hexdigest()
 
 
-def run(scenario: Scenario, makers: Makers | None = None) -> Outcome:
-    """Run a scenario to its end or to the first violation. Raises nothing that a machine raises."""
+def run(
+    scenario: Scenario, makers: Makers | None = None, trace: list[tuple[float, str, str, str, Any]] | None = None
+) -> Outcome:
+    """Run a scenario to its end or to the first violation. Raises nothing that a machine raises.
+
+    :param trace: an empty list that becomes :attr:`Outcome.trace`, for a caller that reads it while the run goes on.
+    """
     world = FaultyWorld(random.Random(f"run {scenario.seed}"), scenario.conditions)
+    if trace is not None:
+        world.trace = trace
     world.state_rate, world.state_life = scenario.state_rate, scenario.state_life
     cluster = SimCluster(scenario, world, makers or Makers(WatchedLeader if scenario.followers else Leader))
     contract = contract_of(scenario)

@@ -284,6 +284,25 @@ def split(scenario: Scenario) -> Scenario:
     )
 
 
+def hunted(scenario: Scenario) -> Scenario:
+    """The same with a longer stream, whose leader is struck again and again: it goes through many views."""
+    rng = random.Random(f"dsdp takeovers {scenario.seed}")
+    kinds = (FaultKind.KILL, FaultKind.KILL, FaultKind.POWER, FaultKind.ISOLATE)
+    at, faults = 0.0, list(scenario.faults)
+    for _ in range(8):
+        at = round(at + rng.uniform(0.1, 1.0), 4)
+        length = round(rng.uniform(0.05, 1.0), 4)
+        faults.append(Fault(at, rng.choice(kinds), LEADER, length=length, kept=rng.choice((0, 1, 99))))
+    return replace(
+        scenario,
+        tokens=30,
+        forward=0.1,
+        conditions=replace(scenario.conditions, heartbeat=0.3),
+        faults=tuple(sorted(faults, key=lambda fault: fault.at)),
+        chaos=max(scenario.chaos, at + 0.1),
+    )
+
+
 def _faults(
     rng: random.Random, names: tuple[str, ...], undisturbed: float, heartbeat: float
 ) -> tuple[tuple[Fault, ...], float]:

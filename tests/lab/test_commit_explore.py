@@ -143,7 +143,10 @@ BUGS: list[tuple[Plant, Bounds, set[str]]] = [
 ]
 
 
-@pytest.mark.parametrize(("plant", "bounds", "checks"), BUGS, ids=[bug[0].__name__ for bug in BUGS])
+@pytest.mark.parametrize(
+    ("plant", "bounds", "checks"),
+    [pytest.param(*bug, id=bug[0].__name__, marks=pytest.mark.slow if bug[0] is PromisesTwice else ()) for bug in BUGS],
+)
 def test_a_planted_bug_is_found_with_a_shortest_way_to_it(plant, bounds, checks, monkeypatch):
     makers = Makers()
     if isinstance(plant, type):

@@ -1,0 +1,171 @@
+"""Trace validation: Spin takes the steps of a simulated run through the actions of the model of `quorum`.
+
+A history becomes a Promela program that includes spec/model/quorum.pml and calls one action after the other. An action
+whose guard does not hold blocks the program, and so does a value that the real machine has otherwise.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from dsdplab.simulator._history import FOREIGN, History, Prefix, record
+from dsdplab.simulator.mutants import planted
+from dsdplab.simulator.scenario import draw, hunted
+from dsdplab.simulator.swarm import Swarm
+from dsdproto.errors import LocalError
+
+MODEL = Path(__file__).resolve().parents[2] / "spec" / "model" / "quorum.pml"
+"""Where a checkout has it."""
+SHOWN = 12
+"""Steps that are shown of a history that the model does not allow."""
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """A run that the model does not allow, or in which a check of the simulator found a violation."""
+
+    seed: int
+    text: str
+    steps: list[str]
+    """the last ones, up to the one that the model does not allow; none if it allows all"""
+
+
+@dataclass(slots=True)
+class Replayed:
+    """What came of some seeds."""
+
+    seeds: int = 0
+    steps: Counter[str] = field(default_factory=Counter)
+    """by action"""
+    runs_with: Counter[str] = field(default_factory=Counter)
+    failure: Failure | None = None
+
+
+def missing_tools() -> list[str]:
+    """The programs that the model needs and that are not on the PATH. Spin preprocesses with gcc."""
+    return [name for name in ("spin", "gcc") if shutil.which(name) is None]
+
+
+def replay(
+    seeds: Sequence[int],
+    *,
+    takeovers: bool = False,
+    mutant: str | None = None,
+    model: Path = MODEL,
+    progress: Callable[[Swarm, int], None] | None = None,
+) -> Replayed:
+    """Hold the runs of ``seeds`` against the model, up to the first that fails.
+
+    Raises LocalError where Spin or the model is missing, or Spin cannot read the model.
+
+    :param takeovers: leaders are struck again and again (:func:`~dsdplab.simulator.scenario.hunted`).
+    :param mutant: plant this bug in the machines first.
+    :param progress: called after each seed, as by :func:`~dsdplab.simulator.swarm.sweep`.
+    """
+    if missing := missing_tools():
+        raise LocalError(f"the model needs {' and '.join(missing)} on the PATH; Debian's packages have these names")
+    if not model.is_file():
+        raise LocalError(f"no model at {model}; name spec/model/quorum.pml of a checkout with --model")
+    result, begin = Replayed(), time.monotonic()
+    with TemporaryDirectory() as folder, planted(mutant) if mutant else nullcontext():
+        shutil.copy(model, Path(folder, "quorum.pml"))
+        for seed in seeds:
+            outcome, histories = record(hunted(draw(seed)) if takeovers else draw(seed))
+            _count(result, histories)
+            for history in histories:
+                result.failure = result.failure or _check(seed, history, Path(folder))
+            if result.failure is None and outcome.violation is not None:
+                text = f"the model allows the steps so far, but a check ended the run: {outcome.violation}"
+                result.failure = Failure(seed, text, [])
+            if progress is not None:
+                progress(Swarm(result.seeds, seconds=time.monotonic() - begin), len(seeds))
+            if result.failure is not None:
+                break
+    return result
+
+
+def _count(result: Replayed, histories: list[History]) -> None:
+    actions = Counter(step.action for history in histories for step in history.steps)
+    views = max((sum(step.action == "Adopt" for step in history.steps) for history in histories), default=0)
+    result.seeds += 1
+    result.steps += actions
+    result.runs_with["two views or more"] += views >= 2
+    result.runs_with["four views or more"] += views >= 4
+    result.runs_with["restarts"] += actions["Restart"] > 0
+    result.runs_with["RESUME"] += actions["Resume"] > 0
+    result.runs_with["a takeover, a restart and RESUME"] += min(views - 1, actions["Restart"], actions["Resume"]) > 0
+
+
+def _check(seed: int, history: History, folder: Path) -> Failure | None:
+    """Have Spin run one history in ``folder``, which holds quorum.pml. Raises LocalError if Spin fails."""
+    Path(folder, "run.pml").write_text(_program(history), "ascii")
+    ran = subprocess.run(["spin", "run.pml"], cwd=folder, capture_output=True, text=True, check=False)
+    said = ran.stdout + ran.stderr
+    begun = len(re.findall(r"^\s*step$", said, re.M))
+    broken = re.search(r"failed assertion: assert\((.*)\)", said)
+    if not begun or (broken is None and "Error" in said):
+        raise LocalError(f"Spin cannot run the model: {said.strip()[:500]}")
+    if begun > len(history.steps):
+        return None
+    why = "is not allowed by the model" if broken is None else f"breaks the model's assertion {broken[1]}"
+    return Failure(seed, f"step {begun} {why}", _lines(history, _spelled)[:begun][-SHOWN:])
+
+
+def _program(history: History) -> str:
+    values = [value for step in history.steps for value in (*step.arguments, *(value for _, value in step.then))]
+    # In this order the prefixes that begin with p follow it without a gap.
+    prefixes = sorted({(), *(value for value in values if isinstance(value, tuple))})
+    numbers = {prefix: number for number, prefix in enumerate(prefixes)}
+    last = [max(numbers[other] for other in prefixes if other[: len(prefix)] == prefix) for prefix in prefixes]
+
+    def above(action: str, argument: int) -> int:
+        found = [step.arguments[argument] for step in history.steps if step.action == action]
+        return 1 + max((value for value in found if isinstance(value, int)), default=0)
+
+    heights = max(above("Propose", 1), above("Accept", 2))
+    lines = _lines(history, lambda prefix: str(numbers[prefix]))
+    return "\n".join(
+        [
+            f"#define VOTERS {len(history.group)}",
+            f"#define VIEWS {max(above('Promise', 1), above('Adopt', 0), above('Accept', 1), above('Learn', 1))}",
+            f"#define CHANNELS {max(1, len(history.channels))}",
+            f"#define HEIGHTS {heights}",
+            "#define BLOCKS HEIGHTS",
+            "#define number int",
+            f"int length[{len(prefixes)}] = {{ {', '.join(str(len(prefix)) for prefix in prefixes)} }};",
+            f"int last[{len(prefixes)}] = {{ {', '.join(map(str, last))} }};",
+            "#define LENGTH(p) length[p]",
+            "#define PREFIX(p, q) ((p) <= (q) && (q) <= last[p])",
+            '#include "quorum.pml"',
+            "init {",
+            *(f'printf("step\\n"); {line};' for line in [*lines, "skip"]),
+            "}\n",
+        ]
+    )
+
+
+def _lines(history: History, name: Callable[[Prefix], str]) -> list[str]:
+    """The steps in Promela, with prefixes as ``name`` writes them."""
+
+    def text(value: int | Prefix) -> str:
+        return name(value) if isinstance(value, tuple) else str(value)
+
+    return [
+        f"{step.action}({', '.join(map(text, step.arguments))})"
+        + "".join(f"; {expression} == {text(value)}" for expression, value in step.then)
+        for step in history.steps
+    ]
+
+
+def _spelled(prefix: Prefix) -> str:
+    words = (str(token) if token >= 0 else "?" if token == FOREIGN else "finish" for token in prefix)
+    return f"[{' '.join(words)}]"
