@@ -29,14 +29,16 @@ class Circle:
     voters: list[Peer]
 
     async def anywhere(self, within: float = 12.0) -> Resumed:
-        """RESUME at any of the other members."""
+        """RESUME at any of the other members. One that the client has withdrawn meanwhile is passed over: it may turn
+        away from a voter that keeps it waiting (clause Q-53)."""
         found: list[Resumed] = []
 
         async def watch(peer: Peer, scope: trio.CancelScope) -> None:
-            opened = await peer.next_opening(Resume)
-            if opened is not None:
-                found.append(Resumed(self.serving, peer, *opened))
-                scope.cancel()
+            while (opened := await peer.next_opening(Resume)) is not None:
+                if opened[0] in peer.channels.open:
+                    found.append(Resumed(self.serving, peer, *opened))
+                    scope.cancel()
+                    return
 
         with trio.move_on_after(self.serving.t.trial.seconds(within)):
             async with trio.open_nursery() as nursery:

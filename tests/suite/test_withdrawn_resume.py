@@ -1,0 +1,35 @@
+"""A client may turn away from a voter that keeps it waiting (clause Q-53), and the suite may be that voter."""
+
+from __future__ import annotations
+
+import random
+from types import SimpleNamespace
+from typing import Any
+
+import trio
+
+from conformance.case import load
+from conformance.live.cases_client_quorum import Circle
+from conformance.live.sessions import Model, make_session
+from conformance.trial import Trial
+from dsdproto.wire.messages import Resume
+
+
+class Voter:
+    """A peer that was sent RESUME on each channel of ``asked``, of which the client has left ``still`` open."""
+
+    def __init__(self, message: Resume, asked: list[int], still: set[int]) -> None:
+        self.waiting = [(channel, message) for channel in asked]
+        self.channels = SimpleNamespace(open=still)
+
+    async def next_opening(self, *_: type) -> tuple[int, Resume] | None:
+        return self.waiting.pop(0) if self.waiting else None
+
+
+def test_a_resume_that_the_client_has_withdrawn_is_not_served() -> None:
+    session = make_session(random.Random(1), Model(8))
+    message = Resume(session=session.id, position=session.position, digest=session.digest)
+    serving: Any = SimpleNamespace(t=SimpleNamespace(trial=Trial(load()["lives/client-1"], seed=1)), session=session)
+    voters: Any = [Voter(message, [2], set()), Voter(message, [4, 6], {6})]
+    found = trio.run(Circle(serving, voters).anywhere)
+    assert (found.peer, found.channel) == (voters[1], 6)
