@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import os
 import platform
@@ -88,7 +89,8 @@ def run(options: argparse.Namespace) -> int:
         runner = Runner(door, how, progress)
         results = runner.run(chosen)
         if not runner.interrupted:
-            stories.explain(results, lambda case: Runner(door, how).run([case])[0])
+            repeats = (replace(how, confirm=False, repeat=number) for number in itertools.count(1))
+            stories.explain(results, lambda case: Runner(door, next(repeats)).run([case])[0])
     made = report(
         results,
         about,
@@ -134,7 +136,7 @@ def _node_door(options: argparse.Namespace) -> Door | None:
 
     dial = Dial.at(options.dial, Authority.load(options.certificates))
     roles = tuple(Role[name.upper()] for name in options.role)
-    return DialDoor(dial, roles, tuple(parse_address(text) for text in options.listen))
+    return DialDoor(dial, roles, tuple(parse_address(text) for text in options.listen), options.patience)
 
 
 def _registry() -> Registry:

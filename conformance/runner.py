@@ -4,8 +4,8 @@ Cases of rungs 1 and 2 run one after the other in the caller's thread; those of 
 side (:mod:`conformance.lanes`). What a case raises decides its verdict (:mod:`conformance.verdict`); what is not one of
 those exceptions is a defect of the suite and comes out as ERROR, with a trace.
 
-A live case that says nothing about the testee because of time is asked once more at the end, with nothing beside it:
-one that was INCONCLUSIVE, and one that failed while the suite itself stood still (:mod:`conformance.stalls`).
+A case that may say nothing about the testee because of time is asked once more, with more patience and with nothing
+beside it: a live one that was INCONCLUSIVE, and any whose failure rests on time (:mod:`conformance._second_try`).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Protocol
 
 import trio
 
-from conformance import reference
+from conformance import _second_try, reference
 from conformance.case import Case, Rung
 from conformance.clauses import Clause, Level, known
 from conformance.expectations import Expectation, applied
@@ -47,6 +47,7 @@ from conformance.wirelog import WireLog
 LIFE_SECONDS = 15.0
 PRECEDENCE = (Failed, Inconclusive, Unsupported, Skipped, Info)
 """Which exception counts when the tasks of one case raised several."""
+BROKEN = (Verdict.FAIL, Verdict.WARN)
 
 
 @dataclass(frozen=True)
@@ -63,6 +64,11 @@ class Options:
     expectations: Mapping[str, Expectation] = field(default_factory=dict)
     clauses: Mapping[str, Clause] = field(default_factory=known)
     """of the version of the specification by which the testee is judged"""
+    confirm: bool = True
+    """False, for a testee that is meant to fail: only a failure during which the suite stood still gets a second try,
+    and no second try has more patience"""
+    repeat: int = 0
+    """how many runs with this seed the testee has been through (:class:`conformance.trial.Trial`)"""
 
 
 @dataclass(frozen=True)
@@ -71,6 +77,8 @@ class Result:
     outcome: Outcome
     seconds: float
     wire: WireLog
+    again: str = ""
+    """why this is the result of a second try; empty: it is that of the first"""
 
 
 class Progress(Protocol):
@@ -129,6 +137,12 @@ class Runner:
         self._results: dict[str, Result] = {}
         self._asked: dict[str, str] = {}
         """cases of which a first try said nothing, and why"""
+        self._unconfirmed: dict[str, Result] = {}
+        """those of them that failed while the suite was there all the time"""
+        self._confirmed = 0
+        """second tries in a row that failed again"""
+        self._urgent = False
+        """a failure that would end the run waits for its second try, and no other case begins"""
         self._live: trio.CancelScope | None = None
         """all live cases"""
 
@@ -139,7 +153,7 @@ class Runner:
         self.progress.begin(cases)
         try:
             for case in cases:
-                if not case.is_async and not self._over():
+                while not case.is_async and self._due(case):
                     self._one(case)
             live = [case for case in cases if case.is_async]
             if live and not self._over():
@@ -159,6 +173,14 @@ class Runner:
         if not self.interrupted and self._clock() >= self._end:
             self.interrupted = f"stopped after {self.options.limit:.0f} s (--limit)"
         return bool(self.interrupted)
+
+    def _due(self, case: Case) -> bool:
+        """Whether a case is to be asked now, for the first or the second time."""
+        if self._confirmed >= _second_try.ENOUGH and case.id in self._unconfirmed:
+            result = self._unconfirmed.pop(case.id)
+            result.outcome.notes.append(f"not asked again: the last {self._confirmed} that were failed again")
+            self._settle(result)
+        return case.id not in self._results and not self._over()
 
     # ------------------------------------------------------------ one case
 
@@ -219,17 +241,18 @@ class Runner:
 
     async def _in_order(self, cases: list[Case]) -> None:
         for case in cases:
-            for _ in range(2):  # one that said nothing is asked again at once
-                if case.id not in self._results and not self._over():
-                    await self._one_live(case)
+            while self._due(case):  # one that said nothing is asked again at once
+                await self._one_live(case)
 
     async def _side_by_side(self, cases: list[Case]) -> None:
         for rung in (Rung.LIVE, Rung.CHAOS):
-            async with trio.open_nursery() as nursery:
-                for lane in lanes([case for case in cases if case.rung is rung], self.options.jobs):
-                    nursery.start_soon(self._one_after_the_other, lane.cases, lane.width)
-        again = [case for case in cases if case.id in self._asked]
-        await self._one_after_the_other(again, 1)
+            here = [case for case in cases if case.rung is rung]
+            while left := [case for case in here if case.id not in self._asked and self._due(case)]:
+                async with trio.open_nursery() as nursery:
+                    for lane in lanes(left, self.options.jobs):
+                        nursery.start_soon(self._one_after_the_other, lane.cases, lane.width)
+                await self._in_order([case for case in here if case.id in self._asked])
+                self._urgent = False
 
     async def _one_after_the_other(self, cases: Iterable[Case], width: int) -> None:
         """Up to ``width`` of them at one time."""
@@ -237,7 +260,7 @@ class Runner:
 
         async def one(case: Case) -> None:
             try:
-                if not self._over():
+                if not self._over() and not self._urgent:
                     await self._one_live(case)
             finally:
                 limit.release_on_behalf_of(case)
@@ -255,41 +278,59 @@ class Runner:
 
     def _begin(self, case: Case) -> Trial:
         self.progress.started(case)
+        again = case.id in self._asked
         return Trial(
             case,
             seed=self.options.seed,
-            again=case.id in self._asked,
-            patience=self.options.patience,
+            again=again,
+            repeat=self.options.repeat,
+            patience=self.options.patience * (_second_try.PATIENCE if again and self.options.confirm else 1.0),
             clock=self._clock,
             stalled=lambda: self._stalls.total,
             slowness=self._slowness.factor,
         )
 
     def _finish(self, case: Case, trial: Trial, error: BaseException | None) -> None:
-        if case.id in self._asked:
-            trial.note(f"asked again, with nothing beside it, because the first time {self._asked[case.id]}")
-        outcome = applied(self._fair(case, trial, error), self.options.expectations.get(case.id))
-        if case.is_async and outcome.verdict is Verdict.INCONCLUSIVE and case.id not in self._asked:
+        first = self._asked.get(case.id, "")
+        if first:
+            how = " and with more patience" if self.options.confirm else ""
+            trial.note(f"asked again, with nothing beside it{how}, because the first time {first}")
+        outcome, excuse = self._fair(case, trial, error)
+        result = Result(case, outcome, trial.elapsed, trial.wire, first)
+        gone = error is not None and any(isinstance(inner, Gone) for inner in leaves(error))
+        if first:
+            self._unconfirmed.pop(case.id, None)
+            self._confirmed = self._confirmed + 1 if outcome.verdict is Verdict.FAIL else 0
+        elif case.is_async and outcome.verdict is Verdict.INCONCLUSIVE:
             self._asked[case.id] = f"it was inconclusive: {outcome.reason}"
             return
-        result = Result(case, outcome, trial.elapsed, trial.wire)
-        self._results[case.id] = result
-        self.progress.finished(result)
-        if error is not None and any(isinstance(inner, Gone) for inner in leaves(error)):
+        elif outcome.verdict in BROKEN and excuse and self.options.confirm:
+            self._asked[case.id] = f"it failed, and {excuse}: {outcome.reason}"
+            if not gone:
+                self._unconfirmed[case.id] = result
+            self._urgent |= case.is_async and (gone or self.options.fail_fast)
+            return
+        if gone:
             self.interrupted = self.interrupted or f"the testee is gone since {case.id}"
-        if self.options.fail_fast and outcome.verdict in (Verdict.FAIL, Verdict.XPASS, Verdict.ERROR):
-            self.interrupted = f"stopped after {case.id} (--fail-fast)"
+        self._settle(result)
+
+    def _settle(self, result: Result) -> None:
+        self._results[result.case.id] = result
+        self.progress.finished(result)
+        if self.options.fail_fast and result.outcome.verdict in (Verdict.FAIL, Verdict.XPASS, Verdict.ERROR):
+            self.interrupted = f"stopped after {result.case.id} (--fail-fast)"
             if self._live is not None:
                 self._live.cancel()  # what goes on beside it may wait for long yet
 
-    def _fair(self, case: Case, trial: Trial, error: BaseException | None) -> Outcome:
-        """The verdict; INCONCLUSIVE in place of FAIL where the suite itself was not there to listen or to answer."""
+    def _fair(self, case: Case, trial: Trial, error: BaseException | None) -> tuple[Outcome, str]:
+        """The verdict, and what of time may explain a failure. It is INCONCLUSIVE in place of FAIL where the suite
+        itself was not there to listen or to answer."""
         outcome = concluded(case, trial, error, self.options.clauses)
         stall = self._stalls.worst_since(trial.began)
-        if outcome.verdict in (Verdict.FAIL, Verdict.WARN) and stall:
-            said = f"the suite itself stood still for {stall:.1f} s meanwhile; it failed: {outcome.reason}"
-            return Outcome(Verdict.INCONCLUSIVE, said, [], trial.notes)
-        return outcome
+        excuse = _second_try.excuse(trial, error, outcome.findings, stall) if outcome.verdict in BROKEN else ""
+        if stall and excuse:
+            outcome = Outcome(Verdict.INCONCLUSIVE, f"{excuse}; it failed: {outcome.reason}", [], trial.notes)
+        return applied(outcome, self.options.expectations.get(case.id)), excuse
 
     def _not_reached(self, case: Case) -> Result:
         outcome = Outcome(Verdict.SKIP, self.interrupted or "not reached")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable
+from hashlib import sha256
 
 from conformance.case import Case
 from conformance.referee import Referee
@@ -13,13 +14,28 @@ from conformance.wirelog import WireLog
 
 STEP_SECONDS = 5.0
 """How long an awaited message may take, before patience."""
+NAMES = (16, 32)
+"""Bytes of what a testee remembers a case by: the id of a session, a cache domain."""
+
+
+class _Dice(random.Random):
+    """Draws the same with every ``salt``, except for names."""
+
+    salt = 0
+
+    def randbytes(self, n: int) -> bytes:
+        drawn = super().randbytes(n)
+        return sha256(b"%d/%b" % (self.salt, drawn)).digest()[:n] if self.salt and n in NAMES else drawn
 
 
 class Trial:
     """Given to the door for each case; cases reach it as ``t.trial``.
 
-    :param seed: of the run. Everything random in a case comes from :attr:`rng`, which depends on seed and case id.
-    :param again: the case is asked for the second time; what it makes up is new, as the testee remembers the first.
+    :param seed: of the run. Everything random in a case comes from :attr:`rng` or :meth:`dice`, which depend on
+        seed and case id.
+    :param again: the case is asked for the second time. It tells the same story, under other names for its sessions, as
+        the testee remembers the first ones.
+    :param repeat: how many runs with this seed the testee has been through; each has other names, too.
     :param patience: factor on every time limit.
     :param clock: monotonic seconds.
     :param stalled: how many seconds the suite itself has stood still up to now; the end of the case moves by them.
@@ -32,6 +48,7 @@ class Trial:
         *,
         seed: int,
         again: bool = False,
+        repeat: int = 0,
         patience: float = 1.0,
         clock: Callable[[], float] = time.monotonic,
         stalled: Callable[[], float] = lambda: 0.0,
@@ -40,9 +57,11 @@ class Trial:
         self.case = case
         self.seed = seed
         self.patience = patience
-        self.source = f"{seed}/{case.id}/again" if again else f"{seed}/{case.id}"
+        self.again = again
+        self.source = f"{seed}/{case.id}"
         """what everything random in the case depends on"""
-        self.rng = random.Random(self.source)
+        self._salt = 2 * repeat + again
+        self.rng = self.dice(self.source)
         self.wire = WireLog(clock)
         self.notes: list[str] = []
         self.findings: list[Finding] = []
@@ -50,12 +69,20 @@ class Trial:
         """Hears all links of the case."""
         self.history: list[Finding] = []
         """What it found, whatever the case is about."""
+        self.delays: list[str] = []
+        """Signs that the testee was kept waiting, each as a part of a sentence."""
         self._clock = clock
         self._stalled, self._slowness = stalled, slowness
-        self._start = clock()
+        self._start, self._stalled_before = clock(), stalled()
         self.limit = case.timeout * patience * slowness()
         """Seconds for the whole case."""
         self._end = self._start - stalled() + self.limit
+
+    def dice(self, seed: str | int) -> random.Random:
+        """Randomness of its own for a part of the case. ``seed`` has to follow from :attr:`source`."""
+        made = _Dice(seed)
+        made.salt = self._salt
+        return made
 
     def seconds(self, step: float = STEP_SECONDS) -> float:
         """How long to wait for one step: ``step`` times patience, more on a busy machine. Raises Inconclusive when the
@@ -68,6 +95,11 @@ class Trial:
     def slowness(self) -> float:
         """How much slower than alone the machine is now; 1.0: it has room."""
         return self._slowness()
+
+    @property
+    def stood_still(self) -> float:
+        """Seconds for which the suite itself has stood still since the case began, in all."""
+        return self._stalled() - self._stalled_before
 
     @property
     def elapsed(self) -> float:

@@ -61,25 +61,33 @@ class Failed(Conclusion):
     :param said: one sentence: what the testee was faced with, and what was wrong.
     :param wanted: what conforms. Any value that prints well; bytes are shown in hexadecimal.
     :param got: what the testee did instead.
+    :param timed: something came too early, too late or not in time. Such a case is asked once more before it fails.
     """
 
     verdict = Verdict.FAIL
 
-    def __init__(self, clause: str, said: str, wanted: object = "", got: object = "") -> None:
+    def __init__(self, clause: str, said: str, wanted: object = "", got: object = "", *, timed: bool = False) -> None:
         super().__init__(f"{clause}: {said}")
-        self.finding = Finding(clause, said, shown(wanted), shown(got))
+        self.finding = Finding(clause, said, shown(wanted), shown(got), timed)
+
+
+class Wrong(Failed):
+    """What the testee said is wrong however long it was kept waiting: its bytes, or what it computed."""
 
 
 class Silence(Failed):
     """Nothing came in time. Whether that breaks a rule is for the case to say."""
+
+    def __init__(self, clause: str, said: str, wanted: object = "", got: object = "") -> None:
+        super().__init__(clause, said, wanted, got, timed=True)
 
 
 class Gone(Failed):
     """The testee, which was there when the run began, cannot be reached any more. The run stops behind it: what would
     come is not the testee's answer to it."""
 
-    def __init__(self, text: str) -> None:
-        super().__init__(DOOR, text, "a testee that is there", "none")
+    def __init__(self, text: str, *, timed: bool = False) -> None:
+        super().__init__(DOOR, text, "a testee that is there", "none", timed=timed)
 
     def __str__(self) -> str:
         return self.finding.said
@@ -117,6 +125,8 @@ class Finding:
     said: str
     wanted: str = ""
     got: str = ""
+    timed: bool = False
+    """It rests on a bound of time, which patience stretches or a busy machine may miss."""
 
 
 @dataclass

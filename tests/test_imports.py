@@ -122,7 +122,7 @@ conformance.referee
 conformance.case
 conformance.teaching
 conformance.coverage conformance.expectations conformance.lanes conformance.selection conformance.trial
-conformance.reach conformance.testee
+conformance._second_try conformance.reach conformance.testee
 conformance.runner
 conformance.live
 conformance.chaos

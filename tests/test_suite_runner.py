@@ -177,7 +177,7 @@ def test_a_live_case_that_does_not_end_is_inconclusive() -> None:
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     outcome = runner._results["made/up"].outcome
     assert outcome.verdict is Verdict.INCONCLUSIVE
-    assert "120 s" in outcome.reason
+    assert "120 s" in outcome.notes[0] and "360 s" in outcome.reason
 
 
 def test_patience_stretches_steps_and_the_end_of_a_case_ends_them() -> None:

@@ -149,7 +149,7 @@ class TownLife(Life):
                     await trio.sleep(0.2)
             if scope.cancelled_caught:
                 said = f"{node.name} was started again, and readers of a stream that was complete wait for its end"
-                raise Failed("Q-60", said, "END", "none")
+                raise Failed("Q-60", said, "END", "none", timed=True)
 
     async def _knows(self, node: Node, reader: Reader) -> bool:
         """Whether ``node`` delivers the stream and its end, or says that it never had that session."""

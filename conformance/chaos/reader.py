@@ -172,7 +172,7 @@ class Reader:
             raise Inconclusive(f"{said}, no END; --patience gives more")
         clause = "Q-40" if self.quorum else "L-4"
         told = f"{said}, then nothing, though all that it needs is there; every node answers within {slowest:.2f} s"
-        raise Failed(clause, told, "the stream goes on, or fails", "it stands still")
+        raise Failed(clause, told, "the stream goes on, or fails", "it stands still", timed=True)
 
     async def close(self) -> None:
         assert self._peer is not None

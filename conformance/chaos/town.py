@@ -29,7 +29,7 @@ from conformance.live.sessions import Model, Session, make_session
 from conformance.live.settling import settled, tell
 from conformance.reach.dial import Dial, Refused, Unreachable, parse_address
 from conformance.reach.pki import Identity, key_pem, pem
-from conformance.reach.process import SHOWN_STDERR, START_SECONDS, DoorBroken
+from conformance.reach.process import SHOWN_STDERR, START_SECONDS, DoorBroken, DoorSilent
 from conformance.trial import Trial
 from conformance.verdict import DOOR, Failed, Inconclusive, Unsupported
 from dsdproto.registry import CommitProfile, Role
@@ -159,7 +159,7 @@ class Town:
         self.trial = trial
         self.pool = pool
         self.nursery = nursery
-        self.rng = random.Random(f"{trial.source}/chaos")
+        self.rng = trial.dice(f"{trial.source}/chaos")
         self.model = Model(VOCABULARY, s=self.rng.randrange(1, 1000))
         self.nodes: dict[str, Node] = {}
         self.wires: list[Wire] = []
@@ -276,7 +276,7 @@ class Town:
         except DoorBroken as error:
             for line in list(process.stderr)[-SHOWN_STDERR:]:
                 self.trial.note(f"stderr: {line}")
-            raise Failed(DOOR, str(error), "an answer", "none") from error
+            raise Failed(DOOR, str(error), "an answer", "none", timed=isinstance(error, DoorSilent)) from error
         if answer.unsupported is not None:
             raise Unsupported(answer.unsupported or f"{verb}: no reason given")
         if answer.ok is None:
@@ -294,7 +294,7 @@ class Town:
         faults, target = wire.faults, wire.target()
         host, port = wire.address
         try:
-            stream = await Dial(host, port, self.pool.authority).tls(identity, seconds=LINK_SECONDS)
+            stream = await Dial(host, port, self.pool.authority).tls(identity, seconds=self.trial.seconds(LINK_SECONDS))
         except (Unreachable, Refused):
             return None
         name = name or identity.name

@@ -12,7 +12,7 @@ from typing import Any
 import trio
 
 from conformance.case import Case, Rung
-from conformance.live.testee import Site, ask, live_trial
+from conformance.live.testee import HELLO_SECONDS, Site, ask, live_trial
 from conformance.reach.dial import (
     CONNECT_SECONDS,
     RETRY_SECONDS,
@@ -49,17 +49,21 @@ class DialDoor:
 
     :param roles: under test; empty: those that the testee's HELLO names.
     :param listen: addresses of the suite that the testee was told to dial, for the cases in which it does.
+    :param patience: factor on the time for the testee's first words, which is never made shorter.
     """
 
-    def __init__(self, dial: Dial, roles: tuple[Role, ...] = (), listen: tuple[tuple[str, int], ...] = ()) -> None:
+    def __init__(
+        self, dial: Dial, roles: tuple[Role, ...] = (), listen: tuple[tuple[str, int], ...] = (), patience: float = 1.0
+    ) -> None:
         self.dial = dial
         self.roles = roles
         self.listen = listen
+        self.patience = max(1.0, patience)
         self._site: Site | None = None
 
     def __enter__(self) -> DialDoor:
         """Asks the testee who it is. Raises :class:`Unreachable`, :class:`Refused`."""
-        self._site = Site(self.dial, trio.run(ask, self.dial), listen=self.listen)
+        self._site = Site(self.dial, trio.run(ask, self.dial, HELLO_SECONDS * self.patience), listen=self.listen)
         return self
 
     def __exit__(self, *error: object) -> None:

@@ -13,12 +13,12 @@ import trio
 from conformance.case import Case, Rung
 from conformance.chaos.pool import Pool, Stock
 from conformance.chaos.town import chaos_trial
-from conformance.live.testee import Site, ask, live_trial, shut_out
+from conformance.live.testee import HELLO_SECONDS, Site, ask, live_trial, shut_out
 from conformance.reach.dial import Dial, Refused, Unreachable
 from conformance.reach.exec import ExecTestee
 from conformance.reach.pki import Authority, key_pem, pem
 from conformance.reach.places import free_places
-from conformance.reach.process import SHOWN_STDERR, START_SECONDS, Answer, DoorBroken, Process, Refusal
+from conformance.reach.process import SHOWN_STDERR, START_SECONDS, Answer, DoorBroken, DoorSilent, Process, Refusal
 from conformance.testee import About
 from conformance.trial import STEP_SECONDS, Trial
 from conformance.verdict import DOOR, Conclusion, Failed, Unsupported
@@ -125,7 +125,7 @@ class ExecDoor:
                 yield town
             return
         assert trial.case.role is not None
-        site = await self._site_of(trial.case.role)
+        site = await self._site_of(trial.case.role, trial)
         assert site.hello is not None
         lacks = [
             name
@@ -146,31 +146,34 @@ class ExecDoor:
         """What rung 4 needs to make nodes of this testee."""
         return Stock(self.command, self.process.cwd, self.about())
 
-    async def _site_of(self, role: Role) -> Site:
+    async def _site_of(self, role: Role, trial: Trial) -> Site:
         """Where the node of that role is. Raises Failed if it does not start."""
         async with self._starting:
+            patience = max(self.patience, trial.patience) * trial.slowness
             starts, site = self._sites.get(role, (0, None))
+            if trial.again and isinstance(site, Failed) and site.finding.timed:
+                site = None
             if site is not None and self.process.running and self.process.starts == starts:
                 if isinstance(site, Failed):
                     raise site.with_traceback(None)
                 return site
             listen = self._places.enter_context(free_places(PLACES))
-            answer = await trio.to_thread.run_sync(self._start, role, listen)
+            answer = await trio.to_thread.run_sync(self._start, role, listen, patience)
             assert self._authority is not None
             dial = Dial.at(answer["address"], self._authority)
             site = Site(dial, listen=listen)
             try:
-                site.hello = await ask(dial)
+                site.hello = await ask(dial, HELLO_SECONDS * patience)
             except Refused as error:
                 site = shut_out(error)
             except Unreachable as error:  # it was started by this door and can be again, so the run goes on
-                site = Failed("C-3", str(error), "HELLO", "none")
+                site = Failed("C-3", str(error), "HELLO", "none", timed=error.finding.timed)
             self._sites[role] = self.process.starts, site
             if isinstance(site, Failed):
                 raise site
             return site
 
-    def _start(self, role: Role, listen: tuple[tuple[str, int], ...]) -> dict[str, Any]:
+    def _start(self, role: Role, listen: tuple[tuple[str, int], ...], patience: float) -> dict[str, Any]:
         if self._authority is None:
             self._authority = Authority.new()
         names = self.about().roles
@@ -190,9 +193,10 @@ class ExecDoor:
             "config": {"target": TARGET, "draft": DRAFT},
         }
         try:
-            answer = self.process.ask(request, START_SECONDS * self.patience)
+            answer = self.process.ask(request, START_SECONDS * patience)
         except DoorBroken as error:
-            raise Failed(DOOR, f"start of a {role.name.lower()}: {error}", "an address", "none") from error
+            said = f"start of a {role.name.lower()}: {error}"
+            raise Failed(DOOR, said, "an address", "none", timed=isinstance(error, DoorSilent)) from error
         if answer.unsupported is not None:
             raise Unsupported(answer.unsupported)
         if answer.ok is None or not isinstance(answer.ok.get("address"), str):

@@ -61,7 +61,7 @@ class Guest:
                 await trio.aclose_forcefully(stream)
                 return None
             return Line("authority", trial, stream, Join)
-        raise self.command.broken("did not dial the address in its token", "a connection")
+        raise self.command.broken("did not dial the address in its token", "a connection", timed=True)
 
     async def asks(self) -> tuple[Line, Join]:
         """It arrives at the authority and says JOIN, as clauses J-2, J-3 and J-5 have it."""
@@ -103,7 +103,7 @@ class Guest:
     async def _left(self, clause: str, said: str, good: bool) -> None:
         status = await self.command.status()
         if status is None:
-            raise self.command.broken("does not end", "its end")
+            raise self.command.broken("does not end", "its end", timed=True)
         if (status == 0) is not good:
             for line in list(self.command.lines)[-6:]:
                 self.t.trial.note(f"it said: {line}")

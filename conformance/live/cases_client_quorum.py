@@ -45,9 +45,8 @@ class Circle:
                 for peer in self.voters:
                     nursery.start_soon(watch, peer, nursery.cancel_scope)
         if not found:
-            raise Failed(
-                "Q-53", "an interrupted stream is not resumed at another member of its group", "RESUME", "nothing"
-            )
+            said = "an interrupted stream is not resumed at another member of its group"
+            raise Failed("Q-53", said, "RESUME", "nothing", timed=True)
         session = self.serving.session
         wanted = (session.id, session.position, session.digest)
         message = found[0].message

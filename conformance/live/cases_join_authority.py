@@ -310,4 +310,5 @@ async def closes_behind(t: AuthorityTestee) -> None:
         except NoService:
             return
         await trio.sleep(0.2)
-    raise Failed("J-8", "the join service goes on after its token is used", "nobody at its addresses", "a connection")
+    said = "the join service goes on after its token is used"
+    raise Failed("J-8", said, "nobody at its addresses", "a connection", timed=True)

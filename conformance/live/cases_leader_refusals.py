@@ -262,7 +262,7 @@ async def overloaded(t: LiveTestee) -> None:
         if len(_refusals(peer)) == before:
             return
         await trio.sleep(t.trial.seconds(0.1))
-    raise Failed("L-2", "there is no room, though all sessions have ended", "no ERROR", _refusals(peer)[-1])
+    raise Failed("L-2", "there is no room, though all sessions have ended", "no ERROR", _refusals(peer)[-1], timed=True)
 
 
 def _refusals(peer: Peer) -> list[Error]:

@@ -60,7 +60,7 @@ async def pong_at_once(t: LiveTestee) -> None:
             return
     if t.trial.slowness > MOST_SLOW:
         raise Inconclusive(f"this machine is {t.trial.slowness:.0f} times slower than alone")
-    raise Failed("H-2", "PONG comes late each time", f"within {AT_ONCE:g} s", f"{min(took):.2f} s at best")
+    raise Failed("H-2", "PONG comes late each time", f"within {AT_ONCE:g} s", f"{min(took):.2f} s at best", timed=True)
 
 
 @every_role("pong-unasked", "A PONG that answers nothing is refused", "H-2", bracket=True)
@@ -84,7 +84,7 @@ async def ping_after_interval(t: LiveTestee) -> None:
     took = t.trial.elapsed - began
     if took < beat * 0.5:
         said = "PING came before one heartbeat interval of silence was over"
-        raise Failed("H-1", said, f"{beat:g} s", f"{took:.2f} s")
+        raise Failed("H-1", said, f"{beat:g} s", f"{took:.2f} s", timed=True)
     await peer.silent(0, "H-1", beat * 1.5)
     await peer.send(Pong(sequence=first.sequence), grease=False)
     second = await peer.expect(Ping, 0, "H-1", within=8 * beat)
@@ -110,10 +110,10 @@ async def lower_interval(t: LiveTestee) -> None:
     own = (await t.hello()).limits.heartbeat_ms
     if own >= FAR * LEAST_MS and not await _pings_within(t, own // FAR, own / 2000):
         said = f"this side named {own // FAR} ms, and no PING came long before the testee's own interval was over"
-        raise Failed("C-8", said, f"PING after {own // FAR / 1000:g} s of silence", "none")
+        raise Failed("C-8", said, f"PING after {own // FAR / 1000:g} s of silence", "none", timed=True)
     if own <= MOST_WAITED_MS and not await _pings_within(t, FAR * own, 2 * own / 1000):
         said = f"this side named {FAR * own} ms, and the testee's own interval, which is lower, does not count"
-        raise Failed("C-8", said, f"PING after {own / 1000:g} s of silence", "none")
+        raise Failed("C-8", said, f"PING after {own / 1000:g} s of silence", "none", timed=True)
 
 
 async def _pings_within(t: LiveTestee, named_ms: int, seconds: float) -> bool:
@@ -145,6 +145,7 @@ async def silence(t: LiveTestee) -> None:
             "the connection was ended before four intervals of silence were over",
             f"{4 * beat:g} s",
             f"{took:.2f} s",
+            timed=True,
         )
 
 

@@ -402,7 +402,7 @@ async def _error(stream: Stream, within: float = 15.0) -> Error:
             if not isinstance(arrival.message, Block):
                 raise Failed("Q-43", "something else than ERROR ends the stream", "ERROR", described(arrival.message))
         raise Failed("Q-43", "the connection ended", "ERROR on the channel", stream.peer.ended)
-    raise Failed("Q-43", "the leader does not resign", "ERROR", "nothing")
+    raise Failed("Q-43", "the leader does not resign", "ERROR", "nothing", timed=True)
 
 
 @leader_case(

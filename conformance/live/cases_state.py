@@ -272,7 +272,8 @@ async def taken(t: LiveTestee) -> Taken:
     models = (model.offer(),)
     source = await t.accept(Role.VERIFIER, name="source", identity=identity, features=FEATURES, models=models)
     leader = await t.connect(Role.LEADER, features=FEATURES)
-    prompt = tuple(t.rng.randrange(4, model.v) for _ in range(LONG))
+    fresh = t.trial.dice(t.rng.randbytes(16).hex())  # at a second try the testee has the state of the first prompt
+    prompt = tuple(fresh.randrange(4, model.v) for _ in range(LONG))
     session = await t.session(prompt=prompt, max_tokens=200)
     names, last = names_of(session), blocks_of(session)[-1]  # there is no time for that later
     message = Assign(session=session.id, contract=session.contract, committed=(), sources=identity.node_id)

@@ -50,7 +50,7 @@ async def turned_away(
             said, name = ("refused by ERROR", "ERROR") if data else ("closed", "")
         except trio.TooSlowError:
             said = f"the testee neither refuses nor greets a dialer that it must refuse ({what})"
-            raise Failed(clause, said, "a TLS alert", "nothing") from None
+            raise Failed(clause, said, "a TLS alert", "nothing", timed=True) from None
         except (trio.BrokenResourceError, OSError) as error:
             said, name = why(error)
         finally:

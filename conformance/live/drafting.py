@@ -80,7 +80,7 @@ class Attachment:
                 if self._looks_up:
                     raise Unsupported("the drafter has no guess here; that is its own affair (D-11)") from None
                 found = silence.finding
-                raise Failed("D-16", found.said, found.wanted, found.got) from None
+                raise Failed("D-16", found.said, found.wanted, found.got, timed=True) from None
             if site is not None:
                 site.drafts = True
             self.book(message)

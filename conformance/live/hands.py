@@ -88,7 +88,7 @@ class VerifierHand:
                 return
             if not self.peer.unread:
                 break
-        raise Failed(clause, said)
+        raise Failed(clause, said, timed=True)
 
     async def _session(self, channel: int, assign: Assign) -> None:
         self.assigns.append(assign)

@@ -25,6 +25,7 @@ MAX_JOIN_PAYLOAD = 1 << 15
 NAMES = "A-Z a-z 0-9 . _ -"
 CASE_SECONDS = 150.0
 """A case waits for programs that begin."""
+SLOW_SECONDS = 1.0
 
 
 def join_case(
@@ -71,11 +72,15 @@ class Line:
     async def raw(self, data: bytes, remark: str = "", *, pieces: int = 0) -> None:
         """Exactly these bytes; ``pieces``: so many a TLS record. A connection that is closed by now is no fault."""
         self.trial.wire.sent(self.name, data, remark)
+        began = self.trial.elapsed
         try:
             for start in range(0, len(data), pieces or len(data)):
                 await self.stream.send_all(data[start : start + (pieces or len(data))])
         except (trio.BrokenResourceError, trio.ClosedResourceError, OSError) as error:
             self.trial.wire.event(self.name, f"could not be sent: {why(error)[0]}")
+        # Each piece waits for a turn of the suite's loop, and the other side ends a slow exchange without a word.
+        if (took := self.trial.elapsed - began) > SLOW_SECONDS:
+            self.trial.delays.append(f"{self.name} took {took:.1f} s to send {len(data)} bytes")
 
     async def send(
         self, message: Any, remark: str = "", *, channel: int = 0, extra: dict[int, Any] | None = None, pieces: int = 0
@@ -122,7 +127,7 @@ class Line:
                 self._take(data)
             return self._inbox.pop(0)
         said = f"{self.name} waits for {name_of(self.due)} or ERROR, and nothing came within {seconds:.1f} s"
-        raise Failed(clause, said, f"{name_of(self.due)} or ERROR", "nothing")
+        raise Failed(clause, said, f"{name_of(self.due)} or ERROR", "nothing", timed=True)
 
     def _take(self, data: bytes) -> None:
         try:

@@ -31,8 +31,8 @@ Key = ec.EllipticCurvePrivateKey
 class NoService(Failed):
     """Nobody answers at the addresses of a token, or the connection is refused."""
 
-    def __init__(self, said: str) -> None:
-        super().__init__("J-3", said, "a TLS connection with the authority", "none")
+    def __init__(self, said: str, *, timed: bool = False) -> None:
+        super().__init__("J-3", said, "a TLS connection with the authority", "none", timed=timed)
 
 
 def new_key() -> Key:
@@ -90,14 +90,15 @@ class AuthorityTestee:
 
     async def reach(self, token: JoinToken) -> trio.SocketStream:
         """TCP to the first of the token's addresses that leads somewhere. Raises :class:`NoService`."""
-        reasons = []
+        reasons, timed = [], False
         for address in token.addresses:
             try:
                 with trio.fail_after(self.trial.seconds()):
                     return await trio.open_tcp_stream(*parse_address(address))
             except (OSError, DsdpError, trio.TooSlowError) as error:
                 reasons.append(f"{address}: {str(error) or 'no answer'}")
-        raise NoService(f"the token's addresses lead nowhere: {'; '.join(reasons)}")
+                timed |= isinstance(error, trio.TooSlowError)
+        raise NoService(f"the token's addresses lead nowhere: {'; '.join(reasons)}", timed=timed)
 
     async def visit(self, token: JoinToken, *, alpn: str | None = ALPN_JOIN) -> Line:
         """A TLS connection, as clause J-3 has it for the client; the other side is the authority that the token pins.
@@ -119,7 +120,7 @@ class AuthorityTestee:
             with trio.fail_after(self.trial.seconds()):
                 await stream.do_handshake()
         except trio.TooSlowError:
-            raise NoService("no TLS handshake") from None
+            raise NoService("no TLS handshake", timed=True) from None
         except (trio.BrokenResourceError, OSError) as error:
             raise NoService(f"no TLS handshake: {why(error)[0]}") from error
         self.trial.wire.event(name, "connected")

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import random
 import socket
 import ssl
 from collections import deque
@@ -65,6 +64,16 @@ SHOWN_SENT, SHOWN_MESSAGE = 3, 120
 """How many of the messages that the testee left without an answer a finding names, and in how many characters each."""
 ODD_KEYS = tuple(range(65, 256, 2))
 """Private, odd: whoever did not agree on them ignores them (clauses R-1, R-2)."""
+TIRED = (
+    ErrorCode.HANDSHAKE_TIMEOUT,
+    ErrorCode.HEARTBEAT_TIMEOUT,
+    ErrorCode.VERIFIER_LOST,
+    ErrorCode.QUORUM_LOST,
+    ErrorCode.QUORUM_UNAVAILABLE,
+    ErrorCode.COMPUTE_FAILED,
+    ErrorCode.OVERLOADED,
+)
+"""What a node says that has waited long enough for somebody, or has not noticed yet that sessions have ended."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +148,7 @@ class Peer:
         self.bytes_in = 0
         self.arrivals: list[Arrival] = []
         """everything that came, in order"""
-        self.rng = random.Random(f"{trial.source}/{name}")
+        self.rng = trial.dice(f"{trial.source}/{name}")
         self._inbox: list[Arrival] = []
         self._pulse = trio.Event()
         self._sending = trio.Lock()
@@ -456,11 +465,16 @@ class Peer:
         if error.code not in codes:
             wanted = " or ".join(code.name for code in codes)
             raise Failed(clause, "the testee refuses with another code", wanted, described(error))
+        if error.code in TIRED:
+            self.trial.delays.remove(self._tired(error))  # the case asked for it
         if clause and error.clause != clause:
             self.trial.note(f"refused by clause {error.clause}, expected {clause}")
         if channel == 0:
             await self.over("E-6")
         return error
+
+    def _tired(self, error: Error) -> str:
+        return f"{self.name} was told {described(error)}"
 
     async def over(self, clause: str, *, within: float | None = None) -> str:
         """The testee closes the connection. Gives how."""
@@ -470,7 +484,7 @@ class Peer:
                 await self._pulse.wait()
             self.check()
             return self.ended
-        raise Failed(
+        raise Silence(
             clause, f"{self.name}: the testee left the connection open", "closed", f"open after {seconds:.1f} s"
         )
 
@@ -568,6 +582,8 @@ class Peer:
             return
         if isinstance(message, Error):
             judge_error(self.trial, message, self._prompts)
+            if message.code in TIRED:
+                self.trial.delays.append(self._tired(message))
         if isinstance(message, Error) and frame.channel == 0:
             self._too_slow = self._own_pace(message)
         if type(message) in ANSWERS and self.site is not None:

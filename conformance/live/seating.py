@@ -95,7 +95,7 @@ async def seat(t: LiveTestee, peer: Peer | None = None, **changes: Any) -> Seati
     offer = await offer_of(t)
     message = seat_of(offer, **changes)
     peer = peer or await t.connect(Role.VERIFIER, features=FEATURES)
-    with trio.move_on_after(BUSY):
+    with trio.move_on_after(BUSY) as waited:
         while True:
             channel = await peer.open(message)
             answer = await peer.anything(channel, "LY-2", "SEATED")
@@ -103,7 +103,8 @@ async def seat(t: LiveTestee, peer: Peer | None = None, **changes: Any) -> Seati
                 break
             await trio.sleep(0.1)
     if not isinstance(answer.message, Seated):
-        raise Failed("LY-2", "the testee does not give out a seat for layers that it offers", "SEATED", answer.message)
+        said = "the testee does not give out a seat for layers that it offers"
+        raise Failed("LY-2", said, "SEATED", answer.message, timed=waited.cancelled_caught)
     return Seating(peer, channel, offer, message.first, message.last)
 
 

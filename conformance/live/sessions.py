@@ -23,6 +23,8 @@ NO_PROFILE = bytes(32)
 MAX_CONTEXT = 4096
 WARM = 52429
 """Temperature 0.8."""
+DRAWN = 4092
+"""How many different tokens prompts are made of, at most."""
 
 
 class NotTestModel(Exception):
@@ -105,8 +107,9 @@ class Model:
         )
 
     def prompt(self, rng: random.Random) -> tuple[int, ...]:
-        """Any text of its vocabulary."""
-        return tuple(rng.randrange(4, self.v) for _ in range(rng.randint(2, 9)))
+        """Any text of its vocabulary. What is drawn does not depend on the size of that, which a case may get by its
+        place in the run: the rest of its story is the same when it is asked alone."""
+        return tuple(4 + rng.randrange(DRAWN) * (self.v - 4) // DRAWN for _ in range(rng.randint(2, 9)))
 
     def row(self, prefix: tuple[int, ...]) -> dict[int, int]:
         """float32 bits by token id, after ``prefix`` (clauses S-TM1-2 to S-TM1-4)."""

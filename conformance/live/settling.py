@@ -37,11 +37,11 @@ async def watched(trial: Trial) -> None:
         for key, debt in debts.items():
             if now > since[key] + trial.seconds(debt.limit):
                 breach = debt.breach(trial.elapsed)
-                raise Failed(breach.clause, breach.said)
+                raise Failed(breach.clause, breach.said, timed=True)
         await trio.sleep(NOW_AND_THEN)
 
 
 def tell(trial: Trial) -> None:
     """Puts what the referee has against judged nodes into the trial."""
     breaches = list(dict.fromkeys(trial.referee.breaches))
-    trial.history += [Finding(each.clause, each.said, each.wanted, each.got) for each in breaches[:MOST]]
+    trial.history += [Finding(each.clause, each.said, each.wanted, each.got, each.timed) for each in breaches[:MOST]]

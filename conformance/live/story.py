@@ -63,7 +63,7 @@ class Life:
 
     def __init__(self, trial: Trial) -> None:
         self.trial = trial
-        self.rng = random.Random(0)
+        self.rng = trial.dice(0)
         """of the act at hand"""
 
     async def begin(self) -> None:
@@ -107,7 +107,7 @@ async def tell(t: Any, *, kind: Callable[[Any], Life], life: type[Life], only: C
             for number, step in enumerate(steps, 1):
                 if only is not None and number not in only:
                     continue
-                told.rng = random.Random(step.seed)
+                told.rng = trial.dice(step.seed)
                 words = await getattr(told, step.act)()
                 if words:
                     happened.append(f"{number} {words}")

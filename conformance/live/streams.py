@@ -68,7 +68,7 @@ class Stream:
                 return message
             got = described(message) if message is not None else self.peer.ended
             raise Failed("S-8", "the stream breaks off", "BLOCK or END", got)
-        raise Failed("S-8", "the stream stands still", "BLOCK or END", "nothing")
+        raise Failed("S-8", "the stream stands still", "BLOCK or END", "nothing", timed=True)
 
     def take(self, message: Any) -> bool:
         """Judges a message of the leader. Whether the stream has ended with it."""

@@ -7,7 +7,6 @@ session of another. What cannot be kept apart so (who votes) is done one case at
 
 from __future__ import annotations
 
-import random
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -24,7 +23,7 @@ from conformance.live.settling import settled, tell
 from conformance.reach.dial import Dial, Refused, Unreachable, why
 from conformance.reach.pki import Identity
 from conformance.trial import Trial
-from conformance.verdict import Failed, Inconclusive, Skipped, Unsupported
+from conformance.verdict import Failed, Inconclusive, Silence, Skipped, Unsupported
 from conformance.wording import shown
 from dsdproto.errors import PeerError
 from dsdproto.registry import ALPN, Role
@@ -47,6 +46,8 @@ OWN_VOCABULARIES = range(1024, 1 << 16, 4)
 BYSTANDER_MS = 300
 KNOCK = 12.0
 """Seconds within which a testee is expected to dial again."""
+HELLO_SECONDS = 10.0
+"""For the first words of a node that has just been started."""
 NO_PROTOCOL = "NO_APPLICATION_PROTOCOL"
 SETTLE = 0.1
 """Seconds for the testee to notice that connections are closed."""
@@ -168,7 +169,7 @@ class LiveTestee:
         self.role = role
         self.nursery = nursery
         self.peers: list[Peer] = []
-        self.rng = random.Random(f"{trial.source}/live")
+        self.rng = trial.dice(f"{trial.source}/live")
         self._own: Model | None = None
         self._kept: list[trio.Lock] = []
         self._place: tuple[str, int] | None = None
@@ -281,7 +282,10 @@ class LiveTestee:
         try:
             with trio.fail_after(self.trial.seconds()):
                 await stream.do_handshake()
-        except (trio.BrokenResourceError, trio.TooSlowError, OSError) as error:
+        except trio.TooSlowError:
+            await trio.aclose_forcefully(stream)
+            raise Silence("T-3", "the testee dials, and does not finish the TLS handshake", "TLS", "nothing") from None
+        except (trio.BrokenResourceError, OSError) as error:
             await trio.aclose_forcefully(stream)
             raise shut_out(Refused(*why(error))) from error
         if stream.selected_alpn_protocol() != alpn:
@@ -366,7 +370,7 @@ class LiveTestee:
             peer.check()
 
 
-async def ask(dial: Dial, seconds: float = 10.0) -> Hello:
+async def ask(dial: Dial, seconds: float = HELLO_SECONDS) -> Hello:
     """What the testee at ``dial`` says of itself, read off its HELLO.
 
     Raises :class:`conformance.reach.dial.Unreachable`, :class:`conformance.reach.dial.Refused`.
@@ -383,7 +387,7 @@ async def ask(dial: Dial, seconds: float = 10.0) -> Hello:
                     said = "a frame that nobody knows" if message is None else shown(message)
                     raise Unreachable(f"{dial.address} does not begin with HELLO (clause C-3), but with {said[:80]}")
     except trio.TooSlowError:
-        raise Unreachable(f"{dial.address} said no HELLO within {seconds:g} s (clause C-3)") from None
+        raise Unreachable(f"{dial.address} said no HELLO within {seconds:g} s (clause C-3)", timed=True) from None
     except PeerError as error:
         raise Unreachable(f"what {dial.address} says first is no HELLO: {error}") from error
     except (trio.BrokenResourceError, OSError) as error:

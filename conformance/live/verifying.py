@@ -7,7 +7,7 @@ from typing import Any
 
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session, Walked
-from conformance.verdict import Failed
+from conformance.verdict import Failed, Wrong
 from dsdproto.registry import MAX_VERDICT
 from dsdproto.wire.messages import Assign, Assigned, Release, Verdict, Verify
 
@@ -138,7 +138,7 @@ def check_verdict(verdict: Verdict, wanted: Walked, round_: int) -> None:
         ("S-9", "`finish` is not what ends this stream here", finish, verdict.finish),
     ):
         if right != got:
-            raise Failed(clause, said, right, got)
+            raise Wrong(clause, said, right, got)
 
 
 async def assign(peer: Peer, session: Session, *, pieces: int = 0, **more: Any) -> Assignment:
@@ -165,4 +165,4 @@ def check_assigned(answer: Assigned, session: Session) -> None:
         ("S-7", "max_context differs from the offer in HELLO", session.max_context, answer.max_context),
     ):
         if right != got:
-            raise Failed(clause, said, right, got)
+            raise Wrong(clause, said, right, got)

@@ -62,10 +62,10 @@ def selftest(
     orders: dict[tuple[str, str], Order] = {}
     for each in odd:  # these take longest, so they begin first
         orders["odd", each.name] = Order(
-            each.name, each.role, each.besides, each.arguments, each.cases, seed, patience, CASES_AT_ONCE
+            each.name, each.role, each.besides, each.arguments, each.cases, seed, patience, CASES_AT_ONCE, confirm=True
         )
     for kind, order in controls(mutants, seed, patience):
-        orders["control", kind] = order
+        orders["control", kind] = replace(order, confirm=True)
     for each in mutants:
         orders["mutant", each.name] = _order(each, seed, patience)
     answers: dict[tuple[str, str], Answer] = {}

@@ -51,6 +51,8 @@ class Order:
     :param ids: of the cases; empty: all live cases of the role.
     :param patches: in place of a subject's: for mutants that are in no table.
     :param first: stop at the first case that fails.
+    :param confirm: a failure that rests on time gets a second try. Mutants get none: most of them fall by what does not
+        come, and the controls show that it comes from a node that is not broken.
     """
 
     subject: str
@@ -63,6 +65,7 @@ class Order:
     jobs: int
     patches: tuple[Patch, ...] = ()
     first: bool = False
+    confirm: bool = False
 
 
 @dataclass(frozen=True)
@@ -79,7 +82,7 @@ def carry_out(order: Order) -> Answer:
     cases = chosen(order)
     try:
         with _door(order) as door:
-            runner = Runner(door, Options(order.seed, order.patience, order.jobs, order.first))
+            runner = Runner(door, Options(order.seed, order.patience, order.jobs, order.first, confirm=order.confirm))
             # The happy path by itself: what comes behind it may bring a mutant down.
             first = [case for case in cases if case.id == PROBES[order.role] and order.ids]
             results = runner.run(first) if first else []
@@ -124,7 +127,7 @@ def _door(order: Order) -> Iterator[Door]:
             arguments = [subject, "--roles", roles, "--identity", str(identity), *told, *order.arguments]
             with _node(arguments, START_SECONDS * max(1.0, order.patience)) as port:
                 dial = Dial.at(f"127.0.0.1:{port}", authority)
-                with DialDoor(dial, (Role[order.role.upper()],), listen) as door:
+                with DialDoor(dial, (Role[order.role.upper()],), listen, order.patience) as door:
                     yield door
 
 

@@ -73,7 +73,7 @@ class Running:
                 await self._news.wait()
         if self.token:
             return self.token
-        raise self.broken("printed no token", "a line that contains dsdp-join-1-...")
+        raise self.broken("printed no token", "a line that contains dsdp-join-1-...", timed=not self._silent)
 
     async def status(self, seconds: float = START_SECONDS) -> int | None:
         """Its exit status, of a signal below 0; None: it still runs."""
@@ -81,11 +81,12 @@ class Running:
             return await self.process.wait()
         return None
 
-    def broken(self, said: str, wanted: str) -> Failed:
+    def broken(self, said: str, wanted: str, *, timed: bool = False) -> Failed:
         """The command did not keep to the rules of this door."""
         for line in list(self.lines)[-SHOWN_LINES:]:
             self.trial.note(f"{self.name} said: {line}")
-        return Failed(DOOR, f"--{self.name} {said}", wanted, "\n".join(list(self.lines)[-SHOWN_LINES:]) or "nothing")
+        got = "\n".join(list(self.lines)[-SHOWN_LINES:]) or "nothing"
+        return Failed(DOOR, f"--{self.name} {said}", wanted, got, timed=timed)
 
     async def end(self) -> None:
         """With whatever it started."""

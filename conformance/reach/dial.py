@@ -27,8 +27,8 @@ class AddressError(DsdpError):
 class Unreachable(DsdpError, Gone):
     """Nobody answers where the testee should be: no further case can be run."""
 
-    def __init__(self, text: str) -> None:
-        Gone.__init__(self, text)
+    def __init__(self, text: str, *, timed: bool = False) -> None:
+        Gone.__init__(self, text, timed=timed)
 
 
 class Refused(DsdpError):
@@ -62,7 +62,7 @@ class Dial:
     async def tcp(self, seconds: float = CONNECT_SECONDS) -> trio.SocketStream:
         """Tries again until ``seconds`` are over: a testee may be started anew by its operator. Raises
         :class:`Unreachable`."""
-        reason = "no answer"
+        reason = ""
         with trio.move_on_after(seconds):
             while True:
                 try:
@@ -72,7 +72,8 @@ class Dial:
                     if isinstance(error, socket.gaierror):
                         raise Unreachable(f"{self.host!r} is no host: {reason}") from error
                 await trio.sleep(RETRY_SECONDS)
-        raise Unreachable(f"nothing answers at {self.address} for {seconds:g} s: {reason}")
+        said = f"nothing answers at {self.address} for {seconds:g} s: {reason or 'no answer'}"
+        raise Unreachable(said, timed=not reason)
 
     async def tls(
         self,
@@ -95,7 +96,8 @@ class Dial:
                 await stream.do_handshake()
         except trio.TooSlowError as error:
             await trio.aclose_forcefully(stream)
-            raise Unreachable(f"{self.address} did not finish the TLS handshake within {seconds:g} s") from error
+            said = f"{self.address} did not finish the TLS handshake within {seconds:g} s"
+            raise Unreachable(said, timed=True) from error
         except (trio.BrokenResourceError, OSError) as error:
             await trio.aclose_forcefully(stream)
             raise Refused(*why(error)) from error

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from conformance.reach.process import SHOWN_STDERR, START_SECONDS, Answer, DoorBroken, Process
+from conformance.reach.process import SHOWN_STDERR, START_SECONDS, Answer, DoorBroken, DoorSilent, Process
 from conformance.trial import STEP_SECONDS, Trial
 from conformance.verdict import DOOR, Failed, Unsupported
 
@@ -24,11 +24,15 @@ class ExecTestee:
         """
         starts, fresh = self.process.starts, not self.process.running
         try:
+            if fresh and self.trial.again:
+                # Its silence has ended it. The long wait is for its start, and not for the answer that it owes.
+                self.process.ask({"verb": "describe"}, self.seconds(fresh))
+                fresh = False
             answer = self.process.ask({"verb": verb, **parameters}, self.seconds(fresh), self.trial.wire)
         except DoorBroken as error:
             for line in list(self.process.stderr)[-SHOWN_STDERR:]:
                 self.trial.note(f"stderr: {line}")
-            raise Failed(DOOR, str(error), "an answer", "none") from error
+            raise Failed(DOOR, str(error), "an answer", "none", timed=isinstance(error, DoorSilent)) from error
         if self.process.starts > starts and starts:
             self.trial.note("the testee was started anew")
         if answer.unsupported is not None:

@@ -32,6 +32,10 @@ class DoorBroken(DsdpError):
     """The testee did not keep to the rules of the door: it ended, kept silent, or answered what is no answer."""
 
 
+class DoorSilent(DoorBroken):
+    """It kept silent, and may only have been slow."""
+
+
 @dataclass(frozen=True)
 class Refusal:
     """The testee refused what it was given."""
@@ -91,7 +95,7 @@ class Process:
                 answer = self._answers.get(timeout=max(seconds, 0.001))
             except queue.Empty:
                 self._end()
-                raise DoorBroken(f"no answer to {request.get('verb')} within {seconds:.1f} s") from None
+                raise DoorSilent(f"no answer to {request.get('verb')} within {seconds:.1f} s") from None
             if wire is not None and answer is not None:
                 wire.answered(answer)
             try:

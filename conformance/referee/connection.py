@@ -6,7 +6,7 @@ import hashlib
 from operator import attrgetter
 from typing import Any
 
-from conformance.verdict import Failed
+from conformance.verdict import Failed, Wrong
 from conformance.wording import name_of
 from dsdproto.channels import OPENING, Channels
 from dsdproto.errors import PeerError
@@ -80,7 +80,7 @@ class Judge:
     def _violated(self, clause: str, said: str, frame: Frame) -> None:
         if self.violation is None:
             got = encode_frame(*frame)[:64]
-            self.violation = Failed(clause, f"{self.name}: {said}", "", got)
+            self.violation = Wrong(clause, f"{self.name}: {said}", "", got)
 
     def _judge(self, frame: Frame, message: Any) -> None:
         channel, kind = frame.channel, type(message)

@@ -240,7 +240,7 @@ class ReaderSeat(Seat):
             raise Broken("Q-50", told.by, "OPENED of a voter names another group than the session began with")
         if self.ballot is not None and self.ballot.below(opened.view, told):
             said = "OPENED of a voter names a view below the one that it has promised"
-            raise Broken("Q-50", told.by, said, self.ballot.promised, opened.view)
+            raise Broken("Q-50", told.by, said, self.ballot.promised, opened.view, timed=True)
         self.target = opened.model, opened.profile
 
     def _block(self, block: Block, told: Told) -> None:

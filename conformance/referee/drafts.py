@@ -100,7 +100,7 @@ class DraftSeat(Seat):
         outstanding, credit = self.outstanding, self._credit(told.at)
         if outstanding > credit:
             said = f"a drafter has {outstanding} nodes outstanding"
-            raise Broken("D-6", told.by, said, f"{credit} at most, by its credit", outstanding)
+            raise Broken("D-6", told.by, said, f"{credit} at most, by its credit", outstanding, timed=True)
 
     def _base(self, propose: Propose, told: Told) -> Node:
         if self.announced.names(propose.position, propose.base):

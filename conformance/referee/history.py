@@ -76,19 +76,24 @@ class Breach:
     said: str
     wanted: str = ""
     got: str = ""
+    timed: bool = False
+    """it holds only if the party had time enough, as the referee reckons it"""
 
 
 class Broken(Exception):
     """Raised where a message breaks a clause; who said it need not be the one to blame."""
 
-    def __init__(self, clause: str, party: Party, said: str, wanted: object = "", got: object = "") -> None:
+    def __init__(
+        self, clause: str, party: Party, said: str, wanted: object = "", got: object = "", *, timed: bool = False
+    ) -> None:
         super().__init__(said)
-        self.clause, self.party, self.said = clause, party, said
+        self.clause, self.party, self.said, self.timed = clause, party, said, timed
         self.wanted, self.got = shown(wanted), shown(got)
 
     def breach(self, told: Told) -> Breach:
         got = self.got or brief(told.message)
-        return Breach(self.clause, self.party.name, told.at, f"{self.said} ({told.place})", self.wanted, got)
+        said = f"{self.said} ({told.place})"
+        return Breach(self.clause, self.party.name, told.at, said, self.wanted, got, self.timed)
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +112,7 @@ class Debt:
 
     def breach(self, now: float) -> Breach:
         said = f"{self.said}, and {self.limit:g} s later that has not happened ({now:.3f} s, {self.party.name})"
-        return Breach(self.clause, self.party.name, now, said)
+        return Breach(self.clause, self.party.name, now, said, timed=True)
 
 
 @dataclass(frozen=True, slots=True)

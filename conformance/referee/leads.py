@@ -131,7 +131,7 @@ class Lead:
     def goes_to(self, told: Told) -> None:
         """The session is given to a verifier or drafter. Raises :class:`Broken` where nobody may get it."""
         if self.is_over(told.at):
-            raise Broken(self.over_by, told.by, f"{self.over}, and somebody else is given the session")
+            raise Broken(self.over_by, told.by, f"{self.over}, and somebody else is given the session", timed=True)
         if self.view and self.leader.whole and not self.founded:  # at first the prefix is known: it is the prompt
             raise Broken("Q-30", told.by, "the session is given away before a majority has answered ENLIST")
 

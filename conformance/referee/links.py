@@ -215,7 +215,8 @@ class Link:
             case Error(code=code):
                 self.end(told.at)
                 if code == ErrorCode.HEARTBEAT_TIMEOUT and self.sound and not self._asked_in_vain(told):
-                    raise Broken("H-3", told.by, "a link is ended for its silence, and nobody has sent PING")
+                    said = "a link is ended for its silence, and nobody has sent PING"
+                    raise Broken("H-3", told.by, said, timed=True)
                 self._refused(told)
 
     def _asked_in_vain(self, told: Told) -> bool:
@@ -234,7 +235,7 @@ class Link:
         quiet = max(last, *self.ready.values()) + (self.quiet + SLACK) * self.referee.slowness()
         if at > quiet and not self.pings[party] and self.asked.get(party, 0.0) <= last:
             said = f"{party.name} heard nothing on {self.name} for {at - last:.1f} s, and sent no PING ({at:.3f} s)"
-            self.referee.breaches.append(Breach("H-1", party.name, at, said))
+            self.referee.breaches.append(Breach("H-1", party.name, at, said, timed=True))
 
     @property
     def interval(self) -> float:
@@ -264,7 +265,7 @@ class Link:
             if goodbye.by.run == told.by.run and told.at > goodbye.at + YOUNG * self.referee.slowness():
                 self.referee.left.remove(goodbye)
                 said = f"{told.by.name} gave up the link to a node that was started again, for that to its earlier run"
-                return Broken("C-14", told.by, said)
+                return Broken("C-14", told.by, said, timed=True)
         return None
 
     def _left(self, told: Told) -> None:

@@ -58,6 +58,7 @@ class Referee:
 
     def suspect(self, told: Told, broken: Broken, holds: Callable[[], bool]) -> None:
         """``broken`` is a breach if it still holds a little later."""
+        broken.timed = True
         self.suspicions.append(Suspicion(told, broken, holds))
 
     def weigh(self, now: float) -> None:

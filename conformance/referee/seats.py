@@ -90,7 +90,7 @@ class Seat:
         long = told.at > self.closed_at + LONG * self.link.referee.slowness()
         if self.link.sound and (long or self.link.has_read(told.by, self.closed_at, told.at)):
             name, seconds = name_of(type(told.message)), told.at - self.closed_at
-            raise Broken("CH-8", told.by, f"{name} on a channel that has been closed for {seconds:.1f} s")
+            raise Broken("CH-8", told.by, f"{name} on a channel that has been closed for {seconds:.1f} s", timed=True)
 
     def due(self, clause: str, party: Party, said: str, *about: object, limit: float = 3.0) -> Debt:
         return Debt(clause, party, f"{said} (channel {self.number} of {self.link.name})", (self, *about), limit)

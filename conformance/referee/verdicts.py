@@ -69,7 +69,7 @@ class VerifySeat(Seat):
             and message.model != opened.model
         ):
             said = "ASSIGN does not name the model that OPENED named"
-            raise Broken("S-5", told.by, said, opened.model, message.model)
+            raise Broken("S-5", told.by, said, opened.model, message.model, timed=True)
         self._handed_on(lead, told)
         lead.say(len(contract.prompt), message.committed, told, "L-4", "`committed` of ASSIGN")
         if self.follows and self._too_many():
@@ -130,7 +130,7 @@ class VerifySeat(Seat):
         self._of_target(assigned, lead, told)
         self._tree(verify, assigned, told)
         if lead.is_over(told.at) and self.link.sound:
-            raise Broken(lead.over_by, told.by, f"{lead.over}, and VERIFY is still sent")
+            raise Broken(lead.over_by, told.by, f"{lead.over}, and VERIFY is still sent", timed=True)
         self.waiting, self.follows, self.behind = verify, False, 0
         lead.told = max(lead.told, verify.position)
 

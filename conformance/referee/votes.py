@@ -59,7 +59,7 @@ class CommitSeat(Seat):
         if told.by.judged:  # the suite's own leaders do come back in their views, and a voter has to take that
             self._first_time(told, lead)
         if self.own.ended(told.by, told.at):
-            raise Broken("Q-40", told.by, "a node takes a session over whose end it knows to be committed")
+            raise Broken("Q-40", told.by, "a node takes a session over whose end it knows to be committed", timed=True)
         if stream.model not in (None, message.model) or message.contract.profile not in (None, message.profile):
             said = "a later view goes on with another model, or with a profile that the contract does not allow"
             raise Broken("Q-45", told.by, said, (stream.model, message.contract.profile))
@@ -73,7 +73,7 @@ class CommitSeat(Seat):
     def _first_time(self, told: Told, lead: Lead) -> None:
         """No view is led twice (clause Q-15)."""
         if lead.is_over(told.at):
-            raise Broken("Q-15", told.by, f"{lead.over}, and it asks for the same view again")
+            raise Broken("Q-15", told.by, f"{lead.over}, and it asks for the same view again", timed=True)
         if told.link.referee.led_before(told):
             said = f"a node asks for view {self.opening.view} again, which it led before a restart"
             raise Broken("Q-15", told.by, said)
@@ -98,7 +98,7 @@ class CommitSeat(Seat):
         self.answered = True
         if voter.below(view, told):
             said = f"a voter promises view {view}"
-            raise Broken("Q-13", told.by, said, f"none below {voter.promised}, which it has promised", view)
+            raise Broken("Q-13", told.by, said, f"none below {voter.promised}, which it has promised", view, timed=True)
         if (enlisted.view, enlisted.height) < voter.label:
             said = "ENLISTED does not tell of all that this voter has voted for"
             raise Broken("Q-60", told.by, said, voter.label, (enlisted.view, enlisted.height))
@@ -141,7 +141,7 @@ class CommitSeat(Seat):
             raise Broken("Q-30", told.by, said)
         self.own.target = self.opening.model, self.opening.profile
         if lead.is_over(told.at):
-            raise Broken(lead.over_by, told.by, f"{lead.over}, and PREPARE is still sent")
+            raise Broken(lead.over_by, told.by, f"{lead.over}, and PREPARE is still sent", timed=True)
         if prepare.view != self.opening.view:
             raise Broken("Q-21", told.by, "PREPARE has another view than its channel", self.opening.view, prepare.view)
         base = self.end if self.sent else report.committed
@@ -202,7 +202,7 @@ class CommitSeat(Seat):
         known = voted and told.at > self.voted_at + SLACK * self.link.referee.slowness() and self.link.sound
         if dismiss.reason == DismissReason.RESIGNED and known and self.count.ended(len(self.members)):
             said = "a voter that has voted for the end of the stream is told that its leader resigned"
-            raise Broken("Q-37", told.by, said, "reason SESSION_ENDED")
+            raise Broken("Q-37", told.by, said, "reason SESSION_ENDED", timed=True)
 
     def ended(self, told: Told | None) -> None:
         lead = self.lead

@@ -127,6 +127,7 @@ def _case(result: Result, about: About, options: Options, keep: Keep) -> model.C
         reproduce=reproduce(about, options, case.id),
         wire=[_entry(entry) for entry in entries],
         wire_dropped=result.wire.dropped if kept else 0,
+        again=result.again,
     )
 
 

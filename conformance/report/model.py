@@ -24,7 +24,7 @@ from dsdproto.errors import DsdpError
 from dsdproto.registry import Role
 
 FORMAT = 1
-LATER = frozenset({"selftests", "judged_by"})
+LATER = frozenset({"selftests", "judged_by", "timed", "again"})
 """Keys that reports of format 1 did not have from the beginning."""
 T = TypeVar("T")
 
@@ -106,6 +106,8 @@ class CaseReport:
     """One line for a shell."""
     wire: list[WireEntry]
     wire_dropped: int
+    again: str = ""
+    """Why this is the verdict of a second try; empty: it is that of the first."""
 
     @property
     def family(self) -> str:

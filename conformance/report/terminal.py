@@ -9,7 +9,7 @@ from typing import TextIO
 from conformance.case import Case
 from conformance.report.groups import Group, alike, unjudged
 from conformance.report.html import headline
-from conformance.report.model import Badge, BadgeState, Report
+from conformance.report.model import Badge, BadgeState, CaseReport, Report
 from conformance.runner import LIFE_SECONDS, Result
 from conformance.verdict import Verdict
 
@@ -140,6 +140,11 @@ def summary(report: Report, *, colour: bool) -> str:
         lines += ["not judged:", *(_reason(group, colour) for group in quiet[:SHOWN_REASONS])]
         lines += [f"  ({len(quiet) - SHOWN_REASONS} more reasons; the reports have all)"] * (len(quiet) > SHOWN_REASONS)
         lines.append("")
+    if again := [case for case in report.cases if case.again]:
+        lines.append("asked again, because the first try may have been a matter of time:")
+        lines += [_again(case, colour) for case in again[:SHOWN_REASONS]]
+        lines += [f"  ({len(again) - SHOWN_REASONS} more; the reports have all)"] * (len(again) > SHOWN_REASONS)
+        lines.append("")
     lines += [_badge(badge, colour) for badge in report.badges if badge.total]
     counts = "  ".join(
         painted(f"{count} {name}", COLOURS[Verdict(name)], colour) for name, count in report.summary.items()
@@ -164,6 +169,11 @@ def _reason(group: Group, colour: bool) -> str:
     name = painted(f"{group.verdict.value:<11}", COLOURS[group.verdict], colour)
     alone = "" if len(group.cases) > 1 else f"  ({group.first.id})"
     return f"  {name} {len(group.cases):>4}  {safe(group.first.reason)}{alone}"
+
+
+def _again(case: CaseReport, colour: bool) -> str:
+    name = painted(f"{case.verdict.value:<12}", COLOURS[case.verdict], colour)
+    return f"  {name} {case.id}: at first {_short(case.again)}"
 
 
 def _detail(group: Group, colour: bool) -> list[str]:

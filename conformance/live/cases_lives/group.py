@@ -235,7 +235,7 @@ class GroupLife(Surrounded):
                     raise Failed("Q-50", "a voter does not know a session of its group", "END", client.failed)
                 continue
             said = "a stream of `quorum` stands still although all that it needs is there"
-            raise Failed("Q-41", said, "the stream goes on", f"{len(client.tokens)} tokens")
+            raise Failed("Q-41", said, "the stream goes on", f"{len(client.tokens)} tokens", timed=True)
         await trio.sleep(QUIET)
 
 

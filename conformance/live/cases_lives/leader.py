@@ -123,7 +123,8 @@ class LeaderLife(Surrounded):
                     raise Failed("L-4", said, "END", client.failed)
                 continue
             said = "a stream stands still although all that it needs is there"
-            raise Failed("L-6", said, "the stream goes on", f"{len(client.stream.session.committed)} tokens")
+            got = f"{len(client.stream.session.committed)} tokens"
+            raise Failed("L-6", said, "the stream goes on", got, timed=True)
 
 
 life_cases(
