@@ -17,6 +17,7 @@ import conformance
 from conformance import _second_try
 from conformance.case import Case, Registry, Rung, case, load
 from conformance.door import dial
+from conformance.live.cases_lives.leader import LeaderLife
 from conformance.live.joining import Line
 from conformance.live.sessions import Model, make_session
 from conformance.live.story import Life, act, tell
@@ -152,6 +153,27 @@ def test_a_join_that_the_suite_sent_slowly_is_a_delay() -> None:
     assert trial.delays == []
     trio.run(lambda: line.raw(bytes(220), pieces=1))
     assert trial.delays == ["newcomer took 11.0 s to send 220 bytes"]
+
+
+def test_a_session_that_ends_while_the_suite_connects_is_not_opened_twice() -> None:
+    """Its id is free then. Nor may it end later, before the second OPEN is read."""
+    held = []
+
+    async def connect(_: Role) -> object:
+        held.append(life.verdicts.locked())
+        client.over = True
+        return peer
+
+    async def nothing(*_: object) -> None:
+        await trio.lowlevel.checkpoint()
+
+    peer = SimpleNamespace(alive=nothing, hang_up=nothing)
+    client: Any = SimpleNamespace(over=False, closes=False, left=50, stream=SimpleNamespace(peer=peer))
+    t: Any = SimpleNamespace(trial=Trial(load()["lives/leader-1"], seed=1), own_model=lambda: None, connect=connect)
+    life = LeaderLife(t)
+    life.clients.append(client)
+    assert trio.run(life.session_is_opened_twice) is None
+    assert held == [True]
 
 
 def test_a_mutant_is_not_waited_for_twice() -> None:

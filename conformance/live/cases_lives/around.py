@@ -32,6 +32,8 @@ class Surrounded(Life):
         """drafters that may come back"""
         self.told = False
         """the story has been told: everybody makes haste"""
+        self.verdicts = trio.Lock()
+        """while an act holds it, no stream moves"""
 
     async def begin(self) -> None:
         await self.t.bystander()
@@ -51,6 +53,9 @@ class Surrounded(Life):
             if hand.peer.manual:
                 await trio.sleep_forever()
             await trio.sleep(0 if self.told else pace)
+            if self.verdicts.locked():
+                async with self.verdicts:
+                    pass
             return right if channel in hand.peer.channels.open else None
 
         connect = {"features": self.rng.choice(FEATURES), **hello}

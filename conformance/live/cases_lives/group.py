@@ -200,6 +200,8 @@ class GroupLife(Surrounded):
         with trio.move_on_after(SOON):
             while member.refusals == refusals:
                 await trio.sleep(0.01)
+        if member.refusals != refusals:
+            # Outside the bound: a PING that is cancelled while it is sent leaves the TLS stream broken.
             await member.peer.alive("H-2")
             await trio.sleep(A_MOMENT)
         return "a member has promised a higher view"

@@ -93,14 +93,21 @@ class LeaderLife(Surrounded):
     async def session_is_opened_twice(self) -> str | None:
         """By somebody else: that is refused, and the running session is not affected (clause S-1)."""
         client = self._any()
-        if client is None or client.closes or client.left < 20:
+        if client is None or client.closes:
             return None
-        stream = await open_stream(self.t, client.stream.session)
-        answer = await stream.peer.anything(stream.channel, "S-1", "SESSION_EXISTS")
+        # The id of a session that has ended is free, so this one must not end before the second OPEN is read.
+        async with self.verdicts:
+            peer = await self.t.connect(Role.CLIENT)
+            await client.stream.peer.alive("H-2")
+            if client.over or client.left < 20:
+                await peer.hang_up()
+                return None
+            stream = await open_stream(self.t, client.stream.session, peer=peer)
+            answer = await peer.anything(stream.channel, "S-1", "SESSION_EXISTS")
         taken = isinstance(answer.message, Opened)
         if taken:
             raise Failed("S-1", "the id of a running session is taken a second time", "SESSION_EXISTS", "OPENED")
-        await stream.peer.hang_up()
+        await peer.hang_up()
         return "somebody opens a session under an id that is in use"
 
     @act(1)
