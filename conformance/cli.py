@@ -35,6 +35,8 @@ begin here:
                                                         your code behind eight verbs on stdin and stdout
 nodes of several implementations in one cluster:
   dsdp-conformance run --exec 'node testee.js' --exec ./testee
+every implementation against every other, in each pairing of roles:
+  dsdp-conformance matrix --exec 'node testee.js' --exec ./testee --html matrix.html
 a node that runs already:
   dsdp-conformance issue                                certificates for it and for the suite
   dsdp-conformance run --dial 127.0.0.1:7051 --role verifier
@@ -66,6 +68,16 @@ An expectations file lists known failures (TOML):
   verdict = "FAIL"
   reason = "issue 12: ties go to the highest id"
 """
+MATRIX_EXAMPLES = """\
+The implementations are called A, B, ... in the order of their commands. In row A-B of a table, A has the first role of
+each pairing and B the second. A cell stands for two runs: either side dials the other.
+
+exit status: 0 no pairing failed; 1 one did; 2 the run could not begin; 130 interrupted.
+
+examples:
+  dsdp-conformance matrix --exec 'node testee.js' --exec ./testee
+  dsdp-conformance matrix --exec 'node testee.js' --exec ./testee --document core --html matrix.html
+"""
 
 
 def parser() -> argparse.ArgumentParser:
@@ -79,6 +91,9 @@ def parser() -> argparse.ArgumentParser:
     _selection_options(run)
     _run_options(run)
     run.set_defaults(act=commands.run)
+
+    what = "every implementation against every other, in each pairing of roles"
+    _matrix_options(verbs.add_parser("matrix", help=what, epilog=MATRIX_EXAMPLES, formatter_class=form))
 
     listing = verbs.add_parser("list", help="cases, clauses, and what no case covers")
     _selection_options(listing)
@@ -178,8 +193,18 @@ def _selection_options(command: argparse.ArgumentParser) -> None:
     group.add_argument("--level", action="append", choices=[level.name for level in Level], default=[])
 
 
-def _run_options(run: argparse.ArgumentParser) -> None:
-    group = run.add_argument_group("how")
+def _matrix_options(matrix: argparse.ArgumentParser) -> None:
+    what = "an implementation, as `run --exec` takes it; give one for each"
+    matrix.add_argument("--exec", action="append", required=True, metavar="CMD", help=what)
+    matrix.add_argument("--document", action="append", choices=["core", "quorum"], default=[], help="this table alone")
+    matrix.add_argument("--case", action="append", default=[], metavar="ID", help="by id; * and ? are wild")
+    matrix.add_argument("--json", type=Path, metavar="FILE", help="all of it, with the wire logs of failures")
+    matrix.add_argument("--html", type=Path, metavar="FILE", help="one page for people, self-contained")
+    _pace_options(matrix.add_argument_group("how"))
+    matrix.set_defaults(act=commands.matrix)
+
+
+def _pace_options(group: argparse._ArgumentGroup) -> None:
     group.add_argument(
         "--seed", type=_natural, help="for all randomness, grease included (default: drawn, and printed)"
     )
@@ -188,6 +213,15 @@ def _run_options(run: argparse.ArgumentParser) -> None:
     )
     many = "live cases at one time, for each role (default 8)"
     group.add_argument("--jobs", type=_count, default=8, metavar="N", help=many)
+    limit = "for the whole run; what is left then is not asked (default: %(default)g, times --patience)"
+    group.add_argument("--limit", type=_minutes, default=30.0, metavar="MINUTES", help=limit)
+    group.add_argument("--verbose", "-v", action="store_true", help="a line for each case")
+    group.add_argument("--quiet", "-q", action="store_true", help="no progress")
+
+
+def _run_options(run: argparse.ArgumentParser) -> None:
+    group = run.add_argument_group("how")
+    _pace_options(group)
     group.add_argument("--expect", type=Path, metavar="FILE", help="known failures (TOML); see below")
     group.add_argument(
         "--spec",
@@ -203,10 +237,6 @@ def _run_options(run: argparse.ArgumentParser) -> None:
     group.add_argument("--fail-fast", action="store_true", help="stop at the first failure")
     in_order = "stop at the first failure in the order in which one builds a node: one case after the other"
     group.add_argument("--first", action="store_true", help=in_order)
-    limit = "for the whole run; what is left then is not asked (default: %(default)g, times --patience)"
-    group.add_argument("--limit", type=_minutes, default=30.0, metavar="MINUTES", help=limit)
-    group.add_argument("--verbose", "-v", action="store_true", help="a line for each case")
-    group.add_argument("--quiet", "-q", action="store_true", help="no progress")
     _outputs(run)
     run.add_argument(
         "--wire", choices=[*Keep], default=Keep.TROUBLE, type=Keep, help="whose wire logs go into the reports"

@@ -6,12 +6,10 @@ import argparse
 import itertools
 import json
 import os
-import platform
 import secrets
 import sys
 import time
 from dataclasses import replace
-from datetime import UTC, datetime
 from pathlib import Path
 
 from conformance import case as cases
@@ -23,7 +21,7 @@ from conformance.expectations import read as read_expectations
 from conformance.mutants.results import SelfTest
 from conformance.report.compare import compare
 from conformance.report.compare import text as comparison_text
-from conformance.report.make import report
+from conformance.report.make import machine, now, report
 from conformance.report.model import Report, ReportError, built, plain
 from conformance.report.terminal import TerminalProgress, summary
 from conformance.requirements import HELD, Requirement, requirements
@@ -62,7 +60,7 @@ def run(options: argparse.Namespace) -> int:
             raise DsdpError("none of these cases is about joining: name a node too, with --exec or --dial")
     chosen += stories.more(chosen, options.stories)
     expectations = read_expectations(options.expect, everything) if options.expect else {}
-    seed = secrets.randbelow(1 << 32) if options.seed is None else options.seed
+    seed = _seed(options)
     how = Options(
         seed,
         options.patience,
@@ -75,11 +73,8 @@ def run(options: argparse.Namespace) -> int:
     )
     if options.first:
         chosen = in_order(chosen, selection.roles)
-    progress = None
-    if not options.quiet:
-        print(f"seed {seed}", file=sys.stderr)
-        progress = TerminalProgress(sys.stderr, colour=_colour(sys.stderr), verbose=options.verbose)
-    started, begin = datetime.now(UTC), time.monotonic()
+    progress = _progress(options, seed)
+    started, begin = now(), time.monotonic()
     with _door(options) as door:
         about = door.about()
         if options.dial and options.certificates != CERTIFICATES:
@@ -95,10 +90,10 @@ def run(options: argparse.Namespace) -> int:
         results,
         about,
         how,
-        started=started.strftime("%Y-%m-%dT%H:%M:%SZ"),
+        started=started,
         seconds=time.monotonic() - begin,
         command=options.command_line,
-        platform=f"{platform.system()} {platform.machine()}, Python {platform.python_version()}",
+        platform=machine(),
         interrupted=runner.interrupted,
         keep=options.wire,
         suite=registry,
@@ -113,6 +108,39 @@ def run(options: argparse.Namespace) -> int:
     if runner.interrupted == "interrupted":
         return INTERRUPTED
     return PASSED if made.passed else FAILED
+
+
+def matrix(options: argparse.Namespace) -> int:
+    from conformance.matrix import _running, _shown
+
+    seed = _seed(options)
+    made = _running.run(
+        options.exec,
+        Options(seed, options.patience, options.jobs, limit=60 * options.limit * options.patience),
+        command_line=options.command_line,
+        documents=options.document,
+        ids=options.case,
+        progress=_progress(options, seed),
+    )
+    if options.json:
+        options.json.write_text(json.dumps(plain(made), indent=1, ensure_ascii=False) + "\n", "utf-8")
+    if options.html:
+        options.html.write_text(_shown.page(made), "utf-8")
+    print(_shown.text(made, colour=_colour(sys.stdout)), end="")
+    if made.run.interrupted == "interrupted":
+        return INTERRUPTED
+    return PASSED if made.passed else FAILED
+
+
+def _seed(options: argparse.Namespace) -> int:
+    return secrets.randbelow(1 << 32) if options.seed is None else int(options.seed)
+
+
+def _progress(options: argparse.Namespace, seed: int) -> TerminalProgress | None:
+    if options.quiet:
+        return None
+    print(f"seed {seed}", file=sys.stderr)
+    return TerminalProgress(sys.stderr, colour=_colour(sys.stderr), verbose=options.verbose)
 
 
 def _door(options: argparse.Namespace) -> Door:

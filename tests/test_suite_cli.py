@@ -49,7 +49,7 @@ def test_help_carries_a_newcomer(capsys: pytest.CaptureFixture[str]) -> None:
         assert word in said
 
 
-@pytest.mark.parametrize("command", ["run", "list", "vectors", "report", "compare", "issue"])
+@pytest.mark.parametrize("command", ["run", "matrix", "list", "vectors", "report", "compare", "issue"])
 def test_each_command_explains_itself(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as left:
         cli.main([command, "--help"])
@@ -59,7 +59,7 @@ def test_each_command_explains_itself(command: str, capsys: pytest.CaptureFixtur
 
 def test_examples_in_the_help_parse() -> None:
     """Every line of the help that begins with the program's name is a command line that it takes."""
-    lines = [line.strip() for line in (cli.EXAMPLES + cli.RUN_EXAMPLES).splitlines()]
+    lines = [line.strip() for line in (cli.EXAMPLES + cli.RUN_EXAMPLES + cli.MATRIX_EXAMPLES).splitlines()]
     commands_shown = [line.partition("   ")[0] for line in lines if line.startswith("dsdp-conformance ")]
     assert len(commands_shown) > 7
     for line in commands_shown:

@@ -182,15 +182,17 @@ class Town:
         to: tuple[Node, ...] = (),
         crashes: bool = False,
         start: bool = True,
+        of: Stock | None = None,
         **config: Any,
     ) -> Node:
         """A node that dials those in ``to``, each over a wire of its own.
 
         :param crashes: the case may kill it: it gets a process of its own.
+        :param of: the testee whose node it is; None: the one whose turn it is.
         :param config: of verb `start`, beyond the usual.
         """
         plays = [role.name.lower() for role in roles]
-        stock = self._casting.next(plays)
+        stock = of or self._casting.next(plays)
         if len(self.pool.stocks) > 1:
             self.trial.note(f"{name} ({', '.join(plays)}) is {stock.about.name}")
         usual: dict[str, Any] = {"heartbeat_ms": HEARTBEAT_MS}

@@ -96,8 +96,12 @@ def page(report: Report) -> str:
 
 def selftest_page(found: SelfTest) -> str:
     """The kill matrix as a page of its own."""
-    template = _template("page.alone.html.j2")
-    return template.render(tested=found, section=_selftest(found), css=Markup(_read("page.css"))).strip() + "\n"
+    return rendered("page.alone.html.j2", tested=found, section=_selftest(found))
+
+
+def rendered(template: str, **values: object) -> str:
+    """A page of this package, in the style of all of them."""
+    return _template(template).render(css=Markup(_read("page.css")), **values).strip() + "\n"
 
 
 def _selftest(found: SelfTest) -> Markup:

@@ -135,7 +135,7 @@ def summary(report: Report, *, colour: bool) -> str:
         ]
         lines += [f"({len(brief)} more than are shown in detail; the reports have all)", ""]
     for group in loud[len(brief) :]:
-        lines += [*_detail(group, colour), ""]
+        lines += [*detail(group, colour), ""]
     if quiet := unjudged(report.cases):
         lines += ["not judged:", *(_reason(group, colour) for group in quiet[:SHOWN_REASONS])]
         lines += [f"  ({len(quiet) - SHOWN_REASONS} more reasons; the reports have all)"] * (len(quiet) > SHOWN_REASONS)
@@ -176,7 +176,8 @@ def _again(case: CaseReport, colour: bool) -> str:
     return f"  {name} {case.id}: at first {_short(case.again)}"
 
 
-def _detail(group: Group, colour: bool) -> list[str]:
+def detail(group: Group, colour: bool) -> list[str]:
+    """What went wrong in these cases, and the line that asks the first of them again."""
     case = group.first
     verdict = painted(case.verdict.value, COLOURS[case.verdict], colour)
     if len(group.cases) > 1:

@@ -1,0 +1,1 @@
+"""``dsdp-conformance matrix``: every implementation against every other, in each pairing of roles."""

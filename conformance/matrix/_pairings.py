@@ -1,0 +1,200 @@
+"""What two implementations do together in each pairing of roles.
+
+Each meeting is a town of rung 4 in which only these two have nodes. The suite plays all other roles, so that what goes
+wrong is between the two. It compares each stream with the exact answer of TM-1, and the referee hears every link.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import trio
+
+from conformance.chaos import players
+from conformance.chaos.cases_client import asked_by, judged
+from conformance.chaos.cases_quorum import agreed, changed_hands
+from conformance.chaos.pool import Stock
+from conformance.chaos.reader import Reader
+from conformance.chaos.town import FORMING_SECONDS, Node, Town
+from conformance.live import hands
+from conformance.verdict import Inconclusive, Silence
+from dsdproto.registry import Role
+
+CORE, QUORUM = "core", "quorum"
+PACE = 0.03
+"""Seconds for a verdict, so that drafts are worth waiting for and a fault comes in the middle of a stream."""
+TOKENS, DRAFTED = 20, 48
+"""Length of a stream without drafts, and with them: some twenty rounds at most."""
+BEFORE = 3
+"""Tokens of a stream that are delivered before something breaks."""
+LEADS = (Role.LEADER, Role.VOTER)
+
+
+@dataclass(frozen=True)
+class Part:
+    """A node that a meeting needs. ``config`` is that of the verb `start`, beyond the usual."""
+
+    name: str
+    roles: tuple[Role, ...]
+    crashes: bool = False
+    config: dict[str, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Meeting:
+    """``first`` has the first role of a pairing, ``second`` the other one."""
+
+    t: Town
+    first: Stock
+    second: Stock
+    first_dials: bool
+    quorum: bool
+
+    def leaders(self, *, crashes: bool) -> list[Part]:
+        """One, or a commit group of three. ``crashes``: the first of a group may be killed."""
+        if not self.quorum:
+            return [Part("a", (Role.LEADER,))]
+        return [Part(name, LEADS, crashes and name == "a") for name in "abc"]
+
+    async def nodes(self, firsts: Sequence[Part], seconds: Sequence[Part]) -> dict[str, Node]:
+        """Each is linked with all the others. A client's links are held, as it opens a session on each at once."""
+        made: dict[str, Node] = {}
+        sides = [(self.first, firsts), (self.second, seconds)]
+        if self.first_dials:
+            sides.reverse()
+        for stock, parts in sides:
+            for part in parts:
+                to = tuple(made.values())
+                made[part.name] = await self.t.node(
+                    part.name, *part.roles, to=to, of=stock, crashes=part.crashes, start=False, **part.config
+                )
+        for node in made.values():
+            if Role.CLIENT in node.roles:
+                node.isolate()
+        for _, parts in sides:
+            await self.t.start(*(made[part.name] for part in parts))
+        return made
+
+    async def verifiers(self, nodes: Iterable[Node]) -> list[players.Player]:
+        """One of the suite's at each node that leads."""
+        leaders = [node for node in nodes if Role.LEADER in node.roles]
+        return [await players.verifier(self.t, f"v-{node.name}", node, self.t.model, PACE) for node in leaders]
+
+    async def read(self, at: Node, **changes: Any) -> Reader:
+        return await self.t.read(self.t.session(quorum=self.quorum, **changes), at)
+
+    async def through_a_fault(self, leader: Node, other: Node) -> None:
+        """A stream comes to its exact end although the link of the two is cut, or under `quorum` the leader killed."""
+        reader = await self.read(leader, max_tokens=DRAFTED)
+        await reader.reached(BEFORE)
+        if reader.over:
+            await reader.finished()
+            raise Inconclusive("the stream was complete before anything broke")
+        if self.quorum:
+            await leader.crash()
+        else:
+            for wire in other.around():
+                wire.cut()
+        await reader.finished()
+
+    async def until(self, what: Callable[[], bool], clause: str, said: str) -> None:
+        with trio.move_on_after(self.t.trial.seconds(FORMING_SECONDS)):
+            while not what():
+                await trio.sleep(PACE)
+            return
+        raise Silence(clause, said)
+
+
+async def _client(meeting: Meeting, *, loses_leader: bool) -> None:
+    t = meeting.t
+    session = t.session(quorum=meeting.quorum, max_tokens=TOKENS)
+    part = Part("k", (Role.CLIENT,), config={"session": asked_by(session)})
+    nodes = await meeting.nodes([part], meeting.leaders(crashes=loses_leader))
+    client = nodes.pop("k")
+    verifiers = await meeting.verifiers(nodes.values())
+    for node in nodes.values():  # a leader that has served the suite is ready for the client
+        await (await meeting.read(node, max_tokens=1)).finished()
+    client.rejoin()
+    said = "the client does not get a stream under way at each leader"
+    await meeting.until(lambda: all(len(each.hand.requests) > BEFORE for each in verifiers), "S-1", said)
+    if loses_leader:
+        await nodes["a"].crash()
+        if len(verifiers[0].hand.requests) >= TOKENS:
+            raise Inconclusive("the stream was complete before its leader was killed")
+    for outcome in await judged(client, session):
+        if "finish" not in outcome:
+            raise Silence("Q-53" if loses_leader else "S-10", "a stream of the client has no end", "END", outcome)
+
+
+async def client_leader(meeting: Meeting) -> None:
+    await _client(meeting, loses_leader=False)
+
+
+async def client_voter(meeting: Meeting) -> None:
+    await _client(meeting, loses_leader=True)
+
+
+async def leader_drafter(meeting: Meeting) -> None:
+    nodes = await meeting.nodes(meeting.leaders(crashes=True), [Part("d", (Role.DRAFTER,))])
+    verifier, *_ = await meeting.verifiers(nodes.values())
+    # A leader does not wait for the drafter's link, so the first streams may go without it.
+    with trio.move_on_after(meeting.t.trial.seconds(FORMING_SECONDS)) as waited:
+        while verifier.hand is None or not any(request.tokens for request in verifier.hand.requests):
+            await (await meeting.read(nodes["a"], max_tokens=TOKENS // 2, temperature=0)).finished()
+    if waited.cancelled_caught:
+        raise Silence("D-16", "no draft of the drafter reaches the verifier", "VERIFY with drafts", "none")
+    await meeting.through_a_fault(nodes["a"], nodes["d"])
+
+
+async def leader_verifier(meeting: Meeting) -> None:
+    nodes = await meeting.nodes(meeting.leaders(crashes=True), [Part("v", (Role.VERIFIER,))])
+    for wire in nodes["v"].around():
+        wire.slow(PACE / 2)
+    for style in (hands.honest, hands.lying):  # together they make trees
+        await players.drafter(meeting.t, style.__name__, nodes["a"], style)
+    await meeting.through_a_fault(nodes["a"], nodes["v"])
+
+
+async def leader_voter(meeting: Meeting) -> None:
+    """Every majority needs the voter: the third member is away until the leader is killed, and then takes over."""
+    nodes = await meeting.nodes([Part("a", LEADS, crashes=True), Part("c", LEADS)], [Part("b", (Role.VOTER,))])
+    a, b, c = (nodes[name] for name in "abc")
+    await meeting.verifiers((a, c))
+    reader = await meeting.read(a, max_tokens=TOKENS)
+    c.wires["a"].part()
+    await reader.reached(reader.count + BEFORE)
+    await a.crash()
+    await reader.finished()
+    changed_hands(reader)
+    await agreed(meeting.t, reader, (b,))
+
+
+@dataclass(frozen=True)
+class Pairing:
+    """:param documents: under which the two roles meet: `core` with `solo` sessions, `quorum` with a commit group."""
+
+    first: Role
+    second: Role
+    play: Callable[[Meeting], Awaitable[None]]
+    documents: tuple[str, ...]
+    clauses: tuple[str, ...]
+
+    @property
+    def name(self) -> str:
+        return f"{self.first.name}-{self.second.name}".lower()
+
+    def roles(self, document: str) -> tuple[tuple[Role, ...], tuple[Role, ...]]:
+        """What each side has to have. Under `quorum` a leader votes too (clause Q-3)."""
+        first = LEADS if document == QUORUM and self.first is Role.LEADER else (self.first,)
+        return first, LEADS if document == QUORUM and self.first is Role.CLIENT else (self.second,)
+
+
+PAIRINGS = (
+    Pairing(Role.CLIENT, Role.LEADER, client_leader, (CORE, QUORUM), ("S-1", "S-8", "S-10", "S-17")),
+    Pairing(Role.LEADER, Role.DRAFTER, leader_drafter, (CORE, QUORUM), ("L-12", "D-4", "S-17")),
+    Pairing(Role.LEADER, Role.VERIFIER, leader_verifier, (CORE, QUORUM), ("L-4", "V-10", "S-17")),
+    Pairing(Role.LEADER, Role.VOTER, leader_voter, (QUORUM,), ("Q-17", "Q-24", "Q-31", "Q-34", "S-17")),
+    Pairing(Role.CLIENT, Role.VOTER, client_voter, (QUORUM,), ("Q-50", "Q-53", "S-17")),
+)

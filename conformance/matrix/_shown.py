@@ -1,0 +1,72 @@
+"""The matrix for people: a table for each document, on a terminal and as a page."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from conformance.matrix._table import Cell, Matrix
+from conformance.report.groups import alike
+from conformance.report.html import rendered
+from conformance.report.model import BadgeState, CaseReport
+from conformance.report.terminal import BADGES, LOUD, SHOWN_FAULTS, detail, painted, safe
+
+WIDTH = 17
+Rows = dict[tuple[str, str], dict[str, Cell]]
+"""Cells by the letters of the two implementations, then by pairing."""
+
+
+def text(matrix: Matrix, *, colour: bool) -> str:
+    groups = alike(_trouble(matrix))
+    lines = [line for group in groups[:SHOWN_FAULTS] for line in (*detail(group, colour), "")]
+    if len(groups) > SHOWN_FAULTS:
+        lines += [f"({len(groups) - SHOWN_FAULTS} more; --html and --json have all)", ""]
+    lines += [f"{letter}  {safe(each.name)} {safe(each.version)}" for letter, each in matrix.implementations.items()]
+    for document, rows in _tables(matrix).items():
+        pairings = next(iter(rows.values()))
+        lines += ["", f"{document:<8}{''.join(f'{name:<{WIDTH}}' for name in pairings)}".rstrip()]
+        for (first, second), cells in rows.items():
+            states = (
+                painted(cell.state.value, BADGES.get(cell.state, ""), colour) + " " * (WIDTH - len(cell.state.value))
+                for cell in cells.values()
+            )
+            lines.append(f"  {first}-{second}   {''.join(states)}".rstrip())
+    lines += ["", *(f"unsupported: {reason}" for reason in _unsupported(matrix))]
+    if again := [case.id for cell in matrix.cells for case in cell.cases if case.again]:
+        lines.append(f"asked again, because the first try may have been a matter of time: {', '.join(again)}")
+    lines.append(painted(_headline(matrix), "1;32" if matrix.passed else "1;31", colour))
+    return "\n".join(lines) + "\n"
+
+
+def page(matrix: Matrix) -> str:
+    """One self-contained HTML page."""
+    return rendered(
+        "page.matrix.html.j2",
+        matrix=matrix,
+        tables=_tables(matrix),
+        trouble=_trouble(matrix),
+        headline=_headline(matrix),
+    )
+
+
+def _tables(matrix: Matrix) -> dict[str, Rows]:
+    tables: dict[str, Rows] = {}
+    for cell in matrix.cells:
+        tables.setdefault(cell.document, {}).setdefault((cell.first, cell.second), {})[cell.pairing] = cell
+    return tables
+
+
+def _trouble(matrix: Matrix) -> list[CaseReport]:
+    return [case for cell in matrix.cells for case in cell.cases if case.verdict in LOUD]
+
+
+def _unsupported(matrix: Matrix) -> list[str]:
+    cells = [cell for cell in matrix.cells if cell.state is BadgeState.UNSUPPORTED]
+    lacks = [lack for cell in cells if not cell.cases for lack in cell.text.split(", ")]
+    return list(dict.fromkeys([*lacks, *(safe(case.reason) for cell in cells for case in cell.cases)]))
+
+
+def _headline(matrix: Matrix) -> str:
+    states = Counter(cell.state for cell in matrix.cells)
+    counted = ", ".join(f"{states[state]} {state.value}" for state in BadgeState if states[state])
+    said = f"{len(matrix.cells)} pairings: {counted}; seed {matrix.run.seed}, {matrix.run.seconds:.0f} s"
+    return f"Not finished: {matrix.run.interrupted}; {said}" if matrix.run.interrupted else said

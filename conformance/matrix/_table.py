@@ -1,0 +1,106 @@
+"""The matrix as data: which meetings its cells stand for, and what came of them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import product
+from string import ascii_uppercase
+
+from conformance.case import Case, Rung
+from conformance.chaos.pool import Stock
+from conformance.chaos.town import Town
+from conformance.matrix._pairings import CORE, PAIRINGS, QUORUM, Meeting, Pairing
+from conformance.report.model import BadgeState, CaseReport, Run, Spec, Suite, Testee, badge
+from conformance.verdict import Verdict
+
+FORMAT = 1
+DOCUMENTS = (CORE, QUORUM)
+LETTERS = ascii_uppercase
+"""What tables call the implementations, in the order of their commands."""
+
+
+@dataclass(frozen=True)
+class Cell:
+    """``first`` and ``second`` are the letters of those who have the first and the second role of the pairing."""
+
+    document: str
+    pairing: str
+    first: str
+    second: str
+    state: BadgeState
+    text: str
+    cases: list[CaseReport]
+    """one for each side that dials"""
+
+
+@dataclass(frozen=True)
+class Matrix:
+    format: int
+    suite: Suite
+    spec: Spec
+    implementations: dict[str, Testee]
+    """by letter"""
+    run: Run
+    passed: bool
+    """no pairing failed, and the run went through"""
+    cells: list[Cell]
+
+
+@dataclass(frozen=True)
+class Planned:
+    """A cell before the run: it has cases, or is unsupported and says why."""
+
+    cell: Cell
+    cases: tuple[Case, ...]
+
+    def filled(self, reports: Mapping[str, CaseReport]) -> Cell:
+        """:param reports: of the cases that were asked for, by id."""
+        if not self.cases:
+            return self.cell
+        found = [reports[case.id] for case in self.cases if case.id in reports]
+        made = badge(Rung.CHAOS, [case.verdict for case in found], len(self.cases))
+        # A drafter whose drafts never arrive breaks only a SHOULD, and a node may be unable to dial.
+        short = any(case.verdict in (Verdict.WARN, Verdict.UNSUPPORTED) for case in found)
+        worked = any(case.verdict in (Verdict.WARN, Verdict.PASS) for case in found)
+        mild = made.state in (BadgeState.PASSED, BadgeState.UNSUPPORTED)
+        state = BadgeState.PARTIAL if mild and short and worked else made.state
+        return replace(self.cell, state=state, text=made.text, cases=found)
+
+
+def planned(stocks: Sequence[Stock], documents: Sequence[str] = DOCUMENTS) -> Iterator[Planned]:
+    """Every ordered pair of implementations, also each one with itself: that tells whose fault a failure may be."""
+    by_letter = dict(zip(LETTERS, stocks))
+    for document, letters, pairing in product(documents, product(by_letter, repeat=2), PAIRINGS):
+        if document not in pairing.documents:
+            continue
+        first, second = letters
+        lacks = [
+            f"{letter} {lack}"
+            for letter, roles in zip(letters, pairing.roles(document))
+            for lack in _lacks(by_letter[letter], [role.name.lower() for role in roles])
+        ]
+        cell = Cell(document, pairing.name, first, second, BadgeState.UNSUPPORTED, ", ".join(dict.fromkeys(lacks)), [])
+        cases = (_case(cell, pairing, by_letter, first_dials) for first_dials in (True, False))
+        yield Planned(cell, () if lacks else tuple(cases))
+
+
+def _lacks(stock: Stock, roles: Sequence[str]) -> list[str]:
+    if "start" not in stock.about.supports:
+        return ["does not support start"]
+    return [f"has no {role} role" for role in roles if role not in stock.about.roles]
+
+
+def _case(cell: Cell, pairing: Pairing, stocks: Mapping[str, Stock], first_dials: bool) -> Case:
+    first, second = pairing.first.name.lower(), pairing.second.name.lower()
+    sides = [f"{first} of {cell.first}", f"{second} of {cell.second}"]
+    dialer, acceptor = sides if first_dials else sides[::-1]
+    name = f"{dialer}-dials-{acceptor}".replace(" of ", "-").lower()
+    check = partial(_meet, pairing, stocks[cell.first], stocks[cell.second], first_dials, cell.document == QUORUM)
+    title = f"A {dialer} dials a {acceptor}"
+    return Case(f"{cell.document}/{name}", title, pairing.clauses, Rung.CHAOS, check, pairing.first, timeout=120.0)
+
+
+async def _meet(pairing: Pairing, first: Stock, second: Stock, first_dials: bool, quorum: bool, t: Town) -> None:
+    await pairing.play(Meeting(t, first, second, first_dials, quorum))
