@@ -10,6 +10,7 @@ from pathlib import Path
 
 from conformance import _dissector, commands
 from conformance.case import Level, Rung
+from conformance.clauses import DOCUMENTS
 from conformance.commands import CERTIFICATES, INTERRUPTED, PROG, USAGE
 from conformance.mutants import command as selftest
 from conformance.report.make import Keep, version
@@ -59,6 +60,7 @@ examples:
   dsdp-conformance run --exec 'node testee.js' --role drafter --first
   dsdp-conformance run --exec 'node testee.js' --case 'verify/*' --patience 3
   dsdp-conformance run --dial 10.0.0.7:7051 --role leader --role voter --html report.html
+  dsdp-conformance run --exec ./testee --document core --badges badges/
   dsdp-conformance run --exec ./testee --spec draft-1
   dsdp-conformance run --exec ./testee --expect known-failures.toml --junit junit.xml
   dsdp-conformance run --token-command 'dsdp token' --join-command 'dsdp join --home {home} {token}'
@@ -188,6 +190,7 @@ def _selection_options(command: argparse.ArgumentParser) -> None:
     roles = [role.name.lower() for role in Role]
     group.add_argument("--role", action="append", choices=roles, default=[], help="cases that test this role")
     group.add_argument("--case", action="append", default=[], metavar="ID", help="by id; * and ? are wild; or a family")
+    group.add_argument("--document", action="append", choices=DOCUMENTS, default=[], help="the core, or an extension")
     group.add_argument("--section", action="append", default=[], metavar="N", help="of SPEC.md, such as 9 or 9.2")
     group.add_argument("--clause", action="append", default=[], metavar="ID", help="such as V-7")
     group.add_argument("--level", action="append", choices=[level.name for level in Level], default=[])
@@ -254,7 +257,7 @@ def _outputs(command: argparse.ArgumentParser) -> None:
         metavar="FILE",
         help="what `selftest --json` printed: the kill matrix goes into the page",
     )
-    group.add_argument("--badges", type=Path, metavar="DIR", help="one SVG for each rung, for your project's page")
+    group.add_argument("--badges", type=Path, metavar="DIR", help="one SVG for each rung and each document")
     group.add_argument("--junit", type=Path, metavar="FILE", help="JUnit XML for continuous integration")
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from conformance import case as cases
 from conformance import stories
 from conformance.case import Level, Registry, Rung
-from conformance.clauses import Clause, known
+from conformance.clauses import DOCUMENTS, Clause, known
 from conformance.coverage import coverage
 from conformance.expectations import read as read_expectations
 from conformance.mutants.results import SelfTest
@@ -179,6 +179,7 @@ def _selection(options: argparse.Namespace) -> Selection:
         sections=tuple(options.section),
         clauses=tuple(options.clause),
         levels=tuple(Level[name] for name in options.level),
+        documents=tuple(options.document),
     )
 
 
@@ -197,7 +198,7 @@ def listing(options: argparse.Namespace) -> int:
         return _clauses(registry, options)
     chosen = _selection(options).of(registry)
     if options.json:
-        keys = ("id", "title", "clauses", "revision", "bracket", "needs", "source")
+        keys = ("id", "title", "clauses", "revision", "bracket", "needs", "source", "document")
         entries = [
             {key: getattr(case, key) for key in keys}
             | {"rung": int(case.rung), "level": case.level.name, "role": case.role.name.lower() if case.role else ""}
@@ -221,6 +222,7 @@ def _clauses(registry: Registry, options: argparse.Namespace) -> int:
         clause
         for clause in known().values()
         if (not options.level or clause.level.name in options.level)
+        and (not options.document or clause.document in options.document)
         and (not options.clause or clause.id in options.clause)
         and (not options.section or any(f"{clause.section}.".startswith(f"{section}.") for section in options.section))
     ]
@@ -348,11 +350,14 @@ def _render(made: Report, options: argparse.Namespace) -> None:
 
         options.junit.write_text(xml(made), "utf-8")
     if options.badges:
-        from conformance.report.badges import svg
+        from conformance.report.badges import document_svg, svg
 
         options.badges.mkdir(parents=True, exist_ok=True)
         for badge in made.badges:
             (options.badges / f"rung-{badge.rung}.svg").write_text(svg(badge, made), "utf-8")
+        for document in made.documents:
+            if document.name in DOCUMENTS:  # a report that is rendered again is a file from anywhere
+                (options.badges / f"{document.name}.svg").write_text(document_svg(document, made), "utf-8")
 
 
 def render(options: argparse.Namespace) -> int:

@@ -79,6 +79,8 @@ class Result:
     wire: WireLog
     again: str = ""
     """why this is the result of a second try; empty: it is that of the first"""
+    asked: bool = True
+    """False: the run did not come to it, or the door had no way to ask it"""
 
 
 class Progress(Protocol):
@@ -186,7 +188,7 @@ class Runner:
 
     def _one(self, case: Case) -> None:
         trial = self._begin(case)
-        error: BaseException | None = self._lacks(case)
+        error = lack = self._lacks(case)
         try:
             if error is None:
                 with self.door.trial(trial) as testee:
@@ -195,11 +197,11 @@ class Runner:
                         testee.happy_path()
         except Exception as raised:
             error = raised
-        self._finish(case, trial, error)
+        self._finish(case, trial, error, lack is None)
 
     async def _one_live(self, case: Case) -> None:
         trial = self._begin(case)
-        error: BaseException | None = self._lacks(case)
+        error = lack = self._lacks(case)
         try:
             if error is None:
                 await self._check(case, trial)
@@ -210,7 +212,7 @@ class Runner:
             ended = raised.split(lambda inner: not isinstance(inner, Exception | BaseExceptionGroup))[0]
             assert ended is not None
             raise ended from None
-        self._finish(case, trial, error)
+        self._finish(case, trial, error, lack is None)
 
     async def _check(self, case: Case, trial: Trial) -> None:
         with trio.move_on_after(trial.limit) as scope:
@@ -290,13 +292,13 @@ class Runner:
             slowness=self._slowness.factor,
         )
 
-    def _finish(self, case: Case, trial: Trial, error: BaseException | None) -> None:
+    def _finish(self, case: Case, trial: Trial, error: BaseException | None, asked: bool) -> None:
         first = self._asked.get(case.id, "")
         if first:
             how = " and with more patience" if self.options.confirm else ""
             trial.note(f"asked again, with nothing beside it{how}, because the first time {first}")
         outcome, excuse = self._fair(case, trial, error)
-        result = Result(case, outcome, trial.elapsed, trial.wire, first)
+        result = Result(case, outcome, trial.elapsed, trial.wire, first, asked)
         gone = error is not None and any(isinstance(inner, Gone) for inner in leaves(error))
         if first:
             self._unconfirmed.pop(case.id, None)
@@ -336,7 +338,7 @@ class Runner:
         outcome = Outcome(Verdict.SKIP, self.interrupted or "not reached")
         if case.id in self._asked:
             outcome = Outcome(Verdict.INCONCLUSIVE, f"not asked again; the first time {self._asked[case.id]}")
-        return Result(case, outcome, 0.0, WireLog(self._clock))
+        return Result(case, outcome, 0.0, WireLog(self._clock), asked=False)
 
 
 # ---------------------------------------------------------------- from what was raised to a verdict

@@ -1,4 +1,4 @@
-"""Which cases a run takes: by rung, role, id, section of SPEC.md, clause, level."""
+"""Which cases a run takes: by rung, role, id, document, section of SPEC.md, clause, level."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ class Selection:
     """`9` takes 9.1 and 9.2 too."""
     clauses: tuple[str, ...] = ()
     levels: tuple[Level, ...] = ()
+    documents: tuple[str, ...] = ()
 
     def takes(self, case: Case) -> bool:
         return (
@@ -38,6 +39,7 @@ class Selection:
             and (not self.sections or any(_within(case, section) for section in self.sections))
             and (not self.clauses or any(name in case.clauses for name in self.clauses))
             and (not self.levels or case.level in self.levels)
+            and (not self.documents or case.document in self.documents)
         )
 
     def of(self, cases: Iterable[Case]) -> list[Case]:

@@ -76,9 +76,10 @@ def test_a_run_writes_every_report(faked: FakeDoor, tmp_path: Path, capsys: pyte
     assert made.run.seed == 7
     assert made.run.command.startswith("dsdp-conformance run --exec ./testee --seed 7")
     assert files["html"].read_text("utf-8").startswith("<!doctype html>")
-    badges = sorted((tmp_path / "badges").iterdir())
+    badges = sorted((tmp_path / "badges").glob("rung-*"))
     assert [path.name for path in badges] == [f"rung-{rung}.svg" for rung in (1, 2, 3, 4)]
     assert "DSDP static vectors: failed" in badges[0].read_text("utf-8")
+    assert "DSDP core (verifier): failed" in (tmp_path / "badges" / "core.svg").read_text("utf-8")
     assert ElementTree.parse(files["junit"]).getroot().tag == "testsuites"
     said = capsys.readouterr()
     assert "seed 7" in said.err

@@ -126,16 +126,18 @@ def life_cases(
     rung: Rung = Rung.LIVE,
     count: int = 1,
     name: str = "",
+    since: str = "",
 ) -> None:
     """Registers the stories that each run has, `lives/ROLE-1` and so on; ``--stories`` adds more of them.
 
     :param name: in place of the role's.
+    :param since: as in :class:`conformance.case.Case`.
     """
     name = name or role.name.lower()
     for number in range(1, count + 1):
         check = partial(tell, kind=life, life=life)
         how = {"rung": rung, "role": role, "timeout": 180.0, "waits": 6.0, "serial": "lives"}
-        case(f"lives/{name}-{number}", title, clauses=clauses, **how)(check)  # type: ignore[arg-type]
+        case(f"lives/{name}-{number}", title, clauses=clauses, since=since, **how)(check)  # type: ignore[arg-type]
 
 
 def once_more(like: Case, number: int) -> Case:

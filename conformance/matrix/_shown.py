@@ -17,7 +17,7 @@ Rows = dict[tuple[str, str], dict[str, Cell]]
 
 def text(matrix: Matrix, *, colour: bool) -> str:
     groups = alike(_trouble(matrix))
-    lines = [line for group in groups[:SHOWN_FAULTS] for line in (*detail(group, colour), "")]
+    lines = [line for group in groups[:SHOWN_FAULTS] for line in (*detail(group, colour, {}), "")]
     if len(groups) > SHOWN_FAULTS:
         lines += [f"({len(groups) - SHOWN_FAULTS} more; --html and --json have all)", ""]
     lines += [f"{letter}  {safe(each.name)} {safe(each.version)}" for letter, each in matrix.implementations.items()]

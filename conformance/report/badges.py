@@ -1,11 +1,11 @@
-"""The badges of the rungs as SVG, for a project's page: one picture each, self-contained."""
+"""The badges of rungs and documents as SVG, for a project's page: one picture each, self-contained."""
 
 from __future__ import annotations
 
 from markupsafe import Markup
 
 from conformance.report.junit import clean
-from conformance.report.model import Badge, BadgeState, Report
+from conformance.report.model import Badge, BadgeState, Document, Report
 
 COLOURS = {
     BadgeState.PASSED: "#146c3e",
@@ -32,9 +32,18 @@ SVG = Markup("""\
 
 def svg(badge: Badge, report: Report) -> str:
     """The badge of one rung. It says how many of how many cases only where that is all that there is to say."""
-    left = f"DSDP {badge.title}"
     judged = sum(badge.counts.get(verdict, 0) for verdict in ("PASS", "WARN", "INFO"))
     right = f"{judged}/{badge.total} {badge.state}" if badge.state is BadgeState.PASSED else badge.state.value
+    return _drawn(f"DSDP {badge.title}", right, badge.state, report)
+
+
+def document_svg(document: Document, report: Report) -> str:
+    """The badge of one document. As a claim does (SPEC.md, 2.4), it names the roles that were tested."""
+    roles = f" ({', '.join(report.judged_roles)})" if report.judged_roles else ""
+    return _drawn(f"DSDP {document.name}{roles}", document.state.value, document.state, report)
+
+
+def _drawn(left: str, right: str, state: BadgeState, report: Report) -> str:
     left_length, right_length = round(len(left) * CHARACTER), round(len(right) * CHARACTER)
     split, rest = left_length + 2 * SIDE, right_length + 2 * SIDE
     return str(
@@ -48,7 +57,7 @@ def svg(badge: Badge, report: Report) -> str:
             right_length=right_length,
             middle_left=split / 2,
             middle_right=split + rest / 2,
-            colour=COLOURS[badge.state],
+            colour=COLOURS[state],
             testee=clean(f"{report.testee.name} {report.testee.version}"),
             suite=report.suite.version,
             spec=report.spec.digest[:12],

@@ -11,7 +11,8 @@ from importlib import metadata
 
 from conformance.case import Case, Rung
 from conformance.clauses import document, known
-from conformance.report import model
+from conformance.report import _documents, model
+from conformance.requirements import requirements
 from conformance.runner import Options, Result
 from conformance.teaching import FIRST
 from conformance.testee import About
@@ -77,7 +78,13 @@ def report(
     :param judged_by: the version of the specification by which the testee is; empty: this suite's own.
     """
     results = list(results)
-    cases = [_case(result, about, options, keep) for result in results]
+    holders = {} if judged_by else _documents.holders()  # requirements are sentences of the present version
+    holds: dict[str, dict[str, None]] = {}
+    for name, ids in holders.items():
+        for case_id in ids:
+            holds.setdefault(case_id, {})[name] = None
+    cases = [_case(result, about, options, keep, list(holds.get(result.case.id, ()))) for result in results]
+    judged = [role for role in Role if role.name.lower() in about.roles and (role in roles or not roles)]
     verdicts = [case.verdict for case in cases]
     everything = [result.case for result in results] if suite is None else list(suite)
     available = Counter(case.rung for case in everything if case.concerns(roles))
@@ -104,6 +111,9 @@ def report(
         ],
         cases=cases,
         clauses=[clause for name, clause in known().items() if name in cited],
+        documents=_documents.documents(everything, results, judged, holders),
+        judged_roles=[role.name.lower() for role in judged],
+        requirements={name: requirements()[name].text for case in cases for name in case.requirements},
     )
 
 
@@ -115,7 +125,7 @@ def _missing(rung: Rung, cases: Collection[model.CaseReport]) -> list[str]:
     return [case.id for case in here if first.get(case.id) in at_work and case.verdict is Verdict.UNSUPPORTED]
 
 
-def _case(result: Result, about: About, options: Options, keep: Keep) -> model.CaseReport:
+def _case(result: Result, about: About, options: Options, keep: Keep, holds: list[str]) -> model.CaseReport:
     case, outcome = result.case, result.outcome
     kept = keep is Keep.ALL or (keep is Keep.TROUBLE and outcome.verdict not in QUIET)
     entries = result.wire.entries if kept else []
@@ -139,6 +149,8 @@ def _case(result: Result, about: About, options: Options, keep: Keep) -> model.C
         wire=[_entry(entry) for entry in entries],
         wire_dropped=result.wire.dropped if kept else 0,
         again=result.again,
+        document=case.document,
+        requirements=holds,
     )
 
 

@@ -24,7 +24,7 @@ from dsdproto.errors import DsdpError
 from dsdproto.registry import Role
 
 FORMAT = 1
-LATER = frozenset({"selftests", "judged_by", "timed", "again"})
+LATER = frozenset({"selftests", "judged_by", "timed", "again", "document", "documents", "judged_roles", "requirements"})
 """Keys that reports of format 1 did not have from the beginning."""
 T = TypeVar("T")
 
@@ -108,6 +108,10 @@ class CaseReport:
     wire_dropped: int
     again: str = ""
     """Why this is the verdict of a second try; empty: it is that of the first."""
+    document: str = ""
+    """Empty in reports from before the specification had several."""
+    requirements: list[str] = field(default_factory=list)
+    """Ids of those that it holds."""
 
     @property
     def family(self) -> str:
@@ -115,7 +119,7 @@ class CaseReport:
 
 
 class BadgeState(StrEnum):
-    """What a rung's badge says. PASSED is the one to be proud of."""
+    """What the badge of a rung or a document says. PASSED is the one to be proud of."""
 
     PASSED = "passed"
     KNOWN_FAILURES = "known failures"
@@ -141,6 +145,23 @@ class Badge:
 
 
 @dataclass(frozen=True)
+class Document:
+    """How the testee did by the core, or by one extension."""
+
+    name: str
+    state: BadgeState
+    text: str
+    counts: dict[str, int]
+    total: int
+    available: int
+    """How many cases the suite has for this document and the testee's roles."""
+    with_cases: int
+    """How many of its requirements have cases that apply to the testee."""
+    held: int
+    """Those of them whose cases all passed."""
+
+
+@dataclass(frozen=True)
 class Report:
     format: int
     suite: Suite
@@ -154,6 +175,17 @@ class Report:
     clauses: list[Clause] = field(default_factory=list)
     selftests: list[SelfTest] = field(default_factory=list)
     """At most one: of the suite itself, so that a reader knows what a pass is worth."""
+    documents: list[Document] = field(default_factory=list)
+    judged_roles: list[str] = field(default_factory=list)
+    """Those that ``documents`` speak of."""
+    requirements: dict[str, str] = field(default_factory=dict)
+    """The sentences of those that the cases hold, by id."""
+
+    def held_by(self, case: CaseReport) -> dict[str, str]:
+        """Sentences by id of the requirements that a case holds; of the clauses that it found broken, if it has any."""
+        broken = {finding.clause for finding in case.findings}
+        names = [name for name in case.requirements if name.rpartition(".")[0] in broken] or case.requirements
+        return {name: self.requirements.get(name, "") for name in names}
 
     @property
     def ok(self) -> bool:

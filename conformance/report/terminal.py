@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import TextIO
 
 from conformance.case import Case
 from conformance.report.groups import Group, alike, unjudged
 from conformance.report.html import headline
-from conformance.report.model import Badge, BadgeState, CaseReport, Report
+from conformance.report.model import Badge, BadgeState, CaseReport, Document, Report
 from conformance.runner import LIFE_SECONDS, Result
 from conformance.verdict import Verdict
 
@@ -135,7 +135,7 @@ def summary(report: Report, *, colour: bool) -> str:
         ]
         lines += [f"({len(brief)} more than are shown in detail; the reports have all)", ""]
     for group in loud[len(brief) :]:
-        lines += [*detail(group, colour), ""]
+        lines += [*detail(group, colour, report.held_by(group.first)), ""]
     if quiet := unjudged(report.cases):
         lines += ["not judged:", *(_reason(group, colour) for group in quiet[:SHOWN_REASONS])]
         lines += [f"  ({len(quiet) - SHOWN_REASONS} more reasons; the reports have all)"] * (len(quiet) > SHOWN_REASONS)
@@ -146,6 +146,9 @@ def summary(report: Report, *, colour: bool) -> str:
         lines += [f"  ({len(again) - SHOWN_REASONS} more; the reports have all)"] * (len(again) > SHOWN_REASONS)
         lines.append("")
     lines += [_badge(badge, colour) for badge in report.badges if badge.total]
+    if documents := [each for each in report.documents if each.state is not BadgeState.NOT_RUN]:
+        lines += ["", f"by document, as {', '.join(report.judged_roles) or 'no role'}:"]
+        lines += [_document(each, colour) for each in documents]
     counts = "  ".join(
         painted(f"{count} {name}", COLOURS[Verdict(name)], colour) for name, count in report.summary.items()
     )
@@ -165,6 +168,11 @@ def _badge(badge: Badge, colour: bool) -> str:
     return f"  rung {badge.rung}  {badge.title:<20} {state} {badge.text}"
 
 
+def _document(document: Document, colour: bool) -> str:
+    state = painted(f"{document.state.value:<14}", BADGES.get(document.state, ""), colour)
+    return f"  {document.name + ':':<11} {state} {safe(document.text)}"
+
+
 def _reason(group: Group, colour: bool) -> str:
     name = painted(f"{group.verdict.value:<11}", COLOURS[group.verdict], colour)
     alone = "" if len(group.cases) > 1 else f"  ({group.first.id})"
@@ -176,8 +184,11 @@ def _again(case: CaseReport, colour: bool) -> str:
     return f"  {name} {case.id}: at first {_short(case.again)}"
 
 
-def detail(group: Group, colour: bool) -> list[str]:
-    """What went wrong in these cases, and the line that asks the first of them again."""
+def detail(group: Group, colour: bool, holds: Mapping[str, str]) -> list[str]:
+    """What went wrong in these cases, and the line that asks the first of them again.
+
+    :param holds: sentences by id of the requirements that the first one holds.
+    """
     case = group.first
     verdict = painted(case.verdict.value, COLOURS[case.verdict], colour)
     if len(group.cases) > 1:
@@ -190,6 +201,8 @@ def detail(group: Group, colour: bool) -> list[str]:
             lines += [f"    wanted {_short(finding.wanted)}", f"    got    {_short(finding.got)}"]
     if not case.findings or case.verdict in (Verdict.XFAIL, Verdict.XPASS):
         lines.append(f"  {safe(case.reason)}")
+    lines += [f"  requirement {name}: {safe(holds[name])}" for name in list(holds)[:SHOWN_NAMES]]
+    lines += [f"  requirements too: {', '.join(list(holds)[SHOWN_NAMES:])}"] * (len(holds) > SHOWN_NAMES)
     lines += [f"  note: {safe(note)}" for note in case.notes]
     if case.trace:
         lines += [f"  {safe(line)}" for line in case.trace.rstrip().splitlines()[-6:]]

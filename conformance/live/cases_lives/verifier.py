@@ -161,6 +161,6 @@ class VerifierLife(Life):
 life_cases(
     VerifierLife,
     "Leaders assign, ask, have it follow, die and come back: each verdict is the target's, and there is room again",
-    "V-2", "V-9", "V-10", "V-12", "V-14",
-    role=Role.VERIFIER, count=2,
+    "V-2", "V-9", "V-10", "V-12",
+    role=Role.VERIFIER, count=2, since="draft-2",
 )  # fmt: skip

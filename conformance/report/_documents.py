@@ -1,0 +1,160 @@
+"""What a run says of each document of the specification, and of its requirements (SPEC.md, 2.4).
+
+Only the cases for the testee's roles count. A feature that the testee does not announce does not bind it, so a document
+can be passed without one. A function of the exec door that it lacks leaves a part of the document unasked, so that the
+document is partial at best.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import cache
+
+from conformance.case import Case, Rung
+from conformance.clauses import ADVICE, CORE, DOCUMENTS, known
+from conformance.report.model import BadgeState, Document, counts
+from conformance.requirements import requirements
+from conformance.runner import Result
+from conformance.teaching import FIRST, VECTORS
+from conformance.verdict import Verdict
+from dsdproto.registry import Role
+
+GOOD = (Verdict.PASS, Verdict.INFO, Verdict.WARN)
+FAILED = (Verdict.FAIL, Verdict.XPASS)
+UNSURE = (Verdict.ERROR, Verdict.INCONCLUSIVE)
+SHOWN_GAPS = 3
+
+
+@cache
+def holders() -> dict[str, tuple[str, ...]]:
+    """Ids of the cases that hold each requirement that has any, also by way of one that is the same."""
+    found = requirements()
+    held = {
+        name: tuple(case for one in (name, *each.same) if one in found for case in found[one].cases)
+        for name, each in found.items()
+    }
+    return {name: cases for name, cases in held.items() if cases}
+
+
+def documents(
+    suite: Iterable[Case], results: Sequence[Result], roles: Collection[Role], holders: Mapping[str, Sequence[str]]
+) -> list[Document]:
+    """One for each document that the suite has cases of.
+
+    :param suite: all cases there are.
+    :param roles: under test; none: the testee has no node, and all vectors count.
+    :param holders: ids of cases by requirement.
+    """
+    cases = {case.id: case for case in (*suite, *(result.case for result in results))}.values()
+    there = {case.document for case in cases}
+    mine = [case for case in cases if _concerns(case, roles)]
+    found = {result.case.id: result for result in results}
+    return [_document(name, mine, found, roles, holders) for name in DOCUMENTS if name in there]
+
+
+def _concerns(case: Case, roles: Collection[Role]) -> bool:
+    if case.rung >= Rung.LIVE:
+        return case.role is None or case.role in roles
+    needed_by = [role for role, families in VECTORS.items() if case.family in families]
+    return not roles or not needed_by or any(role is None or role in roles for role in needed_by)
+
+
+def _document(
+    name: str,
+    mine: Sequence[Case],
+    found: Mapping[str, Result],
+    roles: Collection[Role],
+    holders: Mapping[str, Sequence[str]],
+) -> Document:
+    cases = [case for case in mine if case.document == name]
+    here = [found[case.id] for case in cases if case.id in found]
+    verdicts = [result.outcome.verdict for result in here]
+    # A clause is broken in whichever case that shows.
+    breaking = [result for result in found.values() if result.outcome.verdict is Verdict.FAIL and _breaks(result, name)]
+    elsewhere = sum(result.case.document != name for result in breaking)
+    gaps = _gaps(name, cases, here, roles)
+    if not breaking and not any(result.case.document == name for result in found.values()):
+        state = BadgeState.NOT_RUN
+    elif not breaking and not _offered(name, cases, found):
+        state = BadgeState.UNSUPPORTED
+    elif breaking or any(verdict in FAILED for verdict in verdicts):
+        state = BadgeState.FAILED
+    elif any(verdict in UNSURE for verdict in verdicts):
+        state = BadgeState.INCOMPLETE
+    elif Verdict.XFAIL in verdicts:
+        state = BadgeState.KNOWN_FAILURES
+    else:
+        state = BadgeState.PARTIAL if gaps else BadgeState.PASSED
+    held = _held(name, {case.id for case in mine}, found, holders)
+    parts = [f"{sum(verdict in GOOD for verdict in verdicts)} of {len(cases)} cases passed"]
+    parts += [f"{sum(held)} of {len(held)} requirements held"] * bool(held)
+    parts += [f"broken in {elsewhere} of the other documents' cases"] * bool(elsewhere)
+    if features := _without(here):
+        parts.append(f"without {', '.join(features)}")
+    parts += gaps[:SHOWN_GAPS] + [f"{len(gaps) - SHOWN_GAPS} more gaps"] * (len(gaps) > SHOWN_GAPS)
+    if state in (BadgeState.UNSUPPORTED, BadgeState.NOT_RUN):
+        held, parts = [], ["not asked for" if state is BadgeState.NOT_RUN else "the testee does not offer it"]
+    return Document(name, state, "; ".join(parts), counts(verdicts), len(here), len(cases), len(held), sum(held))
+
+
+def _breaks(result: Result, name: str) -> bool:
+    clauses = known()
+    return any(each.clause in clauses and clauses[each.clause].document == name for each in result.outcome.findings)
+
+
+def _offered(name: str, cases: Sequence[Case], found: Mapping[str, Result]) -> bool:
+    """Whether the testee may have an extension: a node without it passes its vectors and some of its refusals too."""
+    if name in (CORE, ADVICE):
+        return True
+    telling = [
+        case
+        for case in cases
+        if case.joining
+        or any(need.isupper() for need in case.needs)
+        or case.role in (Role.VOTER, Role.STAGE)
+        or (case.role, name) == (Role.CLIENT, "quorum")
+    ]
+    said = {found[case.id].outcome.verdict for case in telling if case.id in found}
+    return bool(telling) and said != {Verdict.UNSUPPORTED}
+
+
+def _gap(result: Result) -> bool:
+    """Whether a case says nothing although what it asks binds the testee."""
+    case, verdict = result.case, result.outcome.verdict
+    if verdict is Verdict.UNSUPPORTED:
+        return case.rung < Rung.LIVE or bool(case.joining) or case.id in FIRST.values()
+    return verdict is Verdict.SKIP and not result.asked
+
+
+def _gaps(name: str, cases: Sequence[Case], here: Sequence[Result], roles: Collection[Role]) -> list[str]:
+    """Why the run does not show all of a document."""
+    gaps = [f"{len(cases) - len(here)} not asked for"] * (len(here) < len(cases))
+    gaps += ["no role was tested"] * (name == CORE and not roles)
+    return gaps + list(dict.fromkeys(result.outcome.reason for result in here if _gap(result)))
+
+
+def _without(here: Sequence[Result]) -> list[str]:
+    """Features that no case could try."""
+
+    def features(ran: bool) -> set[str]:
+        cases = [result.case for result in here if result.outcome.verdict.ran is ran and not _gap(result)]
+        return {need for case in cases for need in case.needs if need.isupper()}
+
+    return sorted(features(False) - features(True))
+
+
+def _held(
+    name: str, mine: Collection[str], found: Mapping[str, Result], holders: Mapping[str, Sequence[str]]
+) -> list[bool]:
+    """For each requirement of a document that has cases which apply to the testee, whether all of them passed."""
+    held = []
+    for requirement, ids in holders.items():
+        if known()[requirement.rpartition(".")[0]].document == name:
+            asked = [found.get(case) for case in ids if case in mine]
+            apply = [each for each in asked if each is None or _applies(each)]
+            held += [all(each is not None and each.outcome.verdict in GOOD for each in apply)] * bool(apply)
+    return held
+
+
+def _applies(result: Result) -> bool:
+    return result.outcome.verdict not in (Verdict.UNSUPPORTED, Verdict.SKIP) or _gap(result)

@@ -1,0 +1,142 @@
+"""Reports by document and by requirement."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from conformance import cli
+from conformance.case import Case, load
+from conformance.report import _documents
+from conformance.report.html import page
+from conformance.report.make import report
+from conformance.report.model import Document, Report
+from conformance.report.terminal import summary
+from conformance.requirements import requirements
+from conformance.runner import Options, Result
+from conformance.testee import About
+from conformance.verdict import Finding, Outcome, Verdict
+from conformance.wirelog import WireLog
+from dsdproto.registry import Role
+
+CASES = load()
+TREES = next(case.id for case in CASES if case.needs == ("TREES",) and case.role is Role.VERIFIER)
+FOLLOWS = next(case.id for case in CASES if case.needs == ("FOLLOWERS",) and case.role is Role.VERIFIER)
+TRIE, CHOICE, STATE = (next(case.id for case in CASES if case.family == name) for name in ("trie", "choice", "state"))
+SUITE = [
+    CASES[name]
+    for name in (
+        "frame/one",
+        TRIE,
+        CHOICE,
+        STATE,
+        "verifier/greedy",
+        TREES,
+        FOLLOWS,
+        "leader/solo-greedy",
+        "voter/promise",
+    )
+]
+NO, SKIP = Outcome(Verdict.UNSUPPORTED, "it says no"), Outcome(Verdict.SKIP, "nothing to ask")
+
+
+def failed(clause: str) -> Outcome:
+    return Outcome(Verdict.FAIL, "wrong", [Finding(clause, "wrong")])
+
+
+def result(case: Case, outcome: Outcome | None = None) -> Result:
+    return Result(case, outcome or Outcome(Verdict.PASS), 0.0, WireLog(lambda: 0.0))
+
+
+def by_document(
+    outcomes: dict[str, Outcome | None],
+    holders: dict[str, list[str]] | None = None,
+    roles: tuple[Role, ...] = (Role.VERIFIER,),
+) -> dict[str, Document]:
+    """All cases pass but these; None: it is not asked for."""
+    results = [result(case, outcomes.get(case.id)) for case in SUITE if outcomes.get(case.id, True)]
+    return {each.name: each for each in _documents.documents(SUITE, results, roles, holders or {})}
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "state", "words"),
+    [
+        ({}, "passed", "4 of 4 cases passed"),
+        ({TREES: NO}, "passed", "without TREES"),
+        ({TREES: SKIP}, "passed", "3 of 4"),
+        ({TRIE: NO, "leader/solo-greedy": NO}, "passed", "4 of 4"),
+        ({CHOICE: NO}, "partial", "it says no"),
+        ({"verifier/greedy": NO}, "partial", "it says no"),
+        ({"frame/one": None}, "partial", "1 not asked for"),
+        ({TREES: Outcome(Verdict.INCONCLUSIVE)}, "incomplete", "3 of 4"),
+        ({TREES: Outcome(Verdict.XFAIL)}, "known failures", "3 of 4"),
+        ({TREES: failed("door")}, "failed", "3 of 4"),
+        ({FOLLOWS: failed("V-10")}, "failed", "broken in 1 of the other"),
+        ({FOLLOWS: failed("V-15")}, "passed", "4 of 4"),
+    ],
+)
+def test_the_core_of_a_verifier(outcomes: dict[str, Outcome | None], state: str, words: str) -> None:
+    core = by_document(outcomes)["core"]
+    assert core.state == state and words in core.text
+
+
+def test_a_run_that_was_cut_off_passes_no_document() -> None:
+    results = [*map(result, SUITE[:-4]), replace(result(CASES[TREES], SKIP), asked=False)]
+    assert _documents.documents(SUITE, results, [Role.VERIFIER], {})[0].state == "partial"
+
+
+def test_vectors_alone_pass_no_document() -> None:
+    states = {name: each.state for name, each in by_document({}, roles=()).items()}
+    assert states == {"core": "partial", "quorum": "unsupported", "followers": "unsupported", "state": "unsupported"}
+
+
+@pytest.mark.parametrize(
+    ("outcome", "state"),
+    [(Outcome(Verdict.PASS), "passed"), (NO, "unsupported"), (failed("V-15"), "failed"), (None, "not run")],
+)
+def test_an_extension(outcome: Outcome | None, state: str) -> None:
+    assert by_document({FOLLOWS: outcome})["followers"].state == state
+
+
+def test_a_requirement_is_held_if_all_its_cases_that_apply_passed() -> None:
+    holders = {
+        "F-1.1": ["frame/one"],
+        "V-2.1": ["verifier/greedy", TREES],
+        "V-10.1": ["verifier/greedy", CHOICE],
+        "V-3.1": [TREES],
+        "L-1.1": ["leader/solo-greedy"],
+        "Q-10.1": ["voter/promise"],
+    }
+    core = by_document({TREES: NO, CHOICE: failed("V-10")}, holders)["core"]
+    assert (core.held, core.with_cases) == (2, 3) and "2 of 3 requirements held" in core.text
+    assert by_document({"frame/one": None}, holders)["core"].held == 3
+
+
+def test_a_failed_case_names_its_requirements(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_documents, "holders", lambda: {"C-5.1": ("verifier/greedy",), "F-1.1": ("verifier/greedy",)})
+    about = About("x", "1", "--exec x", ("verifier",))
+    results = [result(CASES["verifier/greedy"], failed("C-5")), result(CASES[FOLLOWS], NO)]
+    made = report(results, about, Options(1), started="", seconds=1, command="", platform="", suite=SUITE)
+    made = Report.from_json(made.to_json())
+    said, shown = summary(made, colour=False), page(made)
+    assert f"  requirement C-5.1: {requirements()['C-5.1'].text}\n" in said and "F-1.1" not in said
+    assert "by document, as verifier:\n  core:       failed " in said and "  followers:  unsupported " in said
+    assert "<b>C-5.1</b>" in shown and "0 of 2 requirements held" in shown
+    assert (made.cases[0].requirements, made.cases[1].document) == (["C-5.1", "F-1.1"], "followers")
+
+
+def test_cases_are_selected_by_document(capsys: pytest.CaptureFixture[str]) -> None:
+    assert cli.main(["list", "--document", "state", "--document", "receipts", "--json"]) == 0
+    assert {case["document"] for case in json.loads(capsys.readouterr().out)} == {"state", "receipts"}
+    assert CASES["lives/verifier-1"].document == "core", "a verifier without followers has a life too"
+
+
+def test_a_report_of_the_last_release_opens(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    old = Path(__file__).parent.parent / "released" / "conformance-report-0.3.0.json"
+    assert cli.main(["report", str(old), "--html", str(tmp_path / "r.html"), "--badges", str(tmp_path)]) == 1
+    said = capsys.readouterr().out
+    assert "FAIL frame/one" in said and "by document" not in said
+    assert sorted(path.name for path in tmp_path.glob("*.svg")) == [f"rung-{rung}.svg" for rung in (1, 2, 3, 4)]
