@@ -214,6 +214,7 @@ async def against(script: Script, act: Callable[[Peer], Awaitable[None]], **how:
             async with live_trial(trial, Site(dial)) as t:
                 t.role = Role.VERIFIER
                 await act(await t.connect(Role.LEADER, Role.CLIENT, Role.VERIFIER))
+                trial.referee.links.clear()  # or it waits for what the made-up testee owes
             nursery.cancel_scope.cancel()
 
 

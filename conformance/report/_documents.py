@@ -37,19 +37,25 @@ def holders() -> dict[str, tuple[str, ...]]:
 
 
 def documents(
-    suite: Iterable[Case], results: Sequence[Result], roles: Collection[Role], holders: Mapping[str, Sequence[str]]
+    suite: Iterable[Case],
+    results: Sequence[Result],
+    roles: Collection[Role],
+    holders: Mapping[str, Sequence[str]],
+    *,
+    votes: bool = False,
 ) -> list[Document]:
     """One for each document that the suite has cases of.
 
     :param suite: all cases there are.
     :param roles: under test; none: the testee has no node, and all vectors count.
     :param holders: ids of cases by requirement.
+    :param votes: the testee has a voter, under test or not. Only then has its leader `quorum` (clause Q-3).
     """
     cases = {case.id: case for case in (*suite, *(result.case for result in results))}.values()
     there = {case.document for case in cases}
     mine = [case for case in cases if _concerns(case, roles)]
     found = {result.case.id: result for result in results}
-    return [_document(name, mine, found, roles, holders) for name in DOCUMENTS if name in there]
+    return [_document(name, mine, found, roles, holders, votes) for name in DOCUMENTS if name in there]
 
 
 def _concerns(case: Case, roles: Collection[Role]) -> bool:
@@ -65,6 +71,7 @@ def _document(
     found: Mapping[str, Result],
     roles: Collection[Role],
     holders: Mapping[str, Sequence[str]],
+    votes: bool,
 ) -> Document:
     cases = [case for case in mine if case.document == name]
     here = [found[case.id] for case in cases if case.id in found]
@@ -75,7 +82,7 @@ def _document(
     gaps = _gaps(name, cases, here, roles)
     if not breaking and not any(result.case.document == name for result in found.values()):
         state = BadgeState.NOT_RUN
-    elif not breaking and not _offered(name, cases, found):
+    elif not breaking and not _offered(name, cases, found, votes):
         state = BadgeState.UNSUPPORTED
     elif breaking or any(verdict in FAILED for verdict in verdicts):
         state = BadgeState.FAILED
@@ -102,7 +109,7 @@ def _breaks(result: Result, name: str) -> bool:
     return any(each.clause in clauses and clauses[each.clause].document == name for each in result.outcome.findings)
 
 
-def _offered(name: str, cases: Sequence[Case], found: Mapping[str, Result]) -> bool:
+def _offered(name: str, cases: Sequence[Case], found: Mapping[str, Result], votes: bool) -> bool:
     """Whether the testee may have an extension: a node without it passes its vectors and some of its refusals too."""
     if name in (CORE, ADVICE):
         return True
@@ -112,7 +119,7 @@ def _offered(name: str, cases: Sequence[Case], found: Mapping[str, Result]) -> b
         if case.joining
         or any(need.isupper() for need in case.needs)
         or case.role in (Role.VOTER, Role.STAGE)
-        or (case.role, name) == (Role.CLIENT, "quorum")
+        or (name == "quorum" and (case.role is Role.CLIENT or (case.role is Role.LEADER and votes)))
     ]
     said = {found[case.id].outcome.verdict for case in telling if case.id in found}
     return bool(telling) and said != {Verdict.UNSUPPORTED}
@@ -134,13 +141,13 @@ def _gaps(name: str, cases: Sequence[Case], here: Sequence[Result], roles: Colle
 
 
 def _without(here: Sequence[Result]) -> list[str]:
-    """Features that no case could try."""
-
-    def features(ran: bool) -> set[str]:
-        cases = [result.case for result in here if result.outcome.verdict.ran is ran and not _gap(result)]
-        return {need for case in cases for need in case.needs if need.isupper()}
-
-    return sorted(features(False) - features(True))
+    """Features that no case could try: at all, or in one role while another role has them."""
+    cases = [(result.case, result.outcome.verdict.ran) for result in here if not _gap(result)]
+    needs = [(need, case.role, ran) for case, ran in cases for need in case.needs if need.isupper()]
+    tried = {(need, role) for need, role, ran in needs if ran}
+    had = {need for need, _ in tried}
+    lacks = {(need, role) for need, role, _ in needs} - tried
+    return sorted({f"{need} as {role.name.lower()}" if need in had and role else need for need, role in lacks})
 
 
 def _held(

@@ -111,7 +111,7 @@ def report(
         ],
         cases=cases,
         clauses=[clause for name, clause in known().items() if name in cited],
-        documents=_documents.documents(everything, results, judged, holders),
+        documents=_documents.documents(everything, results, judged, holders, votes="voter" in about.roles),
         judged_roles=[role.name.lower() for role in judged],
         requirements={name: requirements()[name].text for case in cases for name in case.requirements},
     )

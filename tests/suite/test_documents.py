@@ -101,6 +101,20 @@ def test_an_extension(outcome: Outcome | None, state: str) -> None:
     assert by_document({FOLLOWS: outcome})["followers"].state == state
 
 
+def test_a_feature_that_one_role_lacks_is_named() -> None:
+    leads = next(case for case in CASES if case.needs == ("FOLLOWERS",) and case.role is Role.LEADER)
+    results = [result(CASES[FOLLOWS]), result(leads, NO)]
+    (followers,) = _documents.documents([], results, [Role.VERIFIER, Role.LEADER], {})
+    assert (followers.state, followers.text) == ("passed", "1 of 2 cases passed; without FOLLOWERS as leader")
+
+
+@pytest.mark.parametrize(("roles", "state"), [(("leader", "voter"), "passed"), (("leader",), "unsupported")])
+def test_a_leader_has_quorum_if_its_node_votes(roles: tuple[str, ...], state: str) -> None:
+    about, results = About("x", "1", "--exec x", roles), [result(CASES["lives/group-1"])]
+    made = report(results, about, Options(1), started="", seconds=1, command="", platform="", roles=[Role.LEADER])
+    assert [(each.name, each.state) for each in made.documents] == [("quorum", state)]
+
+
 def test_a_requirement_is_held_if_all_its_cases_that_apply_passed() -> None:
     holders = {
         "F-1.1": ["frame/one"],
