@@ -111,10 +111,10 @@ def run(options: argparse.Namespace) -> int:
 
 
 def matrix(options: argparse.Namespace) -> int:
-    from conformance.matrix import _running, _shown
+    from conformance._matrix import running, shown
 
     seed = _seed(options)
-    made = _running.run(
+    made = running.run(
         options.exec,
         Options(seed, options.patience, options.jobs, limit=60 * options.limit * options.patience),
         command_line=options.command_line,
@@ -125,8 +125,8 @@ def matrix(options: argparse.Namespace) -> int:
     if options.json:
         options.json.write_text(json.dumps(plain(made), indent=1, ensure_ascii=False) + "\n", "utf-8")
     if options.html:
-        options.html.write_text(_shown.page(made), "utf-8")
-    print(_shown.text(made, colour=_colour(sys.stdout)), end="")
+        options.html.write_text(shown.page(made), "utf-8")
+    print(shown.text(made, colour=_colour(sys.stdout)), end="")
     if made.run.interrupted == "interrupted":
         return INTERRUPTED
     return PASSED if made.passed else FAILED

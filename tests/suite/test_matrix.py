@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
+from conformance._matrix.table import planned
 from conformance.chaos.pool import Stock
 from conformance.cli import main
-from conformance.matrix._table import planned
 from conformance.testee import About
 from tests.foreign_testees import ROOT
 

@@ -8,10 +8,10 @@ from functools import partial
 from itertools import product
 from string import ascii_uppercase
 
+from conformance._matrix.pairings import CORE, PAIRINGS, QUORUM, Meeting, Pairing
 from conformance.case import Case, Rung
 from conformance.chaos.pool import Stock
 from conformance.chaos.town import Town
-from conformance.matrix._pairings import CORE, PAIRINGS, QUORUM, Meeting, Pairing
 from conformance.report.model import BadgeState, CaseReport, Run, Spec, Suite, Testee, badge
 from conformance.verdict import Verdict
 

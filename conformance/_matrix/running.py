@@ -6,10 +6,10 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 
+from conformance._matrix.table import DOCUMENTS, FORMAT, LETTERS, Matrix, planned
 from conformance.case import Case
 from conformance.door.exec import ExecDoor
 from conformance.door.mixed import MixedDoor
-from conformance.matrix._table import DOCUMENTS, FORMAT, LETTERS, Matrix, planned
 from conformance.report.make import machine, now, report
 from conformance.report.model import Testee
 from conformance.runner import Options, Progress, Runner

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from conformance.matrix._table import Cell, Matrix
+from conformance._matrix.table import Cell, Matrix
 from conformance.report.groups import alike
 from conformance.report.html import rendered
 from conformance.report.model import BadgeState, CaseReport
