@@ -6,7 +6,7 @@ from typing import Protocol
 
 from dsdproto.errors import PeerError
 from dsdproto.prefix import PrefixChain
-from dsdproto.registry import ErrorCode, Method, Scope
+from dsdproto.registry import ErrorCode, Finish, Method, Scope
 from dsdproto.session import (
     chain_of,
     check_engine,
@@ -75,7 +75,8 @@ def prefix_of(assign: Assign, max_context: int) -> PrefixChain:
             f"the prefix has {chain.position} tokens, this verifier's context holds {max_context} "
             "and one must be free",
         )
-    finish = finish_of(contract, chain, max_context)
+    stopped = not set(contract.stop_tokens).isdisjoint(assign.committed)  # also where tokens follow the stop token
+    finish = Finish.STOP_TOKEN if stopped else finish_of(contract, chain, max_context)
     if finish is not None:
         raise PeerError(
             ErrorCode.CONTRACT_INVALID,

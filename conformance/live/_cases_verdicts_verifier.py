@@ -1,0 +1,220 @@
+"""Section 14 at its edges: what a verifier has to answer, and to refuse, at each end of a range and of a stream."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from conformance.case import ALONE, CheckFunction, Rung, case
+from conformance.live.cases_verifier import decode, require_short
+from conformance.live.cases_verifier_refusals import assign_of, with_bystander
+from conformance.live.peer import Peer
+from conformance.live.sessions import Session
+from conformance.live.testee import LiveTestee
+from conformance.live.verifying import Assignment, assign
+from conformance.verdict import Skipped
+from dsdproto.registry import ErrorCode, Feature, Role
+from dsdproto.wire.codec import encode_message
+from dsdproto.wire.messages import Assigned, Verdict
+
+UNEXPECTED, UNKNOWN, PROPOSAL = ErrorCode.MESSAGE_UNEXPECTED, ErrorCode.PREFIX_UNKNOWN, ErrorCode.PROPOSAL_INVALID
+ROUNDS = 260
+"""More than a byte counts."""
+CROWD = 40
+"""Sessions that ask at one time: more than usually share a forward pass."""
+
+
+def verifier_case(name: str, title: str, *clauses: str, **more: Any) -> Callable[[CheckFunction], CheckFunction]:
+    return case(f"verifier/{name}", title, clauses=clauses, rung=Rung.LIVE, role=Role.VERIFIER, **more)
+
+
+def last_bit_flipped(digest: bytes) -> bytes:
+    return digest[:-1] + bytes([digest[-1] ^ 1])
+
+
+def stopping(session: Session, after: int) -> Session:
+    """The same session with a stop token: the target's token after so many, between two that it never says."""
+    stop = session.ahead(after + 1)[-1]
+    highest = session.model.v - 1
+    return replace(session, contract=replace(session.contract, stop_tokens=tuple(sorted({1, stop, highest}))))
+
+
+# ---------------------------------------------------------------- what is answered
+
+
+@verifier_case("rounds-many", "Rounds and positions count on beyond 255", "V-2", "V-4", "S-PFX-2", "S-PFX-4")
+async def rounds_many(t: LiveTestee) -> None:
+    await decode(await assign(await t.connect(), await t.session(max_tokens=ROUNDS, temperature=0)))
+
+
+@verifier_case(
+    "ends-every-way",
+    "A stream ends by length and by a stop token, on a draft and on the target's own token, also after a takeover",
+    "V-10", "V-6", "V-4", "V-9", "S-SAMP-14", "S-TM1-5",
+)  # fmt: skip
+async def ends_every_way(t: LiveTestee) -> None:
+    peer = await t.connect()
+    for committed in (0, 3, 4):
+        for drafted in (4 - committed, 5 - committed, 8):
+            for session in (await t.session(max_tokens=5), stopping(await t.session(), 4)):
+                session.committed = list(session.stream()[0][:-1][:committed])
+                work = await assign(peer, session)
+                while (await work.ask(session.ahead(drafted))).finish is None:
+                    continue
+                await work.release()
+    await peer.alive("V-1")
+
+
+@verifier_case("runner-up", "A draft that the target nearly chose is as wrong as any", "S-SAMP-12", "S-SAMP-9", "V-10")
+async def runner_up(t: LiveTestee) -> None:
+    peer = await t.connect()
+    for temperature in (0, 1 << 20):
+        work = await assign(peer, await t.session(max_tokens=40, temperature=temperature))
+        session = work.session
+        for _ in range(16):
+            row, own = session.model.row(session.tokens), session.say(session.tokens)
+            others = tuple(sorted(row.keys() - {own}, key=row.__getitem__, reverse=True))
+            await (work.ask(others, (0,) * len(others)) if Feature.TREES in peer.features else work.ask(others[:1]))
+        await work.release()
+
+
+@verifier_case("drafts-of-any-id", "Drafts may have the lowest and the highest id, also twice in a row", "V-5")
+async def drafts_of_any_id(t: LiveTestee) -> None:
+    work = await assign(await t.connect(), await t.session())
+    for token in (0, work.session.model.v - 1):
+        await work.ask((token, token))
+
+
+@verifier_case("one-prompt-twice", "Sessions of one prompt and other contracts do not mix", "V-11", "V-10", "S-PFX-1")
+async def one_prompt_twice(t: LiveTestee) -> None:
+    peer, first = await t.connect(), await t.session(max_tokens=6, temperature=1 << 20)
+    contract, sampling = first.contract, first.contract.sampling
+    others = (replace(sampling, seed=sampling.seed ^ 1), replace(sampling, temperature=0), replace(sampling, top_k=1))
+    contracts = [contract, replace(contract, max_tokens=2), *(replace(contract, sampling=each) for each in others)]
+    works = [await assign(peer, replace(first, id=t.rng.randbytes(16), contract=c, committed=[])) for c in contracts]
+    for work in works:
+        await work.ask(work.session.ahead(3))
+
+
+@verifier_case(
+    "batch-beyond-a-forward", "More is asked at once than a forward pass holds: all is answered", "V-7", "V-11",
+    serial=ALONE,
+)  # fmt: skip
+async def batch_beyond_a_forward(t: LiveTestee) -> None:
+    peer = await t.connect()
+    works = [await assign(peer, await t.session())]
+    while len(works) < CROWD:
+        session = await t.session()
+        channel = await peer.open(assign_of(session))
+        answer = (await peer.anything(channel, "V-9", "ASSIGNED or OVERLOADED")).message
+        if not isinstance(answer, Assigned):
+            break
+        works.append(Assignment(peer, channel, session, answer))
+    most = min(works[0].answer.max_nodes, works[0].answer.max_context // 2)
+    drafts = [(1,) * (min(most, 1) if number % 4 else most) for number in range(len(works))]
+    asked = b"".join(encode_message(work.channel, work.request(draft)) for work, draft in zip(works, drafts))
+    await peer.raw(asked, "VERIFY of all sessions at once")
+    for work, draft in zip(works, drafts):
+        await work.judge(draft, within=10.0)
+
+
+@verifier_case(
+    "trees-at-the-context", "At the end of the context a tree counts by its longest path", "V-5", "V-10", "V-6",
+    needs=("TREES",),
+)  # fmt: skip
+async def trees_at_the_context(t: LiveTestee) -> None:
+    limit, model, peer = await t.max_context(), await t.model(), await t.connect()
+    require_short(limit)
+    session = await t.session(prompt=tuple(t.rng.randrange(4, model.v) for _ in range(limit - 2)), max_tokens=50)
+    work = await assign(peer, session)
+    if work.answer.max_nodes < 4:
+        raise Skipped("the testee takes no tree of four nodes")
+    await peer.send(work.request((1, 1, 1, 2), (0, 1, 2, 0)), work.channel, "its first branch is too long")
+    await peer.refused(work.channel, "V-5", PROPOSAL, within=30.0)
+    work = await assign(peer, session)
+    await work.ask((1, 2, *session.drafts(1), 3), (0, 0, 0, 3), within=30.0)
+
+
+# ---------------------------------------------------------------- what is refused
+
+
+def _refused(
+    name: str,
+    title: str,
+    clauses: tuple[str, ...],
+    make: Callable[[Assignment], object],
+    code: ErrorCode,
+    *,
+    rounds: int = 1,
+    committed: int = 0,
+    needs: tuple[str, ...] = (),
+) -> None:
+    """What ``make`` gives is sent after so many rounds of a session that was assigned with so many tokens."""
+
+    async def check(t: LiveTestee) -> None:
+        async def act(peer: Peer) -> None:
+            session = await t.session(max_tokens=30)
+            session.extend(session.drafts(committed))
+            work = await assign(peer, session)
+            for _ in range(rounds):
+                await work.ask()
+            await peer.send(make(work), work.channel, f"wrong by {clauses[0]}", wild=True)
+            await peer.refused(work.channel, clauses[0], code)
+
+        await with_bystander(t, act)
+
+    verifier_case(name, title, *clauses, "E-3", needs=needs)(check)
+
+
+def _too_wide(work: Assignment) -> object:
+    count = work.answer.max_nodes + 1
+    if count > min(255, work.session.model.v):
+        raise Skipped("no VERIFY has more siblings than the testee takes")
+    return work.request(tuple(range(count)), (0,) * count)
+
+
+_refused("verify-first-round-two", "A first VERIFY of round 2 is refused", ("V-2",),
+         lambda w: replace(w.request(), round=2), ErrorCode.MESSAGE_INVALID, rounds=0)  # fmt: skip
+_refused("verify-first-base", "The base of the first VERIFY counts, to its last bit", ("V-4", "S-PFX-3", "S-PFX-4"),
+         lambda w: replace(w.request(), base=last_bit_flipped(w.session.short)), UNKNOWN, rounds=0)  # fmt: skip
+_refused("verify-position-ahead", "The right digest at a later position is refused", ("V-4", "S-PFX-3"),
+         lambda w: replace(w.request(), position=w.session.position + 1), UNKNOWN)  # fmt: skip
+_refused("verify-position-of-stream", "A position that does not count the prompt is refused", ("V-4", "S-PFX-2"),
+         lambda w: replace(w.request(), position=len(w.session.committed)), UNKNOWN)  # fmt: skip
+_refused("verify-below-the-prompt", "After ASSIGN with committed tokens the prompt is no base", ("V-4",),
+         lambda w: replace(w, session=replace(w.session, committed=[])).request(), UNKNOWN,
+         rounds=0, committed=3)  # fmt: skip
+_refused("verify-first-token-outside", "A first draft token outside the vocabulary is refused", ("V-5",),
+         lambda w: w.request(((1 << 24) - 1, 4)), PROPOSAL)  # fmt: skip
+_refused("verify-sibling-twice-deep", "The same token twice below a node off the path is refused", ("V-5",),
+         lambda w: w.request((1, 5, 6, 5), (0, 1, 1, 1)), PROPOSAL, needs=("TREES",))  # fmt: skip
+_refused("verify-too-wide", "More siblings than max_nodes are refused", ("V-5",), _too_wide, PROPOSAL, needs=("TREES",))
+_refused("leader-says-verdict", "A VERDICT of the leader is refused", ("V-1", "CH-6"),
+         lambda w: Verdict(round=1, accepted=0, token=4, digest=w.session.short, margin=0), UNEXPECTED)  # fmt: skip
+_refused("leader-says-assigned", "An ASSIGNED of the leader is refused", ("V-1", "CH-6"),
+         lambda w: w.answer, UNEXPECTED, rounds=0)  # fmt: skip
+
+
+@verifier_case("verify-after-stop-token", "VERIFY after a VERDICT with `finish` 0 is refused", "V-3", "V-1", "E-3")
+async def after_stop_token(t: LiveTestee) -> None:
+    async def act(peer: Peer) -> None:
+        work = await assign(peer, stopping(await t.session(), 1))
+        await decode(work)
+        await peer.send(work.request(), work.channel, "the stream has ended")
+        await peer.refused(work.channel, "V-3", UNEXPECTED)
+
+    await with_bystander(t, act)
+
+
+def _ended(name: str, title: str, since: str = "", **contract: Any) -> None:
+    async def check(t: LiveTestee) -> None:
+        session, peer = await t.session(**contract), await t.connect()
+        session.extend((4, 5, 6))
+        await peer.refused(await peer.open(assign_of(session)), "V-9", ErrorCode.CONTRACT_INVALID)
+
+    verifier_case(name, title, "V-9", "S-9", since=since)(check)
+
+
+_ended("assign-beyond-length", "A prefix that goes on behind max_tokens is refused", max_tokens=2)
+_ended("assign-beyond-stop", "A prefix that goes on behind a stop token is refused", "draft-4", stop_tokens=(5,))
