@@ -1,7 +1,201 @@
 """Mutants that break one requirement each. The verify plane."""
 
+# ruff: noqa: E501 (pieces of source stand as they are)
 from __future__ import annotations
 
 from conformance.mutants.kinds import Mutant
+from conformance.mutants.patching import Patch, Unchecked
 
-MUTANTS: tuple[Mutant, ...] = ()
+CHECKS, REQUESTS, RESULTS = (f"dsdproto.roles.verifier.{name}" for name in ("checks", "requests", "results"))
+VERIFIER, LEAVING, ITEM = (f"dsdproto.roles.verifier.{name}" for name in ("machine", "leaving", "session"))
+MEMORY, CACHE, TURNS = (f"dsdproto.roles.verifier.{name}" for name in ("memory", "cache", "turns"))
+LEADER, ROUNDS, WORKERS = (f"dsdproto.roles.leader.{name}" for name in ("machine", "rounds", "workers"))
+CHOOSING, DOMAINS = "dsdproto.roles.leader.choosing", "dsdproto.roles.leader.shared_prefixes"
+VERDICT, SESSION, WALK = "dsdproto.roles.verdict_check", "dsdproto.session", "dsdproto.sampling.walk"
+CHANNELS, EXECUTORS = "dsdproto.channels", "reference_nodes.runtime.executors"
+
+BASE = "(verify.position, verify.base) != (session.chain.position, session.chain.short)"
+DEPTH = "tree_depth(verify.tokens, verify.parents)"
+LIMIT = "limit=min(left, max_context - position)"
+FINISH = "if (None if finish is None else int(finish)) != verdict.finish:"
+SAME_END = "if spec.plane != plane.name or speaker not in spec.senders or"
+ON_ERROR = "            case Error():\n                leaving.drop(self, key)\n"
+LOST = "                workers.verifier_lost(self, session, text, now, None if error is None else error.reply)\n"
+TAKE = "    unpack_logprobs(verdict.logprobs"
+
+
+def broken(name: str, breaks: str, clause: str, killer: str, module: str, old: str | Unchecked, new: str = "", *more: Patch) -> Mutant:
+    """A verifier or a leader, as its killer says."""
+    role = killer.partition("/")[0]
+    return Mutant(f"{role}-{name}", breaks, clause, role, (killer,), (Patch(module, old, new), *more))
+
+
+def _keeps_the_first(bound: str) -> str:
+    """For the leader's rounds: a bound as the first verifier of the session had it."""
+    return f"_FIRST.setdefault(session.id, {bound})"
+
+
+FIRST = Patch(ROUNDS, "HELP_GAIN = 0.1\n", "HELP_GAIN = 0.1\n_FIRST = {}\n")
+
+MUTANTS: tuple[Mutant, ...] = (
+    # V-1.1
+    broken("ignores-a-verdict", "passes over a VERDICT of its leader", "V-1", "verifier/leader-says-verdict", "dsdproto.connection",
+           "            self._judge(frame.channel, message, sender_is_me=False)\n", "            if kind is m.Verdict:\n                return\n            self._judge(frame.channel, message, sender_is_me=False)\n"),
+    broken("hangs-up-on-assigned", "ends the connection for an ASSIGNED of its leader", "V-1", "verifier/leader-says-assigned", CHANNELS, "text, scope=Scope.SESSION,", "text,"),
+    broken("ignores-a-verify", "passes over a VERIFY of its verifier", "V-1", "leader/verifier-verifies", "dsdproto.connection",
+           "            self._judge(frame.channel, message, sender_is_me=False)\n", "            if kind is m.Verify:\n                return\n            self._judge(frame.channel, message, sender_is_me=False)\n"),
+    broken("takes-a-release", "lets its verifier close the channel with RELEASE", "V-1", "leader/verifier-releases", CHANNELS, SAME_END, "if spec.plane != plane.name or"),
+    broken("ignores-an-early-verdict", "passes over a VERDICT before ASSIGNED", "V-1", "leader/verdict-before-assigned", CHANNELS, Unchecked("CH-7"), "",
+           Patch(LEADER, "            case Followed():\n", "            case Followed() | Verdict():\n")),
+    broken("ignores-a-verdict-twice", "passes over a VERDICT that it has had already", "V-1", "leader/verdict-unasked", LEADER,
+           "            case Verdict() if session.in_flight is not None:\n", "            case Verdict() if session.in_flight is None or message.round < seat.round:\n                return\n            case Verdict():\n"),
+    # V-9.1
+    broken("full-and-failing", "says COMPUTE_FAILED where it has no room", "V-9", "verifier/overloaded", "dsdproto.roles.verifier.room", "PeerError(ErrorCode.OVERLOADED, ", "PeerError(ErrorCode.COMPUTE_FAILED, "),
+    broken("full-and-silent", "leaves an ASSIGN without an answer where it has no room", "V-9", "verifier/overloaded", "dsdproto.roles.verifier.room", "            raise self._full(now)\n", "            return False\n"),
+    # V-9.2
+    broken("assigned-at-a-stop-token", "takes a prefix whose last token is a stop token", "V-9", "verifier/assign-ended-by-stop", CHECKS,
+           "    if finish is not None:\n        raise PeerError(\n", "    if finish:\n        raise PeerError(\n"),
+    broken("assigned-beyond-a-stop-token", "looks for a stop token at the end of `committed` alone", "V-9", "verifier/assign-beyond-stop", CHECKS, "Finish.STOP_TOKEN if stopped else ", ""),
+    broken("assigned-beyond-the-length", "takes a prefix that has more than max_tokens tokens", "V-9", "verifier/assign-beyond-length", SESSION, "answered >= contract.max_tokens", "answered == contract.max_tokens"),
+    broken("refuses-the-last-token", "takes a prefix for ended that has one token left", "V-9", "verifier/ends-every-way", CHECKS,
+           "else finish_of(contract, chain, max_context)", "else finish_at(contract, chain.position + bool(assign.committed), chain.last, max_context)"),
+    # V-2.1
+    broken("counts-rounds-on", "counts on at a later verifier", "V-2", "leader/bounds-of-a-later-verifier", WORKERS, "VerifierSeat(key, now)", "VerifierSeat(key, now, round=session.rounds)"),
+    broken("rounds-of-a-byte", "counts rounds modulo 256", "V-2", "leader/rounds-many", ROUNDS, "seat.round += 1", "seat.round = (seat.round + 1) % 256"),
+    # V-2.2
+    broken("repeats-a-byte", "repeats the lowest byte of the round", "V-2", "verifier/rounds-many", RESULTS, "round=request.round,", "round=request.round % 256,"),
+    broken("counts-its-verdicts", "numbers its verdicts over all sessions", "V-2", "verifier/verify-round-again", RESULTS, "round=request.round,", "round=verifier.counters.verdicts,"),
+    # V-2.3
+    broken("any-first-round", "takes any round above 0 in the first VERIFY", "V-2", "verifier/verify-first-round-two", CHECKS, "if verify.round != session.round + 1:", "if verify.round != session.round + 1 and (session.round or not verify.round):"),
+    broken("takes-a-round-again", "takes a round that it has answered", "V-2", "verifier/verify-round-again", CHECKS, "verify.round != session.round + 1", "verify.round > session.round + 1"),
+    broken("hangs-up-on-a-round", "ends the connection for another round", "V-2", "verifier/verify-round-skipped", CHECKS, "            scope=Scope.SESSION,\n", ""),
+    # V-2.4
+    broken("takes-an-old-round", "takes a verdict on the round before", "V-2", "leader/verdict-of-the-round-before", VERDICT, "verdict.round != number", "verdict.round > number"),
+    broken("takes-round-zero", "takes round 0 for any round", "V-2", "leader/verdict-first-round-zero", VERDICT, "verdict.round != number", "verdict.round not in (0, number)"),
+    # V-3.1
+    broken("asks-when-drafts-come", "sends another VERIFY when drafts come", "V-3", "leader/verifier-takes-its-time", LEADER,
+           "            case Propose():\n", "            case Propose():\n                if session.in_flight is not None and now > session.in_flight.since + 0.05:\n                    session.in_flight = None\n"),
+    broken("asks-at-progress", "sends another VERIFY when PROGRESS comes", "V-3", "leader/verifier-takes-its-time", LEADER,
+           "            case Progress():\n", "            case Progress():\n                session.in_flight = None\n                self.mark_due(session)\n"),
+    broken("asks-again-in-time", "sends VERIFY again after half a second", "V-3", "leader/verifier-takes-its-time", LEADER,
+           "CancelTimer((\"drafts\", session.id))", "SetTimer((\"drafts\", session.id), now + 0.5)", Patch(LEADER, "            session.waited = True\n", "            session.waited, session.in_flight = True, None\n")),
+    # V-3.2
+    broken("second-is-unexpected", "says MESSAGE_UNEXPECTED to a second VERIFY", "V-3", "verifier/verify-while-waiting", REQUESTS,
+           "    if session.pending is not None or session.in_job:\n        raise PeerError(ErrorCode.OVERLOADED, \"V-3\", ", "    if verify.round == session.round:\n        raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, \"V-3\", scope=Scope.SESSION, text="),
+    # V-3.3
+    broken("after-a-stop-token", "takes VERIFY behind a VERDICT whose `finish` is 0", "V-3", "verifier/verify-after-stop-token", RESULTS, "session.ended = finish is not None", "session.ended = bool(finish)"),
+    broken("hangs-up-after-the-end", "ends the connection for a VERIFY behind the end", "V-3", "verifier/verify-after-finish", REQUESTS, "has ended\", scope=Scope.SESSION", "has ended\""),
+    # V-4.1
+    broken("drops-a-committed-token", "leaves the last token of `committed` out of its prefix", "V-4", "verifier/assign-in-the-middle", CHECKS,
+           "    chain = chain_of(contract, assign.committed)\n", "    chain = chain_of(contract, assign.committed[:-1])\n"),
+    broken("extends-by-one", "extends its prefix by the first token of a verdict alone", "V-4", "verifier/ends-every-way", RESULTS, "extend(walk.tokens + walk.forced)", "extend(walk.tokens[:1])"),
+    # V-4.2
+    broken("assigns-the-prompt", "names a base at a later verifier that it has not told it", "V-4", "leader/bounds-of-a-later-verifier", CHOOSING, "committed=session.committed,", "committed=session.committed[:-1],"),
+    broken("base-before-the-drafts", "names a position that leaves accepted drafts out", "V-4", "leader/bounds-of-the-verifier", ROUNDS, "        position=subtree.position,\n", "        position=subtree.position - session.accepted,\n"),
+    # V-4.3
+    broken("any-first-base", "does not look at the base of the first VERIFY", "V-4", "verifier/verify-first-base", CHECKS, BASE, f"session.round and {BASE}"),
+    broken("any-later-position", "takes the right digest at a later position", "V-4", "verifier/verify-position-ahead", CHECKS, BASE, "verify.position < session.chain.position or verify.base != session.chain.short"),
+    broken("back-to-the-prompt", "takes the prompt for a base though tokens are committed", "V-4", "verifier/verify-below-the-prompt", CHECKS,
+           f"    if {BASE}:", f"    if not session.round and verify.position == len(session.contract.prompt):\n        session.chain.truncate(verify.position)\n    if {BASE}:"),
+    # V-4.4
+    broken("gives-up-on-a-prefix", "ends the session when a verifier does not know its prefix", "V-4", "leader/prefix-unknown", LEADER, "Error(code=ErrorCode.GRAMMAR_INVALID)", "Error(code=ErrorCode.GRAMMAR_INVALID | ErrorCode.PREFIX_UNKNOWN)"),
+    broken("never-there-again", "does not assign the session to the only verifier after PREFIX_UNKNOWN", "V-4", "leader/prefix-unknown-alone", "dsdproto.roles.leader.following", Unchecked(within="failed", about="PREFIX_UNKNOWN")),
+    # V-5.1
+    broken("first-max-nodes", "keeps max_nodes of the first verifier at a later one", "V-5", "leader/bounds-of-a-later-verifier", ROUNDS, "best_subtree(seat.max_nodes,", f"best_subtree({_keeps_the_first('seat.max_nodes')},", FIRST),
+    broken("nodes-where-none-are", "takes max_nodes 0 for no bound", "V-5", "leader/max-nodes", ROUNDS, "best_subtree(seat.max_nodes,", "best_subtree(seat.max_nodes or 255,"),
+    broken("asks-beyond-the-context", "asks about paths that reach beyond max_context", "V-5", "leader/bounds-of-the-verifier", ROUNDS, "seat.max_context) - position", "1 << 30) - position"),
+    broken("first-max-context", "keeps max_context of the first verifier at a later one", "V-5", "leader/bounds-of-a-later-verifier", ROUNDS, "seat.max_context) - position", f"{_keeps_the_first('seat.max_context')}) - position", FIRST),
+    broken("asks-a-token-twice", "asks twice about a token that two drafters proposed", "V-5", "leader/bounds-of-the-verifier", ROUNDS,
+           "    seat.round += 1\n", "    seat.round += 1\n    if 0 < len(subtree.nodes) < seat.max_nodes and len(session.trie.node(subtree.nodes[0]).sources) > 1:\n"
+           "        subtree = Subtree(subtree.position, subtree.digest, *((*part, part[0]) for part in (subtree.tokens, subtree.parents, subtree.nodes)))\n"),
+    broken("asks-outside-the-vocabulary", "hands on a drafted token outside the vocabulary", "V-5", "leader/drafts-outside-stay-out", ROUNDS, "    check_token_ids(message.tokens, session.contract, \"PROPOSE.tokens\", \"D-4\")\n"),
+    # V-5.2
+    broken("bounds-the-depth", "holds the depth of a tree against max_nodes, not its size", "V-5", "verifier/verify-too-wide", CHECKS, "if len(verify.tokens) > max_nodes:", f"if {DEPTH} > max_nodes:"),
+    broken("looks-at-the-last-id", "holds only the last token against the vocabulary", "V-5", "verifier/verify-first-token-outside", CHECKS, "check_token_ids(verify.tokens,", "check_token_ids(verify.tokens[-1:],"),
+    broken("refuses-the-highest-id", "refuses the last token of the vocabulary", "V-5", "verifier/drafts-of-any-id", SESSION, "max(tokens) >= contract.vocabulary_size", "max(tokens) >= contract.vocabulary_size - 1"),
+    broken("siblings-of-the-base", "looks for equal siblings below the base alone", "V-5", "verifier/verify-sibling-twice-deep", SESSION, "if pair in seen:", "if pair in seen and not pair[0]:"),
+    broken("refuses-a-token-twice", "refuses the same token below two nodes", "V-5", "verifier/drafts-of-any-id", SESSION, "zip(parents, tokens), start=1", "zip(bytes(255), tokens), start=1"),
+    broken("depth-of-the-last-node", "holds only the last node against max_context", "V-5", "verifier/trees-at-the-context", SESSION, "return max(depths)", "return depths[-1]"),
+    broken("size-for-depth", "holds the size of a tree against max_context, not its depth", "V-5", "verifier/trees-at-the-context", CHECKS, DEPTH, "len(verify.tokens)"),
+    broken("spares-the-last-position", "refuses a path that ends at max_context", "V-5", "verifier/trees-at-the-context", CHECKS, "depth > max_context", "depth >= max_context"),
+    # V-5.3
+    broken("first-features", "sends trees to a later verifier without TREES, as the first one had them", "V-5", "leader/bounds-of-a-later-verifier", ROUNDS, "if not trees:", f"if not {_keeps_the_first('trees')}:", FIRST,
+           Patch("dsdproto.connection", "if read(message) is not None:", "if read(message) is not None and kind is not m.Verify:")),
+    broken("parents-of-a-chain", "sends `parents` with its chains to a verifier without TREES", "V-5", "leader/chains-for-the-old", ROUNDS, "parents_field(subtree.parents)", "bytes(subtree.parents) or None",
+           Patch("dsdproto.connection", "if read(message) is not None:", "if read(message) is not None and kind is not m.Verify:")),
+    # V-10.1
+    broken("noise-from-the-assign", "draws the noise of a session that it took over as if nothing were committed", "V-10", "verifier/ends-every-way", "dsdproto.roles.judging",
+           "sampler, len(item.prefix),", "sampler, len(item.prefix) - _LATE.setdefault(item.session, len(item.prefix) - item.prompt),", Patch("dsdproto.roles.judging", "def judged(", "_LATE = {}\ndef judged(")),
+    broken("walks-without-top-k", "leaves top_k of the session out", "V-10", "verifier/one-prompt-twice", EXECUTORS, "sampling.temperature, sampling.top_k,", "sampling.temperature, 0,"),
+    broken("walks-a-chain", "walks a tree as if it were a chain", "V-10", "verifier/tree", ITEM, "parents_of(request.tokens, request.parents)", "parents_of(request.tokens, None)"),
+    # V-10.2
+    broken("length-from-the-base", "lets each walk have max_tokens tokens", "V-10", "verifier/ends-every-way", ITEM, LIMIT, "limit=min(contract.max_tokens, max_context - position)"),
+    broken("walks-past-the-context", "adds a token of its own behind max_context", "V-10", "verifier/context-full", ITEM, LIMIT, "limit=left"),
+    # V-10.3
+    broken("names-the-depth", "says how many nodes it accepted, not which", "V-10", "verifier/tree", RESULTS, "accepted=walk.accepted,", "accepted=depth,"),
+    broken("last-node-as-its-own", "says the drafted last token of a stream as its own", "V-10", "verifier/chain-to-the-end", WALK, "if child is not None:", "if child is not None and len(committed) < limit:"),
+    # V-10.4
+    broken("token-behind-the-length", "repeats in `token` the accepted node that reached max_tokens", "V-10", "verifier/chain-to-the-end", RESULTS, "token=own,", "token=walk.tokens[-1] if finish else own,"),
+    broken("token-behind-a-stop", "repeats in `token` the accepted stop token", "V-10", "verifier/stop-token", RESULTS, "token=own,", "token=walk.tokens[-1] if finish == 0 else own,"),
+    broken("no-token-at-a-stop", "leaves its own token out where that is a stop token", "V-10", "verifier/stop-token", RESULTS, "token=own,", "token=None if finish == 0 else own,"),
+    # V-6.1
+    broken("digest-of-the-path", "gives the digest after the path, without its own token", "V-6", "verifier/ends-every-way", RESULTS, "digest=session.chain.short,", "digest=session.chain.short_at(session.cached) if depth else session.chain.short,"),
+    broken("finish-zero-left-out", "leaves `finish` out where it is 0", "V-6", "verifier/ends-every-way", RESULTS, "finish=None if finish is None else int(finish),", "finish=None if finish is None or (own and not finish) else int(finish),"),
+    broken("length-for-the-context", "says LENGTH where the context is full", "V-6", "verifier/trees-at-the-context", SESSION, "return Finish.CONTEXT_FULL", "return Finish.LENGTH"),
+    # V-6.2
+    broken("any-accepted-node", "takes a node behind the last for the last", "V-6", "leader/verdict-node-behind-the-last", VERDICT, "verdict.accepted > len(subtree.tokens):", "verdict.accepted > len(subtree.tokens) + 1:",
+           Patch(VERDICT, "path_to(verdict.accepted,", "path_to(min(verdict.accepted, len(subtree.tokens)),")),
+    broken("takes-an-empty-verdict", "takes a verdict without any token that says `finish`", "V-6", "leader/verdict-says-nothing", VERDICT, "        raise _invalid(\"V-6\", \"a verdict without any token\")\n", "        return path, tokens\n"),
+    broken("half-a-verdict-digest", "compares eight bytes of a verdict's digest", "V-6", "leader/verdict-digest-last-bit", VERDICT, "short != verdict.digest", "short[:8] != verdict.digest[:8]"),
+    broken("finish-zero-for-none", "takes `finish` 0 for no `finish`", "V-6", "leader/verdict-stops-for-nothing", VERDICT, FINISH, "if (finish or 0) != (verdict.finish or 0):"),
+    broken("any-reason-to-finish", "does not look why a verdict ends the stream", "V-6", "leader/verdict-wrong-finish", VERDICT, FINISH, "if (finish is None) != (verdict.finish is None):"),
+    *(broken(f"no-finish-at-{name}", f"takes a verdict without `finish` at {where}", "V-6", f"leader/verdict-past-{name}", VERDICT, FINISH, f"if finish != verdict.finish and (finish, verdict.finish) != ({code}, None):")
+      for name, where, code in (("stop-token", "a stop token", 0), ("length", "max_tokens", 2), ("context", "max_context", 4))),
+    broken("on-behind-a-stop-token", "takes a verdict that goes on behind a drafted stop token", "V-6", "leader/verdict-behind-a-stop-token", VERDICT, "        if finish is not None:\n", "        if False:\n"),
+    broken("token-zero-for-none", "takes token 0 for no token", "V-6", "leader/token-zero", VERDICT, "    if verdict.token is not None:\n", "    if verdict.token:\n"),
+    broken("trusts-a-later-verifier", "checks the digests of a session's first verifier alone", "V-6", "leader/verdict-of-a-later-verifier", VERDICT, "if short != verdict.digest:", "if short != verdict.digest and chain.position - len(contract.prompt) < number:"),
+    broken("uses-before-it-checks", "extends its prefix before it compares the digest", "V-6", "leader/verdict-first-token", VERDICT, "    if short != verdict.digest:\n", "    if short != verdict.digest:\n        chain.extend(tokens)\n"),
+    # V-6.3
+    broken("ends-with-a-liar", "ends the session with the verifier that lied", "V-6", "leader/verdict-digest", LEADER, LOST, f"                if error is not None:\n                    return self._stuck(session, text, now)\n{LOST}"),
+    broken("waits-for-a-liar", "refuses a verdict, and goes on waiting for that verifier", "V-6", "leader/verdict-digest", LEADER, LOST, f"                if error is not None:\n                    return\n{LOST}"),
+    # V-7.1
+    broken("drops-the-overflow", "forgets the requests that do not fit into a forward pass", "V-7", "verifier/batch-beyond-a-forward", "dsdproto.roles.verifier.jobs",
+           "        session.in_job = True\n", "        session.in_job = True\n    if task.batch:\n        verifier.requests.clear()\n"),
+    broken("never-the-largest", "never gets to a request that fills a forward pass", "V-7", "verifier/batch-beyond-a-forward", "dsdproto.policy.batching", "if batch and rows > self.max_rows:", "if rows >= self.max_rows:"),
+    # V-7.2
+    broken("reads-one-piece", "does not go on with a long prefix behind its first pieces", "V-7", "verifier/long-prompt-beside-short", TURNS, "if session.is_behind(piece) and", "if session.is_behind(piece) and not session.cached and"),
+    # V-11.1
+    broken("mixes-one-prompt", "judges sessions of one prompt with the parameters of the first", "V-11", "verifier/one-prompt-twice", ITEM, "sampling=contract.sampling,", "sampling=_FIRST.setdefault(contract.prompt, contract.sampling),", Patch(ITEM, "RETURN_GAIN = ", "_FIRST = {}\nRETURN_GAIN = ")),
+    broken("mixes-one-id", "takes sessions of one id for one", "V-11", "verifier/one-id-twice", REQUESTS, "    verifier.sessions[key] = session\n", "    verifier.sessions[key] = _BY_ID.setdefault(assign.session, session)\n", Patch(REQUESTS, "def take_assign(", "_BY_ID = {}\ndef take_assign(")),
+    broken("mixes-a-batch", "gives the sessions of a batch each other's rows", "V-11", "verifier/batch-beyond-a-forward", EXECUTORS, "zip(work.score, scored)", "zip(work.score, scored[::-1])"),
+    broken("sees-other-branches", "lets a node see the one before it, though that is on another branch", "V-11", "verifier/tree", "dsdpmodels.tm1", "advance(contexts[parent], int(token))", "advance(contexts[-1], int(token))"),
+    # V-12.1
+    broken("holds-the-released", "keeps the room of a session that is released", "V-12", "verifier/room-after-finish", VERIFIER, "                leaving.drop(self, key)\n            case Error():", "            case Error():"),
+    broken("holds-the-finished", "keeps the room of a session that is released behind its end", "V-12", "verifier/room-after-finish", VERIFIER, "            case Release():\n", "            case Release() if key in self.sessions and self.sessions[key].ended:\n                pass\n            case Release():\n"),
+    broken("holds-the-failed", "keeps the room of a session that its leader ended with ERROR", "V-12", "verifier/room-after-error", VERIFIER, ON_ERROR, "            case Error():\n                pass\n"),
+    broken("holds-the-refused", "keeps the room of a session that it ended with ERROR", "V-12", "verifier/room-after-refusal", LEAVING, "    drop(verifier, key)\n    verifier.out.append(Refuse", "    verifier.out.append(Refuse"),
+    broken("holds-the-lost", "keeps the room of sessions whose link is lost", "V-12", "verifier/room-comes-back", VERIFIER, "leaving.link_lost(self, key, now)", "pass"),
+    broken("keeps-after-an-error", "keeps the prefix of a session that ended with ERROR", "V-12", "verifier/forgotten", VERIFIER, ON_ERROR, "            case Error():\n                leaving.released(self, key, now)\n                leaving.drop(self, key)\n"),
+    broken("keeps-without-a-domain", "keeps the prefix of a released session that has no domain", "V-12", "verifier/forgotten", LEAVING, "config.keeps and session.domain is not None:", "config.keeps:", Patch(LEAVING, "session, session.domain, now", "session, session.scope, now")),
+    broken("keeps-the-lost-for-all", "goes on from the prefix of a lost link for another contract", "V-12", "verifier/forgotten-with-the-link", LEAVING, "session.chain.digest_at(0), now", "b'', now", Patch(MEMORY, "take(session.chain.digest_at(0), tokens)", "take(b'', tokens)")),
+    broken("keeps-the-lost-for-long", "keeps the prefix of a lost link for ten minutes", "V-12", "verifier/forgotten-with-the-link", CACHE, "RETURN_SECONDS = 10.0", "RETURN_SECONDS = 600.0"),
+    # V-20.1
+    broken("shares-what-is-left", "goes on from a released session of another domain", "V-20", "verifier/domains-apart", CACHE, " if left.domain == domain]", " if left.domain[:16] == domain[:16]]"),
+    broken("shares-what-runs", "goes on from a running session of another domain", "V-20", "verifier/domains-apart", MEMORY, " and other.domain == domain", ""),
+    broken("shares-without-a-domain", "takes sessions without a domain for those of one", "V-20", "verifier/domains-apart", REQUESTS, "domain=assign.domain)", "domain=assign.domain or bytes(32))"),
+    # V-20.3
+    broken("counts-known-rows", "counts in `rows` what it had from another session", "V-20", "verifier/rows-that-are-known", RESULTS, "rows=done.rows,", "rows=done.rows + max(reused, 0),"),
+    # V-20.4
+    broken("domain-of-its-own", "sends the client's domain though OPEN names one", "V-20", "leader/domain-of-open", DOMAINS, "if asked is None:", "if asked is None or any(asked):"),
+    broken("later-domain-of-its-own", "sends another domain to a later verifier", "V-20", "leader/domain-of-open", CHOOSING, "domain=session.domain,", "domain=session.domain and (session.id * 2 if session.opened else session.domain),"),
+    # V-20.5
+    broken("domain-without-a-secret", "sends the SHA-256 of the client's node id alone", "V-20", "leader/domain-of-the-client", DOMAINS, "client + secret", "client"),
+    broken("one-domain-for-all", "sends one domain for all clients", "V-20", "leader/domain-of-the-client", DOMAINS, "client + secret", "secret"),
+    broken("domain-for-each-session", "sends another domain for each session of a client", "V-20", "leader/domain-of-the-client", DOMAINS, "client + secret", "__import__('os').urandom(8)"),
+    # V-20.6
+    broken("hands-on-zeros", "hands a domain of zeros on", "V-20", "leader/domain-of-zeros", DOMAINS, "asked if any(asked) else None", "asked"),
+    broken("zeros-for-none", "takes a domain of zeros for none in OPEN", "V-20", "leader/domain-of-zeros", DOMAINS, "if asked is None:", "if asked is None or not any(asked):"),
+    # V-13.1
+    broken("needs-the-times", "refuses a verdict without `compute_us` or `rows`", "V-13", "leader/verifier-times-lie", ROUNDS, TAKE, f"    if None in (verdict.rows, verdict.compute_us):\n        raise PeerError(ErrorCode.VERDICT_INVALID, 'V-13', 'no times')\n{TAKE}"),
+    broken("believes-the-rows", "refuses a verdict whose `rows` cannot be true", "V-13", "leader/verifier-times-lie", ROUNDS, TAKE, f"    if not 0 < (1 if verdict.rows is None else verdict.rows) < 1 << 20:\n        raise PeerError(ErrorCode.VERDICT_INVALID, 'V-13', 'rows')\n{TAKE}"),
+)  # fmt: skip

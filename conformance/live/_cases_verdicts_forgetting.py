@@ -1,0 +1,146 @@
+"""What a verifier has to forget of a session that is over, and who may go on from the rest (clauses V-12, V-20)."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+
+import trio
+
+from conformance.case import ALONE
+from conformance.live._cases_verdicts_verifier import last_bit_flipped, verifier_case
+from conformance.live.peer import Peer
+from conformance.live.sessions import Session
+from conformance.live.story import with_room
+from conformance.live.testee import LiveTestee
+from conformance.live.verifying import Assignment, assign
+from conformance.verdict import Failed, Skipped
+from dsdproto.registry import ErrorCode
+from dsdproto.wire.messages import Error
+
+ENOUGH = Error(code=int(ErrorCode.COMPUTE_FAILED), clause="L-8", text="enough, says the suite")
+LINKS, SESSIONS = 5, 54
+"""So many links with so many sessions each, one after the other. A link may have 64 refusals at once (clause C-11)."""
+ALIKE = 200
+"""Tokens with which prompts begin alike: enough to be worth keeping."""
+KEPT = 10.0
+"""Seconds for which a prefix may outlive its link (clause V-12)."""
+
+
+# ---------------------------------------------------------------- room
+
+
+def _room(name: str, title: str, end: Callable[[Assignment], Awaitable[None]]) -> None:
+    """The links stay: their loss would make room too."""
+
+    async def check(t: LiveTestee) -> None:
+        session = await t.session(max_tokens=1)
+        for _ in range(LINKS):
+            peer = await t.connect(name="crowd")
+            for _ in range(SESSIONS):
+                try:
+                    work = await with_room(t.trial, partial(assign, peer, replace(session, committed=[])))
+                except Failed as failed:
+                    if "OVERLOADED" not in failed.finding.got:
+                        raise
+                    raise Failed("V-12", "sessions that are over keep their room", "ASSIGNED", "OVERLOADED") from failed
+                await end(work)
+
+    verifier_case(f"room-after-{name}", title, "V-12", "V-9", serial="lives")(check)
+
+
+async def _finished(work: Assignment) -> None:
+    await work.ask()
+    await work.release()
+
+
+async def _failed(work: Assignment) -> None:
+    await work.peer.send(ENOUGH, work.channel)
+
+
+async def _refused(work: Assignment) -> None:
+    await work.peer.send(replace(work.request(), base=bytes(16)), work.channel, "wrong by V-4")
+    await work.peer.refused(work.channel, "V-4", ErrorCode.PREFIX_UNKNOWN)
+
+
+_room("finish", "Hundreds of streams end and are released: each makes room", _finished)
+_room("error", "Hundreds of sessions end by an ERROR of the leader: each makes room", _failed)
+_room("refusal", "Hundreds of sessions end by an ERROR of the verifier: each makes room", _refused)
+
+
+# ---------------------------------------------------------------- computed prefixes
+
+
+async def _alike(t: LiveTestee, count: int) -> list[Session]:
+    """Sessions whose prompts begin alike, and as no other case's."""
+    model = await t.model()
+    if await t.max_context() < 2 * ALIKE:
+        raise Skipped(f"max_context is below {2 * ALIKE}")
+    beginning = tuple(t.rng.randrange(model.v) for _ in range(ALIKE))
+    return [await t.session(prompt=(*beginning, *model.prompt(t.rng))) for _ in range(count)]
+
+
+async def _read(peer: Peer, session: Session, domain: bytes | None = None) -> tuple[Assignment, int]:
+    """One round from the prompt, and how many positions the verifier says that it had before."""
+    work = await assign(peer, replace(session, committed=[]), domain=domain)
+    return work, (await work.ask()).cached or 0
+
+
+async def _unknown(peer: Peer, session: Session, domain: bytes | None, clause: str, what: str) -> Assignment:
+    work, had = await _read(peer, session, domain)
+    if had:
+        raise Failed(clause, f"the verifier goes on from {what}", "`cached` 0", had)
+    return work
+
+
+@verifier_case("domains-apart", "Nothing is shared with another domain, and nothing without one", "V-20", "V-12")
+async def domains_apart(t: LiveTestee) -> None:
+    peer, ours = await t.connect(), t.rng.randbytes(32)
+    for running in (True, False):
+        for session, domain in zip(await _alike(t, 4), (ours, last_bit_flipped(ours), None, None)):
+            what = f"a session that is {'running' if running else 'released'}, and not of its domain"
+            work = await _unknown(peer, session, domain, "V-20", what)
+            if not running:
+                await work.release()
+
+
+@verifier_case("forgotten", "Nothing is left after ERROR, nor after RELEASE without a domain", "V-12", "V-20")
+async def forgotten(t: LiveTestee) -> None:
+    peer = await t.connect()
+    for domain, end in ((None, Assignment.release), (t.rng.randbytes(32), _failed)):
+        (session,) = await _alike(t, 1)
+        await end((await _read(peer, session, domain))[0])
+        await peer.alive("H-2")
+        await _unknown(peer, session, domain, "V-12", "a session that it had to forget")
+
+
+@verifier_case(
+    "forgotten-with-the-link", "After the loss of a link a prefix is kept for its contract alone, and for ten seconds",
+    "V-12", "V-20", waits=KEPT + 3,
+)  # fmt: skip
+async def forgotten_with_the_link(t: LiveTestee) -> None:
+    lost, peer = await t.connect(), await t.connect()
+    (soon, other), (late,) = await _alike(t, 2), await _alike(t, 1)
+    for session in (soon, late):
+        await _read(lost, session)
+    await lost.hang_up()
+    await trio.sleep(0.2)  # the testee sees the end of the link meanwhile
+    await _unknown(peer, other, None, "V-12", "the prefix of another contract, whose link was lost")
+    if (await _read(peer, soon))[1]:
+        await peer.leave()
+        await trio.sleep(KEPT + t.trial.seconds(3.0))
+        await _unknown(await t.connect(), late, None, "V-12", f"a prefix whose link was lost over {KEPT:g} s ago")
+
+
+@verifier_case(
+    "rows-that-are-known", "`rows` does not count what was computed for another session", "V-20",
+    serial=ALONE, since="draft-3",
+)  # fmt: skip
+async def rows_that_are_known(t: LiveTestee) -> None:
+    peer, domain, (first, second) = await t.connect(), t.rng.randbytes(32), await _alike(t, 2)
+    await (await _read(peer, first, domain))[0].release()
+    verdict = await (await assign(peer, second, domain=domain)).ask()
+    most = len(second.prompt) - (verdict.cached or 0) + 1
+    if verdict.cached and (verdict.rows or 0) > most:
+        raise Failed("V-20", "`rows` counts positions that `cached` says were known", f"at most {most}", verdict.rows)

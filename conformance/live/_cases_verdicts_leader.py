@@ -1,0 +1,337 @@
+"""Section 14 as it binds a leader: what it asks of a first and of a later verifier, and which verdicts it takes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from hashlib import sha256
+from typing import Any
+
+import trio
+
+from conformance.case import CheckFunction, Rung, case
+from conformance.live import hands
+from conformance.live._cases_verdicts_verifier import ROUNDS, last_bit_flipped, stopping
+from conformance.live.cases_leader import pace, solo, whole
+from conformance.live.hands import DrafterHand, DraftSession, VerifierHand
+from conformance.live.sessions import Session, make_session
+from conformance.live.streams import open_stream
+from conformance.live.testee import LiveTestee
+from conformance.verdict import Failed, Skipped
+from dsdproto.registry import ErrorCode, Feature, Finish, MessageType, Role
+from dsdproto.wire import cbor
+from dsdproto.wire.codec import encode_payload
+from dsdproto.wire.messages import Error, Progress, Release, Verdict, Verify
+
+INVALID, UNEXPECTED = ErrorCode.VERDICT_INVALID, ErrorCode.MESSAGE_UNEXPECTED
+ASTRAY = Error(code=int(ErrorCode.PREFIX_UNKNOWN), clause="V-4", text="another prefix, says the suite")
+
+Lie = Callable[[Verdict, Session, Verify], Any]
+"""(right answer, session, request) -> what is said in its place; None or False: the truth, for now."""
+
+
+def leader_case(name: str, title: str, *clauses: str, **more: Any) -> Callable[[CheckFunction], CheckFunction]:
+    return case(f"leader/{name}", title, clauses=clauses, rung=Rung.LIVE, role=Role.LEADER, **more)
+
+
+async def in_turn(
+    t: LiveTestee, session: Session, verifiers: Sequence[dict[str, Any]], **options: Any
+) -> list[VerifierHand]:
+    """A whole stream, which has to begin at the first of these verifiers: each comes when the one before has ASSIGN.
+
+    :param verifiers: options of :func:`hands.verifier`.
+    :param options: of :func:`open_stream`.
+    """
+    there = [await hands.verifier(t, session.model, **verifiers[0])]
+    stream = await open_stream(t, session, **options)
+    await stream.start()
+    for more in verifiers[1:]:
+        await there[-1].until(lambda: bool(there[-1].assigns), "L-4", "the session is not assigned anew")
+        there.append(await hands.verifier(t, session.model, **more))
+    await stream.finish()
+    return there
+
+
+async def dies(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict | None:
+    await trio.sleep(0.02)
+    if request.round < 3:
+        return right
+    await hand.peer.hang_up()
+    return None
+
+
+# ---------------------------------------------------------------- what it asks
+
+
+@leader_case("rounds-many", "Rounds and positions count on beyond 255", "V-2", "V-4", "S-PFX-2", "S-PFX-4")
+async def rounds_many(t: LiveTestee) -> None:
+    await hands.verifier(t, t.own_model())
+    await whole(t, solo(t, max_tokens=ROUNDS, temperature=0), max_drafters=0)
+
+
+async def _bushy(hand: DrafterHand, seat: DraftSession) -> None:
+    """A wrong chain, as deep as the window allows, beside the right token."""
+    depth = min(seat.attach.window, seat.credit - seat.outstanding - 1)
+    if depth > 0:
+        await seat.propose(seat.session.ahead(1))
+        await seat.propose((1,) * depth)
+
+
+async def _deep(hand: DrafterHand, seat: DraftSession) -> None:
+    """Right chains, from the third round on."""
+    if len(seat.session.committed) >= 2:
+        await hands.honest(hand, seat)
+
+
+def _bounds(name: str, title: str, *before: dict[str, Any]) -> None:
+    async def check(t: LiveTestee) -> None:
+        for bound in ("max_nodes", "max_context", "connect"):
+            model = replace(t.own_model(), v=t.site.vocabulary())
+            session = make_session(t.rng, model, max_tokens=18)
+            value: Any = {"max_nodes": 1, "max_context": session.position + 5, "connect": {"features": (3, 5)}}[bound]
+            if bound == "max_context":
+                session.max_context = value
+            for number in (1, 2):
+                await hands.drafter(t, model.drafter(65535, number), _deep if bound == "max_context" else _bushy)
+            await in_turn(t, session, [*before, {"twist": pace(0.02), bound: value}])
+
+    leader_case(name, title, "V-5", "V-2", "V-4", "S-17")(check)
+
+
+_bounds("bounds-of-the-verifier", "Two drafters propose the same trees: VERIFY keeps the bounds of its verifier")
+_bounds("bounds-of-a-later-verifier", "A later verifier has rounds and bounds of its own", {"twist": dies})
+
+
+@leader_case("drafts-outside-stay-out", "A drafted token outside the vocabulary reaches no verifier", "V-5", "S-17")
+async def drafts_outside(t: LiveTestee) -> None:
+    async def outside(hand: DrafterHand, seat: DraftSession) -> None:
+        if seat.credit - seat.outstanding >= 2:
+            await seat.propose((*seat.session.ahead(1), seat.session.model.v))
+
+    await hands.drafter(t, t.own_model().drafter(), outside)
+    await in_turn(t, solo(t), [{"twist": pace(0.02)}])
+
+
+@leader_case("verifier-takes-its-time", "Neither drafts, nor PROGRESS, nor time bring a second VERIFY", "V-3", "V-1")
+async def takes_its_time(t: LiveTestee) -> None:
+    async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict:
+        if request.round == 2:
+            if Feature.PROGRESS in hand.peer.features:
+                await hand.peer.send(Progress(place=0, computed=session.position), channel)
+            await trio.sleep(1.2)
+        return right
+
+    async def late(hand: DrafterHand, seat: DraftSession) -> None:
+        await trio.sleep(0.1)
+        await hands.honest(hand, seat)
+
+    await hands.drafter(t, t.own_model().drafter(), late)
+    verifier = {"twist": twist, "connect": {"features": (1, 3, 5, int(Feature.PROGRESS))}}
+    (hand,) = await in_turn(t, solo(t), [verifier])
+    t.trial.expect("V-1", "a verifier that takes its time is refused", [], hand.errors)
+
+
+def _astray(name: str, title: str, *others: dict[str, Any], since: str = "") -> None:
+    async def check(t: LiveTestee) -> None:
+        async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Any:
+            await trio.sleep(0.02)
+            if request.round < 3 or len(hand.assigns) > 1:
+                return right
+            return await hand.peer.send(ASTRAY, channel)
+
+        await in_turn(t, solo(t), [{"twist": twist}, *others])
+
+    leader_case(name, title, "V-4", "S-17", since=since)(check)
+
+
+_astray("prefix-unknown", "After PREFIX_UNKNOWN the session is assigned anew", {})
+_astray("prefix-unknown-alone", "After PREFIX_UNKNOWN of the only verifier it is assigned there", since="draft-3")
+
+
+# ---------------------------------------------------------------- domains
+
+
+async def _domains(t: LiveTestee, **options: Any) -> set[bytes | None]:
+    """Those of ASSIGN, at the first and at a later verifier of one session."""
+    model = replace(t.own_model(), v=t.site.vocabulary())
+    verifiers = await in_turn(t, make_session(t.rng, model, max_tokens=4), [{"twist": dies}, {}], **options)
+    return {assign.domain for hand in verifiers for assign in hand.assigns}
+
+
+@leader_case("domain-of-open", "`domain` of ASSIGN is that of OPEN, at each verifier", "V-20")
+async def domain_of_open(t: LiveTestee) -> None:
+    peer = await t.connect()
+    for domain in (t.rng.randbytes(32), bytes(31) + b"\1"):
+        sent = await _domains(t, domain=domain, peer=peer) - {None}
+        t.trial.expect("V-20", "ASSIGN has another domain than OPEN", set(), sent - {domain})
+
+
+@leader_case("domain-of-zeros", "A domain of zeros in OPEN: no ASSIGN has one", "V-20")
+async def domain_of_zeros(t: LiveTestee) -> None:
+    t.trial.expect("V-20", "ASSIGN has a domain", {None}, await _domains(t, domain=bytes(32)))
+
+
+@leader_case(
+    "domain-of-the-client", "Without one in OPEN each client has one domain, which others cannot name", "V-20",
+    since="draft-3",
+)  # fmt: skip
+async def domain_of_the_client(t: LiveTestee) -> None:
+    one, other = t.identity("one"), t.identity("other")
+    peer = await t.connect(identity=one)
+    ours = await _domains(t, peer=peer)
+    await peer.leave()
+    ours = (ours | await _domains(t, identity=one)) - {None}
+    if len(ours) > 1:
+        raise Failed("V-20", "sessions of one client have several domains", 1, len(ours))
+    if ours & {one.node_id, sha256(one.node_id).digest()}:
+        raise Failed("V-20", "a client's domain follows from its node id alone", "a secret in it", ours)
+    if ours & await _domains(t, identity=other):
+        raise Failed("V-20", "two clients have one domain", "two", ours)
+
+
+# ---------------------------------------------------------------- what it takes
+
+
+@leader_case("token-zero", "Token 0 is a token, and ends a stream only as a stop token", "S-TM1-5", "V-6", "S-9")
+async def token_zero(t: LiveTestee) -> None:
+    model = replace(t.own_model(), e=65536)
+    hand = await hands.verifier(t, model)
+    for stop_tokens in ((), (0,)):
+        await whole(t, make_session(t.rng, model, max_tokens=3, temperature=0, stop_tokens=stop_tokens))
+    t.trial.expect("V-6", "a right verdict is refused", [], hand.errors)
+
+
+@leader_case("margins-decide-nothing", "The smallest and the largest margin change no stream", "S-SAMP-9", "S-17")
+async def margins(t: LiveTestee) -> None:
+    async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict:
+        return replace(right, margin=(0, (1 << 32) - 1)[request.round % 2])
+
+    (hand,) = await in_turn(t, solo(t, max_tokens=6), [{"twist": twist}])
+    t.trial.expect("S-SAMP-9", "a verdict is refused for its margin", [], hand.errors)
+
+
+# ---------------------------------------------------------------- what it refuses
+
+
+def _lie(
+    name: str,
+    title: str,
+    clauses: tuple[str, ...],
+    lie: Lie,
+    *codes: ErrorCode,
+    end: Finish = Finish.LENGTH,
+    later: bool = False,
+    style: hands.Style | None = None,
+) -> None:
+    """A verifier lies once and is refused, and another one brings the stream to its end.
+
+    :param lie: may give the map of a VERDICT that no encoder would write.
+    :param end: why the stream ends.
+    :param later: the liar is the session's second verifier.
+    :param style: of a drafter, where one is needed.
+    """
+
+    async def check(t: LiveTestee) -> None:
+        told: list[object] = []
+
+        async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Any:
+            await trio.sleep(0.02)
+            if told or not (said := lie(right, session, request)):
+                return right
+            told.append(said)
+            if isinstance(said, dict):
+                await hand.peer.frame(int(MessageType.VERDICT), channel, cbor.encode(said), f"wrong by {clauses[0]}")
+            else:
+                await hand.peer.send(said, channel, f"wrong by {clauses[0]}", wild=True)
+            error = await hand.peer.refused(channel, clauses[0], *codes)
+            hand.errors.append(error)
+            return hand.note()
+
+        session = solo(t, max_tokens=4 if end is Finish.LENGTH else 12)
+        if end is Finish.STOP_TOKEN:
+            session = stopping(session, 7)
+        elif end is Finish.CONTEXT_FULL:
+            session.max_context = session.position + 4
+        if style is not None:
+            await hands.drafter(t, session.model.drafter(), style)
+        twists = (dies, twist, None) if later else (twist, None)
+        verifiers = await in_turn(t, session, [{"twist": each, "max_context": session.max_context} for each in twists])
+        if not told:
+            raise Skipped("the leader asked nothing that this lie would answer")
+        liar = verifiers[-2]
+        await liar.until(lambda: bool(liar.errors), clauses[0], "it was not refused")
+        await liar.peer.alive("E-3")
+
+    leader_case(name, title, *clauses, "L-4", "S-17")(check)
+
+
+def _another_token(right: Verdict, session: Session, request: Verify) -> Verdict:
+    return replace(right, accepted=0, token=session.other(session.tokens)[0])
+
+
+def _node_behind_the_last(right: Verdict, session: Session, request: Verify) -> Verdict:
+    return replace(right, accepted=len(request.tokens) + 1)
+
+
+def _behind_a_stop_token(right: Verdict, session: Session, request: Verify) -> Verdict | None:
+    if request.tokens[:1] != (1,):
+        return None
+    return replace(right, accepted=1, token=4, finish=None, digest=session.digest_of((*session.tokens, 1, 4))[:16])
+
+
+async def _stops(hand: DrafterHand, seat: DraftSession) -> None:
+    """The stop token 1, at the next position and the one after it."""
+    if seat.credit - seat.outstanding >= 3:
+        await seat.propose((1,))
+        await seat.propose((*seat.session.ahead(1), 1))
+
+
+def _without_token(right: Verdict, session: Session, request: Verify) -> dict[int, Any]:
+    item = cbor.decode(encode_payload(replace(right, accepted=0, digest=session.short)))
+    return {key: value for key, value in item.items() if key != 3}
+
+
+def _without_finish(right: Verdict, session: Session, request: Verify) -> Verdict | None:
+    return None if right.finish is None else replace(right, finish=None)
+
+
+# fmt: off
+_lie("verdict-first-token", "Of a first verdict whose token is not that of its digest nothing is used", ("V-6",),
+     _another_token, INVALID, style=hands.silent)
+_lie("verdict-of-a-later-verifier", "The verdicts of a later verifier are checked too", ("V-6",),
+     _another_token, INVALID, later=True)
+_lie("verdict-digest-last-bit", "The digest of a verdict counts to its last bit", ("V-6", "S-PFX-3", "S-PFX-4"),
+     lambda v, s, r: replace(v, digest=last_bit_flipped(v.digest)), INVALID)
+_lie("verdict-node-behind-the-last", "A verdict that accepts one node more than there are is refused", ("V-6",),
+     _node_behind_the_last, INVALID)
+_lie("verdict-first-round-zero", "A first verdict on round 0 is refused", ("V-2",),
+     lambda v, s, r: replace(v, round=0), INVALID)
+_lie("verdict-stops-for-nothing", "A verdict with `finish` 0 and no stop token is refused", ("V-6", "S-9"),
+     lambda v, s, r: replace(v, finish=int(Finish.STOP_TOKEN)), INVALID)
+_lie("verdict-wrong-finish", "A verdict that ends the stream for another reason is refused", ("V-6", "S-9"),
+     lambda v, s, r: v.finish is not None and replace(v, finish=int(Finish.CONTEXT_FULL)), INVALID)
+_lie("verdict-past-length", "A verdict without `finish` at max_tokens is refused", ("V-6", "S-9"),
+     _without_finish, INVALID)
+_lie("verdict-past-stop-token", "A verdict without `finish` at a stop token is refused", ("V-6", "S-9"),
+     _without_finish, INVALID, end=Finish.STOP_TOKEN)
+_lie("verdict-past-context", "A verdict without `finish` at max_context is refused", ("V-6", "S-9"),
+     _without_finish, INVALID, end=Finish.CONTEXT_FULL)
+_lie("verdict-behind-a-stop-token", "A verdict that goes on behind a drafted stop token is refused",
+     ("V-6", "S-SAMP-14"), _behind_a_stop_token, INVALID, end=Finish.STOP_TOKEN, style=_stops)
+_lie("verdict-without-token", "A verdict with neither `token` nor `finish` is refused", ("R-9", "V-6"),
+     _without_token, ErrorCode.MESSAGE_INVALID, INVALID)
+_lie("verifier-verifies", "A VERIFY of the verifier is refused", ("V-1", "CH-6"), lambda v, s, r: r, UNEXPECTED)
+_lie("verifier-releases", "A RELEASE of the verifier is refused", ("V-1", "CH-6"),
+     lambda v, s, r: Release(), UNEXPECTED)
+# fmt: on
+
+
+@leader_case("verdict-before-assigned", "A VERDICT in place of ASSIGNED is refused", "V-1", "CH-7")
+async def verdict_before_assigned(t: LiveTestee) -> None:
+    async def take(_: object) -> Verdict:
+        return Verdict(round=1, accepted=0, token=4, digest=bytes(16), margin=0)
+
+    hand = await hands.verifier(t, t.own_model(), take=take)
+    await open_stream(t, solo(t))
+    await hand.until(lambda: bool(hand.errors), "V-1", "a VERDICT before ASSIGNED was not refused")
+    t.trial.expect("V-1", "refused with another code", int(UNEXPECTED), hand.errors[0].code)
