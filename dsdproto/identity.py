@@ -161,6 +161,8 @@ def load_spki(spki: bytes) -> PublicKey:
 
 def statement(context: str, payload: bytes) -> bytes:
     """What is really signed: label, context and payload, so that no signature serves a second purpose (N-6)."""
+    if not context.isascii():
+        raise IdentityError(f"a statement's context is ASCII, and {context!r} is not")
     name = context.encode()
     if not 1 <= len(name) <= 255:
         raise IdentityError(f"a statement's context has 1 to 255 bytes, not {len(name)}")

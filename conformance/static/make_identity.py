@@ -131,6 +131,7 @@ def texts() -> list[Vector]:
         "mixed-case": text[:20].upper() + text[20:],
         "spaces": " " + text[:10] + "  " + text[10:] + "\n",
         "tabs-and-lines": text[:7] + "\t\r\n" + text[7:],
+        "form-feeds": text[:7] + "\v\f" + text[7:],
         "hyphens-anywhere": "--" + text[:1] + "-" + text[1:] + "-",
     }
     out = [
@@ -168,6 +169,7 @@ def texts() -> list[Vector]:
         "empty": "",
         "hyphens-alone": "---",
         "zero-for-o": "0" + text[1:],
+        "zero-where-o-belongs": checked(b"\x70" + name[1:]).replace("o", "0", 1),
         "one": "1" + text[1:],
         "eight": "8" + text[1:],
         "padding": text + "======",
@@ -213,6 +215,9 @@ def statements() -> list[Vector]:
     for name, context in {"empty": "", "too-long": "y" * 256}.items():
         request = compute("statement", context=context, payload=b"")
         out.append(vector(f"statement/context-{name}", f"a context that is {name}", "N-6", request, error="value"))
+    request = compute("statement", context="dsdp-jo\u00efn/1", payload=b"")
+    title = "a context that is not ASCII"
+    out.append(vector("statement/context-not-ascii", title, "N-6", request, error="value", since="draft-4"))
     key, context, data = KEYS[1], "dsdp-join/1", bytes(range(24)) + sha256(spki(1)).digest()
     signed = statement(context.encode(), data)
     good = key.sign(signed, ec.ECDSA(hashes.SHA256(), deterministic_signing=True))
@@ -250,7 +255,10 @@ def statements() -> list[Vector]:
         request = compute("verify_signature", spki=public, context=about, payload=what, signature=signature)
         title = f"a signature: {name.replace('-', ' ')}"
         out.append(vector(f"statement/verify-{name}", title, "N-6 N-7", request, ok={"valid": valid}))
-    return out
+    ed = ed25519.Ed25519PrivateKey.from_private_bytes(bytes(range(32)))
+    request = compute("verify_signature", spki=der(ed), context=context, payload=data, signature=ed.sign(signed))
+    title = "a signature by an Ed25519 key"
+    return [*out, vector("statement/verify-ed25519", title, "N-7", request, ok={"valid": True}, level="MAY")]
 
 
 # ---------------------------------------------------------------- join tokens
