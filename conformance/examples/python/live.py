@@ -96,7 +96,7 @@ class Node:
             made[Role.CLIENT] = Clients()
             self.sessions = Sessions(self, config)
         if Role.LEADER in roles:
-            leader = LeaderConfig(credit=32, width=2, group_size=config.get("group_size", 3))
+            leader = LeaderConfig(credit=32, width=2, group_size=config.get("group_size", 3), secret=os.urandom(32))
             made[Role.LEADER] = Leader(leader, self.machine.channel)
         if Role.DRAFTER in roles:
             made[Role.DRAFTER] = Drafter(DrafterConfig(offers[Role.DRAFTER], width=2))
