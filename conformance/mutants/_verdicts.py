@@ -36,6 +36,11 @@ def _keeps_the_first(bound: str) -> str:
 
 
 FIRST = Patch(ROUNDS, "HELP_GAIN = 0.1\n", "HELP_GAIN = 0.1\n_FIRST = {}\n")
+QUEUES = (
+    Patch(EXECUTORS, "self.inline = inline\n        self.grammars", "self.inline = False\n        self.grammars"),
+    Patch(EXECUTORS, "        scored = _each(work.score, self._score)\n", "        time.sleep(0.02)\n        scored = _each(work.score, self._score)\n"),
+)
+"""A model that takes its time, so that requests meet."""
 
 MUTANTS: tuple[Mutant, ...] = (
     # V-1.1
@@ -160,14 +165,14 @@ MUTANTS: tuple[Mutant, ...] = (
     broken("waits-for-a-liar", "refuses a verdict, and goes on waiting for that verifier", "V-6", "leader/verdict-digest", LEADER, LOST, f"                if error is not None:\n                    return\n{LOST}"),
     # V-7.1
     broken("drops-the-overflow", "forgets the requests that do not fit into a forward pass", "V-7", "verifier/batch-beyond-a-forward", "dsdproto.roles.verifier.jobs",
-           "        session.in_job = True\n", "        session.in_job = True\n    if task.batch:\n        verifier.requests.clear()\n"),
+           "        session.in_job = True\n", "        session.in_job = True\n    if task.batch:\n        verifier.requests.clear()\n", *QUEUES),
     broken("never-the-largest", "never gets to a request that fills a forward pass", "V-7", "verifier/batch-beyond-a-forward", "dsdproto.policy.batching", "if batch and rows > self.max_rows:", "if rows >= self.max_rows:"),
     # V-7.2
     broken("reads-one-piece", "does not go on with a long prefix behind its first pieces", "V-7", "verifier/long-prompt-beside-short", TURNS, "if session.is_behind(piece) and", "if session.is_behind(piece) and not session.cached and"),
     # V-11.1
     broken("mixes-one-prompt", "judges sessions of one prompt with the parameters of the first", "V-11", "verifier/one-prompt-twice", ITEM, "sampling=contract.sampling,", "sampling=_FIRST.setdefault(contract.prompt, contract.sampling),", Patch(ITEM, "RETURN_GAIN = ", "_FIRST = {}\nRETURN_GAIN = ")),
     broken("mixes-one-id", "takes sessions of one id for one", "V-11", "verifier/one-id-twice", REQUESTS, "    verifier.sessions[key] = session\n", "    verifier.sessions[key] = _BY_ID.setdefault(assign.session, session)\n", Patch(REQUESTS, "def take_assign(", "_BY_ID = {}\ndef take_assign(")),
-    broken("mixes-a-batch", "gives the sessions of a batch each other's rows", "V-11", "verifier/batch-beyond-a-forward", EXECUTORS, "zip(work.score, scored)", "zip(work.score, scored[::-1])"),
+    broken("mixes-a-batch", "gives the sessions of a batch each other's rows", "V-11", "verifier/batch-beyond-a-forward", EXECUTORS, "zip(work.score, scored)", "zip(work.score, scored[::-1])", *QUEUES),
     broken("sees-other-branches", "lets a node see the one before it, though that is on another branch", "V-11", "verifier/tree", "dsdpmodels.tm1", "advance(contexts[parent], int(token))", "advance(contexts[-1], int(token))"),
     # V-12.1
     broken("holds-the-released", "keeps the room of a session that is released", "V-12", "verifier/room-after-finish", VERIFIER, "                leaving.drop(self, key)\n            case Error():", "            case Error():"),
