@@ -139,6 +139,14 @@ _interrupted(
     "E-4",
 )
 _interrupted(
+    "end-of-half-the-digest",
+    "An END whose digest has the right short form alone is no end",
+    _false_end(digest=lambda s: s.short + bytes(16)),
+    "S-10",
+    "S-PFX-3",
+    "S-PFX-4",
+)
+_interrupted(
     "end-of-another-position",
     "An END with another position is no end",
     _false_end(position=lambda s: s.position + 1),

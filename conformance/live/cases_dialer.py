@@ -23,7 +23,7 @@ from conformance.live.voting import make_group
 from conformance.reach.dial import why
 from conformance.reach.pki import Flaw, Identity
 from conformance.verdict import Failed, Skipped
-from dsdproto.registry import GREASE_TYPES, ErrorCode, MessageType, Role
+from dsdproto.registry import GREASE_FEATURES, GREASE_KEYS, GREASE_TYPES, ErrorCode, MessageType, Role
 from dsdproto.wire import cbor
 from dsdproto.wire.messages import Goodbye, Hello, Ready
 
@@ -186,9 +186,12 @@ async def traffic_first(t: LiveTestee) -> None:
     await peer.refused(0, "C-4", ErrorCode.MESSAGE_UNEXPECTED)
 
 
-@every_role("dials-and-greases", "A dialer greases as well", "R-10", needs=PEERS)
+@every_role("dials-and-greases", "A dialer greases as well", "R-10", needs=PEERS, revision=2)
 async def dials_and_greases(t: LiveTestee) -> None:
     peer = await t.accept()
+    hello = peer.arrivals[0]
+    t.trial.expect("R-10", "HELLO has one grease feature", 1, len({*hello.message.features} & {*GREASE_FEATURES}))
+    t.trial.expect("R-10", "HELLO has one grease key", 1, len({*cbor.decode(hello.frame.payload)} & {*GREASE_KEYS}))
     await peer.their_grease()
     await peer.alive("H-2")
     types = await peer.their_grease()

@@ -72,8 +72,9 @@ async def greedy(t: LiveTestee) -> None:
 
 
 @verifier_case(
-    "warm", "Temperature above 0, no drafts: the coupled choice, token by token", "S-SAMP-7", "S-RNG-2", "V-10"
-)
+    "warm", "Temperature above 0, no drafts: the coupled choice, token by token", "S-SAMP-7", "S-RNG-2", "V-10",
+    "S-SAMP-1", "S-RNG-3",
+)  # fmt: skip
 async def warm(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     for temperature in (1, 13107, 65536, 200_000, (1 << 32) - 1):

@@ -166,6 +166,13 @@ _refused(
     _prepare(digest=bytes(32)),
 )
 _refused(
+    "prepare-half-the-digest",
+    "A digest that has the right short form alone is refused",
+    "Q-25",
+    lambda w, log: w.prepare_of(log, (5, 6), digest=w.group.session.digest_of((*log, 5, 6))[:16] + bytes(16)),
+    "S-PFX-4",
+)
+_refused(
     "prepare-outside",
     "A token outside the vocabulary is refused",
     "Q-25",

@@ -69,7 +69,7 @@ MUTANTS = (
         "if row[3] & 0xFFFF < self.agreement_q16:", "if row[3] & 0xFFFF <= self.agreement_q16:"),
     _at("sampling.coupled", "nucleus-one-more", "goes on where the mass reaches exactly what top-p asks for", "S-SAMP-7", "choice/equal-half-of-the-mass",
         "if mass >= need:", "if mass > need:"),
-    _at("sampling.walk", "walk-equal-siblings", "takes a tree with the same token twice below one node", "S-SAMP-12", "verdict/chain-all-right",
+    _at("sampling.walk", "walk-equal-siblings", "takes each node for its own twin, and so accepts no child", "S-SAMP-12", "verdict/chain-all-right",
         "children[parent].setdefault(token, node) != node", "children[parent].setdefault(token, node) == node"),
     _at("session", "length-one-more", "goes one token beyond max_tokens", "S-9", "verdict/ends-by-length-with-its-own", "if answered >= contract.max_tokens:", "if answered > contract.max_tokens:"),
     _at("session", "context-one-more", "goes one token beyond the context", "S-9", "verdict/ends-by-context-on-a-draft", "if position >= max_context:", "if position > max_context:"),

@@ -6,6 +6,7 @@ import hashlib
 from operator import attrgetter
 from typing import Any
 
+from conformance.referee._code_points import unassigned
 from conformance.verdict import Failed, Wrong
 from conformance.wording import name_of
 from dsdproto.channels import OPENING, Channels
@@ -17,6 +18,8 @@ from dsdproto.wire.codec import decode_message, payload_item
 from dsdproto.wire.frames import Frame, encode_frame
 from dsdproto.wire.messages import Error, Goodbye, Hello, Ready
 from dsdproto.wire.schema import MESSAGES, SPECS
+
+HANDSHAKE_MAX = 65536
 
 
 class Judge:
@@ -99,7 +102,11 @@ class Judge:
                 self._violated("C-4", "an unknown type before READY", frame)
             payload_item(frame)
             return
+        for used in unassigned(frame, message, self.their.roles if self.their else ()):
+            self._violated("R-2", f"{used} is neither assigned, private nor grease", frame)
         handshake = kind in (Hello, Ready)
+        if handshake and len(frame.payload) > HANDSHAKE_MAX:
+            self._violated("F-2", f"a payload of {len(frame.payload)} bytes in the handshake", frame)
         if handshake == self._opened_up and not isinstance(message, Error):
             self._violated("C-4" if not handshake else "C-2", f"{name_of(kind)} is out of order", frame)
         self._opened_up |= kind is Ready

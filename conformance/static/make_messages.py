@@ -238,5 +238,25 @@ def extended(key: int, data: bytes) -> Build:
     return lambda entries: fields(sorted([*entries, (key, data)]))
 
 
+def token_strings() -> list[Vector]:
+    values = {**sample("VERIFY"), "tokens": [0x010203, 0xFFFEFD, 0, 0x800080]}
+    data, message = framed("VERIFY", values), said("VERIFY", values)
+    title = "each of the three bytes of a token has its place"
+    out = [
+        good("token-string", title, "B-9", data, message),
+        vector("message/encode-token-string", title, "B-9", {"verb": "encode", **message}, ok={"bytes": data.hex()}),
+    ]
+    # With their optional fields, which have a byte for each token, these would be refused by R-8 too.
+    for name in ("PROPOSE", "VERIFY", "BLOCK"):
+        (field,) = (each for each in tables()[name].fields if each.name == "tokens")
+        others = [entry for entry in pairs(name, sample(name)) if entry[0] != field.key]
+        more = [(field.key, bstr(token_string([0] * (field.high + 1))))]
+        for tag, clause, entries in (("without-tokens", "R-4", others), ("too-long", "R-5", sorted(others + more))):
+            data = frame(code_of(name), channel_of(name), fields(entries))
+            title = f"{name} with mandatory fields alone: {tag.replace('-', ' ')}"
+            out.append(bad(slug(name, "least", tag), title, clause, data))
+    return out
+
+
 def make() -> list[Vector]:
-    return round_trips() + bounds() + keys()
+    return round_trips() + bounds() + keys() + token_strings()

@@ -161,6 +161,13 @@ def rules() -> list[Vector]:
             {**small, "contract/prompt": [100, 1]},
         )
         check(
+            slug(message, "prompt-outside-within"),
+            "a token outside the vocabulary in the middle of the prompt",
+            "R-7",
+            message,
+            {**small, "contract/prompt": [1, 100, 1]},
+        )
+        check(
             slug(message, "stop-outside"),
             "a stop token outside the vocabulary",
             "R-7",

@@ -193,6 +193,7 @@ def rows() -> dict[str, dict[int, str]]:
         "single": {7: bits_of(-3.0)},
         "huge": dict(enumerate(bits_of(x) for x in (3e38, -3e38, 3e38, 1e9, 0.0, 2.7e8, 2.6e8))),
         "tiny": dict(enumerate(bits_of(x) for x in (1e-45, 0.0, -1e-45, 1e-38, 6e-8, 5.9e-8))),
+        "close": dict(enumerate(bits_of(x) for x in (1e-9, 2e-9))),  # equal in Q24, and not in rank
         "infinite": dict(enumerate(["7f800000", bits_of(1.0), "7f800000", MINUS_INF])),
         "sparse": {token: bits_of(x) for token, x in sparse},
         "wide": {token: bits_of((word % 65536 - 32768) / 2048) for token, word in enumerate(draws(4, 1024))},
