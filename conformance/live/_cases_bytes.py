@@ -20,7 +20,7 @@ from conformance.live.hands import VerifierHand
 from conformance.live.sessions import Model, NotTestModel, Session
 from conformance.live.testee import LiveTestee
 from conformance.live.verifying import assign
-from conformance.verdict import Failed
+from conformance.verdict import Failed, Skipped
 from dsdproto.registry import GREASE_FEATURES, GREASE_KEYS, GREASE_TYPES, PRIVATE_TYPES, ErrorCode, MessageType, Role
 from dsdproto.wire import cbor
 from dsdproto.wire.codec import encode_message, encode_payload
@@ -82,14 +82,15 @@ async def limit_of_the_receiver(t: LiveTestee) -> None:
 
 @leader_case("max-payload-of-a-drafter", "An ATTACH that is too long costs neither session nor link", "F-2", "S-17")
 async def max_payload_of_a_drafter(t: LiveTestee) -> None:
+    if (await t.hello()).limits.max_payload < 2 * HANDSHAKE_MAX:
+        raise Skipped("the testee takes no prompt that is too long for a drafter")
     model = t.own_model()
     offers = (model.drafter().offer(1 << 20),)
     drafter = await t.connect(Role.DRAFTER, models=offers, max_payload=HANDSHAKE_MAX)
     await drafter.alive("H-2")
     prompt = tuple(t.rng.randrange(4, model.v) for _ in range(HANDSHAKE_MAX // 3))
     session = solo(t, prompt=prompt, max_tokens=1, max_context=1 << 20)
-    if (await t.hello()).limits.max_payload > 2 * HANDSHAKE_MAX:
-        await in_turn(t, session, [{"twist": pace(0.05), "max_context": 1 << 20}])
+    await in_turn(t, session, [{"twist": pace(0.05), "max_context": 1 << 20}])
     await drafter.alive("F-2")
 
 
