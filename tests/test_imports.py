@@ -108,7 +108,7 @@ conformance.clauses conformance.mutants.results conformance.reference conformanc
 conformance.mutants.checks
 conformance.mutants.patching
 conformance.mutants.kinds
-conformance.mutants._bytes conformance.mutants._drafts conformance.mutants._links conformance.mutants._sessions
+conformance.mutants._drafts conformance.mutants._links conformance.mutants._sessions
     conformance.mutants._verdicts conformance.mutants._views conformance.mutants._voters
     conformance.mutants.broken_audits conformance.mutants.broken_bytes conformance.mutants.broken_company
     conformance.mutants.broken_details conformance.mutants.broken_followers conformance.mutants.broken_guesses
@@ -116,6 +116,7 @@ conformance.mutants._bytes conformance.mutants._drafts conformance.mutants._link
     conformance.mutants.broken_numbers conformance.mutants.broken_parameters conformance.mutants.broken_readers
     conformance.mutants.broken_receipts conformance.mutants.broken_stages conformance.mutants.broken_state
     conformance.mutants.broken_workers conformance.mutants.odd_nodes
+conformance.mutants._bytes
 conformance.mutants.table
 conformance.requirements
 conformance.referee

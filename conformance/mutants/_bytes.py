@@ -327,7 +327,7 @@ MUTANTS: tuple[Mutant, ...] = (
     broken("longest-text-refused", "refuses a text of as many bytes as its field holds", "R-5", "message/error-text-longest", KINDS, "size > self.max", "size >= self.max"),
     broken("most-tokens-refused", "refuses as many tokens as a field holds", "R-5", "message/verify-tokens-most", KINDS, "count <= self.max_items", "count < self.max_items", NO_SHORTCUT),
     #
-    broken("features-in-any-order", "takes features in any order", "R-6", "verifier-link/hello-features-descend", CHECKS, '    ascending("features", hello.features)\n'),
+    broken("hello-features-unordered", "takes features in any order", "R-6", "verifier-link/hello-features-descend", CHECKS, '    ascending("features", hello.features)\n'),
     broken("stop-tokens-twice", "takes a stop token twice", "R-6", "verifier/assign-stop-twice", CHECKS, '"stop_tokens", contract.stop_tokens)', '"stop_tokens", tuple(dict.fromkeys(contract.stop_tokens)))'),
     broken("drafters-in-any-order", "takes the drafters of BLOCK in any order", "R-6", "client/drafters-descend", CHECKS, Unchecked(within="_block")),
     #
@@ -352,7 +352,7 @@ MUTANTS: tuple[Mutant, ...] = (
     broken("grease-when-asked", "sends its grease frame with its first PONG", "R-10", "verifier-link/grease-drawn-anew", CONNECTION, GREASED, "", Patch(CONNECTION, PONG, f"self.sent.messages[8] or self._put(*grease_frame(self._entropy)); {PONG}")),
     *(broken(f"one-grease-{what}", f"sends the same grease {what} each time", "R-10", "verifier-link/grease-drawn-anew", GREASE, f"noise[{byte}] % len(GREASE_{what.upper()}S)", "0") for what, byte in (("feature", 0), ("key", 1), ("type", 0))),
     #
-    broken("grease-negotiated", "negotiates a grease feature that both sides sent", "R-10", "verifier-link/grease-of-every-kind", CONNECTION, "negotiate(self._hello, peer)", "negotiate(decode_message(Frame(2, 0, self._hello_payload)), peer)",
+    broken("grease-of-both-negotiated", "negotiates a grease feature that both sides sent", "R-10", "verifier-link/grease-of-every-kind", CONNECTION, "negotiate(self._hello, peer)", "negotiate(decode_message(Frame(2, 0, self._hello_payload)), peer)",
            Patch(VERSIONS, " and feature not in GREASE_FEATURES", ""), hopeless=True),
     broken("grease-for-ping", "answers a frame of one grease type as if it were PING", "R-10", "verifier-link/grease-of-every-kind", CONNECTION, "        self.received.messages[frame.type] += 1\n", "        frame = frame._replace(type=6) if frame.type == 0xE7 and len(frame.payload) == 4 else frame\n"),
 )  # fmt: skip

@@ -52,7 +52,7 @@ MUTANTS = (
         "sum(index * VALUES[character] for", "sum(VALUES[character] for"),
     _at("sampling.philox", "one-domain", "draws all of its randomness from one domain", "S-RNG-3", "philox/word-another-domain",
         "return _rounds(block, domain, position & MASK32", "return _rounds(block, DOMAIN_COUPLED, position & MASK32"),
-    _at("identity", "context-empty", "signs statements without a purpose", "N-6", "statement/context-empty", Unchecked(within="statement")),
+    _at("identity", "context-empty", "signs statements without a purpose", "N-6", "statement/context-empty", Unchecked(within="statement", about="name")),
     _at("identity", "key-of-any-encoding", "gives one key several ids", "N-2", "identity/key-compressed-point", Unchecked(within="load_spki")),
     _at("identity", "spare-bits", "takes a text form whose spare bits are set", "N-4", "identity/text-refused-spare-bits", Unchecked(within="parse_checked", about="data")),
     _at("identity", "token-without-addresses", "takes a join token that names no address", "J-1", "join-token/refused-no-addresses",
