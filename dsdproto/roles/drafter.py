@@ -306,12 +306,14 @@ class Drafter(Speaker):
 
     def _propose(self, session: _Session, now: float) -> None:
         """Send what is ready; one PROPOSE for each sent node (or the root) that unsent nodes hang below."""
-        tree, waiting = session.tree, session.tree.unsent
+        tree = session.tree
+        sent = len(tree.nodes) - len(tree.unsent)
+        # The credit may have been lowered since they were drafted (clause D-6).
+        waiting = tree.unsent[: max(session.credit - sent, 0)]
         if not waiting:
             return
         if len(waiting) < session.window:
             base = tree.root.cost
-            sent = len(tree.nodes) - len(waiting)
             gain = 0.0 if sent else sum([probability_of(node.cost - base) for node in waiting])
             prospect = self._prospect(session)
             more = (now if self.job is None else self._began) + session.flush.step if prospect else inf
@@ -321,10 +323,11 @@ class Drafter(Speaker):
                     session.alarm = due
                     self.out.append(SetTimer(session.key, due))
                 return
+        tree.unsent, later = waiting, tree.unsent[len(waiting) :]
         for top, members in tree.groups():
             for start in range(0, len(members), MAX_NODES):
                 self._send_group(session, top, members[start : start + MAX_NODES])
-        tree.unsent = []
+        tree.unsent = later
         session.flush.flushed(now)
 
     def _send_group(self, session: _Session, base: DraftNode, members: list[DraftNode]) -> None:

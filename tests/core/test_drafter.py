@@ -164,6 +164,22 @@ def test_credit_zero_pauses():
     assert isinstance(script.answer((Child(10, LIKELY),))[0], Propose)
 
 
+def test_what_waits_is_sent_only_as_far_as_a_lowered_credit_goes():
+    script = Script(credit=8, width=1, window=4, expansions=1)
+    script.answer((Child(10, LIKELY),))
+    script.now = 1.0
+    script.receive(Advance(position=4, ref=0, tokens=(10,)))
+    script.answer((Child(11, LIKELY),))
+    script.now = 2.0
+    script.receive(Advance(position=5, ref=0, tokens=(20,)))
+    script.answer((Child(12, LIKELY),))
+    for token in (30, 31):
+        assert script.answer((Child(token, LIKELY),)) == []
+    for credit, tokens in ((0, []), (1, [(30,)]), (1, []), (8, [(31,)])):
+        script.now += 2.0
+        assert [each.tokens for each in script.receive(Advance(position=5, ref=0, tokens=(), credit=credit))] == tokens
+
+
 def test_what_waits_for_the_next_advance_sets_one_timer_and_another_if_that_came_too_early():
     script = Script(credit=8, width=1, window=4, expansions=1)
     (proposal,) = script.answer((Child(10, LIKELY),))
