@@ -39,6 +39,8 @@ class Member:
     """since when it owes an answer"""
     untold: bool = False
     """more is committed than it was told on this channel"""
+    first: int = 0
+    """height of the first block sent on this channel, which holds all before it"""
 
     @property
     def enlisted(self) -> bool:
@@ -179,7 +181,7 @@ class Ballot:
         assert report is not None
         if not self.proposed:
             return None
-        member.sent = self.height
+        member.first = member.sent = self.height
         return Prepare(
             view=self.view,
             height=self.height,
@@ -195,10 +197,9 @@ class Ballot:
 
         Raises PeerError(LEDGER_MISMATCH) for a vote on something that was not proposed.
         """
-        if vote.view != self.view or vote.height > member.sent:
-            raise mismatch(
-                "Q-24", f"VOTE of view {vote.view} for height {vote.height}; view {self.view}, {member.sent} sent"
-            )
+        if vote.view != self.view or not member.first <= vote.height <= member.sent:
+            sent = f"view {self.view}, {member.first} to {member.sent} sent"
+            raise mismatch("Q-24", f"VOTE of view {vote.view} for height {vote.height}; {sent}")
         named = next((proposal for proposal in self.pending if proposal.height == vote.height), None)
         if named is not None and named.digest != vote.digest:
             raise mismatch("Q-24", f"VOTE for {vote.digest.hex()[:16]} at height {vote.height}, which was not proposed")

@@ -183,6 +183,15 @@ def test_q24_a_vote_for_what_was_not_sent_is_refused():
     assert all(each.voted == 0 for each in made.members.values())
 
 
+def test_q24_who_was_caught_up_has_no_vote_for_an_earlier_block():
+    made, group = leading(2)
+    member = made.members[group[1]]
+    made.catch_up(member, chain_of(TERMS, (0, 1)), None)
+    refused(lambda: made.vote(member, Vote(view=0, height=1, digest=digest((0,)))), "Q-24")
+    made.vote(member, Vote(view=0, height=2, digest=digest((0, 1))))
+    assert member.voted == 2
+
+
 @settings(max_examples=100, deadline=None)
 @given(st.sampled_from([1, 3, 5]), st.lists(st.tuples(st.integers(0, 4), st.integers(1, 4)), max_size=30))
 def test_q34_committed_is_what_a_majority_voted_for_in_order(n, votes):
