@@ -15,12 +15,17 @@ export class Store {
     fs.mkdirSync(place, { recursive: true });
     this.path = path.join(place, 'ledgers');
     this.file = fs.openSync(this.path, 'a+');
+    // How long the file was at its last sync: that tells a write that was cut short from one that was lost (Q-61).
+    this.note = fs.openSync(path.join(place, 'confirmed'), fs.constants.O_RDWR | fs.constants.O_CREAT);
   }
 
   /** Everything that was confirmed, in its order (Q-61). A line that was cut short at the end was not. */
   load() {
     const text = fs.readFileSync(this.path, 'utf8');
     const whole = text.slice(0, text.lastIndexOf('\n') + 1);
+    if (Buffer.byteLength(whole) < Number(fs.readFileSync(this.note, 'utf8'))) {
+      throw new Error(`${this.path} has lost its end: the node needs a new key (Q-62)`);
+    }
     if (whole.length < text.length) fs.ftruncateSync(this.file, Buffer.byteLength(whole));
     return whole.split('\n').filter(Boolean).map((line) => {
       const [check, body] = [line.slice(0, 16), line.slice(17)];
@@ -34,10 +39,13 @@ export class Store {
   append({ type, session, from, fields }) {
     const body = JSON.stringify(toJson({ type, session, from, fields }));
     fs.writeSync(this.file, `${sum(body)} ${body}\n`);
-    if (type !== 'COMMIT') fs.fsyncSync(this.file);
+    if (type === 'COMMIT') return;
+    fs.fsyncSync(this.file);
+    fs.writeSync(this.note, String(fs.fstatSync(this.file).size), 0);
   }
 
   close() {
     fs.closeSync(this.file);
+    fs.closeSync(this.note);
   }
 }
