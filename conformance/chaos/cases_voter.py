@@ -68,7 +68,7 @@ async def some_blocks(leading: Leading) -> tuple[int, ...]:
 
 @chaos_case(
     "promises-survive", "A voter promised a later view and is killed: when it is back, the older leader is refused",
-    "Q-60", "Q-61", "Q-13", "Q-17", role=Role.VOTER,
+    "Q-60", "Q-61", "Q-10", "Q-13", "Q-17", role=Role.VOTER,
 )  # fmt: skip
 async def promises_survive(t: Town) -> None:
     voter, group = await lone(t)

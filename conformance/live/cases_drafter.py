@@ -236,14 +236,16 @@ def _credit(credit: int) -> None:
             await work.follow_target(step)
         await settle(work)
 
-    drafter_case(f"credit-{credit}", f"Never more than {credit} nodes outstanding", "D-6")(check)
+    drafter_case(f"credit-{credit}", f"Never more than {credit} nodes outstanding", "D-6", "D-10")(check)
 
 
 for _n in (1, 2, 5, 17):
     _credit(_n)
 
 
-@drafter_case("credit-zero", "Credit 0 pauses a drafter; ADVANCE with an empty path lets it go on", "D-6", "D-7")
+@drafter_case(
+    "credit-zero", "Credit 0 pauses a drafter; ADVANCE with an empty path lets it go on", "D-6", "D-7", "D-14"
+)
 async def credit_zero(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     work = await attach(peer, await t.session(max_tokens=40), await t.model(), credit=0)

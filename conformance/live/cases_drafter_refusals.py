@@ -287,6 +287,7 @@ QUIET = 0.1
     "overloaded",
     "A drafter that is full refuses with OVERLOADED; the link goes on",
     "D-2",
+    "D-13",
     "E-3",
     timeout=120.0,
     serial=ALONE,

@@ -155,7 +155,7 @@ _bad_drafter(
     ErrorCode.FLOODED,
     ErrorCode.CREDIT_EXCEEDED,
 )
-_bad_drafter("attached-twice", "A second ATTACHED is refused", "CH-7", _attached_again, UNEXPECTED)
+_bad_drafter("attached-twice", "A second ATTACHED is refused", "CH-7", _attached_again, UNEXPECTED, more=("D-1",))
 _bad_drafter("says-verdict", "A drafter that gives a verdict is refused", "CH-6", _verdict, UNEXPECTED, more=("D-1",))
 _bad_drafter(
     "trees-unagreed",
@@ -167,7 +167,9 @@ _bad_drafter(
 )
 
 
-@leader_case("drafter-before-attached", "PROPOSE before ATTACHED is refused", "CH-7", "D-14", "E-3", bracket=True)
+@leader_case(
+    "drafter-before-attached", "PROPOSE before ATTACHED is refused", "CH-7", "D-14", "D-1", "E-3", bracket=True
+)
 async def before_attached(t: LiveTestee) -> None:
     model = t.own_model()
     await hands.verifier(t, model, twist=pace(0.05))

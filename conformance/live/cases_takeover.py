@@ -85,6 +85,7 @@ async def read_all(t: LiveTestee, at: Scene) -> None:
     "Q-32",
     "Q-33",
     "Q-34",
+    "Q-21",
     "Q-50",
     "S-17",
     **VOTING,

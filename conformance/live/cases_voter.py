@@ -84,6 +84,7 @@ async def promise_again(t: LiveTestee) -> None:
     "When the leader is gone, a higher view is promised, and older ones are refused",
     "Q-10",
     "Q-13",
+    "Q-14",
     "Q-17",
 )
 async def higher_view(t: LiveTestee) -> None:

@@ -358,6 +358,43 @@ def scenarios() -> dict[str, Scenario]:
             {"p": book(2, unverified=2)},
             {"max_parked": 4},
         ),
+        "too-many": (
+            "TRIE-5",
+            [(graft("p", [], [A, B, C]), held(2, evicted=1))],
+            {"p": book(3, live=2, evicted=1)},
+            {"max_nodes": 2},
+        ),
+        "stays-a-base": (
+            "TRIE-8 TRIE-2",
+            [
+                (graft("p", [], [A, B]), held(2)),
+                (advance([A], 0), moved([A], 1, [None], late=1)),
+                (graft("p", [A, B], [C]), held(2)),
+            ],
+            {"p": book(3, live=2, late=1)},
+            {},
+        ),
+        "shared-and-accepted": (
+            "TRIE-12",
+            [
+                (graft("p", [], [A]), held(1)),
+                (graft("q", [], [A]), held(1, duplicate=1)),
+                (verify(9), paths([A])),
+                (advance([A, X], 1), moved([A, X], 0, ["p", None])),
+            ],
+            {"p": book(1, 1), "q": book(1, duplicate=1)},
+            {},
+        ),
+        "shared-and-wrong": (
+            "TRIE-9 TRIE-12",
+            [
+                (graft("p", [], [A]), held(1)),
+                (graft("q", [], [A]), held(1, duplicate=1)),
+                (advance([X], 0), moved([X], 0, [None], wrong=1)),
+            ],
+            {"p": book(1, wrong=1), "q": book(1, duplicate=1)},
+            {},
+        ),
         "three-drafters": (
             "TRIE-9 TRIE-10 TRIE-12",
             [

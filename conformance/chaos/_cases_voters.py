@@ -1,0 +1,145 @@
+"""Section 16.10 at a voter that is killed: each thing that it has to store, a damaged end, and a voter that is full."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+from conformance.chaos.cases_voter import lone
+from conformance.chaos.registering import chaos_case
+from conformance.chaos.town import Node, Town
+from conformance.live.voting import Group, Leading, resume_at
+from conformance.verdict import Failed, Skipped
+from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
+from dsdproto.wire.messages import Enlisted, Error
+
+LENGTH = int(Finish.LENGTH)
+MISMATCH, UNKNOWN = ErrorCode.LEDGER_MISMATCH, ErrorCode.SESSION_UNKNOWN
+MANY, AT_ONCE = 1056, 32
+"""Sessions that are tried before a voter counts as one that is never full, and how many in one go."""
+
+
+def _another(t: Town, group: Group) -> Group:
+    return replace(group, session=t.twin(group.session))
+
+
+async def _resign(leading: Leading) -> None:
+    await leading.dismiss(int(DismissReason.RESIGNED))
+
+
+async def _restart(voter: Node) -> None:
+    await voter.crash()
+    await voter.start()
+
+
+@chaos_case(
+    "ledgers-survive", "A voter is killed twice: it knows terms, labels, cuts, ends and what is committed",
+    "Q-60", "Q-61", "Q-10", "Q-20", "Q-12", "Q-63", role=Role.VOTER,
+)  # fmt: skip
+async def ledgers_survive(t: Town) -> None:
+    voter, cut = await lone(t)
+    empty, gone, last = (_another(t, cut) for _ in range(3))
+    prompt, peer = cut.session.prompt, await cut.link(0)
+    profile = t.rng.randbytes(32)
+    await (await gone.lead(peer=peer)).dismiss(int(DismissReason.SESSION_ENDED))
+    leading = await cut.lead(peer=peer)
+    await leading.prepare(prompt, (5, 6))
+    await leading.commit()
+    await leading.prepare((*prompt, 5, 6), (7, 8, 9))
+    await _resign(leading)
+    leading = await cut.lead(3, peer=peer, profile=profile, profile_text="")
+    leading.height = 6
+    await leading.prepare((*prompt, 5, 6, 7), (4,), LENGTH)
+    await empty.lead(3, peer=peer)
+    await (await last.lead(peer=peer)).prepare(prompt, (5,))
+    await _restart(voter)
+    await (await last.lead()).prepare((*prompt, 5), (6,))
+    await _restart(voter)
+
+    client = await cut.t.connect(Role.CLIENT, identity=t.pool.authority.identity("client"), name="client")
+    opened = await (await resume_at(client, cut, prompt)).started(3)
+    t.trial.expect("Q-60", "OPENED names another profile than the promised view has", profile, opened.profile)
+    await client.refused((await resume_at(client, gone, prompt)).channel, "Q-63", UNKNOWN)
+    peer = await cut.link(0)
+    for message, clause, code in (
+        (gone.enlist_of(3), "Q-63", UNKNOWN),
+        (empty.enlist_of(3, contract=replace(empty.session.contract, max_tokens=7)), "Q-10", MISMATCH),
+        (empty.enlist_of(3, group=empty.ids[:64] + bytes(32)), "Q-10", MISMATCH),
+        (empty.enlist_of(0), "Q-10", ErrorCode.VIEW_STALE),
+    ):
+        await peer.refused(await peer.open(message), clause, code)
+    answer = (await cut.lead(6, peer=peer)).answer
+    cut.check_report(answer, 3, 7, (*prompt, 5, 6, 7, 4), len(prompt) + 2, len(prompt))
+    t.trial.expect("Q-60", "the log has lost its `finish`", LENGTH, answer.finish)
+    last.check_report((await last.lead(peer=peer)).answer, 0, 2, (*prompt, 5, 6), len(prompt), len(prompt))
+
+
+def _sizes(store: Path) -> dict[Path, int]:
+    return {path: path.stat().st_size for path in store.rglob("*") if path.is_file()}
+
+
+def _last_record(name: str, title: str, spoil: Callable[[bytes], bytes]) -> None:
+    """``spoil`` is given what the last block added to the file that grew most."""
+
+    async def check(t: Town) -> None:
+        voter, group = await lone(t)
+        store, prompt = Path(voter.config["store"]), group.session.prompt
+        leading = await group.lead()
+        await leading.prepare(prompt, (5, 6))
+        before = _sizes(store)
+        await leading.prepare((*prompt, 5, 6), (7,) * 40)
+        await voter.crash()
+        grown = [(size - before.get(path, 0), path) for path, size in _sizes(store).items()]
+        growth, path = max(grown, default=(0, store))
+        if growth <= 0:
+            raise Skipped("no file of the store grew by the last block")
+        data = path.read_bytes()
+        path.write_bytes(data[:-growth] + spoil(data[-growth:]))
+        try:
+            await voter.start()
+        except Failed as refusal:
+            t.trial.note(f"it does not start with such a store: {refusal.finding.got}")
+            return
+        peer = await group.link(0)
+        answer = (await peer.anything(await peer.open(group.enlist_of(0)), "Q-10", "ENLISTED or ERROR")).message
+        if isinstance(answer, Enlisted) and answer.digest != group.session.digest_of(leading.blocks[2]):
+            said = "a voter takes part without the last block that it voted for"
+            raise Failed("Q-61", said, "height 2, or a refusal", answer)
+
+    chaos_case(f"last-record-{name}", title, "Q-61", role=Role.VOTER)(check)
+
+
+def _rotten(record: bytes) -> bytes:
+    middle = len(record) // 2
+    return record[:middle] + bytes([record[middle] ^ 1]) + record[middle + 1 :]
+
+
+_last_record("damaged", "The last record that a voter acted upon is damaged: it does not vote without it", _rotten)
+_last_record("missing", "The last record that a voter acted upon is gone: it does not vote without it", lambda _: b"")
+
+
+@chaos_case(
+    "voter-full", "A voter that is full refuses with OVERLOADED, and keeps the sessions that go on", "Q-63",
+    role=Role.VOTER,
+)  # fmt: skip
+async def voter_full(t: Town) -> None:
+    _, led = await lone(t)
+    waiting, prompt, peer = _another(t, led), led.session.prompt, await led.link(0)
+    leading, left = await led.lead(peer=peer), await waiting.lead(peer=peer)
+    await left.prepare(prompt, (5,))
+    await _resign(left)
+    refusals: list[Error] = []
+    for _ in range(MANY // AT_ONCE):
+        groups = [_another(t, led) for _ in range(AT_ONCE)]
+        for group, channel in [(group, await peer.open(group.enlist_of(0))) for group in groups]:
+            answer = (await peer.anything(channel, "Q-63", "ENLISTED or OVERLOADED")).message
+            if isinstance(answer, Error):
+                refusals.append(answer)
+            else:
+                await _resign(Leading(group, peer, channel, 0, answer))
+        if refusals:
+            t.trial.expect("Q-63", "refused with another code", int(ErrorCode.OVERLOADED), refusals[0].code)
+            break
+    await leading.prepare(prompt, (5,))
+    waiting.check_report((await waiting.lead(3, peer=peer)).answer, 0, 1, (*prompt, 5), len(prompt), len(prompt))

@@ -1,0 +1,128 @@
+"""Section 12 at a live drafter: the ends of its ranges, and what an ADVANCE leaves as it was."""
+
+from __future__ import annotations
+
+import trio
+
+from conformance.live.cases_drafter import _attached, _drafted, _goes_on, drafter_case, settle
+from conformance.live.cases_drafter_refusals import attach_of
+from conformance.live.drafting import attach
+from conformance.live.testee import LiveTestee
+from conformance.verdict import Skipped
+from dsdproto.registry import ErrorCode, Role
+from dsdproto.wire.messages import Advance, Attached, Error
+
+LONGEST = 1 << 17
+"""Tokens of a context that the suite fills."""
+ROUND = 1.0
+"""Seconds between two ADVANCE messages: long enough for a drafter to collect nodes for the next one (clause D-17)."""
+
+
+@drafter_case(
+    "context-at-its-end", "Prompt and `committed`: with room for one token they are taken, without it refused", "D-2"
+)
+async def context_at_its_end(t: LiveTestee) -> None:
+    limit, peer = await t.max_context(), await t.connect(Role.LEADER)
+    if limit > LONGEST:
+        raise Skipped(f"max_context is {limit}; the suite fills contexts of at most {LONGEST} tokens")
+    session = await t.session(prompt=(4,) * (limit - 3), max_tokens=40)
+    session.extend((5, 6, 7))
+    await peer.refused(await peer.open(attach_of(session, credit=0)), "D-2", ErrorCode.CONTEXT_TOO_LONG)
+    session = await t.session(prompt=(4,) * (limit - 3), max_tokens=40)
+    session.extend((5, 6))
+    channel = await peer.open(attach_of(session, credit=0))
+    arrival = await peer.anything(channel, "D-2", "ATTACHED")
+    if isinstance(arrival.message, Error) and arrival.message.code == ErrorCode.OVERLOADED:
+        raise Skipped("beside its other sessions the drafter has no room for so long a prefix")
+    peer.put_back(arrival)
+    await peer.expect(Attached, channel, "D-2")
+
+
+@drafter_case("advance-any-id", "ADVANCE with the first and the last id, and 256 tokens behind a `ref`", "D-7")
+async def advance_any_id(t: LiveTestee) -> None:
+    work = await _drafted(t, chain=1, max_tokens=400)
+    node = work.ahead[0][work.session.position :]
+    ref = work.nodes.index(work.ahead[0]) + 1
+    await work.advance((*node, 0, *(work.model.v - 1,) * 255), ref=ref)
+    await work.follows()
+
+
+@drafter_case("advance-empty", "An empty path leaves nodes, their numbers and the count alone", "D-7", "D-6")
+async def advance_empty(t: LiveTestee) -> None:
+    work = await _drafted(t, credit=3)
+    deep = max(work.ahead, key=len)
+    await work.advance((), window=1)
+    await work.advance(())
+    await settle(work)
+    await work.advance(deep[work.session.position :], ref=work.nodes.index(deep) + 1)
+    await _goes_on(work)
+
+
+@drafter_case("advance-node-off-path", "A `ref` that an earlier ADVANCE left off the path is refused", "D-7")
+async def advance_node_off_path(t: LiveTestee) -> None:
+    work = await _drafted(t)
+    deep, firsts = max(work.ahead, key=len), {node[work.session.position] for node in work.ahead}
+    await work.advance((next(token for token in range(work.model.v) if token not in firsts),))
+    wrong = Advance(position=len(deep), ref=work.nodes.index(deep) + 1, tokens=())
+    await work.peer.send(wrong, work.channel, "wrong by D-7")
+    await work.refused("D-7", ErrorCode.ADVANCE_INVALID)
+
+
+@drafter_case(
+    "advance-wrong-in-part", "Refused: a `ref` before any node, an empty path that moves, one bad token of three",
+    "D-7",
+)  # fmt: skip
+async def advance_wrong_in_part(t: LiveTestee) -> None:
+    peer, model = await t.connect(Role.LEADER), await t.model()
+    for steps, ref, tokens in ((0, 1, ()), (1, 1, ()), (1, 0, ()), (-1, 0, ()), (3, 0, (4, model.v, 5))):
+        session = await t.session(max_tokens=40)
+        work = await attach(peer, session, model, credit=0)
+        wrong = Advance(position=session.position + steps, ref=ref, tokens=tokens)
+        await peer.send(wrong, work.channel, "wrong by D-7")
+        await work.refused("D-7", ErrorCode.ADVANCE_INVALID)
+
+
+@drafter_case("credit-with-a-step", "Credit that comes with a step holds, also for later steps", "D-6", "D-7")
+async def credit_with_a_step(t: LiveTestee) -> None:
+    work = await _attached(t)
+    before = len(work.nodes)
+    for credit in (0, None):
+        await work.advance(work.session.other(work.session.tokens), credit=credit)
+    await work.peer.alive("H-2")
+    await settle(work)
+    new = [node for node in work.nodes[before:] if node in work.ahead]
+    t.trial.expect("D-6", "nodes below a prefix that was announced without credit", 0, len(new))
+
+
+@drafter_case("credit-lowered-for-long", "A step that leaves the count at a lowered credit makes no room", "D-6")
+async def credit_lowered_for_long(t: LiveTestee) -> None:
+    work = await _drafted(t)
+    at, before = work.session.position, len(work.nodes)
+    await work.advance(max(work.ahead, key=len)[at : at + 1], credit=1)
+    await settle(work)
+    new = [node for node in work.nodes[before:] if node in work.ahead]
+    t.trial.expect("D-6", "nodes came although the count was not below the credit", 0, len(new))
+
+
+@drafter_case(
+    "credit-lowered-in-a-round", "Nodes that a drafter has collected are not sent once its credit is gone", "D-6",
+    since="draft-4", waits=2 * ROUND,
+)  # fmt: skip
+async def credit_lowered_in_a_round(t: LiveTestee) -> None:
+    """The referee judges: it knows from when on the drafter has read the ADVANCE."""
+    peer, model = await t.connect(Role.LEADER), await t.model()
+    works = [
+        await attach(peer, await t.session(max_tokens=80, temperature=0), model, credit=11, window=window, width=3)
+        for window in (3, 4, 6, 7)
+    ]
+    for pause in (0.0, ROUND):
+        await trio.sleep(pause)
+        for work in works:
+            await work.chance()
+            await work.take_waiting()
+            await work.advance(max(work.ahead, key=len, default=())[work.session.position :])
+    await trio.sleep(ROUND / 8)
+    for work in works:
+        await work.advance((), credit=0)
+    await peer.alive("H-2")
+    await trio.sleep(ROUND)

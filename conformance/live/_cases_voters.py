@@ -1,0 +1,332 @@
+"""Sections 16.5 and 16.6 at a live voter: later views, the ends of ranges, and what a refusal leaves as it was."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from conformance.live.cases_voter import ALIVE, MISMATCH, STALE, founded, voter_case, with_log
+from conformance.live.peer import Peer
+from conformance.live.testee import LiveTestee
+from conformance.live.voting import Group, Leading, make_group
+from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
+from dsdproto.wire.codec import encode_message, encode_payload
+from dsdproto.wire.messages import Enlist, Enlisted, Error, Prepare
+
+Prefix = tuple[int, ...]
+LENGTH, CLOSED = int(Finish.LENGTH), int(Finish.CLOSED)
+SMALLEST = 1 << 16
+"""Of `max_payload`."""
+
+
+async def _refuses(peer: Peer, message: Enlist, clause: str, code: ErrorCode) -> None:
+    await peer.refused(await peer.open(message), clause, code)
+
+
+async def _resign(leading: Leading) -> None:
+    await leading.dismiss(int(DismissReason.RESIGNED))
+    await leading.peer.alive("H-2")
+
+
+async def _next(leading: Leading, view: int | None = None, committed: int | None = None) -> Leading:
+    """The leader resigns, and asks for a view again over the same link: by default its next one."""
+    await _resign(leading)
+    return await leading.group.lead(leading.view + 3 if view is None else view, committed, leading.peer)
+
+
+async def _holds(leading: Leading, label: tuple[int, int], log: Prefix, finish: int | None = None) -> Leading:
+    """The voter reports this log to the same leader, on a new channel."""
+    again = await _next(leading, leading.view)
+    answer, prompt = again.answer, len(leading.group.session.prompt)
+    again.group.check_report(answer, *label, log, answer.committed, prompt)
+    again.peer.trial.expect("Q-23", "the log has another `finish`", finish, answer.finish)
+    return again
+
+
+async def _mismatch(leading: Leading, message: Any, clause: str) -> Leading:
+    """``message`` is refused and changes nothing. Gives a new channel of the same view."""
+    before = await _next(leading, leading.view)
+    await before.peer.send(message, before.channel, f"wrong by {clause}")
+    await before.peer.refused(before.channel, clause, MISMATCH)
+    after = await leading.group.lead(leading.view, peer=leading.peer)
+    after.peer.trial.expect(clause, "what was refused has changed the log", before.answer, after.answer)
+    return after
+
+
+async def _again(leading: Leading, message: Prepare) -> None:
+    await leading.peer.send(message, leading.channel)
+    await leading.voted(message)
+
+
+# ---------------------------------------------------------------- promises
+
+
+@voter_case("enlist-by-others", "Neither a new session nor a later view is promised to who does not lead it", "Q-11")
+async def enlist_by_others(t: LiveTestee) -> None:
+    group = await make_group(t)
+    last, stranger = await group.link(2), await t.connect(Role.LEADER, name="stranger")
+    for peer in (last, stranger):
+        await _refuses(peer, group.enlist_of(0), "Q-11", MISMATCH)
+    leading = await group.lead()
+    await _resign(leading)
+    for peer, view in ((last, 3), (last, 4), (stranger, 2), (leading.peer, 5)):
+        await _refuses(peer, group.enlist_of(view), "Q-11", MISMATCH)
+    await group.lead(0, peer=leading.peer)
+
+
+@voter_case("enlist-in-five", "In a group of five, views go round all five; the voter may be the last", "Q-11")
+async def enlist_in_five(t: LiveTestee) -> None:
+    group = await make_group(t)
+    ids = group.first.node_id + t.rng.randbytes(64) + group.last.node_id + group.testee
+    first, last = await group.link(0), await group.link(2)
+    await _refuses(first, group.enlist_of(3, group=ids), "Q-11", MISMATCH)
+    for peer, view in ((last, 3), (first, 5), (last, (1 << 32) - 3)):
+        await _resign(await group.lead(view, peer=peer, group=ids))
+
+
+@voter_case("enlist-other-terms", "Any field of the contract, and any member, tells sessions apart in any view", "Q-12")
+async def enlist_other_terms(t: LiveTestee) -> None:
+    group, leading, prompt = await founded(t)
+    await _resign(leading)
+    contract = group.session.contract
+    others: tuple[dict[str, Any], ...] = (
+        {"contract": replace(contract, prompt=(*prompt[:-1], prompt[-1] ^ 1))},
+        {"contract": replace(contract, sampling=replace(contract.sampling, seed=contract.sampling.seed ^ 1))},
+        {"contract": replace(contract, stop_tokens=(4,))},
+        {"contract": replace(contract, profile=group.session.model.profile)},
+        {"group": group.first.node_id + group.testee + t.rng.randbytes(32)},
+        {"group": group.first.node_id + group.last.node_id + group.testee},
+        {"group": group.ids + t.rng.randbytes(64)},
+    )
+    for view in (0, 15):
+        for changes in others:
+            await _refuses(leading.peer, group.enlist_of(view, **changes), "Q-12", MISMATCH)
+    await group.lead(0, peer=leading.peer)
+
+
+@voter_case(
+    "older-views", "Older views are stale from the promise on: right behind it, beside its channel, and after that",
+    "Q-10", "Q-13",
+)  # fmt: skip
+async def older_views(t: LiveTestee) -> None:
+    group, leading, _ = await with_log(t)
+    await _resign(leading)
+    peer, channels, data = leading.peer, [], b""
+    for message in (group.enlist_of(3), group.enlist_of(0)):
+        channels.append(peer.channel())
+        peer.judge.said(channels[-1], message)
+        data += encode_message(channels[-1], message)
+    await peer.raw(data, "ENLIST of view 3 and of view 0 in one piece")
+    later = Leading(group, peer, channels[0], 3, await peer.expect(Enlisted, channels[0], "Q-10"))
+    await peer.refused(channels[1], "Q-10", STALE)
+    last = await group.link(2)
+    await _refuses(last, group.enlist_of(2), "Q-13", STALE)
+    await _resign(later)
+    await _refuses(last, group.enlist_of(2), "Q-13", STALE)
+    await group.lead(3, peer=peer)
+
+
+@voter_case("leader-alive-always", "LEADER_ALIVE before any block, in a later view, and to the leader itself", "Q-14")
+async def leader_alive_always(t: LiveTestee) -> None:
+    group, leading, prompt = await founded(t)
+    last = await group.link(2)
+    for view in (0, 3):
+        await _refuses(last, group.enlist_of(view + 2), "Q-14", ALIVE)
+        await _refuses(leading.peer, group.enlist_of(view + 3), "Q-14", ALIVE)
+        await leading.prepare(prompt, (5, 6))
+        leading = await _next(leading)
+
+
+@voter_case("leader-gone-by-error", "After ERROR, the leader's or its own, a voter promises a higher view", "Q-14")
+async def leader_gone_by_error(t: LiveTestee) -> None:
+    group, leading, prompt = await founded(t)
+    peer = leading.peer
+    await peer.send(Error(code=int(ErrorCode.COMPUTE_FAILED), clause="Q-44", text="says the suite"), leading.channel)
+    leading = await group.lead(3, peer=peer)
+    await peer.send(leading.prepare_of(prompt, (5,), digest=bytes(32)), leading.channel, "wrong by Q-25")
+    await peer.refused(leading.channel, "Q-25", MISMATCH)
+    await group.lead(6, peer=peer)
+
+
+@voter_case(
+    "one-channel-always", "A newer channel ends the older one on its own link too, and outlives an old link",
+    "Q-16", "Q-14", "Q-13",
+)  # fmt: skip
+async def one_channel_always(t: LiveTestee) -> None:
+    group, leading, prompt = await founded(t)
+    newer = await _next(leading)
+    for peer in (leading.peer, await group.link(3)):
+        older, newer = newer, await group.lead(3, peer=peer)
+        await older.peer.refused(older.channel, "Q-16", ErrorCode.SESSION_EXISTS)
+    await leading.peer.leave()
+    await _refuses(await group.link(2), group.enlist_of(5), "Q-14", ALIVE)
+    await newer.prepare(prompt, (5,))
+
+
+@voter_case("report-from-anywhere", "ENLISTED has the label of the log, and its tokens from where ENLIST says", "Q-17")
+async def report_from_anywhere(t: LiveTestee) -> None:
+    group, leading, log = await with_log(t, committed=2)
+    known, prompt = len(leading.blocks[2]), len(group.session.prompt)
+    for asked in (prompt + 1, known + 1, len(log) + 3):
+        leading = await _next(leading, committed=asked)
+        group.check_report(leading.answer, 0, 3, log, known, asked)
+    await _resign(leading)
+    await _refuses(leading.peer, group.enlist_of(leading.view, prompt - 1), "Q-17", MISMATCH)
+    new = await make_group(t)
+    await _refuses(await new.link(0), new.enlist_of(0, len(new.session.prompt) - 1), "Q-17", MISMATCH)
+
+
+@voter_case("report-while-storing", "A block that is being stored when ENLIST comes is part of the report", "Q-17")
+async def report_while_storing(t: LiveTestee) -> None:
+    group, leading, log = await with_log(t, committed=0)
+    peer, prompt = leading.peer, len(group.session.prompt)
+    channel, enlist = peer.channel(), group.enlist_of(0)
+    peer.judge.said(channel, enlist)
+    data = encode_message(leading.channel, leading.prepare_of(log, (5, 6))) + encode_message(channel, enlist)
+    await peer.raw(data, "PREPARE and ENLIST in one piece")
+    group.check_report(await peer.expect(Enlisted, channel, "Q-17"), 0, 4, (*log, 5, 6), prompt, prompt)
+
+
+@voter_case("report-just-fits", "What counts against `max_payload` is the whole ENLISTED, not the whole log", "Q-17")
+async def report_just_fits(t: LiveTestee) -> None:
+    group, leading, prompt = await founded(t, max_tokens=100_000)
+    tokens = (4,) * (SMALLEST // 3)
+    await leading.prepare(prompt, tokens)
+    await _resign(leading)
+    peer = await group.link(0, max_payload=SMALLEST)
+    await _refuses(peer, group.enlist_of(0), "Q-17", ErrorCode.CONTEXT_TOO_LONG)
+    spare = len(encode_payload(leading.answer)) + 32  # the other fields, and room for an odd one
+    again = await group.lead(0, len(prompt) + spare, peer)
+    t.trial.expect("Q-17", "ENLISTED has another number of tokens", len(tokens) - spare, len(again.answer.tokens))
+
+
+# ---------------------------------------------------------------- votes
+
+
+@voter_case("blocks-of-older-views", "PREPARE and COMMIT of an older view are refused on a newer one's channel", "Q-21")
+async def blocks_of_older_views(t: LiveTestee) -> None:
+    _, old, log = await with_log(t)
+    leading = await _mismatch(await _next(old), old.prepare_of(log, (5,)), "Q-21")
+    await _mismatch(leading, old.commit_of(3), "Q-21")
+
+
+@voter_case("bases-nearly-right", "A base is refused for the end of its digest, its position, or by one token", "Q-22")
+async def bases_nearly_right(t: LiveTestee) -> None:
+    group, leading, prompt = await founded(t)
+    leading = await _mismatch(leading, leading.prepare_of(prompt[:-1], (prompt[-1], 5)), "Q-22")
+    await leading.prepare(prompt, (5, 6, 7))
+    inner = (*prompt, 5)
+    digest = group.session.digest_of(inner)
+    for changes in ({"base": digest[:31] + bytes([digest[31] ^ 1])}, {"position": len(inner) + 1}):
+        leading = await _mismatch(leading, leading.prepare_of(inner, (8,), **changes), "Q-22")
+
+
+@voter_case(
+    "committed-in-later-views", "A later view may repeat what is committed, and not remove or change its last token",
+    "Q-22", "Q-25",
+)  # fmt: skip
+async def committed_in_later_views(t: LiveTestee) -> None:
+    group, leading, _ = await with_log(t, committed=2)
+    prompt, kept = group.session.prompt, leading.blocks[2]
+    leading = await _next(leading)
+    for base, tokens in ((kept[:-1], ()), (kept[:-1], (kept[-1] ^ 1, 5)), (prompt, kept[len(prompt) : -1])):
+        leading = await _mismatch(leading, leading.prepare_of(base, tokens), "Q-22")
+    await leading.prepare(prompt, kept[len(prompt) :])
+    await _holds(leading, (3, 4), kept)
+
+
+@voter_case(
+    "cuts-and-labels", "A block cuts off all behind its base, and gives the log its view and height, whatever they are",
+    "Q-23", "Q-24",
+)  # fmt: skip
+async def cuts_and_labels(t: LiveTestee) -> None:
+    group, leading, log = await with_log(t, committed=0)
+    prompt = group.session.prompt
+    leading = await _next(leading)
+    leading.height = 1  # the best log was another voter's, with fewer blocks
+    await leading.prepare(prompt, log[len(prompt) : -1])
+    leading = await _holds(leading, (3, 2), log[:-1])
+    leading.height = 8  # it has missed some
+    await leading.prepare(prompt, (*log[len(prompt) : -1], 0, group.session.model.v - 1))
+    await _holds(leading, (3, 9), (*log[:-1], 0, group.session.model.v - 1))
+
+
+@voter_case("finish-is-cut-off", "A block at an uncommitted `finish`, or before it, cuts it off", "Q-23")
+async def finish_is_cut_off(t: LiveTestee) -> None:
+    _, leading, prompt = await founded(t)
+    log = (*prompt, 5, 6)
+    for base, tokens in ((log, (7,)), (log, ()), (log[:-1], (8,))):
+        await leading.prepare(prompt, (5, 6), CLOSED)
+        leading = await _next(leading)
+        await leading.prepare(base, tokens)
+        leading = await _next(await _holds(leading, (leading.view, leading.height), base + tokens))
+
+
+@voter_case(
+    "duplicates", "Duplicates in a later view are voted for and change nothing; false ones are refused",
+    "Q-23", "Q-24", "Q-25",
+)  # fmt: skip
+async def duplicates(t: LiveTestee) -> None:
+    _, leading, prompt = await founded(t)
+    leading = await _next(leading)
+    first = leading.prepare_of(prompt, (5, 6))
+    await leading.prepare(prompt, (5, 6))
+    await leading.prepare((*prompt, 5, 6), (7,))
+    await leading.commit()
+    last, log = leading.prepare_of((*prompt, 5, 6, 7), (8,)), (*prompt, 5, 6, 7, 8)
+    for message in (last, first, replace(last, finish=CLOSED)):
+        await _again(leading, message)
+    leading = await _holds(leading, (3, 3), log)
+    for base, tokens, height in ((log[:-1], (9,), 2), (log, (9,), 3), (log, (9,), 1)):
+        leading = await _mismatch(leading, leading.prepare_of(base, tokens, height=height), "Q-23")
+
+
+@voter_case(
+    "blocks-nearly-right", "A block is refused for the end of its digest, also without tokens, and for any one token",
+    "Q-25",
+)  # fmt: skip
+async def blocks_nearly_right(t: LiveTestee) -> None:
+    group, leading, log = await with_log(t)
+    digest = group.session.digest_of((*log, 5))
+    for message in (
+        leading.prepare_of(log, (5,), digest=digest[:31] + bytes([digest[31] ^ 1])),
+        leading.prepare_of(log, (), digest=digest, finish=CLOSED),
+        leading.prepare_of(log, (5, group.session.model.v, 6)),
+    ):
+        leading = await _mismatch(leading, message, "Q-25")
+
+
+async def _ended(group: Group) -> tuple[Leading, Prefix]:
+    """A stream whose end is committed: its leader's channel, and the log."""
+    leading, prompt = await group.lead(), group.session.prompt
+    await leading.prepare(prompt, (5, 6), LENGTH)
+    await leading.commit()
+    return leading, (*prompt, 5, 6)
+
+
+@voter_case(
+    "end-once-more", "Later views may repeat a committed end, with or without its tokens, and nothing follows it",
+    "Q-25",
+)  # fmt: skip
+async def end_once_more(t: LiveTestee) -> None:
+    leading, log = await _ended(await make_group(t))
+    for base, tokens in ((log[:-2], (5, 6)), (log, ())):
+        leading = await _next(leading)
+        leading = await _mismatch(leading, leading.prepare_of(log, (7,)), "Q-25")
+        await leading.prepare(base, tokens, LENGTH)
+        for more, finish in (((7,), LENGTH), ((), None), ((), CLOSED)):
+            leading = await _mismatch(leading, leading.prepare_of(log, more, finish=finish), "Q-25")
+
+
+# ---------------------------------------------------------------- forgetting
+
+
+@voter_case("names-are-kept", "The oldest of many forgotten sessions does not begin anew, in any view", "Q-63")
+async def names_are_kept(t: LiveTestee) -> None:
+    one = await make_group(t)
+    peer = await one.link(0)
+    groups = [replace(one, session=replace(one.session, id=t.rng.randbytes(16))) for _ in range(20)]
+    for group in groups:
+        await (await group.lead(peer=peer)).dismiss(int(DismissReason.SESSION_ENDED))
+    for view in (0, 3):
+        await _refuses(peer, groups[0].enlist_of(view), "Q-63", ErrorCode.SESSION_UNKNOWN)

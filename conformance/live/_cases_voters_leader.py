@@ -1,0 +1,152 @@
+"""Sections 16.6 and 16.10 at a live leader: what it makes of votes, and of a voter's refusals."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+
+import trio
+
+from conformance.live import hands
+from conformance.live.cases_leader import leader_case, pace
+from conformance.live.cases_quorum import VOTING, group_of, quorum_session
+from conformance.live.members import MemberHand
+from conformance.live.streams import open_stream
+from conformance.live.testee import LiveTestee
+from conformance.verdict import Failed, Skipped
+from dsdproto.registry import ErrorCode
+from dsdproto.wire.messages import Enlist, Enlisted, Error, Prepare, Vote, Wait
+
+AGAIN = 8.0
+"""Seconds within which a member that refused is enlisted again: four times the vote patience of section 16.8."""
+NEXT = 0.3
+"""Seconds that a voter waits for a further PREPARE, to vote on both at once."""
+UNKNOWN = Error(code=int(ErrorCode.SESSION_UNKNOWN), clause="Q-63", text="it is forgotten, says the suite")
+_until: Callable[..., Awaitable[None]] = MemberHand.until
+
+
+async def _never(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> None:
+    """Enlisted, and without a vote."""
+
+
+@leader_case("quorum-one-vote-for-all", "A VOTE for a later block counts for those before it", "Q-24", **VOTING)
+async def one_vote_for_all(t: LiveTestee) -> None:
+    async def last_only(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> Vote | None:
+        with trio.move_on_after(0.0 if prepare.finish is not None else NEXT):
+            while not any(isinstance(message, Prepare) for message in hand.peer.waiting(channel)):
+                await trio.sleep(NEXT / 30)
+            return None
+        return right
+
+    async def once(hand: MemberHand, enlist: Enlist, right: Enlisted) -> Enlisted | None:
+        return right if len(hand.enlists) == 1 else None
+
+    async with group_of(t, {"on_prepare": last_only, "on_enlist": once}, {"on_prepare": _never}) as (voter, _):
+        await hands.verifier(t, t.own_model())
+        stream = await open_stream(t, quorum_session(t, max_tokens=4))
+        await stream.start()
+        await _until(voter, lambda: voter.finish is not None, "Q-37", "the end of the stream is not proposed")
+        await _until(voter, lambda: voter.dismissed is not None, "Q-24", "a VOTE for the last block does not commit it")
+        await stream.finish()
+
+
+def _wrong_vote(name: str, title: str, spoil: Callable[[Vote], Vote]) -> None:
+    """The other voter waits, so that nothing is committed."""
+
+    async def check(t: LiveTestee) -> None:
+        async def wrong(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> Vote | None:
+            return None if prepare.finish is None else spoil(right)
+
+        async def later(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> Vote:
+            await _mismatch(members[0])
+            return right
+
+        async with group_of(t, {"on_prepare": wrong}, {"on_prepare": later}) as members:
+            await hands.verifier(t, t.own_model())
+            stream = await open_stream(t, quorum_session(t, max_tokens=1))
+            await stream.start()
+            await _mismatch(members[0])
+            await stream.finish()
+
+    leader_case(f"quorum-vote-{name}", title, "Q-24", **VOTING)(check)
+
+
+async def _mismatch(voter: MemberHand) -> None:
+    said = "a VOTE for what was not sent on its channel is not refused"
+    await _until(voter, lambda: bool(voter.errors), "Q-24", said)
+    if voter.errors[0].code != ErrorCode.LEDGER_MISMATCH:
+        raise Failed("Q-24", said, "LEDGER_MISMATCH", voter.errors[0])
+
+
+_wrong_vote("other-view", "A VOTE of another view is refused", lambda vote: replace(vote, view=vote.view + 3))
+_wrong_vote("next-height", "A VOTE for the next height is refused", lambda vote: replace(vote, height=vote.height + 1))
+_wrong_vote(
+    "end-of-digest", "A VOTE whose digest differs in its last byte is refused",
+    lambda vote: replace(vote, digest=vote.digest[:31] + bytes([vote.digest[31] ^ 1])),
+)  # fmt: skip
+
+
+@leader_case(
+    "quorum-vote-of-another-channel", "A VOTE for a block that only another voter was sent is refused", "Q-24",
+    since="draft-4", **VOTING,
+)  # fmt: skip
+async def vote_of_another_channel(t: LiveTestee) -> None:
+    """Who comes late is sent all blocks as one (clause Q-33), and votes for the first of them."""
+
+    async def late(hand: MemberHand, enlist: Enlist, right: Enlisted) -> Enlisted:
+        await _until(early, lambda: early.finish is not None, "Q-37", "the end of the stream is not proposed")
+        return right
+
+    async def first_only(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> Vote | None:
+        return right if prepare.finish is None else None
+
+    async def overheard(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> Vote:
+        if early.prepares[0].height == prepare.height:
+            raise Skipped("the leader proposed the whole stream as one block")
+        return replace(right, height=early.prepares[0].height, digest=early.prepares[0].digest)
+
+    async with group_of(t, {"on_prepare": first_only}, {"on_enlist": late, "on_prepare": overheard}) as (early, voter):
+        await hands.verifier(t, t.own_model())
+        await (await open_stream(t, quorum_session(t, max_tokens=3))).start()
+        await _mismatch(voter)
+
+
+@leader_case(
+    "quorum-voter-mismatch", "A voter that refused a block is enlisted and caught up again", "Q-22", waits=2.0, **VOTING
+)
+async def voter_mismatch(t: LiveTestee) -> None:
+    async def once(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> Vote | Error:
+        if len(hand.enlists) > 1:
+            return right
+        return Error(code=int(ErrorCode.LEDGER_MISMATCH), clause="Q-22", text="no such base, says the suite")
+
+    async with group_of(t, {"on_prepare": once}, {}) as (voter, _):
+        await hands.verifier(t, t.own_model(), twist=pace(0.2))
+        await (await open_stream(t, quorum_session(t, max_tokens=500))).start()
+        await _until(voter, lambda: len(voter.enlists) > 1, "Q-22", "a voter that refused is not enlisted again", AGAIN)
+        before = len(voter.prepares)
+        await _until(voter, lambda: len(voter.prepares) > before, "Q-22", "a voter that refused is not caught up")
+
+
+@leader_case(
+    "quorum-voter-forgot", "A member that has forgotten the session is lost: it promises nothing, and ends nothing",
+    "Q-63", **VOTING,
+)  # fmt: skip
+async def voter_forgot(t: LiveTestee) -> None:
+    gate = trio.Event()
+
+    async def forgot(hand: MemberHand, enlist: Enlist, right: Enlisted) -> Error:
+        return UNKNOWN
+
+    async def later(hand: MemberHand, enlist: Enlist, right: Enlisted) -> Enlisted:
+        await gate.wait()
+        return right
+
+    async with group_of(t, {"on_enlist": forgot}, {"on_enlist": later}) as (lost, _):
+        await hands.verifier(t, t.own_model())
+        stream = await open_stream(t, quorum_session(t, max_tokens=4))
+        await _until(lost, lambda: bool(lost.enlists), "Q-30", "a member is not enlisted")
+        await stream.peer.silent(stream.channel, "Q-63", NEXT, but=(Wait,))
+        gate.set()
+        await stream.start()
+        await stream.finish()

@@ -1,0 +1,205 @@
+"""A session that a case takes through its rounds one by one: each VERDICT waits until the case lets it go.
+
+So a case knows where the leader's root is when a proposal arrives, however slow the machine is. The first VERIFY has
+no drafts, so the first step is one token.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import trio
+
+from conformance.live import hands
+from conformance.live.cases_leader import solo
+from conformance.live.hands import DraftSession, VerifierHand
+from conformance.live.peer import Peer, described
+from conformance.live.sessions import Session, of_contract
+from conformance.live.streams import Stream, open_stream
+from conformance.live.testee import LiveTestee
+from conformance.verdict import Failed, Skipped
+from dsdproto.registry import ErrorCode, Feature, Role
+from dsdproto.wire.messages import Advance, Attach, Attached, Close, Detach, End, Error, Propose, Stats, Verdict, Verify
+
+Prefix = tuple[int, ...]
+CAUSES = ("stale", "wrong", "late", "duplicate", "too_deep", "evicted", "orphan", "unverified")
+"""Registry "waste causes"."""
+LIKELY = 4
+"""A score that makes a node worth verifying."""
+
+
+@dataclass
+class Puppet:
+    """A drafter that says what the case tells it to."""
+
+    seat: DraftSession
+    greatest: int
+    """credit that was announced"""
+    error: Error | None = None
+
+    @property
+    def peer(self) -> Peer:
+        return self.seat.peer
+
+    @property
+    def room(self) -> int:
+        """Nodes that the leader has to take (clause D-6)."""
+        return self.greatest - self.seat.outstanding
+
+    async def say(self, message: Any, *, wild: bool = False) -> None:
+        """Returns when the leader has taken it in."""
+        await self.peer.send(message, self.seat.channel, wild=wild)
+        await self.hear()
+
+    async def answer(self) -> None:
+        await self.say(Attached(model=self.peer.hello.models[0].name))
+
+    def proposal(self, base: Prefix, tokens: Prefix, parents: Prefix | None = None, score: int = LIKELY) -> Propose:
+        """The PROPOSE that is sent next; its nodes get their numbers (clause D-4)."""
+        paths = [base]
+        for token, parent in zip(tokens, parents or range(len(tokens))):
+            paths.append((*paths[parent], token))
+        self.seat.nodes += paths[1:]
+        return Propose(
+            position=len(base),
+            base=self.seat.session.digest_of(base)[:16],
+            tokens=tokens,
+            parents=None if parents is None else bytes(parents),
+            scores=bytes([score]) * len(tokens) if Feature.SCORES in self.peer.features else None,
+        )
+
+    async def propose(self, base: Prefix, tokens: Prefix, parents: Prefix | None = None, score: int = LIKELY) -> None:
+        await self.say(self.proposal(base, tokens, parents, score))
+
+    async def misname(self, base: Prefix, position: int, tokens: Prefix) -> None:
+        """Nodes below the digest of ``base`` at another position. They have numbers, and hang nowhere."""
+        message = replace(self.proposal(base, tokens), position=position)
+        self.seat.nodes[-len(tokens) :] = [()] * len(tokens)
+        await self.say(message)
+
+    async def hear(self) -> None:
+        """Follows what the leader has said so far."""
+        await self.peer.alive("H-2")
+        while self.peer.waiting(self.seat.channel):
+            await self._next()
+
+    async def over(self) -> None:
+        """Until the leader has closed the channel."""
+        while self.error is None and self.seat.detached is None:
+            await self._next()
+
+    async def _next(self) -> None:
+        match (await self.peer.anything(self.seat.channel, "L-13", "DETACH")).message:
+            case Advance() as advance:
+                self.seat.take(advance)
+                self.greatest = max(self.greatest, self.seat.credit)
+            case Detach(reason=reason):
+                self.seat.detached = reason
+            case Error() as error:
+                self.error = error
+            case other:
+                raise Failed("D-9", "a leader answers a drafter", "ADVANCE or DETACH", described(other))
+
+    def need(self, nodes: int) -> None:
+        """Raises Skipped where the leader gives less credit."""
+        if self.room < nodes:
+            raise Skipped(f"the case needs a credit of {nodes}, and the leader leaves {self.room}")
+
+    async def leave(self, last: Detach | Error) -> None:
+        await self.say(last)
+        self.seat.detached = last.reason if isinstance(last, Detach) else -1
+
+    async def refused(self, clause: str, *codes: ErrorCode) -> None:
+        """The leader ends this channel with one of these codes, and the link goes on."""
+        with trio.move_on_after(self.peer.trial.seconds()):
+            await self.over()
+        if self.error is None or self.error.code not in codes:
+            wanted = " or ".join(code.name for code in codes)
+            got = "no ERROR" if self.error is None else described(self.error)
+            raise Failed(clause, "what a drafter may not do is not refused as it has to be", wanted, got)
+        await self.peer.alive("E-3")
+
+
+@dataclass
+class Stepping:
+    """``verified`` has the prefix that the leader was given verdicts for."""
+
+    t: LiveTestee
+    verified: Session
+    verifier: VerifierHand = field(init=False)
+    stream: Stream = field(init=False)
+    puppets: list[Puppet] = field(default_factory=list)
+    accepted: int = 0
+    """nodes that verdicts took from the trees of their VERIFY"""
+    _go: trio.Semaphore = field(default_factory=lambda: trio.Semaphore(0))
+
+    @property
+    def root(self) -> Prefix:
+        return self.verified.tokens
+
+    async def begin(self, origins: bool) -> None:
+        self.verifier = await hands.verifier(self.t, self.verified.model, twist=self._held)
+        self.stream = await open_stream(self.t, replace(self.verified, committed=[]), origins=origins)
+        await self.stream.start()
+        await self.verifier.until(lambda: bool(self.verifier.requests), "L-6", "no VERIFY without drafters")
+
+    async def _held(self, hand: VerifierHand, channel: int, session: Session, asked: Verify, right: Verdict) -> Verdict:
+        await self._go.acquire()
+        return right
+
+    async def drafter(self, *, answers: bool = True) -> Puppet:
+        """One more, which was sent ATTACH."""
+        model = self.verified.model.drafter(60_000, len(self.puppets) + 1)
+        peer = await self.t.connect(Role.DRAFTER, models=(model.offer(),))
+        channel, attach = await peer.opening(Attach, "L-12")
+        session = of_contract(attach.session, attach.contract, model.target)
+        session.extend(attach.committed)
+        puppet = Puppet(DraftSession(peer, channel, attach, session, attach.credit), attach.credit)
+        self.puppets.append(puppet)
+        if answers:
+            await puppet.answer()
+        return puppet
+
+    async def step(self, count: int = 1) -> None:
+        """The VERDICT goes out, and the next VERIFY has come. The stream must not end with it."""
+        requests = self.verifier.requests
+        for _ in range(count):
+            asked = requests[-1]
+            walked = self.verified.walk(asked.tokens, None if asked.parents is None else tuple(asked.parents))
+            self.verified.extend(walked.tokens)
+            self.accepted += len(walked.tokens) - (walked.own is not None)
+            self._go.release()
+            await self.verifier.until(lambda: requests[-1].position == len(self.root), "L-6", "no further VERIFY")
+            for puppet in self.puppets:
+                await puppet.hear()
+
+    async def close(self, clause: str = "D-9") -> End:
+        """Ends the session. Nobody who is still attached was refused, which would break ``clause``."""
+        stream = self.stream
+        await stream.peer.send(Close(), stream.channel)
+        while not isinstance(message := (await stream.peer.anything(stream.channel, "S-15", "END")).message, End):
+            stream.take(message)
+        for puppet in self.puppets:
+            await puppet.over()
+            if puppet.error is not None:
+                raise Failed(clause, "a drafter that keeps the rules is refused", "DETACH", described(puppet.error))
+        return message
+
+    async def books(self) -> Stats:
+        """Ends the session, and gives its books, which have to balance. Raises Skipped where END shows none."""
+        stats = (await self.close()).stats
+        if stats is None or len(stats.waste) < len(CAUSES):
+            raise Skipped("END does not tell what became of the drafts")
+        drafted = sum(len(puppet.seat.nodes) for puppet in self.puppets)
+        if (stats.drafted, stats.accepted + sum(stats.waste)) != (drafted, drafted):
+            said = "not every drafted token ends in exactly one place"
+            raise Failed("TRIE-9", said, f"{drafted} drafted, and as many accepted or wasted", described(stats))
+        return stats
+
+
+async def stepping(t: LiveTestee, *, origins: bool = False) -> Stepping:
+    """A session whose first VERIFY waits for its VERDICT."""
+    made = Stepping(t, solo(t, max_tokens=400))
+    await made.begin(origins)
+    return made
