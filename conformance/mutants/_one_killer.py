@@ -1,0 +1,28 @@
+"""Short ways to write a mutant with one killer, by the role that is under test."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from conformance.mutants.kinds import CHAOS, EXEC, Mutant
+from conformance.mutants.patching import Patch
+
+
+def before(module: str, piece: str, lines: str) -> Patch:
+    """``lines`` are put before a piece of source, which begins a line."""
+    return Patch(module, piece, lines + piece)
+
+
+def _made(
+    role: str, besides: tuple[str, ...], name: str, breaks: str, clause: str, killer: str, *patches: Patch,
+    hopeless: bool = False,
+) -> Mutant:  # fmt: skip
+    return Mutant(name, breaks, clause, role, (killer,), patches, besides, hopeless)
+
+
+answers = partial(_made, EXEC, ())
+mortal = partial(_made, CHAOS, ())
+drafter = partial(_made, "drafter", ())
+leader = partial(_made, "leader", ())
+leader_of_group = partial(_made, "leader", ("voter",))
+voter = partial(_made, "voter", ("leader",))
