@@ -115,14 +115,15 @@ async def credit_lowered_in_a_round(t: LiveTestee) -> None:
         await attach(peer, await t.session(max_tokens=80, temperature=0), model, credit=11, window=window, width=3)
         for window in (3, 4, 6, 7)
     ]
-    for pause in (0.0, ROUND):
+    round_ = max(ROUND, t.trial.seconds(ROUND))
+    for pause in (0.0, round_):
         await trio.sleep(pause)
         for work in works:
             await work.chance()
             await work.take_waiting()
             await work.advance(max(work.ahead, key=len, default=())[work.session.position :])
-    await trio.sleep(ROUND / 8)
+    await trio.sleep(round_ / 8)
     for work in works:
         await work.advance((), credit=0)
     await peer.alive("H-2")
-    await trio.sleep(ROUND)
+    await trio.sleep(round_)
