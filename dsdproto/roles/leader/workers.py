@@ -55,11 +55,9 @@ def assign(
             link, _ = choose_verifier(leader, session)
     except PeerError as nobody:
         if not session.opened and session.client is not None:
-            # What a verifier said tells the client more than that there is no other.
-            retry = None if last is None or last.retry_ms is None else last.retry_ms / 1000
-            said = last and PeerError(_code(last.code), last.clause, last.text, scope=Scope.SESSION, retry=retry)
             ending.drop(leader, session, DismissReason.SESSION_ENDED)
-            leader.out.append(Refuse(*session.client, said or nobody))
+            # What a verifier said tells the client more than that there is no other.
+            leader.out.append(Refuse(*session.client, nobody) if last is None else _passed_on(session.client, last))
         return
     changing_over.make_way(leader, session, link)
     key, sources = (link, leader.open_channel(link)), sources_of(session, leader.links, link)
@@ -298,5 +296,9 @@ def release_drafter(leader: LeaderState, session: Session, seat: DrafterSeat) ->
     ending.unseat_drafter(leader, session, seat.key)
 
 
-def _code(code: int) -> ErrorCode:
-    return ErrorCode(code) if code in ErrorCode._value2member_map_ else ErrorCode.COMPUTE_FAILED
+def _passed_on(client: Key, said: Error) -> Refuse | Send:
+    """A verifier's refusal for the client, with its code even if this version does not know that (clause L-3)."""
+    if said.code not in ErrorCode._value2member_map_:
+        return Send(*client, replace(said, message_type=None, offset=None))
+    retry = None if said.retry_ms is None else said.retry_ms / 1000
+    return Refuse(*client, PeerError(ErrorCode(said.code), said.clause, said.text, scope=Scope.SESSION, retry=retry))
