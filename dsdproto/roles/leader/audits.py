@@ -126,7 +126,7 @@ def can_judge(neighbour: Neighbour, part: Part) -> bool:
     if neighbour.node_id in part.without or not speaks_of(part.contract, neighbour.up.features):
         return False
     for offer in neighbour.offers(Role.VERIFIER):
-        if offer.max_context >= part.end and same_target(answers_of(offer), part.answers):
+        if offer.max_context >= part.end and same_target(part.answers, answers_of(offer)):
             try:
                 check_engine(parameters_of(part.contract, applies=False), offer)
             except PeerError:

@@ -134,8 +134,9 @@ def _may_follow(began: Answers, answers: Answers, any_profile: bool) -> bool:
 
 def same_target(one: Answers, other: Answers) -> bool:
     """Whether a stream may go from one to the other (clause L-5)."""
-    if one.profile == NO_PROFILE and one.profile_text != other.profile_text:
-        return False  # without a profile, only the text tells of other weights or another group of stages
+    if one.profile == NO_PROFILE:
+        # Without a profile, only the text tells of other weights or another group of stages.
+        return (one.model, one.profile_text) == (other.model, other.profile_text)
     return (one.model, one.profile) == (other.model, other.profile)
 
 

@@ -107,7 +107,7 @@ def find(leader: LeaderState, session: Session, now: float, moving: bool = False
         if each.leaves or (each.load is not None and not each.load.room):
             continue
         offers = [o for o in each.offers(Role.VERIFIER) if o.max_context > session.chain.position + ABREAST]
-        if any(same_target(answers_of(offer), session.answers) and _applies(session, each, offer) for offer in offers):
+        if any(same_target(session.answers, answers_of(offer)) and _applies(session, each, offer) for offer in offers):
             links.append(link)
             places.append(Place(_taken(each.load, moving), together=each.up.place == at and not moving))
     heir = _heir(session)
