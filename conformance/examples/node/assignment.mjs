@@ -36,7 +36,7 @@ export class VerifySeat extends VerifyPlane {
       this.link.later(() => this.session.verifier === this && this.session.verdict(path, added, fields.finish));
     }
     if (name === 'ERROR') {
-      const code = ERROR_NAMES.get(fields.code) ?? 'INTERNAL';
+      const code = ERROR_NAMES.get(fields.code) ?? fields.code; // L-3: also one that has no name here
       this.why = refuse(code, fields.clause, fields.text);
     }
   }

@@ -11,6 +11,7 @@ const PATIENCE_MS = 10000; // L-4
 const RETRY_MS = 100; // before a verifier that failed is asked again, when there is no other
 const DRAFT_WAIT_MS = 20; // L-6: for a first draft
 const MAX_SEATS = 16;
+const NUMBERS = 255; // S-18
 const BUDGET = 32; // nodes of one VERIFY
 
 export class Session {
@@ -196,6 +197,7 @@ export class Session {
   /** L-12: one node at most once, no more at one time than the client allows. */
   attach(link) {
     if (this.over || this.seats.some((seat) => seat.source === link.peerName)) return;
+    if (this.seats.length >= NUMBERS) return;
     const limit = Math.min(this.open.max_drafters, MAX_SEATS);
     if (this.seats.filter((seat) => !seat.gone).length >= limit) return;
     const seat = new DraftSeat(this, link);

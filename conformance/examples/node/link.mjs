@@ -93,7 +93,8 @@ export class Link {
   refuse(refusal, channel) {
     if (this.connection.closed) return;
     const { code, clause, text, type } = refusal;
-    const fields = { code: ERRORS[code] ?? ERRORS.INTERNAL, clause: cut(clause ?? '', 32), text: cut(text ?? '', 512) };
+    const number = typeof code === 'number' ? code : ERRORS[code];
+    const fields = { code: number ?? ERRORS.INTERNAL, clause: cut(clause ?? '', 32), text: cut(text ?? '', 512) };
     if (type !== undefined) fields.message_type = type;
     this.#write('ERROR', channel, fields);
     if (!channel) this.end();
