@@ -177,6 +177,8 @@ def names() -> list[Vector]:
         "nothing": [],
         "only-empty": [b"", b""],
         "any-bytes": [b"\xc4\xa0the", b"\xff\x00"],
+        "long-entry": [b"a" * 300, b"b"],
+        "unsorted-and-twice": [b"b", b"a", b"b"],
     }
     for name, entries in lists.items():
         request = compute("vocabulary", entries=entries)
