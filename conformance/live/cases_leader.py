@@ -62,7 +62,7 @@ async def solo_greedy(t: LiveTestee) -> None:
     await hand.until(lambda: bool(hand.released), "L-13", "no RELEASE after the end of the session")
 
 
-@leader_case("solo-warm", "Solo sessions at several temperatures", "S-17", "S-12", "S-2")
+@leader_case("solo-warm", "Solo sessions at several temperatures", "S-17", "S-12", "S-2", "L-6", "S-4", "K-1")
 async def solo_warm(t: LiveTestee) -> None:
     await hands.verifier(t, t.own_model())
     for changes in ({"temperature": 40_000}, {"temperature": 90_000, "top_k": 2}, {"top_p": 30_000}):
@@ -98,7 +98,7 @@ async def open_in_full(t: LiveTestee) -> None:
         await whole(t, session, max_drafters=(1 << 16) - 1, followers=8, domain=domain)
 
 
-@leader_case("stop-token", "A stop token ends the stream and is its last token", "S-9", "S-8", "S-10")
+@leader_case("stop-token", "A stop token ends the stream and is its last token", "S-9", "S-8", "S-10", "K-3")
 async def stop_token(t: LiveTestee) -> None:
     await hands.verifier(t, t.own_model())
     plain = solo(t)
@@ -136,7 +136,7 @@ async def contract_unchanged(t: LiveTestee) -> None:
     hands.same_contract(drafter.seats[0].attach, session)
 
 
-@leader_case("with-profile", "A contract with a numeric profile: OPENED names it", "S-14", "S-6", "S-16")
+@leader_case("with-profile", "A contract with a numeric profile: OPENED names it", "S-14", "S-6", "S-16", "S-2")
 async def with_profile(t: LiveTestee) -> None:
     model = t.own_model()
     await hands.verifier(t, model)

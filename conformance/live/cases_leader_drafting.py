@@ -38,6 +38,7 @@ async def _with_drafters(
     "D-18",
     "TRIE-8",
     "S-18",
+    "L-13",
 )
 async def drafter_honest(t: LiveTestee) -> None:
     (drafter,) = await _with_drafters(t, hands.honest)
@@ -180,7 +181,7 @@ async def origin(t: LiveTestee) -> None:
         raise Failed("TRIE-12", said, leader.peer.identity.node_id, follower.peer.identity.node_id)
 
 
-@leader_case("drafter-dies", "A drafter that dies in the middle costs its drafts", "L-7", "S-17", "L-6")
+@leader_case("drafter-dies", "A drafter that dies in the middle costs its drafts", "L-7", "S-17", "L-6", "K-4")
 async def drafter_dies(t: LiveTestee) -> None:
     async def style(hand: DrafterHand, seat: DraftSession) -> None:
         await hands.honest(hand, seat)

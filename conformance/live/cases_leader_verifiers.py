@@ -229,6 +229,7 @@ _verifier_fails("leaves", "A verifier that says GOODBYE: the session goes on at 
     "The last verifier is lost: VERIFIER_LOST in time, never an END",
     "L-4",
     "E-4",
+    "L-13",
     bracket=True,
     waits=10.0,
 )

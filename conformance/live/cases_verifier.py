@@ -292,7 +292,9 @@ async def assign_any_model(t: LiveTestee) -> None:
     await decode(await assign(peer, named, model=named.model.name))
 
 
-@verifier_case("assign-with-profile", "A contract that names the target's numeric profile is taken", "S-6", "S-16")
+@verifier_case(
+    "assign-with-profile", "A contract that names the target's numeric profile is taken", "S-6", "S-16", "S-2", "S-4"
+)
 async def assign_with_profile(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     model = await t.model()

@@ -1,0 +1,100 @@
+"""What a client tells its application of streams that end rightly, wrongly or not at all. The suite is its leader."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from conformance.chaos.cases_client import asked_by
+from conformance.chaos.registering import chaos_case
+from conformance.chaos.town import Node, Town
+from conformance.live._scenes import last_bit
+from conformance.live.peer import Peer
+from conformance.live.sessions import Session
+from conformance.verdict import DOOR, Failed, Inconclusive
+from dsdproto.registry import ErrorCode, Finish, Role
+from dsdproto.wire.messages import Block, End, Error, Open, Opened
+
+PROMPT, STOPS = (11, 22, 33), (20, 33)
+"""The prompt ends with a stop token, which ends nothing."""
+FULL, STOPPED = (5, 6, 7), (5, STOPS[0])
+GIVEN_UP = Error(code=int(ErrorCode.VERIFIER_LOST), clause="L-4", text="made up by the suite")
+RIGHT, HANG_UP = "its END", "a lost link"
+WRONG_ENDS = ("an END with another last bit", "an END at another position", "an END without the last token")
+ENDINGS = (
+    (FULL, RIGHT), (STOPPED, RIGHT), *((FULL, how) for how in WRONG_ENDS),
+    (FULL, "ERROR"), (FULL, HANG_UP), (STOPPED, HANG_UP),
+)  # fmt: skip
+
+
+def _last_word(session: Session, how: str) -> End | Error:
+    finish = Finish.STOP_TOKEN if session.tokens[-1] in STOPS else Finish.LENGTH
+    end = End(finish=int(finish), position=session.position, digest=session.digest)
+    wrong = (
+        replace(end, digest=last_bit(end.digest)),
+        replace(end, position=end.position + 1),
+        replace(end, position=end.position - 1, digest=session.digest_of(session.tokens[:-1])),
+    )
+    return {RIGHT: end, **dict(zip(WRONG_ENDS, wrong))}.get(how, GIVEN_UP)
+
+
+async def _client(t: Town) -> Node:
+    wish = asked_by(t.session(prompt=PROMPT, max_tokens=len(FULL))) | {"stop_tokens": list(STOPS)}
+    return await t.node("k", Role.CLIENT, session=wish)
+
+
+async def _begun(t: Town, client: Node, tokens: tuple[int, ...]) -> tuple[Peer, int, Session]:
+    """A new leader, which has sent OPENED and a BLOCK of these tokens: its link, the channel, the session."""
+    name, model = f"leader{len(t.peers) + 1}", t.model
+    peer = await t.link(await t.wire(f"{name}->k", client), Role.LEADER, identity=t.pool.authority.identity(name))
+    if peer is None:
+        raise Inconclusive("no link to the client came about")
+    channel, asked = await peer.opening(Open, "S-1")
+    opened = Opened(position=len(PROMPT), model=model.name, profile=model.profile, profile_text=model.profile_text)
+    await peer.send(opened, channel)
+    await peer.send(Block(position=len(PROMPT), tokens=tokens), channel)
+    return peer, channel, Session(asked.session, asked.contract, model, committed=list(tokens))
+
+
+@chaos_case(
+    "client-minds-stop-tokens", "A client refuses what comes behind any of its stop tokens, in that BLOCK or the next",
+    "S-8", role=Role.CLIENT,
+)  # fmt: skip
+async def client_minds_stop_tokens(t: Town) -> None:
+    """Only here does the suite say which stop tokens a client has."""
+    client = await _client(t)
+    for stop in STOPS:
+        for first, second in (((5,), (stop, 6)), ((5, stop), (6,))):
+            peer, channel, session = await _begun(t, client, first)
+            await peer.alive("S-8")
+            t.trial.expect("S-8", "the client refuses a BLOCK that is right", [], peer.waiting(channel))
+            await peer.send(Block(position=session.position, tokens=second), channel, "wrong by S-8", wild=True)
+            await peer.refused(channel, "S-8", ErrorCode.ADVANCE_INVALID)
+
+
+@chaos_case(
+    "client-tells-the-end", "A client reports a stream as complete behind its END, and no other", "S-10", "S-9",
+    "S-2", role=Role.CLIENT,
+)  # fmt: skip
+async def client_tells_the_end(t: Town) -> None:
+    """Each stream has all its tokens, so that only its last word tells."""
+    client, told = await _client(t), {}
+    for tokens, how in ENDINGS:
+        peer, channel, session = await _begun(t, client, tokens)
+        told[session.id.hex()] = how
+        if how != HANG_UP:
+            await peer.send(_last_word(session, how), channel, how, wild=how in WRONG_ENDS)
+        await peer.alive("S-10")
+        t.trial.expect("S-10", f"the client says something to a stream with {how}", [], peer.waiting(channel))
+        await peer.hang_up()
+    answer = await client.stop(wait=5.0)
+    if not isinstance(answer.get("sessions"), list):
+        raise Failed(DOOR, "stop of a client says how its sessions went", "sessions", answer)
+    outcomes: dict[str, Any] = {outcome.get("session"): outcome for outcome in answer["sessions"]}
+    for session_id, how in told.items():
+        outcome = outcomes.get(session_id, {})
+        if ("finish" in outcome) != (how == RIGHT):
+            wanted = "complete" if how == RIGHT else "not complete"
+            raise Failed("S-10", f"the client misreports a stream with {how}", wanted, outcome)
+        if how in WRONG_ENDS and outcome.get("error") != ErrorCode.ADVANCE_INVALID.name:
+            raise Failed("S-10", f"the application is not told of {how}", ErrorCode.ADVANCE_INVALID.name, outcome)

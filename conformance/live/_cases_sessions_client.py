@@ -1,0 +1,90 @@
+"""A client at the edges of a stream: where it begins, the last id of the vocabulary, and what comes behind its end."""
+
+from __future__ import annotations
+
+from conformance.live._scenes import live_case
+from conformance.live.cases_client import content
+from conformance.live.serving import Serving, serve
+from conformance.live.testee import LiveTestee
+from conformance.verdict import Skipped
+from dsdproto.registry import ErrorCode
+from dsdproto.wire.messages import Block, Close
+
+
+def _block(serving: Serving, *tokens: int) -> Block:
+    """The next one, with these tokens: a client cannot know that the target says others."""
+    asked = serving.block_of().origins is not None
+    return serving.block_of(tokens=tokens, origins=bytes(len(tokens)) if asked else None)
+
+
+def _ordinary(serving: Serving) -> int:
+    """The highest id that is no stop token."""
+    contract = serving.session.contract
+    return next(token for token in reversed(range(contract.vocabulary_size)) if token not in contract.stop_tokens)
+
+
+async def _taken(serving: Serving, *tokens: int) -> None:
+    await serving.say(_block(serving, *tokens))
+    serving.session.extend(tokens)
+
+
+async def _refused(serving: Serving, *tokens: int) -> None:
+    await serving.say(_block(serving, *tokens), remark="wrong by S-8", wild=True)
+    await serving.peer.refused(serving.channel, "S-8", ErrorCode.ADVANCE_INVALID)
+
+
+@live_case("client/opened-too-early", "OPENED at a position within the prompt is refused", "S-7", bracket=True)
+async def opened_too_early(t: LiveTestee) -> None:
+    for share in (0, 1):
+        serving = await serve(t)
+        await serving.say(serving.opened_of(position=share * (serving.session.position - 1)), wild=True)
+        await serving.peer.refused(serving.channel, "S-7", ErrorCode.PREFIX_UNKNOWN)
+
+
+@live_case("client/leader-says-close", "CLOSE from a leader is refused, before OPENED and after", "S-1", bracket=True)
+async def leader_says_close(t: LiveTestee) -> None:
+    for started in (False, True):
+        serving = await serve(t)
+        if started:
+            await serving.start()
+        await serving.say(Close(), wild=True)
+        await serving.peer.refused(serving.channel, "S-1", ErrorCode.MESSAGE_UNEXPECTED)
+
+
+@live_case(
+    "client/block-last-id", "The last id is taken; the next is refused at any place of a BLOCK", "S-8", bracket=True
+)
+async def block_last_id(t: LiveTestee) -> None:
+    for place in (1, 2):
+        serving = await serve(t)
+        good, outside = _ordinary(serving), serving.session.contract.vocabulary_size
+        await serving.start()
+        await _taken(serving, good)
+        await content(serving)
+        await _refused(serving, *(outside if at == place else good for at in range(3)))
+
+
+@live_case(
+    "client/block-behind-stop", "A BLOCK behind one that ended with a stop token is refused", "S-8", bracket=True
+)
+async def block_behind_stop(t: LiveTestee) -> None:
+    serving = await serve(t)
+    stops = serving.session.contract.stop_tokens
+    if not stops:
+        raise Skipped("the client names no stop tokens")
+    await serving.start()
+    await _taken(serving, stops[-1])
+    await content(serving)
+    await _refused(serving, _ordinary(serving))
+
+
+@live_case(
+    "client/block-behind-length", "A BLOCK behind the one that reached max_tokens is refused", "S-8", bracket=True
+)
+async def block_behind_length(t: LiveTestee) -> None:
+    serving = await serve(t)
+    await serving.start()
+    while left := serving.session.contract.max_tokens - len(serving.session.committed):
+        await _taken(serving, *[_ordinary(serving)] * min(left, 256))
+    await content(serving)
+    await _refused(serving, _ordinary(serving))

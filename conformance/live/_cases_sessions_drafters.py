@@ -1,0 +1,181 @@
+"""Drafters come and go in one session: how many there are, what they are called, and that none is waited for."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import trio
+
+from conformance.live import hands
+from conformance.live._scenes import MOMENT, Brake, asked, last_bit, live_case, shun, under_way
+from conformance.live.cases_leader import pace, solo, whole
+from conformance.live.hands import DrafterHand, DraftSession
+from conformance.live.peer import Peer
+from conformance.live.streams import Stream, open_stream
+from conformance.live.testee import LiveTestee
+from conformance.verdict import Failed, Inconclusive, Skipped
+from dsdproto.registry import DetachReason, Role
+from dsdproto.wire.messages import Attach, Attached, Block, Close, Detach, Propose
+
+LEAVING = Detach(reason=int(DetachReason.LEAVING))
+NUMBERS = 255
+"""Of drafters in one session (clause S-18)."""
+TRIES = 40
+"""Rounds within which a drafter that is always right is expected to bring a token."""
+
+
+@live_case("leader/drafters-nearly-fit", "Size and all of the digest count, also of drafters that come late", "S-3")
+async def drafters_nearly_fit(t: LiveTestee) -> None:
+    model, brake = t.own_model(), Brake(1)
+    offer = model.drafter().offer()
+
+    async def decoys() -> None:
+        for each in (
+            replace(offer, vocabulary_size=model.v + 1),
+            replace(offer, vocabulary_digest=last_bit(model.digest)),
+        ):
+            peer = await t.connect(Role.DRAFTER, models=(each,))
+            shun(t, peer, "S-3", "it has another vocabulary")
+            await peer.alive("H-2")
+
+    await decoys()
+    _, stream = await under_way(t, solo(t, max_tokens=4), brake)
+    await decoys()
+    brake.let()
+    await stream.finish()
+
+
+@live_case("leader/drafters-at-most-later", "`max_drafters` holds when drafters come late, and leave", "ROLE-1", "S-12")
+async def drafters_at_most_later(t: LiveTestee) -> None:
+    model, brake = t.own_model(), Brake(1)
+    verifier = await hands.verifier(t, model, twist=brake)
+    stream = await open_stream(t, solo(t, profile=model.profile, max_tokens=4), max_drafters=1)
+    await stream.start()
+    await asked(verifier, 2)
+    drafters: list[DrafterHand] = []
+
+    async def seated() -> list[DrafterHand]:
+        """A DETACH that was sent before another one's ATTACH has come when its link has answered a PING."""
+        await trio.sleep(MOMENT)
+        found = [each for each in drafters if each.peer.channels.open and not each.peer.ended]
+        for each in found:
+            await each.peer.alive("H-2")
+        found = [each for each in found if each.peer.channels.open]
+        if len(found) > 1:
+            raise Failed("ROLE-1", "more drafters are attached than the client allowed", 1, len(found))
+        return found
+
+    for number in (1, 2, 3):
+        drafters.append(await hands.drafter(t, model.drafter(60_000, number), hands.silent))
+    for each in await seated():
+        hands.same_contract(each.seats[0].attach, stream.session)
+        await each.peer.send(LEAVING, each.seats[-1].channel)
+    drafters.append(await hands.drafter(t, model.drafter(60_000, 4), hands.silent))
+    await seated()
+    brake.let()
+    await stream.finish()
+
+
+@live_case("leader/drafters-keep-silent", "No drafter is waited for: not for ATTACHED, a first draft or a next", "L-6")
+async def drafters_keep_silent(t: LiveTestee) -> None:
+    async def once(hand: DrafterHand, seat: DraftSession) -> None:
+        if not seat.nodes and seat.credit:
+            await seat.propose(seat.session.ahead(2)[: seat.credit])
+
+    model = t.own_model()
+    await hands.verifier(t, model, twist=pace(0.01))
+    await (await t.connect(Role.DRAFTER, models=(model.drafter().offer(),), name="mute")).alive("H-2")
+    await hands.drafter(t, model.drafter(60_000, 2), hands.silent)
+    await hands.drafter(t, model.drafter(60_000, 3), once)
+    await whole(t, solo(t, max_tokens=6))
+
+
+@live_case("leader/origins-alone", "Every BLOCK has `origins`, without drafters too", "S-18", needs=("ORIGINS",))
+async def origins_alone(t: LiveTestee) -> None:
+    await hands.verifier(t, t.own_model())
+    for allowed in (0, 8):
+        await whole(t, solo(t, max_tokens=3), origins=True, max_drafters=allowed)
+
+
+async def _heard(stream: Stream, brake: Brake, hand: DrafterHand) -> None:
+    """Round by round until a token comes from this drafter. The stream and the referee judge what it is called."""
+    for _ in range(TRIES):
+        await hand.peer.alive("H-2")
+        brake.let(1)
+        block = await stream.step()
+        if not isinstance(block, Block):
+            break
+        if hand.peer.identity.node_id in [stream.known.get(number) for number in block.origins or b""]:
+            return
+    raise Inconclusive(f"no token of {hand.peer.name} became part of the stream")
+
+
+@live_case(
+    "leader/drafters-in-turn", "A drafter keeps its number, and none gets the number of one that left", "S-18",
+    needs=("ORIGINS",),
+)  # fmt: skip
+async def drafters_in_turn(t: LiveTestee) -> None:
+    """One of them drafts at a time. The first leaves by DETACH while the second is there, the second with its link."""
+    model, brake = t.own_model(), Brake(0)
+    await hands.verifier(t, model, twist=brake)
+    stream = await open_stream(t, solo(t, max_tokens=1000), origins=True)
+    await stream.start()
+
+    async def next_one(number: int) -> DrafterHand:
+        hand = await hands.drafter(t, model.drafter(65_535, number))
+        await _heard(stream, brake, hand)
+        hand.style = hands.silent
+        return hand
+
+    first, second = await next_one(1), await next_one(2)
+    await first.peer.send(LEAVING, first.seats[0].channel)
+    await first.peer.alive("H-2")
+    await next_one(3)
+    await second.peer.hang_up()
+    await next_one(4)
+    await stream.peer.send(Close(), stream.channel)
+    await stream.finish()
+
+
+async def _attached(peer: Peer) -> int | None:
+    """The channel of an ATTACH that comes in a moment."""
+    await peer.alive("H-2")
+    with trio.move_on_after(MOMENT):
+        opened = await peer.next_opening(Attach)
+        return None if opened is None else opened[0]
+    return None
+
+
+@live_case(
+    "leader/drafters-without-number", "When 255 drafters were named in a session, no other is attached", "S-18",
+    needs=("ORIGINS",), since="draft-2", timeout=180.0, waits=10.0,
+)  # fmt: skip
+async def drafters_without_number(t: LiveTestee) -> None:
+    """Each comes while a VERIFY is held, proposes that round's tokens and one more, and goes when that is verified."""
+    model, brake = t.own_model(), Brake(0)
+    verifier = await hands.verifier(t, model, twist=brake)
+    stream = await open_stream(t, solo(t, temperature=0, max_tokens=1000), origins=True)
+    await stream.start()
+    await asked(verifier, 1)
+    session, drafter, before = stream.session, model.drafter(), None
+    for count in range(1, NUMBERS + 2):
+        peer = await t.connect(Role.DRAFTER, models=(drafter.offer(),))
+        if (channel := await _attached(peer)) is None:
+            break
+        if len(stream.known) == NUMBERS:
+            raise Failed("S-18", "a drafter is attached for which no number is left", "nothing", "ATTACH")
+        await peer.send(Attached(model=drafter.name), channel)
+        tokens = session.ahead(len(verifier.requests[-1].tokens) + 2)
+        await peer.send(Propose(position=session.position, base=session.short, tokens=tokens), channel)
+        await peer.alive("H-2")
+        brake.let(2 if count == NUMBERS else 1)
+        await asked(verifier, int(brake.rounds) + 1)
+        while session.position < verifier.requests[-1].position:
+            await stream.step()
+        if before is not None:
+            await before.hang_up()
+        before = peer
+    else:
+        raise Skipped(f"the leader named only {len(stream.known)} of its drafters, so that numbers are left")
+    await stream.peer.send(Close(), stream.channel)
+    await stream.finish()

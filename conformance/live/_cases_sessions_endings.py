@@ -1,0 +1,166 @@
+"""How sessions end at a leader: for which reason, at which token, who is let go, and who does not notice."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import trio
+
+from conformance.live import hands
+from conformance.live._scenes import NO_ROOM, Brake, asked, broken_off, engaged, live_case, under_way
+from conformance.live.cases_leader import solo, whole
+from conformance.live.hands import DrafterHand, VerifierHand
+from conformance.live.sessions import Model, Session, make_session
+from conformance.live.streams import Stream, open_stream
+from conformance.live.testee import LiveTestee
+from conformance.verdict import Failed
+from dsdproto.registry import ErrorCode, Finish, Role
+from dsdproto.wire.messages import Assign, Block, Close, Detach, Error, Release, Verdict, Verify
+
+PROMPT = (9, 5, 9)
+
+
+def _with_new_last(t: LiveTestee, model: Model, length: int) -> tuple[Session, int]:
+    """A session, and the token of that number in its stream, which is not there before."""
+    while True:
+        session = make_session(t.rng, model, prompt=PROMPT, max_tokens=length)
+        *before, last = session.stream()[0]
+        if last not in before and not {*before, last} & {*PROMPT}:
+            return session, last
+
+
+@live_case("leader/finish-first-reason", "Of several reasons to end, END has the first; the prompt gives none", "S-9")
+async def finish_first_reason(t: LiveTestee) -> None:
+    """The context is full with the third token. The prompt ends with a stop token."""
+    model, room = t.own_model(), len(PROMPT) + 3
+    await hands.verifier(t, model, max_context=room)
+    peer = await t.connect(Role.CLIENT)
+    for max_tokens, stops in ((3, True), (4, True), (3, False), (4, False), (1, False)):
+        plain, last = _with_new_last(t, model, 3)
+        stop_tokens = tuple(sorted({*PROMPT, last} if stops else {*PROMPT}))
+        contract = replace(plain.contract, max_tokens=max_tokens, stop_tokens=stop_tokens)
+        await whole(t, Session(plain.id, contract, model, room), peer=peer)
+
+
+@live_case("leader/no-stop-token", "A model's token for the end of a text ends no stream that does not list it", "S-9")
+async def no_stop_token(t: LiveTestee) -> None:
+    model = replace(t.own_model(), e=40_000)
+    await hands.verifier(t, model)
+    while 0 not in (session := make_session(t.rng, model, max_tokens=6)).stream()[0][:-1]:
+        continue
+    await whole(t, session)
+
+
+async def _closed(stream: Stream) -> None:
+    await stream.peer.send(Close(), stream.channel)
+    end = await stream.finish()
+    stream.peer.trial.expect("S-15", "END after CLOSE says another reason", int(Finish.CLOSED), end.finish)
+
+
+@live_case(
+    "leader/close-in-flight", "CLOSE is answered while a VERIFY is not; who never answered is let go", "S-15", "L-13"
+)
+async def close_in_flight(t: LiveTestee) -> None:
+    """The referee sees to RELEASE, and to DETACH for a drafter that has not said ATTACHED."""
+    await (await t.connect(Role.DRAFTER, models=(t.own_model().drafter().offer(),), name="mute")).alive("H-2")
+    _, stream = await under_way(t, solo(t), Brake(2))
+    await _closed(stream)
+
+
+@live_case("leader/close-without-verifier", "CLOSE is answered while the session waits for a verifier", "S-15")
+async def close_without_verifier(t: LiveTestee) -> None:
+    hand, stream = await under_way(t, solo(t), Brake(2))
+    await hand.peer.leave()
+    await hand.peer.over("C-13")
+    await _closed(stream)
+
+
+async def _let_go(hand: VerifierHand | DrafterHand, kind: type) -> None:
+    """All channels that the leader opened here are closed."""
+    with trio.move_on_after(hand.t.trial.seconds()):
+        while engaged(hand.peer):
+            hand.peer.check()
+            await trio.sleep(0.02)
+        return
+    raise Failed(
+        "L-13", f"{hand.peer.name} is not let go after the end of the session", kind.__name__.upper(), "nothing"
+    )
+
+
+@live_case("leader/refused-lets-go", "A session that no verifier takes lets go of its drafters", "L-13", bracket=True)
+async def refused_lets_go(t: LiveTestee) -> None:
+    async def take(_: Assign) -> Error:
+        await drafter.peer.alive("H-2")
+        return NO_ROOM
+
+    drafter = await hands.drafter(t, t.own_model().drafter(), hands.silent)
+    await hands.verifier(t, t.own_model(), take=take)
+    stream = await open_stream(t, solo(t))
+    await stream.peer.expect(Error, stream.channel, "L-3")
+    await drafter.peer.alive("H-2")
+    await _let_go(drafter, Detach)
+
+
+@live_case(
+    "leader/fault-lets-go", "A client's fault ends its session: a later verifier and later drafters are let go",
+    "L-13", "L-7", bracket=True,
+)  # fmt: skip
+async def fault_lets_go(t: LiveTestee) -> None:
+    model = t.own_model()
+    first, stream = await under_way(t, solo(t), Brake(1))
+    await first.peer.hang_up()
+    second = await hands.verifier(t, model, twist=Brake(1))
+    await asked(second, 2, "L-4")
+    drafters = [await hands.drafter(t, model.drafter(60_000, number), hands.silent) for number in (1, 2)]
+    await stream.peer.send(Block(position=3, tokens=(4,)), stream.channel, "is not a client's to say", wild=True)
+    await broken_off(stream, "S-1", ErrorCode.MESSAGE_UNEXPECTED)
+    await _let_go(second, Release)
+    for drafter in drafters:
+        await _let_go(drafter, Detach)
+
+
+@live_case(
+    "leader/others-go-on", "Faults in other sessions, on the same links, do not touch a session", "L-7", bracket=True
+)
+async def others_go_on(t: LiveTestee) -> None:
+    """One node verifies and drafts for all sessions, and there is no other. Each fault gets a session of its own."""
+    model, brake = t.own_model(), Brake(1)
+    kept, lied_to, failed, misled, gone = (solo(t, max_tokens=4) for _ in range(5))
+
+    async def twist(
+        hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict
+    ) -> Verdict | None:
+        if session.id == lied_to.id:
+            return replace(right, digest=bytes(16))
+        if session.id == failed.id:
+            await hand.peer.send(Error(code=int(ErrorCode.COMPUTE_FAILED), clause="V-8", text="it failed"), channel)
+            return None
+        return await brake(hand, channel, session, request, right)
+
+    async def style(hand: DrafterHand, seat: hands.DraftSession) -> None:
+        if seat.session.id == misled.id and not seat.nodes:
+            await seat.propose((model.v,))
+
+    worker = await t.connect(Role.DRAFTER, Role.VERIFIER, models=(model.drafter().offer(), model.offer()))
+    verifier, drafter = VerifierHand(t, worker, model, twist=twist), DrafterHand(t, worker, model.drafter(), style)
+    t.nursery.start_soon(verifier.serve)
+    t.nursery.start_soon(drafter.serve)
+    await worker.alive("H-2")
+    client = await t.connect(Role.CLIENT)
+    streams = [await open_stream(t, session, peer=client) for session in (kept, solo(t), lied_to, failed)]
+    streams.append(await open_stream(t, gone))
+    for stream in streams:
+        await stream.start()
+    await client.send(Block(position=3, tokens=(4,)), streams[1].channel, "is not a client's to say", wild=True)
+    await streams[-1].peer.hang_up()
+    await verifier.until(lambda: bool(verifier.errors), "V-6", "a verdict with a wrong digest is not refused")
+    streams.insert(1, await open_stream(t, misled, peer=client))
+    await streams[1].start()
+    await worker.alive("L-7")
+    brake.let()
+    for stream in streams[:2]:
+        try:
+            await stream.finish()
+        except Failed as error:
+            said = f"a session suffers from a fault elsewhere: {error.finding.said}"
+            raise Failed("L-7", said, error.finding.wanted, error.finding.got) from error

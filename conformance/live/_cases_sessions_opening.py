@@ -1,0 +1,261 @@
+"""From OPEN to OPENED: whom a leader gives a session to, and what its client is told."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import trio
+
+from conformance.live import hands
+from conformance.live._scenes import MOMENT, NO_ROOM, answering, broken_off, last_bit, live_case, shun, turned_down
+from conformance.live.cases_leader import solo, whole
+from conformance.live.peer import Peer, described
+from conformance.live.sessions import NO_PROFILE, Session
+from conformance.live.streams import open_stream
+from conformance.live.testee import LiveTestee
+from conformance.verdict import Failed, Skipped
+from dsdproto.registry import ErrorCode, Finish, Role
+from dsdproto.wire.frames import encode_frame
+from dsdproto.wire.messages import Assign, Attach, Block, Close, End, Error, ModelOffer, Opened, Release
+
+LEAST_PAYLOAD = 1 << 16
+RESERVED = range(0x5C, 0x70)
+"""Message types of later commit profiles (clause K-5)."""
+
+
+@live_case("leader/open-twice-early", "A session that waits for ASSIGNED is running already; it runs on", "S-1")
+async def open_twice_early(t: LiveTestee) -> None:
+    """The second OPEN has another contract: the id alone counts."""
+    answer = trio.Event()
+
+    async def take(_: Assign) -> None:
+        await answer.wait()
+
+    hand = await hands.verifier(t, t.own_model(), take=take)
+    stream = await open_stream(t, solo(t, max_tokens=3))
+    await hand.until(lambda: bool(hand.assigns), "L-1", "no ASSIGN")
+    again = await open_stream(t, replace(solo(t), id=stream.session.id))
+    await again.peer.refused(again.channel, "S-1", ErrorCode.SESSION_EXISTS)
+    answer.set()
+    await stream.start()
+    await stream.finish()
+
+
+@live_case(
+    "leader/client-says-wrong-early", "What only a leader says is refused before OPENED too", "S-1", "L-13",
+    bracket=True,
+)  # fmt: skip
+async def client_says_wrong_early(t: LiveTestee) -> None:
+    """The verifier never answers. It is let go all the same."""
+    verifier = await t.connect(Role.VERIFIER, models=(t.own_model().offer(),))
+    await verifier.alive("H-2")
+    peer = await t.connect(Role.CLIENT)
+    for message in (Block(position=3, tokens=(4,)), End(finish=int(Finish.CLOSED), position=3, digest=bytes(32))):
+        stream = await open_stream(t, solo(t), peer=peer)
+        channel, _ = await verifier.opening(Assign, "L-1")
+        await peer.send(message, stream.channel, "is not a client's to say", wild=True)
+        await broken_off(stream, "S-1", ErrorCode.MESSAGE_UNEXPECTED)
+        await verifier.expect(Release, channel, "L-13")
+
+
+@live_case(
+    "leader/open-nearly-right", "OPEN is refused for one bit of a digest, a size, or the high byte of a number",
+    "S-3", "S-4", "K-1", bracket=True,
+)  # fmt: skip
+async def open_nearly_right(t: LiveTestee) -> None:
+    model = t.own_model()
+    verifier = await t.connect(Role.VERIFIER, models=(model.offer(),))
+    await verifier.alive("H-2")
+    shun(t, verifier, "L-1", "its contract has to be refused")
+    peer = await t.connect(Role.CLIENT)
+    contracts: tuple[tuple[str, ErrorCode, dict[str, Any]], ...] = (
+        ("S-3", ErrorCode.VOCABULARY_MISMATCH, {"model": "", "vocabulary_size": model.v + 1}),
+        ("S-3", ErrorCode.VOCABULARY_MISMATCH, {"model": "", "vocabulary_digest": last_bit(model.digest)}),
+        ("S-4", ErrorCode.METHOD_UNSUPPORTED, {"method": 0x100}),
+        ("K-1", ErrorCode.COMMIT_PROFILE_UNSUPPORTED, {"commit_profile": 0x100}),
+    )
+    for clause, code, changes in contracts:
+        stream = await open_stream(t, solo(t, **changes), peer=peer)
+        await peer.refused(stream.channel, clause, code)
+
+
+@live_case("leader/open-says-what-there-is", "The refusal of an unknown model names a model that is there", "L-3")
+async def open_says_what_there_is(t: LiveTestee) -> None:
+    """Verifiers of other cases are there as well, so any model of TM-1 will do."""
+    await hands.verifier(t, t.own_model())
+    stream = await open_stream(t, solo(t, model="no-such-model"))
+    error = await stream.peer.refused(stream.channel, "L-3", ErrorCode.MODEL_UNAVAILABLE)
+    if "tm-1" not in error.text:
+        raise Failed("L-3", "the refusal does not say what there is", t.own_model().name, error.text)
+
+
+def _refusal_passed_on(name: str, title: str, codes: tuple[int, int], **more: Any) -> None:
+    async def check(t: LiveTestee) -> None:
+        errors = [
+            Error(code=code, clause=clause, text=f"refusal {clause}, made up by the suite")
+            for code, clause in zip(codes, ("V-9", "S-7"))
+        ]
+
+        async def take(_: Assign) -> Error:
+            said.append(errors[len(said) % 2])
+            return said[-1]
+
+        said: list[Error] = []
+        for _ in errors:
+            await hands.verifier(t, t.own_model(), take=take)
+        stream = await open_stream(t, solo(t))
+        got = await stream.peer.expect(Error, stream.channel, "L-3")
+        if not said or (got.code, got.clause) != (said[-1].code, said[-1].clause) or said[-1].text not in got.text:
+            wanted = described(said[-1]) if said else "ASSIGN"
+            raise Failed("L-3", "the client is not told what the last verifier said", wanted, described(got))
+
+    live_case(f"leader/{name}", title, "L-3", bracket=True, **more)(check)
+
+
+_refusal_passed_on(
+    "verifiers-refuse",
+    "Two verifiers refuse ASSIGN: the client gets code, clause and text of the last one",
+    (int(ErrorCode.OVERLOADED), int(ErrorCode.CONTEXT_TOO_LONG)),
+)
+_refusal_passed_on(
+    "verifiers-refuse-oddly",
+    "A verifier's refusal reaches the client with its code, though the leader does not know that",
+    (0x7FFE, 0x7FFF),
+    since="draft-4",
+)
+
+
+def _assigned_refused(name: str, title: str, clause: str, code: ErrorCode, **answer: Any) -> None:
+    """``answer``: fields of ASSIGNED; a callable is given the model that was offered."""
+
+    async def check(t: LiveTestee) -> None:
+        model = t.own_model()
+        hand = await answering(t, {key: value(model) if callable(value) else value for key, value in answer.items()})
+        stream = await open_stream(t, solo(t, profile=model.profile))
+        await turned_down(hand, clause, code)
+        await stream.peer.expect(Error, stream.channel, clause)
+
+    live_case(f"leader/assigned-{name}", title, clause, bracket=True)(check)
+
+
+_assigned_refused(
+    "other-model", "ASSIGNED with another model than the contract's is refused", "S-14", ErrorCode.MODEL_UNAVAILABLE,
+    model=lambda model: f"{model.name}0",
+)  # fmt: skip
+_assigned_refused(
+    "no-profile", "ASSIGNED that claims no profile is refused where the contract has one", "S-6",
+    ErrorCode.PROFILE_MISMATCH, profile=NO_PROFILE,
+)  # fmt: skip
+_assigned_refused(
+    "nearly-the-profile", "ASSIGNED whose profile differs in its last bit is refused", "S-6",
+    ErrorCode.PROFILE_MISMATCH, profile=lambda model: last_bit(model.profile),
+)  # fmt: skip
+
+
+@live_case("leader/opened-names-who-answered", "OPENED names the target that answers, not one that refused", "S-14")
+async def opened_names_who_answered(t: LiveTestee) -> None:
+    async def take(_: Assign) -> Error | None:
+        return NO_ROOM if sum(len(hand.assigns) for hand in both) == 1 else None
+
+    both = [await hands.verifier(t, replace(t.own_model(), s=seed), take=take) for seed in (7, 8)]
+    stream = await open_stream(t, solo(t, model="", max_tokens=4))
+    arrival = await stream.peer.anything(stream.channel, "S-1", "OPENED")
+    if not isinstance(arrival.message, Opened):
+        raise Skipped("the leader asks no second verifier")
+    stream.peer.put_back(arrival)
+    opened = await stream.start()
+    named = [hand.model for hand in both if (hand.model.name, hand.model.profile) == (opened.model, opened.profile)]
+    if not named:
+        raise Failed("S-14", "OPENED names a target that no verifier has", "model and profile of one", opened)
+    stream.session = Session(stream.session.id, stream.session.contract, named[0])
+    await stream.finish()
+
+
+@live_case(
+    "leader/offers-that-do-not-fit", "Neither the first verifier nor a later one has an offer that is off", "L-1"
+)
+async def offers_that_do_not_fit(t: LiveTestee) -> None:
+    """The verifiers that fit have that offer as their second one."""
+    model = t.own_model()
+    offer = model.offer()
+    wrong = {
+        "role": replace(offer, role=int(Role.DRAFTER), profile=None, profile_text=None),
+        "vocabulary size": replace(offer, vocabulary_size=model.v + 1),
+        "vocabulary digest": replace(offer, vocabulary_digest=last_bit(model.digest)),
+        "model name": replace(offer, name=f"{model.name}0"),
+    }
+    for what, each in wrong.items():
+        decoy = await t.connect(Role.DRAFTER, Role.VERIFIER, models=(each,), name="decoy")
+        await decoy.alive("H-2")
+        shun(t, decoy, "L-1", f"its offer has another {what}", (Assign,))
+
+    async def fitting() -> Peer:
+        peer = await t.connect(Role.VERIFIER, models=(wrong["model name"], offer))
+        await peer.alive("H-2")
+        return peer
+
+    refused = await open_stream(t, solo(t), max_drafters=0)
+    await refused.peer.refused(refused.channel, "L-3", ErrorCode.MODEL_UNAVAILABLE, ErrorCode.VOCABULARY_MISMATCH)
+    first = await fitting()
+    stream = await open_stream(t, solo(t, max_tokens=3), max_drafters=0, peer=refused.peer)
+    channel, _ = await first.opening(Assign, "L-1")
+    await first.send(hands.VerifierHand(t, first, model).assigned(), channel)
+    await stream.start()
+    await first.hang_up()
+    await trio.sleep(MOMENT)
+    t.nursery.start_soon(hands.VerifierHand(t, await fitting(), model).serve)
+    await stream.finish()
+
+
+@live_case("leader/max-payload-by-a-little", "Who cannot be sent ATTACH or ASSIGN is left out; others work", "L-11")
+async def max_payload_by_a_little(t: LiveTestee) -> None:
+    """The prompt alone would fit. The first verifier is lost; another that takes enough comes later."""
+    model, room = t.own_model(), 1 << 15
+    if (await t.hello()).limits.max_payload < 2 * LEAST_PAYLOAD:
+        raise Skipped("the leader itself does not take so long an OPEN")
+
+    async def small(role: Role, offer: ModelOffer) -> None:
+        peer = await t.connect(role, models=(offer,), max_payload=LEAST_PAYLOAD, name=f"small-{role.name.lower()}")
+        shun(t, peer, "L-11", "the message is longer than its max_payload")
+        await peer.alive("H-2")
+
+    await small(Role.DRAFTER, model.drafter().offer(room))
+    first = await t.connect(Role.VERIFIER, models=(model.offer(room),))
+    await first.alive("H-2")
+    stream = await open_stream(t, solo(t, prompt=(5,) * (LEAST_PAYLOAD // 3 - 1), max_context=room))
+    channel, _ = await first.opening(Assign, "L-11")
+    await first.send(hands.VerifierHand(t, first, model, max_context=room).assigned(), channel)
+    await stream.start()
+    await small(Role.VERIFIER, model.offer(room))
+    await first.hang_up()
+    await trio.sleep(MOMENT)
+    await (await t.connect(Role.VERIFIER, models=(model.offer(room),))).opening(Assign, "L-4")
+
+
+@live_case("leader/latecomers-get-nothing", "Who connects after a session has ended is not told of it", "ROLE-1")
+async def latecomers_get_nothing(t: LiveTestee) -> None:
+    """One session is complete, one closed, and one was refused."""
+    model = t.own_model()
+    refused = await open_stream(t, solo(t))
+    await refused.peer.expect(Error, refused.channel, "L-3")
+    await hands.verifier(t, model)
+    await whole(t, solo(t, max_tokens=2), peer=refused.peer)
+    closed = await open_stream(t, solo(t, max_tokens=500), peer=refused.peer)
+    await closed.start()
+    await closed.peer.send(Close(), closed.channel)
+    await closed.finish()
+    late = await t.connect(Role.DRAFTER, Role.VERIFIER, models=(model.drafter().offer(), model.offer()))
+    shun(t, late, "ROLE-1", "that was over before it came", (Assign, Attach))
+    await late.alive("H-2")
+    await trio.sleep(MOMENT)
+
+
+@live_case("leader/reserved-types", "Each message type of later commit profiles is unknown", "K-5", bracket=True)
+async def reserved_types(t: LiveTestee) -> None:
+    for even in RESERVED[::2]:
+        peer = await t.connect()
+        await peer.raw(encode_frame(even + 1, 0, b"\xa0"), "a reserved odd type")
+        await peer.alive("K-5")
+        await peer.frame(even, 0, b"\xa0", "a reserved even type")
+        await peer.refused(0, "K-5", ErrorCode.MESSAGE_UNKNOWN)

@@ -1,0 +1,214 @@
+"""A session goes from one verifier to the next: what each is given, who may go on, and for how long a leader waits."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import trio
+
+from conformance.live import hands
+from conformance.live._scenes import (
+    MOMENT,
+    NO_ROOM,
+    Brake,
+    answering,
+    asked,
+    broken_off,
+    engaged,
+    last_bit,
+    live_case,
+    turned_down,
+    under_way,
+)
+from conformance.live.cases_leader import solo
+from conformance.live.hands import VerifierHand
+from conformance.live.sessions import NO_PROFILE, Model, make_session
+from conformance.live.streams import Stream, open_stream
+from conformance.live.testee import LiveTestee
+from conformance.verdict import Failed
+from dsdproto.registry import ErrorCode, Role
+from dsdproto.wire.messages import Assign
+
+USUAL_WAIT = 10.0
+"""Seconds that leaders wait for a verifier by default."""
+
+
+@live_case(
+    "leader/verifiers-in-turn", "Each later verifier gets the contract, the model's name and all that was verified",
+    "L-4", "S-5", "S-12", "K-4",
+)  # fmt: skip
+async def verifiers_in_turn(t: LiveTestee) -> None:
+    """They are lost before their first verdict, and after some. The contract names no model."""
+    session = solo(t, model="", profile=t.own_model().profile, max_tokens=8)
+    hand, stream = await under_way(t, session, Brake(0))
+    for rounds in (2, 3, 8):
+        verified = session.stream()[0][: hand.requests[-1].position - len(session.prompt)]
+        await hand.peer.hang_up()
+        hand = await hands.verifier(t, session.model, twist=Brake(rounds))
+        await asked(hand, 1, "L-4")
+        assign = hand.assigns[0]
+        hands.same_contract(assign, session)
+        t.trial.expect("S-5", "ASSIGN does not name the model of OPENED", session.model.name, assign.model)
+        t.trial.expect("L-4", "`committed` of ASSIGN is not all that was verified", verified, assign.committed)
+        await asked(hand, min(rounds + 1, 8 - len(verified)))
+    await stream.finish()
+
+
+@live_case("leader/next-verifiers-fail", "A session outlives verifiers that refuse it, or are lost unanswered", "L-4")
+async def next_verifiers_fail(t: LiveTestee) -> None:
+    model = t.own_model()
+    first, stream = await under_way(t, solo(t, max_tokens=5), Brake(2))
+    full = await answering(t, NO_ROOM)
+    await first.peer.hang_up()
+    await full.until(lambda: bool(full.assigns), "L-4", "a verifier that is there is not asked to go on")
+    mute = await t.connect(Role.VERIFIER, models=(model.offer(),))
+    await mute.opening(Assign, "L-4")
+    await mute.hang_up()
+    await hands.verifier(t, model)
+    await stream.finish()
+
+
+@live_case(
+    "leader/verifier-lost-again", "After a second loss the wait ends too, though verifiers come that have no room",
+    "L-4", bracket=True, waits=USUAL_WAIT,
+)  # fmt: skip
+async def verifier_lost_again(t: LiveTestee) -> None:
+    async def come() -> None:
+        while True:
+            await trio.sleep(1.5)
+            await answering(t, NO_ROOM)
+
+    first, stream = await under_way(t, solo(t), Brake(1))
+    await first.peer.hang_up()
+    second = await hands.verifier(t, t.own_model(), twist=Brake(1))
+    await asked(second, 2, "L-4")
+    await second.peer.hang_up()
+    t.nursery.start_soon(come)
+    await broken_off(stream, "L-4", ErrorCode.VERIFIER_LOST, within=30.0)
+
+
+@live_case(
+    "leader/verifier-found-in-time", "A session that found a verifier outlives the time that it would have waited",
+    "L-4", waits=USUAL_WAIT + 1,
+)  # fmt: skip
+async def verifier_found_in_time(t: LiveTestee) -> None:
+    steps = int(USUAL_WAIT) + 1
+    first, stream = await under_way(t, solo(t, max_tokens=steps + 3), Brake(1))
+    await first.peer.hang_up()
+    await trio.sleep(MOMENT)
+    brake = Brake(1)
+    await hands.verifier(t, t.own_model(), twist=brake)
+    for _ in range(steps):
+        await stream.step()
+        await trio.sleep(1.0)
+        brake.let(1)
+    brake.let()
+    await stream.finish()
+
+
+@live_case(
+    "leader/one-verifier-at-a-time", "While a VERIFY is outstanding no other is sent, whoever comes", "L-1", "L-10"
+)
+async def one_verifier_at_a_time(t: LiveTestee) -> None:
+    """A leader may move the session; then the first verifier's channel is closed."""
+    model, brake = t.own_model(), Brake(1)
+    first, stream = await under_way(t, solo(t, max_tokens=6), brake)
+    second = await hands.verifier(t, model, twist=brake)
+    await hands.drafter(t, model.drafter(65_000))
+    await trio.sleep(MOMENT)
+    moved = bool(second.requests)
+    await first.peer.alive("H-2")
+    if moved and engaged(first.peer):
+        raise Failed("L-1", "two verifiers verify one session", "RELEASE to the first", second.requests[0])
+    brake.let()
+    await stream.finish()
+
+
+def _successor_refused(name: str, title: str, answer: Callable[[Model], dict[str, Any]], *codes: ErrorCode) -> None:
+    """The second verifier offers the target of the first, and answers otherwise. The contract names no target."""
+
+    async def check(t: LiveTestee) -> None:
+        first, stream = await under_way(t, solo(t, model="", max_tokens=5), Brake(2))
+        other = await answering(t, answer(t.own_model()))
+        await first.peer.hang_up()
+        await turned_down(other, "L-5", ErrorCode.PROFILE_MISMATCH, *codes)
+        await hands.verifier(t, t.own_model())
+        await stream.finish()
+
+    live_case(f"leader/successor-{name}", title, "L-5", "S-14")(check)
+
+
+_successor_refused(
+    "other-profile",
+    "A later ASSIGNED whose profile differs from OPENED in its last bit is refused",
+    lambda model: {"profile": last_bit(model.profile)},
+)
+_successor_refused(
+    "no-profile", "A later ASSIGNED that claims no profile is refused", lambda model: {"profile": NO_PROFILE}
+)
+_successor_refused(
+    "other-model",
+    "A later ASSIGNED with another model's name is refused",
+    lambda model: {"model": f"{model.name}0"},
+    ErrorCode.MODEL_UNAVAILABLE,  # S-14 has this code for another model
+)
+
+
+async def _unclaimed(t: LiveTestee, model: Model, **options: Any) -> VerifierHand:
+    """A verifier that gives the text of the case's own target, and claims no profile."""
+    text = t.own_model().profile_text
+    peer = await t.connect(Role.VERIFIER, models=(replace(model.offer(), profile=None, profile_text=text),))
+
+    async def take(_: Assign) -> object:
+        return replace(hand.assigned(), profile=NO_PROFILE, profile_text=text)
+
+    hand = VerifierHand(t, peer, model, take=take, **options)
+    t.nursery.start_soon(hand.serve)
+    await peer.alive("H-2")
+    return hand
+
+
+async def _orphaned_without_profile(t: LiveTestee) -> Stream:
+    first = await _unclaimed(t, t.own_model(), twist=Brake(2))
+    stream = await open_stream(t, solo(t, model="", max_tokens=5))
+    await stream.start()
+    await asked(first, 3)
+    await first.peer.hang_up()
+    return stream
+
+
+@live_case(
+    "leader/no-profile-same-name", "Without a profile a stream goes on under its model's name, and no other", "L-5"
+)
+async def no_profile_same_name(t: LiveTestee) -> None:
+    stream = await _orphaned_without_profile(t)
+    other = await _unclaimed(t, replace(t.own_model(), s=8))
+    await trio.sleep(MOMENT)
+    if other.requests:
+        raise Failed("L-5", "a verifier of another model goes on with the stream", "nothing", other.requests[0])
+    await asked(await _unclaimed(t, t.own_model()), 1, "L-5")
+    await stream.finish()
+
+
+@live_case(
+    "leader/no-profile-then-one", "A stream without a profile goes on at a verifier that claims one for the same text",
+    "L-5", since="draft-4",
+)  # fmt: skip
+async def no_profile_then_one(t: LiveTestee) -> None:
+    stream = await _orphaned_without_profile(t)
+    await asked(await hands.verifier(t, t.own_model()), 1, "L-5")
+    await stream.finish()
+
+
+@live_case("leader/context-of-the-successor", "CONTEXT_FULL goes by the verifier that has the session now", "S-9")
+async def context_of_the_successor(t: LiveTestee) -> None:
+    """A smaller context ends the stream earlier; with a larger one it goes on beyond the first."""
+    for before, after in ((40, 5), (4, 40)):
+        session = make_session(t.rng, Model(t.site.vocabulary()), max_tokens=8)
+        first, stream = await under_way(t, session, Brake(2), max_context=session.position + before)
+        session.max_context = session.position + after
+        await first.peer.hang_up()
+        await hands.verifier(t, session.model, max_context=session.max_context)
+        await stream.finish()
