@@ -303,9 +303,9 @@ class Connection:
                 if MESSAGES.get(frame.type) in OPENING:
                     self.channels.check_number(frame.channel, sender_is_me=False)
                 return  # crossed our closing: dropped
-            foreign = kind is not None and not speaks(self.alpn, kind)
+            foreign = kind is not None and not self._negotiated(kind)
             message = payload_item(frame) if foreign else decode_message(frame)
-            if foreign or message is None or not self._negotiated(type(message)):
+            if foreign or message is None:
                 if frame.type % 2 == 0:
                     assert kind is not None  # others are refused by the decoder
                     text = f"message type {frame.type:#04x} {self._unspoken(kind)}"

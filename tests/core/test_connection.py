@@ -492,8 +492,9 @@ def test_fields_of_features_that_were_not_negotiated(cls: type) -> None:
     assert channel == number and error.clause == "C-10" and error.code == ErrorCode.MESSAGE_INVALID
 
 
+@pytest.mark.parametrize("fields", [True, False], ids=["whole", "empty"])
 @pytest.mark.parametrize("cls", FEATURE_MESSAGES, ids=lambda cls: cls.__name__)
-def test_messages_of_features_that_were_not_negotiated(cls: type) -> None:
+def test_messages_of_features_that_were_not_negotiated(cls: type, fields: bool) -> None:
     """Nobody says them, and to whoever hears one it is a type that nobody knows (C-17)."""
     plane = SPECS[cls].plane
     wire = Wire(node(1, features=(1, 3, 5)), node(2), alpn=protocol_of(plane)).up()
@@ -501,7 +502,8 @@ def test_messages_of_features_that_were_not_negotiated(cls: type) -> None:
     number = 0 if plane == "connection" else 1 if plane in ("state", "layers") else opened(wire, plane)
     with pytest.raises(LocalError, match=FEATURE_MESSAGES[cls].name):
         wire.acceptor.send(number, sample(cls))
-    events = wire.dialer.receive(encode_message(number, sample(cls)), 0.0)
+    frame = encode_message(number, sample(cls)) if fields else encode_frame(SPECS[cls].type, number, b"\xa0")
+    events = wire.dialer.receive(frame, 0.0)
     if SPECS[cls].type % 2:
         assert events == [] and wire.dialer.open and not wire.dialer.channels.is_closed(number)
     else:
