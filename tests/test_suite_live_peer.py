@@ -63,7 +63,7 @@ def test_good_certificates_meet() -> None:
     assert one.node_id != other.node_id and one.cluster == other.cluster
 
 
-LEFT_TO_NODES = (Flaw.AN_AUTHORITY, Flaw.NO_SIGNING, Flaw.ONE_SIDE, Flaw.OTHER_CURVE)
+LEFT_TO_NODES = (Flaw.AN_AUTHORITY, Flaw.NO_SIGNING, Flaw.ONE_SIDE, Flaw.OTHER_CURVE, Flaw.COMPRESSED)
 """What TLS libraries let in, and clause T-4 does not."""
 
 

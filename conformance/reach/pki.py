@@ -15,7 +15,7 @@ import ssl
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import cached_property
 from pathlib import Path
@@ -36,6 +36,8 @@ NODE_FILES = ("node.key", "node.pem", "authority.pem")
 BACKDATED = datetime.timedelta(minutes=5)
 LIFETIME = datetime.timedelta(days=365)
 SERVER, CLIENT = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
+BEFORE_COMPRESSED_POINT = bytes.fromhex("3039301306072a8648ce3d020106082a8648ce3d030107032200")
+ECDSA_WITH_SHA256 = bytes.fromhex("300a06082a8648ce3d040302")
 
 
 class PkiError(DsdpError):
@@ -56,6 +58,7 @@ class Flaw(Enum):
     NO_SIGNING = "its key usage is without digital signature"
     ONE_SIDE = "its extended key usage is that of one side of a connection alone"
     OTHER_CURVE = "its key is of P-384"
+    COMPRESSED = "its key is written as a compressed point"
 
 
 @dataclass(frozen=True, eq=False)
@@ -203,6 +206,11 @@ class Authority:
             self.knows(made)
         return made
 
+    def misnamed(self) -> Identity:
+        """A good node whose subject does not hold its id, as those of the others here do (clause T-6)."""
+        made = self.identity()
+        return replace(made, chain=(self._certify("peer", made.key, common=os.urandom(32).hex()),))
+
     def certify(self, name: str, public: PublicKey) -> x509.Certificate:
         """What a newcomer of that name is given for its key (clause J-7)."""
         return self._certify(name, public)
@@ -234,7 +242,18 @@ class Authority:
                 return (self._certify(name, key, signs=False),)
             case Flaw.ONE_SIDE:
                 return (self._certify(name, key, usages=(side,)),)
+            case Flaw.COMPRESSED:
+                return (self._compressed(self._certify(name, key), key.public_key()),)
         return (self._certify(name, key),)
+
+    def _compressed(self, certificate: x509.Certificate, public: ec.EllipticCurvePublicKey) -> x509.Certificate:
+        """The same with another encoding of its key, put together by hand: the library writes only the canonical."""
+        point = public.public_bytes(serialization.Encoding.X962, serialization.PublicFormat.CompressedPoint)
+        fields = certificate.tbs_certificate_bytes[4:].replace(_spki(public), BEFORE_COMPRESSED_POINT + point)
+        signed = _sequence(fields)
+        signature = self.key.sign(signed, ec.ECDSA(hashes.SHA256()))
+        bits = bytes((0x03, len(signature) + 1, 0)) + signature
+        return x509.load_der_x509_certificate(_sequence(signed + ECDSA_WITH_SHA256 + bits))
 
     def _certify(
         self,
@@ -247,10 +266,11 @@ class Authority:
         own_name: bool = False,
         ca: bool = False,
         signs: bool = True,
+        common: str = "",
     ) -> x509.Certificate:
         """Clause T-4, as far as the arguments let it be."""
         public = key.public_key() if isinstance(key, ec.EllipticCurvePrivateKey) else key
-        subject = _name(name, hashlib.sha256(_spki(public)).hexdigest())
+        subject = _name(name, common or hashlib.sha256(_spki(public)).hexdigest())
         issuer = subject if own_name else self.certificate.subject
         return (
             _builder(subject, issuer, public, begins, ends)
@@ -284,6 +304,11 @@ def issue(directory: Path, name: str = TESTEE) -> tuple[Authority, Path]:
 
 def _spki(public: PublicKey) -> bytes:
     return public.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
+
+
+def _sequence(content: bytes) -> bytes:
+    """In DER, of 256 to 65535 bytes."""
+    return b"\x30\x82" + len(content).to_bytes(2, "big") + content
 
 
 def pem(certificate: x509.Certificate) -> bytes:

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from dsdproto.identity import IdentityError, PrivateKey, PublicKey, load_spki, node_id_of
+from dsdproto.identity import IdentityError, PrivateKey, PublicKey, load_spki, node_id_of, spki_of
 from dsdpsystem._files import open_to_others
 from reference_nodes.errors import NodeError
 
@@ -68,7 +68,10 @@ def utc_now() -> datetime:
 def certificate_node_id(certificate: x509.Certificate) -> bytes:
     """32 bytes: the id of the certificate's key. Raises :class:`UnsupportedKey`."""
     try:
-        return node_id_of(certificate.public_key())
+        key = certificate.public_key()
+        if spki_of(key) not in certificate.tbs_certificate_bytes:
+            raise IdentityError("the public key is not in canonical DER: one key would have two node ids")
+        return node_id_of(key)
     except IdentityError as fault:
         raise UnsupportedKey(f"certificate of {certificate.subject.rfc4514_string()}: {fault}") from None
 

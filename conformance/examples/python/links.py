@@ -67,6 +67,8 @@ def is_of_a_node(certificate: x509.Certificate) -> bool:
         isinstance(key, EllipticCurvePublicKey) and isinstance(key.curve, SECP256R1)
     ):
         return False
+    if key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo) not in certificate.tbs_certificate_bytes:
+        return False  # clause N-2
     try:
         has = certificate.extensions.get_extension_for_class
         sides = has(x509.ExtendedKeyUsage).value
