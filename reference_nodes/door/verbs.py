@@ -74,7 +74,7 @@ class Door:
                 return {"ok": await self.stop(request["node"], request.get("wait_ms", 0) / 1000)}
             case "reset":
                 for name in list(self.running):
-                    await self.stop(name)
+                    await self.stop(name, goodbye=False)
                 return {"ok": {}}
             case verb:
                 return {"unsupported": f"{verb} is asked of the library: python -m conformance.examples.python"}
@@ -147,13 +147,15 @@ class Door:
                 if running is not None:
                     running.over.set()
 
-    async def stop(self, name: str, wait: float = 0.0) -> dict[str, Any]:
-        """:param wait: seconds that a client's sessions may still take."""
+    async def stop(self, name: str, wait: float = 0.0, *, goodbye: bool = True) -> dict[str, Any]:
+        """:param wait: seconds that a client's sessions may still take. :param goodbye: its peers are told."""
         running = self.running.pop(name)
         with trio.move_on_after(wait):
             while running.reading:
                 await trio.sleep(0.05)
         outcomes = [{"session": session.hex(), **outcome} for session, outcome in running.outcomes.items()]
+        if goodbye:
+            await running.node.peers.goodbye("the node is stopped")
         running.scope.cancel()
         await running.over.wait()
         return {"sessions": outcomes} if Role.CLIENT in running.node.config.roles else {}

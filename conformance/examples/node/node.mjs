@@ -30,6 +30,7 @@ export class Node {
     this.config = config;
     this.links = new Set();
     this.timers = new Set();
+    this.answered = new Map(); // who answered last, by address
     const target = model(config.target ?? 'tm-1:v=4096,s=7');
     const draft = model(config.draft ?? `${target.name},a=52429,d=1`);
     const maxContext = config.max_context ?? 16384;
@@ -105,9 +106,12 @@ export class Node {
   }
 
   #dial(address) {
-    dial(address, this.identity, (error, socket, peer) => {
+    const known = this.answered.get(address);
+    if ([...this.links].some((link) => link.open && link.peerName === known)) return this.#redial(address); // C-14
+    return dial(address, this.identity, (error, socket, peer) => {
       if (this.stopped) return socket?.destroy();
       if (error) return this.#redial(address);
+      this.answered.set(address, peer.toString('hex'));
       return this.#take(socket, 'dialer', peer, address);
     });
   }

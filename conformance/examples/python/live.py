@@ -83,7 +83,7 @@ class Node:
         self.machine = NodeMachine(self.hello)
         self.store = Store(Path(config["store"]) if "store" in config else None)
         self.links: dict[int, Link] = {}
-        self.tasks: set[asyncio.Task[None]] = set()
+        self.tasks: set[asyncio.Task[object]] = set()
         self.timers: dict[Any, asyncio.TimerHandle] = {}
         self.numbers = itertools.count(1)
         self.server: asyncio.Server | None = None
@@ -129,6 +129,9 @@ class Node:
         if self.sessions is not None and wait:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self.sessions.settled.wait(), wait)
+        for link in self.links.values():
+            link.machine.close()  # GOODBYE (clause C-13); the roles end with the node, and need not hear of it
+            link.flush()
         for task in list(self.tasks):
             task.cancel()
         if self.server is not None:
@@ -138,7 +141,7 @@ class Node:
         await asyncio.gather(*self.tasks, return_exceptions=True)
         self.store.close()
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def spawn(self, work: Coroutine[Any, Any, object]) -> None:
         task = asyncio.get_running_loop().create_task(work)
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
@@ -147,14 +150,17 @@ class Node:
         self.spawn(self._linked(Side.ACCEPTOR, (reader, writer)))
 
     async def _dial(self, host: str, port: str) -> None:
+        """Again and again, but not while there is a link to the node that answered there (clause C-14)."""
+        answered = None
         while True:
-            with contextlib.suppress(OSError):
-                streams = await asyncio.open_connection(host.strip("[]"), int(port))
-                await self._linked(Side.DIALER, streams)
+            if not any(link.peer_id == answered and link.machine.open for link in self.links.values()):
+                with contextlib.suppress(OSError):
+                    streams = await asyncio.open_connection(host.strip("[]"), int(port))
+                    answered = await self._linked(Side.DIALER, streams)
             await asyncio.sleep(AGAIN_SECONDS)
 
-    async def _linked(self, side: Side, streams: tuple[asyncio.StreamReader, asyncio.StreamWriter]) -> None:
-        """One connection, from TCP to its end."""
+    async def _linked(self, side: Side, streams: tuple[asyncio.StreamReader, asyncio.StreamWriter]) -> bytes | None:
+        """One connection, from TCP to its end. Gives the peer's node id, where TLS came about."""
         number = next(self.numbers)
         tls = Tls(streams, context(self.identity, server=side is Side.ACCEPTOR))
         try:
@@ -163,8 +169,10 @@ class Node:
             hello = replace(self.hello, nonce=os.urandom(16))
             link = self.links[number] = Link(number, side, hello, tls, self.happened)
             await link.run()
+            return link.peer_id
         except (OSError, TimeoutError) as error:
             print(f"no link: {error}", file=sys.stderr)
+            return None
         finally:
             tls.close()
             self.links.pop(number, None)
