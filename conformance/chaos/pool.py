@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import signal
+import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -13,6 +16,7 @@ import trio
 from conformance.reach.pki import Authority
 from conformance.reach.process import DoorBroken, Process
 from conformance.testee import About
+from conformance.verdict import Skipped
 from dsdpsystem._processes import kill_all
 
 RESET_SECONDS = 5.0
@@ -29,6 +33,19 @@ class Mortal(Process):
             self._requests.put(None)
             kill_all(child.pid)
             child.wait()
+
+    @contextlib.contextmanager
+    def frozen(self) -> Iterator[None]:
+        """It stands still meanwhile, with all that it has started. Raises Skipped where the system cannot do that."""
+        if sys.platform == "win32":
+            raise Skipped("this system does not stop processes")
+        assert self._child is not None
+        group = self._child.pid
+        os.killpg(group, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            os.killpg(group, signal.SIGCONT)
 
 
 @dataclass(eq=False)

@@ -247,6 +247,7 @@ async def second_opening(t: LiveTestee) -> None:
     "channel-other-plane",
     "Messages of another plane, or of the other end, end the session alone",
     "CH-6",
+    "E-2",
     "E-3",
     "D-1",
     "V-1",

@@ -126,7 +126,7 @@ def _refused(name: str, title: str, clause: str, *codes: ErrorCode, **changes: A
         await peer.say_hello()
         await peer.refused(0, clause, *codes)
 
-    every_role(f"dials-{name}", title, clause, bracket=True, needs=PEERS)(check)
+    every_role(f"dials-{name}", title, clause, "C-3", bracket=True, needs=PEERS)(check)
 
 
 _refused(

@@ -258,6 +258,7 @@ async def version_too_new(t: LiveTestee) -> None:
     "ready-of-another",
     "READY with another digest is refused: a HELLO was changed, or READY replayed",
     "C-6",
+    "C-3",
     bracket=True,
 )
 async def ready_of_another(t: LiveTestee) -> None:

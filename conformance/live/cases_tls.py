@@ -139,7 +139,12 @@ async def no_tickets(t: LiveTestee) -> None:
 
 
 @every_role(
-    "own-certificate", "The testee's certificate is one of a node, and what was negotiated is DSDP", "T-2", "T-4", "N-2"
+    "own-certificate",
+    "The testee's certificate is one of a node, and what was negotiated is DSDP",
+    "T-2",
+    "T-3",
+    "T-4",
+    "N-2",
 )
 async def own_certificate(t: LiveTestee) -> None:
     peer = await t.connect(greet=False)

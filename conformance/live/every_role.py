@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 from conformance.case import CheckFunction, Level, Rung, case
 from dsdproto.registry import Role
@@ -47,3 +48,10 @@ def every_role(
         return check
 
     return register
+
+
+def link_case(
+    name: str, title: str, *clauses: str, roles: tuple[Role, ...] = (Role.VERIFIER,), **how: Any
+) -> Callable[[CheckFunction], CheckFunction]:
+    """As :func:`every_role`, for ``roles`` alone: the fine points of a connection are not asked five times."""
+    return every_role(name, title, *clauses, but=tuple(role for role in EVERY if role not in roles), **how)

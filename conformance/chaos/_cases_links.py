@@ -1,0 +1,110 @@
+"""What is seen of a link only where the suite has the node in its hands: it is stopped, frozen, or asked to report."""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+import trio
+
+from conformance.case import Rung, case
+from conformance.chaos.cases_client import asked_by, judged
+from conformance.chaos.town import Node, Town
+from conformance.live.hello import hello_of
+from conformance.live.peer import Peer, described
+from conformance.live.serving import serve_over
+from conformance.reach.dial import Dial
+from conformance.verdict import Failed, Inconclusive
+from dsdproto.registry import ErrorCode, Role
+from dsdproto.wire.messages import Error, Goodbye, Ping, Pong
+
+BEAT = 0.4
+"""Seconds of a heartbeat interval."""
+
+
+async def _leader_at(t: Town, node: Node, name: str, **hello: Any) -> Peer:
+    """A connection with nothing in between, so that what was sent has arrived."""
+    assert node.address is not None
+    identity = t.pool.authority.identity(name)
+    stream = await Dial(*node.address, t.pool.authority).tls(identity, seconds=t.trial.seconds())
+    peer = Peer(name, t.trial, stream, identity, hello_of(identity, t.rng, (Role.LEADER,), **hello), whom=node.name)
+    t.peers.append(peer)
+    t.nursery.start_soon(peer.read)
+    await peer.greet()
+    return peer
+
+
+@case(
+    "chaos/stopped-in-good-order", "A node that is stopped says GOODBYE, and closes",
+    clauses=("C-13",), rung=Rung.CHAOS, role=Role.VERIFIER, since="draft-4",
+)  # fmt: skip
+async def stopped(t: Town) -> None:
+    node = await t.node("v", Role.VERIFIER)
+    peer = await _leader_at(t, node, "leader")
+    await peer.alive("H-2")
+    await node.stop()
+    last = (await peer.anything(0, "C-13", "GOODBYE")).message
+    if not isinstance(last, Goodbye) and not (isinstance(last, Error) and last.code == ErrorCode.SHUTTING_DOWN):
+        raise Failed("C-13", "a node that is stopped says something else", "GOODBYE", described(last))
+    await peer.over("C-13")
+
+
+@case(
+    "chaos/process-stands-still", "A node that stood still reads what has come, and asks, before it gives anybody up",
+    clauses=("H-3",), rung=Rung.CHAOS, role=Role.VERIFIER, since="draft-3",
+)  # fmt: skip
+async def stands_still(t: Town) -> None:
+    """One peer answers a PING meanwhile. The other one has not been asked yet, and never answers."""
+    node = await t.node("v", Role.VERIFIER, crashes=True)
+    assert node.process is not None
+    beat = BEAT * min(t.trial.slowness, 4.0)
+    unasked, asked = [await _leader_at(t, node, name, heartbeat_ms=round(1000 * beat)) for name in ("unasked", "asked")]
+    asked.manual = True
+    heard = t.trial.elapsed
+    ping = await asked.expect(Ping, 0, "H-1")
+    fresh = t.trial.elapsed
+    await unasked.alive("H-2")
+    unasked.manual = True
+    with node.process.frozen():
+        t.tell(node.name, "frozen")
+        if t.trial.elapsed > min(fresh + 0.8 * beat, heard + 2.5 * beat):
+            raise Inconclusive("this machine was too slow to stop the node between two heartbeats")
+        await trio.sleep(beat)  # by now it does stand still
+        await asked.send(Pong(sequence=ping.sequence))
+        await trio.sleep(3.5 * beat)
+        asked.manual, thawed = False, trio.current_time()
+    t.tell(node.name, "goes on")
+    # Not by `expect`, which excuses who gives up a suite that was silent for so long.
+    first = (await unasked.anything(0, "H-3", "PING")).message
+    if not isinstance(first, Ping):
+        raise Failed("H-3", "a node that stood still gives up a peer that it has not asked", "PING", described(first))
+    waited = (await unasked.anything(0, "H-3", "HEARTBEAT_TIMEOUT")).at - thawed
+    if waited < 0.9 * beat:
+        raise Failed("H-3", "a node that stood still does not wait for its PONG", f"{beat:g} s", f"{waited:.2f} s")
+    if asked.judge.left:
+        said = "a node that stood still gives up a peer whose PONG had arrived"
+        raise Failed("H-3", said, "nothing", described(asked.arrivals[-1].message))
+
+
+@case(
+    "chaos/client-is-cut-short", "After ERROR, GOODBYE, silence or a lost link a client reports no complete stream",
+    clauses=("E-4",), rung=Rung.CHAOS, role=Role.CLIENT,
+)  # fmt: skip
+async def cut_short(t: Town) -> None:
+    session = t.session(max_tokens=12)
+    client = await t.node("k", Role.CLIENT, session=asked_by(session))
+    for how in ("error", "goodbye", "loss", "silence"):
+        peer = await _leader_at(t, client, how, heartbeat_ms=round(1000 * BEAT))
+        serving = await serve_over(cast(Any, t), peer)
+        await serving.start()
+        await serving.send(1)
+        await peer.alive("H-2")
+        if how == "error":
+            await serving.say(Error(code=0x7FFE, clause="L-4", text="a code that nobody knows"))
+        elif how == "silence":
+            peer.manual = True
+            await peer.over("H-3")
+        else:
+            await (peer.leave() if how == "goodbye" else peer.hang_up())
+    for outcome in await judged(client, session):
+        if "finish" in outcome:
+            raise Failed("E-4", "a client reports a stream as complete that had no END", "no `finish`", outcome)

@@ -1,0 +1,305 @@
+"""Section 9.2, its fine points, in each role that answers channels or opens them."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+import trio
+
+from conformance.live import hands
+from conformance.live.cases_channels import MISUSED, ORPHANS, UNEXPECTED, _open_channel, opener, opening
+from conformance.live.cases_client import content
+from conformance.live.cases_leader import pace, solo, whole
+from conformance.live.every_role import link_case
+from conformance.live.hello import FEATURES
+from conformance.live.peer import Peer
+from conformance.live.serving import serve
+from conformance.live.sessions import of_contract
+from conformance.live.streams import open_stream
+from conformance.live.testee import LiveTestee
+from dsdproto.registry import ErrorCode, Feature, Finish, Role
+from dsdproto.wire.codec import encode_payload, type_of
+from dsdproto.wire.messages import (
+    Advance,
+    Assign,
+    Attach,
+    Attached,
+    Detach,
+    DrafterEntry,
+    Error,
+    Goodbye,
+    Ping,
+    Pong,
+    Progress,
+    Propose,
+    Release,
+    StatusRequest,
+    Verdict,
+    Verify,
+    Wait,
+)
+
+INVALID = ErrorCode.MESSAGE_INVALID
+WORKERS = (Role.VERIFIER, Role.DRAFTER)
+WITH_NEWS = (*FEATURES, int(Feature.PROGRESS))
+UNKNOWN_EVEN_TYPE, UNKNOWN_EVEN_KEY = 0xDE, 64
+FAILED = Error(code=int(ErrorCode.COMPUTE_FAILED), clause="E-7", text="made up by the suite")
+SOME_VERDICT = Verdict(round=1, accepted=0, token=4, digest=bytes(16), margin=0)
+A_MOMENT = 0.15
+"""Seconds for what a node would say at once."""
+
+worker_case = partial(link_case, roles=WORKERS)
+leader_case = partial(link_case, roles=(Role.LEADER,))
+client_case = partial(link_case, roles=(Role.CLIENT,))
+
+
+def _closing(t: LiveTestee) -> Release | Detach:
+    return Release() if t.role is Role.VERIFIER else Detach(reason=0)
+
+
+async def _spoilt(peer: Peer, message: Any, channel: int) -> None:
+    await peer.frame(type_of(message), channel, encode_payload(message, {UNKNOWN_EVEN_KEY: 0}), "with an even key")
+
+
+async def _unanswered(peer: Peer, channel: int, clause: str) -> None:
+    """What was sent ended no more than ``channel``, and nothing is said there."""
+    await peer.alive(clause)
+    await peer.silent(channel, clause, A_MOMENT)
+
+
+# ---------------------------------------------------------------- verifier and drafter
+
+
+@worker_case(
+    "channel-closed-ones",
+    "What comes in a gap, or behind the closing message or an ERROR of any code, is dropped; so is ERROR",
+    *("CH-2", "CH-3", "CH-4", "CH-7", "CH-8", "E-3", "E-5", "E-6"),
+)
+async def closed_ones(t: LiveTestee) -> None:
+    peer = await opener(t)
+    closed = [peer.channel()]
+    # The channel says what an ERROR ends, though its code be below 0x0100.
+    for closing in (_closing(t), FAILED, Error(code=0x00FE, clause="E-7", text="a code that nobody knows")):
+        closed.append(await _open_channel(t, peer))
+        await peer.send(closing, closed[-1])
+    for channel in closed:
+        for message in (*ORPHANS[t.role], FAILED):
+            await peer.frame(type_of(message), channel, encode_payload(message), "on a closed channel")
+    await _unanswered(peer, closed[0], "CH-4")
+    for channel in closed:
+        t.trial.expect("CH-8", "something comes on a closed channel", [], peer.waiting(channel))
+
+
+@link_case("channel-used-up", "A number is used up by a channel that is closed by now, or was refused", "CH-2")
+async def used_up(t: LiveTestee) -> None:
+    message = (await opening(t))[1]
+    peer = await opener(t)
+    channel = await _open_channel(t, peer)
+    await peer.send(_closing(t), channel)
+    used = [(peer, channel)]
+    for role, code in ((Role.DRAFTER, ErrorCode.ROLE_UNSUPPORTED), (Role.LEADER, INVALID)):
+        peer = await t.connect(role)
+        await (_spoilt(peer, message, 3) if code is INVALID else peer.send(message, 3))
+        await peer.refused(3, "R-1" if code is INVALID else "C-9", code)
+        used.append((peer, 3))
+    for peer, channel in used:
+        await peer.send(message, channel, "the same number once more", wild=True)
+        await peer.refused(0, "CH-2", MISUSED)
+
+
+@link_case(
+    "channel-next-never-opened", "ERROR or a message just above the highest number ends the connection", "CH-4", "E-2",
+    since="draft-2",
+)  # fmt: skip
+async def next_never_opened(t: LiveTestee) -> None:
+    for message in (ORPHANS[t.role][0], _closing(t), FAILED):
+        peer = await opener(t)
+        await peer.send(message, await _open_channel(t, peer) + 2, "never opened", wild=True)
+        await peer.refused(0, "CH-4", UNEXPECTED)
+
+
+@link_case("channel-wrong-plane", "Channel 0 takes nothing of a session, an open one nothing of the connection", "CH-3")
+async def wrong_plane(t: LiveTestee) -> None:
+    for message in ORPHANS[t.role]:
+        peer = await opener(t)
+        await peer.send(message, 0, "on channel 0", wild=True)
+        await peer.refused(0, "CH-3", UNEXPECTED)
+    for message in (Ping(sequence=1), StatusRequest(), Goodbye(reason=0)):
+        peer = await opener(t)
+        channel = await _open_channel(t, peer)
+        await peer.send(message, channel, "on the channel of a session", wild=True)
+        await peer.send(Ping(sequence=2))
+        # It breaks CH-6 as well, and may be refused for that (clause E-9).
+        first = await peer.anything(0, "CH-3", "ERROR")
+        peer.put_back(first)
+        await peer.refused(channel if first.message == Pong(sequence=2) else 0, "CH-3", UNEXPECTED)
+
+
+@link_case("channel-of-an-error", "The code says the scope: another prefix ends a session, an unknown type all", "E-2")
+async def channel_of_an_error(t: LiveTestee) -> None:
+    peer = await opener(t)
+    channel = await _open_channel(t, peer)
+    await peer.send(ORPHANS[t.role][0], channel, "names another prefix")
+    await peer.refused(channel, "V-4", ErrorCode.PREFIX_UNKNOWN)
+    await peer.frame(UNKNOWN_EVEN_TYPE, await _open_channel(t, peer), b"\xa0", "an even type that nobody knows")
+    await peer.refused(0, "E-2", ErrorCode.MESSAGE_UNKNOWN)
+
+
+@link_case(
+    "channel-faulty-closing", "A closing message with a fault is answered with ERROR", "CH-8",
+    roles=(*WORKERS, Role.CLIENT, Role.LEADER), since="draft-2",
+)  # fmt: skip
+async def faulty_closing(t: LiveTestee) -> None:
+    closing: Any = _closing(t)
+    if t.role is Role.CLIENT:
+        serving = await serve(t)
+        await serving.start()
+        peer, channel, closing = serving.peer, serving.channel, serving.end_of()
+    elif t.role is Role.LEADER:
+        peer, channel, _ = await _asked_to_draft(t)
+    else:
+        peer = await opener(t)
+        channel = await _open_channel(t, peer)
+    await _spoilt(peer, closing, channel)
+    await _refuses(peer, channel, "CH-8", INVALID)
+    await peer.alive("E-3")
+
+
+# ---------------------------------------------------------------- leader
+
+
+async def _asked_to_draft(t: LiveTestee, **hello: Any) -> tuple[Peer, int, Attach]:
+    """A drafter that has an ATTACH to answer, of a session that stays in its first round."""
+
+    async def never(*_: object) -> None:
+        await trio.sleep_forever()
+
+    await hands.verifier(t, t.own_model(), twist=never)
+    peer = await t.connect(Role.DRAFTER, models=(t.own_model().drafter().offer(),), **hello)
+    await open_stream(t, solo(t))
+    return peer, *await peer.opening(Attach, "L-1")
+
+
+async def _asked_to_verify(t: LiveTestee, **hello: Any) -> tuple[Peer, int, Peer]:
+    """A verifier that has an ASSIGN to answer, its channel, and the client."""
+    peer = await t.connect(Role.VERIFIER, models=(t.own_model().offer(),), **hello)
+    await peer.alive("H-2")
+    stream = await open_stream(t, solo(t))
+    return peer, (await peer.opening(Assign, "L-1"))[0], stream.peer
+
+
+async def _refuses(peer: Peer, channel: int, clause: str, code: ErrorCode) -> None:
+    """As :meth:`Peer.refused`, behind the ADVANCE messages that a leader may send at any time."""
+    while isinstance((arrival := await peer.anything(channel, clause, "ERROR")).message, Advance):
+        pass
+    peer.put_back(arrival)
+    await peer.refused(channel, clause, code)
+
+
+@leader_case(
+    "channels-in-turn",
+    "A verifier of one channel serves one session after the other; what it says behind RELEASE is dropped",
+    *("CH-1", "CH-2", "CH-3", "CH-4", "CH-5", "CH-6", "CH-7", "CH-8"),
+)
+async def in_turn(t: LiveTestee) -> None:
+    hand = await hands.verifier(t, t.own_model(), connect={"max_channels": 1})
+    for count in (1, 2, 3):
+        stream = await whole(t, solo(t, max_tokens=2))
+        await hand.until(partial(lambda n: len(hand.released) == n, count), "L-13", "no RELEASE behind END")
+        await hand.peer.frame(type_of(SOME_VERDICT), hand.released[-1], encode_payload(SOME_VERDICT), "crosses RELEASE")
+        await hand.peer.alive("CH-4")
+    await _unanswered(stream.peer, stream.channel, "CH-8")
+    t.trial.expect("CH-4", "VERDICT behind RELEASE is answered", [], hand.peer.waiting(hand.released[0]))
+
+
+@leader_case("ends-with-its-channels", "However a client's connection ends, its session does", "CH-8", "C-13", "E-6")
+async def ends_with_its_channels(t: LiveTestee) -> None:
+    hand = await hands.verifier(t, t.own_model(), twist=pace(0.05))
+    internal = Error(code=int(ErrorCode.INTERNAL), clause="E-7", text="made up by the suite")
+    ends: dict[str, Callable[[Peer], Awaitable[None]]] = {
+        "hung up": Peer.hang_up,
+        "said GOODBYE": Peer.leave,
+        "said ERROR": lambda peer: peer.send(internal),
+        "was refused": lambda peer: peer.send(Pong(sequence=77), remark="answers nothing"),
+    }
+    for count, (how, end) in enumerate(ends.items(), 1):
+        stream = await open_stream(t, solo(t, max_tokens=2000, stop_tokens=()))
+        await stream.start()
+        await end(stream.peer)
+        said = f"the session of a client that {how} goes on: no RELEASE"
+        await hand.until(partial(lambda n: len(hand.released) == n, count), "CH-8", said)
+
+
+@leader_case("detach-for-an-answer", "DETACH in place of ATTACHED is taken", "CH-7")
+async def detach_for_an_answer(t: LiveTestee) -> None:
+    peer, channel, _ = await _asked_to_draft(t)
+    await peer.send(Detach(reason=0), channel)
+    await peer.alive("CH-7")
+    await peer.silent(channel, "CH-7", A_MOMENT, but=(Advance,))
+
+
+@leader_case("verdict-for-an-answer", "VERDICT in place of ASSIGNED is refused", "CH-7")
+async def verdict_for_an_answer(t: LiveTestee) -> None:
+    peer, channel, _ = await _asked_to_verify(t)
+    await peer.send(SOME_VERDICT, channel, wild=True)
+    await peer.refused(channel, "CH-7", UNEXPECTED)
+
+
+@leader_case(
+    "news-before-the-answer", "PROGRESS before ASSIGNED is taken, and a client without that feature hears nothing",
+    "CH-7", "C-17", needs=("PROGRESS",), since="draft-2",
+)  # fmt: skip
+async def progress_first(t: LiveTestee) -> None:
+    peer, channel, client = await _asked_to_verify(t, features=WITH_NEWS)
+    await peer.send(Progress(place=0, computed=1), channel)
+    await peer.send(hands.VerifierHand(t, peer, t.own_model()).assigned(), channel)
+    await peer.expect(Verify, channel, "CH-7")
+    await peer.send(Progress(place=0, computed=2), channel)
+    await peer.alive("CH-7")
+    await client.alive("C-17")
+
+
+@leader_case("scores-unagreed", "`scores` without the feature SCORES are refused", "C-10")
+async def scores_unagreed(t: LiveTestee) -> None:
+    peer, channel, attach = await _asked_to_draft(t, features=(int(Feature.TREES), int(Feature.ORIGINS)))
+    session = of_contract(attach.session, attach.contract, t.own_model())
+    await peer.send(Attached(model=t.own_model().drafter().name), channel)
+    scored = Propose(position=session.position, base=session.short, tokens=(4,), scores=b"\4")
+    await peer.send(scored, channel, wild=True)
+    await _refuses(peer, channel, "C-10", INVALID)
+
+
+# ---------------------------------------------------------------- client
+
+
+@client_case("opens-at-leaders", "A client opens sessions at leaders alone, with its own parity", "C-9", "CH-1")
+async def opens_at_leaders(t: LiveTestee) -> None:
+    others = await t.connect(Role.DRAFTER, Role.VERIFIER, Role.VOTER)
+    await serve(t)
+    await others.alive("C-9")
+
+
+@client_case("end-for-an-answer", "END in place of OPENED is taken", "CH-7")
+async def end_for_an_answer(t: LiveTestee) -> None:
+    serving = await serve(t)
+    await serving.say(serving.end_of(finish=int(Finish.CLOSED)))
+    await _unanswered(serving.peer, serving.channel, "CH-7")
+
+
+@client_case("news-before-the-answer", "WAIT before OPENED is taken", "CH-7", needs=("PROGRESS",), since="draft-2")
+async def wait_first(t: LiveTestee) -> None:
+    serving = await serve(t, features=WITH_NEWS)
+    await serving.say(Wait(place=1, computed=0))
+    await serving.start()
+    await serving.send_all()
+    await content(serving)
+
+
+@client_case("drafters-unagreed", "`drafters` without the feature ORIGINS are refused", "C-10")
+async def drafters_unagreed(t: LiveTestee) -> None:
+    serving = await serve(t, features=(int(Feature.TREES), int(Feature.SCORES)))
+    await serving.start()
+    await serving.say(serving.block_of(drafters=(DrafterEntry(number=1, node_id=bytes(32), model="x"),)), wild=True)
+    await serving.peer.refused(serving.channel, "C-10", INVALID)

@@ -1,0 +1,257 @@
+"""Section 9.1, its fine points: connections that never open, last words, and twins in either order."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+
+import trio
+
+from conformance.live.cases_dialer import PEERS
+from conformance.live.cases_handshake import refused_hello
+from conformance.live.every_role import link_case
+from conformance.live.peer import CHUNK, Peer, described
+from conformance.live.testee import LiveTestee
+from conformance.reach.pki import Identity
+from conformance.verdict import Failed, Skipped
+from dsdproto.registry import ErrorCode, MessageType, Role
+from dsdproto.wire.codec import encode_message
+from dsdproto.wire.frames import encode_frame
+from dsdproto.wire.messages import Error, Goodbye, Ping, Pong, Ready, StatusRequest
+
+OPEN_SECONDS, GRACE = 10.0, 3.0
+"""Those of clause C-5, which patience does not make shorter, and what a testee may be late."""
+DRIP = 0.5
+"""Seconds between two bytes of one who never comes to an end."""
+LONG_RECORD = bytes.fromhex("1603033000")
+"""How a TLS record of the handshake begins that has 12288 bytes."""
+BEAT_MS, UNREADY = 200, 0.35
+"""A heartbeat interval, and seconds in which it would have come round."""
+DIALS_AGAIN = 1.5
+"""Seconds within which a testee that takes its link for lost is likely to dial."""
+
+
+# ---------------------------------------------------------------- never open
+
+
+async def _hangs_up(t: LiveTestee, stream: trio.SocketStream, drips: bool) -> None:
+    """The testee ends a connection on which TLS never comes about. No ERROR can be said there."""
+    seconds = OPEN_SECONDS + t.trial.seconds(GRACE)
+    async with stream:
+        with trio.move_on_after(seconds) as waiting, suppress(trio.BrokenResourceError):
+            await stream.send_all(LONG_RECORD if drips else b"")
+            while True:
+                with trio.move_on_after(DRIP):
+                    while await stream.receive_some(CHUNK):
+                        pass
+                    return
+                await stream.send_all(b"\1" if drips else b"")
+    if waiting.cancelled_caught:
+        what = "whose TLS handshake comes byte by byte" if drips else "on which nothing is said, not even TLS,"
+        raise Failed("C-5", f"a connection {what} stays", "closed after 10 s", f"open after {seconds:.0f} s")
+
+
+async def _times_out(peer: Peer) -> None:
+    within = GRACE + OPEN_SECONDS / peer.trial.seconds(1.0)  # patience is for the grace alone
+    await peer.refused(0, "C-5", ErrorCode.HANDSHAKE_TIMEOUT, within=within)
+
+
+async def _drip(peer: Peer) -> None:
+    for byte in encode_frame(int(MessageType.HELLO), 0, peer.greased(peer.hello)):
+        await trio.sleep(DRIP)
+        if peer.judge.left:
+            return
+        await peer.raw(bytes((byte,)), "one byte of HELLO")
+
+
+@link_case(
+    "never-open",
+    "Ten seconds end a connection that is silent before or after TLS, says no READY, or says a byte now and then",
+    "C-5",
+    waits=OPEN_SECONDS,
+)
+async def never_open(t: LiveTestee) -> None:
+    silent, unready, slow = [await t.connect(greet=False, name=name) for name in ("silent", "unready", "slow")]
+    async with trio.open_nursery() as nursery:
+        for peer in (silent, unready, slow):
+            await peer.meet()
+            nursery.start_soon(_times_out, peer)
+        await unready.say_hello()
+        t.nursery.start_soon(_drip, slow)
+        for drips in (False, True):
+            nursery.start_soon(_hangs_up, t, await t.site.dial.tcp(t.trial.seconds()), drips)
+
+
+@link_case(
+    "dials-and-gets-no-tls", "A dialer gives up a TLS handshake without an end", "C-5", needs=PEERS, waits=OPEN_SECONDS
+)
+async def dials_and_gets_no_tls(t: LiveTestee) -> None:
+    await _hangs_up(t, await t.knock(), drips=True)
+
+
+@link_case("dials-and-gets-no-ready", "A dialer gives up where no READY comes", "C-5", needs=PEERS, waits=OPEN_SECONDS)
+async def dials_and_gets_no_ready(t: LiveTestee) -> None:
+    await _times_out(await _all_but_ready(t, dials=True))
+
+
+# ---------------------------------------------------------------- before READY
+
+
+async def _all_but_ready(t: LiveTestee, dials: bool, heartbeat_ms: int = 600_000) -> Peer:
+    """A connection that lacks this side's READY. ``dials``: the testee does."""
+    peer = await (t.accept if dials else t.connect)(greet=False, heartbeat_ms=heartbeat_ms)
+    if dials:
+        await peer.say_hello()
+        await peer.meet()
+        await peer.expect(Ready, 0, "C-3")
+    else:
+        await peer.meet()
+        await peer.say_hello()
+    return peer
+
+
+async def _waits_for_ready(t: LiveTestee, dials: bool) -> None:
+    peer = await _all_but_ready(t, dials, BEAT_MS)
+    heard = 2 if dials else 1
+    await trio.sleep(UNREADY)
+    for arrival in peer.arrivals[heard:]:
+        if not isinstance(arrival.message, Error):
+            got = described(arrival.message) if arrival.message else f"type {arrival.frame.type:#04x}"
+            raise Failed("C-4", "the testee goes on before it has received READY", "nothing", got)
+    await peer.grease()
+    await peer.refused(0, "C-4", ErrorCode.MESSAGE_UNEXPECTED, ErrorCode.HEARTBEAT_TIMEOUT)
+
+
+async def _takes_error_for_ready(t: LiveTestee, dials: bool) -> None:
+    peer = await _all_but_ready(t, dials)
+    await peer.send(Error(code=int(ErrorCode.INTERNAL), clause="E-7", text="made up by the suite"))
+    await peer.over("E-6", within=GRACE)
+    t.trial.expect("E-6", "ERROR in place of READY is answered", [], peer.waiting(0))
+
+
+def _either_side(
+    name: str, title: str, clause: str, check: Callable[..., Awaitable[None]], dialers: tuple[Role, ...]
+) -> None:
+    link_case(name, f"An acceptor {title}", clause)(partial(check, dials=False))
+    link_case(f"dials-and-{name}", f"A dialer {title}", clause, roles=dialers, needs=PEERS)(partial(check, dials=True))
+
+
+# A client has something to say as soon as it takes a link for open.
+_either_side(
+    "waits-for-ready", "says and takes nothing else before READY", "C-4", _waits_for_ready, (Role.VERIFIER, Role.CLIENT)
+)
+_either_side("is-refused", "closes silently behind an early ERROR", "E-6", _takes_error_for_ready, (Role.VERIFIER,))
+
+
+def _nearly(right: bytes) -> bytes:
+    return right[:-1] + bytes((right[-1] ^ 1,))
+
+
+@link_case(
+    "nearly-right", "Node id, cluster, version and digest are refused if they are off by one", "C-5", "C-6", "C-7"
+)
+async def nearly_right(t: LiveTestee) -> None:
+    me, beyond = t.identity(), (await t.hello()).version_max + 1
+    await refused_hello(t, "C-5", ErrorCode.IDENTITY_MISMATCH, identity=me, node_id=_nearly(me.node_id))
+    await refused_hello(t, "C-5", ErrorCode.CLUSTER_MISMATCH, cluster=_nearly(me.cluster))
+    await refused_hello(t, "C-7", ErrorCode.VERSION_UNSUPPORTED, version_min=beyond, version_max=beyond)
+    peer = await _all_but_ready(t, dials=False)
+    await peer.say_ready(_nearly(peer.negotiated()))
+    await peer.refused(0, "C-6", ErrorCode.NEGOTIATION_MISMATCH)
+
+
+# ---------------------------------------------------------------- last words
+
+
+@link_case(
+    "last-words", "Behind its ERROR or GOODBYE a node says nothing, and closes", "C-1", "C-2", "C-13", "C-14", "E-6"
+)
+async def last_words(t: LiveTestee) -> None:
+    """Each time something is left to be answered. The reader of the connection notices what comes behind the end."""
+    questions = encode_message(0, StatusRequest()) + encode_message(0, Ping(sequence=1))
+    identity, instance = t.identity("twin"), t.rng.randbytes(8)
+    first = await t.connect(identity=identity, instance=instance)
+    first.closes = False
+    second = await t.connect(identity=identity, instance=instance)
+    second.closes = False
+    await first.expect(Goodbye, 0, "C-14")
+    await first.raw(questions, "cross the GOODBYE")
+    await second.raw(questions + encode_message(0, Pong(sequence=77)) + questions, "a fault among questions")
+    await second.over("E-6")
+    await first.over("C-13")
+
+
+# ---------------------------------------------------------------- twins
+
+
+async def _twin(t: LiveTestee, lower: bool) -> tuple[Identity, bytes]:
+    """A node whose id is lower than the testee's, or higher, and its instance."""
+    testee = (await t.hello()).node_id
+    if testee[0] == (0 if lower else 255):
+        raise Skipped("beside the testee's node id there is hardly such a one")
+    return t.site.dial.authority.identity("twin", fits=lambda found: (found < testee) == lower), t.rng.randbytes(8)
+
+
+@link_case("twins-by-ready", "The newer of two twins is the one whose READY came later; another key is no twin", "C-14")
+async def twins_by_ready(t: LiveTestee) -> None:
+    identity, instance = t.identity("twin"), t.rng.randbytes(8)
+    other = await t.connect(instance=instance, name="same-instance")
+    late = await t.connect(identity=identity, instance=instance, name="ready-late", greet=False)
+    await late.meet()
+    await late.say_hello()
+    early = await t.connect(identity=identity, instance=instance, name="ready-early")
+    await early.alive("C-14")
+    if late.ended or late.unread:
+        raise Skipped("the testee takes a connection for a twin before READY")
+    await late.say_ready()
+    await late.expect(Ready, 0, "C-14")
+    await early.expect(Goodbye, 0, "C-14")
+    await late.alive("C-14")
+    await other.alive("C-14")
+
+
+async def _overtaken(t: LiveTestee, lower: bool) -> None:
+    """The link that the testee dialed comes up last."""
+    identity, instance = await _twin(t, lower)
+    dialed = await t.accept(identity=identity, instance=instance, name="dialed-by-testee", greet=False)
+    mine = await t.connect(identity=identity, instance=instance, name="dialed-by-suite")
+    await mine.alive("T-8")
+    try:
+        await dialed.greet()
+    except Failed:
+        if dialed.ended:  # it may give up what is no link yet
+            return await mine.alive("C-14")
+        raise
+    stays, goes = (mine, dialed) if lower else (dialed, mine)
+    await goes.expect(Goodbye, 0, "C-14")
+    await stays.alive("C-14")
+
+
+for _whose, _lower in (("higher", False), ("lower", True)):
+    link_case(
+        f"dials-a-slow-{_whose}-twin",
+        f"A connection without HELLO is no link; with it, the twin of the lower node id stays: the peer's is {_whose}",
+        "C-14",
+        "T-8",
+        needs=PEERS,
+    )(partial(_overtaken, lower=_lower))
+
+
+@link_case(
+    "dials-no-twin-again",
+    "An address is not dialed again while its node has a link, whoever dialed that",
+    "C-14",
+    needs=PEERS,
+    since="draft-2",
+)
+async def dials_no_twin_again(t: LiveTestee) -> None:
+    identity, instance = await _twin(t, lower=True)
+    dialed = await t.accept(identity=identity, instance=instance, name="dialed-by-testee")
+    await dialed.alive("H-2")
+    mine = await t.connect(identity=identity, instance=instance, name="dialed-by-suite")
+    await dialed.expect(Goodbye, 0, "C-14")
+    with trio.move_on_after(DIALS_AGAIN):
+        await trio.aclose_forcefully(await t.knock())
+        await mine.alive("C-14")
+        raise Failed("C-14", "the testee dials a node again that it has a link to", "no connection", "one")

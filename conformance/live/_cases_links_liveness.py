@@ -1,0 +1,161 @@
+"""Sections 9.1, 9.3 and 19, their fine points: the bounds of floods and of silence, and what an ERROR tells."""
+
+from __future__ import annotations
+
+import trio
+
+from conformance.live.cases_channels import opener, opening
+from conformance.live.cases_dialer import PEERS
+from conformance.live.cases_liveness import BEAT_MS, MOST_SLOW, TRIES, quiet
+from conformance.live.every_role import link_case
+from conformance.live.peer import described
+from conformance.live.testee import LiveTestee
+from conformance.verdict import Failed, Inconclusive
+from dsdproto.registry import ErrorCode, MessageType, Role
+from dsdproto.wire.codec import encode_message, encode_payload, type_of
+from dsdproto.wire.messages import Error, Ping, Pong, Progress, Status, StatusRequest, Wait
+
+AT_ONCE, A_SECOND, FAR_MORE = 64, 8, 1000
+"""Frames that make work for nothing, as clause C-11 has them."""
+STEADY = 10.5
+"""Seconds: longer than a handshake may take, and than an allowance of twice the size lasts that is never renewed."""
+TOO_LATE = 5.5
+"""Heartbeat intervals of silence: the four of clause H-3, one for who looks once in each, and some for the way."""
+
+
+# ---------------------------------------------------------------- floods and status
+
+
+def _pings(count: int) -> bytes:
+    return b"".join(encode_message(0, Ping(sequence=number)) for number in range(count))
+
+
+@link_case("flood-steady", "64 frames at once and 8 a second are taken, on and on", "C-11", "H-3", waits=STEADY)
+async def flood_steady(t: LiveTestee) -> None:
+    peer = await t.connect()  # its grease is the first
+    await peer.raw(_pings(AT_ONCE - 1), f"{AT_ONCE - 1} PINGs")
+    for _ in range(AT_ONCE - 1):
+        await peer.expect(Pong, 0, "C-11")
+    for _ in range(round(STEADY * A_SECOND)):
+        await trio.sleep(1 / A_SECOND)
+        await peer.alive("C-11")
+
+
+@link_case("flood-of-a-thousand", "A thousand at once are far too many", "C-11", "E-2", since="draft-2")
+async def flood_of_a_thousand(t: LiveTestee) -> None:
+    peer = await t.connect()
+    await peer.raw(_pings(FAR_MORE), f"{FAR_MORE} PINGs at once")
+    for _ in range(FAR_MORE):
+        arrival = await peer.anything(0, "C-11", "ERROR FLOODED")
+        if isinstance(arrival.message, Error):
+            return t.trial.expect("C-11", "another code than FLOODED", int(ErrorCode.FLOODED), arrival.message.code)
+    await peer.refused(0, "C-11", ErrorCode.FLOODED)
+
+
+@link_case("status-at-once", "Requests that come together get a STATUS each", "C-12")
+async def status_at_once(t: LiveTestee) -> None:
+    peer = await t.connect()
+    await peer.raw(encode_message(0, StatusRequest()) * 3, "three STATUS_REQUEST messages")
+    for _ in range(3):
+        await peer.expect(Status, 0, "C-12")
+
+
+@link_case(
+    "news-unagreed", "PROGRESS and WAIT without their feature are ignored, wherever they come", "C-17", since="draft-2"
+)
+async def news_unagreed(t: LiveTestee) -> None:
+    peer = await t.connect()
+    for message in (Progress(place=1, computed=0), Wait(place=1, computed=0)):
+        for channel in (0, 4001):
+            await peer.frame(type_of(message), channel, encode_payload(message), "without its feature")
+    await peer.alive("C-17")
+
+
+@link_case("news-unagreed-unread", "Nor are their fields looked at", "C-17", since="draft-4")
+async def news_unread(t: LiveTestee) -> None:
+    peer = await t.connect()
+    for kind in (MessageType.PROGRESS, MessageType.WAIT):
+        await peer.frame(int(kind), 0, b"\xa0", "without its feature, and without its fields")
+    await peer.alive("C-17")
+
+
+# ---------------------------------------------------------------- heartbeats
+
+
+async def _answers_another(t: LiveTestee) -> None:
+    peer, beat = await quiet(t)
+    ping = await peer.expect(Ping, 0, "H-1", within=8 * beat)
+    await peer.send(Pong(sequence=ping.sequence ^ 1 << 31), remark="of another sequence")
+    await peer.refused(0, "H-2", ErrorCode.MESSAGE_UNEXPECTED)
+
+
+@link_case(
+    "ping-left-open",
+    "While a PING is open other bytes are life, and no second one comes; one PONG answers it, of its sequence",
+    *("H-1", "H-2", "H-3"),
+)
+async def ping_left_open(t: LiveTestee) -> None:
+    peer, beat = await quiet(t)
+    first = await peer.expect(Ping, 0, "H-1", within=8 * beat)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(_answers_another, t)  # its PING is counted on its own connection
+        for _ in range(3):
+            await peer.alive("H-2")
+            await peer.silent(0, "H-1", 1.6 * beat)
+    await peer.send(Pong(sequence=first.sequence))
+    second = await peer.expect(Ping, 0, "H-1", within=8 * beat)
+    t.trial.expect("H-1", "PING does not count up by one", (first.sequence + 1) % (1 << 32), second.sequence)
+    await peer.raw(encode_message(0, Pong(sequence=second.sequence)) * 2, "PONG, twice")
+    await peer.refused(0, "H-2", ErrorCode.MESSAGE_UNEXPECTED)
+
+
+@link_case("silence-no-longer", "Silence is not borne much longer than four intervals", "H-3")
+async def silence_no_longer(t: LiveTestee) -> None:
+    took = []
+    for _ in range(TRIES):
+        peer, beat = await quiet(t)
+        began = trio.current_time()
+        await peer.expect(Ping, 0, "H-1", within=8 * beat)
+        await peer.refused(0, "H-3", ErrorCode.HEARTBEAT_TIMEOUT, within=30 * beat)
+        took.append((peer.arrivals[-1].at - began) / beat)
+        if took[-1] <= TOO_LATE:
+            return
+    if t.trial.slowness > MOST_SLOW:
+        raise Inconclusive(f"this machine is {t.trial.slowness:.0f} times slower than alone")
+    raise Failed("H-3", "HEARTBEAT_TIMEOUT comes late each time", "after 4 intervals", f"{min(took):.1f} at best")
+
+
+@link_case("dials-and-beats", "A dialer too asks a silent peer, and gives it up", "H-1", "H-3", needs=PEERS)
+async def dials_and_beats(t: LiveTestee) -> None:
+    peer = await t.accept(heartbeat_ms=round(BEAT_MS * min(t.trial.slowness, MOST_SLOW)), greet=False)
+    peer.manual = True
+    await peer.greet()
+    await peer.expect(Ping, 0, "H-1")
+    await peer.refused(0, "H-3", ErrorCode.HEARTBEAT_TIMEOUT)
+
+
+# ---------------------------------------------------------------- errors
+
+
+@link_case("errors-tell", "ERROR names the clause that was broken, has a text, and points into the frame", "E-1")
+async def errors_tell(t: LiveTestee) -> None:
+    message = (await opening(t))[1]
+    for kind, channel, payload, code, clauses in (
+        (MessageType.PONG, 0, encode_payload(Pong(sequence=77)), ErrorCode.MESSAGE_UNEXPECTED, ("H-2", "C-1")),
+        (type_of(message), 2, encode_payload(message), ErrorCode.CHANNEL_MISUSED, ("CH-1", "C-1")),
+        (MessageType.PING, 0, bytes.fromhex("a1011801"), ErrorCode.CBOR_NOT_DETERMINISTIC, ("B-4", "B-3", "B-1")),
+    ):
+        peer = await opener(t)
+        await peer.frame(int(kind), channel, payload, f"wrong by {clauses[0]}")
+        error = await peer.refused(0, clauses[0], code)
+        for right, said, wanted in (
+            (error.clause in clauses, "names a clause that was not broken", clauses[0]),
+            (error.text.strip(), "has no text", "what was wrong"),
+            (error.message_type in (None, kind), "names another type than that of the frame", int(kind)),
+            ((error.offset or 0) <= len(payload), "has an offset beyond the payload", f"0 to {len(payload)}"),
+        ):
+            if not right:
+                raise Failed("E-1", f"ERROR {said}", wanted, described(error))
+    peer = await t.connect(Role.DRAFTER)
+    error = await peer.refused(await peer.open(message), "C-9", ErrorCode.ROLE_UNSUPPORTED)
+    t.trial.expect("E-1", "the ERROR that ends a session has no text", True, bool(error.text.strip()))

@@ -1,0 +1,100 @@
+"""Section 4.1, its fine points: what a dialer shows and takes, keys in another encoding, names that say nothing."""
+
+from __future__ import annotations
+
+import ssl
+
+import trio
+
+from conformance.live.cases_dialer import PEERS, not_trusted
+from conformance.live.cases_tls import turned_away
+from conformance.live.every_role import link_case
+from conformance.live.hello import hello_of
+from conformance.live.peer import Peer, described
+from conformance.live.testee import LiveTestee
+from conformance.reach.dial import why
+from conformance.reach.pki import Flaw
+from conformance.verdict import Failed
+from dsdproto.registry import ErrorCode
+from dsdproto.wire.messages import Error
+
+ELSEWHERE = "elsewhere.invalid"
+
+
+@link_case(
+    "dials-as-a-node",
+    "A dialer speaks TLS, shows its certificate, names the protocol, and agrees with an acceptor of the future",
+    *("T-1", "T-2", "T-4", "T-6", "T-9", "C-1", "C-2", "C-3", "C-6", "C-7"),
+    needs=PEERS,
+)
+async def dials_as_a_node(t: LiveTestee) -> None:
+    peer = await t.accept(version_max=t.rng.randrange(2, 1 << 16))
+    await peer.alive("C-3")
+
+
+@link_case("dials-tls-1-2", "A dialer turns away from an acceptor of TLS 1.2", "T-1", needs=PEERS)
+async def dials_tls_1_2(t: LiveTestee) -> None:
+    await not_trusted(t, t.identity("stranger"), "T-1", "TLS 1.2", version=ssl.TLSVersion.TLSv1_2)
+
+
+@link_case(
+    "dials-a-certificate-not-yet-valid", "A dialer turns away from a certificate of tomorrow", "T-5", needs=PEERS
+)
+async def dials_tomorrow(t: LiveTestee) -> None:
+    flaw = Flaw.NOT_YET_VALID
+    await not_trusted(t, t.site.dial.authority.identity("stranger", flaw), "T-5", flaw.value)
+
+
+@link_case("certificate-compressed", "A dialer whose key is not in canonical form is refused", "T-4", since="draft-4")
+async def compressed(t: LiveTestee) -> None:
+    await turned_away(t, t.site.dial.authority.identity("stranger", Flaw.COMPRESSED), "T-4", Flaw.COMPRESSED.value)
+
+
+@link_case(
+    "dials-a-certificate-compressed",
+    "A dialer turns away from a key that is not in canonical form",
+    "T-4",
+    needs=PEERS,
+    since="draft-4",
+)
+async def dials_compressed(t: LiveTestee) -> None:
+    await not_trusted(t, t.site.dial.authority.identity("stranger", Flaw.COMPRESSED), "T-4", Flaw.COMPRESSED.value)
+
+
+@link_case(
+    "refusal-is-said", "A key of another kind is told so: by a TLS alert or IDENTITY_MISMATCH", "T-8", since="draft-2"
+)
+async def refusal_is_said(t: LiveTestee) -> None:
+    peer = await t.connect(identity=t.site.dial.authority.identity("stranger", Flaw.OTHER_CURVE), greet=False)
+    said = "nothing"
+    with trio.move_on_after(t.trial.seconds()):
+        arrival = await peer.next(0)
+        said = peer.ended if arrival is None else described(arrival.message)
+        if arrival and isinstance(arrival.message, Error) and arrival.message.code == ErrorCode.IDENTITY_MISMATCH:
+            return
+    if not said.startswith("TLS alert"):
+        raise Failed("T-8", "a dialer with a key of P-384 is not told why", "an alert, or IDENTITY_MISMATCH", said)
+
+
+@link_case("names-say-nothing", "A dialer is its key, whatever it is called and whichever host it asks for", "T-6")
+async def names_say_nothing(t: LiveTestee) -> None:
+    for host in (None, ELSEWHERE):
+        identity = t.site.dial.authority.misnamed()
+        tcp = await t.site.dial.tcp(t.trial.seconds())
+        async with trio.SSLStream(tcp, identity.context(False), server_hostname=host, https_compatible=True) as stream:
+            try:
+                await stream.do_handshake()
+            except trio.BrokenResourceError as error:
+                said = f"a dialer that asks for {host or 'no host'} (SNI) is refused"
+                raise Failed("T-6", said, "a TLS connection", why(error)[0]) from error
+            hello = hello_of(identity, t.rng, (int(t.usual_role),))
+            peer = Peer(f"asks-for-{host or 'none'}", t.trial, stream, identity, hello)
+            t.nursery.start_soon(peer.read)
+            await peer.greet()
+            await peer.hang_up()
+
+
+@link_case("dials-other-names", "An acceptor is its key, whatever it is called", "T-6", needs=PEERS)
+async def dials_other_names(t: LiveTestee) -> None:
+    peer = await t.accept(identity=t.site.dial.authority.misnamed())
+    await peer.alive("T-6")
