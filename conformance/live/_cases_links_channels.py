@@ -20,7 +20,7 @@ from conformance.live.sessions import of_contract
 from conformance.live.streams import open_stream
 from conformance.live.testee import LiveTestee
 from dsdproto.registry import ErrorCode, Feature, Finish, Role
-from dsdproto.wire.codec import encode_payload, type_of
+from dsdproto.wire.codec import encode_message, encode_payload, type_of
 from dsdproto.wire.messages import (
     Advance,
     Assign,
@@ -208,7 +208,7 @@ async def in_turn(t: LiveTestee) -> None:
     for count in (1, 2, 3):
         stream = await whole(t, solo(t, max_tokens=2))
         await hand.until(partial(lambda n: len(hand.released) == n, count), "L-13", "no RELEASE behind END")
-        await hand.peer.frame(type_of(SOME_VERDICT), hand.released[-1], encode_payload(SOME_VERDICT), "crosses RELEASE")
+        await hand.peer.raw(encode_message(hand.released[-1], SOME_VERDICT), "crosses RELEASE")
         await hand.peer.alive("CH-4")
     await _unanswered(stream.peer, stream.channel, "CH-8")
     t.trial.expect("CH-4", "VERDICT behind RELEASE is answered", [], hand.peer.waiting(hand.released[0]))

@@ -243,7 +243,7 @@ for _whose, _lower in (("higher", False), ("lower", True)):
     "An address is not dialed again while its node has a link, whoever dialed that",
     "C-14",
     needs=PEERS,
-    since="draft-2",
+    since="draft-4",
 )
 async def dials_no_twin_again(t: LiveTestee) -> None:
     identity, instance = await _twin(t, lower=True)

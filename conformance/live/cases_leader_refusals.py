@@ -190,8 +190,12 @@ async def client_says_wrong(t: LiveTestee) -> None:
         stream = await open_stream(t, solo(t, max_tokens=2000), peer=peer)
         await stream.start()
         await peer.send(message, stream.channel, "is not a client's to say", wild=True)
-        while not isinstance((arrival := await peer.anything(stream.channel, "E-3", "ERROR")).message, Error):
-            pass
+        await peer.alive("E-3")
+        for _ in range(len(peer.waiting(stream.channel)) + 100):  # BLOCK messages may be on their way
+            if isinstance((arrival := await peer.anything(stream.channel, "E-3", "ERROR")).message, Error):
+                break
+        else:
+            raise Failed("CH-6", "the stream goes on as if nothing had been wrong", "ERROR", arrival.message)
         t.trial.expect("CH-6", "refused with another code", int(UNEXPECTED), arrival.message.code)
     await kept.finish()
 

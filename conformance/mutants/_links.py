@@ -17,6 +17,7 @@ from conformance.mutants._linking import (
     before,
     hears,
     mutant,
+    refuses,
     sends,
     unless,
 )
@@ -172,8 +173,8 @@ MUTANTS: tuple[Mutant, ...] = (
            Patch("dsdproto.roles.leader.choosing", "if Role.DRAFTER not in peer.roles:", "if False:"), unless("role not in hello.roles", "sender_is_me")),
     mutant("client-opens-at-anybody", "opens a session at a node that is no leader", "C-9", "client-link/opens-at-leaders",
            Patch("reference_nodes.running", " and set(roles) <= set(link.peer.roles)", ""), unless("role not in hello.roles", "sender_is_me")),
-    mutant("client-hides-its-role", "opens sessions though its HELLO has not the role client", "C-9", "client-link/opens-at-leaders",
-           Patch(CONNECTION, "greased_hello(hello, entropy)", "greased_hello(replace(hello, roles=()), entropy)"), hopeless=True),
+    mutant("client-hides-its-role", "leaves the role client out of each HELLO but its first, and opens sessions", "C-9", "client-link/opens-at-leaders",
+           Patch(CONNECTION, "greased_hello(hello, entropy)", "greased_hello(replace(hello, roles=()) if link > 1 else hello, entropy)"), hopeless=True),
     mutant("ignores-openings-for-other-roles", "ignores an opening message for a role that it has not", "C-9", "channel-other-role", hears("kind in OPENING and OPENING[kind].answerer not in self._hello.roles")),
     mutant("wrong-role-ends-the-link", "ends the connection for an opening message of the wrong role", "C-9", "channel-undeclared-role", Patch(CONNECTION, '"C-9", text)', '"C-9", text, scope=Scope.CONNECTION)')),
     mutant("drafter-scores-always", "sends `scores` without SCORES", "C-10", "drafter/chains-only", sends("kind is m.Propose", "message = replace(message, scores=bytes(len(message.tokens)))")),
@@ -192,7 +193,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("reads-unagreed-news", "judges the fields of a message whose feature was not negotiated", "C-17", "news-unagreed-unread", hears("kind in (m.Progress, m.Wait)", "decode_message(frame)")),
     mutant("ignores-unagreed-even-types", "ignores an even message whose feature was not negotiated", "C-17", "verifier/follow-without-feature", Patch(CONNECTION, Unchecked("C-17"))),
     # ------------------------------------------------------------ floods, status, leaving
-    mutant("floods-at-the-64th", "ends a connection at the 64th frame at once", "C-11", "flood-steady", Patch(CONNECTION, "self._allowance = float(ALLOWANCE)", "self._allowance = 63.0"), Patch(CONNECTION, "gained = max(0.0, now - self._refilled)", "gained = (self.received.messages[6] > 63) * (now - self._refilled)")),
+    mutant("floods-at-the-64th", "ends a connection at the 64th frame at once", "C-11", "flood-steady", refuses("kind is m.Ping and self.received.messages[frame.type] == 63", code="FLOODED")),
     mutant("allowance-never-renewed", "takes 128 such frames in the life of a connection", "C-11", "flood-steady", Patch(CONNECTION, "REFILL_PER_SECOND = 16", "REFILL_PER_SECOND = 0")),
     mutant("allowance-renewed-slowly", "takes 64 such frames at once and 4 a second", "C-11", "flood-steady", Patch(CONNECTION, "REFILL_PER_SECOND = 16", "REFILL_PER_SECOND = 4"), Patch(CONNECTION, "ALLOWANCE = 128", "ALLOWANCE = 64")),
     mutant("takes-a-thousand-pings", "answers 1024 PING messages at once", "C-11", "flood-of-a-thousand", Patch(CONNECTION, "ALLOWANCE = 128", "ALLOWANCE = 1024")),

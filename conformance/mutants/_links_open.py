@@ -81,7 +81,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("takes-a-second-opening", "ignores a second opening message on an open channel", "CH-2", "channel-second-opening", hears(f"kind in OPENING and {OPEN}")),
     # ------------------------------------------------------------ planes, and what crosses
     mutant("pongs-on-a-channel", "says PONG on the channel that was opened last", "CH-3", "channel-closed-ones", Patch(CONNECTION, "self._emit(0, m.Pong(", "self._emit(self.channels._highest[False], m.Pong(")),
-    mutant("leader-releases-on-zero", "says RELEASE on channel 0", "CH-3", "leader-link/channels-in-turn", sends("kind is m.Release", "self._emit(0, message)")),
+    mutant("leader-releases-on-zero", "says RELEASE on channel 0", "CH-3", "leader-link/channels-in-turn", sends("kind is m.Release", "self._emit(0, message)"), hopeless=True),
     mutant("ignores-openings-on-zero", "ignores an opening message on channel 0", "CH-3", "channel-zero", hears(f"kind in OPENING and not {HERE}")),
     mutant("ignores-sessions-on-zero", "ignores VERIFY on channel 0", "CH-3", "channel-wrong-plane", hears(f"kind is m.Verify and not {HERE}")),
     mutant("ping-on-any-channel", "answers PING on a channel that was never opened", "CH-3", "channel-ping", hears(f"kind is m.Ping and {NEVER}", "frame = frame._replace(channel=0)")),
@@ -99,7 +99,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("replay-one-channel-more", "takes one channel more than it said", "CH-5", "breach/one-channel-too-many", Patch(REPLAYING, "opened_by(False) >= me.", "opened_by(False) > me.")),
     mutant("replay-channels-flood", "refuses one channel too many with FLOODED", "CH-5", "breach/one-channel-too-many", Patch(REPLAYING, 'ErrorCode.OVERLOADED, "CH-5"', 'ErrorCode.FLOODED, "CH-5"')),
     # ------------------------------------------------------------ who says what, and when
-    mutant("leader-detaches-verifiers", "says DETACH on a verify channel", "CH-6", "leader-link/channels-in-turn", sends("kind is m.Release", "self._emit(channel, m.Detach(reason=0))")),
+    mutant("leader-detaches-verifiers", "says DETACH on a verify channel", "CH-6", "leader-link/channels-in-turn", sends("kind is m.Release", "self._emit(channel, m.Detach(reason=0))"), hopeless=True),
     mutant("verifier-says-release", "says RELEASE, which only a leader says", "CH-6", "channel-other-plane", adds("kind is m.Assigned", "m.Release()"), hopeless=True),
     mutant("leader-assigns-twice", "says ASSIGN twice on a channel", "CH-6", "leader-link/channels-in-turn", adds("kind is m.Assign", "message"), hopeless=True),
     mutant("verifier-ignores-its-own-words", "ignores VERDICT from a leader", "CH-6", "channel-other-plane", hears("kind is m.Verdict")),
