@@ -79,10 +79,11 @@ async def stands_still(t: Town) -> None:
         raise Failed("H-3", "a node that stood still gives up a peer that it has not asked", "PING", described(first))
     waited = (await unasked.anything(0, "H-3", "HEARTBEAT_TIMEOUT")).at - thawed
     if waited < 0.9 * beat:
-        raise Failed("H-3", "a node that stood still does not wait for its PONG", f"{beat:g} s", f"{waited:.2f} s")
+        said = "a node that stood still does not wait for its PONG"
+        raise Failed("H-3", said, f"{beat:g} s", f"{waited:.2f} s", timed=True)
     if asked.judge.left:
         said = "a node that stood still gives up a peer whose PONG had arrived"
-        raise Failed("H-3", said, "nothing", described(asked.arrivals[-1].message))
+        raise Failed("H-3", said, "nothing", described(asked.arrivals[-1].message), timed=True)
 
 
 @case(

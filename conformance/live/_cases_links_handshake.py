@@ -49,7 +49,8 @@ async def _hangs_up(t: LiveTestee, stream: trio.SocketStream, drips: bool) -> No
                 await stream.send_all(b"\1" if drips else b"")
     if waiting.cancelled_caught:
         what = "whose TLS handshake comes byte by byte" if drips else "on which nothing is said, not even TLS,"
-        raise Failed("C-5", f"a connection {what} stays", "closed after 10 s", f"open after {seconds:.0f} s")
+        got = f"open after {seconds:.0f} s"
+        raise Failed("C-5", f"a connection {what} stays", "closed after 10 s", got, timed=True)
 
 
 async def _times_out(peer: Peer) -> None:

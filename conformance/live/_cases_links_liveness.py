@@ -99,9 +99,11 @@ async def ping_left_open(t: LiveTestee) -> None:
     first = await peer.expect(Ping, 0, "H-1", within=8 * beat)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_answers_another, t)  # its PING is counted on its own connection
-        for _ in range(3):
-            await peer.alive("H-2")
-            await peer.silent(0, "H-1", 1.6 * beat)
+        for sequence in range(3):
+            await peer.send(Ping(sequence=sequence))
+            await peer.silent(0, "H-1", 1.6 * beat, but=(Pong,))
+    if not any(isinstance(arrival.message, Pong) for arrival in peer.arrivals):
+        raise Failed("H-2", "PING is not answered while the testee's own is open", "PONG", "nothing", timed=True)
     await peer.send(Pong(sequence=first.sequence))
     second = await peer.expect(Ping, 0, "H-1", within=8 * beat)
     t.trial.expect("H-1", "PING does not count up by one", (first.sequence + 1) % (1 << 32), second.sequence)
@@ -122,7 +124,8 @@ async def silence_no_longer(t: LiveTestee) -> None:
             return
     if t.trial.slowness > MOST_SLOW:
         raise Inconclusive(f"this machine is {t.trial.slowness:.0f} times slower than alone")
-    raise Failed("H-3", "HEARTBEAT_TIMEOUT comes late each time", "after 4 intervals", f"{min(took):.1f} at best")
+    said = "HEARTBEAT_TIMEOUT comes late each time"
+    raise Failed("H-3", said, "after 4 intervals", f"{min(took):.1f} at best", timed=True)
 
 
 @link_case("dials-and-beats", "A dialer too asks a silent peer, and gives it up", "H-1", "H-3", needs=PEERS)

@@ -73,7 +73,8 @@ async def refusal_is_said(t: LiveTestee) -> None:
         if arrival and isinstance(arrival.message, Error) and arrival.message.code == ErrorCode.IDENTITY_MISMATCH:
             return
     if not said.startswith("TLS alert"):
-        raise Failed("T-8", "a dialer with a key of P-384 is not told why", "an alert, or IDENTITY_MISMATCH", said)
+        wanted = "an alert, or IDENTITY_MISMATCH"
+        raise Failed("T-8", "a dialer with a key of P-384 is not told why", wanted, said, timed=said == "nothing")
 
 
 @link_case("names-say-nothing", "A dialer is its key, whatever it is called and whichever host it asks for", "T-6")

@@ -390,7 +390,8 @@ class Peer:
     def _own_pace(self, message: Error) -> str:
         """How slow this side was, where the testee says so; it is asked when that comes in."""
         since, limit = 0.0, math.inf
-        if message.code == ErrorCode.HANDSHAKE_TIMEOUT:
+        was_open = self.dialer and any(isinstance(arrival.message, Ready) for arrival in self.arrivals)
+        if message.code == ErrorCode.HANDSHAKE_TIMEOUT and not was_open:
             since, limit = self._born, HANDSHAKE_SECONDS
         elif message.code == ErrorCode.HEARTBEAT_TIMEOUT and self.their is not None:
             interval = min(self.hello.limits.heartbeat_ms, self.their.limits.heartbeat_ms) / 1000

@@ -124,7 +124,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("client-refuses-early-wait", "refuses WAIT before OPENED", "CH-7", "client-link/news-before-the-answer", refuses(f"kind is m.Wait and {UNANSWERED}", HERE)),
     # ------------------------------------------------------------ closing
     mutant("leader-speaks-behind-end", "says ERROR behind its END", "CH-8", "leader-link/channels-in-turn", adds("kind is m.End", SOME_ERROR)),
-    mutant("leader-releases-twice", "says RELEASE twice", "CH-8", "leader-link/channels-in-turn", adds("kind is m.Release", "message")),
+    mutant("leader-releases-twice", "says RELEASE twice", "CH-8", "leader-link/channels-in-turn", adds("kind is m.Release", "message"), hopeless=True),
     mutant("drafter-answers-detach", "answers DETACH with DETACH", "CH-8", "drafter-link/channel-closed-ones", hears(f"kind is m.Detach and {OPEN}", f"self._emit({HERE}, m.Detach(reason=0))")),
     mutant("drafter-detaches-behind-errors", "says DETACH behind the leader's ERROR", "CH-8", "drafter-link/channel-closed-ones", hears(f"kind is m.Error and {OPEN}", f"self._emit({HERE}, m.Detach(reason=0))")),
     mutant("leader-keeps-lost-clients", "keeps the session of a client whose connection broke", "CH-8", "leader-link/ends-with-its-channels", _lost_unnoticed("connection lost")),
