@@ -73,6 +73,16 @@ def kill_all(process: int) -> None:
         psutil.wait_procs(family, KILL_SECONDS)  # Their files and ports are theirs until they are gone.
 
 
+def freeze_all(process: int, frozen: bool) -> bool:
+    """Stop a process that was started :data:`APART`, and all that it has started, or let them go on.
+
+    Returns whether this system does that.
+    """
+    if sys.platform != "win32":
+        _signal_group(process, signal.SIGSTOP if frozen else signal.SIGCONT)
+    return sys.platform != "win32"
+
+
 def _signal_group(leader: int, number: int) -> None:
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(leader, number)

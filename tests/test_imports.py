@@ -108,6 +108,8 @@ conformance.clauses conformance.mutants.results conformance.reference conformanc
 conformance.mutants.checks
 conformance.mutants.patching
 conformance.mutants.kinds
+conformance.mutants._linking
+conformance.mutants._links_open
 conformance.mutants._drafts conformance.mutants._links conformance.mutants._sessions
     conformance.mutants._verdicts conformance.mutants._views conformance.mutants._voters
     conformance.mutants.broken_audits conformance.mutants.broken_bytes conformance.mutants.broken_company

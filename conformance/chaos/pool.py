@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
-import signal
-import sys
 import tempfile
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -17,7 +14,7 @@ from conformance.reach.pki import Authority
 from conformance.reach.process import DoorBroken, Process
 from conformance.testee import About
 from conformance.verdict import Skipped
-from dsdpsystem._processes import kill_all
+from dsdpsystem._processes import freeze_all, kill_all
 
 RESET_SECONDS = 5.0
 
@@ -37,15 +34,14 @@ class Mortal(Process):
     @contextlib.contextmanager
     def frozen(self) -> Iterator[None]:
         """It stands still meanwhile, with all that it has started. Raises Skipped where the system cannot do that."""
-        if sys.platform == "win32":
-            raise Skipped("this system does not stop processes")
         assert self._child is not None
-        group = self._child.pid
-        os.killpg(group, signal.SIGSTOP)
+        process = self._child.pid
+        if not freeze_all(process, True):
+            raise Skipped("this system does not stop processes")
         try:
             yield
         finally:
-            os.killpg(group, signal.SIGCONT)
+            freeze_all(process, False)
 
 
 @dataclass(eq=False)

@@ -3,7 +3,6 @@
 # ruff: noqa: E501 (pieces of source stand as they are)
 from __future__ import annotations
 
-from conformance.mutants import _links_open
 from conformance.mutants._linking import (
     ACCEPTS,
     CONNECTION,
@@ -21,6 +20,7 @@ from conformance.mutants._linking import (
     sends,
     unless,
 )
+from conformance.mutants._links_open import MUTANTS as OF_OPEN_LINKS
 from conformance.mutants.kinds import Mutant
 from conformance.mutants.patching import Patch, Unchecked
 
@@ -178,7 +178,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("ignores-openings-for-other-roles", "ignores an opening message for a role that it has not", "C-9", "channel-other-role", hears("kind in OPENING and OPENING[kind].answerer not in self._hello.roles")),
     mutant("wrong-role-ends-the-link", "ends the connection for an opening message of the wrong role", "C-9", "channel-undeclared-role", Patch(CONNECTION, '"C-9", text)', '"C-9", text, scope=Scope.CONNECTION)')),
     mutant("drafter-scores-always", "sends `scores` without SCORES", "C-10", "drafter/chains-only", sends("kind is m.Propose", "message = replace(message, scores=bytes(len(message.tokens)))")),
-    mutant("leader-origins-always", "sends `origins` to a client that asked and has not ORIGINS", "C-10", "leader/origins",
+    mutant("leader-origins-unagreed", "sends `origins` to a client that asked and has not ORIGINS", "C-10", "leader/origins",
            Patch("dsdproto.roles.leader.opening", " and leader.links[key[0]].has(Feature.ORIGINS)", ""), _without("Block", "origins"), Patch("dsdproto.phases", '("drafters", Feature.ORIGINS), ', "")),
     mutant("leader-drafters-always", "sends `drafters` to a client without ORIGINS", "C-10", "leader/origins",
            sends("kind is m.Block and kind in self._barred and Feature.ORIGINS not in self.negotiated.features", "message = replace(message, drafters=(m.DrafterEntry(number=1, node_id=bytes(32), model='x'),))")),
@@ -219,5 +219,5 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("older-twin-without-goodbye", "closes the older twin without GOODBYE", "C-14", "twins", Patch(PEERS, "twin.close(TWINS)", "twin._after(twin._connection._down(TWINS))")),
     mutant("newer-twin-without-goodbye", "closes the newer twin without GOODBYE", "C-14", "dials-a-twin", Patch(LINK, "self.close(refusal)", "self._after(self._connection._down(refusal))")),
     mutant("dials-its-twin-again", "dials again when the twin that it dialed is closed", "C-14", "dials-no-twin-again", Patch(PEERS, Unchecked(within="_keep", about="_has"))),
-    *_links_open.MUTANTS,
+    *OF_OPEN_LINKS,
 )  # fmt: skip

@@ -133,7 +133,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("verifier-any-release", "closes the channel at a RELEASE with a fault", "CH-8", "channel-faulty-closing", _spoilt_closes("Release")),
     mutant("drafter-any-detach", "closes the channel at a DETACH with a fault", "CH-8", "drafter-link/channel-faulty-closing", _spoilt_closes("Detach")),
     mutant("leader-any-detach", "closes the channel at a drafter's DETACH with a fault", "CH-8", "leader-link/channel-faulty-closing", _spoilt_closes("Detach")),
-    mutant("client-any-end", "closes the channel at an END with a fault", "CH-8", "client-link/channel-faulty-closing", _spoilt_closes("End")),
+    mutant("client-closes-at-a-faulty-end", "closes the channel at an END with a fault", "CH-8", "client-link/channel-faulty-closing", _spoilt_closes("End")),
     # ------------------------------------------------------------ heartbeats
     mutant("pings-late", "sends PING after three intervals", "H-1", "ping-by-the-lower-interval", Patch(CONNECTION, PINGS, "silence >= 3 * step"), Patch(CONNECTION, "self._heard + step if", "self._heard + 3 * step if")),
     mutant("pings-only-once", "sends no PING after the first was answered", "H-1", "ping-after-interval", before("                self._emit(0, m.Ping(", "if self._pings > 1: return events")),
