@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -13,7 +13,8 @@ import trio
 from conformance.reach.pki import Authority
 from conformance.reach.process import DoorBroken, Process
 from conformance.testee import About
-from dsdpsystem._processes import kill_all
+from conformance.verdict import Skipped
+from dsdpsystem._processes import freeze_all, kill_all
 
 RESET_SECONDS = 5.0
 
@@ -29,6 +30,18 @@ class Mortal(Process):
             self._requests.put(None)
             kill_all(child.pid)
             child.wait()
+
+    @contextlib.contextmanager
+    def frozen(self) -> Iterator[None]:
+        """It stands still meanwhile, with all that it has started. Raises Skipped where the system cannot do that."""
+        assert self._child is not None
+        process = self._child.pid
+        if not freeze_all(process, True):
+            raise Skipped("this system does not stop processes")
+        try:
+            yield
+        finally:
+            freeze_all(process, False)
 
 
 @dataclass(eq=False)
