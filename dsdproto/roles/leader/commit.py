@@ -97,8 +97,8 @@ def ask_members(leader: LeaderState, session: Session, ballot: Ballot, now: floa
             model=session.answers.model,
             profile=session.answers.profile,
             profile_text=session.answers.profile_text,
-            max_drafters=session.max_drafters,
-            followers=session.max_followers or None,
+            max_drafters=session.allowed[0],
+            followers=session.allowed[1] or None,
         )
         leader.out.append(Send(*key, enlist))
 

@@ -42,6 +42,7 @@ def open_session(leader: LeaderState, key: Key, message: Open, now: float) -> No
     session.logprobs, session.receipt = message.logprobs, bool(message.receipt)
     session.origins = bool(message.origins) and leader.links[key[0]].has(Feature.ORIGINS)
     session.max_followers = min(message.followers or 0, leader.config.max_followers)
+    session.allowed = message.max_drafters, message.followers or 0
     client = leader.links[key[0]].node_id
     session.domain = shared_prefixes.domain_of(message.domain, client, leader.config.secret)
     shared_prefixes.find(leader, session, now)
@@ -64,6 +65,7 @@ def take_over(leader: LeaderState, event: TakeOver, now: float) -> None:
         return
     session = _session(leader, event.session, None, event.contract, event.committed, event.max_drafters)
     session.max_followers = min(event.followers, leader.config.max_followers)
+    session.allowed = event.max_drafters, event.followers
     # A voter that crashed before it stored its first promise does not know what the founder answered with.
     session.answers, session.opened = event.answers if event.answers.model else None, True
     if not event.finished:

@@ -266,6 +266,8 @@ class Session:
     """seconds of a round besides the forward, smoothed"""
     cached: int = 0
     """tokens of the prompt that its first verifier did not compute for it (clause V-26)"""
+    allowed: tuple[int, int] = (0, 0)
+    """drafters and followers that its client allows, for later leaders; this one may use fewer (clause Q-45)"""
 
     def forget_link(self, link: int) -> None:
         """A link is gone: its number says nothing about anybody any more."""
