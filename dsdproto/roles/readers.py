@@ -92,9 +92,13 @@ class Readers:
         digest = reader.digest or ledger.chain.digest_at(reader.position)
         return [Send(*key, End(finish=int(Finish.CLOSED), position=reader.position, digest=digest))]
 
-    def leave(self, session: bytes, text: str) -> list[Effect]:
-        """Send every reader of a session away; they may resume elsewhere, or here again."""
+    def leave(self, session: bytes, text: str, *, waiting: bool = True) -> list[Effect]:
+        """Send the readers of a session away; they may resume elsewhere, or here again.
+
+        :param waiting: those too that have not been sent OPENED (clause Q-51).
+        """
         keys = [key for key, reader in self.at.items() if reader.session == session]
+        keys = [key for key in keys if waiting or self.at[key].digest is None]
         error = PeerError(ErrorCode.VIEW_STALE, "Q-53", text, scope=Scope.SESSION)
         for key in keys:
             del self.at[key]

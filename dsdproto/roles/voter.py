@@ -203,7 +203,8 @@ class Voter:
             text = f"the leader of view {message.view} opened another channel"
             effects.append(Refuse(*seat.leader, PeerError(ErrorCode.SESSION_EXISTS, "Q-16", text)))
         if (message.model, message.profile) != (ledger.model, ledger.profile):
-            effects += self.readers.leave(message.session, "the stream goes on with another numeric profile: resume")
+            text = "the stream goes on with another numeric profile: resume"
+            effects += self.readers.leave(message.session, text, waiting=False)
         seat.leader, seat.active = key, now
         self._by_leader[key] = seat
         promised = ledger.promise(message)
