@@ -171,7 +171,9 @@ class CommitSeat(Seat):
         seats = [seat for seat in lead.seats if isinstance(seat, CommitSeat) and seat.report is not None]
         reports = sorted((seat.report.view, seat.report.height) for seat in seats if seat.report is not None)
         heard = len(self.members) // 2
-        if heard and len(reports) >= heard and prepare.height <= reports[heard - 1][1]:
+        if not heard or len(reports) < heard or self.own.label[0] > reports[heard - 1][0]:
+            return  # the log of its own voter may be the best one, at a lower height
+        if prepare.height <= reports[heard - 1][1]:
             said = "the first block of a view has no higher height than the log that the leader went on from"
             raise Broken("Q-32", told.by, said, f"above {reports[heard - 1][1]}", prepare.height)
 
