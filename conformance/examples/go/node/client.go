@@ -52,6 +52,7 @@ type streaming struct {
 	group   [][]byte
 	next    int // member that is asked next
 	resumed bool
+	asking  bool // RESUME has no OPENED yet
 	over    bool
 	since   time.Time // of the interruption
 	silence *timer
@@ -105,6 +106,7 @@ func (s *streaming) take(message wire.Message) *wire.Refusal {
 			return refusal
 		}
 		s.group, s.since = wire.Members(m.Group), time.Time{}
+		s.asking = false
 		s.next = int(wire.Or(m.View, 0)) + 1
 	case *wire.Block:
 		if refusal := s.held.Block(m); refusal != nil {
@@ -133,7 +135,7 @@ func (s *streaming) lost(why *wire.Refusal) {
 	if s.since.IsZero() {
 		s.since = time.Now()
 	}
-	if len(s.group) == 0 || why != nil && why.Code == wire.PrefixUnknown || time.Since(s.since) > resumePatience {
+	if len(s.group) == 0 || s.asking && why != nil && why.Code == wire.PrefixUnknown || time.Since(s.since) > resumePatience {
 		s.fail(reason)
 		return
 	}
@@ -150,7 +152,7 @@ func (s *streaming) resume() {
 		if b == nil || b.link == nil {
 			continue
 		}
-		s.resumed = true
+		s.resumed, s.asking = true, true
 		digest := s.held.Digest
 		m := &wire.Resume{Session: s.outcome.Session, Position: s.held.Position, Digest: digest[:]}
 		if s.port = b.open(m, s.take, s.lost); s.port != nil {

@@ -13,6 +13,7 @@ const (
 	resignationTime = 2 * time.Second
 	watchTime       = 250 * time.Millisecond
 	maxUncommitted  = 16
+	maxPrepared     = 1 << 18 // tokens of one PREPARE
 )
 
 // quorum is a leader's side of one view of a session (sections 16.5 to 16.8).
@@ -175,6 +176,10 @@ func (q *quorum) catchUp(m *member) {
 	base, first := m.prepared, len(m.sent) == 0
 	if first {
 		base = m.report.Committed
+	}
+	if lacks := q.verified.Position() - base; lacks > maxPrepared {
+		m.port.refuse(wire.Refuse(wire.ContextTooLong, "Q-33", "%d tokens are more than a PREPARE holds", lacks))
+		return
 	}
 	var finish *uint64
 	if len(q.blocks) > 0 {

@@ -121,6 +121,9 @@ func (v *voter) hear(p *port, message wire.Message) *wire.Refusal {
 		}
 		v.suspect(w)
 	}
+	if own != nil { // the refusal has ended the leader's channel
+		v.suspect(w)
+	}
 	v.serve(w)
 	v.keep(w)
 	return own
