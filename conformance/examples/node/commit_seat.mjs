@@ -5,6 +5,7 @@ import { ERROR_NAMES } from './registry.mjs';
 import { refuse } from './refusal.mjs';
 
 const PATIENCE_MS = 2000;
+const MAX_TOKENS = 262144; // of one PREPARE
 
 export class CommitSeat extends CommitPlane {
   constructor(session, member, fields, link) {
@@ -40,7 +41,8 @@ export class CommitSeat extends CommitPlane {
 
   send(name, fields) {
     if (name === 'PREPARE') {
-      if (!this.link.fits('PREPARE', fields)) return this.refuse(refuse('CONTEXT_TOO_LONG', 'Q-33', 'PREPARE is too long'));
+      const fits = fields.tokens.length <= MAX_TOKENS && this.link.fits('PREPARE', fields);
+      if (!fits) return this.refuse(refuse('CONTEXT_TOO_LONG', 'Q-33', 'PREPARE is too long'));
       this.#wait();
     }
     return this.link.send(name, this.slot, fields);

@@ -122,8 +122,8 @@ export class Leader {
 
   lost(link) {
     const { connection, peerName, peer } = link;
-    if (!connection.peerHas('voter')) return;
     this.seen.delete(peerName);
+    if (!connection.peerHas('voter')) return;
     this.seen.set(peerName, { id: peer, leads: connection.peerHas('leader') });
   }
 
