@@ -186,15 +186,18 @@ async def quorum_waits(t: LiveTestee) -> None:
     "Votes come slowly: the leader has a bound on the blocks that wait for them, and pauses there",
     "Q-36",
     waits=4.0,
+    revision=2,
     **VOTING,
 )
 async def quorum_ahead_of_votes(t: LiveTestee) -> None:
     """Each voter answers often enough to be kept, and far more slowly than blocks come."""
 
     async def slow(hand: MemberHand, channel: int, prepare: Prepare, vote: Vote) -> Vote:
-        await trio.sleep(1.0)
+        with trio.move_on_after(1.0):
+            await paused.wait()
         return vote
 
+    paused = trio.Event()
     async with group_of(t, {"on_prepare": slow}, {"on_prepare": slow}) as members:
         verifier = await hands.verifier(t, t.own_model(), twist=pace(0.02))
         stream = await open_stream(t, quorum_session(t, max_tokens=3000))
@@ -211,6 +214,8 @@ async def quorum_ahead_of_votes(t: LiveTestee) -> None:
                     wanted = f"a pause: after 16 blocks by default, after {MOST_AHEAD} at most"
                     raise Failed("Q-36", said, wanted, f"{proposed[-1] - voted} blocks")
             await trio.sleep(0.05)
+        paused.set()
+        await verifier.until(lambda: len(verifier.requests) > verified, "Q-36", "rounds do not go on with the votes")
 
 
 @leader_case(
@@ -232,7 +237,7 @@ async def quorum_one_silent(t: LiveTestee) -> None:
         await stream.finish()
 
 
-@leader_case("quorum-voter-dies", "One of three voters that dies holds nobody up", "Q-34", "L-7", **VOTING)
+@leader_case("quorum-voter-dies", "One of three voters that dies holds nobody up", "Q-34", "Q-43", "L-7", **VOTING)
 async def quorum_voter_dies(t: LiveTestee) -> None:
     async def die(hand: MemberHand, channel: int, prepare: Prepare, vote: Vote) -> Vote | None:
         if prepare.height < 3:
@@ -289,6 +294,7 @@ async def _refused(member: MemberHand, otherwise: str) -> None:
     "quorum-wild-vote",
     "A VOTE for what was never proposed ends that voter's channel alone",
     "Q-24",
+    "Q-43",
     "L-7",
     "E-3",
     **VOTING,
@@ -474,6 +480,7 @@ async def quorum_close(t: LiveTestee) -> None:
     "quorum-client-gone",
     "Under quorum the stream goes on to its end without its client",
     "L-14",
+    "Q-40",
     "Q-53",
     **VOTING,
 )

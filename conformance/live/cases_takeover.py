@@ -79,6 +79,7 @@ async def read_all(t: LiveTestee, at: Scene) -> None:
 @voter_case(
     "takeover",
     "The leader dies: the next in turn asks for its view, goes on from the log, and the stream is whole",
+    "Q-1",
     "Q-40",
     "Q-41",
     "Q-31",
@@ -139,6 +140,7 @@ async def takeover_without_drafters(t: LiveTestee) -> None:
     "takeover-one-drafter",
     "The client allowed one drafter: the next leader attaches no second one",
     "ROLE-1",
+    "Q-45",
     "Q-41",
     **VOTING,
 )
@@ -197,6 +199,7 @@ async def takeover_best_log(t: LiveTestee) -> None:
     "The log ends the stream already: it is committed without a verifier",
     "Q-41",
     "Q-32",
+    "Q-33",
     "Q-37",
     "Q-25",
     **VOTING,
@@ -281,6 +284,7 @@ async def takeover_refused(t: LiveTestee) -> None:
     "takeover-again",
     "A try in vain is followed by a later one, with a later view of the same node",
     "Q-42",
+    "Q-2",
     "Q-30",
     "S-17",
     **VOTING,

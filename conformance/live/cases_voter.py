@@ -9,11 +9,9 @@ from typing import Any
 from conformance.case import Rung, case
 from conformance.live.testee import LiveTestee
 from conformance.live.voting import Group, Leading, make_group
-from conformance.verdict import Failed
 from dsdproto.registry import DismissReason, ErrorCode, Finish, MessageType, Role
 from dsdproto.wire import cbor
 from dsdproto.wire.codec import encode_payload
-from dsdproto.wire.messages import Error
 
 MISMATCH, STALE, ALIVE = ErrorCode.LEDGER_MISMATCH, ErrorCode.VIEW_STALE, ErrorCode.LEADER_ALIVE
 INVALID = ErrorCode.MESSAGE_INVALID
@@ -209,6 +207,7 @@ _enlist_refused(
     "Q-1",
     "E-3",
     bracket=True,
+    revision=2,
 )
 async def enlist_group_wrong(t: LiveTestee) -> None:
     group = await make_group(t)
@@ -224,7 +223,5 @@ async def enlist_group_wrong(t: LiveTestee) -> None:
         item[3] = wrong
         channel = peer.channel()
         await peer.frame(int(MessageType.ENLIST), channel, cbor.encode(item), "not an odd number of different ids")
-        error = await peer.expect(Error, channel, "Q-1")
-        if error.code not in (INVALID, MISMATCH):
-            raise Failed("Q-1", "refused with another code", "MESSAGE_INVALID", error)
+        await peer.refused(channel, "Q-1", INVALID)
     await group.lead(0, peer=peer)

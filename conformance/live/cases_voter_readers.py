@@ -140,6 +140,7 @@ async def resume_other_profile(t: LiveTestee) -> None:
     "never-founded",
     "DISMISS with SESSION_ENDED on an empty ledger: the session is forgotten, its name is not",
     "Q-40",
+    "Q-50",
     "Q-63",
     bracket=True,
 )

@@ -1,0 +1,88 @@
+"""Rules of `quorum` that need a node of its own: one that has met nobody yet, has other roles, or is started again."""
+
+from __future__ import annotations
+
+from conformance.chaos.cases_voter import Road, lone, some_blocks
+from conformance.chaos.registering import chaos_case
+from conformance.chaos.town import Town
+from conformance.live._by_hand import A_WHILE, ANOTHER_PROFILE
+from conformance.live.hands import VerifierHand
+from conformance.live.members import MemberHand
+from conformance.live.peer import Peer
+from conformance.live.streams import Stream
+from conformance.live.voting import resume_at
+from conformance.referee.counting import members_of
+from conformance.verdict import Inconclusive
+from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
+from dsdproto.wire.messages import Open
+
+
+async def _leader(t: Town, *roles: Role, **config: int) -> Road:
+    """The way to a new leader, which has a verifier."""
+    node = await t.node("a", Role.LEADER, *roles, **config)  # type: ignore[arg-type]
+    road = Road(t, await t.wire("suite->a", node))
+    peer = await t.link(road.wire, Role.VERIFIER, identity=t.pool.authority.identity("v"), models=(t.model.offer(),))
+    if peer is None:
+        raise Inconclusive("the verifier could not connect to the leader")
+    t.nursery.start_soon(VerifierHand(t, peer, t.model).serve)  # type: ignore[arg-type]
+    await peer.alive("H-2")
+    return road
+
+
+async def _connected(road: Road, role: Role) -> Peer:
+    name = f"{role.name.lower()}-{len(road.town.peers)}"
+    peer = await road.connect(role, identity=road.town.pool.authority.identity(name), name=name)
+    await peer.alive("H-2")
+    return peer
+
+
+async def _voters(road: Road, count: int) -> None:
+    for _ in range(count):
+        road.nursery.start_soon(MemberHand(road, await _connected(road, Role.VOTER), road.town.model).serve)
+
+
+async def _open(road: Road) -> Stream:
+    client, session = await _connected(road, Role.CLIENT), road.town.session(quorum=True, max_tokens=2)
+    message = Open(session=session.id, contract=session.contract, max_drafters=0, origins=0)
+    return Stream(client, await client.open(message), session, origins=False)
+
+
+@chaos_case("leader-without-voter", "A leader whose node does not vote refuses `quorum`, whoever else is there", "Q-3")
+async def leader_without_voter(t: Town) -> None:
+    road = await _leader(t)
+    await _voters(road, 3)
+    stream = await _open(road)
+    await stream.peer.refused(stream.channel, "Q-3", ErrorCode.QUORUM_UNAVAILABLE)
+
+
+@chaos_case("four-of-five", "A leader that is set to five voters founds no session while it has met four", "Q-1", "Q-4")
+async def four_of_five(t: Town) -> None:
+    road = await _leader(t, Role.VOTER, group_size=5)
+    await _voters(road, 3)
+    stream = await _open(road)
+    await stream.peer.refused(stream.channel, "Q-4", ErrorCode.QUORUM_UNAVAILABLE)
+    await _voters(road, 1)
+    stream = await _open(road)
+    t.trial.expect("Q-1", "the group has another size", 5, len(members_of((await stream.start()).group or b"")))
+    await stream.finish()
+
+
+@chaos_case(
+    "voter-alone-restarts", "A voter without a leader on its node votes. After a restart it names the target of the "
+    "promised view, and serves only what is committed", "Q-3", "Q-45", "Q-51", role=Role.VOTER,
+)  # fmt: skip
+async def voter_alone_restarts(t: Town) -> None:
+    voter, group = await lone(t)
+    leading = await group.lead()
+    log = await some_blocks(leading)
+    await leading.dismiss(DismissReason.RESIGNED)
+    leading = await group.lead(3, peer=leading.peer, profile=ANOTHER_PROFILE, profile_text="text")
+    await leading.prepare(log, (), int(Finish.CLOSED))
+    await voter.crash()
+    await voter.start()
+    client = await group.t.connect(Role.CLIENT, identity=t.pool.authority.identity("client"), name="client")
+    reader = await resume_at(client, group, group.session.prompt)
+    opened = await reader.started(3)
+    got = (opened.profile, opened.profile_text)
+    t.trial.expect("Q-45", "OPENED names another profile than that of its view", (ANOTHER_PROFILE, "text"), got)
+    await client.silent(reader.channel, "Q-51", A_WHILE)

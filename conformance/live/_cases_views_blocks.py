@@ -1,0 +1,198 @@
+"""Section 16.7: a leader's blocks from the verdict to END, with each verdict and each vote given by hand."""
+
+from __future__ import annotations
+
+from conformance.live._by_hand import (
+    A_WHILE,
+    Log,
+    Rounds,
+    asked,
+    delivered,
+    founded,
+    founding,
+    group_case,
+    part,
+    voters_only_here,
+)
+from conformance.live.cases_quorum import quorum_session
+from conformance.live.streams import Stream
+from conformance.live.testee import LiveTestee
+from conformance.verdict import Failed
+from dsdproto.registry import DismissReason, Finish, Role
+from dsdproto.wire.messages import Assign, Close, End, Prepare, Wait
+
+LEADER = Role.LEADER
+ENDED, RESIGNED = DismissReason.SESSION_ENDED, DismissReason.RESIGNED
+
+
+async def _no_further(stream: Stream, tokens: int, clause: str) -> None:
+    """The client gets so many tokens in all, and nothing else for now."""
+    await delivered(stream, tokens)
+    stream.peer.trial.expect(clause, "the client is sent what is not committed", tokens, len(stream.session.committed))
+    await stream.peer.silent(stream.channel, clause, A_WHILE, but=(Wait,))
+
+
+@group_case(
+    LEADER, "quorum-block-by-block", "A vote commits its block and those before it, and every voter is told so",
+    "Q-32", "Q-33", "Q-34", "Q-35", "Q-36", "Q-39",
+)  # fmt: skip
+async def block_by_block(t: LiveTestee) -> None:
+    await voters_only_here(t)
+    rounds = await Rounds.connect(t)
+    stream, one, other = await founded(t, quorum_session(t))
+    blocks = []
+    for count in (1, 2, 3):
+        rounds.allow(count)
+        blocks.append(await one.proposed(count, "Q-36"))
+        t.trial.expect("Q-32", "heights do not count from 1, by one", count, blocks[-1].height)
+        await other.proposed(count, "Q-33")
+    await one.vote(blocks[0])
+    await _no_further(stream, 1, "Q-35")
+    await one.told(1, "Q-39")
+    await other.vote(blocks[2])
+    await other.told(3, "Q-39")
+    await one.told(3, "Q-39")
+    await delivered(stream, 3)
+
+
+@group_case(
+    LEADER, "quorum-last-block", "END waits for the votes for the last block; then every voter is told and let go",
+    "Q-36", "Q-37", "Q-40",
+)  # fmt: skip
+async def last_block(t: LiveTestee) -> None:
+    await voters_only_here(t)
+    rounds = await Rounds.connect(t)
+    stream, one, other = await founded(t, quorum_session(t, max_tokens=2))
+    rounds.allow(1)
+    first = await one.proposed(1, "Q-36")
+    rounds.allow(2)
+    last = await one.proposed(2, "Q-36")
+    await other.proposed(2, "Q-33")
+    await other.vote(first)
+    await _no_further(stream, 1, "Q-37")
+    await one.vote(last)
+    await stream.finish()
+    for voter, reason in ((one, ENDED), (other, RESIGNED)):
+        await voter.told(last.height, "Q-37")
+        await voter.dismissed(reason, "Q-37")
+
+
+@group_case(
+    LEADER, "quorum-voter-returns", "A voter that comes back is caught up from what it knows, and has to vote anew",
+    "Q-33", "Q-34", "Q-39", "Q-1",
+)  # fmt: skip
+async def voter_returns(t: LiveTestee) -> None:
+    await voters_only_here(t)
+    rounds, session = await Rounds.connect(t), quorum_session(t)
+    stream, one, other = await founded(t, session)
+    prompt, tokens = len(session.prompt), session.ahead(4)
+    for count in (1, 2, 3):
+        rounds.allow(count)
+        await other.vote(await other.proposed(count, "Q-33"))
+    rounds.allow(4)
+    await other.proposed(4, "Q-33")
+    await delivered(stream, 3)
+    # It is behind; then it holds a block that it has not voted for; then it knows all to be committed.
+    for log in (Log(0, 2, tokens[:2], committed=1), Log(0, 4, tokens, committed=3), Log(0, 4, tokens, committed=4)):
+        await part(one.peer)
+        await t.connect(Role.VOTER, name="stranger")
+        one = await asked(await t.connect(Role.VOTER, identity=one.peer.identity), session, "Q-44")
+        t.trial.expect("Q-1", "the group was changed", other.enlist.group, one.enlist.group)
+        await one.report(log)
+        first = await one.hears(Prepare, "Q-33")
+        t.trial.expect("Q-39", "COMMIT before the PREPARE that catches a voter up", 0, one.committed)
+        wanted = (4, prompt + log.committed, tokens[log.committed :])
+        got = (first.height, first.position, first.tokens)
+        t.trial.expect("Q-33", "height, base and tokens of the first PREPARE on a channel", wanted, got)
+        await one.told(max(3, log.committed), "Q-39")
+        if log.committed == 3:
+            await _no_further(stream, 3, "Q-34")
+            await one.vote(first)
+            await delivered(stream, 4)
+
+
+@group_case(
+    LEADER, "quorum-enlists-between-rounds", "Tokens that wait to be proposed get a height before a voter is caught up",
+    "Q-36", "Q-33",
+)  # fmt: skip
+async def enlists_between_rounds(t: LiveTestee) -> None:
+    await voters_only_here(t)
+    rounds = await Rounds.connect(t)
+    stream, one, late = await founding(t, quorum_session(t))
+    await one.report()
+    await stream.start()
+    rounds.allow(2)
+    await rounds.asked(3, "Q-36")
+    await late.report()
+    first = await late.hears(Prepare, "Q-33")
+    last = await one.proposed(2, "Q-36")
+    got = (first.height, first.digest)
+    t.trial.expect("Q-36", "a voter is caught up with another block than the last", (last.height, last.digest), got)
+
+
+# ---------------------------------------------------------------- CLOSE
+
+
+@group_case(
+    LEADER, "quorum-close-behind-blocks", "CLOSE is a block without tokens behind those that wait for votes",
+    "Q-38", "Q-36", "Q-37",
+)  # fmt: skip
+async def close_behind_blocks(t: LiveTestee) -> None:
+    await voters_only_here(t)
+    rounds = await Rounds.connect(t)
+    stream, one, _ = await founded(t, quorum_session(t))
+    rounds.allow(2)
+    await rounds.asked(3, "Q-36")
+    await stream.peer.send(Close(), stream.channel)
+    before, last = 0, await one.hears(Prepare, "Q-38")
+    while last.finish is None:
+        before, last = last.height, await one.hears(Prepare, "Q-38")
+    t.trial.expect("Q-38", "the block that answers CLOSE has another finish", Finish.CLOSED, last.finish)
+    if last.tokens and last.height == before + 1:  # one PREPARE may complete several blocks
+        raise Failed("Q-38", "the block that answers CLOSE has tokens", "none", last.tokens)
+    rounds.allow(3)  # this verdict comes too late
+    await stream.peer.silent(stream.channel, "Q-37", A_WHILE, but=(Wait,))
+    await one.vote(last)
+    end = await stream.finish()
+    got = (end.finish, len(stream.session.committed))
+    t.trial.expect("Q-38", "END does not name the tokens that were verified before CLOSE", (Finish.CLOSED, 2), got)
+    await one.dismissed(ENDED, "Q-38")
+
+
+@group_case(
+    LEADER, "quorum-close-behind-the-end", "CLOSE behind a block that ends the stream changes nothing", "Q-38", "Q-36",
+)  # fmt: skip
+async def close_behind_the_end(t: LiveTestee) -> None:
+    await voters_only_here(t)
+    (await Rounds.connect(t)).allow(1)
+    stream, one, _ = await founded(t, quorum_session(t, max_tokens=1))
+    last = await one.proposed(1, "Q-36")
+    await stream.peer.send(Close(), stream.channel)
+    await stream.peer.alive("H-2")
+    await one.vote(last)
+    await one.dismissed(ENDED, "Q-38")
+    t.trial.expect("Q-38", "END has not the finish that was proposed", Finish.LENGTH, (await stream.finish()).finish)
+
+
+@group_case(
+    LEADER, "quorum-close-before-opened", "CLOSE before OPENED ends a session at once, whoever is still to answer",
+    "Q-38",
+)  # fmt: skip
+async def close_before_opened(t: LiveTestee) -> None:
+    await voters_only_here(t)
+    verifier = await t.connect(Role.VERIFIER, models=(t.own_model().offer(),))
+    await verifier.alive("H-2")
+    peers = [await t.connect(Role.VOTER) for _ in range(2)]
+    for promised in (True, False):
+        session = quorum_session(t)
+        stream, *voters = await founding(t, session, *peers)
+        if promised:
+            for voter in voters:
+                await voter.report()
+            await verifier.opening(Assign, "L-1")
+        await stream.peer.send(Close(), stream.channel)
+        for voter in voters:
+            await voter.dismissed(ENDED, "Q-38")
+        end = await stream.peer.expect(End, stream.channel, "Q-38")
+        wanted = (Finish.CLOSED, len(session.prompt), session.digest)
+        t.trial.expect("Q-38", "END does not name the prompt", wanted, (end.finish, end.position, end.digest))

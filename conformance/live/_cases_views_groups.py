@@ -1,0 +1,260 @@
+"""Sections 16.3 and 16.8: whom a leader names for a group, what it tells them, and how it gives a view up."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from conformance.live import hands
+from conformance.live._by_hand import (
+    ANOTHER_PROFILE,
+    BOTH,
+    AnyGroup,
+    Rounds,
+    asked,
+    delivered,
+    error_of,
+    followers,
+    founded,
+    founding,
+    group_case,
+    part,
+    voters_only_here,
+)
+from conformance.live.cases_quorum import quorum_session
+from conformance.live.members import member
+from conformance.live.peer import Peer
+from conformance.live.sessions import NO_PROFILE
+from conformance.live.streams import open_stream
+from conformance.live.testee import LiveTestee
+from conformance.live.voting import resume_at
+from conformance.referee.counting import members_of
+from conformance.verdict import Failed
+from dsdproto.registry import MAX_GROUP, DismissReason, ErrorCode, Finish, Role
+from dsdproto.wire.messages import Assign, Assigned
+
+LEADER = Role.LEADER
+
+
+async def _gone(t: LiveTestee, *roles: Role) -> Peer:
+    """A node that was connected."""
+    peer = await t.connect(*roles)
+    await peer.alive("H-2")
+    await part(peer)
+    return peer
+
+
+@group_case(
+    LEADER, "quorum-many-voters", "Of many nodes a leader names connected voters, first those that can lead",
+    "Q-1", "Q-4",
+)  # fmt: skip
+async def many_voters(t: LiveTestee) -> None:
+    await voters_only_here(t)
+    model = t.own_model()
+    await t.connect(LEADER)
+    leads = [number in (3, 6) for number in range(MAX_GROUP + 1)]
+    voters = [await member(t, model, connect={"roles": BOTH} if able else {}) for able in leads]
+    await _gone(t, *BOTH)
+    await hands.verifier(t, model)
+    stream = await open_stream(t, quorum_session(t, max_tokens=2))
+    group = (await stream.start()).group
+    kinds = {hand.peer.identity.node_id: able for hand, able in zip(voters, leads)}
+    named = [kinds.get(node) for node in members_of(group or b"")[1:]]
+    if None in named:
+        raise Failed("Q-4", "a member is no connected voter, though there are enough of those")
+    wanted = sorted(leads, reverse=True)[: len(named)]
+    t.trial.expect("Q-4", "voters that can lead are not named first", wanted, named)
+    await stream.finish()
+    for enlist in (enlist for hand in voters for enlist in hand.enlists):
+        t.trial.expect("Q-1", "ENLIST and OPENED name different groups", group, enlist.group)
+
+
+@group_case(
+    LEADER, "quorum-lost-last", "Of the voters that are away, the one lost last that can lead is named, and enlisted "
+    "when it comes", "Q-4", "Q-1", "Q-33",
+)  # fmt: skip
+async def lost_last(t: LiveTestee) -> None:
+    await voters_only_here(t)
+    early, wanted, late = [await t.connect(*BOTH) for _ in range(3)]
+    for peer in (early, late, wanted):
+        await part(peer)
+    await _gone(t, Role.VOTER)
+    retired = (await _gone(t, *BOTH)).identity
+    await part(await t.connect(LEADER, identity=retired))
+    here = await t.connect(*BOTH, identity=(await _gone(t, *BOTH)).identity)
+    await here.alive("H-2")
+    rounds, session = await Rounds.connect(t), quorum_session(t)
+    stream = await open_stream(t, session, max_drafters=0)
+    one = await asked(here, session, "Q-4")
+    right = [peer.identity.node_id for peer in (here, wanted)]
+    t.trial.expect("Q-4", "the other members are not those whose turn it is", right, members_of(one.enlist.group)[1:3])
+    await one.report()
+    await stream.start()
+    rounds.allow(1)
+    await one.vote(await one.proposed(1, "Q-33"))
+    await delivered(stream, 1)
+    other = await asked(await t.connect(*BOTH, identity=wanted.identity), session, "Q-4")
+    await other.report()
+    await other.proposed(1, "Q-33")
+
+
+@group_case(LEADER, "quorum-member-before-lost", "A connected voter is named before a lost one that can lead", "Q-4")
+async def member_before_lost(t: LiveTestee) -> None:
+    await voters_only_here(t)
+    await _gone(t, *BOTH)
+    await Rounds.connect(t)
+    here = {(await member(t, t.own_model())).peer.identity.node_id for _ in range(2)}
+    opened = await (await open_stream(t, quorum_session(t))).start()
+    if not here <= set(members_of(opened.group or b"")):
+        raise Failed("Q-4", "a voter that is connected is not named")
+
+
+@group_case(
+    LEADER, "quorum-majority-away", "A leader that knows enough voters, and has a link to none, refuses at once", "Q-4",
+)  # fmt: skip
+async def majority_away(t: LiveTestee) -> None:
+    """Who has taken the session instead founds it with the voters that come back."""
+    await voters_only_here(t)
+    gone = [await _gone(t, *BOTH) for _ in range(2)]
+    await hands.verifier(t, t.own_model())
+    stream = await open_stream(t, quorum_session(t))
+    await stream.peer.alive("H-2")
+    for peer in gone:
+        await member(t, t.own_model(), connect={"identity": peer.identity})
+    await stream.peer.refused(stream.channel, "Q-4", ErrorCode.QUORUM_UNAVAILABLE)
+
+
+@group_case(LEADER, "quorum-own-voter", "The voter of the leader's own node is one like the others", "Q-3", "Q-14")
+async def own_voter(t: LiveTestee) -> None:
+    await voters_only_here(t)
+    rounds, session = await Rounds.connect(t), quorum_session(t, max_tokens=2)
+    peers = [await t.connect(*BOTH) for _ in range(2)]
+    stream, one, other = await founded(t, session, *peers)
+    rounds.allow(1)
+    await one.vote(await one.proposed(1, "Q-33"))
+    await delivered(stream, 1)
+    group = AnyGroup(t, session, one.peer.identity, other.peer.identity, stream.peer.peer_id, one.enlist.group)
+    reader = await resume_at(stream.peer, group, session.prompt)
+    await reader.started(0)
+    await reader.read_to(session.tokens)
+    view = members_of(group.ids).index(one.peer.identity.node_id)
+    await one.peer.refused(await one.peer.open(group.enlist_of(view)), "Q-3", ErrorCode.LEADER_ALIVE)
+    rounds.allow(2)
+    await one.vote(await one.proposed(2, "Q-33"))
+    await stream.finish()
+    await reader.read_to(session.tokens)
+    await reader.ends(int(Finish.LENGTH))
+
+
+# ---------------------------------------------------------------- what ENLIST says
+
+
+@group_case(LEADER, "quorum-enlist-target", "ENLIST and OPENED name the target as the verifier's HELLO does", "Q-45")
+async def enlist_target(t: LiveTestee) -> None:
+    await voters_only_here(t)
+    model, peers = t.own_model(), [await t.connect(Role.VOTER) for _ in range(2)]
+    for claimed, wanted in ((None, (model.profile, model.profile_text)), (NO_PROFILE, (NO_PROFILE, ""))):
+        rounds = await Rounds.connect(t, profile=claimed)
+        stream, one, _ = await founded(t, quorum_session(t, model=""), *peers)
+        assert stream.opened is not None
+        for name, said in (("ENLIST", one.enlist), ("OPENED", stream.opened)):
+            got = (said.model, said.profile, said.profile_text)
+            t.trial.expect("Q-45", f"{name} names another target than the offer", (model.name, *wanted), got)
+        await part(rounds.hand.peer)
+
+
+@group_case(
+    LEADER, "quorum-enlist-allowances", "ENLIST carries on what OPEN allows, whatever the leader itself would use",
+    "Q-45", since="draft-4",
+)  # fmt: skip
+async def enlist_allowances(t: LiveTestee) -> None:
+    await voters_only_here(t)
+    await Rounds.connect(t)
+    peers = [await t.connect(Role.VOTER) for _ in range(2)]
+    for allowed in ((1, await followers(t, 1)), (65535, await followers(t, 8))):
+        _, one, _ = await founded(t, quorum_session(t), *peers, max_drafters=allowed[0], followers=allowed[1])
+        got = (one.enlist.max_drafters, one.enlist.followers or None)
+        t.trial.expect("Q-45", "`max_drafters` and `followers` of ENLIST are not those of OPEN", allowed, got)
+
+
+@group_case(
+    LEADER, "quorum-assigned-otherwise", "Before OPENED too, a leader keeps to the profile that ENLIST named", "Q-45",
+)  # fmt: skip
+async def assigned_otherwise(t: LiveTestee) -> None:
+    async def another(assign: Assign) -> Assigned:
+        await voters[0].until(lambda: bool(voters[0].enlists), "Q-30", "no ENLIST")  # type: ignore[misc]
+        return replace(hand.assigned(), profile=ANOTHER_PROFILE, profile_text="")
+
+    await voters_only_here(t)
+    voters = [await member(t, t.own_model()) for _ in range(2)]
+    hand = await hands.verifier(t, t.own_model(), take=another)
+    await open_stream(t, quorum_session(t))
+    await hand.until(lambda: bool(hand.errors or hand.requests), "Q-45", "ASSIGNED of another profile is not refused")
+    t.trial.expect("Q-45", "a verifier of another profile than ENLIST named is asked", [], hand.requests)
+
+
+# ---------------------------------------------------------------- resigning, and not
+
+
+@group_case(LEADER, "quorum-voter-refuses", "A voter's refusal costs its vote and no more, but for VIEW_STALE", "Q-43")
+async def voter_refuses(t: LiveTestee) -> None:
+    await voters_only_here(t)
+    await hands.verifier(t, t.own_model())
+    peers = [await t.connect(Role.VOTER) for _ in range(2)]
+    of_enlist = (ErrorCode.LEADER_ALIVE, ErrorCode.OVERLOADED, ErrorCode.SESSION_UNKNOWN)
+    for code in (*of_enlist, ErrorCode.LEDGER_MISMATCH, ErrorCode.COMPUTE_FAILED, 0x7FFE):
+        stream, one, other = await founding(t, quorum_session(t, max_tokens=1), *peers)
+        if code not in of_enlist:
+            await one.report()
+            await one.proposed(1, "Q-33")
+        await one.say(error_of(code))
+        await other.report()
+        await other.vote(await other.proposed(1, "Q-43"))
+        await stream.start()
+        await stream.finish()
+
+
+@group_case(
+    LEADER, "quorum-voter-given-up", "A voter that is given up for its silence costs its vote and no more", "Q-43",
+    waits=2.0,
+)  # fmt: skip
+async def voter_given_up(t: LiveTestee) -> None:
+    await voters_only_here(t)
+    rounds = await Rounds.connect(t)
+    stream, one, silent = await founding(t, quorum_session(t, max_tokens=1))
+    await one.report()
+    await stream.start()
+    await silent.peer.anything(silent.channel, "Q-44", "ERROR")
+    one.since = t.trial.elapsed  # it has owed nothing so far
+    rounds.allow(1)
+    await one.vote(await one.proposed(1, "Q-43"))
+    await stream.finish()
+
+
+@group_case(
+    LEADER, "quorum-resigns", "A leader that resigns tells client, voters, verifier and drafter",
+    "Q-43", "Q-40", "L-13",
+)  # fmt: skip
+async def resigns(t: LiveTestee) -> None:
+    await voters_only_here(t)
+    rounds = await Rounds.connect(t)
+    drafter = await hands.drafter(t, t.own_model().drafter(), hands.silent)
+    stream, one, other = await founded(t, quorum_session(t), max_drafters=1)
+    await one.say(error_of(ErrorCode.VIEW_STALE))
+    await stream.peer.refused(stream.channel, "Q-43", ErrorCode.VIEW_STALE)
+    await other.dismissed(DismissReason.RESIGNED, "Q-43")
+    rounds.allow(1)
+    await rounds.hand.until(lambda: bool(rounds.hand.released), "Q-43", "no RELEASE from a leader that resigns")
+    if drafter.seats:
+        await drafter.until(lambda: drafter.seats[0].detached is not None, "Q-43", "no DETACH")  # type: ignore[misc]
+
+
+@group_case(
+    LEADER, "quorum-stale-at-once", "VIEW_STALE in answer to the first ENLIST: there is nothing to take over", "Q-43",
+)  # fmt: skip
+async def stale_at_once(t: LiveTestee) -> None:
+    await voters_only_here(t)
+    await Rounds.connect(t)
+    stream, one, other = await founding(t, quorum_session(t))
+    await one.say(error_of(ErrorCode.VIEW_STALE))
+    await other.dismissed(DismissReason.SESSION_ENDED, "Q-43")
+    await stream.peer.refused(stream.channel, "Q-43", ErrorCode.VIEW_STALE)

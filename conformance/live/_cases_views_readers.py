@@ -1,0 +1,243 @@
+"""Section 16.9 at the ends of its ranges: what a voter serves and refuses, and when a client resumes."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from conformance.case import CheckFunction, Rung, case
+from conformance.live._by_hand import A_WHILE, ANOTHER_PROFILE, error_of, together
+from conformance.live.cases_client import content
+from conformance.live.cases_client_quorum import circle
+from conformance.live.cases_voter import founded, with_log
+from conformance.live.serving import Serving
+from conformance.live.testee import LiveTestee
+from conformance.live.voting import Leading, resume, resume_at
+from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
+from dsdproto.wire.messages import Close, Dismiss, Opened
+
+VOTER, CLIENT = Role.VOTER, Role.CLIENT
+CLOSED = int(Finish.CLOSED)
+
+
+def _case(role: Role, name: str, title: str, *clauses: str, **more: Any) -> Callable[[CheckFunction], Any]:
+    return case(f"{role.name.lower()}/{name}", title, clauses=clauses, rung=Rung.LIVE, role=role, timeout=90.0, **more)
+
+
+async def _succeeded(leading: Leading, **target: Any) -> Leading:
+    """The same node resigns and leads its next view."""
+    await leading.dismiss(DismissReason.RESIGNED)
+    return await leading.group.lead(leading.view + 3, peer=leading.peer, **target)
+
+
+# ---------------------------------------------------------------- COMMIT
+
+
+@_case(VOTER, "commit-behind-prepare", "A COMMIT counts that comes in one piece with its block, and DISMISS", "Q-39")
+async def commit_behind_prepare(t: LiveTestee) -> None:
+    client = await t.connect(CLIENT)
+    for reason in (None, DismissReason.RESIGNED):
+        group, leading, prompt = await founded(t)
+        prepare = leading.prepare_of(prompt, (5, 6), finish=CLOSED)
+        leading.blocks[1] = (*prompt, 5, 6)
+        said = [prepare, leading.commit_of(1), *([] if reason is None else [Dismiss(reason=reason)])]
+        await together(leading.peer, *((leading.channel, message) for message in said))
+        await leading.peer.alive("H-2")
+        reader = await resume_at(client, group, prompt)
+        await reader.started()
+        await reader.read_to(leading.blocks[1])
+        await reader.ends(CLOSED)
+
+
+@_case(VOTER, "commit-of-an-older-label", "COMMIT of a block that an earlier view proposed is refused", "Q-39")
+async def commit_of_an_older_label(t: LiveTestee) -> None:
+    _, leading, _ = await with_log(t)
+    later = await _succeeded(leading)
+    await later.peer.send(leading.commit_of(3, view=later.view), later.channel)
+    await later.peer.refused(later.channel, "Q-39", ErrorCode.LEDGER_MISMATCH)
+
+
+# ---------------------------------------------------------------- a voter and its readers
+
+
+@_case(
+    VOTER, "resume-any-digest", "A wrong digest is refused at the prompt's end, at the last commit, and after the end",
+    "Q-52", "E-3",
+)  # fmt: skip
+async def any_digest(t: LiveTestee) -> None:
+    group, leading, log = await with_log(t, blocks=2, committed=1)
+    client, prompt = await t.connect(CLIENT), group.session.prompt
+
+    async def refused(tokens: tuple[int, ...]) -> None:
+        right = group.session.digest_of(tokens)
+        for digest in (bytes(32), right[:-1] + bytes([right[-1] ^ 1])):
+            reader = await resume_at(client, group, tokens, digest)
+            await client.refused(reader.channel, "Q-52", ErrorCode.PREFIX_UNKNOWN)
+
+    await refused(prompt)
+    await refused(leading.blocks[1])
+    await client.refused((await resume_at(client, group, ())).channel, "Q-52", ErrorCode.PREFIX_UNKNOWN)
+    waiting = await resume_at(client, group, log, bytes(32))
+    await client.alive("H-2")
+    await leading.prepare(log, (), CLOSED)
+    await leading.commit()
+    await client.refused(waiting.channel, "Q-52", ErrorCode.PREFIX_UNKNOWN)
+    await refused(log)
+    await (await resume_at(client, group, prompt)).started()
+
+
+@_case(
+    VOTER, "resume-far-ahead", "A client waits until its prefix is committed, whatever the log holds meanwhile",
+    "Q-51", "Q-50",
+)  # fmt: skip
+async def far_ahead(t: LiveTestee) -> None:
+    group, leading, log = await with_log(t, blocks=3, committed=1)
+    client, kept = await t.connect(CLIENT), leading.blocks[2]
+    other = (*kept, 4 if log[len(kept)] != 4 else 5)
+    readers = [await resume_at(client, group, tokens) for tokens in (other, (*other, 5, 6, 7))]
+    await client.alive("H-2")
+    await leading.commit(2)
+    await client.silent(readers[0].channel, "Q-51", A_WHILE)
+    later = await _succeeded(leading)
+    await later.prepare(kept, (*other[len(kept) :], 5, 6, 7))
+    await client.alive("H-2")
+    for reader in readers:
+        t.trial.expect("Q-51", "a voter that is behind says something", [], client.waiting(reader.channel))
+    await later.commit()
+    for reader in readers:
+        await reader.started(later.view)
+        await reader.read_to((*other, 5, 6, 7))
+
+
+@_case(VOTER, "resume-end-alone", "An end without tokens is served when it is committed, not before", "Q-51", "Q-50")
+async def end_alone(t: LiveTestee) -> None:
+    group, leading, log = await with_log(t, blocks=1, committed=0)
+    await leading.prepare(log, (), CLOSED)
+    await leading.commit(1)
+    reader = await resume(t, group, log)
+    await reader.started(0)
+    await reader.peer.silent(reader.channel, "Q-51", A_WHILE)
+    await leading.commit(2)
+    await reader.ends(CLOSED)
+
+
+@_case(VOTER, "resume-long", "More tokens than one BLOCK holds are served, all of them", "Q-50")
+async def resume_long(t: LiveTestee) -> None:
+    group, leading, prompt = await founded(t, max_tokens=2000)
+    tokens = tuple(4 + number % 500 for number in range(1100))
+    await leading.prepare(prompt, tokens)
+    await leading.commit()
+    await leading.peer.alive("H-2")
+    reader = await resume(t, group, prompt)
+    await reader.started(0)
+    await reader.read_to(prompt + tokens)
+
+
+@_case(VOTER, "resume-close-one", "CLOSE of one reader leaves the others, and the session, as they are", "Q-54")
+async def close_one(t: LiveTestee) -> None:
+    group, leading, log = await with_log(t, blocks=2, committed=1)
+    client = await t.connect(CLIENT)
+    leaves, stays = [await resume_at(client, group, leading.blocks[1]) for _ in range(2)]
+    for reader in (leaves, stays):
+        await reader.started(0)
+    await client.send(Close(), leaves.channel)
+    await leaves.ends(CLOSED)
+    await leading.commit(2)
+    await stays.read_to(log)
+
+
+@_case(
+    VOTER, "resume-across-views", "Readers stay in a later view of the same target, and learn of another by OPENED",
+    "Q-54", "Q-45", "Q-50",
+)  # fmt: skip
+async def across_views(t: LiveTestee) -> None:
+    group, leading, log = await with_log(t, blocks=1, committed=1)
+    client, model = await t.connect(CLIENT), group.session.model
+    readers = [await resume_at(client, group, log) for _ in range(2)]
+    for reader in readers:
+        await reader.started(0)
+    leading = await _succeeded(leading)
+    await leading.prepare(log, (5,))
+    await leading.commit()
+    log += (5,)
+    for reader in readers:
+        await reader.read_to(log)
+    for target in ((model.name, bytes(32), ""), (model.name, ANOTHER_PROFILE, "text"), ("other", ANOTHER_PROFILE, "")):
+        leading = await _succeeded(leading, model=target[0], profile=target[1], profile_text=target[2])
+        for reader in readers:
+            await client.refused(reader.channel, "Q-54", ErrorCode.VIEW_STALE)
+        readers = [await resume_at(client, group, log)]
+        opened = await client.expect(Opened, readers[0].channel, "Q-50")
+        t.trial.expect("Q-50", "OPENED names another view than was promised", leading.view, opened.view)
+        got = (opened.model, opened.profile, opened.profile_text)
+        t.trial.expect("Q-45", "OPENED names another target than that of its view", target, got)
+    await client.hang_up()  # the referee does not follow a leader that changes the model
+
+
+@_case(
+    VOTER, "resume-behind-other-profile", "A client that has not had OPENED goes on waiting when the profile changes",
+    "Q-51", since="draft-4",
+)  # fmt: skip
+async def behind_other_profile(t: LiveTestee) -> None:
+    group, leading, log = await with_log(t)
+    reader = await resume(t, group, log)
+    await reader.peer.alive("H-2")
+    later = await _succeeded(leading, profile=ANOTHER_PROFILE, profile_text="")
+    await later.prepare(log, ())
+    await later.commit()
+    await reader.peer.expect(Opened, reader.channel, "Q-51")
+
+
+# ---------------------------------------------------------------- a client
+
+
+def _interrupted(name: str, title: str, how: Callable[[Serving], Awaitable[None]], blocks: int = 2) -> None:
+    @_case(CLIENT, f"resume-after-{name}", title, "Q-53", "Q-50")
+    async def check(t: LiveTestee) -> None:
+        at = await circle(t, blocks=blocks)
+        await how(at.serving)
+        await at.go_on(await at.anywhere())
+
+
+_interrupted(
+    "opened", "A stream that is interrupted before its first block is resumed", lambda at: at.peer.hang_up(), blocks=0
+)
+_interrupted(
+    "connection-error", "An ERROR that ends the link interrupts too",
+    lambda at: at.peer.send(error_of(ErrorCode.HEARTBEAT_TIMEOUT)),
+)  # fmt: skip
+_interrupted(
+    "prefix-unknown", "PREFIX_UNKNOWN that answers no RESUME interrupts like any ERROR",
+    lambda at: at.say(error_of(ErrorCode.PREFIX_UNKNOWN)),
+)  # fmt: skip
+
+
+@_case(
+    CLIENT, "resume-other-profile", "VIEW_STALE from the only voter that is left: the client asks it again, and takes "
+    "the profile that it names", "Q-53", "Q-54", "Q-50",
+)  # fmt: skip
+async def other_profile(t: LiveTestee) -> None:
+    at = await circle(t)
+    serving = at.serving
+    await at.voters.pop().hang_up()
+    await serving.peer.hang_up()
+    first = await at.anywhere()
+    serving.peer, serving.channel = first.peer, first.channel
+    await serving.say(serving.opened_of(view=1))
+    await serving.send()
+    await serving.say(error_of(ErrorCode.VIEW_STALE))
+    serving.channel = (await at.anywhere()).channel
+    profile = serving.session.contract.profile or ANOTHER_PROFILE
+    await serving.say(serving.opened_of(view=2, profile=profile, profile_text=""))
+    await serving.send_all()
+    await content(serving)
+
+
+@_case(CLIENT, "resume-answered-ahead", "OPENED behind the position that RESUME named is refused", "Q-50", "S-7")
+async def answered_ahead(t: LiveTestee) -> None:
+    at = await circle(t)
+    await at.serving.peer.hang_up()
+    first = await at.anywhere()
+    wrong = at.serving.opened_of(position=at.serving.session.position + 1, view=1)
+    await first.peer.send(wrong, first.channel, wild=True)
+    await first.peer.refused(first.channel, "Q-50", ErrorCode.PREFIX_UNKNOWN)

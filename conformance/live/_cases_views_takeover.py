@@ -1,0 +1,465 @@
+"""Sections 16.7 and 16.8: when a node takes a session over, from which log, and with which target."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any
+
+import trio
+
+from conformance.live import hands
+from conformance.live._by_hand import (
+    A_WHILE,
+    ANOTHER_PROFILE,
+    BOTH,
+    AnyGroup,
+    Asked,
+    Log,
+    Rounds,
+    asked,
+    error_of,
+    followers,
+    group_case,
+    part,
+    together,
+    voters_only_here,
+)
+from conformance.live.cases_leader_followers import FEATURES, NEEDS, SLOW
+from conformance.live.cases_quorum import quorum_session
+from conformance.live.cases_takeover import TURN
+from conformance.live.peer import Peer
+from conformance.live.sessions import Session
+from conformance.live.testee import LiveTestee
+from conformance.live.voting import Group, Leading, Reading, make_group, resume
+from conformance.verdict import Failed
+from dsdproto.prefix import PrefixChain
+from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
+from dsdproto.wire.messages import MAX_PROMPT, Commit, Dismiss, Enlist, Enlisted, Error, Prepare, Verdict, Verify, Vote
+
+VOTER = Role.VOTER
+RESIGNED, CLOSED = DismissReason.RESIGNED, int(Finish.CLOSED)
+KNOWN = (5, 6)
+"""The first block, which is committed. Like the others here it is not what the target says, so that a leader that
+computes tokens anew, where it has to adopt them, is found out."""
+FIRST = Log(0, 1, KNOWN, committed=2)
+LONGER = Log(0, 2, (*KNOWN, 7, 8), committed=2)
+LEAST_PAYLOAD = 1 << 16
+
+
+@dataclass
+class Estate:
+    """A session whose leader is about to resign. The testee is number 1 of its group, and ``peers`` are the others."""
+
+    t: LiveTestee
+    group: Group
+    peers: list[Peer]
+    leading: Leading
+
+    async def pass_on(self) -> list[Asked]:
+        """The leader resigns, and the testee asks all others for its view."""
+        await self.leading.dismiss(RESIGNED)
+        session = self.group.session
+        someone = await asked(self.peers[-1], session, "Q-41", within=TURN)
+        return [*[await asked(peer, session, "Q-30") for peer in self.peers[:-1]], someone]
+
+    async def reader(self) -> Reading:
+        """A client that has read the first block."""
+        reader = await resume(self.t, self.group, self.group.session.prompt + KNOWN)
+        await reader.started()
+        return reader
+
+
+async def estate(t: LiveTestee, own: Log = LONGER, *, promised: int = 0, size: int = 3, **contract: Any) -> Estate:
+    """The testee's voter holds ``own``, and has promised that view. ``allowed``: further fields of ENLIST."""
+    await voters_only_here(t)
+    allowed = contract.pop("allowed", {})
+    three = replace(await make_group(t), session=quorum_session(t, max_tokens=4000, **contract))
+    others = [three.first, three.last, *(t.identity("member") for _ in range(size - 3))]
+    members = three.ids + b"".join(each.node_id for each in others[2:])
+    group = AnyGroup(t, three.session, three.first, three.last, three.testee, members)
+    peers = [await t.connect(*BOTH, identity=each, name="member") for each in others]
+    for peer in peers:
+        await peer.alive("H-2")
+    leading = await group.lead(peer=peers[0], **allowed)
+    await leading.prepare(group.session.prompt, KNOWN)
+    await leading.commit()
+    for view in (0, promised) if promised else (0,):
+        if view:
+            await leading.dismiss(RESIGNED)
+            await leading.peer.alive("H-2")
+            leading = await group.lead(view, peer=peers[view % 3 // 2], **allowed)
+        if view == own.view and own.height > 1:
+            leading.height = own.height - 1
+            await leading.prepare(group.session.prompt + KNOWN, own.tokens[len(KNOWN) :], own.finish)
+    return Estate(t, group, peers, leading)
+
+
+# ---------------------------------------------------------------- the best log
+
+
+def _adopts(name: str, title: str, own: Log, other: Log, promised: int = 0) -> None:
+    best = max(own, other, key=lambda log: (log.view, log.height))
+
+    @group_case(VOTER, f"takeover-{name}", title, "Q-31", "Q-32", "Q-33", "Q-34", "Q-2", "Q-30", "Q-1")
+    async def check(t: LiveTestee) -> None:
+        at = await estate(t, own, promised=promised)
+        session, rounds, reader = at.group.session, await Rounds.connect(t), await at.reader()
+        voter = next(each for each in await at.pass_on() if each.peer is not at.leading.peer)
+        await voter.report(other)
+        log, height, base = session.prompt + best.tokens, best.height, len(session.prompt) + other.committed
+
+        async def next_block(said: str) -> None:
+            block = await voter.hears(Prepare, "Q-32")
+            got = (block.height, block.position, block.tokens, block.finish)
+            t.trial.expect("Q-32", said, (height + 1, base, log[base:], best.finish), got)
+            await reader.peer.silent(reader.channel, "Q-34", A_WHILE)
+            await voter.vote(block)
+            await reader.read_to(log)
+
+        if len(log) > voter.enlist.committed or best.finish is not None:
+            await next_block("the first block is not what the best log holds")
+            height, base = height + 1, len(log)
+        if best.finish is not None:
+            await reader.ends(best.finish)
+            return
+        rounds.allow(1)
+        log += (session.say(log),)
+        await next_block("the first new block does not follow the best log")
+
+
+_adopts(
+    "own-later-view", "The leader's own log is of a later view: it is the best, though another is longer and higher",
+    Log(2, 2, (*KNOWN, 7)), Log(0, 5, (*KNOWN, 8, 9, 10, 11), committed=2), promised=2,
+)  # fmt: skip
+_adopts(
+    "other-later-view", "A long log of a later view replaces the leader's own, which is longer and has an end",
+    Log(0, 4, (*KNOWN, *[7] * 1200), CLOSED), Log(3, 2, (*KNOWN, *[8] * 1100)), promised=3,
+)  # fmt: skip
+_adopts("same-log", "A block that a majority reports is voted on all the same", LONGER, LONGER)
+_adopts("finish-alone", "An end without tokens is proposed anew", FIRST, replace(FIRST, height=2, finish=CLOSED))
+_adopts("nothing-new", "With nothing to adopt, a voter that is behind waits for the first new block", FIRST, Log())
+
+
+def _resigns(name: str, title: str, clause: str, answer: Callable[[Asked], Enlisted | Error]) -> None:
+    @group_case(VOTER, f"takeover-{name}", title, *dict.fromkeys((clause, "Q-43")))
+    async def check(t: LiveTestee) -> None:
+        at = await estate(t)
+        await Rounds.connect(t)
+        honest, other = await at.pass_on()
+        said = answer(other)
+        await other.say(said)
+        if isinstance(said, Enlisted):
+            error = await other.hears(Error, clause)
+            t.trial.expect(clause, "the report is refused with another code", ErrorCode.LEDGER_MISMATCH, error.code)
+        await honest.report(LONGER)  # who has not resigned goes on with this
+        await honest.dismissed(RESIGNED, clause)
+
+
+_BEST = Log(0, 3, (*KNOWN, 7, 8, 9), committed=2)
+_resigns(
+    "false-digest", "The best report has another digest than its tokens give: the leader resigns", "Q-31",
+    lambda voter: voter.report_of(_BEST, digest=bytes(32)),
+)  # fmt: skip
+_resigns(
+    "false-position", "The best report has another position than its tokens give: the leader resigns", "Q-31",
+    lambda voter: voter.report_of(_BEST, position=len(voter.session.prompt) + len(_BEST.tokens) + 1),
+)  # fmt: skip
+_resigns(
+    "committed-beyond", "A report knows one token more to be committed than the best log has: the leader resigns",
+    "Q-31", lambda voter: voter.report_of(replace(_BEST, height=1, committed=5)),
+)  # fmt: skip
+_resigns(
+    "stale", "VIEW_STALE in answer to ENLIST: the leader resigns, though it could have a majority", "Q-43",
+    lambda voter: error_of(ErrorCode.VIEW_STALE),
+)  # fmt: skip
+
+
+def _goes_on(name: str, title: str, *, late: bool) -> None:
+    @group_case(VOTER, f"takeover-{name}", title, "Q-31")
+    async def check(t: LiveTestee) -> None:
+        at = await estate(t)
+        await Rounds.connect(t)
+        reader = await at.reader()
+        honest, other = await at.pass_on()
+        if not late:
+            await other.report(replace(_BEST, committed=6))
+            await other.hears(Error, "Q-31")
+        await honest.report(replace(LONGER, committed=4))
+        block = await honest.hears(Prepare, "Q-31")
+        if late:
+            await other.report(replace(_BEST, committed=5))
+            await other.hears(Error, "Q-31")
+        await honest.vote(block)
+        await honest.told(block.height, "Q-31")
+        await reader.read_to(at.group.session.prompt + LONGER.tokens)
+
+
+_goes_on("absurd-report", "A report that knows more to be committed than it holds counts for nothing", late=False)
+_goes_on("late-report", "A late report that knows more to be committed than was adopted counts for nothing", late=True)
+
+
+# ---------------------------------------------------------------- majorities
+
+
+@group_case(VOTER, "takeover-old-vote", "A VOTE of the view before commits nothing", "Q-34")
+async def old_vote(t: LiveTestee) -> None:
+    at = await estate(t)
+    await Rounds.connect(t)
+    reader = await at.reader()
+    _, voter = await at.pass_on()
+    await voter.report(LONGER)
+    block = await voter.hears(Prepare, "Q-32")
+    await voter.say(Vote(view=0, height=block.height, digest=block.digest))
+    await reader.peer.silent(reader.channel, "Q-34", A_WHILE)
+
+
+@group_case(
+    VOTER, "takeover-of-five", "Of five voters three have to promise, and three to vote; a vote outlives its channel",
+    "Q-30", "Q-34",
+)  # fmt: skip
+async def of_five(t: LiveTestee) -> None:
+    at = await estate(t, size=5)
+    await Rounds.connect(t)
+    reader = await at.reader()
+    spare, one, other, _ = await at.pass_on()
+    await one.report(LONGER)
+    await one.peer.silent(one.channel, "Q-30", A_WHILE)
+    await other.report(LONGER)
+    block = await other.hears(Prepare, "Q-30")
+    await spare.report(LONGER)
+    await one.vote(await one.hears(Prepare, "Q-33"))
+    await part(one.peer)
+    one = await asked(await t.connect(*BOTH, identity=one.peer.identity), at.group.session, "Q-44")
+    await one.report(replace(LONGER, view=block.view, height=block.height))
+    await one.vote(await one.hears(Prepare, "Q-33"))
+    await reader.peer.silent(reader.channel, "Q-34", A_WHILE)
+    await part(one.peer)
+    await other.vote(block)
+    await other.told(block.height, "Q-34")
+
+
+@group_case(
+    VOTER, "takeover-unsupported", "A node without enough support takes its old leader back, and gives its own view up",
+    "Q-30", "Q-43",
+)  # fmt: skip
+async def unsupported(t: LiveTestee) -> None:
+    at = await estate(t, size=5)
+    await Rounds.connect(t)
+    _, one, *others = await at.pass_on()
+    await one.report(LONGER)
+    channel = await at.leading.peer.open(at.group.enlist_of(0))
+    await at.leading.peer.expect(Enlisted, channel, "Q-30")
+    for other in others:
+        await other.report(LONGER)
+    await one.dismissed(RESIGNED, "Q-43")  # its own voter has a leader, and refuses
+
+
+@group_case(VOTER, "takeover-after-resigning", "A leader that resigned has forgotten the session", "Q-43")
+async def after_resigning(t: LiveTestee) -> None:
+    """A node that took over once does so again, unless its leader holds on to the session."""
+    at = await estate(t)
+    await Rounds.connect(t)
+    old, voter = await at.pass_on()
+    await voter.say(error_of(ErrorCode.VIEW_STALE))
+    await old.dismissed(RESIGNED, "Q-43")
+    at.leading = await at.group.lead(3, peer=at.peers[0])
+    await at.leading.prepare(at.group.session.prompt + LONGER.tokens, ())
+    await at.leading.dismiss(RESIGNED)
+    await asked(at.peers[1], at.group.session, "Q-43", within=TURN)
+
+
+@group_case(
+    VOTER, "takeover-workers-wait", "Verifier and drafters hear of a session only when a log is adopted", "Q-30",
+    since="draft-2",
+)  # fmt: skip
+async def workers_wait(t: LiveTestee) -> None:
+    at = await estate(t, allowed={"max_drafters": 2})
+    model = t.own_model()
+    rounds = await Rounds.connect(t)
+    drafters = [await t.connect(Role.DRAFTER, models=(model.drafter().offer(),))]
+    await at.pass_on()
+    drafters.append(await t.connect(Role.DRAFTER, models=(model.drafter().offer(),)))
+    for peer in (*drafters, rounds.hand.peer):
+        await peer.alive("H-2")
+        if peer.channels.open:
+            raise Failed("Q-30", f"{peer.name} is given the session before anybody has promised")
+
+
+# ---------------------------------------------------------------- what does not fit a message
+
+
+async def _finished(t: LiveTestee, pieces: tuple[int, ...], **contract: Any) -> tuple[Group, Leading]:
+    """The testee's log ends the stream, with blocks of these lengths; all but the last one are committed."""
+    await voters_only_here(t)
+    group = await make_group(t, max_tokens=sum(pieces), **contract)
+    leading = await group.lead(peer=await group.link(0, *BOTH))
+    position, digest = group.session.position, group.session.digest
+    for height, count in enumerate(pieces, 1):  # digests go on from block to block, as these may be long
+        tokens, finish = (5,) * count, int(Finish.LENGTH) if height == len(pieces) else None
+        end = PrefixChain(digest, tokens).digest
+        block = Prepare(view=0, height=height, position=position, base=digest, tokens=tokens, digest=end, finish=finish)
+        await leading.peer.send(block, leading.channel)
+        await leading.voted(block)
+        position, digest = position + count, end
+        if finish is None:
+            await leading.peer.send(Commit(view=0, height=height, position=position, digest=digest), leading.channel)
+    return group, leading
+
+
+@group_case(
+    VOTER, "takeover-long-prompt", "A member whose max_payload is too small for ENLIST is done without", "Q-33", "F-2",
+)  # fmt: skip
+async def long_prompt(t: LiveTestee) -> None:
+    group, leading = await _finished(t, (1,), prompt=(5,) * (LEAST_PAYLOAD // 3))
+    small = await t.connect(VOTER, identity=group.last, max_payload=LEAST_PAYLOAD)
+    await small.alive("H-2")
+    await leading.dismiss(RESIGNED)
+    voter = await asked(leading.peer, group.session, "Q-41", within=TURN)
+    await voter.report()
+    await voter.vote(await voter.hears(Prepare, "Q-33"))
+    await voter.dismissed(DismissReason.SESSION_ENDED, "Q-33")
+    await small.alive("Q-33")
+    t.trial.expect("Q-33", "a channel is opened with more than the peer takes", False, small.unread)
+
+
+@group_case(
+    VOTER, "takeover-long-log", "A member that lacks more tokens than a PREPARE holds is told so", "Q-33",
+    since="draft-4",
+)  # fmt: skip
+async def long_log(t: LiveTestee) -> None:
+    group, leading = await _finished(t, (*[MAX_PROMPT // 16] * 16, 1))
+    await leading.dismiss(RESIGNED)
+    voter = await asked(leading.peer, group.session, "Q-41", within=TURN)
+    await voter.report()
+    error = await voter.hears(Error, "Q-33")
+    t.trial.expect("Q-33", "the channel is ended with another code", ErrorCode.CONTEXT_TOO_LONG, error.code)
+
+
+# ---------------------------------------------------------------- the target
+
+
+@group_case(VOTER, "takeover-same-model", "A later view has the same model, and says which profile it has", "Q-45")
+async def same_model(t: LiveTestee) -> None:
+    """The contract names no model, and the verifier of another one claims the profile of the view before."""
+    at, model = await estate(t, model=""), t.own_model()
+    await hands.verifier(t, replace(model, s=model.s + 1), profile=model.profile)
+    await Rounds.connect(t, profile=ANOTHER_PROFILE)
+    _, voter = await at.pass_on()
+    wanted, enlist = (model.name, ANOTHER_PROFILE, ""), voter.enlist
+    t.trial.expect("Q-45", "ENLIST names another target", wanted, (enlist.model, enlist.profile, enlist.profile_text))
+    await voter.report(LONGER)
+    await voter.hears(Prepare, "Q-32")
+    opened = (await at.reader()).opened
+    assert opened is not None
+    t.trial.expect("Q-45", "OPENED names another target", wanted, (opened.model, opened.profile, opened.profile_text))
+
+
+@group_case(
+    VOTER, "takeover-keeps-profile", "A later view prefers the profile of the one before, and then keeps to it", "Q-45",
+)  # fmt: skip
+async def keeps_profile(t: LiveTestee) -> None:
+    at, model = await estate(t), t.own_model()
+    before, same, after = [await Rounds.connect(t, profile=each) for each in (ANOTHER_PROFILE, None, ANOTHER_PROFILE)]
+    _, voter = await at.pass_on()
+    t.trial.expect("Q-45", "the profile of the view before is not preferred", model.profile, voter.enlist.profile)
+    await part(same.hand.peer)
+    await voter.report(LONGER)
+    await voter.peer.anything(voter.channel, "Q-32", "PREPARE or DISMISS")
+    await trio.sleep(A_WHILE)
+    for other in (before.hand, after.hand):
+        await other.peer.alive("H-2")
+        t.trial.expect("Q-45", "a verifier of another profile than ENLIST named is asked", [], other.requests)
+
+
+@group_case(
+    VOTER, "takeover-carries-on", "ENLIST of a later view allows as many drafters and followers as the first", "Q-45",
+    since="draft-4",
+)  # fmt: skip
+async def carries_on(t: LiveTestee) -> None:
+    most = await followers(t, 8)
+    at = await estate(t, allowed={"max_drafters": 65535, "followers": most})
+    await Rounds.connect(t)
+    enlist = (await at.pass_on())[0].enlist
+    got = (enlist.max_drafters, enlist.followers or None)
+    t.trial.expect("Q-45", "`max_drafters` and `followers` of ENLIST are not those of before", (65535, most), got)
+
+
+@group_case(
+    VOTER, "takeover-without-followers", "The client allowed no follower: the next leader has none either", "Q-45",
+    "L-16", needs=NEEDS, since="draft-3",
+)  # fmt: skip
+async def without_followers(t: LiveTestee) -> None:
+    async def slow(hand: hands.VerifierHand, channel: int, _: Session, request: Verify, right: Verdict) -> Verdict:
+        return replace(right, compute_us=SLOW)  # so that followers would be worth having
+
+    at = await estate(t, prompt=(5,) * 60)
+    verifiers = [await hands.verifier(t, t.own_model(), twist=slow, connect={"features": FEATURES}) for _ in range(3)]
+    _, voter = await at.pass_on()
+    await voter.report(LONGER)
+    for _ in range(4):
+        await voter.vote(await voter.hears(Prepare, "Q-33"))
+    busy = [hand.peer.name for hand in verifiers if hand.peer.channels.open]
+    if len(busy) > 2:  # its verifier, and one to which the session may be moving
+        raise Failed("Q-45", "more verifiers have the session than its client allowed", "two at most", busy)
+
+
+# ---------------------------------------------------------------- suspicion
+
+
+@group_case(VOTER, "suspects", "A voter suspects in each way of losing its leader, and in no other", "Q-40")
+async def suspects(t: LiveTestee) -> None:
+    """Suspicion shows only as a takeover, which is a SHOULD. So each session is held against the others."""
+    await voters_only_here(t)
+    await Rounds.connect(t)
+    first, last = await t.connect(Role.LEADER), await t.connect(*BOTH)
+    calm: dict[bytes, str] = {}
+    lost: dict[bytes, str] = {}
+
+    async def led(
+        kind: dict[bytes, str], how: str, blocks: int = 1, finish: int | None = None, peer: Peer = first, view: int = 0
+    ) -> Leading:
+        group = replace(await make_group(t), first=peer.identity, last=last.identity)
+        kind[group.session.id] = how
+        leading = await group.lead(view, peer=peer)
+        if blocks:
+            await leading.prepare(group.session.prompt, KNOWN, finish)
+        return leading
+
+    # These come first: their time is over when that of the others is.
+    await led(calm, "while its leader is there")
+    leading = await led(calm, "when the end is committed", finish=CLOSED)
+    await leading.commit()
+    await leading.dismiss(RESIGNED)
+    leading = await led(calm, "after it has taken an ENLIST")
+    channel = first.channel()
+    await together(first, (leading.channel, Dismiss(reason=RESIGNED)), (channel, leading.group.enlist_of(3)))
+    leading = await led(calm, "when a newer channel has replaced its leader's")
+    await leading.group.lead(peer=first)
+    leading = await led(calm, "when it has refused a rival of its leader")
+    await last.refused(await last.open(leading.group.enlist_of(2)), "Q-14", ErrorCode.LEADER_ALIVE)
+    await (await led(calm, "in a session that was never founded", blocks=0)).dismiss(DismissReason.SESSION_ENDED)
+
+    await (await led(lost, "after the loss of the link", peer=await t.connect(Role.LEADER))).peer.hang_up()
+    await (await led(lost, "after RESIGNED")).dismiss(RESIGNED)
+    await (await led(lost, "after RESIGNED without a block", blocks=0)).dismiss(RESIGNED)
+    await (await led(lost, "after RESIGNED behind an end that is not committed", finish=CLOSED)).dismiss(RESIGNED)
+    await (await led(lost, "after SESSION_ENDED without a committed end")).dismiss(DismissReason.SESSION_ENDED)
+    await first.send(error_of(ErrorCode.COMPUTE_FAILED), (await led(lost, "after an ERROR of its leader")).channel)
+    leading = await led(lost, "after an ERROR of its own")
+    await first.send(leading.commit_of(digest=bytes(32)), leading.channel)
+    leading = await led(lost, "after an ENLIST that it has refused", view=3)
+    await leading.dismiss(RESIGNED)
+    await first.open(leading.group.enlist_of(0))
+
+    _, enlist = await last.opening(Enlist, "Q-41", lambda each: each.session in calm | lost, within=TURN)
+    with trio.move_on_after(t.trial.seconds(TURN)):
+        while True:
+            if enlist.session in calm:
+                raise Failed("Q-40", f"a voter suspects {calm[enlist.session]}")
+            lost.pop(enlist.session, None)
+            if not lost or (opened := await last.next_opening(Enlist)) is None:
+                break
+            enlist = opened[1]
+    if lost:
+        raise Failed("Q-40", f"a voter does not suspect {' or '.join(lost.values())}", timed=True)
