@@ -86,7 +86,7 @@ MUTANTS = (
            (Patch(BALLOT, Unchecked("Q-24", about="digest")),), VOTES),
     Mutant("leader-wild-votes", "counts votes for what it never proposed", "Q-24", "leader", ("leader/quorum-wild-vote",),
            (Patch(BALLOT, Unchecked("Q-24", about="view")),), VOTES),
-    Mutant("leader-smaller-group", "founds a session with fewer voters than a group has", "Q-3", "leader", ("leader/quorum-too-few",),
+    Mutant("leader-smaller-group", "founds a session with fewer voters than a group has", "Q-1", "leader", ("leader/quorum-too-few",),
            (Patch(COMMIT, Unchecked("Q-4")),), VOTES),
     Mutant("leader-delivers-without-majority", "does not resign when its majority is gone", "Q-43", "leader", ("leader/quorum-lost",),
            (Patch(COMMIT, Unchecked(within="tick", about="weak")),), VOTES),
