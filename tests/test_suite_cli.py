@@ -249,12 +249,19 @@ def test_list_clauses(faked: FakeDoor, capsys: pytest.CaptureFixture[str]) -> No
     assert entry["excused"]
 
 
+def test_list_shows_what_holds_each_requirement_of_a_clause(capsys: pytest.CaptureFixture[str]) -> None:
+    assert cli.main(["list", "--clauses", "--clause", "C-5"]) == 0
+    second = capsys.readouterr().out.partition("C-5.2")[2].partition("C-5.3")[0]
+    assert "CLUSTER_MISMATCH" in second and "takes a HELLO of another cluster: verifier-link/other-cluster" in second
+
+
 def test_list_uncovered(faked: FakeDoor, capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["list", "--uncovered"]) == 1
     said = capsys.readouterr().out
     assert "V-7 " in said
     assert "V-6 " not in said
     assert "MUST clauses have neither case nor excuse" in said
+    assert said.splitlines()[-1].startswith("0 of ") and "requirements of core and quorum" in said
 
 
 # ---------------------------------------------------------------- vectors

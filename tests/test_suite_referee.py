@@ -16,11 +16,12 @@ from conformance.clauses import known
 from conformance.cli import main
 from conformance.commands import FAILED, PASSED
 from conformance.live.story import Life, act, drawn
-from conformance.mutants.planted import PLANTED, kept_aside
+from conformance.mutants.planted import DRAWN, PLANTED, kept_aside
 from conformance.mutants.planted.nodes import EXAMPLES
 from conformance.referee import Link, Party, Referee
 from conformance.referee.capture import of_transcript
 from conformance.referee.leads import prompt_of
+from conformance.requirements import requirements
 from conformance.runner import concluded
 from conformance.static.vectors import files, load
 from conformance.stories import named
@@ -516,9 +517,10 @@ def test_a_further_story_can_be_asked_for_by_its_name() -> None:
 
 
 def test_planted_errors_fit_the_examples() -> None:
-    for error in PLANTED.values():
+    for error in (*PLANTED.values(), *DRAWN.values()):
         sources: dict[str, str] = {}
         for edit in error.edits:
             before = sources.get(edit.file) or (EXAMPLES / error.example / edit.file).read_text("utf-8")
             sources[edit.file] = edit.applied(before)
+    assert len(DRAWN) == 30 and DRAWN.keys() <= requirements().keys()
     assert len(PLANTED) > 30 and len(kept_aside(PLANTED)) == len(PLANTED) // 2

@@ -94,12 +94,11 @@ def test_a_patch_that_does_not_fit_shows_the_nearest_text() -> None:
         Patch("desk", "while drops > deepest:", "").applied("while drops > strongest:  # in the order of their rank\n")
 
 
-@pytest.mark.parametrize("mutant", MUTANTS.values(), ids=lambda mutant: mutant.name)
-def test_a_mutant_breaks_a_must_that_its_cases_are_about(mutant: Mutant) -> None:
+def test_a_mutant_breaks_a_must_that_its_cases_are_about() -> None:
     cases = load()
-    assert mutant.killers
-    assert mutant.clause in known()
-    assert mutant.clause in {clause for case in mutant.killers for clause in cases[case].clauses}
+    for mutant in MUTANTS.values():
+        assert mutant.clause in known(), mutant.name
+        assert mutant.clause in {clause for case in mutant.killers for clause in cases[case].clauses}, mutant.name
 
 
 @pytest.mark.parametrize("odd", ODD.values(), ids=lambda odd: odd.name)

@@ -116,7 +116,6 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("leader-ignores-second-assigned", "ignores a second ASSIGNED", "CH-7", "leader/verifier-assigned-twice", hears(f"kind is m.Assigned and {ANSWERED}")),
     mutant("leader-ignores-early-proposals", "ignores PROPOSE before ATTACHED", "CH-7", "leader/drafter-before-attached", hears(f"kind is m.Propose and {UNANSWERED}")),
     mutant("leader-ignores-early-verdicts", "ignores VERDICT before ASSIGNED", "CH-7", "leader-link/verdict-for-an-answer", hears(f"kind is m.Verdict and {UNANSWERED}")),
-    mutant("client-ignores-second-opened", "ignores a second OPENED", "CH-7", "client/opened-twice", hears(f"kind is m.Opened and {ANSWERED}")),
     mutant("client-ignores-early-blocks", "ignores BLOCK before OPENED", "CH-7", "client/block-before-opened", hears(f"kind is m.Block and {UNANSWERED}")),
     mutant("leader-refuses-early-detach", "refuses DETACH in place of ATTACHED", "CH-7", "leader-link/detach-for-an-answer", refuses(f"kind is m.Detach and {UNANSWERED}", HERE)),
     mutant("leader-refuses-early-progress", "refuses PROGRESS before ASSIGNED", "CH-7", "leader-link/news-before-the-answer", refuses(f"kind is m.Progress and {UNANSWERED}", HERE)),

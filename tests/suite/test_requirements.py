@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from conformance.clauses import known
-from conformance.requirements import faults, sentences
+from conformance.requirements import faults, sentences, tables
 
 C5 = {"C-5": known()["C-5"]}
 RIGHT: dict[str, dict[str, Any]] = {
@@ -16,6 +16,11 @@ RIGHT: dict[str, dict[str, Any]] = {
     "C-5.2": {"quote": "CLUSTER_MISMATCH", "nodes": ["hello-any-cluster"]},
     "C-5.3": {"quote": "HANDSHAKE_TIMEOUT", "excuse": "nobody can wait as long as that"},
 }
+
+
+def test_each_requirement_has_a_broken_node_or_an_excuse() -> None:
+    """`dsdp-conformance selftest` shows that each of these nodes falls."""
+    assert faults(known(), tables()) == []
 
 
 def test_a_clause_is_cut_at_its_full_stops() -> None:

@@ -1,7 +1,7 @@
-"""Which planted errors a run finds: ``python -m conformance.mutants.planted [--aside] [NAME ...]``.
+"""Which planted errors a run finds: ``python -m conformance.mutants.planted [--aside | --drawn] [NAME ...]``.
 
-Each example is asked for the lives of the role that has the error, then for what else is about more than one message,
-and for single refusals at last, up to the first case that fails.
+Each example is asked for the cases that cite the error's clause, then for the lives of the role that has the error, for
+what else is about more than one message, and for single refusals and vectors at last, up to the first case that fails.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pathlib import Path
 
 from conformance.case import Case, Rung, load
 from conformance.door.exec import TOGETHER, ExecDoor
-from conformance.mutants.planted import PLANTED, kept_aside
+from conformance.mutants.planted import DRAWN, PLANTED, kept_aside
 from conformance.mutants.planted.errors import Planted
 from conformance.mutants.planted.nodes import planted
 from conformance.runner import Options, Result, Runner
@@ -56,6 +56,14 @@ def batches(role: Role) -> Iterator[list[Case]]:
     yield [case for case in live if case not in single]
     yield [case for case in there if case.rung is Rung.CHAOS and case not in lives]
     yield single
+    yield [case for case in load() if case.rung < Rung.LIVE]
+
+
+def likeliest_first(error: Planted) -> list[list[Case]]:
+    """The same cases, those that cite the error's clause before all others."""
+    every = list(batches(Role[error.role.upper()]))
+    citing = [case for cases in every for case in cases if error.clause in case.clauses]
+    return [citing, *([case for case in cases if error.clause not in case.clauses] for cases in every)]
 
 
 def hunt(error: Planted, seed: int, limit: float = inf, *, lives: bool = False) -> Hunt:
@@ -64,7 +72,7 @@ def hunt(error: Planted, seed: int, limit: float = inf, *, lives: bool = False) 
     with tempfile.TemporaryDirectory(prefix="dsdp-planted-") as directory:
         command = planted(error, error.example, Path(directory))
         with ExecDoor(command) as door:
-            for cases in list(batches(Role[error.role.upper()]))[: LIVES if lives else None]:
+            for cases in list(batches(Role[error.role.upper()]))[:LIVES] if lives else likeliest_first(error):
                 how = Options(seed, jobs=JOBS, fail_fast=True, limit=end - time.monotonic())
                 results = Runner(door, how).run(cases)
                 fallen = [result for result in results if result.outcome.verdict is Verdict.FAIL]
@@ -84,15 +92,17 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m conformance.mutants.planted", description=__doc__)
     parser.add_argument("name", nargs="*", help="these errors (default: the half that may be looked at)")
     parser.add_argument("--aside", action="store_true", help="the half that is kept aside, for the last measurement")
+    parser.add_argument("--drawn", action="store_true", help="the thirty for requirements that were drawn at random")
     parser.add_argument("--lives", action="store_true", help="no other cases than lives")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--minutes", type=float, default=inf, help="for each of them (default: as long as it takes)")
     options = parser.parse_args()
     aside = kept_aside(PLANTED)
     half = sorted(aside) if options.aside else [name for name in PLANTED if name not in aside]
-    names, fallen = options.name or half, 0
+    drawn = {error.name: error for error in DRAWN.values()}
+    names, fallen = options.name or (list(drawn) if options.drawn else half), 0
     for name in names:
-        error, begin, used = PLANTED[name], time.monotonic(), computed()
+        error, begin, used = (PLANTED | drawn)[name], time.monotonic(), computed()
         found = hunt(error, options.seed, 60 * options.minutes, lives=options.lives)
         took = f"{computed() - used:.0f} s of a processor, {time.monotonic() - begin:.0f} s"
         if found.result is None:
