@@ -63,7 +63,7 @@ def _present(data: bytes) -> Iterator[tuple[str, str]]:
                         yield type(record).__name__, each.name
 
 
-@some_cases(1, 6)
+@some_cases(1, 9)
 def test_the_reference_nodes_pass_rung_3(part: slice) -> None:
     """On a busy machine a verifier may have read a prompt before it can fetch its state: then it need not (ST-6)."""
     results = judged_exec([*EXAMPLE, "--nodes", "reference_nodes.door"], part=part, stages=True)
@@ -87,7 +87,7 @@ def test_a_sample_through_dial(role: Role, tmp_path: Path) -> None:
     assert faults(results) == []
 
 
-@some_cases(0)
+@some_cases(0, 13)
 def test_the_example_alone_passes_rung_3(part: slice) -> None:
     """Its own links and store, on asyncio. It passes on no state, as it may (clause ST-1)."""
     found = faults(judged_exec(EXAMPLE, part=part))
