@@ -413,6 +413,8 @@ MUTANTS: tuple[Mutant, ...] = (
             _entries("filter(None, entries)")),
     _broken("tm1-entries-with-zeros", "writes the entries of TM-1 with leading zeros", "S-11", "tm1/offer-0",
             Patch(NUMBERS, "[str(token).encode() for token in", "[b'%04d' % token for token in")),
+    _broken("tm1-entries-of-16-bits", "writes the entries of TM-1 modulo 65536", "S-11", "tm1/offer-2",
+            Patch(NUMBERS, "[str(token).encode() for token in", "[str(token % 65536).encode() for token in")),
     _broken("tm1-one-entry-more", "gives TM-1 the ids 0 to v", "S-11", "tm1/offer-1",
             Patch(NUMBERS, "for token in range(target.vocabulary)]", "for token in range(target.vocabulary + 1)]")),
     _broken("client-tm1-entries-in-hexadecimal", "writes the entries of TM-1 in hexadecimal", "S-11", "client/opens",

@@ -153,8 +153,8 @@ def names() -> list[Vector]:
         )
         for name, given in bad.items()
     ]
-    for n, model in enumerate(["tm-1:v=4096,s=7", "tm-1:v=8,s=1,e=65536"]):
-        v = {**DEFAULTS, **MODELS[model]}["v"]
+    for n, model in enumerate(["tm-1:v=4096,s=7", "tm-1:v=8,s=1,e=65536", "tm-1:v=100004,s=0"]):
+        v = int(model.removeprefix("tm-1:v=").partition(",")[0])
         entries = [str(token).encode() for token in range(v)]
         text = f"weights=none\ndtype=integers\nkernels=tm-1 {model}\nthreads=any\n"
         answer = {

@@ -1,0 +1,44 @@
+"""The core is frozen as the candidate for 1.0: words may change, and no id, requirement or byte (SPEC.md, 25.1).
+
+A mistake is mended with a new revision, and then its line in ``spec/candidate.txt`` is changed by hand.
+"""
+
+from __future__ import annotations
+
+import re
+
+from conformance.clauses import CORE, read
+from conformance.requirements import sentences
+from conformance.spec_files import SPEC
+
+FROZEN = SPEC.parent / "spec" / "candidate.txt"
+
+
+def fixed(text: str) -> list[str]:
+    """What may not change in a SPEC.md: each clause with its number of requirements, each message with its fields."""
+    clauses = [each for each in read(text).values() if each.document == CORE]
+    lines = [f"{each.id} r{each.revision} {each.level.name} {len(sentences(each))}" for each in clauses]
+    for heading, body in re.findall(r"^#### ([^\n]+)\n\n(?!Stands in)(.*?)(?=^#|^\*\*)", text, re.M | re.S):
+        fields = re.findall(r"^\| (\d+) \| (\w+) \| ([^|]+) \|", body, re.M)
+        lines += [heading, *(f"  {' '.join(field)}" for field in fields)]
+    return lines
+
+
+def frozen() -> list[str]:
+    return [line for line in FROZEN.read_text("utf-8").splitlines() if not line.startswith("#")]
+
+
+def test_the_core_is_the_candidate() -> None:
+    assert fixed(SPEC.read_text("utf-8")) == frozen()
+
+
+def test_words_may_change_and_nothing_else() -> None:
+    text = SPEC.read_text("utf-8")
+    assert fixed(text.replace("whose item is no map", "whose item is not a map")) == frozen()
+    for old, new in (
+        ("whose item is no map.", "whose item is no map. It MUST say so."),
+        ("**B-8** (MUST)", "**B-8r2** (MUST)"),
+        ("| 3 | base | bstr 16 |", "| 3 | base | bstr 32 |"),
+        ("#### PING (0x06)", "#### PING (0x07)"),
+    ):
+        assert fixed(text.replace(old, new)) != frozen(), new
