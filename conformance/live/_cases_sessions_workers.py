@@ -107,13 +107,15 @@ async def contract_with_profile(t: LiveTestee) -> None:
 
 
 @live_case(
-    "verifier/assign-nearly-the-profile", "A profile is refused for its last bit, and as zeros", "S-6", bracket=True
-)
+    "verifier/assign-nearly-the-profile", "A profile is refused for its last bit, as zeros, and without a model's name",
+    "S-6", bracket=True,
+)  # fmt: skip
 async def assign_nearly_the_profile(t: LiveTestee) -> None:
     peer, own = await t.connect(), (await t.model()).profile
     for profile in dict.fromkeys((last_bit(own), NO_PROFILE)):
         if profile != own:
             await _refusal(t, peer, await t.session(profile=profile), "S-6", ErrorCode.PROFILE_MISMATCH)
+    await _refusal(t, peer, await t.session(profile=last_bit(own), model=""), "S-6", ErrorCode.PROFILE_MISMATCH)
 
 
 @live_case(

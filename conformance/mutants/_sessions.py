@@ -302,6 +302,8 @@ MUTANTS: tuple[Mutant, ...] = (
     # ---------------------------------------------------------------- S-6
     _broken("verifier-short-profile", "compares half of the profile", "S-6", "verifier/assign-nearly-the-profile",
             Patch(CHECKS, "contract.profile != offer.profile:", "contract.profile[:16] != offer.profile[:16]:")),
+    _broken("verifier-profile-only-with-model", "compares the profile only where the contract names a model", "S-6", "verifier/assign-nearly-the-profile",
+            Patch(CHECKS, "if contract.profile is not None and", "if contract.model and contract.profile is not None and")),
     _broken("verifier-zeros-are-any-profile", "takes a `profile` of zeros for none", "S-6", "verifier/assign-nearly-the-profile",
             Patch(CHECKS, "if contract.profile is not None and", "if any(contract.profile or b'') and")),
     _broken("leader-takes-unclaimed-profile", "takes an ASSIGNED without a profile where the contract has one", "S-6", "leader/assigned-no-profile",

@@ -49,7 +49,7 @@ def batches(role: Role) -> Iterator[list[Case]]:
     roles = TOGETHER.get(role, (role,))
     there = [case for case in load() if case.role in roles]
     lives = [case for case in there if FAMILY in (case.family, case.serial)]
-    live = [case for case in there if case.rung is Rung.LIVE and case.role is role and case not in lives]
+    live = [case for case in there if case.rung is Rung.LIVE and case not in lives]
     single = [case for case in live if case.bracket and not case.waits]
     yield [case for case in lives if case.role is role]
     yield [case for case in lives if case.role is not role]
