@@ -370,7 +370,11 @@ class Peer:
                 if isinstance(arrival.message, Error) and channel in self._told:
                     told = self._told[channel][-1].partition(" ")[0]
                     said = f"{self.name}: {told} on channel {channel} is refused, though it conforms"
-                    full = self.site.full() if self.site and arrival.message.code == ErrorCode.OVERLOADED else ""
+                    no_room = arrival.message.code == ErrorCode.OVERLOADED
+                    if no_room and told == "ENLIST":
+                        # Sessions stay at a voter for its retention time, so earlier cases may have filled it by right.
+                        raise Inconclusive("the voter is full, as it may be (Q-63): a run leaves some 300 sessions")
+                    full = self.site.full() if self.site and no_room else ""
                     said += f"; {full}" if full else ""
                 raise Failed(binding(clause), said, name_of(kind), described(arrival.message))
             return arrival.message

@@ -80,7 +80,7 @@ func (n *Node) attach(p *port, m *wire.Attach) *wire.Refusal {
 
 // busy refuses one more session (E-8).
 func busy(clause string) *wire.Refusal {
-	refusal := wire.Refuse(wire.Overloaded, clause, "%d sessions are at work", maxSessions)
+	refusal := wire.Refuse(wire.Overloaded, clause, "no room for one more session")
 	refusal.RetryMs = uint64(1000 + draw(1000))
 	return refusal
 }

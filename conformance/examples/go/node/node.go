@@ -51,7 +51,7 @@ type Node struct {
 	judging  int // sessions of the role verifier
 }
 
-// maxSessions bounds the sessions of each role (L-2, D-2, V-9, Q-63).
+// maxSessions bounds the sessions of a leader, drafter or verifier (L-2, D-2, V-9).
 const maxSessions = 256
 
 func or[T comparable](value, otherwise T) T {

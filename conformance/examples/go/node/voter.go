@@ -25,6 +25,9 @@ type voter struct {
 	watches map[*protocol.Ledger]*watch
 }
 
+// maxLedgers bounds the sessions of a voter, which keeps them for long.
+const maxLedgers = 1024
+
 // watch is what a voter does about a session beside voting.
 type watch struct {
 	ledger  *protocol.Ledger
@@ -72,7 +75,7 @@ func (v *voter) fail() {
 
 // enlist takes a commit channel.
 func (v *voter) enlist(p *port, m *wire.Enlist) *wire.Refusal {
-	if v.failed || v.Ledgers[string(m.Session)] == nil && len(v.Ledgers) >= maxSessions {
+	if v.failed || v.Ledgers[string(m.Session)] == nil && len(v.Ledgers) >= maxLedgers {
 		return busy("Q-63")
 	}
 	p.take = func(message wire.Message) *wire.Refusal { return v.hear(p, message) }
