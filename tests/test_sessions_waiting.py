@@ -12,14 +12,14 @@ from hypothesis import strategies as st
 
 from dsdplab.simulator.world import ALL_FEATURES, SimNode
 from dsdpmodels.tm1 import tm1_target
-from dsdproto.effects import Computed
+from dsdproto.effects import Computed, Received, Refuse
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.roles.client import Failed, SessionItem, Waiting
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.leader.shared_prefixes import domain_of
 from dsdproto.roles.verifier import Verifier
 from dsdproto.roles.verifier.cache import KEPT_SECONDS, PrefixCache, common
-from dsdproto.wire.messages import Assign
+from dsdproto.wire.messages import Assign, Verify
 from reference_nodes.runtime.executors import VerifyExecutor
 
 OLD = frozenset({1, 3, 5})
@@ -154,6 +154,20 @@ def test_a_leader_of_an_earlier_version_is_refused_rather_than_left_in_silence()
     town.check(first, terms)
     refused = town.ends[second]
     assert isinstance(refused, Failed) and refused.code == ErrorCode.OVERLOADED
+
+
+def test_a_session_that_waits_for_room_may_not_ask_yet() -> None:
+    town = Town()
+    town.target(max_sessions=1, max_waiting=8)
+    town.open(contract(max_tokens=600))
+    second = town.open(contract(max_tokens=60))
+    town.finish(until=lambda: second in town.news)
+    verifier = town.world.nodes["target"].machine.roles[Role.VERIFIER]
+    assert isinstance(verifier, Verifier)
+    (waiting,) = (each for each in verifier.sessions.values() if not each.assigned)
+    early = Verify(round=1, position=waiting.chain.position, base=waiting.chain.digest[:16], tokens=())
+    (refusal,) = (each for each in verifier.handle(Received(*waiting.key, early), 0.0) if isinstance(each, Refuse))
+    assert (refusal.error.code, refusal.error.clause) == (ErrorCode.MESSAGE_UNEXPECTED, "V-1")
 
 
 def test_an_error_names_the_true_cause() -> None:

@@ -106,6 +106,8 @@ def take_verify(verifier: VerifierState, key: Key, verify: Verify, now: float) -
     session = verifier.sessions.get(key)
     if session is None:
         raise PeerError(ErrorCode.SESSION_UNKNOWN, "V-1", "VERIFY in a channel without ASSIGN")
+    if not session.assigned:
+        raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "V-1", "VERIFY before ASSIGNED", scope=Scope.SESSION)
     if session.pending is not None or session.in_job:
         raise PeerError(ErrorCode.OVERLOADED, "V-3", "a VERIFY of this session is waiting for its verdict already")
     if session.ended:
