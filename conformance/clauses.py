@@ -33,7 +33,7 @@ _SECTIONS = {
     "receipts": "11.9",
     ADVICE: "15.4 17.7",
 }
-"""The sections with clauses that stand in `spec/NAME.md`; a test compares this with the files."""
+"""The sections with clauses of each document in spec/; a test compares this with the files."""
 DOCUMENTS = (CORE, *_SECTIONS)
 """The core, its extensions, and the advice."""
 

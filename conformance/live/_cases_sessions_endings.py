@@ -82,9 +82,8 @@ async def _let_go(hand: VerifierHand | DrafterHand, kind: type) -> None:
             hand.peer.check()
             await trio.sleep(0.02)
         return
-    raise Failed(
-        "L-13", f"{hand.peer.name} is not let go after the end of the session", kind.__name__.upper(), "nothing"
-    )
+    said = f"{hand.peer.name} is not let go after the end of the session"
+    raise Failed("L-13", said, kind.__name__.upper(), "nothing", timed=True)
 
 
 @live_case("leader/refused-lets-go", "A session that no verifier takes lets go of its drafters", "L-13", bracket=True)

@@ -116,4 +116,4 @@ async def broken_off(stream: Stream, clause: str, code: ErrorCode, within: float
                 break
         await stream.peer.refused(stream.channel, clause, code)
         return
-    raise Failed(clause, "the session does not end", code.name, "nothing")
+    raise Failed(clause, "the session does not end", code.name, "nothing", timed=True)
