@@ -61,7 +61,7 @@ def test_of_two_that_guess_alike_the_one_beside_the_target_rests() -> None:
     node.run[Role.DRAFTER] = DraftExecutor(tm1_draft(model)).run, lambda work: EXPAND
     cluster.world.add(node)
     cluster.drafter("far", 0.9)
-    seconds_per_token(cluster, 300)
+    seconds_per_token(cluster, 150)  # its first rest is not over by then
     assert {link: each.worth.resting for link, each in leader.links.items() if each.worth} == {
         LOCAL_NEAR: True,
         2: False,

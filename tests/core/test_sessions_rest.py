@@ -41,7 +41,7 @@ def test_of_two_that_guess_alike_one_rests() -> None:
     drafters: list[Drafter] = [cluster.drafter("one", 0.9), cluster.drafter("two", 0.9)]
     assert ask(cluster) < 1.05 * ask(single)
     few, many = sorted(sent(cluster, name, Propose) for name in ("one", "two"))
-    assert few < many / 2
+    assert few < 0.6 * many  # it rests for 48 of some hundred rounds, and then has another trial
     # Each ADVANCE of several steps fitted what the drafter had.
     assert [drafter.counters.refused for drafter in drafters] == [0, 0]
     assert sent(cluster, "target", Advance) < 1.5 * sent(single, "target", Advance)
