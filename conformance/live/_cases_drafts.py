@@ -94,7 +94,9 @@ async def credit_with_a_step(t: LiveTestee) -> None:
     t.trial.expect("D-6", "nodes below a prefix that was announced without credit", 0, len(new))
 
 
-@drafter_case("credit-lowered-for-long", "A step that leaves the count at a lowered credit makes no room", "D-6")
+@drafter_case(
+    "credit-lowered-for-long", "A step that leaves the count at a lowered credit makes no room", "D-6", since="draft-4"
+)
 async def credit_lowered_for_long(t: LiveTestee) -> None:
     work = await _drafted(t)
     at, before = work.session.position, len(work.nodes)
