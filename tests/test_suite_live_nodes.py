@@ -63,7 +63,7 @@ def _present(data: bytes) -> Iterator[tuple[str, str]]:
                         yield type(record).__name__, each.name
 
 
-@some_cases(1, 9)
+@some_cases(7, 12)
 def test_the_reference_nodes_pass_rung_3(part: slice) -> None:
     """On a busy machine a verifier may have read a prompt before it can fetch its state: then it need not (ST-6)."""
     results = judged_exec([*EXAMPLE, "--nodes", "reference_nodes.door"], part=part, stages=True)
