@@ -5,17 +5,17 @@ A node reads frames with the same code in all roles, so one role is asked.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
 
 import trio
 
-from conformance.case import CheckFunction, Rung, case
-from conformance.live._cases_verdicts_leader import in_turn, leader_case
+from conformance.case import Rung, case
+from conformance.live._cases_verdicts_leader import in_turn
+from conformance.live._scenes import live_case
 from conformance.live.cases_bytes import HANDSHAKE_MAX
 from conformance.live.cases_handshake import refused_hello
 from conformance.live.cases_leader import pace, solo
+from conformance.live.every_role import link_case
 from conformance.live.hands import VerifierHand
 from conformance.live.sessions import Model, NotTestModel, Session
 from conformance.live.testee import LiveTestee
@@ -29,10 +29,6 @@ from dsdproto.wire.messages import Ping, Pong, Verdict, Verify
 
 DRAWS = 16
 """Connections. That one of four grease keys is drawn in all of them has a chance of one in 10^9."""
-
-
-def link_case(name: str, title: str, *clauses: str, **more: Any) -> Callable[[CheckFunction], CheckFunction]:
-    return case(f"verifier-link/{name}", title, clauses=clauses, rung=Rung.LIVE, role=Role.VERIFIER, **more)
 
 
 def _header(length: int, type_: int, channel: int = 0) -> bytes:
@@ -80,7 +76,9 @@ async def limit_of_the_receiver(t: LiveTestee) -> None:
         await large.refused(0, "F-2", ErrorCode.FRAME_TOO_LONG)
 
 
-@leader_case("max-payload-of-a-drafter", "An ATTACH that is too long costs neither session nor link", "F-2", "S-17")
+@live_case(
+    "leader/max-payload-of-a-drafter", "An ATTACH that is too long costs neither session nor link", "F-2", "S-17"
+)
 async def max_payload_of_a_drafter(t: LiveTestee) -> None:
     if (await t.hello()).limits.max_payload < 2 * HANDSHAKE_MAX:
         raise Skipped("the testee takes no prompt that is too long for a drafter")
@@ -94,7 +92,9 @@ async def max_payload_of_a_drafter(t: LiveTestee) -> None:
     await drafter.alive("F-2")
 
 
-@leader_case("verdict-cut-off", "A VERDICT whose frame lacks a byte is not used: its verifier is lost", "F-5", "S-17")
+@live_case(
+    "leader/verdict-cut-off", "A VERDICT whose frame lacks a byte is not used: its verifier is lost", "F-5", "S-17"
+)
 async def verdict_cut_off(t: LiveTestee) -> None:
     async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> None:
         (token,) = session.other(session.tokens)

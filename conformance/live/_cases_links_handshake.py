@@ -8,6 +8,7 @@ from functools import partial
 
 import trio
 
+from conformance.live._scenes import last_bit
 from conformance.live.cases_dialer import PEERS
 from conformance.live.cases_handshake import refused_hello
 from conformance.live.every_role import link_case
@@ -145,20 +146,16 @@ _either_side(
 _either_side("is-refused", "closes silently behind an early ERROR", "E-6", _takes_error_for_ready, (Role.VERIFIER,))
 
 
-def _nearly(right: bytes) -> bytes:
-    return right[:-1] + bytes((right[-1] ^ 1,))
-
-
 @link_case(
     "nearly-right", "Node id, cluster, version and digest are refused if they are off by one", "C-5", "C-6", "C-7"
 )
 async def nearly_right(t: LiveTestee) -> None:
     me, beyond = t.identity(), (await t.hello()).version_max + 1
-    await refused_hello(t, "C-5", ErrorCode.IDENTITY_MISMATCH, identity=me, node_id=_nearly(me.node_id))
-    await refused_hello(t, "C-5", ErrorCode.CLUSTER_MISMATCH, cluster=_nearly(me.cluster))
+    await refused_hello(t, "C-5", ErrorCode.IDENTITY_MISMATCH, identity=me, node_id=last_bit(me.node_id))
+    await refused_hello(t, "C-5", ErrorCode.CLUSTER_MISMATCH, cluster=last_bit(me.cluster))
     await refused_hello(t, "C-7", ErrorCode.VERSION_UNSUPPORTED, version_min=beyond, version_max=beyond)
     peer = await _all_but_ready(t, dials=False)
-    await peer.say_ready(_nearly(peer.negotiated()))
+    await peer.say_ready(last_bit(peer.negotiated()))
     await peer.refused(0, "C-6", ErrorCode.NEGOTIATION_MISMATCH)
 
 

@@ -9,7 +9,8 @@ from functools import partial
 import trio
 
 from conformance.case import ALONE
-from conformance.live._cases_verdicts_verifier import last_bit_flipped, verifier_case
+from conformance.live._cases_verdicts_verifier import verifier_case
+from conformance.live._scenes import last_bit
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
 from conformance.live.story import with_room
@@ -98,7 +99,7 @@ async def _unknown(peer: Peer, session: Session, domain: bytes | None, clause: s
 async def domains_apart(t: LiveTestee) -> None:
     peer, ours = await t.connect(), t.rng.randbytes(32)
     for running in (True, False):
-        for session, domain in zip(await _alike(t, 4), (ours, last_bit_flipped(ours), None, None)):
+        for session, domain in zip(await _alike(t, 4), (ours, last_bit(ours), None, None)):
             what = f"a session that is {'running' if running else 'released'}, and not of its domain"
             work = await _unknown(peer, session, domain, "V-20", what)
             if not running:

@@ -9,16 +9,16 @@ from typing import Any
 
 import trio
 
-from conformance.case import CheckFunction, Rung, case
 from conformance.live import hands
-from conformance.live._cases_verdicts_verifier import ROUNDS, last_bit_flipped, stopping
+from conformance.live._cases_verdicts_verifier import ROUNDS, stopping
+from conformance.live._scenes import last_bit, live_case
 from conformance.live.cases_leader import pace, solo, whole
 from conformance.live.hands import DrafterHand, DraftSession, VerifierHand
 from conformance.live.sessions import Session, make_session
 from conformance.live.streams import open_stream
 from conformance.live.testee import LiveTestee
 from conformance.verdict import Failed, Skipped
-from dsdproto.registry import ErrorCode, Feature, Finish, MessageType, Role
+from dsdproto.registry import ErrorCode, Feature, Finish, MessageType
 from dsdproto.wire import cbor
 from dsdproto.wire.codec import encode_payload
 from dsdproto.wire.messages import Error, Progress, Release, Verdict, Verify
@@ -28,10 +28,6 @@ ASTRAY = Error(code=int(ErrorCode.PREFIX_UNKNOWN), clause="V-4", text="another p
 
 Lie = Callable[[Verdict, Session, Verify], Any]
 """(right answer, session, request) -> what is said in its place; None or False: the truth, for now."""
-
-
-def leader_case(name: str, title: str, *clauses: str, **more: Any) -> Callable[[CheckFunction], CheckFunction]:
-    return case(f"leader/{name}", title, clauses=clauses, rung=Rung.LIVE, role=Role.LEADER, **more)
 
 
 async def in_turn(
@@ -63,7 +59,7 @@ async def dies(hand: VerifierHand, channel: int, session: Session, request: Veri
 # ---------------------------------------------------------------- what it asks
 
 
-@leader_case("rounds-many", "Rounds and positions count on beyond 255", "V-2", "V-4", "S-PFX-2", "S-PFX-4")
+@live_case("leader/rounds-many", "Rounds and positions count on beyond 255", "V-2", "V-4", "S-PFX-2", "S-PFX-4")
 async def rounds_many(t: LiveTestee) -> None:
     await hands.verifier(t, t.own_model())
     await whole(t, solo(t, max_tokens=ROUNDS, temperature=0), max_drafters=0)
@@ -95,14 +91,16 @@ def _bounds(name: str, title: str, *before: dict[str, Any]) -> None:
                 await hands.drafter(t, model.drafter(65535, number), _deep if bound == "max_context" else _bushy)
             await in_turn(t, session, [*before, {"twist": pace(0.02), bound: value}])
 
-    leader_case(name, title, "V-5", "V-2", "V-4", "S-17")(check)
+    live_case(f"leader/{name}", title, "V-5", "V-2", "V-4", "S-17")(check)
 
 
 _bounds("bounds-of-the-verifier", "Two drafters propose the same trees: VERIFY keeps the bounds of its verifier")
 _bounds("bounds-of-a-later-verifier", "A later verifier has rounds and bounds of its own", {"twist": dies})
 
 
-@leader_case("drafts-outside-stay-out", "A drafted token outside the vocabulary reaches no verifier", "V-5", "S-17")
+@live_case(
+    "leader/drafts-outside-stay-out", "A drafted token outside the vocabulary reaches no verifier", "V-5", "S-17"
+)
 async def drafts_outside(t: LiveTestee) -> None:
     async def outside(hand: DrafterHand, seat: DraftSession) -> None:
         if seat.credit - seat.outstanding >= 2:
@@ -112,7 +110,9 @@ async def drafts_outside(t: LiveTestee) -> None:
     await in_turn(t, solo(t), [{"twist": pace(0.02)}])
 
 
-@leader_case("verifier-takes-its-time", "Neither drafts, nor PROGRESS, nor time bring a second VERIFY", "V-3", "V-1")
+@live_case(
+    "leader/verifier-takes-its-time", "Neither drafts, nor PROGRESS, nor time bring a second VERIFY", "V-3", "V-1"
+)
 async def takes_its_time(t: LiveTestee) -> None:
     async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict:
         if request.round == 2:
@@ -141,7 +141,7 @@ def _astray(name: str, title: str, *others: dict[str, Any], since: str = "") -> 
 
         await in_turn(t, solo(t), [{"twist": twist}, *others])
 
-    leader_case(name, title, "V-4", "S-17", since=since)(check)
+    live_case(f"leader/{name}", title, "V-4", "S-17", since=since)(check)
 
 
 _astray("prefix-unknown", "After PREFIX_UNKNOWN the session is assigned anew", {})
@@ -158,7 +158,7 @@ async def _domains(t: LiveTestee, **options: Any) -> set[bytes | None]:
     return {assign.domain for hand in verifiers for assign in hand.assigns}
 
 
-@leader_case("domain-of-open", "`domain` of ASSIGN is that of OPEN, at each verifier", "V-20")
+@live_case("leader/domain-of-open", "`domain` of ASSIGN is that of OPEN, at each verifier", "V-20")
 async def domain_of_open(t: LiveTestee) -> None:
     peer = await t.connect()
     for domain in (t.rng.randbytes(32), bytes(31) + b"\1"):
@@ -166,13 +166,13 @@ async def domain_of_open(t: LiveTestee) -> None:
         t.trial.expect("V-20", "ASSIGN has another domain than OPEN", set(), sent - {domain})
 
 
-@leader_case("domain-of-zeros", "A domain of zeros in OPEN: no ASSIGN has one", "V-20")
+@live_case("leader/domain-of-zeros", "A domain of zeros in OPEN: no ASSIGN has one", "V-20")
 async def domain_of_zeros(t: LiveTestee) -> None:
     t.trial.expect("V-20", "ASSIGN has a domain", {None}, await _domains(t, domain=bytes(32)))
 
 
-@leader_case(
-    "domain-of-the-client", "Without one in OPEN each client has one domain, which others cannot name", "V-20",
+@live_case(
+    "leader/domain-of-the-client", "Without one in OPEN each client has one domain, which others cannot name", "V-20",
     since="draft-3",
 )  # fmt: skip
 async def domain_of_the_client(t: LiveTestee) -> None:
@@ -192,7 +192,7 @@ async def domain_of_the_client(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- what it takes
 
 
-@leader_case("token-zero", "Token 0 is a token, and ends a stream only as a stop token", "S-TM1-5", "V-6", "S-9")
+@live_case("leader/token-zero", "Token 0 is a token, and ends a stream only as a stop token", "S-TM1-5", "V-6", "S-9")
 async def token_zero(t: LiveTestee) -> None:
     model = replace(t.own_model(), e=65536)
     hand = await hands.verifier(t, model)
@@ -201,7 +201,7 @@ async def token_zero(t: LiveTestee) -> None:
     t.trial.expect("V-6", "a right verdict is refused", [], hand.errors)
 
 
-@leader_case("margins-decide-nothing", "The smallest and the largest margin change no stream", "S-SAMP-9", "S-17")
+@live_case("leader/margins-decide-nothing", "The smallest and the largest margin change no stream", "S-SAMP-9", "S-17")
 async def margins(t: LiveTestee) -> None:
     async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict:
         return replace(right, margin=(0, (1 << 32) - 1)[request.round % 2])
@@ -262,7 +262,7 @@ def _lie(
         await liar.until(lambda: bool(liar.errors), clauses[0], "it was not refused")
         await liar.peer.alive("E-3")
 
-    leader_case(name, title, *clauses, "L-4", "S-17")(check)
+    live_case(f"leader/{name}", title, *clauses, "L-4", "S-17")(check)
 
 
 def _another_token(right: Verdict, session: Session, request: Verify) -> Verdict:
@@ -301,7 +301,7 @@ _lie("verdict-first-token", "Of a first verdict whose token is not that of its d
 _lie("verdict-of-a-later-verifier", "The verdicts of a later verifier are checked too", ("V-6",),
      _another_token, INVALID, later=True)
 _lie("verdict-digest-last-bit", "The digest of a verdict counts to its last bit", ("V-6", "S-PFX-3", "S-PFX-4"),
-     lambda v, s, r: replace(v, digest=last_bit_flipped(v.digest)), INVALID)
+     lambda v, s, r: replace(v, digest=last_bit(v.digest)), INVALID)
 _lie("verdict-node-behind-the-last", "A verdict that accepts one node more than there are is refused", ("V-6",),
      _node_behind_the_last, INVALID)
 _lie("verdict-first-round-zero", "A first verdict on round 0 is refused", ("V-2",),
@@ -326,7 +326,7 @@ _lie("verifier-releases", "A RELEASE of the verifier is refused", ("V-1", "CH-6"
 # fmt: on
 
 
-@leader_case("verdict-before-assigned", "A VERDICT in place of ASSIGNED is refused", "V-1", "CH-7")
+@live_case("leader/verdict-before-assigned", "A VERDICT in place of ASSIGNED is refused", "V-1", "CH-7")
 async def verdict_before_assigned(t: LiveTestee) -> None:
     async def take(_: object) -> Verdict:
         return Verdict(round=1, accepted=0, token=4, digest=bytes(16), margin=0)

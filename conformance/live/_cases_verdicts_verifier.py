@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from conformance.case import ALONE, CheckFunction, Rung, case
+from conformance.live._scenes import last_bit
 from conformance.live.cases_verifier import decode, require_short
 from conformance.live.cases_verifier_refusals import assign_of, with_bystander
 from conformance.live.peer import Peer
@@ -27,10 +28,6 @@ CROWD = 40
 
 def verifier_case(name: str, title: str, *clauses: str, **more: Any) -> Callable[[CheckFunction], CheckFunction]:
     return case(f"verifier/{name}", title, clauses=clauses, rung=Rung.LIVE, role=Role.VERIFIER, **more)
-
-
-def last_bit_flipped(digest: bytes) -> bytes:
-    return digest[:-1] + bytes([digest[-1] ^ 1])
 
 
 def stopping(session: Session, after: int) -> Session:
@@ -177,7 +174,7 @@ def _too_wide(work: Assignment) -> object:
 _refused("verify-first-round-two", "A first VERIFY of round 2 is refused", ("V-2",),
          lambda w: replace(w.request(), round=2), ErrorCode.MESSAGE_INVALID, rounds=0)  # fmt: skip
 _refused("verify-first-base", "The base of the first VERIFY counts, to its last bit", ("V-4", "S-PFX-3", "S-PFX-4"),
-         lambda w: replace(w.request(), base=last_bit_flipped(w.session.short)), UNKNOWN, rounds=0)  # fmt: skip
+         lambda w: replace(w.request(), base=last_bit(w.session.short)), UNKNOWN, rounds=0)  # fmt: skip
 _refused("verify-position-ahead", "The right digest at a later position is refused", ("V-4", "S-PFX-3"),
          lambda w: replace(w.request(), position=w.session.position + 1), UNKNOWN)  # fmt: skip
 _refused("verify-position-of-stream", "A position that does not count the prompt is refused", ("V-4", "S-PFX-2"),

@@ -7,6 +7,7 @@ from typing import Any
 
 from conformance.case import CheckFunction, Rung, case
 from conformance.live._by_hand import A_WHILE, ANOTHER_PROFILE, error_of, together
+from conformance.live._scenes import last_bit
 from conformance.live.cases_client import content
 from conformance.live.cases_client_quorum import circle
 from conformance.live.cases_voter import founded, with_log
@@ -70,7 +71,7 @@ async def any_digest(t: LiveTestee) -> None:
 
     async def refused(tokens: tuple[int, ...]) -> None:
         right = group.session.digest_of(tokens)
-        for digest in (bytes(32), right[:-1] + bytes([right[-1] ^ 1])):
+        for digest in (bytes(32), last_bit(right)):
             reader = await resume_at(client, group, tokens, digest)
             await client.refused(reader.channel, "Q-52", ErrorCode.PREFIX_UNKNOWN)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from conformance.live._scenes import last_bit
 from conformance.live.cases_voter import ALIVE, MISMATCH, STALE, founded, voter_case, with_log
 from conformance.live.peer import Peer
 from conformance.live.testee import LiveTestee
@@ -217,7 +218,7 @@ async def bases_nearly_right(t: LiveTestee) -> None:
     await leading.prepare(prompt, (5, 6, 7))
     inner = (*prompt, 5)
     digest = group.session.digest_of(inner)
-    for changes in ({"base": digest[:31] + bytes([digest[31] ^ 1])}, {"position": len(inner) + 1}):
+    for changes in ({"base": last_bit(digest)}, {"position": len(inner) + 1}):
         leading = await _mismatch(leading, leading.prepare_of(inner, (8,), **changes), "Q-22")
 
 
@@ -289,7 +290,7 @@ async def blocks_nearly_right(t: LiveTestee) -> None:
     group, leading, log = await with_log(t)
     digest = group.session.digest_of((*log, 5))
     for message in (
-        leading.prepare_of(log, (5,), digest=digest[:31] + bytes([digest[31] ^ 1])),
+        leading.prepare_of(log, (5,), digest=last_bit(digest)),
         leading.prepare_of(log, (), digest=digest, finish=CLOSED),
         leading.prepare_of(log, (5, group.session.model.v, 6)),
     ):

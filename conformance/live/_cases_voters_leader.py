@@ -8,6 +8,7 @@ from dataclasses import replace
 import trio
 
 from conformance.live import hands
+from conformance.live._scenes import last_bit
 from conformance.live.cases_leader import leader_case, pace
 from conformance.live.cases_quorum import VOTING, group_of, quorum_session
 from conformance.live.members import MemberHand
@@ -82,7 +83,7 @@ _wrong_vote("other-view", "A VOTE of another view is refused", lambda vote: repl
 _wrong_vote("next-height", "A VOTE for the next height is refused", lambda vote: replace(vote, height=vote.height + 1))
 _wrong_vote(
     "end-of-digest", "A VOTE whose digest differs in its last byte is refused",
-    lambda vote: replace(vote, digest=vote.digest[:31] + bytes([vote.digest[31] ^ 1])),
+    lambda vote: replace(vote, digest=last_bit(vote.digest)),
 )  # fmt: skip
 
 
