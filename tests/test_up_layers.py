@@ -17,9 +17,9 @@ from dsdpmodels.loading import fitting, name_of
 from dsdpmodels.room import NoRoom
 from dsdproto.registry import Role
 from reference_nodes.cli import status_command
+from reference_nodes.cli._up_start import _part
 from reference_nodes.cli.main import make_parser
 from reference_nodes.cli.options import home_of
-from reference_nodes.cli.up_command import _part
 from reference_nodes.up.admission import enter
 from reference_nodes.up.layers import choose, layers_here, spare_part, whole_or_first
 from reference_nodes.up.memory import Memory, keep, recall
