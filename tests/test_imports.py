@@ -69,7 +69,7 @@ dsdpmodels.files dsdpmodels.parts
 dsdpmodels.own
 dsdpmodels
 
-reference_nodes.plain
+reference_nodes.healing reference_nodes.plain
 reference_nodes._moved reference_nodes.about reference_nodes.addresses reference_nodes.errors
 reference_nodes.locks
 reference_nodes.paths reference_nodes.process_file reference_nodes.textfiles
