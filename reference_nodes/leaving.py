@@ -10,7 +10,6 @@ import trio
 from dsdproto.effects import LOCAL_FAR
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
-from dsdproto.roles.verifier import Verifier
 from dsdpsystem._processes import ENDING
 from reference_nodes.running import Node
 
@@ -26,10 +25,11 @@ REQUESTED = -1
 
 def verifying(node: Node) -> int:
     """Sessions of other leaders that it verifies."""
-    machine = node.host.machine.roles.get(Role.VERIFIER)
-    if not isinstance(machine, Verifier):
-        return 0
-    return sum(key[0] != LOCAL_FAR and key not in machine.followers.all for key in machine.sessions)
+    return sum(
+        key[0] != LOCAL_FAR and key not in machine.followers.all
+        for machine in node.verifiers
+        for key in machine.sessions
+    )
 
 
 def leading(node: Node) -> int:

@@ -139,10 +139,14 @@ def _passing_leaders(node: Node) -> Iterable[Notice]:
             )
 
 
+def _head(node: Node) -> Head | None:
+    return next((each for each in node.verifiers if isinstance(each, Head)), None)
+
+
 def _missing_layers(node: Node) -> Iterable[Notice]:
     """Of a target that lies on several machines, this one its head."""
-    head = node.host.machine.roles.get(Role.VERIFIER)
-    if isinstance(head, Head) and (missing := head.group.missing):
+    head = _head(node)
+    if head is not None and (missing := head.group.missing):
         yield Notice(
             "missing-layers",
             f"{missing}.",
@@ -153,8 +157,8 @@ def _missing_layers(node: Node) -> Iterable[Notice]:
 
 def _short_texts(node: Node) -> Iterable[Notice]:
     """The machines of a target that lies on several had to choose between layers and room for texts."""
-    head = node.host.machine.roles.get(Role.VERIFIER)
-    if not isinstance(head, Head) or head.group.layout is None:
+    head = _head(node)
+    if head is None or head.group.layout is None:
         return
     offer, most = head.config.offer, head.group.config.own.max_context
     if offer.max_context < most:

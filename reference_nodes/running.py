@@ -7,12 +7,15 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import Any, Protocol
 
 import trio
 
 from dsdproto.node import LOCAL_NEAR
 from dsdproto.registry import Feature, Role
+from dsdproto.roles._verifiers import Verifiers
 from dsdproto.roles.leader import Leader
+from dsdproto.roles.verifier import Verifier
 from dsdproto.wire.messages import Hello
 from reference_nodes.config import NodeConfig
 from reference_nodes.network.link import Link
@@ -21,6 +24,18 @@ from reference_nodes.network.presence import Presence
 from reference_nodes.runtime.host import Host
 from reference_nodes.sessions import NoLeader, SessionBook
 from reference_nodes.votes.journal_sqlite import SqliteJournal
+
+
+class Upkeep(Protocol):
+    """What changes the part of a node while it runs, under ``dsdp up``."""
+
+    def document(self) -> dict[str, Any]:
+        """The section ``up`` of the node's status document (docs/operate.md)."""
+        ...
+
+    async def wish(self, model: str) -> None:
+        """Make this the model of the cluster; returns before it is loaded. Raises ModelError and BackendError."""
+        ...
 
 
 class Node:
@@ -41,6 +56,19 @@ class Node:
         """what its voter has stored"""
         self.nursery: trio.Nursery
         """for tasks that live as long as the node"""
+        self.upkeep: Upkeep | None = None
+        self.asks: list[str] = []
+        """models that somebody here waits for, and that a machine of the cluster is to load"""
+        self.api: str | None = None
+        """address of its HTTP API"""
+
+    @property
+    def verifiers(self) -> list[Verifier]:
+        """One for each target that it has loaded, the oldest first."""
+        machine = self.host.machine.roles.get(Role.VERIFIER)
+        if isinstance(machine, Verifiers):
+            return list(machine.members.values())
+        return [machine] if isinstance(machine, Verifier) else []
 
     @property
     def node_id(self) -> bytes:

@@ -24,7 +24,6 @@ from dsdproto.roles.leader.audit_book import Contradiction
 from dsdproto.roles.leader.session import WASTE_CAUSES
 from dsdproto.roles.leader.session import Session as LeaderSession
 from dsdproto.roles.stage import Stage
-from dsdproto.roles.verifier import Verifier
 from dsdproto.roles.voter import Seat, Voter
 from reference_nodes.network.link import Link
 from reference_nodes.notices import notices
@@ -73,6 +72,10 @@ def status_document(node: Node) -> dict[str, Any]:
         "dialing": node.peers.dialing(),
         "notices": [notice.document() for notice in notices(node)],
     }
+    if node.asks:
+        document["asks"] = sorted(set(node.asks))
+    if node.upkeep is not None:
+        document["up"] = node.upkeep.document()
     leader = machines.get(Role.LEADER)
     if isinstance(leader, Leader):
         document["leader"] = {
@@ -102,10 +105,10 @@ def status_document(node: Node) -> dict[str, Any]:
                 "records": node.votes.stored,
                 "syncs": node.votes.syncs,
             }
-    verifier = machines.get(Role.VERIFIER)
-    if isinstance(verifier, Verifier):
+    verifiers = node.verifiers
+    for verifier in verifiers[:1]:
         document["verifier"] = {
-            "sessions": len(verifier.sessions) - len(verifier.followers.all),
+            "sessions": sum(each.served for each in verifiers),
             "following": len(verifier.followers.all),
             "leaving": verifier.announcer.leaves is not None,
             "busy": round(verifier.announcer.busy, 3),
@@ -116,8 +119,9 @@ def status_document(node: Node) -> dict[str, Any]:
             "cache_usage": _cache_usage(node),
             "state": dataclasses.asdict(verifier.exchange.counters),
         }
-    if isinstance(verifier, Head):
-        document["group"] = _group(verifier.group)
+    for verifier in verifiers:
+        if isinstance(verifier, Head):
+            document["group"] = _group(verifier.group)
     stage = machines.get(Role.STAGE)
     if isinstance(stage, Stage):
         document["stage"] = _stage(stage)

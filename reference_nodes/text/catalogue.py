@@ -117,6 +117,11 @@ class Catalogue:
                 targets.append(Target(name, vocabulary, UNKNOWN_CONTEXT, False))
         return targets
 
+    async def loadable(self) -> list[str]:
+        """Names of models that nobody serves now, and that a machine of the cluster loads when a request names them."""
+        upkeep = self._node.upkeep
+        return [] if upkeep is None else [name for name in upkeep.document()["loadable"] if name not in self.offers()]
+
     def chosen(self) -> str | None:
         """The served model that was named here; None: none was, or several."""
         offers = self.offers()

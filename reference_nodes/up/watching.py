@@ -17,7 +17,6 @@ from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
 from dsdproto.identity import node_id_text
 from dsdproto.registry import Role
-from dsdproto.roles.verifier import Verifier
 from reference_nodes.redrafting import draft_with
 from reference_nodes.running import Node
 from reference_nodes.runtime.offers import Say, load_drafter
@@ -111,5 +110,4 @@ async def accounts(node: Node) -> list[Account]:
 
 def computes(node: Node) -> bool:
     """Whether answers wait for this machine's processor."""
-    verifier = node.host.machine.roles.get(Role.VERIFIER)
-    return isinstance(verifier, Verifier) and bool(verifier.sessions)
+    return any(verifier.sessions for verifier in node.verifiers)

@@ -1,0 +1,156 @@
+"""Several targets behind the verifier role of one node. To leaders they are one verifier with several offers."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from dsdproto.effects import (
+    AfterSent,
+    CancelTimer,
+    CloseLink,
+    Compute,
+    Computed,
+    Effect,
+    Event,
+    Key,
+    LinkDown,
+    LinkUp,
+    Reach,
+    Received,
+    Refuse,
+    Send,
+    SetTimer,
+    Show,
+    TimerFired,
+    Unreached,
+)
+from dsdproto.node import CLOSERS, OPENERS
+from dsdproto.roles.verifier import Verifier
+from dsdproto.wire.messages import Assign, Capacity, ModelOffer
+
+
+@dataclass(frozen=True, slots=True)
+class Of:
+    """A timer's key, a job or a piece of work of the member with this number."""
+
+    member: int
+    inner: Any
+
+
+@dataclass(slots=True)
+class Verifiers:
+    """``handle(event, now) -> effects``, as of one verifier.
+
+    The oldest member speaks for all in CAPACITY, and has the state plane to itself: its channels are numbered by the
+    member, and two members would take the same numbers. The others read a session's text anew instead of fetching it.
+
+    :param links: those that are up, as the node keeps them (``NodeMachine.links``).
+    """
+
+    links: dict[int, LinkUp]
+    members: dict[int, Verifier] = field(default_factory=dict)
+    """by number. What belongs to member 0 is not wrapped in :class:`Of`, so it may be one that ran alone before"""
+    offers: dict[int, tuple[ModelOffer, ...]] = field(default_factory=dict)
+    _owners: dict[Key, int] = field(default_factory=dict)
+    _count: int = 0
+
+    def add(self, verifier: Verifier, offers: tuple[ModelOffer, ...], now: float) -> tuple[int, list[Effect]]:
+        """Take a new verifier in; gives its number. ``offers``: what peers are to hear of it."""
+        self._count += 1
+        number = self._count
+        self.members[number], self.offers[number] = verifier, offers
+        effects: list[Effect] = [self._shown()]
+        for link in self.links.values():
+            if not link.state:
+                effects += self._ask(number, link, now)
+        return number, effects
+
+    def remove(self, number: int) -> list[Effect]:
+        """Forget a member. It should have no sessions: their leaders are not told."""
+        planes = [link for link, up in self.links.items() if up.state and number == self._oldest]
+        del self.members[number], self.offers[number]
+        self._owners = {key: owner for key, owner in self._owners.items() if owner != number}
+        return [self._shown(), *(CloseLink(link, "its model is unloaded") for link in planes)]
+
+    def handle(self, event: Event, now: float) -> list[Effect]:
+        """Take one event; ``now`` in seconds."""
+        match event:
+            case TimerFired(key=Of(member, inner)):
+                return self._ask(member, TimerFired(inner), now)
+            case Computed(job=Of(member, inner)):
+                return self._ask(member, replace(event, job=inner), now)
+            case TimerFired() | Computed():
+                return self._ask(0, event, now)
+            case Received():
+                return self._ask(self._receiver(event), event, now)
+            case LinkUp(state=True) | Unreached():
+                return self._ask(self._oldest, event, now)
+            case LinkDown():
+                self._owners = {key: owner for key, owner in self._owners.items() if key[0] != event.link}
+        return [effect for number in self.members for effect in self._ask(number, event, now)]
+
+    def leave(self, within: float, now: float) -> list[Effect]:
+        """See :meth:`Verifier.leave`."""
+        return [effect for n, each in self.members.items() for effect in self._own(n, each.leave(within, now), now)]
+
+    @property
+    def _oldest(self) -> int:
+        return next(iter(self.members), 0)
+
+    def _shown(self) -> Show:
+        return Show(tuple(offer for offers in self.offers.values() for offer in offers))
+
+    def _receiver(self, event: Received) -> int:
+        key, message = (event.link, event.channel), event.message
+        if isinstance(message, Assign) and key not in self._owners:
+            self._owners[key] = self._serving(message)
+        owner = self._owners.pop(key, None) if type(message) in CLOSERS else self._owners.get(key)
+        if owner is not None:
+            return owner
+        return 0 if 0 in self.members else self._oldest
+
+    def _serving(self, assign: Assign) -> int:
+        """Who has the model that is asked for. Where nobody has, the oldest says why not."""
+        contract = assign.contract
+        name = assign.model or contract.model
+        for number, member in self.members.items():
+            offer = member.config.offer
+            if name in ("", offer.name) and offer.vocabulary_digest == contract.vocabulary_digest:
+                return number
+        return self._oldest
+
+    def _ask(self, number: int, event: Event, now: float) -> list[Effect]:
+        member = self.members.get(number)
+        return [] if member is None else self._own(number, member.handle(event, now), now)
+
+    def _own(self, number: int, effects: Iterable[Effect], now: float) -> list[Effect]:
+        """A member's effects as those of the role."""
+
+        def marked(inner: Hashable) -> Any:
+            return Of(number, inner) if number else inner
+
+        out: list[Effect] = []
+        for effect in effects:
+            match effect:
+                case Send(message=Capacity()) if number != self._oldest:
+                    continue
+                case Send(link, channel, message) if type(message) in OPENERS:
+                    self._owners[link, channel] = number
+                case Send(link, channel, message) if type(message) in CLOSERS:
+                    self._owners.pop((link, channel), None)
+                case Refuse(link, channel):
+                    self._owners.pop((link, channel), None)
+                case Reach(node_id) if number != self._oldest:
+                    out += self._ask(number, Unreached(node_id), now)
+                    continue
+                case SetTimer() | CancelTimer() | AfterSent():
+                    effect = replace(effect, key=marked(effect.key))
+                case Compute(job, work):
+                    effect = replace(effect, job=marked(job), work=marked(work))
+                case Show(models):
+                    self.offers[number] = models
+                    effect = self._shown()
+            out.append(effect)
+        return out
