@@ -242,6 +242,7 @@ def _tell_ready(
             model=part.model,
             draft_model=part.draft_model,
             why=part.why,
+            kept=args.kept,
             **more,
             **rows,
         )

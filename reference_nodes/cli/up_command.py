@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -17,6 +18,7 @@ from reference_nodes.cli.options import (
     add_network,
     add_node,
     add_room,
+    compute_of,
     count,
     roles,
 )
@@ -39,7 +41,8 @@ def add(parsers: Any) -> None:
         COMMANDS["up"],
         "Serve in a cluster with all that it takes. The first machine begins the cluster, fetches the model, opens a "
         "page and OpenAI's API, and prints the line for the next machine; that one joins, measures what it would be "
-        "good for, and takes that part. After a restart `dsdp up` is enough, without a token. Ctrl-C leaves.",
+        "good for, and takes that part. After a restart `dsdp up` is enough: it needs no token, and has kept the "
+        "options. Ctrl-C leaves.",
         "dsdp up                                      a quick first run, with SmolLM2-135M\n"
         "dsdp up --model smollm2-1.7b:q4              useful answers, in 1.4 GB of memory\n"
         "dsdp up dsdp-join-1-aebagba...               on the next machine, as printed by the first\n"
@@ -66,13 +69,46 @@ def add(parsers: Any) -> None:
     )
     add_compute(parser)
     add_room(parser)
+    parser.add_argument(
+        "--forget",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="drop an option that an earlier start has kept, such as max-context or no-http, or `all`; may be repeated",
+    )
     add_json(parser, "print JSON lines: ready, token, joined, and one for each link that comes or goes")
 
 
 def run(args: argparse.Namespace) -> int:
+    from reference_nodes.cli._up_options import Options
+
     begin_log("WARNING", "%(levelname)s %(name)s: %(message)s")
-    http = _http(args)
-    return start(args, http, lambda: None)
+    options = Options(args, _check)
+    with options.tried():
+        _tell_unused_key(args)
+        return start(args, _http(args), options.took)
+
+
+def _check(args: argparse.Namespace) -> None:
+    """Raises what is wrong with the options, as far as that is known before a token is spent or a model fetched."""
+    from reference_nodes.cli.network import serving_places
+
+    compute_of(args)
+    serving_places(argparse.Namespace(host=None, interface=args.interface))
+    if args.no_http and args.http is not None:
+        raise UsageError("--http and --no-http contradict each other")
+    if not args.no_http:
+        http_options(argparse.Namespace(**vars(args) | {"http": args.http or str(HTTP_PORT)}))
+
+
+def _tell_unused_key(args: argparse.Namespace) -> None:
+    """Who sets a new key in the environment believes that the old one is void."""
+    from reference_nodes.http.options import KEY_VARIABLE
+
+    for name in ("api_key", "api_key_file"):
+        if KEY_VARIABLE in os.environ and getattr(args, name) is not None and name not in args.typed:
+            option = name.replace("_", "-")
+            say(f"note: ${KEY_VARIABLE} is not used, since --{option} is kept; `--forget {option}` drops that")
 
 
 def _http(args: argparse.Namespace) -> HttpOptions | None:
@@ -83,8 +119,6 @@ def _http(args: argparse.Namespace) -> HttpOptions | None:
     from reference_nodes.up.admission import PAGE_OFFSET
 
     if args.no_http:
-        if args.http is not None:
-            raise UsageError("--http and --no-http contradict each other")
         return None
     if args.http is None:
         missing = next((name for name in ("starlette", "h11") if find_spec(name) is None), None)

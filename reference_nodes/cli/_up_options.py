@@ -1,0 +1,261 @@
+"""``dsdp up`` remembers its options: those of earlier starts are laid under those that are typed.
+
+Which options there are, and how their values are checked, is read from the command's parser.
+"""
+
+from __future__ import annotations
+
+import argparse
+import difflib
+import os
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from enum import Enum
+from pathlib import Path
+from typing import Any
+
+from dsdpmodels.files.models_store import PULLABLE, Q4, SHIPPED
+from dsdproto.errors import DsdpError
+from dsdproto.identity import JoinToken
+from dsdpsystem._processes import quoted
+from reference_nodes.cli.options import UsageError, home_of
+from reference_nodes.cli.output import say
+from reference_nodes.paths import DEFAULT_NAME, node_dir
+from reference_nodes.plain import plain
+from reference_nodes.process_file import Elsewhere, process_of
+from reference_nodes.trust import read_identity
+from reference_nodes.up._options import FILE, change_options, read_options
+
+NEVER = ("help", "name", "home", "json", "forget")
+"""These say which file is meant, or are about one start alone."""
+RIVALS = (("http", "no-http"), ("api-key", "api-key-file"))
+"""One that is typed drops the other."""
+OF_THE_CLUSTER = ("model", "draft-model", "roles", "peer")
+"""These stay behind when a machine goes to another cluster."""
+TO_THE_CLUSTER = ("peer", "interface", "no-mdns")
+"""Without these a machine that has joined may not find its cluster again."""
+HIDDEN = "(hidden)"
+
+Check = Callable[[argparse.Namespace], object]
+"""Raises DsdpError for options that cannot work, and changes nothing."""
+
+
+class Options:
+    """The options of one start. Making it lays the kept ones into ``args``, and sets two more fields there: ``typed``,
+    the dests that were on the command line, and ``kept``, the file and its options as ``--json`` shows them.
+
+    Raises :class:`UsageError`, and what ``check`` raises.
+    """
+
+    def __init__(self, args: argparse.Namespace, check: Check) -> None:
+        self._args = args
+        self._directory = node_dir(home_of(args), args.name)
+        self._path = self._directory / FILE
+        self._actions = keepable(args.parser)
+        self._command = "dsdp up" + ("" if args.name == DEFAULT_NAME else f" --name {args.name}")
+        self._command += "" if args.home is None else f" --home {quoted(str(args.home))}"
+        self._cluster, self._runs = _cluster_of(self._directory), _runs(self._directory)
+        self._taken = False
+        args.typed = _typed(args)
+        self._typed = {
+            key: self._lay(key, getattr(args, action.dest), Path())
+            for key, action in self._actions.items()
+            if action.dest in args.typed
+        }
+        self._anew = "all" in args.forget
+        found = {} if self._anew else read_options(self._directory)
+        self._dropped = [self._to_forget(name, found) for name in args.forget if name != "all"]
+        self._dropped += [one for pair in RIVALS for one, other in (pair, pair[::-1]) if other in self._typed]
+        if args.token is not None and self._cluster not in (None, JoinToken.parse(args.token).cluster):
+            self._dropped += OF_THE_CLUSTER
+        self._earlier = {
+            key: self._lay(key, self._parsed(key, value), self._directory)
+            for key, value in found.items()
+            if key not in self._typed and key not in self._dropped
+        }
+        self._check(check)
+        args.kept = {"file": str(self._path), "options": self._shown(self._earlier | self._typed)}
+
+    @contextmanager
+    def tried(self) -> Iterator[None]:
+        """Around the start. Says what is taken from the file, and what of it may be why the start failed."""
+        if words := self._words(self._earlier):
+            self._tell("as before", words)
+        try:
+            yield
+        except DsdpError as error:
+            named = [key for key, value in self._earlier.items() if value is not True and str(value) in str(error)]
+            for key in () if self._taken else named:
+                say(f"note: {key} is set in {self._path}. {self._remedy(key)}")
+            raise
+        finally:
+            if not self._taken and self._args.token is not None and _cluster_of(self._directory) != self._cluster:
+                way = {key: value for key, value in self._typed.items() if key in TO_THE_CLUSTER}
+                self._keep(way)
+                if rest := self._words({key: value for key, value in self._typed.items() if key not in way}):
+                    say(f"note: not kept, since the start failed: {rest}")
+
+    def took(self) -> None:
+        """Keep what was typed: it has proved good, or was handed to the node that runs."""
+        self._taken = True
+        self._keep(self._typed)
+        if self._runs and (self._args.forget or self._typed.keys() - {"model"}):
+            say("note: the node that runs takes a new --model only; other changes hold from its next start on")
+
+    # ------------------------------------------------------------ from the file
+
+    def _lay(self, key: str, value: Any, folder: Path) -> Any:
+        """Put a value into ``args``, with a path that begins at ``folder`` made absolute; gives it as TOML has it."""
+        action = self._actions[key]
+        if isinstance(value, Path):
+            value = Path(_absolute(folder, str(value)))
+        elif action.metavar == "MODEL" and _is_path(folder, value):
+            value = _absolute(folder, value)
+        setattr(self._args, action.dest, value)
+        return _stored(value)
+
+    def _parsed(self, key: str, value: Any) -> Any:
+        """A value of the file, as the parser would give it from the command line."""
+        if key not in self._actions:
+            raise self._wrong(key, f"there is no such option to keep; {self._nearest(key)}")
+        action = self._actions[key]
+        if action.nargs == 0:
+            if not isinstance(value, bool):
+                raise self._wrong(key, "it must be true or false, without quotes")
+            return action.const if value else action.default
+        several = isinstance(action.default, list)
+        values = value if several and isinstance(value, list) else [value]
+        if not all(type(each) in (str, int, float) and "\0" not in str(each) for each in values):
+            raise self._wrong(key, f"it must be {'a list of texts' if several else 'one number, or a text'} in quotes")
+        try:
+            parsed = [action.type(str(each)) if callable(action.type) else str(each) for each in values]
+        except (argparse.ArgumentTypeError, ValueError) as error:
+            raise self._wrong(key, str(error)) from None
+        if action.choices is not None and any(each not in action.choices for each in parsed):
+            raise self._wrong(key, f"it must be one of {', '.join(map(str, action.choices))}")
+        return parsed if several else parsed[0]
+
+    def _check(self, check: Check) -> None:
+        """A kept option is to blame where the fault is another one, or none, without it."""
+        fault = _fault(check, vars(self._args))
+        if fault is None:
+            return
+        for key in self._earlier:
+            action = self._actions[key]
+            if str(_fault(check, vars(self._args) | {action.dest: action.default})) != str(fault):
+                raise self._wrong(key, str(fault)) from fault
+        raise fault
+
+    def _to_forget(self, name: str, found: Mapping[str, Any]) -> str:
+        key = name if name in found else name.lstrip("-").replace("_", "-")
+        if key not in found and key not in self._actions:
+            raise UsageError(f"--forget {name}: there is no such option to keep; {self._nearest(key)}")
+        return key
+
+    def _nearest(self, key: str) -> str:
+        near = difflib.get_close_matches(key, self._actions, 1, 0.75)
+        return f"perhaps {near[0]} is meant" if near else f"there are: {', '.join(self._actions)}"
+
+    def _wrong(self, key: str, text: str) -> UsageError:
+        return UsageError(f"{self._path}: {key}: {text.rstrip('.')}. {self._remedy(key)}")
+
+    def _remedy(self, key: str) -> str:
+        return f"Mend it there, or drop it with `{self._command} --forget {quoted(key)}`"
+
+    # ------------------------------------------------------------ to the file
+
+    def _keep(self, typed: Mapping[str, Any]) -> None:
+        """Only what this start changes is written: a node that runs, or a person, may have changed the rest since."""
+        moved = self._cluster != _cluster_of(self._directory)  # then the old file went with the old identity
+        changes = {**dict.fromkeys(self._dropped), **(self._earlier if moved else {}), **typed}
+        try:
+            before = {} if self._anew else read_options(self._directory)
+            if self._anew or any(before.get(key) != value for key, value in changes.items()):
+                change_options(self._directory, changes, anew=self._anew)
+                self._tell("kept", self._words(read_options(self._directory)) or "no option")
+        except (UsageError, OSError, ValueError) as error:
+            self._args.kept = None
+            say(f"note: the next start will not know these options: {error}")
+
+    # ------------------------------------------------------------ for people
+
+    def _shown(self, values: Mapping[str, Any]) -> dict[str, Any]:
+        return {
+            key: HIDDEN if action.metavar == "KEY" else values[key]
+            for key, action in self._actions.items()
+            if values.get(key, False) is not False
+        }
+
+    def _words(self, values: Mapping[str, Any]) -> str:
+        """As they would be typed."""
+        return " ".join(
+            f"--{key}" if each is True else f"--{key} {each if each is HIDDEN else quoted(str(each))}"
+            for key, value in self._shown(values).items()
+            for each in (value if isinstance(value, list) else [value])
+        )
+
+    def _tell(self, what: str, words: str) -> None:
+        if not self._args.json:
+            print(plain(f"{what:14}{words}\n{'':14}in {self._path}; --forget NAME drops one"), flush=True)
+
+
+def keepable(parser: argparse.ArgumentParser) -> dict[str, argparse.Action]:
+    """The options that are kept, by their keys in the file."""
+    return {
+        max(action.option_strings, key=len).removeprefix("--"): action
+        for action in parser._actions
+        if action.option_strings and action.dest not in NEVER
+    }
+
+
+def _typed(args: argparse.Namespace) -> frozenset[str]:
+    """The dests that were on the command line, be it with their default values."""
+    dests = [action.dest for action in args.parser._actions if action.dest != "help"]
+    words = getattr(args, "words", ["up"])  # a program that parsed for itself has left no words
+    # The parser gives no default to a field that is there already.
+    again = args.parser.parse_args(words[words.index("up") + 1 :], argparse.Namespace(**dict.fromkeys(dests)))
+    changed = {dest for dest in dests if getattr(args, dest) != args.parser.get_default(dest)}
+    return frozenset(changed | {dest for dest in dests if getattr(again, dest) is not None})
+
+
+def _stored(value: Any) -> Any:
+    if isinstance(value, list):
+        return [_stored(each) for each in value]
+    if isinstance(value, tuple):
+        return ",".join(str(_stored(each)) for each in value)
+    if isinstance(value, Enum):
+        return value.name.lower()
+    return value if isinstance(value, int | float) else str(value)
+
+
+def _absolute(folder: Path, path: str) -> str:
+    return str((folder / os.path.expanduser(path)).absolute())
+
+
+def _is_path(folder: Path, model: str) -> bool:
+    """A name that is known everywhere stays that name, whatever lies in the folder."""
+    name = model.removesuffix(Q4)
+    if name in ("", "tm-1", "ngram", *PULLABLE, *SHIPPED):
+        return False
+    return name.startswith(".") or os.path.exists(_absolute(folder, name))
+
+
+def _fault(check: Check, values: Mapping[str, Any]) -> DsdpError | None:
+    try:
+        check(argparse.Namespace(**values))
+    except DsdpError as error:
+        return error
+    return None
+
+
+def _cluster_of(directory: Path) -> bytes | None:
+    with suppress(DsdpError):
+        return read_identity(directory, check=False).cluster_id
+    return None
+
+
+def _runs(directory: Path) -> bool:
+    try:
+        return process_of(directory) is not None
+    except Elsewhere:
+        return True
