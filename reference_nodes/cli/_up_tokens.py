@@ -14,18 +14,26 @@ if TYPE_CHECKING:
     from reference_nodes.up.admission import Place
 
 
-async def await_newcomers(place: Place, args: argparse.Namespace, node: Node) -> None:
+async def await_newcomers(place: Place, args: argparse.Namespace, node: Node, page: str | None = None) -> None:
+    """Runs until cancelled. ``page``: the address of the page, which is repeated below each further token."""
     from dsdproto.identity import node_id_text
-    from reference_nodes.node import announced_hosts
     from reference_nodes.up.admission import JOIN_OFFSET
-    from reference_nodes.up.desk import keep_open
+    from reference_nodes.up.desk import follow_node
+
+    last: JoinToken | None = None
 
     def show(token: JoinToken) -> None:
+        nonlocal last
         text = token.encode()
         if args.json:
             json_line(event="token", token=text, expires=token.expires, addresses=list(token.addresses))
         else:
-            print(f"\non the next machine, run:\n\n  dsdp up {text}\n", flush=True)
+            moved = last is not None and last.addresses != token.addresses
+            why = "this machine has another address, and the last token is void; " if moved else ""
+            print(f"\n{why}on the next machine, run:\n\n  dsdp up {text}\n", flush=True)
+            if last is not None and page is not None:
+                print(f"page          {page}", flush=True)
+        last = token
 
     def greet(admitted: Admitted) -> None:
         if args.json:
@@ -34,6 +42,5 @@ async def await_newcomers(place: Place, args: argparse.Namespace, node: Node) ->
         else:
             print(f"joined   {admitted.name} from {admitted.address}", flush=True)
 
-    assert place.cluster is not None and node.port is not None
-    hosts = announced_hosts(node.config)
-    await keep_open(place.cluster, hosts, node.port + JOIN_OFFSET, on_token=show, on_joined=greet)
+    assert place.cluster is not None and node.presence is not None
+    await follow_node(place.cluster, node.presence, JOIN_OFFSET, on_token=show, on_joined=greet)

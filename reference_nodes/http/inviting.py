@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 import trio
 from starlette.requests import Request as Http
@@ -17,7 +18,7 @@ from reference_nodes.http.options import EVERYWHERE, usual_addresses
 from reference_nodes.http.refusals import ApiError
 from reference_nodes.http.service import Service
 from reference_nodes.joining.join import Admitted, offer
-from reference_nodes.node import announced_hosts
+from reference_nodes.node import announced_hosts, places_of
 from reference_nodes.paths import cluster_dir
 from reference_nodes.trust import load_cluster
 
@@ -86,8 +87,8 @@ class Inviting:
 
 
 def reachable(config: NodeConfig) -> list[str]:
-    """Addresses under which a newcomer finds this machine: where its node listens."""
-    hosts = announced_hosts(config)
+    """Addresses under which a newcomer finds this machine: where its node listens now."""
+    hosts = announced_hosts(replace(config, host=None, hosts=places_of(config).hosts))
     if not hosts or set(hosts) & set(EVERYWHERE):
         return usual_addresses()
     return list(hosts)

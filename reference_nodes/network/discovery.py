@@ -19,6 +19,7 @@ costs memory once per name.
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import socket
 from collections import deque
@@ -50,6 +51,21 @@ MAX_ADDRESSES = 16
 RESOLVE_MS = 3000
 CLOSE_SECONDS = 3.0
 LABEL_BYTES = 40
+ADDRESS_GONE = (errno.ENETUNREACH, errno.ENETDOWN, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.ENODEV)
+
+
+def _worth_telling(record: logging.LogRecord) -> bool:
+    """zeroconf logs a traceback for each socket whose address has gone, though a node follows such changes and says so
+    itself. Of other faults of the network its one line is enough.
+    """
+    fault = record.exc_info[1] if record.exc_info else None
+    if not isinstance(fault, OSError):
+        return True
+    record.exc_info = None
+    return fault.errno not in ADDRESS_GONE
+
+
+logging.getLogger("zeroconf").addFilter(_worth_telling)
 
 
 class MulticastUnavailable(NodeError):

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from functools import partial
+
+import trio
 
 from dsdproto.identity import JoinToken
 from reference_nodes.joining.join import Admitted, JoinError, OfferEnded, offer
+from reference_nodes.network.interfaces import is_loopback
+from reference_nodes.network.presence import LOOK_EVERY, Presence
 from reference_nodes.trust import Cluster
 
 log = logging.getLogger("dsdp.join")
@@ -32,3 +37,29 @@ async def keep_open(
         except JoinError as error:
             log.warning("no machine can join through this node: %s", error)
             return
+
+
+async def follow_node(
+    cluster: Cluster,
+    presence: Presence,
+    offset: int,
+    *,
+    on_token: Callable[[JoinToken], None],
+    on_joined: Callable[[Admitted], None],
+) -> None:
+    """:func:`keep_open` where the node listens, ``offset`` above its port, until cancelled. A token names addresses, so
+    other addresses make another token. While the machine has none, the token stays: the old ones may come back.
+    """
+
+    def outer() -> list[str]:
+        return [host for host in presence.hosts if not is_loopback(host)]
+
+    while True:
+        hosts = outer() or presence.hosts
+        async with trio.open_nursery() as nursery:
+            if presence.port is not None:
+                desk = partial(keep_open, on_token=on_token, on_joined=on_joined)
+                nursery.start_soon(desk, cluster, hosts, presence.port + offset)
+            while set(outer()) in (set(), set(hosts)):
+                await trio.sleep(LOOK_EVERY)
+            nursery.cancel_scope.cancel()
