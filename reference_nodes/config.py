@@ -89,6 +89,8 @@ class NodeConfig:
     """sessions that its drafter drafts for at one time"""
     trace_jobs: Path | None = None
     """file that gets a line for each job (see :mod:`reference_nodes.runtime.job_trace`)"""
+    known: tuple[str, ...] = ()
+    """as ``peers``, but these may be stale: no warning tells of one that does not answer"""
 
     @property
     def heartbeat(self) -> int:
@@ -108,7 +110,7 @@ def config_of(document: Mapping[str, Any]) -> NodeConfig:
     try:
         if "roles" in values:
             values["roles"] = tuple(Role[name.upper()] for name in values["roles"])
-        for key in ("peers", "interfaces", "hosts", "follow"):
+        for key in ("peers", "interfaces", "hosts", "follow", "known"):
             if values.get(key) is not None:
                 values[key] = tuple(values[key])
         if "leader" in values:

@@ -137,6 +137,7 @@ async def open_node(
             host.reach = StateLinks(node.peers, transport.dial_state, host.post, nursery).reach
         for peer in config.peers:
             node.peers.dial_static(*parse_address(peer))
+        node.peers.dial_known(map(parse_address, config.known))
         await _appear(node, nursery)
         nursery.start_soon(tell, node)
         if renewal is not None:

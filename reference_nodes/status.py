@@ -283,6 +283,7 @@ def _link(link: Link, now: float) -> dict[str, Any]:
         "models": [] if peer is None else [offer.name for offer in peer.models],
         "address": link.address,
         "dialed": link.dialer,
+        "listens": list(link.listens),
         "age_s": round(now - link.since, 3),
         "rtt_ms": None if link.rtt is None else round(1000 * link.rtt, 3),
         "queued": link.queued,

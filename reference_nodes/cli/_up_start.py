@@ -91,15 +91,17 @@ async def _up(args: argparse.Namespace, http: HttpOptions | None, took: Callable
         say(note)
     if place.how != "known":
         say(f"{place.how} cluster {place.identity.cluster_id.hex()[:8]}")
-    running = False
+    running, page = False, None
 
     def ready(node: Node, side: HttpSide | None) -> None:
-        nonlocal running
-        running = True
+        nonlocal running, page
+        running, page = True, None if side is None else side.page
         took()
         _tell_ready(node, side, part, place, args, advice, rows)
 
-    beside = partial(_beside, place, args)
+    async def beside(node: Node) -> None:
+        await _beside(place, args, node, page)
+
     try:
         with still("finding out what this machine is good for", say_in_silence):
             config, part = await _config(args, place, http)
@@ -273,15 +275,17 @@ def _tell_ready(
         print("Ctrl-C leaves; `dsdp up` comes back.", flush=True)
 
 
-async def _beside(place: Place, args: argparse.Namespace, node: Node) -> None:
+async def _beside(place: Place, args: argparse.Namespace, node: Node, page: str | None) -> None:
     """What goes on while the node serves."""
+    from reference_nodes.up._meeting import keep_in_touch
     from reference_nodes.up.memory import keep_to, recall
     from reference_nodes.up.watching import keep_looking
 
     memory = recall(place.identity.directory)
     async with trio.open_nursery() as nursery:
+        nursery.start_soon(keep_in_touch, node, place.identity.directory, args.peer, args.interface)
         if place.cluster is not None and not args.unattended:
-            nursery.start_soon(await_newcomers, place, args, node)
+            nursery.start_soon(await_newcomers, place, args, node, page)
         if memory.found is not None and memory.part is not None and memory.part.draft_model is not None:
             kept = partial(keep_to, place.identity.directory)
             drafts = memory.part.draft_model

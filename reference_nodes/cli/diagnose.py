@@ -22,8 +22,10 @@ from dsdproto.wire.frames import FrameDecoder
 from dsdproto.wire.messages import Error, Hello
 from dsdpsystem._network import firewall_hint as firewall_hint
 from dsdpsystem._network import permission_hint
+from reference_nodes.cli._known_nodes import answering
 from reference_nodes.errors import NodeError
 from reference_nodes.network import tls
+from reference_nodes.network._known import known_here
 from reference_nodes.network.connect_errors import ConnectError, explain
 from reference_nodes.network.discovery import (
     Found,
@@ -74,6 +76,12 @@ class Finding:
     """what to do; empty where nothing needs doing"""
 
 
+BY_ADDRESS = Finding(
+    "peers-by-address",
+    Severity.INFO,
+    "no other node announces itself here. That does no harm: this machine knows where they are, and they answer.",
+)
+
 Ask = Callable[[str, int], Awaitable[list[Finding]]]
 """(host, port) of a node that answers, to what it says is wrong."""
 
@@ -96,16 +104,21 @@ async def diagnose(
     :param ask: gives the notices of a node that answers.
     """
     identity, findings = check_identity(base, name)
-    chosen, more = check_interfaces(interfaces)
+    known, kept = known_here(identity) if identity is not None else ((), ())
+    chosen, more = check_interfaces(interfaces or kept)
     findings += more
     for interface in chosen:
         findings.append(await check_multicast(interface, seconds=seconds))
     found: list[PeerAddress] = []
+    answered: dict[bytes, tuple[str, int]] = {}
     if identity is not None and chosen:
-        found, more = await check_announcements(identity, chosen, seconds=seconds)
-        findings += more
+        async with answering(() if peers else known, identity) as answered:
+            found, more = await check_announcements(identity, chosen, seconds=seconds)
+        by_address = answered.keys() - {identity.node_id}
+        findings += [BY_ADDRESS if by_address and item.code == "no-peer" else item for item in more]
     if identity is not None:
         targets = [(host, port, None) for host, port in peers]
+        targets += [(*at, node) for node, at in answered.items() if all(peer.node_id != node for peer in found)]
         targets += [(host, peer.port, peer.node_id) for peer in found[:MAX_PROBES] for host in peer.addresses]
         own = set()
         for host, port, expected in targets:

@@ -10,8 +10,9 @@ import trio
 
 from dsdproto.registry import Role
 from reference_nodes.cli.options import UsageError, client_name, home_of
+from reference_nodes.network._known import known_here
 from reference_nodes.network.discovery import Found, MulticastUnavailable, announce, browse, open_multicast
-from reference_nodes.network.interfaces import choose_interfaces, comes_late, list_interfaces
+from reference_nodes.network.interfaces import choose_interfaces, comes_late, list_interfaces, present_interfaces
 from reference_nodes.network.txt import Description
 from reference_nodes.node import NodeConfig
 from reference_nodes.trust import NodeIdentity, load_identity
@@ -49,16 +50,20 @@ def serving_places(args: argparse.Namespace) -> tuple[tuple[str, ...], tuple[str
     return tuple(dict.fromkeys((*hosts, LOOPBACK))), tuple(LOOPBACK if item.loopback else item.name for item in chosen)
 
 
-def looking_places(args: argparse.Namespace) -> tuple[str, ...]:
-    """Interfaces that a client looks for leaders on: those named, or all real ones and loopback."""
-    return asking_places(args.interface)
+def looking_places(args: argparse.Namespace, identity: NodeIdentity | None = None) -> tuple[str, ...]:
+    """Interfaces that a client looks for leaders on: those named, or all real ones, loopback, and those that were named
+    to this machine's node in the cluster of ``identity``.
+    """
+    return asking_places(args.interface, identity)
 
 
-def asking_places(wanted: Sequence[str]) -> tuple[str, ...]:
+def asking_places(wanted: Sequence[str], identity: NodeIdentity | None = None) -> tuple[str, ...]:
     """The same, from names or addresses. Raises InterfaceError."""
     if wanted:
         return tuple(item.name for item in choose_interfaces(wanted))
-    return tuple(item.name for item in list_interfaces() if not item.skip or item.loopback)
+    kept = known_here(identity)[1] if identity is not None else ()
+    named = {item.name for item in present_interfaces(kept)} if kept else set()
+    return tuple(item.name for item in list_interfaces() if not item.skip or item.loopback or item.name in named)
 
 
 async def multicast_fault(interfaces: tuple[str, ...]) -> str:
@@ -107,7 +112,7 @@ async def asking_config(
     fault = ""
     # An address that was given by hand is enough; looking around besides would only take time.
     if mdns and not peers:
-        interfaces = asking_places(wanted)
+        interfaces = asking_places(wanted, identity)
         fault = await multicast_fault(interfaces)
     config = NodeConfig(
         roles=(Role.CLIENT,),
@@ -115,6 +120,7 @@ async def asking_config(
         name=identity.name,
         host=None,
         peers=tuple(peers),
+        known=() if peers else known_here(identity)[0],
         interfaces=None if fault else interfaces,
     )
     return config, fault

@@ -98,7 +98,7 @@ def add_network(parser: argparse.ArgumentParser) -> None:
         help="network interface to find nodes on and to serve on, by name or address; may be given several times "
         "(default: those that lead to other machines)",
     )
-    parser.add_argument("--no-mdns", action="store_true", help="do not use multicast DNS: only --peer finds nodes")
+    parser.add_argument("--no-mdns", action="store_true", help="do not use multicast DNS to find nodes")
 
 
 def add_compute(parser: argparse.ArgumentParser) -> None:

@@ -118,7 +118,7 @@ async def _tell(args: argparse.Namespace, cluster: Cluster) -> int:
     args.name = None
     config, _ = await client_config(args)
     met: set[bytes] = set()
-    if config.interfaces is None and not config.peers:
+    if config.interfaces is None and not config.peers and not config.known:
         return 0
     async with open_node(config) as node:
         with trio.move_on_after(TELL_SECONDS):

@@ -76,11 +76,16 @@ async def _status(args: argparse.Namespace) -> int:
 
 
 async def nodes_found(args: argparse.Namespace, identity: NodeIdentity) -> list[dict[str, Any]]:
-    """Status documents of the nodes given with ``--peer``, or of those that announce themselves; one that does not
-    answer has an ``error``.
+    """Status documents of the nodes given with ``--peer``, or of those that announce themselves or that this machine's
+    node knows. One that was given or is announced, and does not answer, has an ``error``.
     """
-    addresses = list(args.peer) or ([] if args.no_mdns else await _announced(args, identity))
-    return [await _ask(address, identity) for address in addresses]
+    from reference_nodes.cli._known_nodes import with_known
+
+    async def asked() -> list[dict[str, Any]]:
+        addresses = list(args.peer) or ([] if args.no_mdns else await _announced(args, identity))
+        return [await _ask(address, identity) for address in addresses]
+
+    return await (asked() if args.peer else with_known(identity, asked, LISTEN_SECONDS))
 
 
 async def _announced(args: argparse.Namespace, identity: NodeIdentity) -> list[str]:
@@ -92,7 +97,7 @@ async def _announced(args: argparse.Namespace, identity: NodeIdentity) -> list[s
     found: dict[str, str] = {}
     try:
         async with (
-            open_multicast(choose_interfaces(looking_places(args))) as multicast,
+            open_multicast(choose_interfaces(looking_places(args, identity))) as multicast,
             browse(multicast, identity.cluster_id) as events,
         ):
             with trio.move_on_after(LISTEN_SECONDS):

@@ -246,13 +246,14 @@ def connect(
 ) -> Cluster:
     """The cluster that this machine belongs to (``dsdp up``, ``dsdp join``). Connects when it is first used.
 
-    :param peers: ``HOST:PORT`` of nodes; without any, multicast DNS finds them.
+    :param peers: ``HOST:PORT`` of nodes; without any, those that this machine's node knows, and those that multicast
+        DNS finds.
     :param model: the one to ask where the cluster serves several. A model of the hub is known by its name; of any other
         give a folder with its tokenizer.
     :param home: where identities are kept; None: ``$DSDP_HOME``, or the user's data directory.
     :param name: which identity to use; None: the one for asking.
     :param interfaces: to look for nodes on; by default the usual ones.
-    :param mdns: False: only ``peers`` find nodes.
+    :param mdns: False: multicast DNS is not used.
     :param wait: seconds for a leader to answer.
     """
     base = usual_home() if home is None else Path(home).expanduser().absolute()

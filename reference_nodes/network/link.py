@@ -91,6 +91,8 @@ class Link:
         self.peer: Hello | None = None
         self.expected: bytes | None = None
         """node id that the peer must have; None: any of the cluster"""
+        self.listens: tuple[str, ...] = ()
+        """HOST:PORT at which the peer takes links, where somebody has found that out"""
         self.up = False
         """the machines know of it"""
         self.lived = False

@@ -1,8 +1,11 @@
 """Who this node is connected to: accepts, dials and redials, and keeps one link for each peer.
 
 A static peer (``--peer``) is dialed for as long as the node runs, a discovered one for as long as it is announced, and
-only where the two have something to do with each other. Two nodes that dialed each other at once notice it after
-the handshake: both keep the link that the lower node id dialed, and close the other in good order.
+only where the two have something to do with each other. An address that is merely known, from an earlier run or from a
+peer, is dialed like a static one but without a warning: it may be stale.
+
+Two nodes that dialed each other at once notice it after the handshake: both keep the link that the lower node id
+dialed, and close the other in good order.
 """
 
 from __future__ import annotations
@@ -90,6 +93,8 @@ class _Dialed:
     node_id: bytes | None
     """whom to expect; for a static peer: who answered last"""
     static: bool
+    known: bool = False
+    """static, but nobody has asked for it"""
     failures: int = 0
     error: str = ""
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
@@ -144,6 +149,8 @@ class Peers:
         self._handshakes = 0
         self._open: set[Link] = set()
         self._dialed: dict[str, _Dialed] = {}
+        self._called: set[bytes] = set()
+        """nodes with a link that this one dialed, from before their HELLO on"""
         self._closing = False
         self._nursery: trio.Nursery | None = None
 
@@ -164,6 +171,18 @@ class Peers:
     def dial_static(self, host: str, port: int) -> None:
         """Keep a link to this address."""
         self._start(f"{host}:{port}", [(host, port)], None, True)
+
+    def dial_known(self, addresses: Iterable[tuple[str, int]]) -> None:
+        """Try these addresses, all at once, in the place of those of the last call. Links that there are stay."""
+        wanted = {f"{host}:{port}": (host, port) for host, port in addresses}
+        for label, entry in list(self._dialed.items()):
+            if entry.known and label not in wanted:
+                del self._dialed[label]
+                if entry.node_id not in self._called:
+                    entry.scope.cancel()
+        for label, address in wanted.items():
+            if label not in self._dialed:
+                self._start(label, [address], None, True, known=True)
 
     def discovered(self, event: DiscoveryEvent) -> None:
         """Take what mDNS found or lost."""
@@ -200,11 +219,13 @@ class Peers:
         return any(link.peer is not None and link.peer.node_id == node_id for link in self.links.values())
 
     def dialing(self) -> list[dict[str, Any]]:
-        """For status: what is dialed and has no link now."""
+        """For status: what is dialed and has no link now. A node that serves leaves out known addresses that have not
+        answered in this run; a client has nothing else to tell why it found nobody.
+        """
         return [
             {"peer": entry.label, "failures": entry.failures, "error": entry.error}
             for entry in self._dialed.values()
-            if not self._has(entry)
+            if not self._has(entry) and not (entry.known and entry.node_id is None and self.own)
         ]
 
     def addresses(self, node_id: bytes) -> list[tuple[str, int]]:
@@ -271,12 +292,18 @@ class Peers:
         self._start(_label(peer), addresses, peer.node_id, False, delay)
 
     def _start(
-        self, label: str, addresses: list[tuple[str, int]], node_id: bytes | None, static: bool, delay: float = 0.0
+        self,
+        label: str,
+        addresses: list[tuple[str, int]],
+        node_id: bytes | None,
+        static: bool,
+        delay: float = 0.0,
+        known: bool = False,
     ) -> None:
         assert self._nursery is not None
         if label in self._dialed or self._closing:
             return
-        entry = self._dialed[label] = _Dialed(label, addresses, node_id, static)
+        entry = self._dialed[label] = _Dialed(label, addresses, node_id, static, known)
         self._nursery.start_soon(self._keep, entry, delay)
 
     async def _keep(self, entry: _Dialed, delay: float) -> None:
@@ -298,7 +325,7 @@ class Peers:
                 opened = await self._dial(host, port)
             except NodeError as error:
                 loud = error.code not in AWAY or (entry.static and entry.failures >= PATIENT)
-                self._tell(entry.label, f"dialing {entry.label}: {error}", loud)
+                self._tell(entry.label, f"dialing {entry.label}: {error}", loud and not entry.known)
                 entry.error = str(error)
                 continue
             node_id = opened.node_id
@@ -311,10 +338,15 @@ class Peers:
                     continue
                 if entry.static:
                     entry.node_id = node_id
-                if node_id == self.node_id or self.linked(node_id):
+                # Two addresses of one node may answer at once, and the second link would end the first.
+                if node_id == self.node_id or self.linked(node_id) or node_id in self._called:
                     await trio.aclose_forcefully(opened.stream)
                     return self._needless(entry, node_id)
-            link = await self.run_link(opened, True, f"{host}:{port}", None if entry.static else entry.node_id)
+                self._called.add(node_id)
+            try:
+                link = await self.run_link(opened, True, f"{host}:{port}", None if entry.static else entry.node_id)
+            finally:
+                self._called -= {node_id}
             entry.error = link.reason
             if link.peer is not None and entry.static:
                 entry.node_id = link.peer.node_id
@@ -327,7 +359,9 @@ class Peers:
         return False
 
     def _needless(self, entry: _Dialed, node_id: bytes) -> bool:
-        if node_id == self.node_id:
+        if node_id == self.node_id and entry.known:
+            entry.scope.cancel()  # it stays in the table, so that it is not dialed anew
+        elif node_id == self.node_id:
             if self._own_port(entry.addresses):
                 log.warning("%s is this node itself; not dialing it again", entry.label)
             else:

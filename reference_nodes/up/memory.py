@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from dsdproto.registry import Role
+from reference_nodes.network._known import known_section
 from reference_nodes.paths import node_dir, replace_file
 from reference_nodes.up.found import Draft, Found
 from reference_nodes.up.part import Part
@@ -49,7 +50,7 @@ def keep(directory: Path, memory: Memory) -> None:
         "layers": memory.part.layers,
     }
     found = memory.found and asdict(memory.found)
-    document = {"v": VERSION, "part": part, "peers": list(memory.peers), "found": found}
+    document = {"v": VERSION, "part": part, "peers": list(memory.peers), "found": found} | known_section(directory)
     replace_file(directory / FILE, json.dumps(document, indent=1).encode() + b"\n", 0o600)
 
 

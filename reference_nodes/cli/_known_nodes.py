@@ -1,0 +1,72 @@
+"""Asks the nodes that this machine knows of, for ``status`` and ``doctor``. Of a stale address nothing is said."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import asynccontextmanager, suppress
+from typing import Any
+
+import trio
+
+from reference_nodes.cli.asking import ask_status
+from reference_nodes.config import parse_address
+from reference_nodes.errors import NodeError
+from reference_nodes.network import tls
+from reference_nodes.network._known import known_here, mapping
+from reference_nodes.trust import NodeIdentity
+
+Documents = list[dict[str, Any]]
+
+
+async def with_known(
+    identity: NodeIdentity, announced: Callable[[], Awaitable[Documents]], seconds: float
+) -> Documents:
+    """The status documents that ``announced`` gives, and those of the other nodes that answer at a known address.
+
+    :param seconds: for each step of asking one address. All are asked at once, and while ``announced`` runs.
+    """
+    answers: dict[str, dict[str, Any]] = {}
+
+    async def ask(address: str, asking: trio.CancelScope) -> None:
+        with suppress(NodeError):
+            document = mapping(await ask_status(address, identity, seconds=seconds))
+            if isinstance(document.get("node"), str):
+                answers.setdefault(document["node"], {"asked_at": address, **document})
+                if all(_linked(each) <= answers.keys() for each in answers.values()):
+                    asking.cancel()  # the other addresses are stale, or lead to the same nodes
+
+    async def ask_all() -> None:
+        async with trio.open_nursery() as asking:
+            for address in known_here(identity)[0]:
+                asking.start_soon(ask, address, asking.cancel_scope)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(ask_all)
+        found = await announced()
+    more = [each for node, each in answers.items() if all(other.get("node") != node for other in found)]
+    return sorted(found + more, key=lambda each: str(each["asked_at"]))
+
+
+def _linked(document: dict[str, Any]) -> set[str]:
+    """The nodes that a node is linked to, without mere clients."""
+    links = document.get("links")
+    found = map(mapping, links if isinstance(links, list) else ())
+    return {str(link.get("node")) for link in found if link.get("roles") != ["client"]}
+
+
+@asynccontextmanager
+async def answering(addresses: Iterable[str], identity: NodeIdentity) -> AsyncIterator[dict[bytes, tuple[str, int]]]:
+    """Tries all addresses for the time of the block. The table fills with (host, port) by the node that is there."""
+    found: dict[bytes, tuple[str, int]] = {}
+
+    async def knock(host: str, port: int) -> None:
+        with suppress(NodeError):
+            stream = await tls.connect(host, port, identity)
+            found.setdefault(tls.peer_node_id(stream), (host, port))
+            await trio.aclose_forcefully(stream)
+
+    async with trio.open_nursery() as nursery:
+        for address in addresses:
+            nursery.start_soon(knock, *parse_address(address))
+        yield found
+        nursery.cancel_scope.cancel()
