@@ -82,8 +82,8 @@ def request(token: JoinToken, key=None, **changes) -> Join:
 
 
 @asynccontextmanager
-async def offering(cluster, **options):
-    """A running :func:`offer`; yields its token and a box in which the outcome appears."""
+async def offering(cluster, *, used=True, **options):
+    """A running :func:`offer`; yields its token and a box in which the outcome appears, if it is to be `used`."""
     outcome: list = []
     send, receive = trio.open_memory_channel(1)
 
@@ -98,7 +98,7 @@ async def offering(cluster, **options):
             nursery.start_soon(run)
             yield await receive.receive(), outcome
             # Without an admission or a refusal for good, the offer would stay open.
-            if not outcome:
+            if used and not outcome:
                 with trio.move_on_after(5):
                     while not outcome:
                         await trio.testing.wait_all_tasks_blocked(0.001)

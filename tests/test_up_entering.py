@@ -67,7 +67,7 @@ async def test_a_cluster_that_nobody_joined_is_left_for_another(home: Path, othe
 async def test_a_cluster_that_may_have_members_is_not_left(home: Path, other: trust.Cluster) -> None:
     place = await enter(home, DEFAULT_NAME, None)
     assert place.cluster is not None and members(place.cluster.directory) == []
-    async with offering(other) as (token, _):
+    async with offering(other, used=False) as (token, _):
         with announced(place.identity.directory):
             await refused(home, token, "a node of this machine's own cluster runs")
         remember(place.cluster, Member(bytes(32), None, "laptop", "10.0.0.2:5", "2026-12-24"))
@@ -81,7 +81,7 @@ async def test_where_joining_fails_nothing_has_changed(home: Path, other: trust.
     own = (await enter(home, DEFAULT_NAME, None)).identity.cluster_id
     async with offering(other) as (token, _):
         await enter(home.parent / "third", DEFAULT_NAME, token.encode())
-    async with offering(other) as (_, _):
+    async with offering(other, used=False) as (_, _):
         with pytest.raises(JoinError):
             await enter(home, DEFAULT_NAME, token.encode())
     assert clusters(home) == [own, own] and sorted(path.name for path in home.iterdir()) == ["cluster", "nodes"]
