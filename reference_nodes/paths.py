@@ -70,6 +70,11 @@ def check_name(name: str) -> str:
     return name
 
 
+def name_of_host(host: str) -> str:
+    """A host name, as far as it can name a node."""
+    return re.sub(r"[^A-Za-z0-9_-]+", "-", host.partition(".")[0]).strip("_-")[:48] or DEFAULT_NAME
+
+
 def publish_directory(target: Path, files: Mapping[str, tuple[bytes, int]]) -> None:
     """Make the directory ``target`` (mode 0700) appear with all of ``files`` (content, mode), or not at all.
 

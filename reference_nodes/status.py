@@ -25,6 +25,7 @@ from dsdproto.roles.leader.session import WASTE_CAUSES
 from dsdproto.roles.leader.session import Session as LeaderSession
 from dsdproto.roles.stage import Stage
 from dsdproto.roles.voter import Seat, Voter
+from reference_nodes._names import machine_name
 from reference_nodes.network.link import Link
 from reference_nodes.notices import notices
 from reference_nodes.running import Node
@@ -53,6 +54,7 @@ def status_document(node: Node) -> dict[str, Any]:
         "node": node_id_text(node.node_id),
         "name": node.config.name,
         "machine": socket.gethostname(),
+        "machine_name": machine_name(node, node.node_id),
         "agent": node.hello.agent,
         "roles": role_names(node.hello.roles),
         "models": [
@@ -68,7 +70,7 @@ def status_document(node: Node) -> dict[str, Any]:
         "uptime_s": round(now - node.since, 3),
         "mailbox": node.host.waiting,
         "wire_bytes": {"received": received, "sent": sent},
-        "links": [_link(link, now) for link in node.peers.links.values()],
+        "links": [_link(node, link, now) for link in node.peers.links.values()],
         "dialing": node.peers.dialing(),
         "notices": [notice.document() for notice in notices(node)],
     }
@@ -274,11 +276,12 @@ def _contradiction(found: Contradiction) -> dict[str, Any]:
     }
 
 
-def _link(link: Link, now: float) -> dict[str, Any]:
+def _link(node: Node, link: Link, now: float) -> dict[str, Any]:
     peer = link.peer
     return {
         "link": link.number,
         "node": None if peer is None else node_id_text(peer.node_id),
+        "machine": None if peer is None else machine_name(node, peer.node_id),
         "roles": [] if peer is None else role_names(peer.roles),
         "models": [] if peer is None else [offer.name for offer in peer.models],
         "address": link.address,

@@ -79,6 +79,7 @@ reference_nodes.draft_models
 reference_nodes.network reference_nodes.sessions
 reference_nodes.config reference_nodes.joining reference_nodes.receipts
 reference_nodes.assembly reference_nodes.running
+reference_nodes._names
 reference_nodes.leaving reference_nodes.notices reference_nodes.redrafting reference_nodes.renewal
     reference_nodes.revocation
 reference_nodes.resume reference_nodes.status

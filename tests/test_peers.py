@@ -37,6 +37,7 @@ class FakeLink:
     closed: str = ""
     address: str = "somewhere"
     alpn: str = "dsdp/1"
+    name: str = ""
 
     def close(self, reason: str) -> None:
         self.closed = reason

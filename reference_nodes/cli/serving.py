@@ -153,7 +153,9 @@ async def _report_links(node: Node, as_json: bool, clients: bool, http: bool) ->
     """One line for each link that comes or goes, and for other models of this node, for ever. A node that serves
     ``http`` also tells the context of each target that comes: its programs depend on it.
     """
-    known: dict[int, Link] = {}
+    from reference_nodes._names import learn_name, machine_name
+
+    known: dict[int, tuple[Link, str]] = {}
     models, context = node.hello.models, context_of(node)
     while True:
         if node.hello.models != models:
@@ -172,19 +174,21 @@ async def _report_links(node: Node, as_json: bool, clients: bool, http: bool) ->
             if link.up and link.peer is not None and (clients or set(link.peer.roles) != {int(Role.CLIENT)})
         }
         for number in [number for number in known if number not in live]:
-            _link_line("unlinked", known.pop(number), as_json)
-        for number, link in live.items():
-            if number not in known:
-                known[number] = link
-                _link_line("linked", link, as_json)
-                for offer in link.peer.models if link.peer is not None and http and not as_json else ():
-                    if offer.role == Role.VERIFIER:
-                        print(f"context  {offer.max_context:,} tokens of {plain(offer.name)} there", flush=True)
-        await node.peers.wait_for_change()
+            _link_line("unlinked", *known.pop(number), as_json)
+        new = [link for number, link in live.items() if number not in known]
+        for link in new:
+            await learn_name(node, link)
+            known[link.number] = link, machine_name(node, link.peer_id)
+            _link_line("linked", *known[link.number], as_json)
+            for offer in link.peer.models if link.peer is not None and http and not as_json else ():
+                if offer.role == Role.VERIFIER:
+                    print(f"context  {offer.max_context:,} tokens of {plain(offer.name)} there", flush=True)
+        if not new:  # links may have changed while a name was asked for
+            await node.peers.wait_for_change()
 
 
-def _link_line(event: str, link: Link, as_json: bool) -> None:
-    from dsdproto.identity import node_id_text, short_node_id
+def _link_line(event: str, link: Link, machine: str, as_json: bool) -> None:
+    from dsdproto.identity import node_id_text
     from reference_nodes.status import role_names
 
     peer = link.peer
@@ -192,10 +196,11 @@ def _link_line(event: str, link: Link, as_json: bool) -> None:
     names = role_names(peer.roles)
     models = [offer.name for offer in peer.models]
     if as_json:
-        json_line(event=event, node=node_id_text(peer.node_id), roles=names, models=models, address=link.address)
+        who = node_id_text(peer.node_id)
+        json_line(event=event, node=who, roles=names, models=models, address=link.address, machine=machine)
     else:
         what = ": ".join(filter(None, (", ".join(names), ", ".join(models))))
-        print(f"{event:<8} {short_node_id(peer.node_id)} at {link.address} ({plain(what)})", flush=True)
+        print(f"{event:<8} {machine} at {link.address} ({plain(what)})", flush=True)
 
 
 def json_line(**fields: Any) -> None:

@@ -7,7 +7,6 @@ then shows the secret. The private key is made here and stays here. The other si
 
 from __future__ import annotations
 
-import re
 import socket
 import time
 from collections.abc import Callable
@@ -33,7 +32,7 @@ from reference_nodes.joining.join_wire import (
 )
 from reference_nodes.network import tls
 from reference_nodes.network.connect_errors import ConnectError, explain
-from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, AlreadyThere, node_dir
+from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, AlreadyThere, name_of_host, node_dir
 from reference_nodes.trust import NodeIdentity, NoIdentity, load_identity, new_key, renew_identity, save_identity
 from reference_nodes.trust.certificates import UnsupportedKey, certificate_node_id
 
@@ -176,8 +175,7 @@ async def _ask(
 
 def machine_name() -> str:
     """What people call this machine, as far as it can name a node: in lists of machines each would be the default."""
-    first = socket.gethostname().partition(".")[0]
-    return re.sub(r"[^A-Za-z0-9_-]+", "-", first).strip("_-")[:48] or DEFAULT_NAME
+    return name_of_host(socket.gethostname())
 
 
 def _proof(token: JoinToken, key: PrivateKey) -> tuple[bytes, bytes]:

@@ -87,6 +87,8 @@ class Link:
         self.number = number
         self.dialer = dialer
         self.address = address
+        self.name = opened.name
+        """in the peer's certificate"""
         self.since = trio.current_time()
         self.peer: Hello | None = None
         self.expected: bytes | None = None

@@ -130,6 +130,8 @@ class Peers:
         self.roles = tuple(roles)
         self.links: dict[int, Link] = {}
         """by number, from the end of the HELLO exchange to the end of the link"""
+        self.names: dict[bytes, str] = {}
+        """by node id, of all but mere clients that have had a link; read by :mod:`reference_nodes._names`"""
         self.changed = trio.Condition()
         """notified when ``links`` changes"""
         self.own: frozenset[tuple[str, int]] = frozenset()
@@ -441,6 +443,8 @@ class Peers:
             twin.close(TWINS)
             self.links.pop(twin.number, None)
         self.links[link.number] = link
+        if link.name and set(peer.roles) != {Role.CLIENT}:
+            self.names[peer.node_id] = link.name
         return ""
 
     async def came_up(self, link: Link) -> None:

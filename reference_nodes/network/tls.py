@@ -33,7 +33,7 @@ from reference_nodes.network.connect_errors import (
 from reference_nodes.network.tls_stream import TlsStream
 from reference_nodes.trust import NodeIdentity
 from reference_nodes.trust.authority import Cluster
-from reference_nodes.trust.certificates import certificate_node_id, check_node_certificate
+from reference_nodes.trust.certificates import certificate_name, certificate_node_id, check_node_certificate
 
 CONNECT_SECONDS = 4.0
 
@@ -104,6 +104,11 @@ def peer_node_id(stream: Stream) -> bytes:
     certificate = _peer_certificate(stream)
     check_node_certificate(certificate)
     return certificate_node_id(certificate)
+
+
+def peer_called(stream: Stream) -> str:
+    """The name in the certificate of the node at the other end, which may be any text."""
+    return certificate_name(_peer_certificate(stream))
 
 
 def require_authority(stream: Stream, pin: bytes) -> None:

@@ -80,6 +80,8 @@ class Opened:
     """what the peer's certificate proves; None without TLS"""
     alpn: str = ALPN
     """which protocol it is for"""
+    name: str = ""
+    """in the peer's certificate"""
 
 
 class TlsTransport:
@@ -99,7 +101,7 @@ class TlsTransport:
         stream = await tls.connect(host, port, self.identity, context=self._clients[alpn], alpn=alpn)
         counting = CountingStream(stream.transport_stream)
         stream.transport_stream = counting
-        return Opened(stream, counting.count, None, await _proved(stream), alpn)
+        return Opened(stream, counting.count, None, await _proved(stream), alpn, tls.peer_called(stream))
 
     async def dial_state(self, host: str, port: int) -> Opened:
         """A connection of the state plane (clause ST-13). Raises :class:`ConnectError`."""
@@ -117,7 +119,7 @@ class TlsTransport:
         count = counting.count
         handshake = WireCount(count.received, count.sent, count.writes)
         alpn = stream.tls.selected_alpn_protocol() or ALPN
-        return Opened(stream, count, handshake, await _proved(stream, tell=True), alpn)
+        return Opened(stream, count, handshake, await _proved(stream, tell=True), alpn, tls.peer_called(stream))
 
 
 class PlainTransport:

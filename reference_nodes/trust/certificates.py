@@ -14,7 +14,7 @@ from typing import TypeVar
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
-from cryptography.x509.oid import ExtendedKeyUsageOID
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dsdproto.identity import IdentityError, PrivateKey, PublicKey, load_spki, node_id_of, spki_of
 from dsdpsystem._files import open_to_others
@@ -74,6 +74,15 @@ def certificate_node_id(certificate: x509.Certificate) -> bytes:
         return node_id_of(key)
     except IdentityError as fault:
         raise UnsupportedKey(f"certificate of {certificate.subject.rfc4514_string()}: {fault}") from None
+
+
+def certificate_name(certificate: x509.Certificate) -> str:
+    """What the node called itself when the certificate was issued; empty where the issuer did not write it down."""
+    try:
+        found = certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)
+    except (ValueError, TypeError):  # the subject is parsed only now, and no link depends on it
+        return ""
+    return str(found[0].value) if found else ""
 
 
 def check_node_certificate(certificate: x509.Certificate) -> None:
