@@ -166,7 +166,7 @@ class NodeMachine:
             else:
                 for each, machine in roles.items():
                     self._route(each, machine.handle(event, now), queue, out)
-            if role is not None:
+            if role in roles:  # A role may have been given up while its timer was set.
                 self._route(role, roles[role].handle(event, now), queue, out)
         return out
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import logging
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
@@ -27,7 +27,7 @@ from dsdpmodels.files.served import remember
 from dsdpmodels.loading import layers_of
 from dsdpmodels.room import NoRoom, check_room, wanted
 from dsdproto.effects import Effect
-from dsdproto.node import NodeMachine
+from dsdproto.node import NodeMachine, RoleMachine
 from dsdproto.registry import MAX_PAYLOAD, VERSION, Feature, Role
 from dsdproto.roles.client import Clients, SessionItem
 from dsdproto.roles.drafter import Drafter, DrafterConfig
@@ -141,12 +141,17 @@ def _check_room(config: NodeConfig, seated: bool, say: Say) -> None:
     check_room(models, say)
 
 
+def features_of(config: NodeConfig, loaded: Iterable[Any]) -> tuple[int, ...]:
+    """Those that a node with these models can keep, as HELLO has them."""
+    features = set(Feature) - (set() if config.identity else {Feature.RECEIPTS})  # nobody signs without a key
+    if any(isinstance(each, LoadedTarget) and not takes_trees(each.backend) for each in loaded):
+        features.remove(Feature.TREES)
+    return tuple(sorted(int(feature) for feature in features))
+
+
 def hello_of(config: NodeConfig, loaded: Mapping[Role, Any]) -> Hello:
     """What the node says of itself on every link; a new instance each time."""
     identity = config.identity
-    features = set(Feature) - (set() if identity else {Feature.RECEIPTS})  # nobody signs without a key
-    if isinstance(target := loaded.get(Role.VERIFIER), LoadedTarget) and not takes_trees(target.backend):
-        features.remove(Feature.TREES)
     # A head offers its target when all layers have a place.
     models: tuple[ModelOffer, ...] = tuple(item.offer for item in loaded.values() if not isinstance(item, LoadedHead))
     return Hello(
@@ -156,7 +161,7 @@ def hello_of(config: NodeConfig, loaded: Mapping[Role, Any]) -> Hello:
         instance=os.urandom(8),
         roles=tuple(sorted(int(role) for role in set(config.roles))),
         cluster=bytes(16) if identity is None else identity.cluster_id,
-        features=tuple(sorted(int(feature) for feature in features)),
+        features=features_of(config, loaded.values()),
         limits=Limits(max_payload=MAX_PAYLOAD, max_channels=MAX_CHANNELS, heartbeat_ms=config.heartbeat),
         models=models,
         nonce=os.urandom(16),
@@ -169,28 +174,36 @@ def machine_of(
 ) -> NodeMachine:
     """All its role machines. ``notary``: signs what its verifier verifies."""
     machine = NodeMachine(hello)
-    if Role.CLIENT in config.roles:
-        machine.roles[Role.CLIENT] = Clients()
-    if Role.LEADER in config.roles:
-        machine.roles[Role.LEADER] = Leader(_with_secret(config), machine.channel)
-    if Role.VOTER in config.roles:
-        machine.roles[Role.VOTER] = Voter(config.voter, hello.node_id)
-    if Role.DRAFTER in loaded:
-        draft = loaded[Role.DRAFTER]
-        sessions = sessions_of(draft.backend, config.max_drafted)
-        machine.roles[Role.DRAFTER] = Drafter(DrafterConfig(draft.offer, sessions, capacity_of(draft.backend)))
-    target = loaded.get(Role.VERIFIER)
-    if isinstance(target, Seated):
-        machine.roles[Role.VERIFIER] = target.machine
-    elif isinstance(target, LoadedHead):
-        machine.roles[Role.VERIFIER] = _head(config, target, machine, notary)
-    elif target is not None:
-        machine.roles[Role.VERIFIER] = Verifier(
-            _verifying(config, target.backend, target.offer, notary, form_of(target))
-        )
-    if (stage := loaded.get(Role.STAGE)) is not None:
-        machine.roles[Role.STAGE] = Stage((stage.offer,))
+    for role in (Role.CLIENT, Role.LEADER, Role.VOTER):
+        if role in config.roles:
+            machine.roles[role] = role_machine(config, machine, role)
+    for role in (Role.DRAFTER, Role.VERIFIER, Role.STAGE):
+        if role in loaded:
+            machine.roles[role] = role_machine(config, machine, role, loaded[role], notary)
     return machine
+
+
+def role_machine(
+    config: NodeConfig, machine: NodeMachine, role: Role, loaded: Any = None, notary: Notary | None = None
+) -> RoleMachine:
+    """One role of a node. ``loaded``: the model that it runs, if it runs one."""
+    match role:
+        case Role.CLIENT:
+            return Clients()
+        case Role.LEADER:
+            return Leader(_with_secret(config), machine.channel)
+        case Role.VOTER:
+            return Voter(config.voter, machine.hello.node_id)
+        case Role.DRAFTER:
+            sessions = sessions_of(loaded.backend, config.max_drafted)
+            return Drafter(DrafterConfig(loaded.offer, sessions, capacity_of(loaded.backend)))
+        case Role.STAGE:
+            return Stage((loaded.offer,))
+    if isinstance(loaded, Seated):
+        return loaded.machine
+    if isinstance(loaded, LoadedHead):
+        return _head(config, loaded, machine, notary)
+    return Verifier(_verifying(config, loaded.backend, loaded.offer, notary, form_of(loaded)))
 
 
 def _verifying(

@@ -49,10 +49,10 @@ from reference_nodes.renewal import Renewal
 from reference_nodes.revocation import Revocation, beside
 from reference_nodes.running import Node
 from reference_nodes.runtime.descriptors import raise_limit
+from reference_nodes.runtime.holding import LoadedHead
 from reference_nodes.runtime.host import Host, HostFailed
 from reference_nodes.runtime.job_trace import JobTrace
 from reference_nodes.runtime.offers import Say
-from reference_nodes.runtime.parted import HeadExecutor
 from reference_nodes.sessions import SessionBook
 from reference_nodes.status import status_text
 from reference_nodes.trust import NodeIdentity
@@ -83,10 +83,14 @@ async def open_node(
 
     def show(hello: Hello) -> None:
         node.hello = hello
+        if node.presence is not None:
+            node.presence.describe(_description(node))
         node.nursery.start_soon(node.peers.tell_change)
 
     host = Host(machine_of(config, hello, loaded, notary), executors, deliver=sink_of(book, show))
     node = Node(config, hello, host, book)
+    node.loaded, node.notary = loaded, notary
+    del executors  # A model that the node drops later must not live on in here.
     transport = TlsTransport(config.identity) if config.identity is not None else PlainTransport()
 
     def take_up(identity: NodeIdentity) -> None:
@@ -117,9 +121,7 @@ async def open_node(
     if revocation is not None:
         node.peers.barred = revocation
     async with AsyncExitStack() as stack:
-        for executor in executors.values():
-            if isinstance(executor, HeadExecutor):
-                stack.callback(executor.close)
+        stack.callback(_close_heads, node)
         if config.trace_jobs is not None:
             trace = JobTrace(config.trace_jobs, lambda: host.messages)
             stack.callback(trace.close)
@@ -181,15 +183,23 @@ async def _appear(node: Node, nursery: trio.Nursery) -> None:
     listeners: list[trio.SocketListener] = []
     while config.host is not None and not listeners:
         listeners = await _open_listeners(config)
-    description = Description(
+    node.presence = Presence(node.peers, partial(places_of, config), _description(node), config.name)
+    await nursery.start(node.presence.run, listeners)
+
+
+def _description(node: Node) -> Description:
+    return Description(
         node_id=node.node_id,
         instance=node.hello.instance,
         cluster=node.hello.cluster,
         roles=node.hello.roles,
         models=tuple(offer.name for offer in node.hello.models),
     )
-    node.presence = Presence(node.peers, partial(places_of, config), description, config.name)
-    await nursery.start(node.presence.run, listeners)
+
+
+def _close_heads(node: Node) -> None:
+    if isinstance(head := node.loaded.get(Role.VERIFIER), LoadedHead):
+        head.executor.close()
 
 
 def places_of(config: NodeConfig) -> Places:

@@ -21,7 +21,7 @@ async def draft_with(node: Node, loaded: LoadedDraft) -> None:
     def change(machine: NodeMachine, now: float) -> list[Effect]:
         drafter = machine.roles[Role.DRAFTER]
         assert isinstance(drafter, Drafter)
-        node.host.executors[Role.DRAFTER] = loaded.executor
+        node.loaded[Role.DRAFTER], node.host.executors[Role.DRAFTER] = loaded, loaded.executor
         others = (offer for offer in node.hello.models if offer.role != Role.DRAFTER)
         node.hello = machine.hello = replace(node.hello, models=(*others, loaded.offer))
         room = capacity_of(loaded.backend), sessions_of(loaded.backend, node.config.max_drafted)

@@ -11,10 +11,11 @@ from typing import Any, Protocol
 
 import trio
 
+from dsdproto._verifiers import Verifiers
 from dsdproto.node import LOCAL_NEAR
 from dsdproto.registry import Feature, Role
-from dsdproto.roles._verifiers import Verifiers
 from dsdproto.roles.leader import Leader
+from dsdproto.roles.signing import Notary
 from dsdproto.roles.verifier import Verifier
 from dsdproto.wire.messages import Hello
 from reference_nodes.config import NodeConfig
@@ -56,6 +57,10 @@ class Node:
         """what its voter has stored"""
         self.nursery: trio.Nursery
         """for tasks that live as long as the node"""
+        self.loaded: dict[Role, Any] = {}
+        """the models of its roles"""
+        self.notary: Notary | None = None
+        """signs what its verifiers verify"""
         self.upkeep: Upkeep | None = None
         self.asks: list[str] = []
         """models that somebody here waits for, and that a machine of the cluster is to load"""

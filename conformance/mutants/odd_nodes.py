@@ -10,7 +10,7 @@ CONNECTION = "dsdproto.connection"
 ASSEMBLY = "reference_nodes.assembly"
 DRAFTER = "dsdproto.roles.drafter"
 DRAFT_TREE = "dsdproto.roles.draft_tree"
-NO_FEATURES = Patch(ASSEMBLY, "features=tuple(sorted(int(feature) for feature in features)),", "features=(),")
+NO_FEATURES = Patch(ASSEMBLY, "features=features_of(config, loaded.values()),", "features=(),")
 BYTE_BY_BYTE = Patch(
     "reference_nodes.network.tls_stream",
     "            rest = rest[self._call(self.tls.write, rest) :]\n",

@@ -7,14 +7,16 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from importlib import import_module
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import trio
 
 from dsdproto.identity import JoinToken
 from dsdproto.registry import Role
-from reference_nodes.cli._computing import engine_rows, promise_text
-from reference_nodes.cli._context import context_text
+from reference_nodes.cli._computing import engine_rows
+from reference_nodes.cli._up_before import as_before, memory_of, names_another_model
+from reference_nodes.cli._up_screen import tell_part, tell_ready, tell_survival
 from reference_nodes.cli._up_tokens import await_newcomers
 from reference_nodes.cli.options import (
     UsageError,
@@ -23,14 +25,13 @@ from reference_nodes.cli.options import (
 )
 from reference_nodes.cli.output import say, say_in_silence
 from reference_nodes.cli.runner import run_trio
-from reference_nodes.cli.serving import json_ready, serve
-from reference_nodes.paths import DEFAULT_NAME
+from reference_nodes.cli.serving import serve
+from reference_nodes.plain import plain
 
 if TYPE_CHECKING:
     from reference_nodes.http import HttpOptions, HttpSide
     from reference_nodes.node import Node, NodeConfig
     from reference_nodes.up.admission import Place
-    from reference_nodes.up.advice import Advice
     from reference_nodes.up.found import Found
     from reference_nodes.up.memory import Memory
     from reference_nodes.up.part import Part
@@ -42,8 +43,26 @@ MODELLED = {Role.VERIFIER, Role.DRAFTER}
 
 def start(args: argparse.Namespace, http: HttpOptions | None, took: Callable[[], None]) -> int:
     """Serve until somebody ends it; returns the exit code. `took` is called once the options have proved good."""
+    if (directory := _running(args)) is not None:
+        from reference_nodes.cli._up_running import change_model
+
+        run_trio(change_model, args, directory)
+        took()
+        return 0
     _prepare(args)
     return run_trio(_up, args, http, took)
+
+
+def _running(args: argparse.Namespace) -> Path | None:
+    """The directory of this identity, where its node runs and is to hear of another model."""
+    from reference_nodes.paths import node_dir
+    from reference_nodes.process_file import Elsewhere, process_of
+
+    directory = node_dir(home_of(args), args.name)
+    try:
+        return directory if "model" in args.typed and args.token is None and process_of(directory) else None
+    except Elsewhere:
+        return None
 
 
 def _prepare(args: argparse.Namespace) -> None:
@@ -60,15 +79,16 @@ def _prepare(args: argparse.Namespace) -> None:
     if args.token is not None:
         JoinToken.parse(args.token)
     home, compute = home_of(args), compute_of(args)
-    before = recall(node_dir(home, args.name)).part
-    if before is not None and args.token is None and not (args.roles or args.model or args.draft_model):
+    known, begun = node_dir(home, args.name).exists(), cluster_dir(home).exists()
+    memory = recall(node_dir(home, args.name))
+    before = memory.part
+    if before is not None and as_before(args, memory, begun):
         return ensure_models(before.roles, before.model, before.draft_model, compute, layers=before.layers)
     for package in ("tokenizers", "llvmlite") if args.roles is None or MODELLED & set(args.roles) else ():
         import_module(package)
-    known, begun = node_dir(home, args.name).exists(), cluster_dir(home).exists()
     guest = args.token is not None or (known and not begun)
     roles = args.roles or ((Role.DRAFTER,) if guest else FOUNDER)
-    model = args.model or (MODEL if Role.VERIFIER in roles and not guest else None)
+    model = args.model or (_usual(memory) if Role.VERIFIER in roles and not guest else None)
     if model is None and Role.DRAFTER in roles and not (guest or begun):
         raise UsageError(
             "there is no cluster to draft for yet: begin one with `dsdp up` on the machine that has the model, and "
@@ -81,10 +101,15 @@ def _prepare(args: argparse.Namespace) -> None:
     ensure_models(roles, model, args.draft_model, compute, layers=layers)
 
 
+def _usual(before: Memory) -> str:
+    return (before.part and before.part.model) or MODEL
+
+
 async def _up(args: argparse.Namespace, http: HttpOptions | None, took: Callable[[], None]) -> int:
     from reference_nodes.runtime.patience import still
     from reference_nodes.up.admission import enter
     from reference_nodes.up.advice import advise
+    from reference_nodes.up.memory import recall
 
     place = await enter(home_of(args), args.name, args.token)
     for note in place.notes:
@@ -97,12 +122,14 @@ async def _up(args: argparse.Namespace, http: HttpOptions | None, took: Callable
         nonlocal running, page
         running, page = True, None if side is None else side.page
         took()
-        _tell_ready(node, side, part, place, args, advice, rows)
+        tell_ready(node, side, part, place, args, advice, rows)
 
     async def beside(node: Node) -> None:
-        await _beside(place, args, node, page)
+        await _beside(place, args, node, page, args.model if wishes else None)
 
     try:
+        before = recall(place.identity.directory)
+        wishes = await trio.to_thread.run_sync(names_another_model, args, before, place.cluster is not None)
         with still("finding out what this machine is good for", say_in_silence):
             config, part = await _config(args, place, http)
             whole = part.model if config.target and part.layers is None else None
@@ -120,7 +147,7 @@ async def _config(args: argparse.Namespace, place: Place, http: HttpOptions | No
     from dsdproto.roles.leader import LeaderConfig
     from reference_nodes.cli.network import multicast_fault, serving_places
     from reference_nodes.node import NodeConfig
-    from reference_nodes.up.memory import Memory, keep, recall
+    from reference_nodes.up.memory import keep, recall
 
     args.host = None
     hosts, interfaces = serving_places(args)
@@ -133,11 +160,12 @@ async def _config(args: argparse.Namespace, place: Place, http: HttpOptions | No
     reached = tuple(dict.fromkeys((*place.peers, *before.peers)))
     keep(place.identity.directory, replace(before, peers=reached))  # whatever comes, the next start finds the cluster
     part, found = await _part(args, place, before, peers, places)
-    keep(place.identity.directory, Memory(part, reached, found))
+    memory = await trio.to_thread.run_sync(memory_of, args, place, before, part, abandon_on_cancel=True)
+    keep(place.identity.directory, replace(memory, peers=reached, found=found))
     if args.audit and Role.LEADER not in part.roles:
-        say("note: --audit does nothing here, since this machine leads no answers: it goes with the machine that does")
+        say("note: --audit does nothing here while this machine leads no answers: it goes with the machine that does")
     config = NodeConfig(
-        roles=part.roles if http is None else (Role.CLIENT, *part.roles),
+        roles=tuple(dict.fromkeys((Role.CLIENT, *part.roles))),
         identity=place.identity,
         name=args.name,
         target=part.model if {Role.VERIFIER, Role.STAGE} & set(part.roles) else None,
@@ -170,7 +198,7 @@ async def _part(
     from reference_nodes.up.trying import drafts_for, explore, first_draft
 
     have = partial(ensure_model, compute=compute_of(args))
-    if before.part is not None and args.token is None and not (args.roles or args.model or args.draft_model):
+    if before.part is not None and as_before(args, before, place.cluster is not None):
         if before.part.model is not None and {Role.VERIFIER, Role.STAGE} & set(before.part.roles):
             some = partial(ensure_layers, layers=before.part.layers, compute=compute_of(args))
             get = have if before.part.layers is None else some
@@ -178,7 +206,7 @@ async def _part(
         if before.part.draft_model is not None:
             await trio.to_thread.run_sync(have, before.part.draft_model, abandon_on_cancel=True)
         return before.part, before.found
-    wanted, model = args.roles or FOUNDER, args.model or MODEL
+    wanted, model = args.roles or FOUNDER, args.model or _usual(before)
     here = place.identity, peers, places, args.model, args.draft_model, compute_of(args)
     if args.roles is None and place.cluster is None:
         nodes = await nodes_found(argparse.Namespace(**{**vars(args), "peer": list(peers)}), place.identity)
@@ -190,6 +218,7 @@ async def _part(
         part = await trio.to_thread.run_sync(spare, abandon_on_cancel=True)
         if Role.VERIFIER in part.roles and part.model is not None:
             await trio.to_thread.run_sync(have, part.model, abandon_on_cancel=True)
+            part = replace(part, roles=(Role.LEADER, *part.roles))
         return part, found
     if Role.DRAFTER in wanted and not {Role.VERIFIER, Role.LEADER} & set(wanted):
         model, draft, found = await drafts_for(*here)
@@ -212,81 +241,24 @@ async def _part(
     return Part(FOUNDER, model, draft, why, layers), found
 
 
-def _tell_ready(
-    node: Node,
-    side: HttpSide | None,
-    part: Part,
-    place: Place,
-    args: argparse.Namespace,
-    advice: Advice | None,
-    rows: dict[str, str],
-) -> None:
-    from reference_nodes.network.interfaces import is_loopback
-    from reference_nodes.node import announced_hosts
-    from reference_nodes.status import role_names
-
-    names = role_names(part.roles)
-    page = side and (side.address if args.unattended else side.page)
-    where = announced_hosts(node.config)
-    better = advice and advice.better
-    named = "" if args.name == DEFAULT_NAME else f" --name {args.name}"
-    command = f"dsdp up{named} --model {better.name}" if better else None
-    if promise := promise_text(node):
-        rows = rows | {"promise": promise}
-    if args.json:
-        more = {} if side is None else {"page": page}
-        more |= {} if advice is None else {"expect": advice.expect, "better": command}
-        json_ready(
-            node,
-            side,
-            cluster=node.hello.cluster.hex(),
-            roles=names,
-            model=part.model,
-            draft_model=part.draft_model,
-            why=part.why,
-            kept=args.kept,
-            **more,
-            **rows,
-        )
-        return
-    model = f" {part.model}" if part.model else ""
-    drafts = f", drafts with {part.draft_model}" if part.draft_model else ""
-    print(f"this machine  {', '.join(names)}:{model}{drafts}")
-    print(f"because       {part.why}")
-    for name, text in rows.items():
-        print(f"{name.replace('gpu', 'GPU'):14}{text}")
-    if context := context_text(node):
-        print(f"context       {context}")
-    if advice is not None:
-        print(f"good for      {advice.expect}")
-    if better:
-        print(f"better here   {command}   ({better.text()})")
-    print(f"listens       {', '.join(where)}, port {node.port} for nodes", end="")
-    print(
-        f", {node.port + 1} and {node.port + 2} for newcomers"
-        if place.cluster and not args.unattended and node.port
-        else ""
-    )
-    if side is not None:
-        print(f"page          {page}\nAPI           {side.api}")
-    if all(map(is_loopback, where)):
-        say("note: no interface here leads to other machines: only this one can reach the node")
-    if place.cluster is None or args.unattended:
-        print("Ctrl-C leaves; `dsdp up` comes back.", flush=True)
-
-
-async def _beside(place: Place, args: argparse.Namespace, node: Node, page: str | None) -> None:
-    """What goes on while the node serves."""
+async def _beside(place: Place, args: argparse.Namespace, node: Node, page: str | None, wish: str | None) -> None:
+    """What goes on while the node serves. ``wish``: another model for the cluster."""
     from reference_nodes.up._meeting import keep_in_touch
-    from reference_nodes.up.memory import keep_to, recall
-    from reference_nodes.up.watching import keep_looking
+    from reference_nodes.up._site import Site, Terms
+    from reference_nodes.up._upkeep import Keeper
+    from reference_nodes.up.memory import recall
+    from reference_nodes.up.part import AS_ASKED
 
     memory = recall(place.identity.directory)
+    assert memory.part is not None
+    roles = memory.part.roles if memory.part.why == AS_ASKED else None
+    terms = Terms(place.cluster is not None, roles, args.draft_model, compute_of(args))
+    site = Site(node, terms, memory, lambda text: say(plain(text)))
+    node.upkeep = keeper = Keeper(
+        site, partial(tell_part, as_json=args.json), partial(tell_survival, as_json=args.json)
+    )
     async with trio.open_nursery() as nursery:
+        nursery.start_soon(keeper.run, wish)
         nursery.start_soon(keep_in_touch, node, place.identity.directory, args.peer, args.interface)
         if place.cluster is not None and not args.unattended:
             nursery.start_soon(await_newcomers, place, args, node, page)
-        if memory.found is not None and memory.part is not None and memory.part.draft_model is not None:
-            kept = partial(keep_to, place.identity.directory)
-            drafts = memory.part.draft_model
-            nursery.start_soon(keep_looking, node, memory.found, drafts, compute_of(args), say, kept)

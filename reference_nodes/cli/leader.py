@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import statistics
 import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -15,6 +16,7 @@ import trio
 
 from dsdpmodels.base import BackendError
 from dsdpmodels.files._context import remedy
+from dsdpmodels.files.models_store import meant
 from dsdproto.registry import ErrorCode, Role
 from dsdpsystem._processes import quoted
 from reference_nodes.cli.answer_text import document, summary_text, tell_stall, wire_bytes
@@ -25,6 +27,7 @@ from reference_nodes.cli.output import Painter, WholeAnswer, say
 from reference_nodes.cli.question import gather_voters, request_of
 from reference_nodes.node import open_node
 from reference_nodes.sessions import SessionFailed
+from reference_nodes.text._asking import cluster_model, have_loaded
 from reference_nodes.text.answer import open_answer, prompt_of
 from reference_nodes.text.catalogue import Target, engine_of
 from reference_nodes.text.errors import RequestError
@@ -122,14 +125,40 @@ async def open_leader(args: argparse.Namespace) -> AsyncIterator[Leader]:
             if client_name(args) != CLIENT_NAME and not args.peer:
                 say("note: this machine's own node is not seen by its own identity: join once more for another")
             raise
-        assert link.peer is not None
-        offers = {offer.name: offer.vocabulary_digest for offer in link.peer.models if offer.role == Role.VERIFIER}
+        link, offers = await _with_model(args, node, link, quorum)
         offered = tuple(offers)
         vocabulary = await trio.to_thread.run_sync(vocabulary_for, args.model, offered, offers)
         if quorum and not await gather_voters(node) and not args.quiet:
             known = len(node.links_to(Role.VOTER))
             say(f"note: connected to {known} voter(s); where these die, nobody is left to ask. See --peer.")
         yield Leader(args, node, link, vocabulary, offered, quorum)
+
+
+async def _with_model(args: argparse.Namespace, node: Node, link: Link, voting: bool) -> tuple[Link, dict[str, bytes]]:
+    """The leader to ask, and the targets that it is asked about, with their vocabularies' digests.
+
+    That is the model of ``--model``, or else the cluster's, wherever it is served or can be loaded. Where no machine
+    knows of it, they are the targets of the leader behind ``link``.
+    """
+
+    def served(*links: Link) -> dict[str, bytes]:
+        hellos = [each.peer for each in links or node.links_to(Role.VERIFIER) if each.peer is not None]
+        offers = [offer for hello in hellos for offer in hello.models if offer.role == Role.VERIFIER]
+        return {offer.name: offer.vocabulary_digest for offer in offers}
+
+    text = args.model or await cluster_model(node)
+    name = text and (meant(text, served()) or await have_loaded(node, text, served, _silent if args.quiet else say))
+    if not name:
+        return link, served(link)
+    leaders = node.links_to(Role.LEADER, *([Role.VOTER] if voting else []))
+    having = [each for each in sorted(leaders, key=lambda each: each is not link) if name in served(each)]
+    if not having and not link.up:
+        having = [node.peers.links[await node.leader_link(None, args.wait, voting=voting)]]
+    return (*having, link)[0], {name: served()[name]}
+
+
+def _silent(text: str) -> None:
+    """For ``--quiet``."""
 
 
 def vocabulary_for(
@@ -143,10 +172,11 @@ def vocabulary_for(
     Raises :class:`UsageError` where another model would answer; ModelError, BackendError.
     """
     from dsdpmodels.files.hub_cache import parse_name
-    from dsdpmodels.files.models_store import ModelError, meant
+    from dsdpmodels.files.models_store import ModelError
 
     served = " or ".join(offered)
-    if wanted is None and len(offered) == 1:
+    # The name of a folder on another machine may be typed here, where it is no path.
+    if len(offered) == 1 and (wanted is None or (wanted in offered and not os.path.exists(wanted))):
         (name,) = offered
         try:
             return read_vocabulary(name, served=(digests or {}).get(name))

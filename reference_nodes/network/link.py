@@ -133,6 +133,8 @@ class Link:
         self._abandoned = False
         self._last_word = False
         # No more answers come than were asked for: the connection sees to it.
+        self.status_requests = 0
+        """times that the peer was told this node's status"""
         self._statuses, self._answers = trio.open_memory_channel[str](math.inf)
 
     # ------------------------------------------------------------ for the core task and status
@@ -184,6 +186,8 @@ class Link:
 
     async def ask_status(self) -> str:
         """The peer's status document, JSON. Raises :class:`trio.EndOfChannel` when the link ends first."""
+        while self._answers.statistics().current_buffer_used:  # They were for askers who gave up.
+            self._answers.receive_nowait()
         self.send(0, StatusRequest())
         return await self._answers.receive()
 
@@ -381,6 +385,7 @@ class Link:
 
     def _tell_status(self) -> None:
         """One document for all requests that came together: nobody else is served while it is made."""
+        self.status_requests += 1
         answer = Status(document=self._document())
         self.send(0, answer)
         while self._events and getattr(self._events[0], "message", None) == StatusRequest():

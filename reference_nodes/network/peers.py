@@ -214,6 +214,12 @@ class Peers:
         for link in list(self._open):
             link.close(reason)
 
+    def take_roles(self, roles: Sequence[int]) -> None:
+        """The node has other roles now, so other announced nodes may be of use to it."""
+        self.roles = tuple(roles)
+        for peer in list(self.announced.values()):
+            self._found(peer)
+
     # ------------------------------------------------------------ questions
 
     def linked(self, node_id: bytes) -> bool:

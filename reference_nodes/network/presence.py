@@ -126,6 +126,13 @@ class Presence:
         """By interface, the addresses that are announced there."""
         return {interface.name: voice.addresses for interface, voice in self._voices.items() if voice.addresses}
 
+    def describe(self, description: Description) -> None:
+        """The node is a new instance: it is announced as that after the next look. What was heard stays known."""
+        if description.instance != self._description.instance:
+            while self._voices:
+                self._voices.popitem()[1].scope.cancel()
+        self._description = description
+
     async def run(
         self,
         listeners: Sequence[trio.SocketListener],

@@ -141,6 +141,10 @@ class Host:
         """Events in the mailbox."""
         return self._actor.waiting
 
+    def computes(self, role: Role) -> bool:
+        """Whether a job of this role runs in a thread, or waits for that."""
+        return any(jobs for lane, jobs in self._jobs.items() if lane[0] == role)
+
     # ------------------------------------------------------------ from other tasks
 
     async def post(self, event: Event) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -16,6 +17,7 @@ from dsdproto.sampling.grammar import TableEngine
 from dsdproto.wire.messages import ModelOffer
 from reference_nodes.errors import UsageError
 from reference_nodes.running import Node
+from reference_nodes.text._asking import cluster_model, have_loaded, loadable
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
 
@@ -24,6 +26,8 @@ UNKNOWN_CONTEXT = 1 << 18
 AGAIN_SECONDS = 60.0
 """After which a tokenizer that could not be had is looked for again: a hub may have been out of reach."""
 
+DEFAULT_SECONDS = 2.0
+"""For which a client believes what it has heard of the cluster's model."""
 AWAY_SECONDS = 5
 """After which a target that restarts may be back."""
 
@@ -61,6 +65,8 @@ class Catalogue:
         self._reading = trio.Lock()
         self._seen: set[str] = set()
         """names of targets that were ever announced"""
+        self._default: tuple[str | None, float] = (None, -math.inf)
+        """the cluster's model as other machines said it, and until when that counts"""
 
     async def name(self, models: Iterable[str]) -> None:
         """Read the tokenizers of models that are on this machine, as ``locate`` takes them.
@@ -112,15 +118,15 @@ class Catalogue:
                     Target(offer.name, vocabulary, offer.max_context, True, engine_of(self._announced(), offer.name))
                 )
         served = {target.vocabulary.digest for target in targets}
+        own = None if self._node.upkeep is None else await cluster_model(self._node)
         for name, vocabulary in self._named.items():
-            if vocabulary.digest not in served:
+            if vocabulary.digest not in served and own in (None, name):
                 targets.append(Target(name, vocabulary, UNKNOWN_CONTEXT, False))
         return targets
 
     async def loadable(self) -> list[str]:
         """Names of models that nobody serves now, and that a machine of the cluster loads when a request names them."""
-        upkeep = self._node.upkeep
-        return [] if upkeep is None else [name for name in upkeep.document()["loadable"] if name not in self.offers()]
+        return [name for name in await loadable(self._node) if name not in self.offers()]
 
     def chosen(self) -> str | None:
         """The served model that was named here; None: none was, or several."""
@@ -128,8 +134,16 @@ class Catalogue:
         found = {served for name in self._named if (served := meant(name, offers))}
         return found.pop() if len(found) == 1 else None
 
-    async def find(self, name: str | None) -> Target:
-        """The target of that name; None: the only one. Raises :class:`RequestError`."""
+    async def find(self, name: str | None, *, load: bool = True) -> Target:
+        """The target of that name; None: the cluster's, or the only one. Raises :class:`RequestError`.
+
+        :param load: where a machine of ``dsdp up`` has it on its disk, wait until that has loaded it.
+        """
+        wanted = name or await self._cluster_model()
+        if wanted is not None and meant(wanted, self.offers()) is None and load:
+            await have_loaded(self._node, wanted, self.offers)
+        if name is None and wanted in self.offers():
+            name = wanted
         targets = {target.name: target for target in await self.all()}
         name = name and (meant(name, targets) or name)
         if name is None and len(targets) == 1:
@@ -144,12 +158,18 @@ class Catalogue:
             raise RequestError(f"{name!r} is served, but this node has not its tokenizer: {why}", code="no_tokenizer")
         raise self._absent(name, ", ".join(map(repr, targets or offers)))
 
+    async def _cluster_model(self) -> str | None:
+        if self._node.upkeep is not None or trio.current_time() > self._default[1]:
+            self._default = await cluster_model(self._node), trio.current_time() + DEFAULT_SECONDS
+        return self._default[0]
+
     async def _vocabulary(self, offer: ModelOffer) -> Vocabulary | None:
         """Files that were named for this model go first, then what its name says, then any with its vocabulary."""
         key, offered = _key(offer), self.offers()
         fitting = {name: each for name, each in self._named.items() if each.digest == offer.vocabulary_digest}
         for name, vocabulary in fitting.items():
-            if name == offer.name or name not in offered:
+            # Under `dsdp up` a name of the start may be that of the model before, which has a template of its own.
+            if name == offer.name or (name not in offered and self._node.upkeep is None):
                 return vocabulary
         if key not in self._known:
             async with self._reading:

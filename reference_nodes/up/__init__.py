@@ -3,5 +3,6 @@
 In order: :mod:`.admission` founds a cluster or joins one, :mod:`.trying` asks it for a text and how it fares
 (:mod:`.cluster`), :mod:`.trial` measures beside that what this machine would be good for, :mod:`.part` decides,
 :mod:`.memory` keeps the decision for the next start. While the node serves, :mod:`.desk` lets further machines in, and
-:mod:`.watching` looks for a better draft model among those that were :mod:`.found`.
+:mod:`._upkeep` keeps its part in line with what the cluster lacks: the share of the model (:mod:`._holding`), models
+that requests name (:mod:`._requested`), and drafts (:mod:`._drafting`, :mod:`.watching`).
 """

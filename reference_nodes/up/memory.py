@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import json
 import logging
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from dsdproto.registry import Role
 from reference_nodes.network._known import known_section
 from reference_nodes.paths import node_dir, replace_file
+from reference_nodes.up._wish import Wish
 from reference_nodes.up.found import Draft, Found
 from reference_nodes.up.part import Part
 
@@ -27,6 +29,14 @@ class Memory:
     """HOST:PORT of nodes that were reached: for networks without multicast"""
     found: Found | None = None
     """which draft models were tried; None: the user named one"""
+    wish: Wish | None = None
+    """None: it has not heard of a model yet, or an earlier version kept this"""
+    sources: Mapping[str, str] = field(default_factory=dict)
+    """what its owner typed for a model, by the name under which that is served"""
+    keeps: bool = False
+    """it is there for the model, and gives back nothing of it"""
+    asked: Mapping[str, str | None] | None = None
+    """``--model``, ``--roles`` and ``--draft-model`` of the last start; None: an earlier version kept this"""
 
 
 def recall(directory: Path) -> Memory:
@@ -36,8 +46,17 @@ def recall(directory: Path) -> Memory:
         if found["v"] != VERSION:
             return Memory()
         part = found["part"] and _part(found["part"])
-        return Memory(part, tuple(map(str, found["peers"])), _found(found.get("found")))
-    except (OSError, ValueError, KeyError, TypeError):
+        wish, asked = found.get("wish"), found.get("asked")
+        return Memory(
+            part,
+            tuple(map(str, found["peers"])),
+            _found(found.get("found")),
+            wish and Wish(int(wish["stamp"]), str(wish["model"])),
+            {name: str(model) for name, model in found.get("sources", {}).items()},
+            bool(found.get("keeps")),
+            asked and dict(asked),
+        )
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return Memory()
 
 
@@ -49,8 +68,7 @@ def keep(directory: Path, memory: Memory) -> None:
         "why": memory.part.why,
         "layers": memory.part.layers,
     }
-    found = memory.found and asdict(memory.found)
-    document = {"v": VERSION, "part": part, "peers": list(memory.peers), "found": found} | known_section(directory)
+    document = {"v": VERSION, **asdict(memory), "part": part} | known_section(directory)
     replace_file(directory / FILE, json.dumps(document, indent=1).encode() + b"\n", 0o600)
 
 

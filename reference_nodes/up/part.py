@@ -10,15 +10,15 @@ from dsdproto.registry import Role
 from reference_nodes.draft_models import MOST_DRAFTS as MOST_DRAFTS
 from reference_nodes.draft_models import DraftCost as DraftCost
 from reference_nodes.draft_models import speedup as speedup
+from reference_nodes.healing._plan import FASTER as FASTER
+from reference_nodes.healing._plan import SLOWEST as SLOWEST
 from reference_nodes.up.found import WORTH as WORTH
 
-FASTER = 1.3
-"""How much faster this machine's target has to be to take the verifying over."""
 CROWD = 0.2
 """Share of a verifier that a session leaves to others from which on another verifier helps more than drafts."""
-SLOWEST = 4.0
-"""How many times as long as the cluster's a verifier's forward may take: a slower one helps nobody who waits."""
 
+AS_ASKED = "as asked"
+"""Why a machine has roles that its owner chose."""
 FOUNDER = (Role.LEADER, Role.DRAFTER, Role.VERIFIER, Role.VOTER)
 
 
@@ -60,8 +60,8 @@ def gains_of(costs: Costs) -> Mapping[str, float]:
 
 def decide(model: str, costs: Costs) -> Part:
     """The part in which this machine helps most. Of two machines the slower one drafts; a third one adds drafts to
-    those that there are, or verifies too where several people ask. Whatever it is, it votes: streams then survive other
-    machines.
+    those that there are, or verifies too where several people ask. Whatever it is, it votes. This is its first part:
+    later ones follow from :mod:`reference_nodes.healing`.
     """
     there, verifier = f"{_ms(costs.there)} in the cluster", (Role.VERIFIER, Role.VOTER)
     able = costs.here <= SLOWEST * costs.there
@@ -96,7 +96,7 @@ def _listed(names: Sequence[str]) -> str:
 
 def chosen(roles: Sequence[Role], model: str | None, draft_model: str | None) -> Part:
     """What the user asked for."""
-    return Part(tuple(sorted(roles)), model, draft_model if Role.DRAFTER in roles else None, "as asked")
+    return Part(tuple(sorted(roles)), model, draft_model if Role.DRAFTER in roles else None, AS_ASKED)
 
 
 def _ms(seconds: float) -> str:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from math import inf
 
 from dsdpmodels.base import BackendError, ModelError
+from dsdpmodels.choice import Choice
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import ModelFiles, locate_text
 from dsdpmodels.memory import free_bytes
@@ -61,9 +62,7 @@ def forward_here(model: str, compute: Compute, say: Say) -> Forward:
         text = locate_text(model)
         size = _size(model, text)
         choice = choice_for(text, size, compute)
-        card, needed = choice.card, 0.0 if size is None else ROOM * size.parameters * size.bits / 8
-        if choice.on_gpu == 1 or not (card and card.shared):  # a part on an integrated GPU takes the same memory
-            needed *= 1 - choice.on_gpu
+        card, needed = choice.card, _needed(size, choice)
         if needed and needed > free_bytes():
             beside = " beside the GPU's" if choice.on_gpu else ""
             say(f"  it needs {needed / 1e9:.1f} GB of memory{beside}, and {free_bytes() / 1e9:.1f} GB are free here")
@@ -75,6 +74,26 @@ def forward_here(model: str, compute: Compute, say: Say) -> Forward:
     where = "" if card is None else f", {choice.on_gpu:.0%} of it on {card.name}"
     say(f"  {1000 * found.seconds:.1f} ms a token{where}")
     return found
+
+
+def memory_for(model: str, compute: Compute) -> float:
+    """Bytes that a target would take here, before its weights are fetched. Raises ModelError and BackendError."""
+    text = locate_text(model)
+    size = _size(model, text)
+    return _needed(size, choice_for(text, size, compute))
+
+
+def seconds_here(model: str, compute: Compute) -> float:
+    """Of a target's forward on this machine, whether it is loaded or not. Raises ModelError and BackendError."""
+    text = locate_text(model)
+    return forecast(text, _size(model, text), compute).seconds
+
+
+def _needed(size: Size | None, choice: Choice) -> float:
+    needed = 0.0 if size is None else ROOM * size.parameters * size.bits / 8
+    if choice.on_gpu == 1 or not (choice.card and choice.card.shared):  # a part on an integrated GPU takes the same
+        needed *= 1 - choice.on_gpu
+    return needed
 
 
 def _size(model: str, text: ModelFiles) -> Size | None:

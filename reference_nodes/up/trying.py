@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf
-from pathlib import Path
 
 import trio
 
@@ -35,6 +34,7 @@ from reference_nodes.network.link import Link
 from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.paths import CLIENT_NAME
 from reference_nodes.sessions import NoLeader
+from reference_nodes.text._asking import cluster_model
 from reference_nodes.text.generation import generate
 from reference_nodes.text.usual_prompts import USUAL
 from reference_nodes.text.vocabulary import Vocabulary
@@ -80,22 +80,24 @@ async def explore(
 
     Raises NoLeader where the cluster does not answer, SessionFailed, ModelError, BackendError.
     """
-    base = identity.directory.parent.parent
     config = NodeConfig(
-        roles=(Role.CLIENT,), identity=_asking(base, identity), host=None, peers=peers, interfaces=interfaces
+        roles=(Role.CLIENT,), identity=asking_identity(identity), host=None, peers=peers, interfaces=interfaces
     )
     say("asking the cluster what it serves")
     async with open_node(config) as node:
         link = node.peers.links[await node.leader_link(None, LEADER_SECONDS)]
         assert link.peer is not None
         offered = [offer for offer in link.peer.models if offer.role == Role.VERIFIER]
+        if len(offered) > 1:
+            own = await cluster_model(node)
+            offered.sort(key=lambda offer: offer.name != own)
         if not offered and model is None:
             raise NoLeader(
                 f"the leader at {link.address} has no model of its own.", "Say which one the cluster serves: --model."
             )
         served = offered[0].name if offered else str(model)
         try:
-            vocabulary, name = await trio.to_thread.run_sync(_read_text, model, offered, abandon_on_cancel=True)
+            vocabulary, name = await trio.to_thread.run_sync(read_text, model, offered, abandon_on_cancel=True)
         except (ModelError, BackendError, UsageError) as error:
             say(f"note: {error}")
             why = f"the tokenizer of {served}, which the cluster serves, is not here (name its directory with --model)"
@@ -106,6 +108,7 @@ async def explore(
             vocabulary.encode(USUAL[1]),
             max_tokens=TOKENS,
             stop_tokens=vocabulary.stop_tokens,
+            model=served if len(offered) > 1 else "",
         )
         heard = Heard()
         try:
@@ -121,8 +124,7 @@ async def explore(
     if drafts_only:
         best = max(gains, key=lambda each: gains[each], default=None)
         return Part((Role.DRAFTER,), name, best, "as asked"), found
-    part = decide(name, costs)
-    return part, found if part.draft_model else None
+    return decide(name, costs), found
 
 
 class Heard:
@@ -201,15 +203,16 @@ async def _look(link: Link, served: str) -> Cluster:
         return Cluster()
 
 
-def _asking(base: Path, identity: NodeIdentity) -> NodeIdentity:
+def asking_identity(identity: NodeIdentity) -> NodeIdentity:
+    """That of this machine's client, which can be linked to the node of ``identity``; where there is none, that."""
     try:
-        client = load_identity(base, CLIENT_NAME)
+        client = load_identity(identity.directory.parent.parent, CLIENT_NAME)
     except NoIdentity:
         return identity
     return client if client.cluster_id == identity.cluster_id else identity
 
 
-def _read_text(model: str | None, offered: Sequence[ModelOffer]) -> tuple[Vocabulary, str]:
+def read_text(model: str | None, offered: Sequence[ModelOffer]) -> tuple[Vocabulary, str]:
     """The vocabulary of the cluster's target, and a name by which its tokenizer is found here. Asks the hub where it
     has to. Raises ModelError, BackendError, UsageError.
     """
@@ -224,18 +227,21 @@ def _read_text(model: str | None, offered: Sequence[ModelOffer]) -> tuple[Vocabu
     return read_vocabulary(known), known
 
 
-def first_draft(target: str, room: int | None = None, compute: Compute = DEFAULT) -> tuple[str, Found]:
+def first_draft(
+    target: str, room: int | None = None, compute: Compute = DEFAULT, *, apart: bool = False
+) -> tuple[str, Found]:
     """What a machine that computes ``target`` itself begins to draft with, fetched if need be, and what it may go on
     with. Raises ModelError where nothing drafts.
 
     :param room: bytes of memory that are left for it; None: whatever the whole target leaves.
     :param compute: what it will be computed with; a model that the user's engine does not take is passed over.
+    :param apart: the target is computed on another machine after all.
     """
     found = {each.name: each for each in candidates(target)}
-    known = {name: each.shared for name, each in found.items() if _fits(each.size, room)}
+    known = {name: each.expected if apart else each.shared for name, each in found.items() if _fits(each.size, room)}
     whole = [wanted(locate(target), target, compute=compute)] if room is None else []
     failed: list[str] = []
-    while name := next(iter(usual(target, without=failed)), None):
+    while name := next(iter(usual(target, apart=apart, without=failed)), None):
         failed.append(name)
         if name not in known:
             say(f"note: no drafts from {name}: the layers that lie here leave it no room")

@@ -70,6 +70,7 @@ def choose_verifier(
         raise lacking or refusal
     found.sort(key=lambda each: each[:-1])
     fit = [each[-2:] for each in found if each[:3] == found[0][:3]]
+    fit = [each for node in leader.preferred for each in fit if leader.links[each[0]].node_id == node] or fit
     served = [other.verifier.key[0] for other in leader.sessions.values() if other.verifier is not None]
     candidates = [_candidate(session, leader.links[link], served.count(link)) for link, _ in fit]
     # A takeover only looks who is there: it chooses once a majority follows, and a router counts its turns.

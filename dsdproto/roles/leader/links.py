@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from dsdproto.effects import LinkUp
 from dsdproto.policy.cost import CostModel
@@ -30,6 +30,20 @@ class Neighbour:
     """the model of its drafter, where that is another than its HELLO says (clause D-20)"""
     drafts: int = 0
     """sessions of this leader that it drafts for"""
+    model: str | None = None
+    """the target that ``cost`` and ``pace`` are of"""
+    others: dict[str, tuple[CostModel | None, Pace | None]] = field(default_factory=dict)
+    """the same of its other targets"""
+
+    def cost_of(self, model: str) -> CostModel:
+        """Turn ``cost`` and ``pace`` to one of its targets."""
+        if self.model is not None and self.model != model:
+            self.others[self.model] = self.cost, self.pace
+            self.cost, self.pace = self.others.pop(model, (None, None))
+            offered = {offer.name for offer in self.up.peer.models}
+            self.others = {name: known for name, known in self.others.items() if name in offered}
+        self.model, self.cost = model, self.cost or CostModel()
+        return self.cost
 
     @property
     def node_id(self) -> bytes:

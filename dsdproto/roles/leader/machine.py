@@ -41,7 +41,6 @@ from dsdproto.effects import (
     TimerFired,
 )
 from dsdproto.errors import PeerError
-from dsdproto.policy.cost import CostModel
 from dsdproto.registry import ErrorCode, Feature, Finish, Role
 from dsdproto.roles.leader import audits, balance, changing_over, commit, ending, following, opening, waiting, workers
 from dsdproto.roles.leader.links import Neighbour
@@ -300,7 +299,7 @@ class Leader(OldNames):
             seat = session.verifier
             assert seat is not None
         verifier = self.links[seat.key[0]]
-        cost = verifier.cost = verifier.cost or CostModel()
+        cost = verifier.cost_of(session.model)
         plan = plan_round(session, seat, cost, verifier.has(Feature.TREES), now, workers.resting(self, session))
         if plan.wait_until is not None:
             self.out.append(SetTimer(("drafts", session.id), plan.wait_until))
@@ -310,8 +309,7 @@ class Leader(OldNames):
         self.out.append(Send(*seat.key, ask(session, seat, plan.subtree, now)))
 
     def _verdict(self, session: Session, seat: VerifierSeat, flight: InFlight, verdict: Verdict, now: float) -> None:
-        cost = self.links[seat.key[0]].cost
-        assert cost is not None  # since it was asked
+        cost = self.links[seat.key[0]].cost_of(session.model)
         outcome = take_verdict(session, seat, flight, verdict, cost, now)
         audits.said(self, session, seat, len(outcome.block.tokens))
         if self.config.never_slower and outcome.computed:

@@ -275,6 +275,11 @@ class Session:
             links.discard(link)
 
     @property
+    def model(self) -> str:
+        """The target that answers; empty until a verifier has said."""
+        return "" if self.answers is None else self.answers.model
+
+    @property
     def may_commit(self) -> bool:
         """Blocks may be proposed: not before a majority follows the view."""
         return self.ballot is None or self.ballot.adopted

@@ -74,6 +74,8 @@ class LeaderState(Speaker):
     """seconds that this took, all together"""
     leaves: bool = False
     """this node is about to leave: its sessions are brought to their end, and no more are taken"""
+    preferred: tuple[bytes, ...] = ()
+    """node ids of the verifiers to ask, the best first; others get a session that none of these can take"""
     due: dict[bytes, Session] = field(default_factory=dict)
     """sessions whose next round may begin, once the event is dealt with"""
 

@@ -26,9 +26,12 @@ from dsdproto.effects import (
     TimerFired,
     Unreached,
 )
+from dsdproto.errors import PeerError
 from dsdproto.node import CLOSERS, OPENERS
+from dsdproto.registry import ErrorCode
+from dsdproto.roles.head import Head
 from dsdproto.roles.verifier import Verifier
-from dsdproto.wire.messages import Assign, Capacity, ModelOffer
+from dsdproto.wire.messages import Assign, Capacity, ModelOffer, Vacate
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,11 +71,15 @@ class Verifiers:
         return number, effects
 
     def remove(self, number: int) -> list[Effect]:
-        """Forget a member. It should have no sessions: their leaders are not told."""
+        """Forget a member. Its sessions end with an error, and its stages are free for another head."""
         planes = [link for link, up in self.links.items() if up.state and number == self._oldest]
-        del self.members[number], self.offers[number]
+        member = self.members.pop(number)
+        del self.offers[number]
         self._owners = {key: owner for key, owner in self._owners.items() if owner != number}
-        return [self._shown(), *(CloseLink(link, "its model is unloaded") for link in planes)]
+        error = _gone(member.config.offer.name)
+        effects: list[Effect] = [Refuse(*key, error) for key in member.sessions]
+        effects += [Send(*key, Vacate()) for key in (member.group.seats if isinstance(member, Head) else ())]
+        return [self._shown(), *effects, *(CloseLink(link, error.text) for link in planes)]
 
     def handle(self, event: Event, now: float) -> list[Effect]:
         """Take one event; ``now`` in seconds."""
@@ -83,6 +90,8 @@ class Verifiers:
                 return self._ask(member, replace(event, job=inner), now)
             case TimerFired() | Computed():
                 return self._ask(0, event, now)
+            case Received(link, channel, Assign() as assign) if not self.members:
+                return [Refuse(link, channel, _gone(assign.contract.model))]
             case Received():
                 return self._ask(self._receiver(event), event, now)
             case LinkUp(state=True) | Unreached():
@@ -154,3 +163,7 @@ class Verifiers:
                     effect = self._shown()
             out.append(effect)
         return out
+
+
+def _gone(model: str) -> PeerError:
+    return PeerError(ErrorCode.MODEL_UNAVAILABLE, "S-5", f"this node has unloaded {model!r}")

@@ -1,0 +1,222 @@
+"""Other models and roles for a node that runs.
+
+Peers hear of other models on the links that they have (clause C-18). Roles stand in HELLO alone, so a node that takes
+others closes its links and comes back as a new instance. Its process, its HTTP side and its votes stay.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from typing import Any
+
+from dsdpmodels.base import capacity_of, sessions_of
+from dsdproto._verifiers import Of, Verifiers
+from dsdproto.effects import LOCAL_FAR, LOCAL_NEAR, Deliver, Effect, Show
+from dsdproto.node import NodeMachine, RoleMachine
+from dsdproto.registry import Role
+from dsdproto.roles.drafter import Drafter
+from dsdproto.roles.leader import Leader
+from dsdproto.roles.verifier import Verifier
+from reference_nodes.assembly import features_of, role_machine
+from reference_nodes.running import Node
+from reference_nodes.runtime.executors import Executor
+from reference_nodes.runtime.holding import LoadedHead, LoadedStage
+from reference_nodes.runtime.offers import LoadedDraft, LoadedTarget
+
+Target = LoadedTarget | LoadedHead
+Loaded = Target | LoadedStage | LoadedDraft
+
+
+def name_of(loaded: Loaded) -> str:
+    """As peers hear it."""
+    return (loaded.plan if isinstance(loaded, LoadedHead) else loaded.offer).name
+
+
+def is_needed(node: Node) -> bool:
+    """Whether an answer would break if the node closed its links now."""
+    leader = node.host.machine.roles.get(Role.LEADER)
+    leads = isinstance(leader, Leader) and any(each.finish is None for each in leader.sessions.values())
+    return leads or bool(node.book.sessions) or any(each.sessions for each in node.verifiers)
+
+
+class _Executors:
+    """Runs each piece of work on the target that it is for. The targets share one lane, as they share a processor."""
+
+    inline = False
+
+    def __init__(self) -> None:
+        self.members: dict[int, Executor] = {}
+
+    @property
+    def backend(self) -> Any:
+        """Of the oldest target, of which the status document tells."""
+        return getattr(next(iter(self.members.values()), None), "backend", None)
+
+    def run(self, work: Any) -> Any:
+        return self.members[work.member].run(work.inner) if isinstance(work, Of) else self.members[0].run(work)
+
+
+class Cast:
+    """The models of one node. Nobody else may change them, but for :func:`reference_nodes.redrafting.draft_with`."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._targets: dict[int, Target] = {}
+        self._verifiers, self._executors = Verifiers(node.host.machine.links), _Executors()
+        if (first := node.loaded.pop(Role.VERIFIER, None)) is not None:
+            self._targets[0], self._verifiers.members[0] = first, node.verifiers[0]
+            self._executors.members[0] = node.host.executors[Role.VERIFIER]
+
+    @property
+    def targets(self) -> dict[str, Target]:
+        """By name, whole or as a head."""
+        return {name_of(each): each for each in self._targets.values()}
+
+    @property
+    def verifiers(self) -> dict[str, Verifier]:
+        """By the name of their target."""
+        return {name_of(each): self._verifiers.members[number] for number, each in self._targets.items()}
+
+    @property
+    def stage(self) -> LoadedStage | None:
+        return self._node.loaded.get(Role.STAGE)
+
+    @property
+    def draft(self) -> LoadedDraft | None:
+        return self._node.loaded.get(Role.DRAFTER)
+
+    @property
+    def roles(self) -> set[Role]:
+        """As HELLO has them."""
+        return {Role(role) for role in self._node.hello.roles}
+
+    def close(self) -> None:
+        """The node ends: no head's thread is to wait for rows."""
+        for each in self._targets.values():
+            if isinstance(each, LoadedHead):
+                each.executor.close()
+
+    async def change(
+        self,
+        drop: Collection[Loaded] = (),
+        add: Collection[Loaded] = (),
+        roles: Collection[Role] | None = None,
+        *,
+        force: bool = False,
+    ) -> bool:
+        """Make all of it at once, or nothing and give False: an answer would break, or a job is still running.
+
+        :param add: a draft model takes the place of the one that there is.
+        :param roles: from now on, among them those of ``add``; None: as before.
+        :param force: answers may break.
+        """
+        done = False
+        relinks = roles is not None and set(roles) != self.roles
+
+        def call(machine: NodeMachine, now: float) -> list[Effect]:
+            nonlocal done
+            leaving = [self._verifiers.members[n] for n, each in self._targets.items() if _among(each, drop)]
+            harms = any(each.sessions for each in leaving) or (relinks and is_needed(self._node))
+            # The lane of the targets may be busy for one that stays.
+            at_work = [each for each in drop if not isinstance(each, Target) or any(one.running for one in leaving)]
+            if (harms and not force) or any(self._node.host.computes(role_of(each)) for each in at_work):
+                return []
+            done, effects = True, list[Effect]()
+            if roles is not None and relinks:
+                effects += self._take_roles(machine, set(roles), now)
+            for each in drop:
+                effects += self._drop(machine, each, now)
+            for each in add:
+                effects += self._add(machine, each, now)
+            return effects
+
+        await self._node.host.call(call)
+        return done
+
+    def _take_roles(self, machine: NodeMachine, roles: set[Role], now: float) -> list[Effect]:
+        node, numbers = self._node, tuple(sorted(map(int, roles)))
+        node.peers.drop_all("this node takes other roles")
+        node.config = replace(node.config, roles=tuple(sorted(roles)))
+        machine.hello = replace(machine.hello, roles=numbers, instance=os.urandom(8))
+        node.peers.take_roles(numbers)
+        if Role.LEADER not in roles:
+            machine.roles.pop(Role.LEADER, None)
+        effects: list[Effect] = [Deliver(machine.hello)]
+        for link, models in ((LOCAL_NEAR, machine.hello.models), (LOCAL_FAR, ())):
+            effects += machine.handle(replace(machine.links[link], peer=replace(machine.hello, models=models)), now)
+        if Role.LEADER in roles and Role.LEADER not in machine.roles:
+            effects += _seat(machine, Role.LEADER, role_machine(node.config, machine, Role.LEADER), now)
+        return effects
+
+    def _drop(self, machine: NodeMachine, loaded: Loaded, now: float) -> list[Effect]:
+        host, role = self._node.host, role_of(loaded)
+        if isinstance(loaded, Target):
+            self._gather(machine)
+            number = next(number for number, each in self._targets.items() if each is loaded)
+            del self._targets[number], self._executors.members[number]
+            if isinstance(loaded, LoadedHead):
+                loaded.executor.close()
+            return machine.perform(role, self._verifiers.remove(number), now)
+        effects = self._leave_drafts(machine, loaded, now) if isinstance(loaded, LoadedDraft) else []
+        del machine.roles[role], host.executors[role], self._node.loaded[role]
+        return effects + machine.perform(role, [Show(())], now)
+
+    def _add(self, machine: NodeMachine, loaded: Loaded, now: float) -> list[Effect]:
+        node, role = self._node, role_of(loaded)
+        made = role_machine(node.config, machine, role, loaded, node.notary)
+        if isinstance(loaded, Target):
+            assert isinstance(made, Verifier)
+            self._gather(machine)
+            number, effects = self._verifiers.add(made, () if isinstance(loaded, LoadedHead) else (loaded.offer,), now)
+            self._targets[number], self._executors.members[number] = loaded, loaded.executor
+            # Links agree on their features once, so one that this target lacks must go before it is offered.
+            features = features_of(node.config, self._targets.values())
+            if set(machine.hello.features) - set(features):
+                node.peers.drop_all("this node has other features now")
+            machine.hello = replace(machine.hello, features=features)
+            return machine.perform(role, effects, now)
+        node.loaded[role], node.host.executors[role] = loaded, loaded.executor
+        if isinstance(loaded, LoadedDraft) and role in machine.roles:
+            effects = self._leave_drafts(machine, loaded, now)
+        else:
+            effects = _seat(machine, role, made, now)
+        return effects + machine.perform(role, [Show((loaded.offer,))], now)
+
+    def _leave_drafts(self, machine: NodeMachine, loaded: LoadedDraft, now: float) -> list[Effect]:
+        drafter = machine.roles[Role.DRAFTER]
+        assert isinstance(drafter, Drafter)
+        room = capacity_of(loaded.backend), sessions_of(loaded.backend, self._node.config.max_drafted)
+        return machine.perform(Role.DRAFTER, drafter.change(loaded.offer, *room), now)
+
+    def _gather(self, machine: NodeMachine) -> None:
+        """A node that never changes its target does without the cost of choosing between several."""
+        if 0 in self._targets and machine.roles[Role.VERIFIER] is not self._verifiers:
+            self._verifiers.offers[0] = tuple(each for each in machine.hello.models if each.role == Role.VERIFIER)
+        machine.roles[Role.VERIFIER], self._node.host.executors[Role.VERIFIER] = self._verifiers, self._executors
+
+
+def collect() -> None:
+    """Give back the memory of models that were dropped, and keep the collector off those that stay."""
+    gc.unfreeze()
+    gc.collect()
+    gc.freeze()
+
+
+def _seat(machine: NodeMachine, role: Role, made: RoleMachine, now: float) -> list[Effect]:
+    """A new role hears of the links that there are."""
+    machine.roles[role] = made
+    links = [link for link in machine.links.values() if not link.state]
+    return [effect for link in links for effect in machine.perform(role, made.handle(link, now), now)]
+
+
+def role_of(loaded: Loaded) -> Role:
+    """That computes with it."""
+    roles: Mapping[type, Role] = {LoadedStage: Role.STAGE, LoadedDraft: Role.DRAFTER}
+    return roles.get(type(loaded), Role.VERIFIER)
+
+
+def _among(loaded: Loaded, others: Collection[Loaded]) -> bool:
+    return any(each is loaded for each in others)

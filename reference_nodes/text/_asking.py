@@ -1,0 +1,93 @@
+"""What the machines of ``dsdp up`` can do for somebody who asks: say which model is theirs, and load another."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from typing import Any
+
+import trio
+
+from dsdpmodels.files.models_store import meant
+from dsdproto.registry import Role
+from reference_nodes.network.link import Link
+from reference_nodes.running import Node
+from reference_nodes.text.errors import RequestError
+from reference_nodes.textfiles import from_json
+
+STATUS_SECONDS = 1.0
+EVERY = 0.4
+"""Seconds from one question how far a model is to the next."""
+GONE = 10.0
+"""Seconds for which no machine may know of a model that is waited for: one that takes other roles is away briefly."""
+PATIENCE = 600.0
+"""Seconds that a request waits for a model, which in turn may wait for another one's answers to end."""
+
+
+async def told(node: Node) -> list[dict[str, Any]]:
+    """The section ``up`` of this node's status document, or of those of its peers that have one."""
+    if node.upkeep is not None:
+        return [node.upkeep.document()]
+    found: list[dict[str, Any]] = []
+
+    async def ask(link: Link) -> None:
+        with suppress(trio.EndOfChannel, ValueError, KeyError, TypeError):
+            if isinstance(section := from_json(await link.ask_status())["up"], dict):
+                found.append(section)
+
+    with trio.move_on_after(STATUS_SECONDS):
+        async with trio.open_nursery() as nursery:
+            for link in node.links_to(Role.CLIENT):  # Every node of `dsdp up` has that role.
+                nursery.start_soon(ask, link)
+    return found
+
+
+async def cluster_model(node: Node) -> str | None:
+    """The model that answers where none is named; None: no machine says."""
+    return next((section["model"] for section in await told(node) if isinstance(section.get("model"), str)), None)
+
+
+async def loadable(node: Node) -> list[str]:
+    """Models that a machine has on its disk, and would load."""
+    return _names(await told(node), "loadable")
+
+
+async def have_loaded(
+    node: Node, text: str, offered: Callable[[], Collection[str]], say: Callable[[str], None] = lambda text: None
+) -> str | None:
+    """Wait until the model that a user means by ``text`` is among those ``offered``; gives its name. None: no machine
+    has it on its disk. Nothing is ever fetched for it.
+
+    :param say: takes one line when the waiting begins.
+
+    Raises :class:`RequestError` where it cannot be loaded, or takes too long.
+    """
+    sections = await told(node)
+    name = meant(text, _names(sections, "loadable", "loading", "refused", "served"))
+    if name is None:
+        return None
+    if name in _names(sections, "loadable", "loading"):
+        say(f"loading {name}")
+    node.asks.append(name)
+    begin = known = trio.current_time()
+    try:
+        while name not in offered():
+            now = trio.current_time()
+            for refused in (section["refused"] for section in sections if isinstance(section.get("refused"), dict)):
+                if name in refused:
+                    why = f"{name!r} cannot be loaded: {refused[name]}"
+                    raise RequestError(why, param="model", code="model_not_found")
+            known = now if name in _names(sections, "loadable", "loading") else known
+            if now > known + GONE or now > begin + PATIENCE:
+                why = f"{name!r} has not been loaded within {now - begin:.0f} s; `dsdp status` says what goes on."
+                raise RequestError(why, param="model", code="model_unavailable", retry=GONE)
+            await trio.sleep(EVERY)
+            sections = await told(node)
+    finally:
+        node.asks.remove(name)
+    return name
+
+
+def _names(sections: list[dict[str, Any]], *keys: str) -> list[str]:
+    found = [section[key] for section in sections for key in keys if isinstance(section.get(key), list | dict)]
+    return list(dict.fromkeys(name for names in found for name in names if isinstance(name, str)))

@@ -1,0 +1,73 @@
+"""One verifier role with several targets, and a leader that keeps their costs apart."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from dsdproto._verifiers import Of, Verifiers
+from dsdproto.effects import Compute, Computed, Effect, LinkUp, Received, Refuse, Send, Show
+from dsdproto.madeup import contract, hello
+from dsdproto.registry import ErrorCode, Feature, Role
+from dsdproto.roles.leader.links import Neighbour
+from dsdproto.roles.verifier import Verifier, VerifierConfig
+from dsdproto.wire.messages import Assign, Capacity, ModelOffer
+
+TERMS = contract((1, 2, 3), 8, (512, bytes(32)))
+ONE = ModelOffer(
+    role=int(Role.VERIFIER),
+    name="one",
+    vocabulary_size=TERMS.vocabulary_size,
+    vocabulary_digest=TERMS.vocabulary_digest,
+    max_context=4096,
+)
+TWO = replace(ONE, name="two")
+LINK = LinkUp(1, hello("leader", [Role.LEADER]), frozenset(map(int, Feature)), False)
+
+
+def both() -> tuple[Verifiers, list[Effect]]:
+    role = Verifiers({LINK.link: LINK})
+    return role, [effect for each in (ONE, TWO) for effect in role.add(Verifier(VerifierConfig(each)), (each,), 0.0)[1]]
+
+
+def assign(role: Verifiers, channel: int, model: str) -> list[Effect]:
+    message = Assign(session=bytes([channel]) * 16, contract=replace(TERMS, model=model), committed=())
+    return role.handle(Received(LINK.link, channel, message), 0.0)
+
+
+def loads(effects: list[Effect]) -> list[Capacity]:
+    return [each.message for each in effects if isinstance(each, Send) and isinstance(each.message, Capacity)]
+
+
+def test_a_session_goes_to_the_target_that_it_names() -> None:
+    role, effects = both()
+    assert [each.models for each in effects if isinstance(each, Show)] == [(ONE,), (ONE, TWO)]
+    (job,) = (each for each in assign(role, 1, "two") if isinstance(each, Compute))
+    assert isinstance(job.work, Of) and job.work.member == job.job.member == 2
+    assign(role, 3, "")
+    assert [list(each.sessions) for each in role.members.values()] == [[(1, 3)], [(1, 1)]]
+    (refusal,) = (each for each in assign(role, 5, "three") if isinstance(each, Refuse))
+    assert refusal.error.code == ErrorCode.MODEL_UNAVAILABLE
+
+
+def test_one_speaks_for_all_of_their_load_and_their_leaving() -> None:
+    role, effects = both()
+    assert len(loads(effects)) == 1
+    assert [each.leaving_ms for each in loads(role.leave(5.0, 0.0))] == [5000]
+    assert any(isinstance(each, Refuse) for each in assign(role, 1, "two"))
+
+
+def test_a_target_that_is_unloaded_ends_its_sessions_and_hears_no_more() -> None:
+    role, _ = both()
+    (job,) = (each for each in assign(role, 1, "two") if isinstance(each, Compute))
+    shown, refusal = role.remove(2)
+    assert shown == Show((ONE,)) and isinstance(refusal, Refuse) and refusal.channel == 1
+    assert role.handle(Computed(job.job, error="late"), 1.0) == []
+    role.remove(1)
+    assert [type(each) for each in assign(role, 3, "one")] == [Refuse]
+
+
+def test_a_leader_learns_the_cost_of_each_target_apart() -> None:
+    neighbour = Neighbour(replace(LINK, peer=hello("verifier", [Role.VERIFIER], [ONE, TWO])))
+    one, two = neighbour.cost_of("one"), neighbour.cost_of("two")
+    assert one is not two and neighbour.cost is two
+    assert neighbour.cost_of("one") is one and neighbour.cost_of("two") is two

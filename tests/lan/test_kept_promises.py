@@ -1,0 +1,161 @@
+"""What the README says of machines that die and of other models, typed in network namespaces with no option but the
+model. ``make slow ARGS=tests/lan/test_kept_promises.py`` does it with SmolLM2-360M out of this machine's own cache.
+"""
+
+from __future__ import annotations
+
+import codecs
+import contextlib
+import os
+import shlex
+import shutil
+import signal
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import pytest
+from parrot import make_heavy, write_parrot
+
+from dsdpmodels.files.hub_cache import HubName, snapshot
+from tests.lan.beginners import Beginners
+from tests.lan.lan import namespaces_fault
+from tests.lan.namespaces import open_namespaces
+from tests.lan.terminals import DSDP, Terminal
+from tests.live import TARGET
+
+pytestmark = pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}")
+
+MACHINES = ("one", "two", "three")
+REAL, SMALL = "HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct"
+HEAVY, PIECES = "acme/heavy", [f" word{number}" for number in range(9)]
+"""TM-1 takes no memory, so it never lies on several machines. This one has six layers of 61 MB."""
+LOADED = 600.0
+"""Seconds within which a model is fetched and loaded, and machines have measured themselves."""
+QUESTION = '"Tell a long story about a lighthouse keeper." -t 0'
+real = [
+    pytest.mark.slow,
+    pytest.mark.skipif(
+        not all(snapshot(HubName(name)) for name in (REAL, SMALL)), reason=f"dsdp pull {REAL}; dsdp pull {SMALL}"
+    ),
+]
+
+
+class Streaming(Terminal):
+    """Shows words before their line has ended."""
+
+    def _read(self) -> None:
+        assert self._process.stdout is not None
+        self._take(codecs.iterdecode(iter(partial(os.read, self._process.stdout.fileno(), 4096), b""), "utf-8"))
+
+
+@dataclass(frozen=True, slots=True)
+class Typed:
+    machines: Beginners
+    first: Terminal
+
+    def join(self, machine: str) -> Terminal:
+        """With the latest token."""
+        count = MACHINES.index(machine)
+        line = self.first.shows(rf"(?s)(?:.*?dsdp up dsdp-join-\S+){{{count - 1}}}.*?(dsdp up dsdp-join-\S+)", LOADED)
+        terminal = self.machines.type(machine, line)
+        terminal.shows("Ctrl-C leaves", LOADED)
+        return terminal
+
+    def run(self, machine: str, options: str) -> Terminal:
+        line = f"run {QUESTION} --quiet {options}"
+        command = [*self.machines.command(machine), *DSDP, *shlex.split(line)]
+        return self.machines.begun(Streaming(command, self.machines.environment[machine], line))
+
+    def answer(self, machine: str, options: str = "-n 16") -> str:
+        return self.run(machine, options).ends()
+
+
+@contextlib.contextmanager
+def begun(folder: Path, model: str, memory: Mapping[str, int] | None = None) -> Iterator[Typed]:
+    with contextlib.ExitStack() as stack:
+        stack.callback(shutil.rmtree, folder, ignore_errors=True)  # gigabytes; pytest would keep them for three runs
+        machines = Beginners(stack.enter_context(open_namespaces(MACHINES, None)), folder, stack, memory)
+        if model == HEAVY:
+            write_parrot(folder / "hub" / HEAVY, PIECES, endless=True)
+            make_heavy(folder / "hub" / HEAVY, 6, 160_000)
+        if model == REAL:
+            (folder / "hub" / REAL).parent.mkdir(parents=True)
+            for name in (REAL, SMALL):
+                (folder / "hub" / name).symlink_to(str(snapshot(HubName(name))))
+        if not model.startswith(TARGET):
+            machines.serve_hub(folder / "hub", stack)
+        yield Typed(machines, machines.type("one", f"dsdp up --model {model}"))
+
+
+def kill(terminal: Terminal) -> None:
+    os.killpg(terminal.pid, signal.SIGKILL)
+
+
+@pytest.mark.parametrize(
+    ("model", "tokens", "other"),
+    [
+        (TARGET, 600, None),
+        pytest.param(TARGET, 600, "tm-1:v=256,s=3", marks=pytest.mark.slow),
+        pytest.param(REAL, 100, SMALL, marks=real),
+    ],
+)
+def test_an_answer_outlives_the_first_machine_and_another_model_comes(
+    tmp_path: Path, model: str, tokens: int, other: str | None
+) -> None:
+    with begun(tmp_path, model) as typed:
+        others = typed.join("two"), typed.join("three")
+        for terminal in (typed.first, *others):
+            terminal.shows(r"(?m)^safe +With `--commit quorum`, an answer survives any one of the 3 machines", LOADED)
+        asked = typed.run("two", f"-n {tokens} --commit quorum")
+        asked.shows(r"\S+ \S+ ", LOADED)
+        kill(typed.first)
+        seen, whole = "".join(asked.lines), asked.ends()
+        assert len(seen) < len(whole) - 1, "in mid-answer"
+        assert whole == typed.answer("three", f"-n {tokens}")
+        if other is None:
+            return
+
+        again = typed.machines.type("one", "dsdp up")
+        again.shows(r"(?m)^safe ", LOADED)
+        changing = typed.machines.type("three", f"dsdp up --model {other}")
+        changing.shows(f"model +{other} answers now", LOADED)
+        changing.ends()
+        new = typed.answer("two")
+        assert not whole.startswith(new.rstrip()) and new == typed.answer("one", f"-n 16 -m {other}")
+        for terminal in (again, *others):
+            terminal.shows(f"this machine .*: {other}", LOADED)
+        again.shows(f"unloaded {model}", LOADED)
+        assert whole.startswith(typed.answer("two", f"-n 16 -m {model}").rstrip()), "it is on the disk"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("model", "memory"), [(HEAVY, 420_000_000), pytest.param(REAL, 700_000_000, marks=real)])
+def test_a_machine_that_drafts_takes_the_layers_of_one_that_dies(tmp_path: Path, model: str, memory: int) -> None:
+    with begun(tmp_path, model, dict.fromkeys(MACHINES, memory)) as typed:
+        second = typed.join("two")
+        layers = second.shows(r"because +the cluster lacked (layers \d+ to \d+)")
+        typed.first.shows(f"serves .*{model}", LOADED)
+        third = typed.join("three")
+        third.shows("this machine +drafter, voter")
+        said = typed.answer("three")
+        kill(second)
+        third.shows(f"because +the cluster lacked {layers}", LOADED)
+        assert typed.answer("three") == said
+        typed.machines.type("two", "dsdp up")
+        third.shows("(?s)the cluster lacked .*this machine +drafter, voter", LOADED)
+        assert typed.answer("three") == said
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("model", [f"{TARGET}@40", pytest.param(REAL, marks=real)])
+def test_a_trial_beside_other_peoples_answers_decides_nothing_for_good(tmp_path: Path, model: str) -> None:
+    with begun(tmp_path, model) as typed:
+        typed.join("two")
+        asked = [typed.run(machine, "-n 2000") for machine in ("one", "two")]
+        asked[0].shows(r"\S+ ", LOADED)
+        third = typed.join("three")
+        for terminal in asked:
+            terminal.close()
+        third.shows("because +(answers go on here|it has no drafts to give|a token takes .* less than)", LOADED)

@@ -1,0 +1,89 @@
+"""With which part ``dsdp up`` starts again, and which model it takes for the cluster's."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from dsdproto.registry import Role
+from reference_nodes.cli._up_before import names_another_model
+from reference_nodes.cli._up_options import Options
+from reference_nodes.cli._up_start import _config
+from reference_nodes.cli.main import make_parser
+from reference_nodes.paths import node_dir
+from reference_nodes.up._options import keep_option
+from reference_nodes.up.admission import enter
+from reference_nodes.up.memory import FILE, Memory, recall
+from reference_nodes.up.part import FOUNDER
+from tests.live import TARGET, in_trio
+
+OTHER = "tm-1:v=256,s=3"
+
+
+async def start(home: Path, *words: str, joined: bool = False) -> tuple[Memory, bool]:
+    """What it knows then, and whether it will ask the cluster for another model."""
+    args = make_parser().parse_args(["up", "--home", str(home), "--no-http", "--no-mdns", *words])
+    options = Options(args, lambda args: None)
+    place = await enter(home, args.name, None)
+    place = replace(place, cluster=None) if joined else place
+    wishes = names_another_model(args, recall(place.identity.directory), not joined)
+    config, part = await _config(args, place, None)
+    options.took()
+    assert set(config.roles) == {Role.CLIENT, *part.roles} and config.draft == part.draft_model
+    return recall(place.identity.directory), wishes
+
+
+@in_trio
+async def test_the_first_machine_keeps_its_model_until_another_is_named(tmp_path: Path) -> None:
+    first, _ = await start(tmp_path, "--model", TARGET)
+    assert first.wish and first.wish.stamp and first.wish.model == TARGET and first.keeps
+    for words in ((), ("--forget", "model"), ("--draft-model", "ngram")):
+        again, _ = await start(tmp_path, *words)
+        assert again.part and (again.part.model, again.wish, again.keeps) == (TARGET, first.wish, True), words
+    keep_option(node_dir(tmp_path, "default"), "model", OTHER)  # as a person edits the file
+    edited, _ = await start(tmp_path)
+    assert edited.part and edited.wish and edited.wish > first.wish and edited.part.model == edited.wish.model == OTHER
+
+
+@in_trio
+async def test_roles_are_fixed_until_they_are_forgotten(tmp_path: Path) -> None:
+    await start(tmp_path, "--model", TARGET, "--roles", "leader,verifier")
+    for words, roles in (((), (Role.LEADER, Role.VERIFIER)), (("--forget", "roles"), FOUNDER)):
+        memory, _ = await start(tmp_path, *words)
+        assert memory.part and (memory.part.roles, memory.part.model) == (roles, TARGET)
+
+
+@in_trio
+async def test_a_second_node_with_a_model_of_its_own_does_not_change_the_clusters(tmp_path: Path) -> None:
+    await start(tmp_path, "--model", TARGET)
+    second, _ = await start(tmp_path, "--name", "second", "--model", OTHER)
+    assert second.wish and not second.wish.stamp and second.keeps
+
+
+@pytest.mark.parametrize(
+    ("roles", "draft", "layers", "joined", "keeps"),
+    [
+        (["leader", "drafter", "verifier", "voter"], "ngram", None, False, True),
+        (["drafter", "voter"], "ngram", None, True, False),
+        (["verifier", "voter"], None, None, True, False),
+        (["voter", "stage"], None, "8:16", True, True),
+    ],
+)
+@in_trio
+async def test_what_version_0_3_0_kept_starts_as_it_did(
+    tmp_path: Path, roles: list[str], draft: str | None, layers: str | None, joined: bool, keeps: bool
+) -> None:
+    directory = (await enter(tmp_path, "default", None)).identity.directory
+    released = json.loads((Path(__file__).parents[1] / "released" / "up-0.3.0.json").read_text())
+    released["part"] |= {"roles": roles, "model": TARGET, "draft_model": draft, "layers": layers}
+    (directory / FILE).write_text(json.dumps(released))
+    before = recall(directory)
+    memory, _ = await start(tmp_path, joined=joined)
+    assert (memory.part, memory.peers, memory.found, memory.keeps) == (before.part, before.peers, before.found, keeps)
+    assert memory.wish and memory.wish.model == TARGET and bool(memory.wish.stamp) != joined
+    if joined:
+        memory, wishes = await start(tmp_path, "--model", OTHER, joined=True)
+        assert wishes and memory.part == before.part, "it serves as before until the other model answers"

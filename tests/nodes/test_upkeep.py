@@ -1,0 +1,232 @@
+"""Nodes of ``dsdp up`` change their parts while they run: real nodes, with TM-1 and a virtual clock."""
+
+from __future__ import annotations
+
+import gc
+import json
+import weakref
+from dataclasses import asdict
+
+import pytest
+import trio
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dsdpmodels.base import ModelError
+from dsdproto.registry import Role
+from reference_nodes.client import open_session
+from reference_nodes.healing import AGREE, GRACE, SETTLE, Room, plan
+from reference_nodes.node import open_node
+from reference_nodes.text.catalogue import Catalogue
+from reference_nodes.text.errors import RequestError
+from reference_nodes.up import _loading, _requested
+from reference_nodes.up._facts import ALL, Facts, facts_in
+from reference_nodes.up._wish import Wish, hand_over
+from reference_nodes.up.found import Found
+from reference_nodes.up.memory import recall
+from reference_nodes.up.part import AS_ASKED, FOUNDER
+from tests.live import TARGET, contract
+from tests.nodes.upkeep import DRAFTER, Swarm, in_swarm
+
+OTHER, THIRD = "tm-1:v=256,s=3", "tm-1:v=512,s=4"
+STAGE, VERIFIER = (Role.VOTER, Role.STAGE), (Role.LEADER, Role.VERIFIER, Role.VOTER)
+HEALS = GRACE + 10
+"""Seconds from a death to the next answer."""
+
+
+@in_swarm
+async def test_with_three_machines_another_one_leads_and_the_first_may_die(swarm: Swarm) -> None:
+    one, two = await swarm.up(), await swarm.up(room=Room())
+    await trio.sleep(GRACE + AGREE)
+    assert not two.parts and "it takes three machines" in one.keeper.document()["survival"]["text"]
+    three = await swarm.up(seconds=(0.9,))
+    await swarm.until(lambda: one.safe and two.safe, HEALS + AGREE)
+    assert three.roles == set(FOUNDER) and "if the other machine with the model dies" in three.parts[0].why
+    await swarm.ask(three, quorum=True)
+    assert not three.site.cast.verifiers[TARGET].counters.forwards, "a slow machine only stands by"
+    await swarm.kill(one)
+    await swarm.ask(two, quorum=True)
+    await swarm.again(one)
+    await trio.sleep(SETTLE + AGREE)
+    assert [len(each.parts) for each in (one, two, three)] == [0, 0, 1]
+
+
+@in_swarm
+async def test_an_idle_machine_takes_lost_layers_and_gives_them_back(swarm: Swarm) -> None:
+    room = Room(False, 8, 8)
+    one, two = await swarm.up(room=room, layers="0:8"), await swarm.up(STAGE, room=room, layers="8:16")
+    three = await swarm.up(room=room)
+    await swarm.until(lambda: one.serves and one.site.room, 5)
+    await swarm.ask(three)
+    assert "no other machine can compute the model" in one.keeper.document()["survival"]["text"]
+    await swarm.kill(two)
+    await swarm.until(lambda: three.parts, HEALS)
+    assert (three.parts[0].roles, three.parts[0].layers) == (STAGE, "8:16")
+    assert recall(three.identity.directory).part == three.parts[0]
+    await trio.sleep(GRACE)
+    await swarm.ask(three)
+    await swarm.again(two)
+    await swarm.until(lambda: len(three.parts) == 2, SETTLE + 10)
+    assert three.roles == set(DRAFTER) and three.parts[1].draft_model == "ngram"
+    await swarm.ask(three)
+    assert not one.parts and not two.parts
+
+
+@in_swarm
+async def test_the_head_dies_and_the_others_cut_the_model_anew(swarm: Swarm) -> None:
+    one = await swarm.up(room=Room(False, 10, 10), layers="0:10")
+    two = await swarm.up(STAGE, room=Room(False, 10, 12), layers="10:16")
+    three = await swarm.up(room=Room(False, 5, 6))
+    await swarm.until(lambda: one.serves and three.site.room, 5)
+    await swarm.kill(one)
+    await swarm.until(lambda: two.serves or three.serves, HEALS + AGREE)
+    await trio.sleep(AGREE)
+    await swarm.ask(two)
+    assert len(two.parts) == len(three.parts) == 1
+
+
+@in_swarm
+async def test_a_head_begins_anew_with_a_stage_that_has_less_room_for_texts(swarm: Swarm) -> None:
+    room = Room(False, 8, 8)
+    one, two = await swarm.up(room=room, layers="0:8"), await swarm.up(STAGE, room=room, layers="8:16")
+    three = await swarm.up(room=room)
+    object.__setattr__(three.compute, "cache_tokens", 1024)
+    await swarm.until(lambda: one.serves, 5)
+    await swarm.kill(two)
+    await swarm.until(lambda: any(0 < offer.max_context < 1024 for offer in one.node.hello.models), HEALS + GRACE + 5)
+    await swarm.ask(three)
+
+
+@in_swarm
+async def test_a_disturbed_measurement_is_made_again(swarm: Swarm) -> None:
+    await swarm.up(seconds=(0.5, 0.1))
+    two = await swarm.up(VERIFIER, found=Found.of(TARGET, [("ngram", 1.5)], tried=True))
+    await swarm.until(lambda: two.parts, 60 + SETTLE)
+    assert two.roles == set(DRAFTER) and len(two.parts) == 1
+
+
+@in_swarm
+async def test_a_third_machine_that_was_taken_for_faster_stands_by_and_drafts(swarm: Swarm) -> None:
+    await swarm.up()
+    await swarm.up(room=Room())
+    three = await swarm.up(VERIFIER, found=Found.of(TARGET, [("ngram", 1.5)], tried=True))
+    await trio.sleep(60)
+    assert [(part.roles, part.why[:18]) for part in three.parts] == [(FOUNDER, "answers go on here")]
+
+
+@in_swarm
+async def test_a_faster_machine_takes_the_model_but_not_in_mid_answer(swarm: Swarm) -> None:
+    one, two = await swarm.up(), await swarm.up(seconds=(0.01,))
+    await swarm.until(lambda: two.site.speed.seconds and one.site.speed.seconds, 30)
+    async with open_session(one.node, contract()):
+        await trio.sleep(SETTLE)
+        assert not two.parts and two.site.holds is None
+    await swarm.until(lambda: two.parts, AGREE)
+    await trio.sleep(AGREE)
+    await swarm.ask(one)
+    assert two.site.cast.verifiers[TARGET].counters.forwards, "the first machine's leader asks the faster one"
+
+
+@in_swarm
+async def test_roles_that_were_asked_for_stay(swarm: Swarm) -> None:
+    one, two = await swarm.up(), await swarm.up(why=AS_ASKED)
+    other = await swarm.up(VERIFIER, why=AS_ASKED)
+    await swarm.until(lambda: two.site.wish == one.site.wish, 5)
+    await swarm.kill(one)
+    await swarm.kill(other)
+    await trio.sleep(HEALS)
+    assert two.roles == set(DRAFTER) and "cannot hold" in two.keeper.document()["trouble"]
+
+
+@in_swarm
+async def test_another_model_takes_the_place_of_the_first_on_all_machines(swarm: Swarm) -> None:
+    one, two, three = await swarm.up(), await swarm.up(room=Room()), await swarm.up()
+    await swarm.until(lambda: one.safe, HEALS + AGREE)
+    old = weakref.ref(one.site.cast.targets[TARGET].backend)  # type: ignore[union-attr]
+    hand_over(two.identity.directory, OTHER)
+    await swarm.until(lambda: OTHER in one.serves, 10)
+    await swarm.ask(two, OTHER)
+    await swarm.until(lambda: one.serves == three.serves == {OTHER}, 2 * SETTLE)
+    drafts = {offer.vocabulary_size for each in swarm.living for offer in each.node.hello.models}
+    assert drafts == {256} and (await Catalogue(two.node).find(None)).name == OTHER
+    assert [len(each.parts) for each in (one, two, three)] == [1, 1, 2]
+    gc.collect()
+    assert old() is None, "its memory is free"
+    await swarm.kill(one)
+    await swarm.again(one)
+    assert one.serves == {OTHER}
+
+
+@in_swarm
+async def test_a_request_loads_a_model_of_the_disk_for_a_while(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_requested, "KEPT", 30.0)
+    one, two = await swarm.up(), await swarm.up(room=Room(), sources={OTHER: OTHER})
+    async with open_node(swarm.town.config(Role.CLIENT, host=None, peers=(one.node.address, two.node.address))) as node:
+        catalogue = Catalogue(node)
+        await trio.sleep(AGREE)
+        assert await catalogue.loadable() == [OTHER]
+        with pytest.raises(RequestError, match="is not served here"):
+            await catalogue.find(THIRD)
+        assert (await catalogue.find(OTHER)).name == OTHER and two.serves == {OTHER}
+        assert (await catalogue.find(None)).name == TARGET
+    await trio.sleep(1)
+    for member in (one, two):
+        await swarm.ask(member, OTHER)
+    await swarm.until(lambda: one.site.cast.draft.offer.vocabulary_size == 256, 20)  # type: ignore[union-attr]
+    await swarm.until(lambda: two.roles == set(DRAFTER), 40)
+    await swarm.until(lambda: one.site.cast.draft.offer.vocabulary_size == 512, 5)  # type: ignore[union-attr]
+    assert not one.parts and not two.parts, "the next start is as the last"
+
+
+@in_swarm
+async def test_the_model_that_nobody_asks_makes_room(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes = {"s=7": 40, "s=3": 30, "s=4": 30, "s=5": 101}
+    monkeypatch.setattr(_loading, "bytes_of", lambda files, compute: sizes.get(files.options[-3:], 0))
+    monkeypatch.setattr(_loading, "capacity", lambda: 100)
+    large = "tm-1:v=512,s=5"
+    one = await swarm.up(sources={name: name for name in (TARGET, OTHER, THIRD, large)})
+    catalogue = Catalogue(one.node)
+    await trio.sleep(1)
+    for name, loaded in ((OTHER, {TARGET, OTHER}), (THIRD, {OTHER, THIRD}), (None, {THIRD, TARGET})):
+        target = await catalogue.find(name)
+        assert one.serves == loaded
+        async with trio.open_nursery() as nursery:
+            for each in loaded:
+                nursery.start_soon(swarm.ask, one, each)
+        await trio.sleep(1)
+        await swarm.ask(one, target.name)
+    with pytest.raises(RequestError, match=r"cannot be loaded: .* needs .* of memory"):
+        await catalogue.find(large)
+    assert one.serves == {THIRD, TARGET}, "nothing has made room in vain"
+
+
+@in_swarm
+async def test_a_model_that_cannot_be_had_changes_nothing(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
+    one = await swarm.up(sources={OTHER: OTHER})
+    for model in ("no-such-model", "ngram"):
+        with pytest.raises(ModelError):
+            await one.keeper.wish(model)
+    assert one.site.model == TARGET
+    monkeypatch.setattr(_loading, "load_verifier", lambda model, compute: 1 / 0)
+    await trio.sleep(1)
+    with pytest.raises(RequestError, match="cannot be loaded: ZeroDivisionError"):
+        await Catalogue(one.node).find(OTHER)
+    await swarm.ask(one)
+
+
+SAID = asdict(Facts(Wish(3, TARGET), holds=ALL, idle={TARGET: 1.5}, shelf=(OTHER,), refused={THIRD: "no"}))
+ODD = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=3),
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.sampled_from(["stamp", "model", "whole"]), inner),
+    max_leaves=4,
+)
+
+
+@given(st.sampled_from(sorted(SAID)), ODD)
+def test_facts_are_read_as_written_and_odd_ones_are_no_facts(key: str, value: object) -> None:
+    said = json.loads(json.dumps(SAID))
+    facts = facts_in({"up": {"facts": said}})
+    assert facts is not None and asdict(facts) == SAID
+    if (odd := facts_in({"up": {"facts": said | {key: value}}})) is not None:
+        json.dumps(asdict(odd), allow_nan=False)
+        assert plan([odd.machine("odd", 1 << 16), facts.machine("plain", 1 << 16)], 1 << 16)

@@ -1,0 +1,185 @@
+"""Machines of ``dsdp up`` in one process, on loopback and a virtual clock. TM-1 takes no memory and no time, so each
+machine is told what it has room for, and how fast it is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+from trio.testing import MockClock, wait_all_tasks_blocked
+
+from dsdpmodels.compute import Compute
+from dsdproto.registry import CommitProfile, Role
+from reference_nodes.client import make_contract, open_session
+from reference_nodes.healing import Room
+from reference_nodes.node import Node, NodeConfig, open_node
+from reference_nodes.trust import NodeIdentity
+from reference_nodes.up import _holding
+from reference_nodes.up._site import Site, Terms
+from reference_nodes.up._upkeep import Keeper
+from reference_nodes.up._wish import Wish
+from reference_nodes.up.memory import Memory, recall
+from reference_nodes.up.part import AS_ASKED, FOUNDER, Part
+from tests.live import PROMPT, TARGET, Town, alone, vocabulary
+
+LAYERS = 16
+WHOLE = Room(whole=True)
+DRAFTER = (Role.DRAFTER, Role.VOTER)
+STEP = 0.25
+"""Seconds by which the clock goes on when nobody has anything to do. Heartbeats are late after four seconds."""
+
+
+@dataclass(eq=False)
+class Member:
+    """One machine."""
+
+    identity: NodeIdentity
+    first: bool
+    room: Room
+    seconds: list[float]
+    """what its measurements give, one after the other; the last one for ever"""
+    compute: Compute = field(default_factory=Compute)
+    parts: list[Part] = field(default_factory=list)
+    """that it has changed to"""
+    said: list[str] = field(default_factory=list)
+    safe: bool = False
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    node: Node = field(init=False)
+    site: Site = field(init=False)
+    keeper: Keeper = field(init=False)
+
+    @property
+    def roles(self) -> set[Role]:
+        return self.site.cast.roles - {Role.CLIENT}
+
+    @property
+    def serves(self) -> set[str]:
+        return {offer.name for offer in self.node.hello.models if offer.role == Role.VERIFIER}
+
+
+class Swarm:
+    def __init__(self, home: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.town, self.nursery = Town.found(home), nursery
+        self.living: list[Member] = []
+        monkeypatch.setattr(_holding, "room_for", self._room)
+        monkeypatch.setattr(_holding, "seconds_here", self._seconds)
+
+    def _of(self, compute: Compute) -> Member:
+        return next(each for each in self.living if each.compute is compute)
+
+    def _room(self, model: str, compute: Compute) -> tuple[Room, int]:
+        room = self._of(compute).room
+        return room, 1 if room.whole else LAYERS
+
+    def _seconds(self, model: str, compute: Compute) -> float:
+        seconds = self._of(compute).seconds
+        return seconds.pop(0) if len(seconds) > 1 else seconds[0]
+
+    async def up(
+        self,
+        roles: tuple[Role, ...] = DRAFTER,
+        *,
+        room: Room = WHOLE,
+        layers: str | None = None,
+        seconds: tuple[float, ...] = (0.1,),
+        why: str = "its trial says so",
+        **more: Any,
+    ) -> Member:
+        """A new machine with this first part. ``more``: other fields of its memory."""
+        first = not self.town.made
+        member = Member(self.town.identity(), first, room, list(seconds))
+        part = Part(FOUNDER if first else roles, TARGET, None, why, layers)
+        part = replace(part, draft_model="ngram" if Role.DRAFTER in part.roles else None)
+        keeps = first or layers is not None or (why == AS_ASKED and Role.VERIFIER in roles)
+        memory = Memory(part, wish=Wish(int(first), TARGET), sources={TARGET: TARGET}, keeps=keeps, asked={})
+        await self.nursery.start(self._live, member, replace(memory, **more))
+        return member
+
+    async def again(self, member: Member) -> None:
+        """Start it with what it remembers."""
+        await self.nursery.start(self._live, member, recall(member.identity.directory))
+
+    async def kill(self, member: Member) -> None:
+        member.scope.cancel()
+        await self.until(lambda: member not in self.living, 5)
+
+    async def _live(self, member: Member, memory: Memory, task_status: trio.TaskStatus[None]) -> None:
+        part = memory.part
+        assert part is not None
+        config = NodeConfig(
+            roles=(Role.CLIENT, *part.roles),
+            identity=member.identity,
+            target=part.model if {Role.VERIFIER, Role.STAGE} & set(part.roles) else None,
+            layers=part.layers,
+            draft=part.draft_model,
+            draft_for=part.model,
+            peers=tuple(f"127.0.0.1:{each.node.port}" for each in self.living),
+            seed=1,
+        )
+        terms = Terms(member.first, part.roles if part.why == AS_ASKED else None, None, member.compute)
+        with trio.CancelScope() as member.scope:
+            async with open_node(config) as member.node:
+                member.site = Site(member.node, terms, memory, member.said.append)
+                member.site.remember()
+                member.keeper = Keeper(member.site, member.parts.append, lambda safe, _: setattr(member, "safe", safe))
+                member.node.upkeep = member.keeper
+                self.living.append(member)
+                task_status.started()
+                await member.keeper.run()
+        self.living.remove(member)
+
+    async def until(self, holds: Callable[[], object], seconds: float) -> None:
+        """On the virtual clock."""
+        end = trio.current_time() + seconds
+        while not holds():
+            assert trio.current_time() < end, [(each.roles, each.said) for each in self.living]
+            await trio.sleep(STEP)
+
+    async def ask(self, member: Member, model: str = TARGET, *, quorum: bool = False) -> None:
+        """The answer must be that of the target alone."""
+        profile = CommitProfile.QUORUM if quorum else CommitProfile.SOLO
+        contract = make_contract(vocabulary(model), PROMPT, max_tokens=12, model=model, commit_profile=profile)
+        async with open_session(member.node, contract) as session:
+            async for _ in session:
+                pass
+        assert tuple(session.tokens) == alone(contract, model)
+
+    async def pass_time(self, clock: MockClock) -> None:
+        """The clock stands while a thread works, as if loading and computing took no time."""
+        limiter = trio.to_thread.current_default_thread_limiter()
+        while True:
+            await wait_all_tasks_blocked()
+            hosts = [each.node.host for each in self.living]
+            if limiter.borrowed_tokens or any(any(host._jobs.values()) or not host._written.is_set() for host in hosts):
+                await wait_all_tasks_blocked(0.001)
+            else:
+                clock.jump(STEP)
+
+
+def in_swarm(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    """Run an asynchronous test that takes a :class:`Swarm`, and pytest's monkeypatch if it names that."""
+
+    def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        clock = MockClock()
+        monkeypatch.setenv("DSDP_HOME", str(tmp_path))
+        monkeypatch.setattr("reference_nodes.up._requested.on_disk", dict)
+        monkeypatch.setattr("reference_nodes.up._loading.collect", lambda: None)  # It would walk all of pytest.
+        more = {"monkeypatch": monkeypatch} if "monkeypatch" in test.__annotations__ else {}
+
+        async def main() -> None:
+            async with trio.open_nursery() as timing:
+                async with trio.open_nursery() as nursery:
+                    swarm = Swarm(tmp_path, nursery, monkeypatch)
+                    timing.start_soon(swarm.pass_time, clock)
+                    await test(swarm, **more)
+                    nursery.cancel_scope.cancel()
+                timing.cancel_scope.cancel()
+
+        trio.run(main, clock=clock)
+
+    return run
