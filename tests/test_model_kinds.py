@@ -109,6 +109,11 @@ def test_what_ollama_has_pulled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         files = locate(f"ollama:{name}")
         assert (files.kind, files.name, files.gguf) == ("llama", f"ollama:{name}", blob)
     assert locate(str(blob)).gguf == blob
+    with pytest.raises(ModelError, match=r"give ollama:tiny:8b$"):
+        locate("tiny:8b")
+    with pytest.raises(ModelError, match="ollama:NAME") as unknown:
+        locate("llama3.2")
+    assert "dsdp pull" not in str(unknown.value)
     with pytest.raises(ModelError, match=r"Ollama has no other in .*: run `ollama pull other`"):
         locate("ollama:other")
     for name in ("", "../x", "a/../b", "x:y/z"):

@@ -175,15 +175,25 @@ def locate(name_or_path: str) -> ModelFiles:
         return _files(path, path.resolve().name)
     if not path.exists() and (hub := parse_name(name_or_path)) is not None:
         return _cached(hub)
-    known = ", ".join([*sorted(PULLABLE), *SHORT, *sorted(SHIPPED), "tm-1", "ngram"])
+    known = ", ".join([*sorted(PULLABLE), *SHORT])
     what = "has no config.json" if path.is_dir() else "is neither a known model nor an existing path"
     if ggufs := model_files(file.name for file in path.glob("*.gguf")) if path.is_dir() else []:  # as in LM Studio
         first = path / ggufs[0]
         raise ModelError(f"{name_or_path!r} is a folder with {len(ggufs)} .gguf file(s): name one, as in {first}")
+    if _ollama_has(name_or_path):
+        raise ModelError(f"{name_or_path!r} {what}. Ollama has a model of that name here: give {PREFIX}{name_or_path}")
     raise ModelError(
-        f"{name_or_path!r} {what}. Give one of: {known}; a Hugging Face directory "
-        "(config.json, *.safetensors, tokenizer.json); a .gguf file; or ORG/NAME after `dsdp pull ORG/NAME`"
+        f"{name_or_path!r} {what}. Give one of: {known}; ORG/NAME of the Hugging Face hub; {PREFIX}NAME for a model "
+        "that Ollama has pulled; a .gguf file; or a folder with config.json, *.safetensors and tokenizer.json. "
+        f"For drafts there are also {', '.join(sorted(SHIPPED))} and ngram"
     )
+
+
+def _ollama_has(name: str) -> bool:
+    try:
+        return ollama_file(name).is_file()
+    except (ModelError, UnsupportedModel, OSError):
+        return False
 
 
 def locate_some(name: str) -> ModelFiles:
