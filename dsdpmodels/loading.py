@@ -108,7 +108,8 @@ def _for_layers(request: LoadRequest, part: range) -> tuple[SplitsModels, LoadRe
     """As `_chosen`, for these layers. Raises ModelError also where a machine has fetched other layers alone."""
     _splitting(files := request.files)
     if files.path is not None and missing(files.path, part):
-        raise ModelError(f"{files.name}: not all tensors of these layers are here; `dsdp serve --layers` fetches them")
+        fetch = "`dsdp up` fetches them when it starts, and so does `dsdp serve --layers`"
+        raise ModelError(f"{files.name}: not all tensors of these layers are here; {fetch}")
     choice = choose(files, request.compute, in_part=True)
     if not isinstance(engine := engine_for(files, chosen := choice.engine), SplitsModels):
         raise ModelError(f"{files.name}: {NO_PARTS}, and {chosen} was chosen: leave out --engine and --device")

@@ -123,7 +123,7 @@ def parse_node_id(text: str) -> bytes:
     if len(plain) != NODE_ID_CHARACTERS:
         raise IdentityError(
             f"node id: {len(plain)} characters without hyphens, where {NODE_ID_CHARACTERS} belong."
-            " Copy the whole of it from `dsdp status` on that node."
+            " Copy the whole of it from `dsdp status -v` on that node."
         )
     return parse_checked(text, "node id")
 
@@ -256,7 +256,7 @@ class JoinToken:
                 raise IdentityError("join token: of another protocol version. Upgrade the older of the two nodes.")
             raise IdentityError(
                 f"join token: a token begins with {TOKEN_PREFIX!r}."
-                " Make one with `dsdp token` on the authority's machine."
+                " `dsdp up` prints one on the machine that began the cluster, and so does `dsdp token`."
             )
         data = parse_checked(plain[len(TOKEN_PREFIX) :], "join token")
         fields: dict[str, bytes] = {}

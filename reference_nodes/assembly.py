@@ -78,7 +78,7 @@ async def load_models(config: NodeConfig, say: Say, seats: EngineSeats | None = 
     if Role.VOTER in roles and config.identity is None and config.store is None:
         raise ConfigError("a voter without an identity needs a directory for its votes.", "Set `store`.")
     if config.identity is None and not config.plain_loopback:
-        raise ConfigError("a node needs an identity.", "Run `dsdp init` or `dsdp join TOKEN` first.")
+        raise ConfigError("a node needs an identity.", "`dsdp up` makes one, as do `dsdp init` and `dsdp join TOKEN`.")
     await trio.to_thread.run_sync(_check_room, config, seats is not None, say)
     loaded: dict[Role, Any] = {}
     if seats is not None:

@@ -140,7 +140,7 @@ class Node:
         raise NoLeader(
             f"no leader{' with the voter role' if voting else ''}{_named(features)} was reached within {wait:g} s "
             f"({tried or 'no peer is known'}).",
-            "Give its address with --peer HOST:PORT, or see `dsdp doctor`.",
+            "Is `dsdp up` running on a machine with the model? Then see `dsdp doctor`, or give its --peer HOST:PORT.",
         )
 
     def _leaves(self, link: Link) -> bool:

@@ -133,7 +133,7 @@ async def test_a_closed_port(bob):
         taken.bind((HOST, 0))
         finding = await probe(HOST, taken.getsockname()[1], bob)
     assert finding.code == "refused"
-    assert "dsdp serve" in finding.advice
+    assert "dsdp up" in finding.advice
 
 
 @pytest.mark.trio

@@ -46,6 +46,7 @@ from reference_nodes.network.interfaces import (
 )
 from reference_nodes.network.txt import Description
 from reference_nodes.trust import NodeIdentity, TrustError, load_identity
+from reference_nodes.trust.identity import how_to_renew
 
 LISTEN_SECONDS = 3.0
 PROBE_SECONDS = 5.0
@@ -141,7 +142,7 @@ def _double(identity: NodeIdentity, ports: set[int]) -> Finding:
         Severity.ERROR,
         f"several nodes run as {identity.name} (at ports {', '.join(map(str, sorted(ports)))}); such nodes are never "
         "linked with each other.",
-        "Join once more with another --name for one of them, or run one node with the --roles of both.",
+        "End all but one, start the others with `dsdp up TOKEN --name NEW`, or run one node with the --roles of all.",
     )
 
 
@@ -161,7 +162,7 @@ def check_identity(base: Path, name: str) -> tuple[NodeIdentity | None, list[Fin
     text = f"node {short_node_id(identity.node_id)} of cluster {identity.cluster_id.hex()[:8]}"
     until = f"certificate valid until {identity.expires:%Y-%m-%d}"
     if identity.expires_soon():
-        advice = f"Renew it: `dsdp token` on the authority's machine, `dsdp join TOKEN --name {name}` here."
+        advice = how_to_renew(name)
         return identity, [Finding("certificate-expires-soon", Severity.WARNING, f"{text}: {until}.", advice)]
     return identity, [Finding("identity", Severity.OK, f"{text}, {until}.")]
 
@@ -278,7 +279,7 @@ async def check_announcements(
             )
         )
     advice = {
-        "other-cluster": "To use it, give it a token of this cluster: `dsdp token` here, `dsdp join` there.",
+        "other-cluster": "To use it, run `dsdp up TOKEN` there, with a token of this cluster's first machine.",
         "other-version": "Upgrade the older of the two.",
         "malformed": "Another program uses the service type _dsdp._tcp, or that node's software is faulty.",
     }
@@ -289,7 +290,7 @@ async def check_announcements(
                 "no-peer",
                 Severity.WARNING,
                 f"no other node of this cluster announced itself within {seconds:g} s.",
-                "Is `dsdp serve` running there? If the self-test above was good, look at what lies between: "
+                "Is `dsdp up` running there? If the self-test above was good, look at what lies between: "
                 "guest networks and many Wi-Fi access points keep their stations apart or drop multicast, "
                 f"routers and VPNs do not carry it. {firewall_hint()} Or do without: --peer HOST:PORT."
                 f"{permission_hint()}",

@@ -73,7 +73,7 @@ async def join(
     if token.expired(clock()):
         raise TokenExpired(
             f"the token expired {clock() - token.expires:.0f} s ago by this machine's clock.",
-            "Make a new one with `dsdp token` on the authority's machine, or compare the clocks.",
+            "Take the latest one that `dsdp up` or `dsdp token` printed on the first machine, or compare the clocks.",
         )
     key = known.key if known else new_key()
     client_key = None if name == CLIENT_NAME else _client_key(base, token)
@@ -144,7 +144,7 @@ async def _reach(token: JoinToken) -> tls.Stream:
     reasons = " ".join(fault.text for fault in failures)
     raise JoinUnreachable(
         f"none of the token's addresses led to the authority. {reasons}",
-        "Is `dsdp token` still waiting there, are both machines on one network, does a firewall drop the port?"
+        "Does `dsdp up` (or `dsdp token`) still run there, are both on one network, does a firewall drop the port?"
         + permission_hint(),
     )
 

@@ -102,7 +102,7 @@ _ALERTS = {
 }
 _ALERT_ADVICE = {
     "UNKNOWN_CA": "Both nodes must have joined with tokens of one cluster: compare `dsdp status` on both.",
-    "CERTIFICATE_EXPIRED": "Compare the clocks; then renew with `dsdp join TOKEN` (the node keeps its id).",
+    "CERTIFICATE_EXPIRED": "Compare the clocks; then renew with `dsdp up TOKEN` or `dsdp join TOKEN` (the id stays).",
     "BAD_CERTIFICATE": "Compare the clocks of both machines.",
 }
 _FOREIGN_PROTOCOL = (
@@ -145,7 +145,7 @@ def explain(where: str, fault: BaseException) -> ConnectError:
         if number == errno.ECONNREFUSED:
             return Refused(
                 f"{where} refused the connection: the machine is there, but nothing listens on that port.",
-                "Is `dsdp serve` running there, on this port and on this interface?",
+                "Is `dsdp up` (or `dsdp serve`) running there, on this port and on this interface?",
             )
         if number == errno.ETIMEDOUT:
             return TimedOut(f"{where} did not answer.", "A firewall that drops packets looks like this.")
@@ -163,7 +163,7 @@ def _verification(where: str, cause: ssl.SSLCertVerificationError) -> ConnectErr
     if cause.verify_code == _EXPIRED:
         return PeerExpired(
             f"the certificate of {where} has expired by this machine's clock.",
-            "Compare the clocks; then renew it there with `dsdp join TOKEN` (the node keeps its id).",
+            "Compare the clocks; then renew it there with `dsdp up TOKEN` or `dsdp join TOKEN` (the id stays).",
         )
     if cause.verify_code == _NOT_YET:
         return PeerNotYetValid(

@@ -396,8 +396,8 @@ class Peers:
 
     def _tell_double(self, where: str) -> None:
         text = (
-            f"another node runs at {where} under this node's identity, and the two are never linked. Join once more "
-            "here with another --name, or add this node's roles to the --roles of that one"
+            f"another node runs at {where} under this node's identity, and the two are never linked. End one of "
+            "them, start this one with `dsdp up TOKEN --name NEW`, or add this node's roles to the --roles of that one"
         )
         self._tell("", text)
 

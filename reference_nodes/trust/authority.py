@@ -39,6 +39,7 @@ LIFETIME = timedelta(days=3650)
 NODE_LIFETIME = timedelta(days=365)
 CLOCK_SLACK = timedelta(minutes=5)
 """A certificate is valid from this long before it was issued: a clock a little behind still accepts it."""
+BEGIN_ANEW = "Begin a new cluster in another folder: `DSDP_HOME=FOLDER dsdp up`."
 TLS_NAME = "dsdp.internal"
 """dNSName in every node certificate, for TLS stacks that insist on checking a host name.
 
@@ -121,14 +122,14 @@ def load_cluster(directory: Path, *, now: datetime | None = None) -> Cluster:
     if not key_path.exists():
         raise NoCluster(
             f"{directory} holds no cluster authority.",
-            "Tokens are made on the machine that ran `dsdp init`; run it here only to begin a new cluster.",
+            "Tokens are made on the machine that began the cluster, with `dsdp up` or `dsdp init`.",
         )
     key, certificate = load_key(key_path), load_certificate(certificate_path)
     if not isinstance(key, ec.EllipticCurvePrivateKey) or node_id_of(key.public_key()) != certificate_node_id(
         certificate
     ):
         raise BadIdentity(f"{key_path} is not the key of {certificate_path}.", "Restore both from one backup.")
-    check_validity(certificate, f"the cluster authority in {directory}", now, "Begin a new one with `dsdp init`.")
+    check_validity(certificate, f"the cluster authority in {directory}", now, BEGIN_ANEW)
     return Cluster(directory, key, certificate)
 
 

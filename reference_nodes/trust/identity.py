@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from dsdproto.identity import node_id_of, spki_of
 from reference_nodes.paths import (
+    CLIENT_NAME,
     DEFAULT_NAME,
     AlreadyThere,
     cluster_dir,
@@ -26,7 +27,7 @@ from reference_nodes.paths import (
     publish_directory,
     replace_file,
 )
-from reference_nodes.trust.authority import Cluster, init_cluster, issue, load_cluster
+from reference_nodes.trust.authority import BEGIN_ANEW, Cluster, init_cluster, issue, load_cluster
 from reference_nodes.trust.certificates import (
     BadIdentity,
     Expired,
@@ -119,16 +120,22 @@ class NodeIdentity:
 
     def check_validity(self, now: datetime | None = None) -> None:
         """Raises :class:`Expired` or :class:`NotYetValid`, saying what to do."""
-        renew = (
-            f"Get a token from the machine that ran `dsdp init`, then run `dsdp join TOKEN --name {self.name}`: "
-            "the node keeps its key and its id."
-        )
+        renew = f"{how_to_renew(self.name)} On the machine that began the cluster, run `dsdp renew` instead."
         check_validity(self.certificate, f"the certificate of node {self.name!r}", now, renew)
-        check_validity(self.authority, "the cluster's authority", now, "Begin a new cluster with `dsdp init`.")
+        check_validity(self.authority, "the cluster's authority", now, BEGIN_ANEW)
 
     def expires_soon(self, now: datetime | None = None) -> bool:
         """Whether less than :data:`RENEW_BEFORE` is left."""
         return self.expires - (now or utc_now()) < RENEW_BEFORE
+
+
+def how_to_renew(name: str) -> str:
+    """Advice for an identity whose certificate ends. A machine's client is renewed together with its node."""
+    named = "" if name in (DEFAULT_NAME, CLIENT_NAME) else f" --name {name}"
+    return (
+        f"With a token that `dsdp up` prints on the first machine, `dsdp up TOKEN{named}` here renews the certificate, "
+        f"and so does `dsdp join TOKEN --name {name}` beside a node that runs. The node keeps its key and its id."
+    )
 
 
 def new_key() -> ec.EllipticCurvePrivateKey:
@@ -188,10 +195,11 @@ def load_identity(
     if not (directory / NODE_FILES[0]).exists():
         others = sorted(path.name for path in directory.parent.glob("*") if (path / NODE_FILES[0]).exists())
         known = f" It has: {', '.join(others)}." if others else ""
+        named = "" if name == DEFAULT_NAME else f" --name {name}"
         raise NoIdentity(
             f"this machine has no node named {name!r} in {directory.parent}.{known}",
-            "Run `dsdp join TOKEN` with a token from the machine that ran `dsdp init`, "
-            "or `dsdp init` here to begin a new cluster.",
+            f"`dsdp up{named}` begins a cluster here, and `dsdp up TOKEN{named}` joins the one whose first machine "
+            "printed the token. By hand: `dsdp init`, or `dsdp join TOKEN`.",
         )
     return read_identity(directory, check=check, now=now)
 
@@ -232,7 +240,7 @@ def begin(base: Path, cluster_name: str, name: str = DEFAULT_NAME) -> tuple[Clus
 
 def _check_belonging(identity: NodeIdentity) -> None:
     where = identity.directory
-    advice = "Move the directory away and join again."
+    advice = "Move the directory away and join again, with `dsdp up TOKEN`."
     if node_id_of(identity.key.public_key()) != certificate_node_id(identity.certificate):
         raise BadIdentity(f"key and certificate in {where} do not belong together.", advice)
     try:

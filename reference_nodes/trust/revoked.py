@@ -13,7 +13,7 @@ from dsdproto.errors import DsdpError
 from dsdproto.identity import REVOKED_CONTEXT, node_id_text, parse_node_id, revoked_payload, sign, verify
 from dsdproto.registry import MAX_REVOKED
 from reference_nodes.paths import replace_file
-from reference_nodes.trust.authority import Cluster
+from reference_nodes.trust.authority import BEGIN_ANEW, Cluster
 from reference_nodes.trust.certificates import TrustError, load_public_key
 
 FILE = "revoked.json"
@@ -65,7 +65,7 @@ def revoke(cluster: Cluster, node_id: bytes, *, undo: bool = False) -> Revoked:
     before = read_revoked(cluster.directory)
     nodes = tuple(sorted({*before.nodes} - {node_id} if undo else {*before.nodes, node_id}))
     if len(nodes) > MAX_REVOKED:
-        raise TrustError(f"{MAX_REVOKED} nodes are revoked already.", "Begin a new cluster with `dsdp init`.")
+        raise TrustError(f"{MAX_REVOKED} nodes are revoked already.", BEGIN_ANEW)
     number = before.number + 1
     signature = sign(cluster.key, REVOKED_CONTEXT, revoked_payload(number, b"".join(nodes)))
     revoked = Revoked(number, nodes, signature)

@@ -90,7 +90,10 @@ def _guard(path: Path) -> IO[bytes]:
             return guard
         fault: JournalError = _busy(path)
     except locks.NoLocks as error:
-        way = "Move DSDP_HOME to a local disk, or lead without votes: `dsdp serve --no-voter`."
+        way = (
+            "Move DSDP_HOME to a local disk, or lead without votes: `dsdp up --roles leader,verifier,drafter`, or "
+            "`dsdp serve --no-voter`."
+        )
         fault = JournalError(error.text, way)
     guard.close()
     raise fault
@@ -190,7 +193,7 @@ def _busy(path: Path) -> JournalBusy:
 def advice(path: Path) -> str:
     return (
         "This node must not vote with what is left. The other voters go on without it. Give it a new identity "
-        f"(`dsdp join TOKEN --name NEW`), and keep {path.parent} away from use."
+        f"(`dsdp up TOKEN --name NEW`, or `dsdp join` with the same), and keep {path.parent} away from use."
     )
 
 
