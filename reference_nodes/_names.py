@@ -7,23 +7,27 @@ so has one whose certificate was renewed; such a machine tells its host name in 
 from __future__ import annotations
 
 import socket
+from collections.abc import Mapping
 from contextlib import suppress
 
 import trio
 
 from dsdpmodels.disk import from_json
-from dsdproto.identity import short_node_id
+from dsdproto.identity import node_id_text, short_node_id
 from dsdproto.registry import Role
+from dsdproto.wire.messages import DrafterEntry
+from reference_nodes._told import Told, names_in
 from reference_nodes.network.link import Link
 from reference_nodes.paths import DEFAULT_NAME, name_of_host
-from reference_nodes.plain import plain
 from reference_nodes.running import Node
 from reference_nodes.trust.certificates import certificate_name
 
 LONGEST = 48
 """Characters of a name that are shown; our own authority issues no longer one."""
+SPOKEN = 13
+"""Characters of a node id's text that :mod:`dsdproto.roles.group` names a machine by."""
 PATIENCE = 1.0
-"""Seconds that anybody waits for a name."""
+"""Seconds that anybody waits for a peer's status document."""
 
 
 def machine_name(node: Node, node_id: bytes) -> str:
@@ -40,25 +44,47 @@ def machine_name(node: Node, node_id: bytes) -> str:
         namesakes.discard(node.node_id)
     if node.link_to(node_id) is not None:  # a machine that was set up anew takes its name back
         namesakes = {other for other in namesakes if node.link_to(other) is not None}
-    shown = " ".join(plain(name).split())[:LONGEST]
+    shown = Told(name).text[:LONGEST]
     return f"{shown} ({short_node_id(node_id)})" if namesakes else shown
 
 
-async def learn_name(node: Node, link: Link) -> None:
-    """Ask a peer whose certificate has the default name. An answer that comes after :data:`PATIENCE` still counts."""
-    answered = trio.Event()
+def with_names(node: Node, text: str) -> str:
+    """With names in place of the beginnings of node ids, by which the role machines speak of their peers."""
+    for node_id in node.peers.names:
+        text = text.replace(node_id_text(node_id)[:SPOKEN], machine_name(node, node_id))
+    return text
+
+
+async def learn_name(node: Node, link: Link, *others: bytes) -> None:
+    """Ask a peer for its name, unless its certificate has it, and for those of ``others`` that are not known here.
+
+    An answer that comes after :data:`PATIENCE` still counts.
+    """
+    names, answered = node.peers.names, trio.Event()
+    unknown = [each for each in others if names.get(each, DEFAULT_NAME) == DEFAULT_NAME]
 
     async def ask() -> None:
         with suppress(trio.EndOfChannel, ValueError):
-            match from_json(await link.ask_status()) if link.up else None:
-                case {"machine": str(host)}:
-                    node.peers.names[link.peer_id] = name_of_host(host)
+            document = Told(from_json(await link.ask_status()) if link.up else None)
+            told = names_in(document)
+            names.update({each: name for each in unknown if (name := told.get(node_id_text(each)))})
+            if names.get(link.peer_id) == DEFAULT_NAME:
+                names[link.peer_id] = name_of_host(document["machine"].text)
         answered.set()
 
-    if node.peers.names.get(link.peer_id) == DEFAULT_NAME:
+    if unknown or names.get(link.peer_id) == DEFAULT_NAME:
         node.nursery.start_soon(ask)
         with trio.move_on_after(PATIENCE):
             await answered.wait()
+
+
+async def drafter_names(node: Node, drafters: Mapping[int, DrafterEntry]) -> dict[int, str]:
+    """The machine of each drafter of a session. A client has no links to drafters, so its leaders tell."""
+    for link in node.links_to(Role.LEADER) if drafters else ():
+        await learn_name(node, link, *(entry.node_id for entry in drafters.values()))
+    for entry in drafters.values():
+        node.peers.names.setdefault(entry.node_id, "")  # nobody is asked again after each answer
+    return {number: machine_name(node, entry.node_id) for number, entry in drafters.items()}
 
 
 def _own_name(node: Node) -> str:

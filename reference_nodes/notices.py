@@ -19,9 +19,11 @@ from dsdproto.roles.head import Head
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.leader.audits import judges_at_all
 from dsdproto.wire.messages import ModelOffer
+from reference_nodes._names import machine_name, with_names
 from reference_nodes.network import _key_log
 from reference_nodes.running import Node
 from reference_nodes.trust.certificates import utc_now
+from reference_nodes.trust.identity import how_to_renew
 
 log = logging.getLogger("dsdp.node")
 
@@ -69,10 +71,10 @@ def _certificate(node: Node) -> Iterable[Notice]:
         days = max((identity.expires - utc_now()).days, 0)
         yield Notice(
             "certificate-expires-soon",
-            f"the certificate of this node ({identity.name}) ends in {days} days, on {identity.expires:%Y-%m-%d}; "
+            f"the certificate of this node ({_own(node)}) ends in {days} days, on {identity.expires:%Y-%m-%d}; "
             "after that no node takes a new link with it.",
-            "It is renewed once this node is linked to one on the authority's machine. Or run `dsdp token` there, and "
-            f"`dsdp join TOKEN --name {identity.name}` here; no restart is needed.",
+            "It is renewed by itself while `dsdp up` runs both here and on the machine that began the cluster. "
+            + how_to_renew(identity.name),
         )
 
 
@@ -80,7 +82,7 @@ def _logged_secrets(node: Node) -> Iterable[Notice]:
     if node.identity is not None and (path := _key_log.asked_for()):
         yield Notice(
             "tls-secrets-logged",
-            f"this node ({node.identity.name}) writes its TLS secrets to {path}: whoever has that file can read all "
+            f"this node ({_own(node)}) writes its TLS secrets to {path}: whoever has that file can read all "
             "that it sends and receives, prompts and answers included.",
             _key_log.ADVICE,
         )
@@ -97,10 +99,10 @@ def _doubles(node: Node) -> Iterable[Notice]:
         if len(found) > 1:
             yield Notice(
                 "one-identity-twice",
-                f"{' and '.join(found.values())} run under one identity, {node_id_text(node_id)}: its votes and "
-                "sessions get mixed up.",
-                "A copied disk brings its identity along: on one of them run `dsdp join TOKEN --name NEW`, and start "
-                "that node with --name NEW.",
+                f"{' and '.join(found.values())} run under one identity, that of {machine_name(node, node_id)}: its "
+                "votes and sessions get mixed up.",
+                "A copied disk brings its identity along: end the node on one of them, start it with `dsdp up TOKEN "
+                "--name NEW`, and give it that --name from then on.",
             )
 
 
@@ -108,16 +110,15 @@ def _passed_drafters(node: Node) -> Iterable[Notice]:
     """Drafters that this leader cannot use: the vocabulary must be the target's (clauses S-3, L-12)."""
     if Role.LEADER not in node.host.machine.roles:
         return
-    known = [("this node", node.hello)]
-    known += [(link.address, link.peer) for link in node.peers.links.values() if link.up and link.peer is not None]
-    targets = [offer for _, hello in known for offer in _offers(hello.models, Role.VERIFIER)]
-    for where, hello in known:
+    known = [node.hello, *(link.peer for link in node.peers.links.values() if link.up and link.peer is not None)]
+    targets = [offer for hello in known for offer in _offers(hello.models, Role.VERIFIER)]
+    for hello in known:
         drafts = _offers(hello.models, Role.DRAFTER)
         if drafts and targets and not _in_common(drafts, targets):
             yield Notice(
                 "other-vocabulary",
-                f"the drafter {_named(drafts)} at {where} is not used: its vocabulary is not that of "
-                f"{_named(targets)}.",
+                f"the drafter {_named(drafts)} on {machine_name(node, hello.node_id)} is not used: its vocabulary is "
+                f"not that of {_named(targets)}.",
                 "Give it a draft model with the target's tokenizer, or `--draft-model ngram`, which has none.",
             )
 
@@ -133,8 +134,8 @@ def _passing_leaders(node: Node) -> Iterable[Notice]:
         if targets and not _in_common(drafts, targets):
             yield Notice(
                 "other-vocabulary",
-                f"the leader at {link.address} does not use this drafter: it serves {_named(targets)}, whose "
-                f"vocabulary is not that of {_named(drafts)}.",
+                f"the leader {machine_name(node, link.peer_id)} does not use this drafter: it serves "
+                f"{_named(targets)}, whose vocabulary is not that of {_named(drafts)}.",
                 "Start this node with a draft model that has the target's tokenizer, or with `--draft-model ngram`.",
             )
 
@@ -147,12 +148,13 @@ def _missing_layers(node: Node) -> Iterable[Notice]:
     """Of a target that lies on several machines, this one its head."""
     head = _head(node)
     if head is not None and (missing := head.group.missing):
-        yield Notice(
-            "missing-layers",
-            f"{missing}.",
-            "The next machine that joins with `dsdp up TOKEN` takes them. On one that has joined, run "
-            f"`dsdp serve --model {node.config.target} --layers auto`.",
-        )
+        advice = "A machine of `dsdp up` that has room takes them by itself: wait, or add one with `dsdp up TOKEN`."
+        if node.upkeep is None:
+            advice = (
+                "The next machine that joins with `dsdp up TOKEN` takes them. On one that has joined, end its node and "
+                f"run `dsdp serve --model {node.config.target} --layers auto`."
+            )
+        yield Notice("missing-layers", f"{with_names(node, missing)}.", advice)
 
 
 def _short_texts(node: Node) -> Iterable[Notice]:
@@ -203,18 +205,18 @@ def _wrong_verifiers(node: Node) -> Iterable[Notice]:
         return
     for node_id, tally in leader.audits.verifiers.items():
         if tally.wrong:
-            name = node_id_text(node_id)
+            name = machine_name(node, node_id)
             yield Notice(
                 "verifier-says-other-tokens",
                 f"the verifier {name} does not compute as it says: {_times(tally.wrong)} two others with the same "
                 "model and numeric profile agreed on another token.",
-                f"Stop it, and look at its model's files and its memory. `dsdp revoke {name}` puts it out of the "
-                "cluster.",
+                f"Stop it, and look at its model's files and its memory. `dsdp revoke {node_id_text(node_id)}` puts "
+                "it out of the cluster.",
             )
     open_ones = [each for each in leader.audits.contradictions if each.wrong is None]
     for each in {frozenset((each.said_by, each.judged_by)): each for each in open_ones}.values():
-        one, other = node_id_text(each.said_by), node_id_text(each.judged_by)
-        third = "" if each.third is None else f", and {node_id_text(each.third)} says a third one"
+        one, other = machine_name(node, each.said_by), machine_name(node, each.judged_by)
+        third = "" if each.third is None else f", and {machine_name(node, each.third)} says a third one"
         yield Notice(
             "verifiers-disagree",
             f"{one} said token {each.said} at position {each.position} of an answer, {other} computes {each.own} "
@@ -224,6 +226,10 @@ def _wrong_verifiers(node: Node) -> Iterable[Notice]:
             if each.third is None
             else "`dsdp run --receipt FILE` and `dsdp check FILE` on a machine that you trust tell whom to believe.",
         )
+
+
+def _own(node: Node) -> str:
+    return machine_name(node, node.node_id)
 
 
 def _times(count: int) -> str:

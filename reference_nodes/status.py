@@ -88,7 +88,7 @@ def status_document(node: Node) -> dict[str, Any]:
             "leaving": leader.leaves,
             "paces": paces(leader),
             "drafters": _drafters(leader),
-            "totals": _totals(leader),
+            "totals": _totals(node, leader),
             "audits": _audits(leader),
         }
     voter = machines.get(Role.VOTER)
@@ -224,7 +224,7 @@ def _cache_usage(node: Node) -> float | None:
     return round(backend.cache_usage, 4) if isinstance(backend, ReportsUsage) else None
 
 
-def _totals(leader: Leader) -> dict[str, Any]:
+def _totals(node: Node, leader: Leader) -> dict[str, Any]:
     """Since the node began, running sessions included; tokens unless said otherwise."""
     totals = leader.totals.plus(leader.sessions.values())
     return {
@@ -238,8 +238,14 @@ def _totals(leader: Leader) -> dict[str, Any]:
         "accepted_per_round": {str(length): rounds for length, rounds in sorted(totals.lengths.items())},
         "waste": {cause.value: totals.waste[cause] for cause in WASTE_CAUSES},
         "drafters": [
-            {"node": node_id_text(node), "model": share.model, "drafted": share.drafted, "accepted": share.accepted}
-            for node, share in totals.drafters.items()
+            {
+                "node": node_id_text(drafter),
+                "machine": machine_name(node, drafter),
+                "model": share.model,
+                "drafted": share.drafted,
+                "accepted": share.accepted,
+            }
+            for drafter, share in totals.drafters.items()
         ],
     }
 
@@ -284,6 +290,7 @@ def _link(node: Node, link: Link, now: float) -> dict[str, Any]:
         "machine": None if peer is None else machine_name(node, peer.node_id),
         "roles": [] if peer is None else role_names(peer.roles),
         "models": [] if peer is None else [offer.name for offer in peer.models],
+        "targets": [] if peer is None else [offer.name for offer in peer.models if offer.role == Role.VERIFIER],
         "address": link.address,
         "dialed": link.dialer,
         "listens": list(link.listens),

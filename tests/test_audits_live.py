@@ -14,6 +14,7 @@ from test_audits import lies
 from dsdproto.identity import node_id_text
 from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
+from reference_nodes._names import machine_name
 from reference_nodes.cli.main import main
 from reference_nodes.cli.options import share
 from reference_nodes.cli.status_command import _text
@@ -55,10 +56,11 @@ async def test_a_verifier_that_lies_is_named_to_people_and_monitors(town: Town) 
                     await session.finish()
             async with open_node(town.config(Role.VERIFIER, **verifying)):
                 text = await until_named(leader, "verifiers-disagree")
-                assert node_id_text(liar.node_id) in text and "position 5 " in text
+                name = machine_name(liar, liar.node_id)
+                assert f"{name} " in text and "position 5 " in text
                 async with open_node(town.config(Role.VERIFIER, **verifying)):
                     text = await until_named(leader, "verifier-says-other-tokens")
-                    assert node_id_text(liar.node_id) in text
+                    assert f"the verifier {name} " in text
                     book = leader.host.machine.roles[Role.LEADER].audits  # type: ignore[attr-defined]
                     while book.waiting or book.running:
                         await trio.sleep(0.01)

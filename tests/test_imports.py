@@ -73,7 +73,8 @@ reference_nodes.healing reference_nodes.plain
 reference_nodes._moved reference_nodes.about reference_nodes.addresses reference_nodes.errors
 reference_nodes.locks
 reference_nodes.paths reference_nodes.process_file reference_nodes.textfiles
-reference_nodes.trust reference_nodes.votes
+reference_nodes._told reference_nodes.trust reference_nodes.votes
+reference_nodes._overview
 reference_nodes.runtime
 reference_nodes.draft_models
 reference_nodes.network reference_nodes.sessions
@@ -85,7 +86,7 @@ reference_nodes.leaving reference_nodes.notices reference_nodes.redrafting refer
 reference_nodes._recasting reference_nodes.resume reference_nodes.status
 reference_nodes.client reference_nodes.node
 reference_nodes.text
-reference_nodes.cli._screen
+reference_nodes.cli._details reference_nodes.cli._screen
 reference_nodes.cli.commands reference_nodes.cli.packages reference_nodes.cli.runner reference_nodes.http
 reference_nodes.cli.options reference_nodes.cli.output reference_nodes.cli.processes
 reference_nodes.cli.asking reference_nodes.cli.fetching reference_nodes.cli.network reference_nodes.door

@@ -334,7 +334,7 @@ async def test_dsdp_run_finds_voters_and_survives_its_leader(
         assert [stall["at_token"] > 0 for stall in found["interruptions"]] == [True]
         assert "interrupted after" in captured.err and "the text goes on after" in captured.err
 
-        status = ["status", *where]
+        status = ["status", "-v", *where]
         assert await trio.to_thread.run_sync(main, status) == 1  # one of the three is away
         text = capsys.readouterr().out
         assert text.count("committed 45") >= 1 and "finished" in text

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from reference_nodes._overview import share_text
+from reference_nodes.cli._details import in_words
 from reference_nodes.cli.output import Painter, figures, say
+from reference_nodes.plain import plain
 from reference_nodes.text.pieces import Piece, Pieces
 
 if TYPE_CHECKING:
@@ -20,7 +23,7 @@ STOPPED = "stop_string"
 def tell_stall(stall: Stall) -> None:
     """Say on stderr what happens to a stream that was interrupted."""
     if stall.resumed is None:
-        say(f"\nnote: interrupted after {stall.position} tokens: {stall.reason}; looking for another voter")
+        say(f"\nnote: interrupted after {stall.position} tokens: {in_words(stall.reason)}; looking for another voter")
     elif stall.seconds is None:
         say(f"note: a voter serves the rest, view {stall.view}, after {stall.resumed:.2f} s")
     else:
@@ -92,31 +95,46 @@ def document(done: Generation, text: str, delivery: int | None) -> dict[str, Any
     }
 
 
-def summary_text(done: Generation, report: dict[str, Any], painter: Painter) -> str:
-    """The figures under the text."""
+def summary_text(
+    done: Generation, report: dict[str, Any], painter: Painter, machines: Mapping[int, str] | None = None
+) -> str:
+    """The figures under the text. ``machines``: their names, by the numbers of the drafters."""
     from dsdpmodels.base import NOT_IDENTICAL
 
     speedup = report.get("speedup_estimated")
     rows = {
+        "drafted": _drafted(done, painter, machines or {}),
         "tokens": f"{report['tokens']}, ended by {report['finish']}",
         "speed": f"{done.rate:.1f} tokens/s, first after {1000 * done.first:.0f} ms",
         "beside the target alone": f"{speedup:.1f} times as fast (estimated)" if speedup else "not known yet",
-        "drafted": f"{done.drafted}, of which {done.accepted} accepted ({percent(report['acceptance_rate'])})",
+        "guesses": f"{done.drafted} tokens, of which {done.accepted} accepted ({percent(report['acceptance_rate'])})",
         "per round": f"{shown(report['mean_acceptance_length'])} tokens; "
         f"{shown(report['target_forwards_per_token'])} target forwards per token",
         "delivery": f"{shown(report['delivery_bytes_per_committed_token'])} bytes per token between leader and here",
-        "from": legend(done, painter),
     }
     if not done.drafted:
-        del rows["beside the target alone"]
+        del rows["beside the target alone"], rows["guesses"]
     if not report["bit_identical"]:
         rows["with or without drafts"] = NOT_IDENTICAL
     if done.stalls:
         # A voter tells neither who proposed what nor what it cost (clause Q-54).
-        del rows["drafted"], rows["per round"], rows["delivery"]
+        rows = {name: text for name, text in rows.items() if name not in ("guesses", "per round", "delivery")}
         stalls = ", ".join(f"{stall.seconds or 0:.2f} s" for stall in done.stalls)
         rows["stood still"] = f"{stalls}, while another node took over"
     return figures(rows)
+
+
+def _drafted(done: Generation, painter: Painter, machines: Mapping[int, str]) -> str:
+    """How much of the text was drafted, and by whom, each in its colour."""
+    shares = {number: count / len(done.tokens) for number, count in done.by_drafter.items() if number}
+    parts = []
+    for number in sorted(shares, key=lambda number: -shares[number]):
+        entry = done.drafters.get(number)
+        who = machines.get(number, f"drafter {number}") + (f" with {plain(entry.model)}" if entry else "")
+        parts.append(painter.origin(f"{share_text(shares[number])} by {who}", number))
+    if not parts:
+        return "not known" if done.stalls else "none of the text"
+    return f"{'at least ' if done.stalls else ''}{share_text(sum(shares.values()))} of the text: {', '.join(parts)}"
 
 
 def legend(done: Generation, painter: Painter) -> str:

@@ -51,9 +51,12 @@ class Asker:
             for event in await self._exchange():
                 if isinstance(event, Received) and isinstance(event.message, Status):
                     try:
-                        return from_json(event.message.document)
+                        document = from_json(event.message.document)
                     except ValueError as error:
                         raise StatusFailed(f"{self._where} answered with what is no JSON: {error}.") from error
+                    if not isinstance(document, dict):
+                        raise StatusFailed(f"{self._where} answered with JSON that is no object.")
+                    return document
 
     async def _up(self) -> None:
         while not any(isinstance(event, LinkUp) for event in await self._exchange()):
@@ -84,7 +87,7 @@ async def open_asker(address: str, identity: NodeIdentity, *, seconds: float = S
         await trio.aclose_forcefully(stream)
         raise OwnNode(
             f"{address} is the node of this machine; it runs, and tells its figures to other identities only.",
-            "Join once more with a new token: that gives this machine an identity for asking.",
+            "Start it once with `dsdp up TOKEN` and a new token: that gives this machine an identity for asking.",
         )
     hello = Hello(
         version_min=VERSION,

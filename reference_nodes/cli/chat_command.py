@@ -12,6 +12,8 @@ from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING, Any, BinaryIO
 
+from reference_nodes._overview import share_text
+from reference_nodes.cli._details import with_details
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, home_of, sampling_of
 from reference_nodes.cli.output import Painter, WholeAnswer, say
@@ -178,7 +180,7 @@ class Chat:
                 except KeyboardInterrupt:
                     answer.close()
         except DsdpError as error:
-            say(f"{error} (/clear forgets the conversation)" if self.messages else str(error))
+            say(with_details(f"{error} (/clear forgets the conversation)" if self.messages else str(error)))
             self.unanswered += 1
             return
         self.messages = [*messages, {"role": "assistant", "content": answer.text}]
@@ -191,5 +193,7 @@ def _figures(answer: Answer) -> str:
     if usage is None:
         return "ended here"
     cut = ", cut by --max-tokens" if answer.finish == "length" else ""
-    drafted = f"{usage.accepted} of them drafted"
-    return f"{usage.completion_tokens} tokens, {drafted}, {usage.tokens_per_second:.0f} tokens/s{cut}"
+    tokens = max(usage.completion_tokens, sum(answer.drafted_by.values()))
+    shares = [f"{share_text(count / tokens)} by {machine}" for machine, count in answer.drafted_by.items()]
+    drafted = f"drafted: {', '.join(shares) or 'nothing'}"
+    return f"{drafted}; {usage.completion_tokens} tokens, {usage.tokens_per_second:.0f} tokens/s{cut}"

@@ -5,9 +5,12 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import json
+import re
 from typing import TYPE_CHECKING, Any
 
+from reference_nodes._told import Told, names_in, short
 from reference_nodes.cli._computing import gpu_findings
+from reference_nodes.cli._details import with_details
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, add_node, address, home_of, seconds
 from reference_nodes.cli.output import Painter, say
@@ -59,8 +62,8 @@ def run(args: argparse.Namespace) -> int:
     return run_trio(_diagnose, args)
 
 
-async def _notices(args: argparse.Namespace, host: str, port: int) -> list[Finding]:
-    """What a node says is wrong around it; nothing from one that does not tell."""
+async def _notices(args: argparse.Namespace, host: str, port: int, documents: list[Told]) -> list[Finding]:
+    """What a node says is wrong around it; nothing from one that does not tell. Its document joins ``documents``."""
     from reference_nodes.cli.asking import ask_status
     from reference_nodes.cli.diagnose import Finding, Severity
     from reference_nodes.trust import load_identity
@@ -68,13 +71,21 @@ async def _notices(args: argparse.Namespace, host: str, port: int) -> list[Findi
     where = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     name = CLIENT_NAME if node_dir(home_of(args), CLIENT_NAME).exists() else args.name
     try:
-        document = await ask_status(where, load_identity(home_of(args), name))
+        document = Told(await ask_status(where, load_identity(home_of(args), name)))
     except NodeError:
         return []
-    return [
-        Finding(notice["code"], Severity.WARNING, f"{where} says: {notice['text']}", notice["advice"])
-        for notice in document.get("notices", ())
-    ]
+    documents.append(document)
+    who = names_in(document).get(document["node"].text, where)
+    said = [(notice["code"].text, notice["text"].text, notice["advice"].text) for notice in document["notices"]]
+    if trouble := document["up"]["trouble"].text:
+        said.append(("part-not-taken", trouble, ""))
+    return [Finding(code, Severity.WARNING, f"{who} says: {text}", advice) for code, text, advice in said]
+
+
+def _with_names(text: str, names: dict[str, str]) -> str:
+    """Findings speak of nodes by their short ids, since a name is known only once a node has answered."""
+    called = {short(node): name for node, name in names.items()}
+    return re.sub(r"(?<= is )\w+(?= \()|^\w+(?= announces )", lambda found: called.get(found[0], found[0]), text)
 
 
 async def _diagnose(args: argparse.Namespace) -> int:
@@ -83,23 +94,23 @@ async def _diagnose(args: argparse.Namespace) -> int:
 
     if not args.json:
         say(f"listening for about {2 * args.seconds:g} s ...")
+    documents: list[Told] = []
     findings = await diagnose(
         home_of(args),
         args.name,
         interfaces=args.interface,
         peers=[parse_address(peer) for peer in args.peer],
         seconds=args.seconds,
-        ask=lambda host, port: _notices(args, host, port),
+        ask=lambda host, port: _notices(args, host, port, documents),
     )
     findings += gpu_findings()
     wrong = sum(finding.severity is Severity.ERROR for finding in findings)
     if args.json:
         print(json.dumps({"findings": [dataclasses.asdict(finding) for finding in findings], "errors": wrong}))
         return 1 if wrong else 0
-    painter = Painter()
+    painter, names = Painter(), names_in(*documents)
     for finding in findings:
         mark, colour = MARKS[finding.severity.value]
-        print(f"{painter.paint(mark, colour)}  {plain(finding.text)}")
-        if finding.advice:
-            print(f"    {plain(finding.advice)}")
+        told = "\n    ".join(filter(None, (_with_names(finding.text, names), finding.advice)))
+        print(f"{painter.paint(mark, colour)}  {with_details(plain(told))}")
     return 1 if wrong else 0

@@ -19,6 +19,8 @@ from dsdpmodels.files._context import remedy
 from dsdpmodels.files.models_store import meant
 from dsdproto.registry import ErrorCode, Role
 from dsdpsystem._processes import quoted
+from reference_nodes._names import drafter_names
+from reference_nodes._told import Told
 from reference_nodes.cli.answer_text import document, summary_text, tell_stall, wire_bytes
 from reference_nodes.cli.fetching import read_vocabulary
 from reference_nodes.cli.network import client_config
@@ -28,6 +30,7 @@ from reference_nodes.cli.question import gather_voters, request_of
 from reference_nodes.node import open_node
 from reference_nodes.sessions import SessionFailed
 from reference_nodes.text._asking import cluster_model, have_loaded
+from reference_nodes.text._reasons import explain
 from reference_nodes.text.answer import open_answer, prompt_of
 from reference_nodes.text.catalogue import Target, engine_of
 from reference_nodes.text.errors import RequestError
@@ -89,6 +92,7 @@ class Leader:
             if error.failure.code == ErrorCode.CONTEXT_TOO_LONG:
                 tokens = len(prompt_of(self._target(), request))
                 error.args = (f"{error}. {remedy(self.vocabulary.files.path, tokens, tokens)}",)
+            await explain(self.node, error, self.vocabulary.name)
             raise
         delivery = None if done.stalls else wire_bytes(self.node, link.number) - before
         speedup = await estimated_speedup(link) if done.drafted and not done.stalls and not args.quiet else None
@@ -96,7 +100,8 @@ class Leader:
             await tell_passed(link)
         report = document(done, done.text, delivery) | {"speedup_estimated": speedup}
         if not args.json and not args.quiet:
-            say("\n" + summary_text(done, report, Painter(sys.stderr)))
+            machines = await drafter_names(self.node, done.drafters)
+            say("\n" + summary_text(done, report, Painter(sys.stderr), machines))
         if done.receipt is not None:
             args.receipt.write_text(json.dumps(done.receipt.document(), indent=1) + "\n", "utf-8")
             if not args.quiet:
@@ -206,13 +211,13 @@ async def leader_status(link: Link) -> dict[str, Any]:
 
 async def tell_passed(link: Link) -> None:
     """Say why nobody drafted, where the leader knows."""
-    for notice in (await leader_status(link)).get("notices", ()):
-        if notice["code"] == "other-vocabulary":
-            say(f"note: {notice['text']} {notice['advice']}")
+    for notice in Told(await leader_status(link))["notices"]:
+        if notice["code"].text == "other-vocabulary":
+            say(f"note: {notice['text'].text} {notice['advice'].text}")
 
 
 async def estimated_speedup(link: Link) -> float | None:
     """What a leader says of its drafters: tokens per second over those of the target alone; None: it cannot tell."""
-    paces = (await leader_status(link)).get("leader", {}).get("paces", ())
-    known = [pace["speedup"] for pace in paces if pace["speedup"] is not None]
+    paces = Told(await leader_status(link))["leader"]["paces"]
+    known = [pace["speedup"].number for pace in paces if pace["speedup"].number]
     return statistics.median(known) if known else None

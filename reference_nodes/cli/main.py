@@ -17,6 +17,7 @@ from typing import TextIO
 from dsdproto.errors import DsdpError
 from dsdproto.registry import VERSION
 from reference_nodes.about import version
+from reference_nodes.cli._details import with_details
 from reference_nodes.cli.commands import COMMANDS, WITHOUT_TLS, module_of
 from reference_nodes.cli.packages import missing_text
 from reference_nodes.errors import UsageError
@@ -132,7 +133,7 @@ def show_anything(stream: TextIO) -> None:
 
 
 def _failed(args: argparse.Namespace, text: str, code: object, status: int) -> int:
-    print(f"dsdp {args.command}: {plain(text)}", file=sys.stderr)
+    print(f"dsdp {args.command}: {with_details(plain(text))}", file=sys.stderr)
     if getattr(args, "json", False):
         print(json.dumps({"error": {"code": str(code), "text": text}}))
     return status

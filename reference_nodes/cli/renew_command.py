@@ -24,7 +24,7 @@ def add(parsers: Any) -> None:
     )
     parser.add_argument("--name", help="only this identity")
     parser.add_argument(
-        "--deny", metavar="NODE", help="a node id as `dsdp status` prints it: never renew its certificate over a link"
+        "--deny", metavar="NODE", help="a node id from `dsdp status -v`: never renew its certificate over a link"
     )
     parser.add_argument(
         "--home", type=Path, metavar="DIR", help="where identities are kept (default: $DSDP_HOME, or the user's data)"

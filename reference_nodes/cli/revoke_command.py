@@ -40,7 +40,7 @@ def add(parsers: Any) -> None:
         "dsdp revoke laptop --undo",
     )
     parser.add_argument(
-        "node", nargs="?", metavar="NODE", help="a node id as `dsdp status` has it, its beginning, or a name"
+        "node", nargs="?", metavar="NODE", help="a node id as `dsdp status -v` has it, its beginning, or a name"
     )
     parser.add_argument("--undo", action="store_true", help="let it in again, with the certificate that it has")
     parser.add_argument(

@@ -1,4 +1,4 @@
-"""``dsdp status``: who is there, with whom they are linked, and what they are doing."""
+"""``dsdp status``: whether all is well and who helps how much; with ``-v`` the links and counters of each node."""
 
 from __future__ import annotations
 
@@ -9,11 +9,15 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from reference_nodes._overview import Overview
+from reference_nodes._told import Told, names_in
+from reference_nodes.cli._details import in_words
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, add_network, add_node, client_name, home_of
 from reference_nodes.cli.output import figures, say
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.errors import NodeError
+from reference_nodes.plain import plain
 
 if TYPE_CHECKING:
     from reference_nodes.trust import NodeIdentity
@@ -36,12 +40,15 @@ def add(parsers: Any) -> None:
         "status",
         run,
         COMMANDS["status"],
-        "Show this machine's identity, and ask every node that announces itself, or those given with --peer, what it "
-        "is doing.",
-        "dsdp status\ndsdp status --peer 192.168.1.5:7171\ndsdp status --json | jq .nodes[].links",
+        "Say whether the model answers, what is wrong, and what each machine brings. It asks every node that announces "
+        "itself, or those given with --peer.",
+        "dsdp status\ndsdp status -v\ndsdp status --peer 192.168.1.5:7171\ndsdp status --json | jq .nodes[].links",
     )
     add_node(parser, client=True)
     add_network(parser)
+    parser.add_argument(
+        "--verbose", "-v", action="store_true", help="also this machine's identity, and each node's links and counters"
+    )
     add_json(parser)
 
 
@@ -55,7 +62,7 @@ async def _status(args: argparse.Namespace) -> int:
 
     identity = load_identity(home_of(args), client_name(args))
     nodes = await nodes_found(args, identity)
-    failed = sum("error" in node and node["error"]["code"] != "own-node" for node in nodes)
+    failed = any(node["error"] and node["error"]["code"].text != "own-node" for node in map(Told, nodes))
     own = {
         "node": node_id_text(identity.node_id),
         "name": identity.name,
@@ -65,14 +72,22 @@ async def _status(args: argparse.Namespace) -> int:
     }
     if args.json:
         print(json.dumps({"identity": own, "nodes": nodes}))
-    else:
-        print("identity")
+    elif args.verbose:
+        print(f"{overview_text(nodes)}\n\nidentity")
         print(figures({key: own[key] for key in ("name", "node", "cluster", "expires")}))
         for node in nodes:
-            print(_text(node))
-        if not nodes:
-            say("no node announced itself; give addresses with --peer, or see `dsdp doctor`")
+            print(_counters(node))
+    else:
+        print(f"{overview_text(nodes)}\n\ncluster {own['cluster']}; `dsdp status -v` adds node ids and counters")
     return 1 if failed else 0
+
+
+def overview_text(nodes: list[dict[str, Any]]) -> str:
+    """What ``dsdp status`` begins with, from what :func:`nodes_found` gives."""
+    overview = Overview(nodes)
+    closing = filter(None, (*overview.speed(), overview.survival()))
+    blocks = "\n  ".join(overview.lines()), figures(overview.parts()), "\n".join(closing)
+    return in_words("\n\n".join(filter(None, blocks)))
 
 
 async def nodes_found(args: argparse.Namespace, identity: NodeIdentity) -> list[dict[str, Any]]:
@@ -121,9 +136,17 @@ async def _ask(address: str, identity: NodeIdentity) -> dict[str, Any]:
         return {"asked_at": address, "error": {"code": error.code, "text": str(error)}}
 
 
+def _counters(node: dict[str, Any]) -> str:
+    """No status document is normative: that of another program may have other fields and types."""
+    try:
+        return _text(node)
+    except (LookupError, TypeError, ValueError, AttributeError, OverflowError):
+        return f"\n{Told(node)['asked_at'].text}\n  its document has a form that is not known here; --json shows it"
+
+
 def _text(node: dict[str, Any]) -> str:
     if "error" in node:
-        return f"\n{node['asked_at']}\n{figures({_why(node['error']): node['error']['text']})}"
+        return f"\n{plain(node['asked_at'])}\n{figures({_why(node['error']): node['error']['text']})}"
     rows: dict[str, Any] = {
         "node": node["node"],
         "serves": ", ".join(node["roles"]),
@@ -148,17 +171,19 @@ def _text(node: dict[str, Any]) -> str:
         if "quorum" in session:
             rows[f"leads {session['session'][:8]}"] = _members_text(session["quorum"])
     for link in node["links"]:
-        wire = link["wire_bytes"]
+        wire, who = link["wire_bytes"], f"{link['machine']}: " if link.get("machine") else ""
         rows[f"link {link['link']}"] = (
-            f"{', '.join(link['roles'])} {', '.join(link['models'])} at {link['address']}, "
+            f"{who}{', '.join(link['roles'])} {', '.join(link['models'])} at {link['address']}, "
             f"{wire['received']} bytes in, {wire['sent']} out"
         )
     for peer in node["dialing"]:
         rows[f"dialing {peer['peer']}"] = peer["error"] or "no answer yet"
     for number, notice in enumerate(node.get("notices", ()), 1):
         rows[f"notice {number}"] = f"{notice['text']} {notice['advice']}"
-    machine = f" on {node['machine']}" if node.get("machine") else ""
-    return f"\n{node['name']}{machine} at {node['asked_at']}\n{figures(rows)}"
+    if why := Told(node)["up"]["why"].text:
+        rows["why this part"] = why
+    name = names_in(Told(node)).get(node["node"], node["name"])
+    return plain(f"\n{name} at {node['asked_at']}\n") + figures(rows)
 
 
 def _layers(node: dict[str, Any]) -> dict[str, str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from contextlib import closing
 from dataclasses import dataclass
@@ -10,11 +11,13 @@ from typing import Any
 
 import trio
 
+from reference_nodes._names import drafter_names
 from reference_nodes.embedded.mailbox import Mailbox, in_thread
 from reference_nodes.embedded.thread import NodeThread
 from reference_nodes.errors import UsageError
 from reference_nodes.receipts import receipt_of
 from reference_nodes.running import Node
+from reference_nodes.text._reasons import explain
 from reference_nodes.text.answer import Said, open_answer
 from reference_nodes.text.parsing import Call, Kind
 from reference_nodes.text.pieces import Part, Piece, pieces_of
@@ -44,6 +47,7 @@ class _End:
     usage: Usage
     receipt: dict[str, Any] | None
     calls: list[Call]
+    drafted_by: dict[str, int]
 
 
 _Item = tuple[Part, ...] | _End | Exception | None
@@ -75,6 +79,8 @@ class Answer:
         """``stop`` or ``length`` at the end"""
         self.usage: Usage | None = None
         """known at the end"""
+        self.drafted_by: dict[str, int] = {}
+        """tokens of the answer by the name of the machine that proposed them, most first; known at the end"""
         self.receipt: dict[str, Any] | None = None
         """known at the end, where it was asked for: as JSON it is a file for ``dsdp check``"""
 
@@ -140,8 +146,9 @@ class Answer:
                 self.text += "".join(text for text, _ in pieces_of(item))
                 self.thought += "".join(text for text, _ in pieces_of(item, Kind.THOUGHT))
                 return item
-            case _End(model, finish, usage, receipt, calls):
+            case _End(model, finish, usage, receipt, calls, drafted_by):
                 self.model, self.finish, self.usage, self.receipt, self.calls = model, finish, usage, receipt, calls
+                self.drafted_by = drafted_by
             case Exception():
                 self._over = True
                 raise item
@@ -160,11 +167,18 @@ class Answer:
                             self._mailbox.put(item.parts)
                     receipt = _receipt(thread.node, answer) if self._request.receipt else None
                     usage = _usage(answer.usage(), answer.timings())
-                    last = _End(target.name, answer.finish or "", usage, receipt, answer.calls)
+                    drafted_by = await _drafted_by(thread.node, answer)
+                    last = _End(target.name, answer.finish or "", usage, receipt, answer.calls, drafted_by)
         except Exception as error:
             last = error
+            await explain(thread.node, error, self._request.model or thread.model())
         finally:
             self._mailbox.put(last)
+
+
+async def _drafted_by(node: Node, answer: Reading) -> dict[str, int]:
+    machines = await drafter_names(node, answer.session.drafters)
+    return dict(Counter(machines[number] for number in answer.done.origins if number in machines).most_common())
 
 
 def _receipt(node: Node, answer: Reading) -> dict[str, Any]:

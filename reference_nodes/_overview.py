@@ -1,0 +1,228 @@
+"""Whether all is well with a cluster, and who helps how much, in people's words. From status documents; no I/O."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+
+from reference_nodes._told import Told, names_in, short
+
+NOBODY = "Run `dsdp up` on a machine of the cluster. If it runs, `dsdp doctor` says why it is not found."
+NO_LEADER = "No machine in reach takes questions. Run `dsdp up` on one that has the model."
+GETTING_READY = "The machines that hold its layers are getting ready. Ask again in a moment."
+NOTHING = Told(None)
+QUORUM = 3
+"""Voters that a group needs to lose one."""
+
+
+@dataclass(slots=True)
+class _Machine:
+    """A node that serves: one that was asked, or that such a one is linked to."""
+
+    node: str
+    name: str
+    roles: set[str]
+    targets: list[str]
+    document: Told = NOTHING
+    """empty: it was not asked"""
+    linked: set[str] = field(default_factory=set)
+
+    @property
+    def computes(self) -> list[str]:
+        """Its targets, but for one that lacks layers now."""
+        group = self.document["group"]
+        return [name for name in self.targets if name != group["model"].text or group["whole"]]
+
+
+class Overview:
+    """What some nodes of a cluster say, taken together.
+
+    :param documents: one for each node that was asked; that of a node that did not answer has ``error`` alone.
+    """
+
+    def __init__(self, documents: Iterable[object]) -> None:
+        told = [Told(each) for each in documents]
+        self._errors = [each["error"] for each in told if each["error"]]
+        self._documents = list({each["node"].text: each for each in told if each["node"].text}.values())
+        self._machines = _machines(self._documents)
+        leaders = {each.node for each in self._machines if "leader" in each.roles}
+        self._leads = bool(leaders)
+        self._serving = [each for each in self._machines if each.computes and leaders & {each.node, *each.linked}]
+        self.answering = sorted({name for each in self._serving for name in each.computes})
+        """names of the models that a leader can have computed now"""
+        wanted = {each[part]["model"].text for each in self._documents for part in ("up", "group", "stage")}
+        self.down = sorted(wanted - {"", *self.answering})
+        """names of those that are meant to answer, and do not"""
+
+    def lines(self) -> list[str]:
+        """Whether the model answers, and then each thing that is wrong with what to do about it."""
+        troubles = list(dict.fromkeys(self._troubles()))
+        if not self._machines:
+            return ["No machine of this cluster was reached.", *troubles, NOBODY]
+        says = [_said(self.answering, "answers", "answer"), _said(self.down, "does not answer", "do not answer")]
+        state = "; ".join(filter(None, says)) or "no model answers"
+        if self.down or not self.answering:
+            return [f"Not ready: {state}.", *troubles, *self._lacks()]
+        if troubles:
+            return [f"{state}, but not all is well.", *troubles]
+        if any(each.document for each in self._serving):
+            return [f"All is well: {state}."]
+        return [f"All is well, as far as the machines that were asked can tell: {state}."]
+
+    def _troubles(self) -> Iterator[str]:
+        yield from (error["text"].text for error in self._errors)
+        for machine in self._machines:
+            document = machine.document
+            if trouble := document["up"]["trouble"].text:
+                yield f"{machine.name}: {trouble}"
+            for notice in document["notices"]:
+                yield f"{machine.name}: {notice['text'].text} {notice['advice'].text}"
+            # An address that a machine once had is dialed for ever, so it is news only where nobody else is there.
+            for peer in () if machine.linked else document["dialing"]:
+                if peer["error"].text:
+                    yield f"{machine.name} cannot reach {peer['peer'].text}: {peer['error'].text}"
+
+    def _lacks(self) -> list[str]:
+        """Why a model does not answer, but for missing layers: of those its head has a notice."""
+        busy = [f"{each.name} is {doing}." for each in self._machines if (doing := each.document["up"]["doing"].text)]
+        if busy:
+            return [*busy, "Ask again when that is done."]
+        if not self._leads:
+            return [NO_LEADER]
+        groups = [group for each in self._documents if (group := each["group"]) and not group["whole"]]
+        if groups:
+            return [] if any(group["missing"] for group in groups) else [GETTING_READY]
+        model = self.down[0] if self.down else "MODEL"
+        what = model if self.down else "a model"
+        return [f"No leader reaches a machine with {what}. Run `dsdp up --model {model}` on one that has room for it."]
+
+    def parts(self) -> dict[str, str]:
+        """By the name of each machine: what it does, and what that brings. Leaders first."""
+        accepted: Counter[str] = Counter()
+        tokens = 0.0
+        for document in self._documents:
+            totals = document["leader"]["totals"]
+            tokens += totals["tokens"].number
+            for drafter in totals["drafters"]:
+                accepted[drafter["node"].text] += int(drafter["accepted"].number)
+        shares = {node: share_text(count / tokens) for node, count in accepted.items() if tokens}
+        machines = sorted(self._machines, key=lambda each: ("leader" not in each.roles, each.name))
+        rows = {each.name: "; ".join(self._part(each, shares.pop(each.node, ""))) or "idle" for each in machines}
+        names = names_in(*self._documents)
+        gone = {names.get(node, short(node)): share for node, share in shares.items() if accepted[node]}
+        return rows | {name: f"has left; it drafted {share} of the text" for name, share in gone.items()}
+
+    def _part(self, machine: _Machine, share: str) -> Iterator[str]:
+        document, group, stage = machine.document, machine.document["group"], machine.document["stage"]
+        if "leader" in machine.roles:
+            yield "takes questions"
+        if whole := [name for name in machine.targets if name != group["model"].text]:
+            yield f"computes {', '.join(whole)}"
+        if group:
+            yield f"computes {_layers(group['here'])} of {group['model'].text}"
+        if stage:
+            yield f"{'computes' if stage['head'] else 'holds'} {_layers(stage['layers'])} of {stage['model'].text}"
+        elif "stage" in machine.roles:
+            yield "holds layers of a model"
+        if "drafter" in machine.roles:
+            yield self._drafts(machine, share)
+        if "voter" in machine.roles and machine.roles <= {"voter", "client"}:
+            yield "keeps a copy of running answers"
+        if doing := document["up"]["doing"].text:
+            yield f"is {doing}"
+        if document["leader"]["leaving"] or document["verifier"]["leaving"]:
+            yield "is leaving"
+
+    def _drafts(self, machine: _Machine, share: str) -> str:
+        models = _offered(machine.document, "drafter")
+        told = f"drafts with {', '.join(models)}" if models else "drafts"
+        told += f": {share} of the text" if share else ""
+        said = [entry for each in self._documents for entry in each["leader"]["drafters"]]
+        rests = [bool(entry["resting"]) for entry in said if entry["node"].text == machine.node]
+        return told + (", and rests now, since it adds little to the others" if rests and all(rests) else "")
+
+    def speed(self) -> list[str]:
+        """What drafts bring at each machine that computes a model, where that was measured."""
+        measured = [pace for each in self._documents for pace in each["leader"]["paces"] if pace["speedup"].number]
+        paces = {pace["verifier"].text: pace for pace in measured}
+        lines = []
+        for machine in self._serving:
+            pace = paces.get(machine.node, NOTHING)
+            speedup, rate = pace["speedup"].number, pace["tokens_per_s"].number
+            if speedup >= 1:
+                lines.append(f"Drafts make {machine.name} {speedup:.1f} times as fast: {rate:.1f} tokens/s.")
+            elif speedup:
+                rest = ", so the drafters rest" if pace["resting"] else ""
+                lines.append(f"{machine.name} is faster without drafts{rest}.")
+        return lines
+
+    def survival(self) -> str:
+        """Whether an answer outlives any one machine; empty where the documents do not tell."""
+        for machine in sorted(self._machines, key=lambda each: "leader" not in each.roles):
+            if text := machine.document["up"]["survival"]["text"].text:
+                return text
+        if not self.answering or not any(each["leader"] for each in self._documents):
+            return ""
+        voters = [each for each in self._machines if "voter" in each.roles]
+        copies = Counter(name for each in self._serving for name in set(each.computes))
+        needs = {
+            "three voters": len(voters) < QUORUM,
+            "a second leader": sum("leader" in each.roles for each in voters) < 2,
+            "a second machine with the model": min(copies.values()) < 2,
+        }
+        if missing := [need for need, lacking in needs.items() if lacking]:
+            return f"An answer can be lost with a machine. To outlive any one, it needs: {', '.join(missing)}."
+        # Two heads may lean on one stage.
+        split = any("stage" in each.roles for each in self._machines)
+        return "" if split else "With --commit quorum an answer outlives any one machine."
+
+
+def share_text(share: float) -> str:
+    """In percent. Who has helped at all does not get a 0."""
+    return "under 1 %" if 0 < share < 0.01 else f"{100 * min(share, 1):.0f} %"
+
+
+def _machines(documents: list[Told]) -> list[_Machine]:
+    names = names_in(*documents)
+    found: dict[str, _Machine] = {}
+
+    def note(entry: Told, targets: list[str]) -> _Machine:
+        node = entry["node"].text
+        roles = {role.text for role in entry["roles"]}
+        return found.setdefault(node, _Machine(node, names.get(node, short(node)), roles, targets))
+
+    for document in documents:
+        note(document, _offered(document, "verifier")).document = document
+    for document in documents:
+        machine = found[document["node"].text]
+        for link in document["links"]:
+            if link["node"].text and any(role.text != "client" for role in link["roles"]):
+                other = note(link, _targets(link))
+                machine.linked.add(other.node)
+                other.linked.add(machine.node)
+    return list(found.values())
+
+
+def _offered(document: Told, role: str) -> list[str]:
+    return [offer["name"].text for offer in document["models"] if offer["role"].text == role]
+
+
+def _targets(link: Told) -> list[str]:
+    """Version 0.3.0 lists a peer's models without their roles; it has one draft model at most, which comes last."""
+    if link["targets"].value is not None:
+        return [name.text for name in link["targets"]]
+    roles, models = {role.text for role in link["roles"]}, [name.text for name in link["models"]]
+    return [] if "verifier" not in roles else models[:-1] if "drafter" in roles else models
+
+
+def _said(names: list[str], one: str, several: str) -> str:
+    return f"{' and '.join(names)} {one if len(names) == 1 else several}" if names else ""
+
+
+def _layers(span: Told) -> str:
+    """Documents leave out the last number of a range."""
+    match [int(each.number) for each in span]:
+        case [first, end]:
+            return f"layer {first}" if end == first + 1 else f"layers {first} to {end - 1}"
+    return "layers"

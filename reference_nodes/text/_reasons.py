@@ -1,0 +1,37 @@
+"""Says why there is no answer in the words of ``dsdp status``: a refusal on the wire knows less than its leader."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import trio
+
+from dsdpmodels.disk import from_json
+from dsdproto.registry import ErrorCode, Role
+from reference_nodes._names import PATIENCE
+from reference_nodes._overview import Overview
+from reference_nodes.running import Node
+from reference_nodes.sessions import SessionFailed
+from reference_nodes.text.errors import RequestError
+
+NO_MODEL = (ErrorCode.MODEL_UNAVAILABLE, ErrorCode.OVERLOADED, ErrorCode.VERIFIER_LOST)
+"""How sessions end when a model, or some of its layers, is nowhere."""
+
+
+async def explain(node: Node, error: Exception, model: str | None) -> None:
+    """Where ``model`` or all models are down, put what the leaders say into the error's message. Attributes stay."""
+    match error:
+        case SessionFailed(failure=failure) if failure.code in NO_MODEL:
+            clause = f" (clause {failure.clause})" if failure.clause else ""
+        case RequestError(code="model_unavailable"):
+            clause = ""
+        case _:
+            return
+    documents = []
+    with trio.move_on_after(PATIENCE):
+        for link in node.links_to(Role.LEADER):
+            with suppress(trio.EndOfChannel, ValueError):
+                documents += [from_json(await link.ask_status())] if link.up else []
+    overview = Overview(documents)
+    if documents and (model in overview.down or not overview.answering):
+        error.args = ("\n  ".join(overview.lines()) + clause,)

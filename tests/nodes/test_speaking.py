@@ -1,0 +1,208 @@
+"""What ``dsdp status``, ``run``, ``chat`` and ``doctor`` say to people."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from copy import deepcopy
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+import dsdp
+from dsdproto.errors import PeerError
+from dsdproto.registry import ErrorCode, Role
+from dsdproto.wire.messages import DrafterEntry
+from reference_nodes._told import Told, names_in
+from reference_nodes.cli import status_command
+from reference_nodes.cli._details import with_details
+from reference_nodes.cli.answer_text import document, summary_text
+from reference_nodes.cli.main import main
+from reference_nodes.cli.output import Painter
+from reference_nodes.cli.status_command import overview_text
+from reference_nodes.node import Node, open_node
+from reference_nodes.status import status_document
+from reference_nodes.text.figures import Generation, Stall
+from reference_nodes.trust import create_identity
+from tests.live import TARGET, Brake, Guest, Town, drafter, in_trio
+
+RELEASED = Path(__file__).parents[1] / "released" / "status-0.3.0.json"
+UP = {"model": TARGET, "why": "first", "doing": None, "trouble": None, "survival": {"safe": False, "text": "Add one."}}
+
+
+class Upkeep:
+    def document(self) -> dict[str, Any]:
+        return UP
+
+    async def wish(self, model: str) -> None:
+        raise NotImplementedError
+
+
+@pytest.fixture
+def town(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Town:
+    found = Town.found(tmp_path)
+    create_identity(found.cluster, tmp_path, "client")
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path))
+    return found
+
+
+@pytest.fixture
+def released() -> list[Any]:
+    """Of `one`, which does everything, and of `two`, which drafts; after an answer of 600 tokens."""
+    return list(json.loads(RELEASED.read_text("utf-8")))
+
+
+async def typed(capsys: pytest.CaptureFixture[str], node: Node, *words: str) -> str:
+    await trio.to_thread.run_sync(main, [*words, "--peer", str(node.address)])
+    return "".join(capsys.readouterr())
+
+
+def asked(node: Node) -> dsdp.Answer:
+    with dsdp.connect(str(node.address), model=TARGET) as cluster:
+        answer = cluster.stream("Hi", max_tokens=30)
+        answer.read()
+        return answer
+
+
+@in_trio
+async def test_the_machine_that_helped_is_named(town: Town, capsys: pytest.CaptureFixture[str]) -> None:
+    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader, trio.open_nursery() as nursery:
+        Brake(leader, wait_for_drafts=True)
+        two = await Guest.arrive(nursery, town.config(Role.DRAFTER, draft=drafter(1), peers=(leader.address,)))
+        await leader.wait_for(Role.DRAFTER)
+        assert f" % by node2 with {drafter(1)}\n  tokens " in await typed(capsys, leader, "run", "Hi", "-n", "30")
+        assert list((await trio.to_thread.run_sync(asked, leader)).drafted_by) == ["node2"]
+
+        told = await typed(capsys, leader, "status")
+        assert told.startswith(f"All is well: {TARGET} answers.\n\n  node1  takes questions; computes {TARGET}\n")
+        assert "\n  node2  drafts: " in told and "verdicts" not in told
+        assert "verdicts" in await typed(capsys, leader, "status", "-v")
+
+        await two.leave()
+        while leader.links_to(Role.DRAFTER):
+            await leader.peers.wait_for_change()
+        assert "node2  has left; it drafted " in overview_text([status_document(leader)])
+
+
+@in_trio
+async def test_all_commands_say_alike_that_layers_are_missing(town: Town, capsys: pytest.CaptureFixture[str]) -> None:
+    config = town.config(Role.LEADER, Role.VERIFIER, layers="0:5")
+    async with open_node(config) as head, trio.open_nursery() as nursery:
+        head.upkeep = Upkeep()
+        told = await typed(capsys, head, "status")
+        first = told.partition("\n\n")[0]
+        assert first.startswith(f"Not ready: {TARGET} does not answer.\n  node1: no machine that is connected has")
+        assert first.endswith("wait, or add one with `dsdp up TOKEN`.") and "\nAdd one.\n" in told
+        run = await typed(capsys, head, "run", "Hi", "--model", TARGET)
+        assert run == f"dsdp run: {first}\n  details: clause L-3 of the protocol\n"
+        with pytest.raises(dsdp.Error) as fault:
+            await trio.to_thread.run_sync(asked, head)
+        assert str(fault.value).startswith(first)
+
+        stage = await Guest.arrive(nursery, town.config(Role.STAGE, target=TARGET, layers="5:", peers=(head.address,)))
+        while not head.hello.models:
+            await head.peers.wait_for_change()
+        told = overview_text([status_document(head), status_document(stage.node)])
+        assert told.startswith("All is well") and f"node2  computes layers 5 to 15 of {TARGET}" in told
+
+        await stage.leave()
+        while head.links_to(Role.STAGE):
+            await head.peers.wait_for_change()
+        told = await typed(capsys, head, "status")
+        assert told.startswith("Not ready") and "layers 5 to 15 lay on node2 " in told
+
+
+@in_trio
+async def test_doctor_calls_a_machine_by_its_name(
+    town: Town, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("reference_nodes.cli.diagnose.check_interfaces", lambda wanted: ([], []))
+    monkeypatch.setattr("reference_nodes.cli.doctor_command.gpu_findings", list)
+    monkeypatch.setitem(UP, "trouble", "the disk is full")
+    async with open_node(town.config(Role.LEADER)) as node:
+        node.upkeep = Upkeep()
+        told = await typed(capsys, node, "doctor", "--name", "client")
+    assert " is node1 (leader)" in told and "node1 says: the disk is full" in told
+
+
+def test_nodes_of_the_last_release(released: list[Any]) -> None:
+    released[0]["leader"]["paces"][0] |= {"speedup": 1.84, "tokens_per_s": 31.0}
+    assert overview_text(released).splitlines() == [
+        f"All is well: {TARGET} answers.",
+        "",
+        f"  one  takes questions; computes {TARGET}; drafts with {drafter(2)}: 10 % of the text",
+        f"  two  drafts with {drafter(1)}: under 1 % of the text, and rests now, since it adds little to the others",
+        "",
+        "Drafts make one 1.8 times as fast: 31.0 tokens/s.",
+        "An answer can be lost with a machine. To outlive any one, it needs: three voters, a second leader, a second "
+        "machine with the model.",
+    ]
+    alone = overview_text(released[1:])
+    assert alone.startswith(f"All is well, as far as the machines that were asked can tell: {TARGET} answers.")
+
+
+def test_an_answer_outlives_a_machine_of_three_that_vote(released: list[Any]) -> None:
+    one, two = released
+    second, third = one | {"node": "second"}, two | {"node": "third", "roles": ["voter"]}
+    assert overview_text([one, second, third]).endswith("an answer outlives any one machine.")
+    assert overview_text([one, second]).endswith("it needs: three voters.")
+    assert list(names_in(Told(one), Told(second)).values()) == [f"one ({one['node'][:6]}f6)", "one (second)"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "said"),
+    [
+        ({"models": []}, "Not ready: no model answers.\n  No leader reaches a machine with a model. Run `dsdp up"),
+        ({"roles": ["verifier"]}, "Not ready: no model answers.\n  No machine in reach takes questions. Run `dsdp up`"),
+        ({"models": [], "up": UP | {"doing": "fetching it"}}, "does not answer.\n  one is fetching it.\n  Ask again"),
+        ({"up": UP | {"model": "new"}}, f"Not ready: {TARGET} answers; new does not answer."),
+        ({"up": UP | {"trouble": "no room"}}, "answers, but not all is well.\n  one: no room\n"),
+        ({"dialing": [{"peer": "old:1", "error": "refused"}]}, "All is well"),
+        ({"dialing": [{"peer": "old:1", "error": "refused"}], "links": []}, "one cannot reach old:1: refused"),
+        ({"node": None, "error": {"text": "there is silent."}}, "was reached.\n  there is silent.\n  Run `dsdp up`"),
+    ],
+)
+def test_what_is_wrong_comes_first(released: list[Any], changes: dict[str, Any], said: str) -> None:
+    assert said in overview_text([released[0] | changes])
+
+
+def places(value: Any) -> Iterator[tuple[Any, Any]]:
+    """Each container in a JSON value, with each of its keys."""
+    for key in list(value if isinstance(value, dict) else range(len(value)) if isinstance(value, list) else ()):
+        yield value, key
+        yield from places(value[key])
+
+
+def test_no_document_breaks_status_or_the_terminal(released: list[Any]) -> None:
+    layers = {"model": TARGET, "here": [0, 5], "layers": [5, 9], "others": [], "missing": "", "whole": True, "rows": 1}
+    notices = [{"code": "a", "text": "b", "advice": "c"}]
+    one = released[0] | {"asked_at": "here", "up": deepcopy(UP), "group": layers, "stage": layers | {"head": None}}
+    one |= {"notices": notices}
+    for holder, key in places(one):
+        right = holder[key]
+        for holder[key] in (None, True, -1, 10**400, float("nan"), "\x1b[31m\x07", [[]], {"a": {}}):
+            told = overview_text([one, released[1]])
+            assert "\x1b" not in told and "\x07" not in told, (key, holder[key])
+            assert "\x07" not in status_command._counters(one)
+        holder[key] = right
+
+
+def test_the_share_of_the_text_stands_first_under_an_answer() -> None:
+    drafters = {number: DrafterEntry(number=number, node_id=bytes(32), model=f"m{number}") for number in (1, 2)}
+    done = Generation(tokens=[7] * 10, origins=bytearray([0, 0, 0, 0, 1, 2, 2, 2, 2, 2]), drafters=drafters)
+
+    def first_line() -> str:
+        text = summary_text(done, document(done, "", None), Painter(), {1: "one", 2: "two"})
+        return " ".join(text.splitlines()[0].split())
+
+    assert first_line() == "drafted 60 % of the text: 50 % by two with m2, 10 % by one with m1"
+    done.stalls.append(Stall(3, "lost", 0.0))
+    assert first_line().startswith("drafted at least 60 % ")
+
+
+def test_clauses_go_to_a_last_line() -> None:
+    fault = PeerError(ErrorCode.MESSAGE_INVALID, "S-PAR-1", "it is odd")
+    told = with_details(f"it ended: {fault}, and failed (clause Q-53). See TM-1 (RFC-1).")
+    assert told == "it ended: it is odd, and failed. See TM-1 (RFC-1).\n  details: clause S-PAR-1, Q-53 of the protocol"
