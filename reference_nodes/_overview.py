@@ -38,12 +38,12 @@ class _Machine:
 class Overview:
     """What some nodes of a cluster say, taken together.
 
-    :param documents: one for each node that was asked; that of a node that did not answer has ``error`` alone.
+    :param documents: one for each node that was asked; one that did not answer has ``asked_at`` and ``error``.
     """
 
     def __init__(self, documents: Iterable[object]) -> None:
         told = [Told(each) for each in documents]
-        self._errors = [each["error"] for each in told if each["error"]]
+        self._errors = [_unread(each) for each in told if not each["node"].text]
         self._documents = list({each["node"].text: each for each in told if each["node"].text}.values())
         self._machines = _machines(self._documents)
         leaders = {each.node for each in self._machines if "leader" in each.roles}
@@ -59,7 +59,7 @@ class Overview:
         """Whether the model answers, and then each thing that is wrong with what to do about it."""
         troubles = list(dict.fromkeys(self._troubles()))
         if not self._machines:
-            return ["No machine of this cluster was reached.", *troubles, NOBODY]
+            return ["No machine of this cluster tells how it is.", *troubles, NOBODY]
         says = [_said(self.answering, "answers", "answer"), _said(self.down, "does not answer", "do not answer")]
         state = "; ".join(filter(None, says)) or "no model answers"
         if self.down or not self.answering:
@@ -71,7 +71,7 @@ class Overview:
         return [f"All is well, as far as the machines that were asked can tell: {state}."]
 
     def _troubles(self) -> Iterator[str]:
-        yield from (error["text"].text for error in self._errors)
+        yield from self._errors
         for machine in self._machines:
             document = machine.document
             if trouble := document["up"]["trouble"].text:
@@ -181,6 +181,12 @@ class Overview:
 def share_text(share: float) -> str:
     """In percent. Who has helped at all does not get a 0."""
     return "under 1 %" if 0 < share < 0.01 else f"{100 * min(share, 1):.0f} %"
+
+
+def _unread(document: Told) -> str:
+    """Why a node that was asked is not among the machines."""
+    foreign = f"{document['asked_at'].text} answers in a form that is not known here: see `dsdp status --json`."
+    return document["error"]["text"].text or foreign
 
 
 def _machines(documents: list[Told]) -> list[_Machine]:

@@ -16,7 +16,7 @@ from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import DrafterEntry
 from reference_nodes._told import Told, names_in
-from reference_nodes.cli import status_command
+from reference_nodes.cli import chat_command, status_command
 from reference_nodes.cli._details import with_details
 from reference_nodes.cli.answer_text import document, summary_text
 from reference_nodes.cli.main import main
@@ -73,7 +73,8 @@ async def test_the_machine_that_helped_is_named(town: Town, capsys: pytest.Captu
         two = await Guest.arrive(nursery, town.config(Role.DRAFTER, draft=drafter(1), peers=(leader.address,)))
         await leader.wait_for(Role.DRAFTER)
         assert f" % by node2 with {drafter(1)}\n  tokens " in await typed(capsys, leader, "run", "Hi", "-n", "30")
-        assert list((await trio.to_thread.run_sync(asked, leader)).drafted_by) == ["node2"]
+        answer = await trio.to_thread.run_sync(asked, leader)
+        assert list(answer.drafted_by) == ["node2"] and " % by node2; 30 tokens" in chat_command._figures(answer)
 
         told = await typed(capsys, leader, "status")
         assert told.startswith(f"All is well: {TARGET} answers.\n\n  node1  takes questions; computes {TARGET}\n")
@@ -161,7 +162,8 @@ def test_an_answer_outlives_a_machine_of_three_that_vote(released: list[Any]) ->
         ({"up": UP | {"trouble": "no room"}}, "answers, but not all is well.\n  one: no room\n"),
         ({"dialing": [{"peer": "old:1", "error": "refused"}]}, "All is well"),
         ({"dialing": [{"peer": "old:1", "error": "refused"}], "links": []}, "one cannot reach old:1: refused"),
-        ({"node": None, "error": {"text": "there is silent."}}, "was reached.\n  there is silent.\n  Run `dsdp up`"),
+        ({"node": None, "error": {"text": "there is silent."}}, "how it is.\n  there is silent.\n  Run `dsdp up`"),
+        ({"node": 7, "asked_at": "there"}, "there answers in a form that is not known here"),
     ],
 )
 def test_what_is_wrong_comes_first(released: list[Any], changes: dict[str, Any], said: str) -> None:
