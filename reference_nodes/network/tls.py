@@ -106,11 +106,6 @@ def peer_node_id(stream: Stream) -> bytes:
     return certificate_node_id(certificate)
 
 
-def peer_called(stream: Stream) -> str:
-    """The name in the certificate of the node at the other end, which may be any text."""
-    return certificate_name(_peer_certificate(stream))
-
-
 def require_authority(stream: Stream, pin: bytes) -> None:
     """Check that a join server holds the authority's key whose SHA-256 the token pins; raises
     :class:`WrongCluster`.
@@ -121,6 +116,11 @@ def require_authority(stream: Stream, pin: bytes) -> None:
             f"the join service proved the key {found.hex()[:16]}..., but the token pins {pin.hex()[:16]}... .",
             "Nothing was sent to it. Check that the token comes from the machine that you meant to reach.",
         )
+
+
+def peer_called(stream: Stream) -> str:
+    """The name in the certificate of the node at the other end, which may be any text."""
+    return certificate_name(_peer_certificate(stream))
 
 
 def _peer_certificate(stream: Stream) -> x509.Certificate:
