@@ -11,6 +11,7 @@ from reference_nodes._told import Told, names_in, short
 NOBODY = "Run `dsdp up` on a machine of the cluster. If it runs, `dsdp doctor` says why it is not found."
 NO_LEADER = "No machine in reach takes questions. Run `dsdp up` on one that has the model."
 GETTING_READY = "The machines that hold its layers are getting ready. Ask again in a moment."
+HEALING = "A machine that has room takes it over by itself. Ask again in a minute."
 NOTHING = Told(None)
 QUORUM = 3
 """Voters that a group needs to lose one."""
@@ -72,10 +73,10 @@ class Overview:
 
     def _troubles(self) -> Iterator[str]:
         yield from self._errors
+        # This one is about the whole cluster, and each machine has it.
+        yield from (f"{text.rstrip('.')}." for each in self._documents if (text := each["up"]["trouble"].text))
         for machine in self._machines:
             document = machine.document
-            if trouble := document["up"]["trouble"].text:
-                yield f"{machine.name}: {trouble}"
             for notice in document["notices"]:
                 yield f"{machine.name}: {notice['text'].text} {notice['advice'].text}"
             # An address that a machine once had is dialed for ever, so it is news only where nobody else is there.
@@ -88,11 +89,13 @@ class Overview:
         busy = [f"{each.name} is {doing}." for each in self._machines if (doing := each.document["up"]["doing"].text)]
         if busy:
             return [*busy, "Ask again when that is done."]
-        if not self._leads:
-            return [NO_LEADER]
         groups = [group for each in self._documents if (group := each["group"]) and not group["whole"]]
         if groups:
             return [] if any(group["missing"] for group in groups) else [GETTING_READY]
+        if kept := [each["up"] for each in self._documents if each["up"]["model"].text in self.down]:
+            return [] if any(section["trouble"] for section in kept) else [HEALING]
+        if not self._leads:
+            return [NO_LEADER]
         model = self.down[0] if self.down else "MODEL"
         what = model if self.down else "a model"
         return [f"No leader reaches a machine with {what}. Run `dsdp up --model {model}` on one that has room for it."]

@@ -78,7 +78,7 @@ async def _notices(args: argparse.Namespace, host: str, port: int, documents: li
     who = names_in(document).get(document["node"].text, where)
     said = [(notice["code"].text, notice["text"].text, notice["advice"].text) for notice in document["notices"]]
     if trouble := document["up"]["trouble"].text:
-        said.append(("part-not-taken", trouble, ""))
+        said.append(("model-cannot-be-held", trouble, ""))
     return [Finding(code, Severity.WARNING, f"{who} says: {text}", advice) for code, text, advice in said]
 
 
