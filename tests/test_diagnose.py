@@ -214,6 +214,7 @@ def test_the_hint_names_the_firewall_that_is_there(tmp_path, monkeypatch):
 # ---------------------------------------------------------------- all of it
 
 
+@pytest.mark.slow
 @pytest.mark.trio
 async def test_a_healthy_pair(alice, bob, home):
     async with node(alice, encode_message(0, hello(alice))) as port, open_multicast(LOOPBACK) as multicast:

@@ -22,11 +22,13 @@ from reference_nodes.cli.answer_text import document, summary_text
 from reference_nodes.cli.main import main
 from reference_nodes.cli.output import Painter
 from reference_nodes.cli.status_command import overview_text
+from reference_nodes.healing import GRACE, Room
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
 from reference_nodes.text.figures import Generation, Stall
 from reference_nodes.trust import create_identity
 from tests.live import TARGET, Brake, Guest, Town, drafter, in_trio
+from tests.nodes.upkeep import Swarm, in_swarm
 
 RELEASED = Path(__file__).parents[1] / "released" / "status-0.3.0.json"
 UP = {"model": TARGET, "why": "first", "doing": None, "trouble": None, "survival": {"safe": False, "text": "Add one."}}
@@ -113,6 +115,20 @@ async def test_all_commands_say_alike_that_layers_are_missing(town: Town, capsys
             await head.peers.wait_for_change()
         told = await typed(capsys, head, "status")
         assert told.startswith("Not ready") and "layers 5 to 15 lay on node2 " in told
+
+
+@in_swarm
+async def test_status_follows_machines_that_heal(swarm: Swarm) -> None:
+    def status() -> str:
+        return overview_text([status_document(each.node) for each in swarm.living])
+
+    room = Room(False, 8, 8)
+    await swarm.up(room=room, layers="0:8")
+    await swarm.until(lambda: "cannot hold" in status(), GRACE)
+    assert status().startswith("Not ready") and "dsdp serve" not in status()
+    await swarm.up(room=room)
+    await swarm.until(lambda: status().startswith("All is well"), 2 * GRACE)
+    assert "node2  computes layers 8 to 15" in status() and status().endswith("this cluster has 2.")
 
 
 @in_trio
