@@ -114,7 +114,9 @@ def _passed_drafters(node: Node) -> Iterable[Notice]:
     targets = [offer for hello in known for offer in _offers(hello.models, Role.VERIFIER)]
     for hello in known:
         drafts = _offers(hello.models, Role.DRAFTER)
-        if drafts and targets and not _in_common(drafts, targets):
+        # A drafter of `dsdp up`, which is a client too, turns to another model by itself, or says why it cannot.
+        follows = node.upkeep is not None and Role.CLIENT in hello.roles
+        if drafts and targets and not follows and not _in_common(drafts, targets):
             yield Notice(
                 "other-vocabulary",
                 f"the drafter {_named(drafts)} on {machine_name(node, hello.node_id)} is not used: its vocabulary is "
@@ -126,7 +128,7 @@ def _passed_drafters(node: Node) -> Iterable[Notice]:
 def _passing_leaders(node: Node) -> Iterable[Notice]:
     """Leaders that cannot use this drafter, as far as they say what they serve."""
     drafts = _offers(node.hello.models, Role.DRAFTER)
-    if not drafts:
+    if not drafts or node.upkeep is not None:
         return
     for link in node.links_to(Role.LEADER):
         assert link.peer is not None

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import argparse
 from pathlib import Path
-from typing import Any
 
 import trio
 
+from reference_nodes._told import Told
 from reference_nodes.cli.network import client_config
 from reference_nodes.cli.output import say, say_in_silence
 from reference_nodes.cli.serving import json_line
 from reference_nodes.errors import NodeError
 from reference_nodes.node import open_node
-from reference_nodes.plain import plain
 from reference_nodes.runtime.patience import still
-from reference_nodes.text._asking import EVERY, told
+from reference_nodes.text._asking import EVERY, names, told
 from reference_nodes.trust import read_identity
 from reference_nodes.up._stock import checked, lasting
 from reference_nodes.up._wish import REQUEST, hand_over, handed
@@ -50,8 +49,8 @@ async def change_model(args: argparse.Namespace, directory: Path) -> None:
     async with open_node(config) as node:
         heard, doing = trio.current_time(), list[str]()
         with still(f"waiting for {name}", lambda text: say_in_silence(": ".join([text, *doing]))):
-            while not _answers(sections := [each for each in await told(node) if each.get("model") == name], name):
-                doing = [plain(str(each["doing"])) for each in sections if each.get("doing")]
+            while not _answers(sections := [each for each in await told(node) if each["model"].value == name], name):
+                doing = [each["doing"].text for each in sections if each["doing"]]
                 heard = trio.current_time() if sections else heard
                 if trio.current_time() > heard + HEARD_WITHIN:
                     raise NotChanged(f"no machine says that it takes {name}.", "The node's terminal says why.")
@@ -62,9 +61,9 @@ async def change_model(args: argparse.Namespace, directory: Path) -> None:
         print(f"model    {name} answers now")
 
 
-def _answers(sections: list[dict[str, Any]], name: str) -> bool:
-    if any(isinstance(each.get("served"), list) and name in each["served"] for each in sections):
+def _answers(sections: list[Told], name: str) -> bool:
+    if name in names(sections, "served"):
         return True
-    if sections and all(each.get("trouble") for each in sections):
-        raise NotChanged(f"{plain(str(sections[0]['trouble']))}.", "The model before still answers to its name.")
+    if sections and all(each["trouble"] for each in sections):
+        raise NotChanged(f"{sections[0]['trouble'].text}.", "The model before still answers to its name.")
     return False

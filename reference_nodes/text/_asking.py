@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from typing import Any
 
 import trio
 
 from dsdpmodels.files.models_store import meant
 from dsdproto.registry import Role
+from reference_nodes._told import Told
 from reference_nodes.network.link import Link
 from reference_nodes.running import Node
 from reference_nodes.text.errors import RequestError
@@ -24,15 +24,15 @@ PATIENCE = 600.0
 """Seconds that a request waits for a model, which in turn may wait for another one's answers to end."""
 
 
-async def told(node: Node) -> list[dict[str, Any]]:
+async def told(node: Node) -> list[Told]:
     """The section ``up`` of this node's status document, or of those of its peers that have one."""
     if node.upkeep is not None:
-        return [node.upkeep.document()]
-    found: list[dict[str, Any]] = []
+        return [Told(node.upkeep.document())]
+    found: list[Told] = []
 
     async def ask(link: Link) -> None:
-        with suppress(trio.EndOfChannel, ValueError, KeyError, TypeError):
-            if isinstance(section := from_json(await link.ask_status())["up"], dict):
+        with suppress(trio.EndOfChannel, ValueError):
+            if section := Told(from_json(await link.ask_status()))["up"]:
                 found.append(section)
 
     with trio.move_on_after(STATUS_SECONDS):
@@ -44,12 +44,12 @@ async def told(node: Node) -> list[dict[str, Any]]:
 
 async def cluster_model(node: Node) -> str | None:
     """The model that answers where none is named; None: no machine says."""
-    return next((section["model"] for section in await told(node) if isinstance(section.get("model"), str)), None)
+    return next(iter(names(await told(node), "model")), None)
 
 
 async def loadable(node: Node) -> list[str]:
     """Models that a machine has on its disk, and would load."""
-    return _names(await told(node), "loadable")
+    return names(await told(node), "loadable")
 
 
 async def have_loaded(
@@ -63,21 +63,19 @@ async def have_loaded(
     Raises :class:`RequestError` where it cannot be loaded, or takes too long.
     """
     sections = await told(node)
-    name = meant(text, _names(sections, "loadable", "loading", "refused", "served"))
+    name = meant(text, names(sections, "loadable", "loading", "refused", "served"))
     if name is None:
         return None
-    if name in _names(sections, "loadable", "loading"):
+    if name in names(sections, "loadable", "loading"):
         say(f"loading {name}")
     node.asks.append(name)
     begin = known = trio.current_time()
     try:
         while name not in offered():
             now = trio.current_time()
-            for refused in (section["refused"] for section in sections if isinstance(section.get("refused"), dict)):
-                if name in refused:
-                    why = f"{name!r} cannot be loaded: {refused[name]}"
-                    raise RequestError(why, param="model", code="model_not_found")
-            known = now if name in _names(sections, "loadable", "loading") else known
+            for refusal in filter(None, (section["refused"][name].text for section in sections)):
+                raise RequestError(f"{name!r} cannot be loaded: {refusal}", param="model", code="model_not_found")
+            known = now if name in names(sections, "loadable", "loading") else known
             if now > known + GONE or now > begin + PATIENCE:
                 why = f"{name!r} has not been loaded within {now - begin:.0f} s; `dsdp status` says what goes on."
                 raise RequestError(why, param="model", code="model_unavailable", retry=GONE)
@@ -88,6 +86,8 @@ async def have_loaded(
     return name
 
 
-def _names(sections: list[dict[str, Any]], *keys: str) -> list[str]:
-    found = [section[key] for section in sections for key in keys if isinstance(section.get(key), list | dict)]
-    return list(dict.fromkeys(name for names in found for name in names if isinstance(name, str)))
+def names(sections: list[Told], *keys: str) -> list[str]:
+    """The models that these fields name: one, a list, or the keys of an object."""
+    values = [section[key].value for section in sections for key in keys]
+    found = [each for value in values for each in (value if isinstance(value, list | dict) else [value])]
+    return list(dict.fromkeys(each for each in found if isinstance(each, str)))
