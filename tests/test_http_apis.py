@@ -89,10 +89,14 @@ async def test_a_long_silence_is_filled_with_what_clients_skip(town: Town, monke
         openai.AsyncOpenAI(base_url=(side := await side_of(node)).api, api_key="none") as first,
         anthropic.AsyncAnthropic(base_url=side.address, api_key="none") as second,
     ):
-        async with first.responses.stream(model=TARGET, input="hello", max_output_tokens=9, temperature=0) as events:
+        asked: Any = {"input": "hello", "max_output_tokens": 9, "temperature": 0, "instructions": "Be brief."}
+        async with first.responses.stream(model=TARGET, **asked) as events:
             found = [event async for event in events]
-        assert "".join(event.delta for event in found if event.type == "response.output_text.delta") == expected
+        briefly = said(9, messages=[{"role": "system", "content": "Be brief."}, *HELLO])
+        assert "".join(event.delta for event in found if event.type == "response.output_text.delta") == briefly
         assert [event.type for event in found].count("response.in_progress") > 3
+        repeating = [event.type for event in found if "Be brief." in event.to_json(warnings=False)]
+        assert repeating == ["response.created", "response.in_progress", "response.incomplete"]
         cold: Any = {"extra_body": {"temperature": 0}}
         async with second.messages.stream(model=TARGET, messages=HELLO, max_tokens=9, **cold) as stream:
             assert await stream.get_final_text() == expected

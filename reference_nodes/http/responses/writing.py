@@ -19,7 +19,8 @@ ASKED: dict[str, Any] = {
     "tools": [], "top_p": 1.0, "truncation": "disabled", "user": None,
 }  # fmt: skip
 """What a response repeats of its request, and what it says where that had nothing."""
-
+LONG = ("instructions", "metadata", "text")
+"""Of these, what a sign of life leaves out. ``tools`` is empty there, as clients demand the field."""
 
 PARTS = {"message": "output_text", "reasoning": "reasoning_text"}
 """What the text of an item is called."""
@@ -64,10 +65,12 @@ class ResponseWriter(Writer):
 
     def begin(self) -> Iterator[bytes]:
         yield self._event("response.created", response=self._response("in_progress"))
-        yield self.waiting()
+        yield self._event("response.in_progress", response=self._response("in_progress"))
 
     def waiting(self) -> bytes:
-        return self._event("response.in_progress", response=self._response("in_progress"))  # Codex counts no comments
+        # Codex counts no comments. An agent's instructions and tools are tens of kilobytes, and it has had them twice.
+        brief = {name: value for name, value in self._response("in_progress").items() if name not in LONG}
+        return self._event("response.in_progress", response={**brief, "tools": []})
 
     def think(self, text: str) -> Iterator[bytes]:
         yield from self._say("reasoning", text)
