@@ -102,7 +102,7 @@ class NodeFigures:
             if link["rtt_ms"] is not None:
                 links.add_metric([short(link["node"])], link["rtt_ms"] / 1000)
         yield links
-        if (identity := self._node.config.identity) is not None:
+        if (identity := self._node.identity) is not None:
             days = (identity.expires.timestamp() - time.time()) / 86400
             yield _gauge("certificate_days_left", "Until this node needs a new certificate.", round(days, 3))
         if "leader" in document:
