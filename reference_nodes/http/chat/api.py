@@ -20,6 +20,7 @@ from starlette.types import Receive, Scope, Send
 from reference_nodes.http.answering import QUIET_SECONDS, Answering
 from reference_nodes.http.api import Api
 from reference_nodes.http.chat._apart import STORED
+from reference_nodes.http.chat._attached import read_file
 from reference_nodes.http.chat._fitting import fit
 from reference_nodes.http.chat.answers import Answers
 from reference_nodes.http.chat.growing import as_json
@@ -166,4 +167,5 @@ def chat_routes(service: Service) -> list[Route]:
         Route("/dsdp/chat", Chatting(service, answers), methods=["POST"]),
         Route("/dsdp/chat/{name}", Reading(service, answers), methods=["GET", "DELETE"]),
         Route("/dsdp/markdown", _Typesetting(service), methods=["POST"]),
+        Route("/dsdp/text", read_file, methods=["POST"]),
     ]

@@ -1,0 +1,35 @@
+"""Files that somebody attaches on the page."""
+
+from __future__ import annotations
+
+import gzip
+
+import pytest
+
+from reference_nodes.http.chat._attached import text_of_file
+from reference_nodes.http.refusals import ApiError
+
+TEXT = "Grüße,\t世界 😀\n\x1b[31mred\x1b[0m\f\n"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_a_text_is_the_same_however_it_was_saved(encoding: str) -> None:
+    assert {text_of_file(TEXT.replace("\n", end).encode(encoding)) for end in ("\n", "\r\n", "\r")} == {TEXT}
+
+
+@pytest.mark.parametrize(
+    ("data", "why"),
+    [
+        (b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR", "no text file"),
+        (b"%PDF-1.4\n1 0 obj\n", "no text file"),
+        (b"PK\x03\x04\x14\0\x06\0", "no text file"),
+        (gzip.compress(b"text", mtime=0), "no text file"),
+        (bytes(8), "no text file"),
+        ("a\nGrüße".encode("cp1252"), "not UTF-8: byte 0xfc in line 2 after 'Gr'. Save it as UTF-8"),
+        ("cut".encode("utf-16")[:-1], "not UTF-16"),
+        (b"\xef\xbb\xbf\r\n", "empty"),
+    ],
+)
+def test_what_cannot_be_read_is_refused_with_the_reason(data: bytes, why: str) -> None:
+    with pytest.raises(ApiError, match=why):
+        text_of_file(data)
