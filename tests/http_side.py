@@ -6,6 +6,7 @@ import json
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from hypothesis import strategies as st
 from live import Town
 from parrot import write_parrot
 
+from dsdpmodels.base import ModelError
 from dsdproto.registry import Role
 from reference_nodes.http import HttpOptions, HttpSide, serve_http
 from reference_nodes.node import open_node
@@ -44,6 +46,32 @@ def write_caller(directory: Path, pieces: list[str]) -> Path:
     config = json.loads((model / "config.json").read_text("utf-8"))
     (model / "config.json").write_text(json.dumps(config | {"max_position_embeddings": ROOM}), "utf-8")
     return model
+
+
+@dataclass
+class Kept:
+    """Stands in for the upkeep of ``dsdp up``: it says what a test has set, and notes what is wished."""
+
+    model: str | None
+    loadable: list[str] = field(default_factory=list)
+    apis: dict[str, object] = field(default_factory=dict)
+    """by machine"""
+    doing: str | None = None
+    trouble: str | None = None
+    safe: bool = False
+
+    def document(self) -> dict[str, Any]:
+        text = "An answer outlives any one machine." if self.safe else "No other machine has the model."
+        return {
+            "model": self.model, "why": "", "doing": self.doing, "trouble": self.trouble, "facts": {},
+            "survival": {"safe": self.safe, "text": text}, "loadable": list(self.loadable),
+            "elsewhere": [{"node": name, "machine": name, "api": api} for name, api in self.apis.items()],
+        }  # fmt: skip
+
+    async def wish(self, model: str) -> None:
+        if model not in self.loadable:
+            raise ModelError(f"{model} is on no disk")
+        self.model, self.doing = model, f"loading {model}"
 
 
 @contextmanager

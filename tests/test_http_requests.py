@@ -248,7 +248,7 @@ def test_a_cluster_as_the_page_shows_it() -> None:
         "roles": ["leader", "verifier"],
         "models": [{"role": "verifier", "name": "big"}],
         "links": [
-            {"node": "bbbbbb-bbxxxx", "roles": ["drafter"], "models": ["small"], "rtt_ms": 1.23},
+            {"node": "bbbbbb-bbxxxx", "roles": ["drafter"], "models": ["small"], "rtt_ms": 1.23, "machine": "two"},
             {"node": "bbbbbb-bbxxxx", "roles": ["drafter"], "models": ["small"], "rtt_ms": 9.0},
             {"node": None, "roles": [], "models": [], "rtt_ms": None},
         ],
@@ -270,6 +270,11 @@ def test_a_cluster_as_the_page_shows_it() -> None:
     ]
     assert [node["wrong"] for node in view["nodes"]] == [2, 0]
     assert (view["tokens_per_s"], view["alone_tokens_per_s"], view["sessions"]) == (40.0, 20.0, 1)
+    assert [node["name"] for node in view["nodes"]] == ["desk", "two"]
+    # Of two targets nobody knows which one wrote the rest. What one drafts besides is not its share.
+    status["links"][0]["roles"].append("verifier")
+    view = cluster_view(status | {"machine_name": "one"}, "")
+    assert [(node["name"], node["share"]) for node in view["nodes"]] == [("one", None), ("two", None)]
     # A leader of an older version says less.
     assert cluster_view({"node": "aaaaaa-aaxxxx", "roles": ["leader"]}, "")["nodes"][0]["share"] is None
 

@@ -83,17 +83,26 @@ class Answering:
 
         async def answer_or_say_why() -> None:
             huge = len(body) > HUGE_BYTES or body.count(b"{") > HUGE_OBJECTS
+            error = await fault_of(partial(self._load, body)) if huge and self._service.node.upkeep else None
             async with self._huge if huge else nullcontext():
-                if error := await fault_of(partial(self._serve, api, body, sender)):
+                if error := error or await fault_of(partial(self._serve, api, body, sender)):
                     await refuse(error)
 
         await while_connected(receive, answer_or_say_why)
 
+    async def _load(self, body: bytes) -> None:
+        """Wait for the model of a huge body, which may take minutes, without its place and without what was read."""
+        async with self._huge:
+            name = (await _read(self._api(), body)).model
+        await self.find(self._api(), name)
+
+    async def find(self, api: Api, name: str | None) -> Target:
+        """The target that a request names, once it is loaded. Raises :class:`RequestError`."""
+        return await self._service.catalogue.find(name)
+
     async def _serve(self, api: Api, body: bytes, sender: Sender) -> None:
-        # Reading much would keep the node from its other work, and so would telling schemas apart.
-        read, schemas = partial(_read, api, body), b'"oneOf"' in body or b'"$ref"' in body
-        request = await in_lane(lane_for(len(body), schemas), read) if schemas or len(body) > SHORT_BYTES else read()
-        target = await self._service.catalogue.find(request.model)
+        request = await _read(api, body)
+        target = await self.find(api, request.model)
         if request.tools and not (target.vocabulary.takes_tools or request.calls.demanded):
             # Some programs bring tools to every chat. The model may answer without, and cannot otherwise.
             request = replace(request, tools=(), calls=Wanted(), ignored=(*request.ignored, "tools"))
@@ -126,8 +135,13 @@ class Answering:
                 self._service.metrics.ended(answer)
 
 
-def _read(api: Api, body: bytes) -> Request:
-    return api.read(read_json(body))
+async def _read(api: Api, body: bytes) -> Request:
+    def read() -> Request:
+        return api.read(read_json(body))
+
+    # Reading much would keep the node from its other work, and so would telling schemas apart.
+    schemas = b'"oneOf"' in body or b'"$ref"' in body
+    return await in_lane(lane_for(len(body), schemas), read) if schemas or len(body) > SHORT_BYTES else read()
 
 
 def _listed(names: Iterable[str]) -> bytes:

@@ -18,11 +18,13 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from reference_nodes.http._elsewhere import Linking
 from reference_nodes.http._infill import Infilling
+from reference_nodes.http._listing import Listed, listed, look_at
 from reference_nodes.http.answering import IGNORED, TRUNCATED, Answering, write_chat, write_completion
 from reference_nodes.http.api import Api, Plain
 from reference_nodes.http.chat import chat_routes
-from reference_nodes.http.choosing import list_models
+from reference_nodes.http.choosing import list_models, wish_model
 from reference_nodes.http.exchange import answer_to
 from reference_nodes.http.fetching import Fetching
 from reference_nodes.http.health import Health
@@ -35,7 +37,6 @@ from reference_nodes.http.requests import read_chat, read_completion
 from reference_nodes.http.responses import Responses
 from reference_nodes.http.service import Service
 from reference_nodes.http.static import page_routes
-from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 
 BARE = ("/chat/completions", "/completions", "/responses", "/models")
@@ -66,6 +67,7 @@ def make_app(service: Service) -> Starlette:
             *chat_routes(service),
             Route("/dsdp/models", list_models, methods=["GET"]),
             Route("/dsdp/models", Fetching(service), methods=["POST"]),
+            Route("/dsdp/wish", wish_model, methods=["POST"]),
             Route("/dsdp/cluster", Looking(service), methods=["GET"]),
             Route("/dsdp/tokens", Inviting(service), methods=["POST"]),
             Route("/health", Health(service), methods=["GET"]),
@@ -73,7 +75,7 @@ def make_app(service: Service) -> Starlette:
             Route("/metrics", _metrics),
         ],
         exception_handlers={ApiError: _refuse, RequestError: _refuse, HTTPException: _not_here, Exception: _broken},
-        middleware=[Middleware(Tidy), *_for_pages(service)],
+        middleware=[Middleware(Tidy), *_for_pages(service), Middleware(Linking, service)],
     )
     app.state.service = service
     return app
@@ -83,7 +85,7 @@ def _for_pages(service: Service) -> list[Middleware]:
     """Where there is an API key, it says who may come in, and web pages from anywhere may bring it."""
     if service.options.api_key is None:
         return []
-    shown = ["Retry-After", IGNORED.decode(), TRUNCATED.decode()]
+    shown = ["Retry-After", "Link", IGNORED.decode(), TRUNCATED.decode()]
     anything: dict[str, Any] = {f"allow_{what}": ["*"] for what in ("origins", "methods", "headers")}
     return [Middleware(CORSMiddleware, **anything, expose_headers=shown, allow_private_network=True)]
 
@@ -150,7 +152,7 @@ async def _metrics(http: Http) -> Response:
 async def _models(http: Http) -> Response:
     service: Service = http.app.state.service
     service.access.check(http.headers)
-    found = [_entry(service, target) for target in await service.catalogue.all()]
+    found = [_entry(service, model) for model in await listed(service)]
     ends = {"first_id": found[0]["id"], "last_id": found[-1]["id"]} if found else {"first_id": None, "last_id": None}
     # Some versions of Codex want `models` besides, which may be empty.
     return JSONResponse({"object": "list", "data": found, "has_more": False, **ends, "models": []})
@@ -159,21 +161,21 @@ async def _models(http: Http) -> Response:
 async def _model(http: Http) -> Response:
     service: Service = http.app.state.service
     service.access.check(http.headers)
-    target = await service.catalogue.find(http.path_params["name"])
-    return JSONResponse(_entry(service, target))
+    return JSONResponse(_entry(service, await look_at(service, http.path_params["name"])))
 
 
-def _entry(service: Service, target: Target) -> dict[str, Any]:
-    """As OpenAI's clients read it, then as Anthropic's do."""
-    known = {"max_input_tokens": target.max_context} if target.offered else {}
+def _entry(service: Service, model: Listed) -> dict[str, Any]:
+    """As OpenAI's clients read it, then as Anthropic's do, then as llama.cpp's."""
+    known = {"max_input_tokens": model.target.max_context} if model.target and model.target.offered else {}
     return {
-        "id": target.name,
+        "id": model.name,
         "object": "model",
         "created": service.started,
         "owned_by": "dsdp",
         "type": "model",
         "lifecycle": "active",
-        "display_name": target.name,
+        "display_name": model.name,
         "created_at": datetime.fromtimestamp(service.started, UTC).isoformat(),
         **known,
+        "status": {"value": "loaded" if model.loaded else "unloaded"},
     }

@@ -1,29 +1,74 @@
-"""Which models answer, and which others lie on this machine, for the page."""
+"""Which models answer, which others lie on this machine, and which one is the cluster's, for the page."""
 
 from __future__ import annotations
+
+from pathlib import Path
 
 import trio
 from starlette.requests import Request as Http
 from starlette.responses import JSONResponse, Response
 
 from dsdpmodels import shelf
+from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.files.models_store import meant
-from reference_nodes.http.refusals import ApiError
+from reference_nodes.http._listing import listed
+from reference_nodes.http.exchange import ClientGone, read_body
+from reference_nodes.http.fields import Fields, read_json
+from reference_nodes.http.refusals import ApiError, invalid
 from reference_nodes.http.service import Service
+
+SUGGESTED = {"smollm2": 270_000_000, "smollm2-360m": 720_000_000, "smollm2-1.7b": 3_400_000_000}
+"""The models that have short names, and about the bytes of their downloads."""
 
 
 async def list_models(http: Http) -> Response:
-    """``served``: names. ``here``: name and bytes of what `dsdp models` lists and nobody serves.
+    """``served`` and ``loadable``: names. ``here``: name and bytes of what `dsdp models` lists and nobody serves, with
+    its name in ``loadable`` as ``listed``. ``suggested``: name and bytes of what could be fetched.
 
-    The latter is null for a page without this node's key: names may be those of somebody's files.
+    ``here`` is null for a page without this node's key: names may be those of somebody's files.
     """
     service: Service = http.app.state.service
     service.access.check(http.headers)
-    served = [target.name for target in await service.catalogue.all()]
+    models = await listed(service)
+    served, loadable = ([model.name for model in models if model.loaded is loaded] for loaded in (True, False))
     try:
         service.access.check_change(http.headers)
     except ApiError:
-        return JSONResponse({"served": served, "here": None})
+        return JSONResponse({"served": served, "loadable": loadable, "here": None, "suggested": []})
     stored = await trio.to_thread.run_sync(shelf.stored)
-    others = [{"name": model.name, "bytes": model.size} for model in stored if meant(model.name, served) is None]
-    return JSONResponse({"served": served, "here": others})
+    here = [
+        {"name": model.name, "bytes": model.size, "listed": _among(model.name, loadable)}
+        for model in stored
+        if _among(model.name, served) is None
+    ]
+    had = {*served, *loadable, *(model.name for model in stored)}
+    suggested = [{"name": name, "bytes": size} for name, size in SUGGESTED.items() if meant(name, had) is None]
+    return JSONResponse({"served": served, "loadable": loadable, "here": here, "suggested": suggested})
+
+
+def _among(stored: str, names: list[str]) -> str | None:
+    """A file or a folder of the user's is stored under its path, and served under the end of that."""
+    path = Path(stored)
+    return meant((path.stem if path.suffix == ".gguf" else path.name) if path.is_absolute() else stored, names)
+
+
+async def wish_model(http: Http) -> Response:
+    """``{"name": ...}``, as `dsdp up --model` takes it, becomes the cluster's model. 202: it is not loaded yet."""
+    service: Service = http.app.state.service
+    service.access.check_change(http.headers)
+    try:
+        fields = Fields(read_json(await read_body(http)))
+    except ClientGone:
+        return Response()
+    name = fields.need("name", str).strip()
+    fields.end()
+    if not name:
+        raise invalid("name", "is empty.")
+    if service.node.upkeep is None:
+        text = "This node keeps the model that it was started with. Under `dsdp up` the model can be changed."
+        raise ApiError(409, text, code="model_fixed")
+    try:
+        await service.node.upkeep.wish(name)
+    except (ModelError, BackendError) as error:
+        raise ApiError(409, str(error), param="name", code="not_changed") from error
+    return Response(status_code=202)

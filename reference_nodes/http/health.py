@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from math import inf
+from typing import Any
 
 import trio
+from starlette.datastructures import Headers
 from starlette.responses import JSONResponse
 from starlette.types import Receive, Scope, Send
 
 from dsdproto.registry import Role
+from reference_nodes.http._elsewhere import for_client
+from reference_nodes.http._listing import listed
 from reference_nodes.http.live import leader_status
 from reference_nodes.http.service import Service
 from reference_nodes.running import Node
@@ -19,7 +23,7 @@ GOOD_SECONDS = 1.0
 
 
 class Health:
-    """The endpoint: 200 while a target can be reached, else 503."""
+    """The endpoint: 200 while a target can be reached, else 503. ``elsewhere``: other machines' APIs, if any."""
 
     def __init__(self, service: Service) -> None:
         self._service = service
@@ -29,10 +33,14 @@ class Health:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         async with self._asking:
             if trio.current_time() >= self._until:
-                self._well = bool(await self._service.catalogue.all()) and await verified(self._service.node)
+                loaded = any(model.loaded for model in await listed(self._service))
+                self._well = loaded and await verified(self._service.node)
                 self._until = trio.current_time() + GOOD_SECONDS
         away = {"Retry-After": str(AWAY_SECONDS)}
-        response = JSONResponse({"status": "ok"}) if self._well else JSONResponse({"status": "no model"}, 503, away)
+        said: dict[str, Any] = {"status": "ok" if self._well else "no model"}
+        if found := for_client(self._service, Headers(scope=scope)):
+            said["elsewhere"] = [{"machine": other.machine, "api": other.api} for other in found]
+        response = JSONResponse(said) if self._well else JSONResponse(said, 503, away)
         await response(scope, receive, send)
 
 

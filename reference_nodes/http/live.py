@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import asdict
 from typing import Any
 
 import trio
@@ -13,6 +14,7 @@ from starlette.types import Receive, Scope, Send
 from dsdproto.identity import short_node_id
 from dsdproto.registry import Role
 from dsdproto.roles.client import Interrupted, Resumed
+from reference_nodes.http._elsewhere import others
 from reference_nodes.http.answering import unhurried
 from reference_nodes.http.chat.heard import figures, named
 from reference_nodes.http.exchange import Sender, while_connected
@@ -70,11 +72,21 @@ class Looking:
         while True:
             status = await leader_status(node)
             view = None if status is None else cluster_view(status, short_node_id(node.node_id))
-            if view != shown or quiet >= 15:
-                await sender.more(event({"cluster": view, "page": page_version()}))
-                shown, quiet = view, 0.0
+            now = {"cluster": view, "offered": sorted(self._service.catalogue.offers()), "up": _upkeep(node)}
+            if now != shown or quiet >= 15:
+                await sender.more(event({**now, "page": page_version()}))
+                shown, quiet = now, 0.0
             quiet += LOOK_SECONDS
             await trio.sleep(LOOK_SECONDS)
+
+
+def _upkeep(node: Node) -> dict[str, Any] | None:
+    """What the page shows of the section ``up`` of this node's status document; None: it has none."""
+    if node.upkeep is None:
+        return None
+    up = node.upkeep.document()
+    shown = {name: up[name] for name in ("model", "doing", "trouble", "survival", "loadable")}
+    return shown | {"elsewhere": [asdict(other) for other in others(node)]}
 
 
 async def leader_status(node: Node) -> Mapping[str, Any] | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 
 import trio
 
@@ -14,6 +15,7 @@ from reference_nodes.http.metrics import Metrics
 from reference_nodes.http.options import EVERYWHERE, LOOPBACK, HttpOptions, usual_addresses
 from reference_nodes.http.server import open_listeners, serve_app
 from reference_nodes.http.service import Service
+from reference_nodes.network.interfaces import InterfaceError
 from reference_nodes.running import Node
 from reference_nodes.text.catalogue import Catalogue
 
@@ -27,11 +29,29 @@ async def serve(node: Node, options: HttpOptions, ready: Callable[[str], None]) 
     await catalogue.name(dict.fromkeys(name for name in (config.target, config.draft_for) if name is not None))
     listeners = await open_listeners(options.host, options.port)
     port = listeners[0].socket.getsockname()[1]
-    host = options.host
+    address = _address(options.host, port)
+    node.api = f"{address}/v1"
+    ready(address)
+    service = Service(node, options, Access(options.api_key, options.page_key), catalogue, Metrics(node))
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(catalogue.watch)
+            if options.host in EVERYWHERE:
+                nursery.start_soon(_follow_address, node, options.host, port)
+            await serve_app(make_app(service), listeners)
+    finally:
+        node.api = None
+
+
+async def _follow_address(node: Node, host: str, port: int) -> None:
+    """A machine that gets another address makes its links anew, and others are to hear where its API is then."""
+    while True:
+        await node.peers.wait_for_change()
+        with suppress(InterfaceError):  # It has no address at all just now.
+            node.api = f"{_address(host, port)}/v1"
+
+
+def _address(host: str, port: int) -> str:
     if host in EVERYWHERE:
         host = next(iter(usual_addresses()), LOOPBACK)
-    ready(f"http://[{host}]:{port}" if ":" in host else f"http://{host}:{port}")
-    service = Service(node, options, Access(options.api_key, options.page_key), catalogue, Metrics(node))
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(catalogue.watch)
-        await serve_app(make_app(service), listeners)
+    return f"http://[{host}]:{port}" if ":" in host else f"http://{host}:{port}"

@@ -36,7 +36,8 @@ def cluster_view(status: Mapping[str, Any], here: str) -> dict[str, Any]:
         said = part.get("accepted", 0) + (tokens - accepted if targets == [node] else 0)
         node |= {
             "here": node["node"] == here,
-            "share": round(said / tokens, 3) if tokens else None,
+            # The leader does not count which of several verifiers wrote what nobody had drafted.
+            "share": round(said / tokens, 3) if tokens and (len(targets) < 2 or node not in targets) else None,
             "acceptance": round(part["accepted"] / drafted, 3) if drafted else None,
             "wrong": wrong.get(node["node"], 0),
         }
@@ -66,5 +67,5 @@ def _node(found: Mapping[str, Any], rtt: float | None) -> dict[str, Any]:
 
 def _name(found: Mapping[str, Any]) -> str:
     """What people call a node: as they named it, else as its machine is called; empty where nobody says."""
-    name = found.get("name") or ""
-    return found.get("machine") or name if name == DEFAULT_NAME else name
+    name: str = found.get("machine_name") or found.get("name") or ""
+    return found.get("machine") or name if name in ("", DEFAULT_NAME) else name

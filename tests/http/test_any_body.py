@@ -85,7 +85,8 @@ def test_the_bodies_are_right_and_leave_out_no_address(side: HttpSide) -> None:
         assert answer.status_code == 200, (name, answer.text)
     routes: Any = make_app(Mock()).routes
     posted = {route.path for route in routes if "POST" in (route.methods or ())}
-    assert posted - {path for path, _ in BODIES.values()} == {"/dsdp/models", "/dsdp/tokens"}, "for the owner alone"
+    for_the_owner, no_json = {"/dsdp/models", "/dsdp/tokens", "/dsdp/wish"}, {"/dsdp/text"}
+    assert posted - {path for path, _ in BODIES.values()} == for_the_owner | no_json
 
 
 def test_some_changed_bodies_are_answered_or_refused(side: HttpSide) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from reference_nodes.http._listing import look_at
 from reference_nodes.http.answering import Answering
 from reference_nodes.http.api import Api
 from reference_nodes.http.exchange import Sender
@@ -26,6 +27,10 @@ class Counted(Messages):
 
 class Counting(Answering):
     """Takes what would be answered, and counts."""
+
+    async def find(self, api: Api, name: str | None) -> Target:
+        """Counting takes the tokenizer alone. The model is loaded only where this node cannot have that otherwise."""
+        return (await look_at(self._service, name)).target or await super().find(api, name)
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         lane = lane_for(size_of_request(request))

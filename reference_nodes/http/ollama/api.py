@@ -31,7 +31,7 @@ class Ollama(Translated):
         self.asks = (translate_chat if self.chat else translate_prompt)(body)
         self.unloads = at_once and not self.asks
         if self.unloads:
-            body.ignored.append("keep_alive")  # A target stays until its node ends.
+            body.ignored.append("keep_alive")  # No request unloads a target.
 
     def read(self, document: object) -> Request:
         request = super().read(document)
@@ -55,6 +55,9 @@ class OllamaPrompt(Ollama):
 
 class OllamaAnswering(Answering):
     """Generates, unless there is nothing to answer."""
+
+    async def find(self, api: Api, name: str | None) -> Target:
+        return await self._service.catalogue.find(name, load=not (isinstance(api, Ollama) and api.unloads))
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         if isinstance(api, Ollama) and not api.asks:

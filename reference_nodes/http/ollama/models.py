@@ -3,23 +3,25 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
+from hashlib import sha256
 from typing import Any
 
 from starlette.requests import Request as Http
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
+from reference_nodes.http._listing import Listed, listed, look_at
 from reference_nodes.http.exchange import ClientGone, read_body
 from reference_nodes.http.fields import Fields, read_json
 from reference_nodes.http.ollama.reading import LATEST
 from reference_nodes.http.service import Service
 from reference_nodes.text._infill import marks_of
-from reference_nodes.text.catalogue import Target
+from reference_nodes.text.vocabulary import Vocabulary
 
 VERSION = "0.12.6"
 """Of the API that is spoken here: programs leave out what they think an older one has not."""
 LOADED = timedelta(days=36500)
-"""How long a target stays: until its node ends."""
+"""How long a target stays: no time is set at which it is unloaded."""
 
 
 def model_routes(service: Service) -> list[Route]:
@@ -27,13 +29,13 @@ def model_routes(service: Service) -> list[Route]:
 
     async def tags(http: Http) -> Response:
         service.access.check(http.headers)
-        return JSONResponse({"models": [_entry(service, target) for target in await service.catalogue.all()]})
+        return JSONResponse({"models": [_entry(service, model) for model in await listed(service)]})
 
     async def running(http: Http) -> Response:
         service.access.check(http.headers)
         until = {"expires_at": (datetime.now(UTC) + LOADED).isoformat()}
-        found = [{**_entry(service, target), "size_vram": 0, "context_length": target.max_context, **until}
-                 for target in await service.catalogue.all()]  # fmt: skip
+        found = [{**_entry(service, model), "size_vram": 0, "context_length": model.target.max_context, **until}
+                 for model in await listed(service) if model.loaded and model.target]  # fmt: skip
         return JSONResponse({"models": found})
 
     async def version(http: Http) -> Response:
@@ -47,19 +49,14 @@ def model_routes(service: Service) -> list[Route]:
         except ClientGone:
             return Response()
         name = fields.take("model", str) or fields.take("name", str)
-        target = await service.catalogue.find(name and name.removesuffix(LATEST))
-        entry = _entry(service, target)
-        vocabulary = target.vocabulary
-        able = {"tools": vocabulary.takes_tools, "thinking": vocabulary.dialect.thought, "insert": marks_of(vocabulary)}
+        model = await look_at(service, name and name.removesuffix(LATEST))
+        entry, target = _entry(service, model), model.target
+        context = {"dsdp.context_length": target.max_context} if target and model.loaded else {}
         return JSONResponse({
             "details": entry["details"],
             "modified_at": entry["modified_at"],
-            "model_info": {
-                "general.architecture": "dsdp",
-                "general.basename": target.name,
-                "dsdp.context_length": target.max_context,
-            },
-            "capabilities": ["completion", *(name for name, has in able.items() if has)],
+            "model_info": {"general.architecture": "dsdp", "general.basename": model.name, **context},
+            "capabilities": ["completion", *(_abilities(target.vocabulary) if target else ())],
         })  # fmt: skip
 
     return [
@@ -70,14 +67,21 @@ def model_routes(service: Service) -> list[Route]:
     ]
 
 
-def _entry(service: Service, target: Target) -> dict[str, Any]:
+def _abilities(vocabulary: Vocabulary) -> list[str]:
+    able = {"tools": vocabulary.takes_tools, "thinking": vocabulary.dialect.thought, "insert": marks_of(vocabulary)}
+    return [name for name, has in able.items() if has]
+
+
+def _entry(service: Service, model: Listed) -> dict[str, Any]:
     """``model`` is what ``/api/chat`` takes: Home Assistant fetches any other name first."""
+    # Ollama's own program cuts a digest short without asking whether there is one.
+    digest = model.target.vocabulary.digest if model.target else sha256(model.name.encode()).digest()
     return {
-        "name": target.name,
-        "model": target.name,
+        "name": model.name,
+        "model": model.name,
         "modified_at": datetime.fromtimestamp(service.started, UTC).isoformat(),
         "size": 0,
-        "digest": target.vocabulary.digest.hex(),
+        "digest": digest.hex(),
         "details": {"parent_model": "", "format": "", "family": "", "families": [], "parameter_size": "",
                     "quantization_level": ""},
     }  # fmt: skip

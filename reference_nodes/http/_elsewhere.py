@@ -1,0 +1,75 @@
+"""At which other machines a client can go on when this one is lost."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+import socket
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+
+from starlette.datastructures import Headers
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from reference_nodes.http.exchange import Sender
+from reference_nodes.http.refusals import ApiError
+from reference_nodes.http.service import Service
+from reference_nodes.running import Node
+
+API = re.compile(r"http://(?:([A-Za-z0-9._-]{1,253})|\[([0-9A-Fa-f:.]{2,45})\]):[0-9]{1,5}/v1")
+"""As a node writes its own. Addresses are other nodes' text, and go into headers and links."""
+MOST_LINKS = 8
+"""In a header: proxies have little room for them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Other:
+    """Another machine that serves HTTP."""
+
+    machine: str
+    api: str
+    local: bool
+    """the address means that machine only to programs that run on it"""
+
+
+def others(node: Node) -> list[Other]:
+    """As far as this node knows them; none under ``dsdp serve``."""
+    found = []
+    for other in () if node.upkeep is None else node.upkeep.document()["elsewhere"]:
+        if isinstance(other["api"], str) and (place := API.fullmatch(other["api"])):
+            found.append(Other(other["machine"], other["api"], _is_local(place[1] or place[2])))
+    return found
+
+
+def _is_local(host: str) -> bool:
+    with suppress(OSError):
+        host = socket.inet_ntoa(socket.inet_aton(host))  # Clients take 127.1 for 127.0.0.1.
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return host.lower().rstrip(".").rpartition(".")[2] == "localhost"
+    address = getattr(address, "ipv4_mapped", None) or address
+    return address.is_loopback or address.is_unspecified
+
+
+def for_client(service: Service, headers: Mapping[str, str]) -> list[Other]:
+    """Those that a client can reach; none for one that may not use this node."""
+    try:
+        service.access.check(headers)
+    except ApiError:
+        return []
+    return [other for other in others(service.node) if not other.local]
+
+
+class Linking:
+    """Middleware: responses name the other APIs in a ``Link`` header (RFC 8288), refusals too."""
+
+    def __init__(self, app: ASGIApp, service: Service) -> None:
+        self._app, self._service = app, service
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        sender = Sender(send)
+        if found := for_client(self._service, Headers(scope=scope))[:MOST_LINKS]:
+            sender.headers.append((b"link", ", ".join(f'<{other.api}>; rel="alternate"' for other in found).encode()))
+        await self._app(scope, receive, sender)

@@ -1,0 +1,137 @@
+"""The HTTP side of a node whose cluster changes: models that are not loaded, and other machines to go on at."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+from http_side import Kept
+from live import TARGET, Town, in_trio
+from test_http_programs import CHAT, HELLO, ask, served
+
+from dsdpmodels.files.hub_cache import SHORT
+from dsdpmodels.files.models_store import PULLABLE
+from reference_nodes.http import answering, choosing, serving
+from reference_nodes.text.catalogue import Catalogue, Target
+
+OTHER = "other"
+
+
+@pytest.fixture(scope="module")
+def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
+    return Town.found(Path(tmp_path_factory.mktemp("town")))
+
+
+@pytest.fixture
+def waiting(monkeypatch: pytest.MonkeyPatch) -> trio.MemoryReceiveChannel[str]:
+    """:data:`OTHER` takes for ever to load. This hears "begins" and "ends" of each wait for it."""
+    told, heard = trio.open_memory_channel[str](100)
+    find = Catalogue.find
+
+    async def slowly(catalogue: Catalogue, name: str | None, *, load: bool = True) -> Target:
+        if name == OTHER and load:
+            told.send_nowait("begins")
+            try:
+                await trio.sleep_forever()
+            finally:
+                told.send_nowait("ends")
+        return await find(catalogue, name, load=load)
+
+    monkeypatch.setattr(Catalogue, "find", slowly)
+    return heard
+
+
+@in_trio
+async def test_models_are_listed_and_looked_at_without_being_loaded(town: Town, waiting: Any) -> None:
+    async with served(town) as (node, side):
+        node.upkeep = kept = Kept(TARGET, [OTHER, "third"])
+
+        async def names(path: str) -> list[str]:
+            return [model["name"] for model in (await ask(side, "GET", path))[2]["models"]]
+
+        found = (await ask(side, "GET", "/v1/models"))[2]["data"]
+        states = [(model["id"], model["status"]["value"]) for model in found]
+        assert states == [(TARGET, "loaded"), (OTHER, "unloaded"), ("third", "unloaded")]
+        assert (await ask(side, "GET", f"/v1/models/{OTHER}"))[2] == found[1]
+        assert (await ask(side, "GET", "/v1/models/none"))[0] == 404
+        shown = (await ask(side, "POST", "/api/show", {"model": f"{OTHER}:latest"}))[2]
+        assert shown["model_info"] == {"general.architecture": "dsdp", "general.basename": OTHER}
+        await ask(side, "POST", "/api/generate", {"model": OTHER, "keep_alive": 0})
+        kept.model = "third"
+        assert (await names("/api/tags"), await names("/api/ps")) == (["third", TARGET, OTHER], [TARGET])
+        assert waiting.statistics().current_buffer_used == 0
+
+
+@in_trio
+async def test_who_waits_for_a_model_holds_up_nobody_and_can_hang_up(
+    town: Town, waiting: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(answering, "HUGE_BYTES", 0)
+    async with served(town) as (node, side):
+        node.upkeep = Kept(TARGET, [OTHER])
+        body = json.dumps({"model": OTHER, "messages": [HELLO]}).encode()
+        streams = []
+        with trio.fail_after(60):
+            for _ in range(answering.HUGE_AT_ONCE + 1):
+                streams.append(await trio.open_tcp_stream("127.0.0.1", int(side.address.rpartition(":")[2])))
+                head = f"POST {CHAT} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n"
+                await streams[-1].send_all(head.encode() + body)
+                assert await waiting.receive() == "begins"
+            assert (await ask(side, "POST", CHAT, {"model": TARGET, "messages": [HELLO], "max_tokens": 1}))[0] == 200
+            for stream in streams:
+                await stream.aclose()
+                assert await waiting.receive() == "ends"
+
+
+@in_trio
+async def test_only_the_owner_changes_the_clusters_model(town: Town) -> None:
+    async with served(town, api_key="secret") as (node, side):
+
+        async def wish(name: object, key: str = side.page_key) -> tuple[int, str]:
+            status, _, answer = await ask(side, "POST", "/dsdp/wish", {"name": name}, x_api_key=key)
+            return status, answer and answer["error"]["code"]
+
+        assert await wish(OTHER) == (409, "model_fixed")
+        node.upkeep = kept = Kept(TARGET, [OTHER])
+        assert await wish(OTHER, "secret") == (403, "page_key_needed")
+        assert [(await wish(name))[0] for name in (" ", 1, "none")] == [400, 400, 409] and kept.model == TARGET
+        assert await wish(OTHER) == (202, "") and kept.model == OTHER
+
+
+def test_every_short_name_is_suggested() -> None:
+    assert set(choosing.SUGGESTED) == {*PULLABLE, *SHORT}
+
+
+@in_trio
+async def test_clients_with_the_key_learn_of_the_apis_that_they_can_reach(town: Town) -> None:
+    good = {"two": "http://192.0.2.2:7180/v1", "six": "http://[2001:db8::6]:80/v1", "box": "http://box.example:1/v1"}
+    local = ("127.0.0.1", "127.1", "localhost", "LocalHost.", "a.localhost", "[::1]", "[::ffff:127.0.0.1]", "0.0.0.0")
+    wrong = (None, 1, "javascript:alert(1)", "http://a.example:1/v1\r\nx: y", "http://a.example:1/v1>", "http://ü:1/v1")
+    bad = {str(number): api for number, api in enumerate([*wrong, *(f"http://{host}:7180/v1" for host in local)])}
+    link = ", ".join(f'<{api}>; rel="alternate"' for api in good.values())
+    async with served(town, api_key="secret") as (node, side):
+        assert node.api == side.api
+        node.upkeep = Kept(TARGET, apis={**bad, **good})
+        for body, status in (({"messages": [HELLO], "max_tokens": 1, "stream": True}, 200), ({}, 400)):
+            found, headers, _ = await ask(side, "POST", CHAT, body, x_api_key="secret", origin="http://app.example")
+            assert (found, headers["link"]) == (status, link) and "Link" in headers["access-control-expose-headers"]
+        health = (await ask(side, "GET", "/health", x_api_key="secret"))[2]
+        assert health["elsewhere"] == [{"machine": name, "api": api} for name, api in good.items()]
+        _, headers, health = await ask(side, "GET", "/health", x_api_key="wrong")
+        assert (headers["link"], health) == (None, {"status": "ok"})
+
+
+@in_trio
+async def test_the_api_of_a_machine_follows_its_address(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+    addresses = ["192.0.2.1"]
+    monkeypatch.setattr(serving, "EVERYWHERE", ("127.0.0.1",))  # so that the test listens nowhere else
+    monkeypatch.setattr(serving, "usual_addresses", lambda: addresses)
+    async with served(town) as (node, side):
+        addresses[0] = "192.0.2.9"
+        with trio.fail_after(60):
+            while node.api != side.api.replace("192.0.2.1", "192.0.2.9"):
+                async with node.peers.changed:
+                    node.peers.changed.notify_all()
