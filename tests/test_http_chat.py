@@ -53,7 +53,8 @@ def page(side: HttpSide, chromium: Browser) -> Iterator[Browser]:
     chromium.js("document.getElementById('settings').open = true")
     yield chromium
     told = [event["params"]["entry"] for event in chromium.events if event["method"] == "Log.entryAdded"]
-    told = [entry for entry in told if "/dsdp/chat" not in entry.get("url", "")]  # the page itself shows a refusal
+    # The page itself shows a refusal.
+    told = [entry for entry in told if not re.search("/dsdp/(chat|text)", entry.get("url", ""))]
     assert [entry["text"] for entry in told if entry["level"] in ("warning", "error")] == []
     assert [event for event in chromium.events if event["method"] == "Runtime.exceptionThrown"] == []
 
@@ -125,7 +126,18 @@ def test_a_chat_and_settings_survive_a_reload(page: Browser, side: HttpSide) -> 
     page.js("document.getElementById('temperature').select()")
     page.type("#temperature", "0.5")
     page.type("#system", "Be brief.")
-    ask(page)
+    sampler = {"top_k": 5, "top_p": 0.95, "min_p": 0.05, "seed": 0}
+    sampler |= {"repeat_penalty": 1.01, "frequency_penalty": 0.1, "presence_penalty": -0.1}
+    for name, value in sampler.items():
+        page.type(f"#{name}", str(value))
+    page.js(NOTE_SENT)
+    page.type("#longest", "1e")  # which the browser reads as an empty field
+    page.type("#question", "How do I sort?")
+    page.press("Enter")
+    page.until("document.activeElement.id === 'longest'")
+    page.js("document.getElementById('longest').value = ''")
+    ask(page, "")
+    assert sampler.items() <= page.js("sent").items() and texts(page, ".answer .fault") == []
     shown = texts(page, ".text")
     page.visit(side.address)
     page.until("document.querySelector('.answer .code-keyword')")
@@ -134,6 +146,7 @@ def test_a_chat_and_settings_survive_a_reload(page: Browser, side: HttpSide) -> 
         "0.5",
         "Be brief.",
     ]
+    assert page.js("document.getElementById('min_p').value") == "0.05"
     # The list beside it: a search, a name, a new chat, and back.
     page.js("document.getElementById('new-chat').click()")
     assert texts(page, ".text") == []
@@ -216,6 +229,18 @@ def test_a_chat_that_has_outgrown_the_context_goes_on(page: Browser, side: HttpS
     assert len(texts(page, ".question")) == 5
 
 
+def give(page: Browser, how: str, files: dict[str, str]) -> None:
+    """Attach files by "drop", "paste" or "change". ``files``: by name, what their bytes are in JavaScript."""
+    page.js(f"""(() => {{
+        const given = new DataTransfer(), how = {how!r};
+        {"".join(f"given.items.add(new File([{data}], {name!r}));" for name, data in files.items())}
+        if (how === "change") document.getElementById("attach-files").files = given.files;
+        const kind = {{ drop: DragEvent, paste: ClipboardEvent, change: Event }}[how];
+        const event = new kind(how, {{ dataTransfer: given, clipboardData: given, bubbles: true }});
+        document.getElementById(how === "change" ? "attach-files" : "question").dispatchEvent(event);
+    }})()""")
+
+
 def bring(page: Browser, text: str) -> None:
     """Import a file."""
     page.js(f"""(() => {{
@@ -227,8 +252,33 @@ def bring(page: Browser, text: str) -> None:
     }})()""")
 
 
-def test_chats_move_to_another_browser(page: Browser, side: HttpSide) -> None:
+NOTE_SENT = """window.plain = fetch;
+    window.fetch = (path, how) => (path === "/dsdp/chat" && (window.sent = JSON.parse(how.body)), plain(path, how))"""
+"""Keeps the latest question in ``window.sent``."""
+
+
+def test_chats_move_to_another_browser_with_their_files(page: Browser, side: HttpSide) -> None:
+    page.js(NOTE_SENT)
+    give(page, "drop", {"<b>.md": repr("```\r\n<img src=x>\r\n"), "a.png": "new Uint8Array([137, 80, 0, 0])"})
+    page.until("document.querySelector('#attach-news p')")
+    assert texts(page, "#attach-news p")[0].startswith("a.png is not attached. It is no text file")
+    give(page, "paste", {"wide.txt": "new Uint8Array([255, 254, 252, 0])", "long.txt": "'a'.repeat(2e6)"})
+    page.until("document.querySelector('#attach-news p')?.textContent.includes('2 MB together')")
+    give(page, "change", {"wrong.txt": "'no'"})
+    page.until("document.querySelectorAll('#attached .file').length === 3")
+    page.js("document.querySelector('[aria-label=\"Remove wrong.txt\"]').click()")
     ask(page)
+    sent = "File <b>.md:\n````\n```\n<img src=x>\n````\n\nFile wide.txt:\n```\nü\n```\n\nHow do I sort?"
+    assert page.js("sent.messages") == [{"role": "user", "content": sent}] and texts(page, "#attached .file") == []
+    # What the server does not even read is not sent again either, and its file can be taken away.
+    give(page, "drop", {"commas.csv": "','.repeat(3e5)"})
+    ask(page, "And this?")
+    page.until("document.querySelector('.offer')?.textContent.includes('not sent with later')")
+    click(page, ".offer", "Edit the question")
+    click(page, ".editing", "Remove")
+    click(page, ".editing", "Send")
+    page.until(f"{ENDED}?.querySelector('.code')")
+    assert [message["content"] for message in page.js("sent.messages")[::2]] == [sent, "And this?"]
     page.js("URL.createObjectURL = (blob) => { window.written = blob.text(); return 'blob:none'; }")
     page.js("HTMLAnchorElement.prototype.click = () => {}")
     page.js("document.getElementById('export').click()")
@@ -241,7 +291,16 @@ def test_chats_move_to_another_browser(page: Browser, side: HttpSide) -> None:
     bring(page, written)
     page.until("document.getElementById('chats-news').textContent === '1 of 1 chats are new here.'")
     assert texts(page, "#chat-list .name span") == ["How do I sort?"]
-    for text, why in (("[]", "no chats of this page"), (written.replace('"role"', '"rolle"'), "chat 1 is damaged")):
+    page.js("document.querySelector('#chat-list .name').click()")
+    page.until("document.querySelector('.question .file')")
+    page.js("document.querySelector('.question .file summary').click()")
+    page.until("document.querySelector('.file pre')")
+    assert texts(page, ".question .file :is(bdi, pre)") == ["<b>.md", "```\n<img src=x>\n", "wide.txt"]
+    for text, why in (
+        (written.replace('"role"', '"rolle"'), "chat 1 is damaged"),
+        ("[]", "no chats of this page"),
+        (written.replace('"name"', '"named"'), "chat 1 is damaged"),
+    ):
         bring(page, text)
         page.until(f"document.getElementById('chats-news').textContent.includes({why!r})")
 
@@ -303,14 +362,6 @@ def test_what_released_pages_stored_opens_whole(page: Browser, side: HttpSide) -
     put("{}")
     bring(page, exported)
     opens_whole(page, chats)
-
-
-def test_which_models_there_are(page: Browser) -> None:
-    page.js("document.getElementById('model').click()")
-    page.until("document.querySelector('#models li')")
-    assert texts(page, "#models-text ul:first-child li") == ["parrotanswers you"]
-    page.until("document.querySelector('#models .hint')")
-    page.press("Escape")
 
 
 def test_what_went_wrong_is_said_and_can_be_tried_again(page: Browser) -> None:

@@ -12,9 +12,10 @@ from typing import Any
 import pytest
 import trio
 import trio.testing
+from http_side import Kept
 from hub_server import allow_only, serving
 from huggingface_hub import constants
-from live import Brake, Guest, Town, drafter, in_trio
+from live import TARGET, Brake, Guest, Town, drafter, in_trio
 from test_http import AT_ONCE, first_of, said, served, side_of
 from test_quorum_nodes import three
 from tiny_hf import write_folder
@@ -33,6 +34,8 @@ pytestmark = pytest.mark.skipif(found() is None, reason="there is no Chromium: s
 ASK = [{"role": "user", "content": "Count."}]
 LAST = "document.querySelector('#now > li:last-child .text p')"
 ENDED = "document.querySelector('.answer:not(.open)')"
+ROWS = "[...document.querySelectorAll('#models li')].map((row) => row.textContent)"
+TEXT = "document.getElementById('%s').textContent"
 KEPT = """(async () => {
     const { all } = await import("/page/store.js");
     return (await all()).some(({ messages }) => messages.at(-1).answer);
@@ -243,7 +246,7 @@ async def test_a_machine_is_let_in(town: Town, tmp_path: Path, chromium: Browser
 
 
 @in_trio
-async def test_a_model_is_fetched_from_here(
+async def test_a_model_is_fetched_and_chosen_and_a_lost_page_names_others(
     town: Town, tmp_path: Path, chromium: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     page, news = Page(chromium), "document.getElementById('fetch-news').textContent"
@@ -252,10 +255,14 @@ async def test_a_model_is_fetched_from_here(
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
     with serving(tmp_path / "hub") as hub:
         allow_only(monkeypatch, hub.url)
-        async with served(town, home=town.home) as (_, side):
+        async with served(town, home=town.home) as (node, side):
             await page.open(side.page)
+            await page.until("document.getElementById('model').textContent")
             await page.js("document.getElementById('model').click()")
             await page.until("!document.getElementById('fetch').hidden")
+            assert await page.js(ROWS) == [f"{TARGET}answers you"]
+            await page.js("document.querySelector('#suggested button:last-child').click()")
+            assert await page.js("document.getElementById('fetch-name').value") == "smollm2-1.7b"
             for name, told in (("tiny", "no model 'tiny' to pull"), ("acme/tiny", "acme/tiny is on this machine now")):
                 await page.js("document.getElementById('fetch-name').value = ''")
                 await page.type("#fetch-name", name)
@@ -264,6 +271,31 @@ async def test_a_model_is_fetched_from_here(
             await page.until("document.getElementById('models-text').textContent.includes('acme/tiny')")
             refused = "(async () => (await fetch('/dsdp/models', {method: 'POST', body: '{}'})).status)()"
             assert await page.js(refused) == 403
+            assert (await page.js(ROWS))[1].endswith("Copy")
+            # Under `dsdp up` it is used, or made the cluster's model, with a click.
+            apis = {"two": "http://192.0.2.2:7180/v1", "three": "http://127.0.0.1:7180/v1", "four": None}
+            node.upkeep = kept = Kept(TARGET, ["acme/tiny"], dict(apis))
+            await page.until(f"{ROWS}[1].includes('loads when asked')")
+            assert await page.js(TEXT % "quorum-text") == "Try to go on if a machine dies"
+            assert await page.js(TEXT % "quorum-needs") == "No other machine has the model."
+            asked = "import('/page/settings.js').then(({ settings }) => settings().model ?? null)"
+            assert await page.js(asked) is None
+            await page.js("document.querySelector('#models li:last-child button').click()")
+            assert (await page.js(asked), kept.model) == ("acme/tiny", TARGET)
+            kept.trouble, kept.safe = "<b>The disk is full.", True
+            await page.js("document.querySelector('#models li:last-child button:last-child').click()")
+            await page.until(f"{TEXT % 'doing'} === 'This machine is loading acme/tiny …'")
+            assert [await page.js(TEXT % name) for name in ("trouble", "quorum-text")] == [
+                kept.trouble,
+                "Go on if a machine dies",
+            ]
+            assert await page.js(asked) is None
+    await page.until("!document.getElementById('lost').hidden")
+    places = await page.js("[...document.querySelectorAll('#lost li')].map((item) => item.innerHTML)")
+    assert places == [
+        '<a href="http://192.0.2.2:7180/">two</a> at http://192.0.2.2:7180/',
+        "on three itself, at http://127.0.0.1:7180/",
+    ]
 
 
 @pytest.mark.slow
@@ -328,6 +360,7 @@ async def test_it_can_be_used_on_a_phone_in_the_dark_and_without_a_mouse(town: T
         await page.open(side.page, 320, 640, True)
         await page.ask("Count. " * 30)
         await page.until(ENDED)
+        await page.js("document.getElementById('settings').open = true")
         assert await page.js("document.documentElement.scrollWidth <= innerWidth")
         assert await page.js("document.querySelector('#question').getBoundingClientRect().bottom <= innerHeight")
         assert not await page.js("document.getElementById('cluster').open")

@@ -32,4 +32,12 @@ export function choose(chat, message) {
   chat.last = end.id;
 }
 
-export const textOf = ({ content, runs }) => content ?? runs.map(([text]) => text).join("");
+// As the model reads it. A question has `content` and may have `files`, which come first; an answer has `runs`.
+export const textOf = ({ content, files = [], runs }) =>
+  content === undefined ? runs.map(([text]) => text).join("") : [...files.map(fenced), content].filter(Boolean).join("\n\n");
+
+// The fence is longer than any in the file, so that nothing in it ends it.
+function fenced({ name, text }) {
+  const fence = "`".repeat((text.match(/`+/g) ?? []).reduce((longest, { length }) => Math.max(longest, length), 2) + 1);
+  return `File ${name}:\n${fence}\n${text.replace(/\n$/, "")}\n${fence}`;
+}

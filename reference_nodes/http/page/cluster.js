@@ -8,7 +8,7 @@ let known = new Map();
 let first = true;
 const takeovers = new Map(); // by leader
 
-const label = (node) => node.name || node.models[0] || node.node;
+const label = (node) => node.name || node.node;
 export const nameOf = (id) => (known.has(id) ? label(known.get(id)) : id);
 
 export function showCluster(cluster) {
@@ -29,8 +29,6 @@ export function showCluster(cluster) {
     happened("An answer was taken over from a lost machine.", true);
   takeovers.set(cluster.leader, cluster.takeovers);
   [known, first] = [now, false];
-  const target = cluster.nodes.find((node) => node.roles.includes("verifier"));
-  byId("model").textContent = target?.models[0] ?? "";
   drawSpeed(cluster);
   drawMap(cluster);
   byId("nodes").replaceChildren(...[...known.values()].map(row));
@@ -42,7 +40,7 @@ const tint = (node) => (isDrafter(node) ? colour(node.node) : job(node) === "tar
 const percent = (share) => `${Math.round(100 * share)} %`;
 
 function job(node) {
-  const jobs = ["verifier", "drafter", "leader", "voter"];
+  const jobs = ["verifier", "stage", "drafter", "leader", "voter"];
   const found = jobs.find((role) => node.roles.includes(role)) ?? "client";
   return found === "verifier" ? "target" : found;
 }
@@ -72,11 +70,14 @@ function drawSpeed({ tokens_per_s: fast, alone_tokens_per_s: alone, resting, nod
 
 function row(node) {
   const facts = [`${job(node)} ${node.node}`];
-  if (node.name && node.models.length) facts.push(node.models.join(", "));
+  if (node.models.length) facts.push(node.models.join(", "));
   if (node.rtt_ms !== null && !node.here) facts.push(`${node.rtt_ms} ms away`);
   const work = [];
-  if (node.share) work.push(`${percent(node.share)} of the text`);
-  if (node.acceptance !== null) work.push(`${percent(node.acceptance)} of its drafts accepted`);
+  if (job(node) === "target") work.push("computes the model and checks every word");
+  if (job(node) === "stage") work.push("computes some of the model's layers");
+  if (node.share) work.push(`${job(node) === "target" ? "wrote" : "proposed"} ${percent(node.share)} of the text`);
+  // Most drafts are alternatives, of which one at most can be accepted: a low figure is no fault.
+  const accepted = node.acceptance !== null && `${percent(node.acceptance)} of its draft tokens were accepted`;
   if (node.wrong) work.push(`says other tokens than its model: found ${node.wrong === 1 ? "once" : `${node.wrong} times`}`);
   return element(
     "li",
@@ -84,7 +85,7 @@ function row(node) {
     element("b", { class: tint(node) }, label(node)),
     node.here ? " (this machine)" : node.lost ? " (gone)" : "",
     element("small", {}, facts.join(", ")),
-    element("small", {}, work.join(", ")),
+    element("small", { title: accepted }, work.join(", ")),
   );
 }
 

@@ -1,6 +1,6 @@
 // What the model reads of a chat: how full its context is, and which messages are not in it.
 // An answer has `context`: { size, used, left_out }, in tokens and messages. Its `figures.tooLong` says that it was
-// refused: "chat" where leaving out old turns would help, else "message".
+// refused: "chat" where leaving out old turns would help, "body" where the server did not read it, else "message".
 
 import { path, textOf } from "./branches.js";
 import { byId } from "./element.js";

@@ -28,7 +28,7 @@ export class Refused extends Error {
 
 export async function ask(path, body, signal, method = body === undefined ? "GET" : "POST") {
   const headers = key ? { Authorization: `Bearer ${key}` } : {};
-  const response = await fetch(path, { method, headers, signal, body: body && JSON.stringify(body) });
+  const response = await fetch(path, { method, headers, signal, body: body instanceof ArrayBuffer ? body : JSON.stringify(body) });
   if (response.ok) return response;
   const document = await response.json().catch(() => null);
   throw new Refused(document?.error, response.status);

@@ -6,7 +6,8 @@ import { byId } from "./element.js";
 import { events, useKey } from "./events.js";
 import { leave, running } from "./hearing.js";
 import "./invitation.js";
-import { listTargets } from "./models.js";
+import { followModels } from "./models.js";
+import { showLost, showUpkeep } from "./upkeep.js";
 
 const AGAIN_SECONDS = 2;
 const narrow = matchMedia("(max-width: 56rem)");
@@ -47,7 +48,6 @@ function compare(served) {
 }
 
 async function watch() {
-  let targets = "";
   for (let lost = false; ; ) {
     await inSight();
     watching = new AbortController();
@@ -57,15 +57,17 @@ async function watch() {
         lost = false;
         compare(event.page);
         showCluster(event.cluster);
-        const now = JSON.stringify(event.cluster?.nodes.filter((node) => node.roles.includes("verifier")).map((node) => node.models));
-        if (now !== targets) await listTargets();
-        targets = now;
+        showUpkeep(event.up);
+        await followModels(event);
       }
     } catch (fault) {
       if (fault.name === "AbortError") continue;
       if (fault.status === 401) return byId("locked").showModal();
     }
-    if (!lost) happened("The server does not answer. Trying again …", true);
+    if (!lost) {
+      happened("The server does not answer. Trying again …", true);
+      showLost();
+    }
     lost = true;
     await new Promise((resolve) => setTimeout(resolve, 1000 * AGAIN_SECONDS));
   }

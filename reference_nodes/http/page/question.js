@@ -1,24 +1,30 @@
 // One question on the page, which can be put differently.
 
+import { fileView } from "./attaching.js";
 import { copyButton } from "./copying.js";
 import { button, element } from "./element.js";
 
 export class QuestionView {
-  // edited(text): it is to be put this way. beside: leads to what else was asked in its place.
-  constructor(text, edited, beside) {
+  // edited(text, files): it is to be put this way. beside: leads to what else was asked in its place.
+  constructor({ content: text, files = [] }, edited, beside) {
     this.text = text;
+    this.files = files;
     this.edited = edited;
-    this.bubble = element("p", {}, text);
     const buttons = [beside, copyButton(() => text), button("Edit", () => this.edit(), "quiet edit")];
-    this.foot = element("footer", {}, element("p", { class: "actions" }, ...buttons));
-    this.element = element("li", { class: "question" }, this.bubble, this.foot);
+    const foot = element("footer", {}, element("p", { class: "actions" }, ...buttons));
+    this.parts = [...files.map((file) => fileView(file)), text && element("p", {}, text), foot];
+    this.element = element("li", { class: "question" }, ...this.parts);
   }
 
   edit() {
     const field = element("textarea", { "aria-label": "Your message" });
     field.value = this.text;
-    const close = () => this.element.replaceChildren(this.bubble, this.foot);
-    const send = () => field.value.trim() && this.edited(field.value);
+    const views = this.files.map((file, place) => fileView(file, () => views[place].remove()));
+    const close = () => this.element.replaceChildren(...this.parts);
+    const send = () => {
+      const files = this.files.filter((_, place) => views[place].isConnected);
+      if (field.value.trim() || files.length) this.edited(field.value, files);
+    };
     field.addEventListener("keydown", (event) => {
       if (event.key === "Escape") close();
       else if (event.key === "Enter" && !event.shiftKey && !event.isComposing) send();
@@ -27,7 +33,7 @@ export class QuestionView {
       event.stopPropagation();
     });
     this.element.replaceChildren(
-      element("div", { class: "editing" }, field, element("p", {}, button("Cancel", close), button("Send", send, "main"))),
+      element("div", { class: "editing" }, ...views, field, element("p", {}, button("Cancel", close), button("Send", send, "main"))),
     );
     field.focus();
   }

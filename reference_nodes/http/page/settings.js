@@ -3,7 +3,9 @@
 import { byId } from "./element.js";
 
 const NAME = "dsdp.settings";
-const FIELDS = ["system", "schema", "temperature", "longest", "drafts", "quorum", "colours"];
+// These fields have the API's names. One that is empty is not sent.
+const SAMPLER = ["top_k", "top_p", "min_p", "repeat_penalty", "frequency_penalty", "presence_penalty", "seed"];
+const FIELDS = ["system", "schema", "temperature", "longest", ...SAMPLER, "drafts", "quorum", "colours"];
 const kept = JSON.parse(localStorage.getItem(NAME) ?? "{}");
 
 for (const id of FIELDS) {
@@ -21,9 +23,18 @@ const show = () => byId("talk").classList.toggle("colours", colours.checked);
 colours.addEventListener("input", show);
 show();
 
+// Else the browser says what is wrong. A field that holds no number reads as empty, and would be left out unseen.
+export function settingsAreRight() {
+  const wrong = byId("settings").querySelector(":invalid");
+  if (!wrong) return true;
+  byId("settings").open = true;
+  return wrong.reportValidity();
+}
+
 // With the fields' names in the API.
 export function settings() {
   return {
+    ...Object.fromEntries(SAMPLER.filter((id) => byId(id).value).map((id) => [id, Number(byId(id).value)])),
     model: byId("target").value || undefined,
     temperature: Number(byId("temperature").value),
     max_tokens: Number(byId("longest").value) || undefined,

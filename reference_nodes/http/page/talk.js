@@ -1,6 +1,7 @@
 // The conversation in sight: asking, stopping, trying again, going on.
 
 import { AnswerView } from "./answer.js";
+import { attached, detachAll } from "./attaching.js";
 import { add, beside, choose, newChat, path, textOf } from "./branches.js";
 import { refused, sentFor, showContext } from "./context.js";
 import { copyButton } from "./copying.js";
@@ -8,15 +9,16 @@ import { button, byId, element } from "./element.js";
 import { ask, events } from "./events.js";
 import { hear, leave, running, stop } from "./hearing.js";
 import { keep } from "./keeping.js";
+import { loadingText } from "./models.js";
 import { QuestionView } from "./question.js";
 import { follow } from "./scrolling.js";
-import { settings, systemPrompt } from "./settings.js";
+import { settings, settingsAreRight, systemPrompt } from "./settings.js";
 
 const OPEN = "dsdp.chat";
 const AT_ONCE = 20;
 const AGAIN_MS = 1000;
 const TITLE = 80;
-const WARM = 0.7; // temperature of another answer to the same question: at 0 it would be the same one
+const WARM = 0.7; // temperature of another answer to the same question: at 0, or with the same seed, it would be the same one
 const [past, now, question] = ["past", "now", "question"].map(byId);
 
 let chat = newChat();
@@ -24,14 +26,22 @@ let typesetting = new AbortController(); // of the chat in sight
 
 // ---------------------------------------------------------------- asking
 
-export function say(text) {
-  if (running() || !text.trim()) return;
-  chat.title ||= text.trim().slice(0, TITLE);
+// Returns whether it was asked.
+export function say(text, files = []) {
+  if (running() || !(text.trim() || files.length) || !settingsAreRight()) return false;
+  chat.title ||= (text.trim() || files[0].name).slice(0, TITLE);
   sessionStorage.setItem(OPEN, chat.id);
   past.append(...now.children);
-  now.append(questionOf(add(chat, { role: "user", content: text })));
-  question.value = "";
+  now.append(questionOf(add(chat, { role: "user", content: text, ...(files.length && { files }) })));
   answer();
+  return true;
+}
+
+async function send() {
+  const files = await attached();
+  if (!files || !say(question.value, files)) return;
+  question.value = "";
+  detachAll();
 }
 
 function answer(more = {}) {
@@ -42,6 +52,7 @@ function answer(more = {}) {
 async function listen(message, source) {
   const mine = chat;
   const view = new AnswerView(message.runs, message.thought);
+  if (!message.answer && loadingText()) view.wait(loadingText());
   now.append(view.element);
   follow(true);
   if (message.runs.length) typeset([view]);
@@ -71,6 +82,7 @@ function end(view, message) {
 function waysOut(view, message) {
   const dropped = refused(message) ? " This question is not sent with later ones." : "";
   const edit = refused(message) ? [button("Edit the question", () => view.element.previousSibling.querySelector(".edit")?.click())] : [];
+  if (message.figures.tooLong === "body") return [`It is more than the server takes at once: send less, or begin a new chat.${dropped}`, ...edit];
   if (message.figures.tooLong !== "chat") return [`It is too long even without the rest of the chat.${dropped}`, ...edit];
   const shorten = () => {
     chat.truncate = true;
@@ -86,24 +98,27 @@ function actions(message) {
 }
 
 function questionOf(message) {
-  const edited = (text) => {
+  const edited = (text, files) => {
+    if (!settingsAreRight()) return;
     chat.last = message.parent;
     show();
-    say(text);
+    say(text, files);
   };
-  return new QuestionView(message.content, edited, switcher(message)).element;
+  return new QuestionView(message, edited, switcher(message)).element;
 }
 
 function again(message) {
+  if (!settingsAreRight()) return;
   const repeated = Boolean(textOf(message) || message.thought);
   const followed = chat.messages.some(({ parent }) => parent === message.id);
   if (!repeated && !followed) chat.messages = chat.messages.filter((other) => other !== message);
   chat.last = message.parent;
   show();
-  answer(repeated && !settings().temperature ? { temperature: WARM } : {});
+  answer(repeated ? { temperature: settings().temperature || WARM, seed: undefined } : {});
 }
 
 function goOn(message) {
+  if (!settingsAreRight()) return;
   const { tokens, accepted } = message.figures;
   const [text, thought] = [textOf(message), message.thought ?? ""];
   message.begun = { length: text.length, thought: thought.length, tokens, accepted };
@@ -185,13 +200,13 @@ async function typeset(views) {
 byId("ask").addEventListener("submit", (event) => {
   event.preventDefault();
   if (running()) stop();
-  else say(question.value);
+  else send();
 });
 question.addEventListener("keydown", (event) => {
   // While a word is being composed (Japanese, Chinese, ...), Enter belongs to it.
   if (event.key !== "Enter" || event.shiftKey || event.isComposing) return;
   event.preventDefault();
-  say(question.value);
+  send();
 });
 document.addEventListener("keydown", (event) => {
   if (event.key === "Escape" && !document.querySelector("dialog:modal")) stop();

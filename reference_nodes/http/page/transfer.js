@@ -5,7 +5,9 @@ import { element } from "./element.js";
 const KIND = "dsdp-chats";
 
 export function writeChats(chats) {
-  const text = JSON.stringify({ kind: KIND, version: 1, chats }, null, 1);
+  // A page that knows no attachments is to refuse them: it would leave them out of its questions without a word.
+  const version = chats.some(({ messages }) => messages.some(({ files }) => files)) ? 2 : 1;
+  const text = JSON.stringify({ kind: KIND, version, chats }, null, 1);
   const address = URL.createObjectURL(new Blob([text], { type: "application/json" }));
   element("a", { href: address, download: `${KIND}-${new Date().toISOString().slice(0, 10)}.json` }).click();
   setTimeout(() => URL.revokeObjectURL(address), 60_000);
@@ -15,7 +17,7 @@ export function writeChats(chats) {
 export function readChats(text) {
   const { kind, version, chats } = JSON.parse(text) ?? {};
   if (kind !== KIND || !Array.isArray(chats)) throw new Error("it holds no chats of this page");
-  if (version !== 1) throw new Error(`it is of version ${version}, and this page reads version 1`);
+  if (version !== 1 && version !== 2) throw new Error(`it is of version ${version}, and this page reads versions 1 and 2`);
   chats.forEach((chat, number) => {
     if (!isChat(chat)) throw new Error(`its chat ${number + 1} is damaged`);
   });
@@ -24,6 +26,7 @@ export function readChats(text) {
 
 const isText = (value) => typeof value === "string";
 const isRun = (run) => Array.isArray(run) && isText(run[0]) && (run[1] === null || isText(run[1]));
+const isFile = (file) => isText(file?.name) && isText(file.text);
 
 function isChat(chat) {
   return isText(chat?.id) && isText(chat.title) && Number.isFinite(chat.at) && Array.isArray(chat.messages) && chat.messages.every(isMessage);
@@ -32,5 +35,6 @@ function isChat(chat) {
 function isMessage(message) {
   if (!isText(message?.id) || !(message.parent === null || isText(message.parent))) return false;
   if (!isText(message.thought ?? "")) return false;
+  if ("files" in message && !(Array.isArray(message.files) && message.files.every(isFile))) return false;
   return message.role === "user" ? isText(message.content) : message.role === "assistant" && Array.isArray(message.runs) && message.runs.every(isRun);
 }

@@ -1,0 +1,79 @@
+// Text files that go with the next question: chosen, dropped or pasted. A file is { name, text }.
+
+import { byId, element } from "./element.js";
+import { ask } from "./events.js";
+
+const MOST_BYTES = 2e6; // of one question's files: about 500,000 tokens, and half of what the server takes at once
+const [list, news, chooser] = ["attached", "attach-news", "attach-files"].map(byId);
+let waiting = []; // { file, bytes }
+let reading = Promise.resolve();
+
+// The files, once all of them have been read; null where one was refused meanwhile, which somebody should see first.
+export async function attached() {
+  const told = news.children.length;
+  await reading;
+  return news.children.length > told ? null : waiting.map(({ file }) => file);
+}
+
+export function detachAll() {
+  waiting = [];
+  news.replaceChildren();
+  draw();
+}
+
+// A file's name, which unfolds to its text. removed(): where it can be taken away.
+export function fileView({ name, text }, removed) {
+  const lines = text.trimEnd().split("\n").length;
+  const size = element("small", {}, `${lines.toLocaleString("en")} line${lines === 1 ? "" : "s"}`);
+  const fold = element("details", {}, element("summary", {}, element("bdi", {}, name), " ", size));
+  fold.addEventListener("toggle", () => fold.append(element("pre", { tabindex: 0 }, text)), { once: true });
+  const remove = removed ? element("button", { type: "button", class: "quiet", "aria-label": `Remove ${name}`, onclick: removed }, "Remove") : "";
+  return element("div", { class: "file" }, fold, remove);
+}
+
+function draw() {
+  const remove = (one) => () => {
+    waiting = waiting.filter((other) => other !== one);
+    draw();
+  };
+  list.replaceChildren(...waiting.map((one) => fileView(one.file, remove(one))));
+}
+
+function attach(files) {
+  news.replaceChildren();
+  for (const file of files) reading = reading.then(() => read(file));
+}
+
+async function read(file) {
+  try {
+    if (waiting.reduce((sum, { bytes }) => sum + bytes, file.size) > MOST_BYTES)
+      throw new Error(`The files of one message may have ${MOST_BYTES / 1e6} MB together: attach the part that matters.`);
+    const bytes = await file.arrayBuffer().catch(() => Promise.reject(new Error("It is a folder, or cannot be read.")));
+    const { text } = await (await ask("/dsdp/text", bytes)).json();
+    waiting.push({ file: { name: file.name, text }, bytes: file.size });
+    draw();
+  } catch (fault) {
+    news.append(element("p", {}, `${file.name} is not attached. ${fault.message}`));
+  }
+}
+
+byId("attach").addEventListener("click", () => chooser.click());
+chooser.addEventListener("change", () => {
+  attach([...chooser.files]);
+  chooser.value = "";
+  byId("question").focus();
+});
+byId("question").addEventListener("paste", (event) => {
+  const { files, types } = event.clipboardData;
+  // Office programs put a picture of the copied text beside that text.
+  if (!files.length || (types.includes("text/html") && types.includes("text/plain"))) return;
+  event.preventDefault();
+  attach([...files]);
+});
+for (const kind of ["dragover", "dragleave", "drop"])
+  document.addEventListener(kind, (event) => {
+    if (!event.dataTransfer.types.includes("Files")) return;
+    event.preventDefault(); // else the browser leaves this page for the file
+    byId("ask").classList.toggle("dropping", kind === "dragover");
+    if (kind === "drop") attach([...event.dataTransfer.files]);
+  });
