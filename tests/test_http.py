@@ -359,6 +359,7 @@ async def test_the_metrics_are_what_prometheus_reads_and_add_up(town: Town) -> N
     assert {re.sub("_bucket$", "", name) for name in asked} <= samples | unseen | set(families)
 
 
+@pytest.mark.slow
 def test_the_benchmark_compares_the_same_text(capsys: pytest.CaptureFixture[str]) -> None:
     small = ["--max-tokens", "8", "--pairs", "1", "--chats", "2", "--repeat", "1", "--drafters", "0"]
     assert main(["bench", "http", "--model", TARGET, "--json", *small]) == 0
