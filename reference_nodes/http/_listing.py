@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
 
-from dsdpmodels.files.models_store import meant
+from dsdpmodels import shelf
+from dsdpmodels.base import BackendError, ModelError
+from dsdpmodels.files.models_store import locate, meant
+from reference_nodes.errors import UsageError
 from reference_nodes.http.service import Service
-from reference_nodes.text.catalogue import Target
+from reference_nodes.text._asking import cluster_model
+from reference_nodes.text._lanes import Lane, in_lane
+from reference_nodes.text.catalogue import UNKNOWN_CONTEXT, Target
 from reference_nodes.text.errors import RequestError
+from reference_nodes.text.vocabulary import Vocabulary
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,31 +30,42 @@ class Listed:
     loaded: bool
 
 
+def is_loaded(service: Service, target: Target) -> bool:
+    """Under ``dsdp serve`` a node may be linked to a leader alone, and not see the verifier."""
+    return target.offered or service.node.upkeep is None
+
+
 async def listed(service: Service) -> list[Listed]:
     """The cluster's model, since programs take the first; then the other served ones; then those that can be loaded."""
-    found = {target.name: _of(service, target) for target in await service.catalogue.all()}
-    if (upkeep := service.node.upkeep) is None:
-        return list(found.values())
-    first = upkeep.document()["model"]
-    # The catalogue still knows the model with which this node began, which may be gone by now.
-    found = {name: model for name, model in found.items() if model.loaded or name == first}
-    for name in await service.catalogue.loadable():
-        found.setdefault(name, Listed(name, None, False))
+    found = {each.name: Listed(each.name, each, is_loaded(service, each)) for each in await service.catalogue.all()}
+    found |= {name: Listed(name, None, False) for name in await service.catalogue.loadable()}
+    first = await cluster_model(service.node)
     return sorted(found.values(), key=lambda model: model.name != first)
 
 
 async def look_at(service: Service, name: str | None) -> Listed:
     """The model that a request with this name would get. Raises :class:`RequestError`."""
+    name = name or await cluster_model(service.node)
     try:
-        return _of(service, await service.catalogue.find(name, load=False))
+        target = await service.catalogue.find(name, load=False)
     except RequestError:
-        if name is None and service.node.upkeep is not None:
-            name = service.node.upkeep.document()["model"]
         if name and (known := meant(name, await service.catalogue.loadable())):
-            return Listed(known, None, False)
+            return Listed(known, await in_lane(Lane.LONG, partial(_from_disk, known)), False)
         raise
+    return Listed(target.name, target, is_loaded(service, target))
 
 
-def _of(service: Service, target: Target) -> Listed:
-    # Under `dsdp serve` a node may be linked to a leader alone, and not see the verifier.
-    return Listed(target.name, target, target.offered or service.node.upkeep is None)
+def _from_disk(name: str) -> Target | None:
+    """With the tokenizer alone, where this machine has the model. The name may be a peer's, so it is never a path."""
+    for model in shelf.stored():
+        if served_as(model.name, [name]):
+            with suppress(ModelError, BackendError, UsageError, OSError):
+                locate(model.name)  # Else the tokenizer would be fetched.
+                return Target(name, Vocabulary(model.name), UNKNOWN_CONTEXT, False)
+    return None
+
+
+def served_as(stored: str, names: Iterable[str]) -> str | None:
+    """Which of these a model of `dsdp models` is. A file or a folder is served under the end of its path."""
+    path = Path(stored)
+    return meant((path.stem if path.suffix == ".gguf" else path.name) if path.is_absolute() else stored, names)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import trio
 from starlette.requests import Request as Http
 from starlette.responses import JSONResponse, Response
@@ -11,7 +9,7 @@ from starlette.responses import JSONResponse, Response
 from dsdpmodels import shelf
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.files.models_store import meant
-from reference_nodes.http._listing import listed
+from reference_nodes.http._listing import listed, served_as
 from reference_nodes.http.exchange import ClientGone, read_body
 from reference_nodes.http.fields import Fields, read_json
 from reference_nodes.http.refusals import ApiError, invalid
@@ -37,19 +35,13 @@ async def list_models(http: Http) -> Response:
         return JSONResponse({"served": served, "loadable": loadable, "here": None, "suggested": []})
     stored = await trio.to_thread.run_sync(shelf.stored)
     here = [
-        {"name": model.name, "bytes": model.size, "listed": _among(model.name, loadable)}
+        {"name": model.name, "bytes": model.size, "listed": served_as(model.name, loadable)}
         for model in stored
-        if _among(model.name, served) is None
+        if served_as(model.name, served) is None
     ]
     had = {*served, *loadable, *(model.name for model in stored)}
     suggested = [{"name": name, "bytes": size} for name, size in SUGGESTED.items() if meant(name, had) is None]
     return JSONResponse({"served": served, "loadable": loadable, "here": here, "suggested": suggested})
-
-
-def _among(stored: str, names: list[str]) -> str | None:
-    """A file or a folder of the user's is stored under its path, and served under the end of that."""
-    path = Path(stored)
-    return meant((path.stem if path.suffix == ".gguf" else path.name) if path.is_absolute() else stored, names)
 
 
 async def wish_model(http: Http) -> Response:
@@ -69,6 +61,6 @@ async def wish_model(http: Http) -> Response:
         raise ApiError(409, text, code="model_fixed")
     try:
         await service.node.upkeep.wish(name)
-    except (ModelError, BackendError) as error:
+    except (ModelError, BackendError, OSError) as error:
         raise ApiError(409, str(error), param="name", code="not_changed") from error
     return Response(status_code=202)

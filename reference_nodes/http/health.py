@@ -12,7 +12,7 @@ from starlette.types import Receive, Scope, Send
 
 from dsdproto.registry import Role
 from reference_nodes.http._elsewhere import for_client
-from reference_nodes.http._listing import listed
+from reference_nodes.http._listing import is_loaded
 from reference_nodes.http.live import leader_status
 from reference_nodes.http.service import Service
 from reference_nodes.running import Node
@@ -33,7 +33,7 @@ class Health:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         async with self._asking:
             if trio.current_time() >= self._until:
-                loaded = any(model.loaded for model in await listed(self._service))
+                loaded = any(is_loaded(self._service, target) for target in await self._service.catalogue.all())
                 self._well = loaded and await verified(self._service.node)
                 self._until = trio.current_time() + GOOD_SECONDS
         away = {"Retry-After": str(AWAY_SECONDS)}

@@ -10,8 +10,10 @@ import pytest
 import trio
 from http_side import Kept
 from live import TARGET, Town, in_trio
+from parrot import write_parrot
 from test_http_programs import CHAT, HELLO, ask, served
 
+from dsdpmodels import shelf
 from dsdpmodels.files.hub_cache import SHORT
 from dsdpmodels.files.models_store import PULLABLE
 from reference_nodes.http import answering, choosing, serving
@@ -45,7 +47,11 @@ def waiting(monkeypatch: pytest.MonkeyPatch) -> trio.MemoryReceiveChannel[str]:
 
 
 @in_trio
-async def test_models_are_listed_and_looked_at_without_being_loaded(town: Town, waiting: Any) -> None:
+async def test_models_are_listed_and_looked_at_without_being_loaded(
+    town: Town, waiting: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = write_parrot(tmp_path / OTHER, ["Hi"])
+    monkeypatch.setattr(shelf, "stored", lambda: [shelf.Stored(str(folder), 0, folder)])
     async with served(town) as (node, side):
         node.upkeep = kept = Kept(TARGET, [OTHER, "third"])
 
@@ -59,6 +65,10 @@ async def test_models_are_listed_and_looked_at_without_being_loaded(town: Town, 
         assert (await ask(side, "GET", "/v1/models/none"))[0] == 404
         shown = (await ask(side, "POST", "/api/show", {"model": f"{OTHER}:latest"}))[2]
         assert shown["model_info"] == {"general.architecture": "dsdp", "general.basename": OTHER}
+        assert "tools" in shown["capabilities"]
+        assert (await ask(side, "POST", "/api/show", {"model": "third"}))[2]["capabilities"] == ["completion"]
+        counted = await ask(side, "POST", "/v1/messages/count_tokens", {"model": OTHER, "messages": [HELLO]})
+        assert counted[2]["input_tokens"] > 0
         await ask(side, "POST", "/api/generate", {"model": OTHER, "keep_alive": 0})
         kept.model = "third"
         assert (await names("/api/tags"), await names("/api/ps")) == (["third", TARGET, OTHER], [TARGET])

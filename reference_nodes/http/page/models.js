@@ -73,7 +73,7 @@ function answering(served, loadable, here) {
       byId("models").close();
     };
     const stored = here?.find(({ listed }) => listed === name);
-    const facts = [name === up?.model && "the cluster's model", up && (served.includes(name) ? "loaded" : "loads when asked"), stored && size(stored.bytes)];
+    const facts = [name === up?.model && "the cluster's model", loadable.includes(name) ? "loads when asked" : up && "loaded", stored && size(stored.bytes)];
     return element(
       "li",
       {},

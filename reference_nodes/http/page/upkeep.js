@@ -10,8 +10,9 @@ export function showUpkeep(up) {
   elsewhere = up?.elsewhere ?? [];
   for (const id of ["doing", "models-doing"]) say(id, up?.doing && `This machine is ${up.doing} …`);
   for (const id of ["trouble", "models-trouble"]) say(id, up?.trouble);
-  say("survival", up?.survival.text);
-  say("quorum-needs", up?.survival.text ?? NEEDS);
+  const survival = up?.survival.text.replace("`--commit quorum`", "“Go on if a machine dies”");
+  say("survival", survival);
+  say("quorum-needs", survival ?? NEEDS);
   byId("quorum-text").textContent = up?.survival.safe ? "Go on if a machine dies" : "Try to go on if a machine dies";
   byId("lost").hidden = true;
 }
