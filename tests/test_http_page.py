@@ -278,8 +278,8 @@ async def test_a_model_is_fetched_and_chosen_and_a_lost_page_names_others(
             await page.until(f"{ROWS}[1].includes('loads when asked')")
             assert await page.js(TEXT % "quorum-text") == "Try to go on if a machine dies"
             assert await page.js(TEXT % "quorum-needs") == "No other machine has the model."
-            asked = "import('/page/settings.js').then(({ settings }) => settings().model ?? null)"
-            assert await page.js(asked) is None
+            asked = "import('/page/settings.js').then(({ settings }) => settings().model)"
+            assert await page.js(asked) == TARGET
             await page.js("document.querySelector('#models li:last-child button').click()")
             assert (await page.js(asked), kept.model) == ("acme/tiny", TARGET)
             kept.trouble, kept.safe = "<b>The disk is full.", True
@@ -289,7 +289,9 @@ async def test_a_model_is_fetched_and_chosen_and_a_lost_page_names_others(
                 kept.trouble,
                 "Go on if a machine dies",
             ]
-            assert await page.js(asked) is None
+            kept.model = TARGET  # as another machine wishes it; the page has no choice of its own any more
+            await page.until(f"{TEXT % 'model'} === {json.dumps(TARGET)}")
+            assert await page.js(asked) == TARGET
     await page.until("!document.getElementById('lost').hidden")
     places = await page.js("[...document.querySelectorAll('#lost li')].map((item) => item.innerHTML)")
     assert places == [

@@ -12,7 +12,7 @@ let seen = ""; // what that list was made for
 let picked = ""; // by somebody; the list shows its first entry without that too
 
 // The model that the next question goes to. Without a choice it is the cluster's, also when that becomes another one.
-const chosen = () => target.value || up?.model || "";
+export const chosen = () => target.value || up?.model || "";
 
 // event: of the cluster.
 export async function followModels(event) {

@@ -1,6 +1,7 @@
 // What somebody has set stays.
 
 import { byId } from "./element.js";
+import { chosen } from "./models.js";
 
 const NAME = "dsdp.settings";
 // These fields have the API's names. One that is empty is not sent.
@@ -35,7 +36,7 @@ export function settingsAreRight() {
 export function settings() {
   return {
     ...Object.fromEntries(SAMPLER.filter((id) => byId(id).value).map((id) => [id, Number(byId(id).value)])),
-    model: byId("target").value || undefined,
+    model: chosen() || undefined,
     temperature: Number(byId("temperature").value),
     max_tokens: Number(byId("longest").value) || undefined,
     speculative: { enabled: byId("drafts").checked },
