@@ -344,7 +344,7 @@ async def advance_by_reference(t: LiveTestee) -> None:
 async def advance_by_tokens(t: LiveTestee) -> None:
     work = await _drafted(t)
     root = work.session.tokens
-    await work.advance(work.nodes[0][len(root) :], ref=0)
+    await work.advance(work.ahead[0][len(root) :], ref=0)
     await _goes_on(work)
 
 
@@ -370,8 +370,8 @@ async def advance_by_tokens_keeps_nodes(t: LiveTestee) -> None:
 async def advance_by_both(t: LiveTestee) -> None:
     work = await _drafted(t)
     root = work.session.tokens
-    first = work.nodes[0]
-    await work.advance((*first[len(root) :], *work.session.other(first)), ref=1)
+    first = work.ahead[0]  # Earlier nodes may lie behind the prefix, if the drafter began with a single one.
+    await work.advance((*first[len(root) :], *work.session.other(first)), ref=work.nodes.index(first) + 1)
     await _goes_on(work)
 
 

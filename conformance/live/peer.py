@@ -363,7 +363,8 @@ class Peer:
             if arrival is None:
                 self._check_own_pace()
                 said = f"{self.name} waits for {name_of(kind)} on channel {channel}, but the connection ended"
-                raise Failed(binding(clause), said, name_of(kind), self.ended)
+                # A node may end a handshake that takes too long, and on a busy machine one does.
+                raise Failed(binding(clause), said, name_of(kind), self.ended, timed=kind is Hello)
             if type(arrival.message) is not kind:
                 self._check_own_pace()
                 said = f"{self.name} waits for {name_of(kind)} on channel {channel}, and something else came"

@@ -57,7 +57,9 @@ def shut_out(error: Refused) -> Failed:
     """What a testee has broken that does not let a node of its own cluster in."""
     if error.alert.endswith(NO_PROTOCOL):
         return Failed("T-2", f"the testee does not take the protocol {ALPN} (ALPN)", ALPN, str(error))
-    return Failed("T-3", f"a certificate of the cluster is refused: {error}", "a TLS connection", "none")
+    said = f"a certificate of the cluster is refused: {error}"
+    # Without an alert, the testee may merely have given up on a handshake that took too long.
+    return Failed("T-3", said, "a TLS connection", "none", timed="ALERT" not in error.alert)
 
 
 class Gate:

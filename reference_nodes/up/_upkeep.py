@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from math import inf
 from typing import Any
 
 import trio
@@ -22,6 +23,8 @@ from reference_nodes.up._stock import CANNOT, checked, lasting
 from reference_nodes.up._wish import Wish, handed, later
 from reference_nodes.up.part import Part
 
+FRESH = 0.2
+"""Seconds for which a document is not made anew."""
 LINGER = 3.0
 """Seconds for which a node keeps a role without a model. It may be about to load one, and a change drops its links."""
 
@@ -36,10 +39,13 @@ class Keeper:
     def __init__(self, site: Site, on_part: Callable[[Part], None], on_survival: Callable[[bool, str], None]) -> None:
         self._site, self._on_part, self._on_survival = site, on_part, on_survival
         self._reason: Reason | None = None
+        self._told: tuple[dict[str, Any], float] = {}, -inf
 
     def document(self) -> dict[str, Any]:
         """See :class:`~reference_nodes.running.Upkeep`."""
-        return _telling.document(self._site)
+        if trio.current_time() >= self._told[1]:  # Each HTTP response asks for it.
+            self._told = _telling.document(self._site), trio.current_time() + FRESH
+        return self._told[0]
 
     async def wish(self, model: str) -> None:
         """See :class:`~reference_nodes.running.Upkeep`."""
@@ -52,6 +58,7 @@ class Keeper:
             site.sources[name] = lasting(model)
         site.refused.pop(name, None)
         site.adopt(later(site.wish, name))
+        self._told = {}, -inf
 
     async def run(self, wish: str | None = None) -> None:
         """Until cancelled. ``wish``: another model for the cluster, as :meth:`wish` takes it."""
