@@ -135,10 +135,7 @@ def test_the_container_file_names_what_there_is() -> None:
     values = dict(steps)
     make_parser().parse_args(ast.literal_eval(values["CMD"]))
     assert ast.literal_eval(values["ENTRYPOINT"]) == ["dsdp"]
-    extras = re.search(r"/src\[([\w,]+)\]", values["RUN"])
-    assert extras is not None
-    declared = (ROOT / "pyproject.toml").read_text()
-    assert all(f"\n{extra} = [" in declared for extra in extras[1].split(","))
+    assert values["COPY"].split()[1] in values["RUN"].partition(" && ")[0].split(), "what is copied is installed"
 
 
 @pytest.mark.slow

@@ -34,11 +34,11 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - name: Install a node
-        run: python -m pip install -e ".[nodes,models,http]"
+        run: python -m pip install -e .
       - name: The demo, with a real model
         run: dsdp demo --max-tokens 32
       - name: Install the tests
-        run: python -m pip install -e ".[suite,test-core]"
+        run: python -m pip install -e ".[test-core]"
       - name: The core, and what differs between systems
         run: python -m pytest -n auto --dist loadfile tests/core tests/test_systems.py
       - name: The four rungs of the conformance suite
