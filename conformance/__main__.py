@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import sys
 
-NEEDED = ("trio", "jinja2", "markupsafe")
+from dsdpsystem._install import install_command
+
+NEEDED = ("cbor2", "cryptography", "numpy", "trio", "jinja2", "markupsafe")
 
 
 def main() -> int:
@@ -13,8 +15,7 @@ def main() -> int:
     except ImportError as error:
         if (error.name or "").partition(".")[0] not in NEEDED:
             raise
-        how = "`pip install 'dsdp[suite]'`, or `pip install -e '.[suite]'` in a checkout"
-        print(f"dsdp-conformance: {error.name} is not installed; {how} installs what the suite needs", file=sys.stderr)
+        print(f"dsdp-conformance: {error.name} is not installed: {install_command()}", file=sys.stderr)
         return 2
     return run()
 

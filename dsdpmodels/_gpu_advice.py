@@ -9,6 +9,7 @@ import sys
 from collections.abc import Sequence
 
 from dsdpsystem._cards import Gpu, found_gpus
+from dsdpsystem._install import install_command, pip_command
 
 from .choice import FINDS_GPU, ON_WINDOWS, gpu_engines, is_installed
 from .compute import OWN_BUILD, PINNED, PINNED_BUILD, Compute
@@ -33,7 +34,7 @@ def what_to_type(gpu: Gpu, engines: Sequence[str] = (LLAMA_CPP, TORCH)) -> str:
     if LLAMA_CPP in engines:
         return _for_llama_cpp(gpu)
     if not is_installed(TORCH) and (sys.platform == "darwin" or (sys.platform == "linux" and gpu.cuda)):
-        return "run pip install 'dsdp[torch]'"  # whose usual build has no GPU elsewhere
+        return f"run {install_command('torch')}"  # whose usual build has no GPU elsewhere
     more = what_to_type(gpu, [LLAMA_CPP])
     return "name its GGUF repository, as ORG/NAME-GGUF" + (f", and {more}" if more else "")
 
@@ -43,9 +44,9 @@ def _for_llama_cpp(gpu: Gpu) -> str:
         return ON_WINDOWS
     if not os.environ.get(OWN_BUILD):  # which would go before the package
         if sys.platform == "darwin":
-            return "run pip install 'dsdp[gguf]'"
+            return f"run {install_command('gguf')}"
         if index := _index_of("cu" if gpu.cuda else "vulkan"):
-            return f"run pip install --force-reinstall --no-deps xllamacpp=={PINNED} --index-url {index}"
+            return "run " + pip_command("--force-reinstall", "--no-deps", f"xllamacpp=={PINNED}", "--index-url", index)
     archive = "macos-arm64" if sys.platform == "darwin" else "ubuntu-vulkan"
     return f"unpack the archive {archive} of llama.cpp's release b{PINNED_BUILD}, and run export {OWN_BUILD}=FOLDER"
 

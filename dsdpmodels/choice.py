@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
 
+from dsdpsystem._install import install_command
+
 from ._placing import place
 from .base import UnsupportedModel
 from .compute import NO_GPU, OWN_BUILD, PINNED_BUILD, Compute
@@ -67,7 +69,7 @@ def choose(
     choice = _by_need(files, compute) if compute.engine == "auto" else _as_told(files, compute)
     if not is_installed(choice.engine):
         windows = choice.engine == LLAMA_CPP and sys.platform == "win32"
-        how = ON_WINDOWS if windows else f"run pip install 'dsdp[{EXTRAS[choice.engine][0]}]'"
+        how = ON_WINDOWS if windows else f"run {install_command(EXTRAS[choice.engine][0])}"
         needs = f"{files.name} needs the engine {choice.engine}, since {choice.why}"
         raise ModelError(f"{needs}; it is not installed: {how}")
     if compute.device == "cpu" or compute.engine == OWN:

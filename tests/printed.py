@@ -24,7 +24,7 @@ BLOCK = re.compile(r"^```(\w*)\n(.*?)^```", re.M | re.S)
 QUOTED = re.compile(r"`([^`\n]+)`")
 PROGRAMS = (
     "cp", "dsdp", "dsdp-conformance", "docker", "export", "firewall-cmd", "hf", "iconv", "journalctl", "make", "pip",
-    "python", "python3", "reboot", "systemctl", "ufw", "unshare",
+    "pipx", "python", "python3", "reboot", "systemctl", "ufw", "unshare", "uv",
 )  # fmt: skip
 COMMAND = re.compile(rf"(?:[A-Z_]+=\S+ )*(?:/opt/dsdp/bin/)?(?:{'|'.join(PROGRAMS)})(?: |$)")
 MACHINE = re.compile(r"^\w+\$\s+")

@@ -91,7 +91,7 @@ def test_what_cannot_be_is_refused(model: str, asked: Compute, says: str) -> Non
 @pytest.mark.parametrize(("model", "extra"), [("qwen file", "gguf"), ("qwen folder", "torch")])
 def test_a_missing_engine_names_its_extra(monkeypatch: pytest.MonkeyPatch, model: str, extra: str) -> None:
     monkeypatch.setattr(choice, "find_spec", lambda name: None)
-    with pytest.raises(ModelError, match=rf"it is a qwen3; it is not installed: run pip install 'dsdp\[{extra}\]'"):
+    with pytest.raises(ModelError, match=rf"it is a qwen3; it is not installed: run .* install .*\[{extra}\]'"):
         choose(FILES[model], Compute())
     assert choose(FILES["folder"], Compute()).engine == OWN
 

@@ -15,6 +15,7 @@ import trio
 
 from dsdproto.registry import Finish, Role
 from dsdproto.wire.messages import DrafterEntry, Stats
+from dsdpsystem._install import install_command
 from reference_nodes.cli import local, options
 from reference_nodes.cli.local import Wire, cores_each, draft_names, members_for, usual_drafters
 from reference_nodes.cli.main import COMMANDS, main, make_parser, show_anything
@@ -161,14 +162,12 @@ def without(packages: list[str], *words: str) -> subprocess.CompletedProcess[str
 def test_a_missing_package_is_one_line_with_what_to_install() -> None:
     said = without(["trio", "zeroconf", "platformdirs", "ifaddr"], "--help")
     assert said.returncode == 0 and "a cluster of two machines" in said.stdout
-    assert "pip install 'dsdp[nodes,models]'" in said.stderr
+    assert install_command() in said.stderr
     said = without(["trio"], "status")
     assert said.returncode == 1
-    assert said.stderr == "dsdp status: trio is not installed: pip install 'dsdp[nodes,models]'\n"
-    assert missing_text("zmq.asyncio") == "zmq is not installed: pip install 'dsdp[bench]'"
-    assert missing_text("nonsense") is None
+    assert said.stderr == f"dsdp status: trio is not installed: {install_command()}\n"
     assert "pip install -e " in (missing_text("dsdplab.cli") or "")
-    assert "dsdpmodels came after this clone was installed: pip install -e " in without(["dsdpmodels"], "status").stderr
+    assert "dsdpsystem came after this clone was installed: " in without(["dsdpsystem"], "status").stderr
 
 
 def test_the_version_needs_no_packages() -> None:

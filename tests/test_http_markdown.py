@@ -148,7 +148,7 @@ def formulas(text: str) -> list[str]:
 
 
 def test_formulas_are_typeset_however_models_write_them() -> None:
-    pytest.importorskip("latex2mathml", reason="the extra http brings it: pip install -e '.[http]'")
+    pytest.importorskip("latex2mathml", reason="this environment is older than the formulas")
     square = "mrow msup mi x mn 2"
     for text in (
         r"so \(x^2\) it",

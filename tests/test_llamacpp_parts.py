@@ -158,7 +158,7 @@ def test_layouts_are_told_apart_by_the_defaults(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(library, "CONTEXT_LAYOUTS", [layout for layout in CONTEXT_LAYOUTS if layout is not right])
     library.load_library.cache_clear()
     try:
-        with pytest.raises(library.LibraryError, match=r"not known here; pip install 'dsdp\[gguf\]'"):
+        with pytest.raises(library.LibraryError, match=r"not known here; .* install .*\[gguf\]'"):
             library.load_library()
     finally:
         loaded.llama_context_default_params.restype = right
@@ -170,7 +170,7 @@ def test_without_the_package_the_error_names_the_extra(monkeypatch: pytest.Monke
     monkeypatch.setattr(library, "PACKAGE", "no_such_package")
     library.load_library.cache_clear()
     assert not library.installed()
-    with pytest.raises(library.LibraryError, match=r"not installed; run: pip install 'dsdp\[gguf\]'"):
+    with pytest.raises(library.LibraryError, match=r"not installed; run: .* install .*\[gguf\]'"):
         library.load_library()
 
 

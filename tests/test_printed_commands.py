@@ -43,6 +43,8 @@ RUN_BY = {
     "iconv": "tests/test_printed_commands.py::test_text_of_another_encoding_is_converted_as_advised",
     "make": ALL_TESTS,
     "pip": "tests/test_printed_commands.py::test_what_is_installed_can_be",
+    "pipx": "tests/nodes/test_installed.py::test_pipx_with_a_wheel",
+    "uv": "tests/nodes/test_installed.py::test_uv_with_a_git_url",
     "python": "tests/test_printed_commands.py::test_modules_that_are_run_are_there",
     "python3": "tests/test_printed_commands.py::test_what_is_installed_can_be",
     "reboot": TYPED,
@@ -131,13 +133,13 @@ def test_each_whole_one_parses() -> None:
 
 
 def test_what_is_installed_can_be() -> None:
-    """From a clone, with extras that there are."""
+    """With extras that there are, and never by the project's name alone."""
     extras = set(re.findall(r"^([\w-]+) = \[", (ROOT / "pyproject.toml").read_text("utf-8"), re.M))
-    lines = [part for each in PRINTED for part in parts(each) if "pip install" in part]
+    lines = [part for each in PRINTED for part in parts(each) if re.search(r"(pipx?|uv tool) install", part)]
     assert len(lines) >= 5
     for line in lines:
-        found = re.search(r"'\.\[([\w,-]+)\]'", line)
-        assert "zeroconf" in line or (found is not None and set(found[1].split(",")) <= extras), line
+        assert {extra for named in re.findall(r"\[(.*?)\]", line) for extra in named.split(",")} <= extras, line
+        assert not any(re.fullmatch(r"dsdp(\[.*\])?", word) for word in shlex.split(line)), line
 
 
 def test_modules_that_are_run_are_there() -> None:

@@ -18,6 +18,7 @@ from suite_samples import VERDICTS, FakeDoor, registry, sample
 from conformance import cli, commands
 from conformance.clauses import known
 from conformance.report.model import Report
+from dsdpsystem._install import install_command
 
 
 @pytest.fixture
@@ -211,7 +212,7 @@ def test_what_is_not_installed_is_said(missing: str) -> None:
     code = f"import sys; sys.modules[{missing!r}] = None; from conformance.__main__ import main; sys.exit(main())"
     done = subprocess.run([sys.executable, "-c", code, "--help"], capture_output=True, text=True, check=False)
     assert done.returncode == 2
-    assert f"{missing} is not installed; `pip install 'dsdp[suite]'`" in done.stderr
+    assert f"{missing} is not installed: {install_command()}" in done.stderr
 
 
 def test_the_command_runs_as_a_module() -> None:

@@ -17,6 +17,7 @@ from pathlib import Path
 from conformance.mutants.kinds import CHAOS, EXEC
 from conformance.mutants.patching import PATCHES, Patch, PatchError, install
 from conformance.mutants.table import MUTANTS, ODD
+from dsdpsystem._install import install_command
 from dsdpsystem._limits import cap_memory
 
 PROGRAMS = {EXEC: "conformance.examples.python", CHAOS: "reference_nodes.door"}
@@ -49,7 +50,7 @@ def main() -> None:
         print(error, file=sys.stderr)
         sys.exit(3)
     except ModuleNotFoundError as error:
-        print(f"{error}; live mutants are made from the reference nodes: pip install 'dsdp[nodes]'", file=sys.stderr)
+        print(f"{error}; live mutants are made from the reference nodes: {install_command()}", file=sys.stderr)
         sys.exit(3)
 
 

@@ -20,13 +20,14 @@ from dsdpmodels.files.gguf_export import fits_four_bits, write_gguf
 from dsdpmodels.files.hf_files import read_config, read_weights
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import read_draft
+from dsdpsystem._install import install_command
 from reference_nodes.text.vocabulary import Vocabulary
 
 T = TypeVar("T")
 
 PLAIN, NGRAM, DRAFT = "llama.cpp", "llama.cpp n-gram", "llama.cpp draft"
 MODES = (PLAIN, NGRAM, DRAFT)
-INSTALL = "llama.cpp is not installed and was left out: pip install 'dsdp[bench]'"
+INSTALL = f"llama.cpp is not installed and was left out: {install_command('bench')}"
 CONTEXT = 4096
 TRIALS, TRIAL_TOKENS = 4, 24
 DRAFT_TYPE = "Q4_0"

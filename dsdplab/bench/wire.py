@@ -31,6 +31,7 @@ from dsdplab.bench.wire_others import EchoClient, HttpClient, ZmqClient
 from dsdproto.prefix import SHORT_SIZE
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Advance, Block, Propose
+from dsdpsystem._install import install_command
 from reference_nodes.cli.output import say, table
 from reference_nodes.network import tls
 from reference_nodes.trust import NodeIdentity, create_identity, init_cluster
@@ -174,7 +175,7 @@ def available() -> tuple[list[str], str]:
     try:
         import zmq  # noqa: F401
     except ImportError:
-        return ["dsdp", "nodes", "echo", "http"], "pyzmq is not installed: pip install 'dsdp[bench]'"
+        return ["dsdp", "nodes", "echo", "http"], f"pyzmq is not installed: {install_command('bench')}"
     return ["dsdp", "nodes", "echo", "zmq", "http"], ""
 
 

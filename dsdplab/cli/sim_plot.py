@@ -37,7 +37,7 @@ def add(kinds: Any) -> None:
         "figures for a paper, out of a sweep, runs, or a scenario",
         "Draw what `dsdp sim sweep --out X.json`, `dsdp sim run --json` or `dsdp sim run --rows` wrote, or run a "
         "scenario and draw that. Several runs are drawn beside each other. Bands are 95 % confidence intervals of the "
-        "mean over seeds. Needs matplotlib: pip install 'dsdp[plots]'.",
+        "mean over seeds. Needs matplotlib, which the extra `plots` brings.",
         "dsdp sim plot rtt.json --out rtt-by-link\n"
         "dsdp sim plot rtt.json --figure over --x link.rtt --show latency.tpot.p95 --out tpot.pdf\n"
         "dsdp sim plot flaky-home --figure course --show tokens_per_second,ttft --format svg\n"

@@ -8,6 +8,8 @@ import sys
 from dataclasses import fields
 from pathlib import Path
 
+from dsdpsystem._install import pip_command
+
 from .train import Plan
 
 
@@ -83,7 +85,7 @@ def _target(a: argparse.Namespace) -> None:
         if "accelerate" not in str(error):
             raise
         raise SystemExit(
-            "transformers reads GGUF files only where 'accelerate' is installed: pip install accelerate"
+            f"transformers reads GGUF files only where 'accelerate' is installed: {pip_command('accelerate')}"
         ) from error
     model.save_pretrained(a.out)
     AutoTokenizer.from_pretrained(folder, gguf_file=file).save_pretrained(a.out)

@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 from urllib.request import getproxies
 
 from dsdpmodels.base import ModelError
+from dsdpsystem._install import pip_command
 
 from .hub_cache import HubName
 
@@ -248,7 +249,7 @@ def _check_session() -> None:
     try:
         get_session()
     except ImportError as error:
-        raise OSError("a SOCKS proxy is set, which takes the Python package socksio; install that") from error
+        raise OSError(f"a SOCKS proxy is set, which takes the package socksio: {pip_command('socksio')}") from error
     except (OSError, ValueError, _httpx().InvalidURL) as error:
         variables = "HTTPS_PROXY, HTTP_PROXY, ALL_PROXY, NO_PROXY or SSL_CERT_FILE"
         raise OSError(f"{variables} is wrong: {reason(error)}") from error

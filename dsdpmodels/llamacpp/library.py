@@ -19,12 +19,13 @@ from typing import Any
 
 from dsdpmodels.base import BackendError
 from dsdpmodels.compute import OWN_BUILD, PINNED_BUILD
+from dsdpsystem._install import install_command
 
 from ._builds import digest_of, file_named, number_of, open_build
 from .structs import BOOL, CONTEXT_LAYOUTS, FLOAT, INT, MODEL_LAYOUTS, OLDEST, POINTER, UINT, Batch, fits
 
 PACKAGE = "xllamacpp"
-INSTALL = "pip install 'dsdp[gguf]'"
+INSTALL = install_command("gguf")
 TILED = "GGML_CPU_TILED_MM"
 """Environment variable for another product of K-quants from 8 rows on, with other bits. The library reads it once, at
 the first product of the process."""

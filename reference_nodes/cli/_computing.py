@@ -48,6 +48,7 @@ def promise_text(node: Node) -> str:
 def gpu_findings() -> list[Finding]:
     """For ``dsdp doctor``: none without a GPU."""
     from dsdpsystem._cards import found_gpus
+    from dsdpsystem._install import install_command
     from reference_nodes.cli.diagnose import Finding, Severity
 
     if not (gpus := found_gpus()):
@@ -58,7 +59,7 @@ def gpu_findings() -> list[Finding]:
 
         advice = what_to_type(gpus[0])
     except ImportError:
-        advice = "run pip install 'dsdp[models]', then `dsdp doctor` again"
+        advice = f"run {install_command()}, then `dsdp doctor` again"
     if advice:
         return [Finding("gpu-idle", Severity.INFO, f"no engine here can use the GPU {names}.", f"To use it, {advice}")]
     return [Finding("gpu", Severity.OK, f"an engine can use the GPU {names}; `dsdp models NAME` says whether it does.")]

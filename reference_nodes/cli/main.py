@@ -47,6 +47,16 @@ environment:
 """
 
 
+class _Version(argparse.Action):
+    """Asks git only when the version is wanted."""
+
+    def __call__(self, parser: argparse.ArgumentParser, *_: object) -> None:
+        from dsdpsystem._copy import origin  # here, for the reason given in show_anything
+
+        print(", ".join(filter(None, [f"dsdp {version()}", f"protocol version {VERSION}", origin()])))
+        parser.exit()
+
+
 def make_parser(commands: Iterable[str] = COMMANDS) -> argparse.ArgumentParser:
     """The parser of all commands, with the options of ``commands``: only their modules are imported."""
     parser = argparse.ArgumentParser(
@@ -56,7 +66,7 @@ def make_parser(commands: Iterable[str] = COMMANDS) -> argparse.ArgumentParser:
         epilog=EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--version", action="version", version=f"dsdp {version()}, protocol version {VERSION}")
+    parser.add_argument("--version", action=_Version, nargs=0, help="show the version and where this copy came from")
     parsers = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
     wanted = set(commands)
     for name, text in COMMANDS.items():

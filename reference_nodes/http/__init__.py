@@ -17,6 +17,7 @@ from dataclasses import dataclass
 
 import trio
 
+from dsdpsystem._install import install_command
 from reference_nodes.config import ConfigError
 from reference_nodes.http.options import HttpOptions, find_key, parse_place
 from reference_nodes.running import Node
@@ -54,5 +55,5 @@ async def serve_http(
     try:
         from reference_nodes.http.serving import serve
     except ModuleNotFoundError as error:
-        raise ConfigError(f"HTTP needs the package {error.name}.", "Run: pip install 'dsdp[http]'") from error
+        raise ConfigError(f"HTTP needs the package {error.name}.", f"Run: {install_command()}") from error
     await serve(node, options, lambda address: task_status.started(HttpSide(address, options.page_key)))

@@ -66,9 +66,11 @@ def options_of(said: Mapping[str, Any] | None, drafts: int | None) -> Options:
     if not options.peers and not options.discovers:
         raise ValueError("speculator_options: without discover, name draft nodes in peers, as HOST:PORT")
     if options.discovers and find_spec("zeroconf") is None:
+        from dsdpsystem._install import pip_command  # here: every process of vLLM loads this module
+
         raise ValueError(
-            "speculator_options: name draft nodes in peers, as HOST:PORT, or `pip install zeroconf`, with which they "
-            "are found on the local network"
+            "speculator_options: name draft nodes in peers, as HOST:PORT, or install zeroconf, with which they are "
+            f"found on the local network: {pip_command('zeroconf')}"
         )
     return options
 

@@ -235,7 +235,7 @@ def test_bench_speed_has_llamacpp_beside_the_nodes(tmp_path: Path) -> None:
 
 def test_without_llamacpp_a_line_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(__import__("sys").modules, "xllamacpp", None)
-    assert "pip install 'dsdp[bench]'" in llamacpp.missing()
+    assert "[bench]'" in llamacpp.missing()
 
 
 def test_a_rope_that_gguf_cannot_say_is_refused(tmp_path: Path) -> None:

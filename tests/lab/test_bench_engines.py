@@ -111,7 +111,7 @@ def test_without_llamacpp_the_reason_is_given(monkeypatch: pytest.MonkeyPatch) -
     library.load_library.cache_clear()
     found = bench_engines(["tiny"], 2, [1], [FOUR])
     library.load_library.cache_clear()
-    assert "pip install 'dsdp[gguf]'" in found["models"]["tiny"]["left_out"][LLAMA4]
+    assert "[gguf]'" in found["models"]["tiny"]["left_out"][LLAMA4]
     assert found["plain_over_llamacpp"] == {"tiny": None} and OWN4 in found["models"]["tiny"]["threads"]["1"]
 
 

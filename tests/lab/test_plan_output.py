@@ -116,7 +116,7 @@ def test_parquet_has_the_same_rows_or_says_what_it_needs(tmp_path: Path) -> None
     try:
         from pyarrow.parquet import read_table
     except ImportError:
-        with pytest.raises(ScenarioError, match=r"pip install 'dsdp\[parquet\]'"), RowWriter(path):
+        with pytest.raises(ScenarioError, match=r"pip install .*\[parquet\]'"), RowWriter(path):
             pytest.fail("there is no pyarrow")
         return
     with RowWriter(path) as writer:

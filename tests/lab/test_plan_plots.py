@@ -324,7 +324,7 @@ def test_without_matplotlib_the_command_says_how_to_get_it(
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     assert main(["sim", "plot", str(tmp_path / "s.json"), "--json"]) == 1
     said = capsys.readouterr()
-    assert "pip install 'dsdp[plots]'" in said.err
+    assert "[plots]'" in said.err
     assert json.loads(said.out)["error"]["code"] == "scenario"
 
 

@@ -117,9 +117,9 @@ def test_windows(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         ("linux", True, LLAMA_CPP, rf"pip install --force-reinstall --no-deps xllamacpp=={PINNED} .*/cu128$"),
         ("linux", False, LLAMA_CPP, rf"xllamacpp=={PINNED} --index-url https://\S+/vulkan$"),
-        ("darwin", False, LLAMA_CPP, r"pip install 'dsdp\[gguf\]'$"),
+        ("darwin", False, LLAMA_CPP, r"pip install .*\[gguf\]'$"),
         ("win32", True, LLAMA_CPP, rf"win-vulkan of llama.cpp's release b{PINNED_BUILD}, run setx DSDP_LIBLLAMA"),
-        ("linux", True, TORCH, r"pip install 'dsdp\[torch\]'$"),
+        ("linux", True, TORCH, r"pip install .*\[torch\]'$"),
         ("linux", False, TORCH, r"^name its GGUF repository.*/vulkan$"),
         ("win32", True, TORCH, r"^name its GGUF repository.*setx"),
     ],

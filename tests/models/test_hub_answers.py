@@ -281,7 +281,7 @@ def test_all_requests_go_through_a_proxy(hub: Hub, proxies: Callable[..., None])
 @pytest.mark.parametrize(
     ("proxy", "said"),
     [
-        ("socks5://me:word@{}", "a SOCKS proxy is set, which takes the Python package socksio; install that"),
+        ("socks5://me:word@{}", "a SOCKS proxy is set, which takes the package socksio: "),
         ("http://me:word@{}", r"there is no connection \(.*\), with ALL_PROXY set"),
         ("gopher://me:word@{}", "ALL_PROXY, NO_PROXY or SSL_CERT_FILE is wrong: .*gopher"),
         ("http://me:word@{}x", "ALL_PROXY, NO_PROXY or SSL_CERT_FILE is wrong: .*port"),

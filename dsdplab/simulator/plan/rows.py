@@ -9,6 +9,7 @@ from typing import Any, Self
 
 from dsdplab.simulator.plan.row import Row
 from dsdplab.simulator.plan.schema import ScenarioError
+from dsdpsystem._install import install_command
 
 COLUMNS = tuple(field.name for field in fields(Row))
 GROUP = 10_000
@@ -60,7 +61,7 @@ class _Parquet:
             import pyarrow
             import pyarrow.parquet
         except ImportError:
-            text = "Parquet needs pyarrow: pip install 'dsdp[parquet]', or write .csv"
+            text = f"write .csv, or install pyarrow, which Parquet needs: {install_command('parquet')}"
             raise ScenarioError("--rows", text, str(path)) from None
         self._pyarrow = pyarrow
         kinds = dict.fromkeys(COLUMNS, pyarrow.int64())

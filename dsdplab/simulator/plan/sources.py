@@ -14,6 +14,7 @@ from dsdplab.simulator.plan.plots_runs import LATENCIES, curve_of, curves_of, me
 from dsdplab.simulator.plan.report import Report
 from dsdplab.simulator.plan.results import Point, Results
 from dsdplab.simulator.plan.schema import ScenarioError
+from dsdpsystem._install import install_command
 from reference_nodes import textfiles
 
 Curves = dict[str, list[tuple[float, float]]]
@@ -178,7 +179,7 @@ def _parquet(path: Path) -> dict[str, Sequence[Any]]:
         from pyarrow import ArrowException
         from pyarrow.parquet import read_table
     except ImportError:
-        raise ScenarioError("", "Parquet needs pyarrow: pip install 'dsdp[parquet]'", str(path)) from None
+        raise ScenarioError("", f"Parquet needs pyarrow: {install_command('parquet')}", str(path)) from None
     try:
         return read_table(path, columns=["status", "ttft", "tpot", "e2e"]).to_pydict()
     except (OSError, ArrowException) as error:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from dsdplab.simulator.plan.schema import ScenarioError
+from dsdpsystem._install import install_command
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -26,7 +27,7 @@ GREY = "#BBBBBB"
 WIDTHS = {"column": 3.5, "page": 7.2}
 """Inches."""
 FORMATS = ("pdf", "svg", "png")
-MISSING = "figures need matplotlib: pip install 'dsdp[plots]'"
+MISSING = f"figures need matplotlib: {install_command('plots')}"
 
 STYLE: dict[str, Any] = {
     "font.size": 8.5,
