@@ -59,7 +59,7 @@ def shut_out(error: Refused) -> Failed:
         return Failed("T-2", f"the testee does not take the protocol {ALPN} (ALPN)", ALPN, str(error))
     said = f"a certificate of the cluster is refused: {error}"
     # Without an alert, the testee may merely have given up on a handshake that took too long.
-    return Failed("T-3", said, "a TLS connection", "none", timed="ALERT" not in error.alert)
+    return Failed("T-3", said, "a TLS connection", "none", timed=not error.alert)
 
 
 class Gate:

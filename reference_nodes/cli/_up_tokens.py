@@ -5,6 +5,8 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING
 
+import trio
+
 from dsdproto.identity import JoinToken
 from reference_nodes.cli.serving import json_line
 
@@ -17,10 +19,12 @@ if TYPE_CHECKING:
 async def await_newcomers(place: Place, args: argparse.Namespace, node: Node, page: str | None = None) -> None:
     """Runs until cancelled. ``page``: the address of the page, which is repeated below each further token."""
     from dsdproto.identity import node_id_text
+    from dsdpsystem._install import install_elsewhere
     from reference_nodes.up.admission import JOIN_OFFSET
     from reference_nodes.up.desk import follow_node
 
     last: JoinToken | None = None
+    install = "" if args.json else await trio.to_thread.run_sync(install_elsewhere, abandon_on_cancel=True)
 
     def show(token: JoinToken) -> None:
         nonlocal last
@@ -31,7 +35,9 @@ async def await_newcomers(place: Place, args: argparse.Namespace, node: Node, pa
             moved = last is not None and last.addresses != token.addresses
             why = "this machine has another address, and the last token is void; " if moved else ""
             print(f"\n{why}on the next machine, run:\n\n  dsdp up {text}\n", flush=True)
-            if last is not None and page is not None:
+            if last is None:
+                print(f"If it has no dsdp yet: {install}\n", flush=True)
+            elif page is not None:
                 print(f"page          {page}", flush=True)
         last = token
 
