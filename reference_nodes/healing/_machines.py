@@ -21,6 +21,11 @@ class Room:
     stage: int = 0
     """later layers"""
 
+    def takes(self, span: Span, layers: int) -> bool:
+        """Whether these layers of a model of so many fit."""
+        first, last = span
+        return self.whole if span == (0, layers) else last - first <= (self.stage if first else self.head)
+
 
 @dataclass(frozen=True, slots=True)
 class Machine:

@@ -1,7 +1,8 @@
 """What each machine should hold.
 
 The plan prefers what is held already, and never depends on the order of the machines. So it stays the same while the
-machines take their shares one by one, and no machine has to change twice.
+machines take their shares one by one, and no machine has to change twice. Only when all layers are held again does it
+let off a machine whose layers others have as well.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from dataclasses import dataclass
 from enum import Enum
 from math import inf
 
-from dsdproto.policy.splitting import gaps
+from reference_nodes.healing._filling import fill
 from reference_nodes.healing._machines import Machine, Room, Span, answers, copies
 
 FASTER, STILL_FASTER = 1.3, 1.1
@@ -48,20 +49,18 @@ Plan = dict[str, Share]
 
 def plan(machines: Iterable[Machine], layers: int) -> Plan:
     """By id, what the living ``machines`` should hold of a model of so many layers. The others hold nothing."""
-    known, whole = sorted(machines, key=_rank), (0, layers)
+    known, whole = sorted(machines, key=lambda each: each.id), (0, layers)
     shares: Plan = {}
     for each in known:
         if each.holds is not None and (each.keeps or each.fixed):
             shares[each.id] = Share(each.holds, Reason.OWN)
-        elif each.keeps and _room(each).whole:
+        elif each.keeps and not each.fixed and _room(each).whole:
             shares[each.id] = Share(whole, Reason.OWN)
-    able = [each for each in known if each.id not in shares and not each.fixed and _room(each).whole]
+    free = [each for each in known if not each.fixed]
+    able = [each for each in free if each.id not in shares and (_room(each).whole or each.holds == whole)]
     shares |= _helping(able, [each for each in known if each.id in shares and shares[each.id].layers == whole], whole)
-    if not _copies(shares, layers):
-        shares = _mended(shares, known, layers)
-    if len(known) >= QUORUM:
-        shares |= _standing_by([each for each in able if each.id not in shares], shares, layers)
-    return shares
+    shares = _copied(shares, able, 2 if len(known) >= QUORUM else 1, layers)
+    return shares if _copies(shares, layers) else _mended(shares, free, layers)
 
 
 def preferred(machines: Iterable[Machine]) -> list[str]:
@@ -84,11 +83,6 @@ def survival(machines: Sequence[Machine], layers: int) -> list[str]:
     return [one.id for one in machines if not answers((each for each in machines if each is not one), layers)]
 
 
-def _rank(each: Machine) -> tuple[bool, bool, bool, float, str]:
-    """Who is asked first: whoever has least to do for it."""
-    return each.holds is None, not each.stored, not each.keeps, each.seconds or inf, each.id
-
-
 def _room(each: Machine) -> Room:
     return each.room or Room()
 
@@ -99,75 +93,62 @@ def _copies(shares: Mapping[str, Share], layers: int) -> int:
 
 def _helping(able: Sequence[Machine], holders: Sequence[Machine], whole: Span) -> Plan:
     """Those of ``able`` that make answers faster by holding the model beside its ``holders``."""
-    shares: Plan = {}
     times = [each.seconds for each in holders if each.seconds is not None]
     best = min(times) if holders and len(times) == len(holders) else None
+    shares: Plan = {}
+    limit = 0.0 if best is None else SLOWEST * min([best, *[each.seconds or inf for each in able]])
+    for each in able:
+        if not each.drafts and (each.holds == whole or (each.seconds or inf) <= limit):
+            shares[each.id] = Share(whole, Reason.IDLE)
+        elif each.holds == whole and holders and (best is None or each.seconds is None):
+            shares[each.id] = Share(whole, Reason.STANDS_BY)  # Nothing is given back before it is known not to help.
 
     def needs(each: Machine) -> float:
-        return inf if each.seconds is None else each.seconds * (STILL_FASTER if each.holds == whole else FASTER)
+        return (each.seconds or inf) * (STILL_FASTER if each.holds == whole or each.id in shares else FASTER)
 
-    for each in sorted(able, key=lambda each: (needs(each), each.id)):
-        holds = each.holds == whole
-        if best is not None and each.seconds is not None and needs(each) < best:
-            shares[each.id], best = Share(whole, Reason.FASTER), each.seconds
-        elif not each.drafts and (holds or (best is not None and (each.seconds or inf) <= SLOWEST * best)):
-            shares[each.id] = Share(whole, Reason.IDLE)
-        elif holds and holders and (best is None or each.seconds is None):
-            shares[each.id] = Share(whole, Reason.STANDS_BY)  # Nothing is given back before it is known not to help.
+    # Nobody loads the model for its speed while a machine that is not measured yet may turn out to be faster still.
+    measured = all(each.seconds for each in able)
+    rivals = [each for each in able if measured or each.holds == whole or each.id in shares]
+    if rivals and best is not None and needs(fastest := min(rivals, key=needs)) < best:
+        shares[fastest.id] = Share(whole, Reason.FASTER)
     return shares
 
 
-def _standing_by(able: Sequence[Machine], shares: Plan, layers: int) -> Plan:
-    """A second copy of the model. Who has it keeps it when a faster machine comes, which may be gone again soon."""
-    lasting = {name: share for name, share in shares.items() if share.reason is not Reason.FASTER}
-    for each in able:
-        if _copies(lasting if each.holds == (0, layers) else shares, layers) < 2:
-            return {each.id: Share((0, layers), Reason.STANDS_BY)}
-    return {}
+def _copied(shares: Plan, able: Sequence[Machine], wanted: int, layers: int) -> Plan:
+    """``shares``, and the whole model on as many of ``able`` as it takes to have it ``wanted`` times."""
+    shares, whole = dict(shares), (0, layers)
+    # Who has the model keeps it beside one that is there only for its speed, or whose speed is not known yet.
+    passing = sum(each.drafts and each.id in shares for each in able)
+    for each in sorted(able, key=lambda x: (x.holds != whole, x.drafts, not x.stored, x.seconds or inf)):
+        there = _copies(shares, layers)
+        if each.id not in shares and there - (passing if each.holds == whole else 0) < wanted:
+            shares[each.id] = Share(whole, Reason.STANDS_BY if there else Reason.STANDS_IN)
+    return shares
 
 
-def _mended(own: Plan, known: Sequence[Machine], layers: int) -> Plan:
-    """``own`` lacks layers. The first of these that helps: what others hold already, the whole model on one machine,
-    the missing layers on idle machines, and a new cut of all. If none does, everything stays where it is.
+def _mended(own: Plan, free: Sequence[Machine], layers: int) -> Plan:
+    """``own`` lacks layers, and no idle machine has room for all. As many machines as can be keep what they hold, and
+    the others take the rest. If that is not enough, everything stays where it is.
     """
-    free = [each for each in known if not each.fixed]
     held = {each.id: Share(each.holds, Reason.STANDS_IN) for each in free if each.holds is not None} | own
-    idle = [each for each in free if each.id not in held]
-    fixed = {each.id: own[each.id] for each in known if each.fixed and each.id in own}
-    able = [each for each in free if _room(each).whole]
-    tries = [held, *(held | {each.id: Share((0, layers), Reason.STANDS_IN)} for each in able[:1])]
-    tries += _filled(held, idle, layers)
-    tries += [own | shares for shares in _filled(fixed, free, layers)]
-    shares = next((shares for shares in tries if _copies(shares, layers)), None)
-    if shares is None:
+    if _copies(held, layers):
+        # Whoever can draft is the first to be let off.
+        for each in sorted(free, key=lambda each: not each.drafts):
+            rest = {name: share for name, share in held.items() if name != each.id}
+            if each.id not in own and _copies(rest, layers):
+                held = rest
         return held
-    # Whoever can draft is the first to be let off.
-    for each in sorted(free[::-1], key=lambda each: not each.drafts):
-        rest = {name: share for name, share in shares.items() if name != each.id}
-        if each.id not in own and _copies(rest, layers):
-            shares = rest
-    return shares
-
-
-def _filled(shares: Plan, idle: Sequence[Machine], layers: int) -> list[Plan]:
-    """Ways in which ``idle`` machines take what ``shares`` lack: behind the head that there is, then with each of them
-    as the head. The largest go first, since each stage costs a round trip.
-    """
-    idle = sorted(idle, key=lambda each: (-_room(each).stage, each.id))
-    longest = max((share.layers[1] for share in shares.values() if not share.layers[0]), default=0)
-    ways = [_with_stages(shares, longest, idle, layers)] if longest else []
-    for head in sorted(idle, key=lambda each: not each.keeps):
-        if (last := min(_room(head).head, layers - 1)) > longest:
-            first = {head.id: Share((0, last), Reason.STANDS_IN)}
-            ways.append(_with_stages(shares | first, last, [each for each in idle if each is not head], layers))
-    return ways
-
-
-def _with_stages(shares: Plan, behind: int, idle: Sequence[Machine], layers: int) -> Plan:
-    shares = dict(shares)
-    for each in idle:
-        missing = gaps(behind, layers, [share.layers for share in shares.values() if share.layers[0]])
-        if missing and _room(each).stage:
-            first = missing[0][0]
-            shares[each.id] = Share((first, min(first + _room(each).stage, missing[-1][1])), Reason.STANDS_IN)
-    return shares
+    if roomy := next((each for each in free if _room(each).whole), None):
+        return held | {roomy.id: Share((0, layers), Reason.OWN)}
+    # A machine that holds more than it says it has room for could not take the like again, and stays as it is.
+    rooms = {each.id: _room(each) for each in free if each.holds is None or _room(each).takes(each.holds, layers)}
+    taken = fill([share.layers for name, share in held.items() if name not in rooms], rooms, layers)
+    if taken is None:
+        return held
+    for each in sorted(free, key=lambda each: not each.keeps):
+        if each.id in rooms and each.id in held:
+            others = {name: room for name, room in rooms.items() if name != each.id}
+            found = fill([share.layers for name, share in held.items() if name not in others], others, layers)
+            if found is not None:
+                rooms, taken = others, found
+    return held | {name: Share(span, Reason.STANDS_IN) for name, span in taken.items()}

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from math import inf
 
 from reference_nodes.healing._machines import Machine, Span, answers
-from reference_nodes.healing._plan import Share, plan
+from reference_nodes.healing._plan import Reason, Share, plan
 
 AGREE = 5.0
 """For which a plan must stand. Machines hear of each other every two seconds, so all have the same one by then."""
@@ -42,9 +42,11 @@ class Steward:
 
     me: str
     lost: float = -inf
+    due: float = field(default=inf, init=False)
+    """before then no change comes, unless the machines are other than at the last look"""
     _wanted: Span | None = None
     _since: float | None = None
-    _holders: dict[str, Span] = field(default_factory=dict)
+    _holders: set[str] = field(default_factory=set)
 
     def look(self, machines: Sequence[Machine], layers: int, quiet: bool, now: float) -> Change | None:
         """What to change now, if anything. Whoever asks then says at once that it holds the new share, not yet ready.
@@ -52,22 +54,25 @@ class Steward:
         :param machines: all that live, this one among them.
         :param quiet: no answer is under way on any of them.
         """
-        holders = {each.id: each.holds for each in machines if each.holds is not None}
-        if any(holders.get(name) != span for name, span in self._holders.items()):
+        if self._holders - {each.id for each in machines}:
             self.lost = now
-        self._holders = holders
-        me, share = next(each for each in machines if each.id == self.me), plan(machines, layers).get(self.me)
+        self._holders = {each.id for each in machines if each.holds is not None}
+        me, shares = next(each for each in machines if each.id == self.me), plan(machines, layers)
+        share = shares.get(self.me)
         wanted = None if share is None else share.layers
         if wanted == me.holds or me.room is None:
-            self._since = None
+            self._since, self.due = None, inf
             return None
         if self._since is None or wanted != self._wanted:
             self._since, self._wanted = now, wanted
-        if now < self._due(me, machines):
+        self.due = self._due(me, machines)
+        if now < self.due:
             return None
-        if not answers(machines, layers):
-            return Change(share, urgent=True)
-        needed = me.ready and not answers((each for each in machines if each is not me), layers)
+        if share is not None and not answers(machines, layers):
+            return Change(share, urgent=share.reason in (Reason.OWN, Reason.STANDS_IN))
+        # Only those count that stay as they are: two that go at once would each rely on the other.
+        staying = [each for each in machines if each.id in shares and shares[each.id].layers == each.holds]
+        needed = me.holds is not None and not answers(staying, layers)
         return Change(share, urgent=False) if (quiet or not me.ready) and not needed else None
 
     def _due(self, me: Machine, machines: Sequence[Machine]) -> float:
@@ -85,14 +90,22 @@ class Speed:
     """How long a forward takes on this machine. Other work disturbs a measurement, so one alone is never believed."""
 
     seconds: float | None = None
-    """the last value on which two measurements in a row agreed"""
+    """a value on which two measurements in a row agreed; it stays until two agree on a clearly different one"""
     due: float = -inf
     """when to measure again, as soon as the machine is idle"""
     _last: float | None = None
 
     def measured(self, seconds: float, now: float) -> None:
         """Take a measurement."""
-        agrees = self._last is not None and max(seconds, self._last) <= ALIKE * min(seconds, self._last)
-        if agrees and self._last is not None:
-            self.seconds = min(seconds, self._last)
-        self._last, self.due = seconds, now + (LATER if agrees else AGAIN)
+        last, self._last = self._last, seconds
+        if last is None or not _alike(last, seconds):
+            self.due = now + AGAIN
+            return
+        self.due = now + LATER
+        # Noise must not move the value, or it would carry a machine across a limit of the plan some day.
+        if self.seconds is None or not _alike(self.seconds, min(last, seconds)):
+            self.seconds = min(last, seconds)
+
+
+def _alike(one: float, other: float) -> bool:
+    return max(one, other) <= ALIKE * min(one, other)
