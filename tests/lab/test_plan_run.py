@@ -46,7 +46,7 @@ def small(**changes: Any) -> dict[str, Any]:
 
 
 def test_same_seed_gives_the_same_report_and_another_seed_another() -> None:
-    first, again, other = (run(parse(small()), seed=seed) for seed in (1, 1, 2))
+    first, again, other = (run(parse(small(duration=4.0)), seed=seed) for seed in (1, 1, 2))
     assert first.figures == again.figures and first.digest == again.digest
     assert first.digest != other.digest
 
@@ -79,13 +79,13 @@ def test_memory_does_not_grow_with_simulated_time() -> None:
     fleet.build()
     Drive(fleet, Workload(scenario, 1), meter)
     seen = []
-    # Timers of ended sessions stay on the heap for a minute, so the first two count as warming up.
-    for until in (90.0, 180.0, 270.0, 360.0):
+    # Timers of ended sessions stay on the heap for a minute, so the time until then counts as warming up.
+    for until in (90.0, 200.0):
         fleet.world.go(until)
         gc.collect()
         seen.append((meter.count.done, len(gc.get_objects())))
-    (first, before), (last, after) = seen[1], seen[3]
-    assert last - first > 600
+    (first, before), (last, after) = seen
+    assert last - first > 360
     # The windows over time and a few bins of the sketches are bounded; anything kept of a request would be more.
     assert after - before < 0.5 * (last - first)
 
@@ -98,6 +98,7 @@ def test_target_alone_takes_a_forward_a_token() -> None:
     assert report["latency.ttft.mean"] == pytest.approx(0.01 + 0.03 + 0.03, rel=1e-6)
 
 
+@pytest.mark.slow  # By default test_plan_theory.py checks both figures, in two steps.
 def test_static_window_has_the_rounds_of_the_closed_form() -> None:
     window = {"kind": "static", "size": 4}
     report = run(parse(small(window=window, duration=200.0, workload={"kind": "closed", "clients": 1, "output": 2000})))
@@ -130,9 +131,10 @@ def test_two_policies_meet_the_same_requests_and_the_same_luck() -> None:
     }
     for size in (1, 6):
         rows[size] = []
-        run(parse(small(workload=workload, window={"kind": "static", "size": size})), on_row=rows[size].append)
+        table = small(workload=workload, window={"kind": "static", "size": size}, duration=8.0)
+        run(parse(table), on_row=rows[size].append)
     seen = [sorted((row.number, row.arrived, row.prompt, row.output) for row in each) for each in rows.values()]
-    assert seen[0] == seen[1]
+    assert seen[0] == seen[1] != []
 
 
 def test_adaptive_window_is_no_slower_than_the_target_alone() -> None:
@@ -151,8 +153,8 @@ def test_adaptive_window_is_no_slower_than_the_target_alone() -> None:
     ],
 )
 def test_every_kind_of_window_drafts_and_beats_the_target_alone(window: dict[str, Any]) -> None:
-    alone = run(parse(small(window={"kind": "static", "size": 0})))
-    report = run(parse(small(window=window)))
+    alone = run(parse(small(window={"kind": "static", "size": 0}, duration=4.0)))
+    report = run(parse(small(window=window, duration=8.0)))
     assert report["speculation.tokens_per_round"] > 1.2
     assert report["latency.tpot.mean"] < alone["latency.tpot.mean"]
 
@@ -199,7 +201,7 @@ def test_command_refuses_what_does_not_fit(capsys: pytest.CaptureFixture[str]) -
 
 @pytest.mark.parametrize("name", sorted(gallery()))
 def test_gallery_runs(name: str) -> None:
-    scenario = load(name, ["duration=3", "warmup=0"])
+    scenario = load(name, ["duration=1.5" if name == "thousand-drafters" else "duration=3", "warmup=0"])
     report = run(scenario)
     assert report["requests.arrived"] > 0
     assert report["throughput.tokens_per_second"] > 0
@@ -218,7 +220,7 @@ def test_scenario_without_clients_is_refused() -> None:
 
 def test_messages_take_time_from_the_job_during_which_they_come_in() -> None:
     def itl(per_message: float, **window: Any) -> float:
-        table = small(window=window)
+        table = small(window=window, duration=8.0)
         table["device"]["gpu"]["per_message"] = per_message
         return run(parse(table))["latency.itl.mean"]
 

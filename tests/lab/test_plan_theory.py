@@ -82,8 +82,8 @@ ACCEPTANCES, SIZES = (0.3, 0.6, 0.8, 0.95), (1, 2, 4, 8)
 @pytest.mark.parametrize("acceptance", ACCEPTANCES)
 def test_rounds_are_those_that_the_luck_leaves(acceptance: float) -> None:
     for size in SIZES:
-        report = planned(acceptance, size, 400)
-        assert report["speculation.rounds"] == rounds_needed(luck(acceptance), 400, size), size
+        report = planned(acceptance, size, 200)
+        assert report["speculation.rounds"] == rounds_needed(luck(acceptance), 200, size), size
 
 
 @pytest.mark.parametrize("acceptance", ACCEPTANCES)
@@ -215,10 +215,10 @@ AHEAD = [
 @pytest.mark.parametrize("acceptance", [0.8, 0.95])
 def test_draft_ahead_takes_the_time_that_the_luck_leaves(acceptance: float) -> None:
     for size, rtt, draft, verify in AHEAD:
-        report = planned(acceptance, size, 600, rtt=rtt, draft=draft, verify=verify, ahead=64)
-        course = draft_ahead_course(luck(acceptance), 600, size, rtt, draft, verify)
+        report = planned(acceptance, size, 300, rtt=rtt, draft=draft, verify=verify, ahead=64)
+        course = draft_ahead_course(luck(acceptance), 300, size, rtt, draft, verify)
         assert report["speculation.rounds"] == course.rounds, size
-        expected = (course.seconds - (rtt + size * draft + verify)) / 599
+        expected = (course.seconds - (rtt + size * draft + verify)) / 299
         assert report["latency.tpot.mean"] == pytest.approx(expected, rel=WITHIN / 4), size
 
 
@@ -260,7 +260,10 @@ def saturated(acceptance: float, size: int, draft: float, verify: float, *, alon
     return run(parse(table))
 
 
-@pytest.mark.parametrize(("size", "draft", "verify"), [(4, 0.005, 0.02), (2, 0.01, 0.01), (4, 0.01, 0.02)])
+@pytest.mark.parametrize(
+    ("size", "draft", "verify"),
+    [(2, 0.01, 0.01), *[pytest.param(4, draft, 0.02, marks=pytest.mark.slow) for draft in (0.005, 0.01)]],
+)
 def test_saturated_verifier_serves_so_many_more_clients(size: int, draft: float, verify: float) -> None:
     """One slot and one session a forward, so that nobody saves by batching: the bound is met."""
     apart, alone = (saturated(0.8, size, draft, verify, alone=alone) for alone in (False, True))

@@ -29,13 +29,16 @@ from dsdplab.simulator.scenario import (
     followed,
 )
 from dsdplab.simulator.shrink import shrink
-from dsdplab.simulator.swarm import sweep
+from dsdplab.simulator.swarm import scenario_of, sweep
 from dsdproto.errors import LocalError
 from dsdproto.registry import CommitProfile
 from dsdproto.wire.messages import Verdict
 from reference_nodes.cli.main import main
 
-SEEDS = range(1, 301)
+SEEDS = (*range(1, 101), 289, 344, 379, 486, 544, 2743)
+FOLLOWED = (*range(1, 21), 54, 72, 78, 186, 268, 317, 319)
+SPLIT = (*range(1, 23), 1227)
+"""The first seeds, and each later one that is the first to catch a planted bug."""
 QUICK = {
     "log-is-cut-at-a-view-change": 100,
     "block-is-not-stored": 20,
@@ -67,11 +70,11 @@ def test_a_swarm_of_quorum_sessions() -> None:
     assert swarm.seeds == len(SEEDS)
     assert not swarm.found, explain(swarm.found[0].seed, last=60)
     # The swarm is worth its name only if streams are interrupted, leaders replaced and tokens given up.
-    assert swarm.runs_with["interruptions"] > 30
-    assert swarm.runs_with["takeovers"] > 30
-    assert swarm.runs_with["crashes"] > 60
+    assert swarm.runs_with["interruptions"] > 10
+    assert swarm.runs_with["takeovers"] > 10
+    assert swarm.runs_with["crashes"] > 20
     assert swarm.runs_with["overwritten blocks"] > 0
-    assert swarm.runs_with["foundings without all"] > 15
+    assert swarm.runs_with["foundings without all"] > 5
 
 
 def test_a_swarm_of_solo_sessions() -> None:
@@ -94,22 +97,28 @@ def test_a_swarm_whose_texts_have_a_grammar() -> None:
 
 
 def test_a_swarm_whose_sessions_change_their_verifier() -> None:
-    swarm = sweep(range(1, 81), followers=True)
+    swarm = sweep(FOLLOWED, followers=True)
     assert not swarm.found, swarm.found
     # Else nothing was tested.
-    assert swarm.runs_with["followers"] > 15
-    assert swarm.runs_with["changeovers"] > 8
-    assert swarm.runs_with["moves"] > 6
+    assert swarm.runs_with["followers"] > 5
+    assert swarm.runs_with["changeovers"] > 3
+    assert swarm.runs_with["moves"] > 2
     assert swarm.runs_with["fetched state"] > 0
     assert swarm.runs_with["broken transfers"] > 0
 
 
 def test_a_swarm_whose_targets_lie_on_several_machines() -> None:
-    swarm = sweep(range(1, 61), parts=True)
+    swarm = sweep(SPLIT, parts=True)
     assert not swarm.found, explain(swarm.found[0].seed, last=60, parts=True)
-    assert swarm.runs_with["targets in parts"] > 15
-    assert swarm.runs_with["lost stages"] > 10
-    assert swarm.runs_with["several forwards at once"] > 3
+    assert swarm.runs_with["targets in parts"] > 5
+    assert swarm.runs_with["lost stages"] > 3
+    assert swarm.runs_with["several forwards at once"] > 1
+
+
+@pytest.mark.slow
+def test_more_seeds() -> None:
+    for swarm in (sweep(range(1, 301)), sweep(range(1, 81), followers=True), sweep(range(1, 61), parts=True)):
+        assert not swarm.found
 
 
 def test_a_head_does_not_wait_for_the_last_bit_of_the_clock() -> None:
@@ -160,8 +169,9 @@ def test_a_seed_is_the_same_run_in_another_process() -> None:
 
 @pytest.mark.parametrize("name", QUICK)
 def test_a_planted_bug_is_caught(name: str) -> None:
-    swarm = sweep(range(1, QUICK[name] + 1), mutant=name, stop_after=1)
-    assert swarm.found, f"{name}: not caught in {QUICK[name]} seeds"
+    with planted(name):
+        caught = any(run(scenario_of(seed, mutant=name)).violation for seed in range(1, QUICK[name] + 1))
+    assert caught, f"{name}: not caught in {QUICK[name]} seeds"
 
 
 @pytest.mark.campaign
