@@ -9,13 +9,14 @@ from contextlib import nullcontext
 from typing import Any
 
 from dsdplab.cli import _sim_replay, sim_check, sim_explore, sim_machines, sim_paper, sim_plan, sim_plot, sim_sweep
+from dsdplab.simulator._upkeep import HEALS, play
 from dsdplab.simulator.examples import EXAMPLES, example_chart, page
 from dsdplab.simulator.mutants import MUTANTS, planted
 from dsdplab.simulator.progress import SwarmProgress
-from dsdplab.simulator.report import explain, mutant_table
+from dsdplab.simulator.report import explain, explain_machines, mutant_table
 from dsdplab.simulator.runner import run
 from dsdplab.simulator.shrink import shrink
-from dsdplab.simulator.swarm import Swarm, scenario_of, sweep
+from dsdplab.simulator.swarm import Swarm, about_machines, scenario_of, sweep
 from dsdpmodels.cores import worth_starting
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import UsageError, add_command, add_json, count
@@ -141,6 +142,9 @@ def _add_followers(parser: argparse.ArgumentParser) -> None:
         "--followers", action="store_true", help="sessions also change their verifier, and state passes between them"
     )
     kinds.add_argument("--split", action="store_true", help="the layers of some targets lie on several machines")
+    kinds.add_argument(
+        "--machines", action="store_true", help="machines of `dsdp up` join, die, come back and change their speed"
+    )
 
 
 def seed_range(text: str) -> range:
@@ -169,12 +173,17 @@ def _swarm(args: argparse.Namespace) -> int:
             stop_after=args.stop_after,
             progress=progress,
             parts=args.split,
+            machines=args.machines,
         )
     if args.json:
         print(json.dumps(swarm.as_json()))
     else:
         print(_summary(swarm))
         for found in swarm.found[:SHOWN]:
+            if about_machines(args.machines, args.mutant):
+                with planted(args.mutant) if args.mutant else nullcontext():
+                    print(explain_machines(found.seed, play(found.seed)))
+                continue
             print(explain(found.seed, mutant=args.mutant, last=LINES, followers=args.followers, parts=args.split))
     return 1 if swarm.found else 0
 
@@ -186,6 +195,10 @@ def _summary(swarm: Swarm) -> str:
         f"{swarm.seeds / swarm.seconds:.0f} seeds/s",
         f"of these runs: {figures}",
     ]
+    if swarm.totals:
+        lines.append("in all: " + ", ".join(f"{name} {number}" for name, number in sorted(swarm.totals.items())))
+        times = ", ".join(f"{seconds:.1f} s {name}" for name, seconds in sorted(swarm.longest.items()))
+        lines.append(f"longest time to an answer: {times or 'none was due'}; allowed are {HEALS:g} s without loading")
     lines += [f"seed {found.seed}: {found.check}: {found.text.splitlines()[0]}" for found in swarm.found]
     return "\n".join(lines)
 
@@ -201,8 +214,11 @@ def _run(args: argparse.Namespace) -> int:
         raise UsageError("name a scenario file (`dsdp sim list` names some), or a seed of the swarm: --seed 7")
     if args.json and args.chart:
         raise UsageError("--json prints one object, --chart a chart: choose one")
+    machines = about_machines(args.machines, args.mutant)
+    if machines and args.shrink:
+        raise UsageError("a run with --machines draws its events as it goes, and cannot be shrunk: leave out --shrink")
     with planted(args.mutant) if args.mutant else nullcontext():
-        outcome = run(scenario_of(args.seed, args.followers, args.mutant, args.split))
+        outcome = play(args.seed) if machines else run(scenario_of(args.seed, args.followers, args.mutant, args.split))
         if args.shrink:
             outcome = shrink(outcome)
     violation = outcome.violation
@@ -215,6 +231,8 @@ def _run(args: argparse.Namespace) -> int:
             "seconds": round(outcome.seconds, 6),
         }
         print(json.dumps(body))
+    elif machines:
+        print(explain_machines(args.seed, outcome, last=args.last, with_chart=args.chart))
     else:
         print(explain(args.seed, outcome=outcome, last=args.last, with_chart=args.chart))
     return 0 if violation is None else 1

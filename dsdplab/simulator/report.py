@@ -6,11 +6,12 @@ from collections.abc import Mapping
 from contextlib import nullcontext
 from dataclasses import fields
 
+from dsdplab.simulator._upkeep import Healed
 from dsdplab.simulator.chart import chart
 from dsdplab.simulator.mutants import MUTANTS, planted
 from dsdplab.simulator.network import Conditions
 from dsdplab.simulator.runner import Outcome, run
-from dsdplab.simulator.scenario import CLIENT, DRAFTERS, Fault, Scenario
+from dsdplab.simulator.scenario import CLIENT, DRAFTERS, MEMBERS, Fault, Scenario
 from dsdplab.simulator.swarm import Swarm, scenario_of
 
 
@@ -38,6 +39,16 @@ def explain(
     ]
     if with_chart:
         lines += ["", chart(outcome.trace, lanes_of(outcome.scenario), last=last)]
+    return "\n".join(lines)
+
+
+def explain_machines(seed: int, healed: Healed, *, last: int | None = None, with_chart: bool = False) -> str:
+    """Of a run in which machines come and go: its events, changes and answers, and if wanted the chart."""
+    lines = [f"seed {seed}: {healed.violation or 'no violation'}"]
+    lines += [f"{time:10.1f}  {text}" for time, text in healed.lines]
+    lines.append(f"digest {healed.digest()}")
+    if with_chart:
+        lines += ["", chart(healed.trace, (CLIENT, *MEMBERS[: healed.counts["joins"]]), last=last)]
     return "\n".join(lines)
 
 

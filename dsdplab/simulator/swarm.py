@@ -8,8 +8,10 @@ from collections import Counter
 from collections.abc import Callable, Generator, Sequence
 from contextlib import closing, nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
+from dsdplab.simulator import _upkeep
 from dsdplab.simulator.mutants import MUTANTS, planted
 from dsdplab.simulator.pool import side_by_side
 from dsdplab.simulator.runner import Outcome, run
@@ -41,6 +43,10 @@ class Swarm:
     found: list[Found] = field(default_factory=list)
     runs_with: Counter[str] = field(default_factory=Counter)
     """how many runs saw what they were made for"""
+    totals: Counter[str] = field(default_factory=Counter)
+    """where machines come and go: events by kind, changes, answers"""
+    longest: dict[str, float] = field(default_factory=dict)
+    """and the most seconds until the model answered again"""
 
     def add(self, other: Swarm) -> None:
         """Take in the results of further seeds."""
@@ -49,6 +55,8 @@ class Swarm:
         self.virtual_seconds += other.virtual_seconds
         self.found = sorted([*self.found, *other.found], key=lambda found: found.seed)
         self.runs_with.update(other.runs_with)
+        self.totals.update(other.totals)
+        self.longest |= {name: max(seconds, self.longest.get(name, 0.0)) for name, seconds in other.longest.items()}
 
     def as_json(self) -> dict[str, Any]:
         return {
@@ -60,6 +68,8 @@ class Swarm:
             "seconds": round(self.seconds, 1),
             "seeds_per_second": round(self.seeds / self.seconds, 1) if self.seconds else None,
             "runs_with": dict(sorted(self.runs_with.items())),
+            "totals": dict(sorted(self.totals.items())),
+            "longest": {name: round(seconds, 1) for name, seconds in sorted(self.longest.items())},
         }
 
 
@@ -69,6 +79,11 @@ def scenario_of(seed: int, followers: bool = False, mutant: str | None = None, p
         return split(draw(seed))
     reads = followers or (mutant is not None and MUTANTS[mutant].followers)
     return followed(draw(seed)) if reads else draw(seed)
+
+
+def about_machines(machines: bool, mutant: str | None) -> bool:
+    """Whether machines come and go in a run: a planted bug may show only there."""
+    return machines or (mutant is not None and MUTANTS[mutant].machines)
 
 
 def sweep(
@@ -81,6 +96,7 @@ def sweep(
     stop_after: int | None = None,
     progress: Callable[[Swarm, int], None] | None = None,
     parts: bool = False,
+    machines: bool = False,
 ) -> Swarm:
     """Run the scenarios of ``seeds``.
 
@@ -89,6 +105,7 @@ def sweep(
     :param followers: verifiers read along (:func:`~dsdplab.simulator.scenario.followed`); always so where only
         then the planted bug can show.
     :param parts: targets lie on several machines (:func:`~dsdplab.simulator.scenario.split`), likewise.
+    :param machines: the machines of ``dsdp up`` join, die, come back and change their speed, likewise.
     :param stop_after: end once that many violations were found; seeds that others are busy with do not count.
     :param progress: called with what there is so far and the number of all seeds, often.
     """
@@ -96,7 +113,8 @@ def sweep(
     total = Swarm()
     how = (mutant, check_determinism, followers, parts)
     chunks = [(seeds[at : at + CHUNK], *how) for at in range(0, len(seeds), CHUNK)]
-    with closing(_results(chunks, jobs)) as results:  # else Ctrl-C is lost that comes while a pool ends
+    work = partial(_chunk, machines=about_machines(machines, mutant))
+    with closing(_results(work, chunks, jobs)) as results:  # else Ctrl-C is lost that comes while a pool ends
         for part in results:
             total.add(part)
             total.seconds = time.monotonic() - begin
@@ -108,16 +126,16 @@ def sweep(
     return total
 
 
-def _results(chunks: list[Job], jobs: int) -> Generator[Swarm, None, None]:
+def _results(work: Callable[[Job], Swarm], chunks: list[Job], jobs: int) -> Generator[Swarm, None, None]:
     if jobs == 1:
-        yield from map(_chunk, chunks)
+        yield from map(work, chunks)
         return
     # Results in order: which seeds a swarm has looked at when it stops does not depend on the machine's mood.
     with side_by_side(jobs) as pool:
-        yield from pool.imap(_chunk, chunks)
+        yield from pool.imap(work, chunks)
 
 
-def _chunk(job: Job) -> Swarm:
+def _chunk(job: Job, machines: bool) -> Swarm:
     seeds, mutant, twice, followers, parts = job
     result = Swarm()
     # A world is one big cycle; looking for cycles in the middle of a run is time lost.
@@ -125,11 +143,25 @@ def _chunk(job: Job) -> Swarm:
     try:
         with planted(mutant) if mutant else nullcontext():
             for seed in seeds:
+                if machines:
+                    result.add(_played(seed, twice))
+                    continue
                 scenario = scenario_of(seed, followers, mutant, parts)
                 _add(result, scenario, run(scenario), twice)
     finally:
         gc.enable()
         gc.collect()
+    return result
+
+
+def _played(seed: int, twice: bool) -> Swarm:
+    healed = _upkeep.play(seed)
+    result = Swarm(1, healed.events, healed.seconds, totals=+healed.counts, longest=healed.longest)
+    result.runs_with.update(result.totals.keys())
+    if healed.violation is not None:
+        result.found.append(Found(seed, healed.violation.check, healed.violation.text))
+    elif twice and _upkeep.play(seed).digest() != healed.digest():
+        result.found.append(Found(seed, "determinism", "two runs of one seed differ"))
     return result
 
 

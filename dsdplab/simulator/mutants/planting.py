@@ -26,13 +26,15 @@ class Mutant:
     """only a swarm whose verifiers read along and pass on state can notice"""
     parts: bool = False
     """only one whose targets lie on several machines"""
+    machines: bool = False
+    """only one whose machines come and go under ``dsdp up``"""
 
 
 MUTANTS: dict[str, Mutant] = {}
 
 
 def mutant(
-    breaks: str, *places: tuple[Any, str], followers: bool = False, parts: bool = False
+    breaks: str, *places: tuple[Any, str], followers: bool = False, parts: bool = False, machines: bool = False
 ) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Register a bug: the decorated function makes a replacement from the original, one for all ``places``."""
 
@@ -40,7 +42,7 @@ def mutant(
         name = make.__name__.replace("_", "-")
         text = " ".join((make.__doc__ or "").split())
         patches = tuple([(owner, attribute, make) for owner, attribute in places])
-        MUTANTS[name] = Mutant(name, breaks, text, patches, followers, parts)
+        MUTANTS[name] = Mutant(name, breaks, text, patches, followers, parts, machines)
         return make
 
     return register

@@ -1,0 +1,65 @@
+"""One answer at a time, asked for by the fault simulator's client and checked as there."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from math import inf
+
+from dsdplab.simulator._upkeep.nodes import Lan
+from dsdplab.simulator.checks import Checker
+from dsdplab.simulator.cluster import SimCluster
+from dsdplab.simulator.driver import ClientDriver
+from dsdplab.simulator.scenario import MEMBERS, Scenario
+from dsdproto.registry import CommitProfile
+from dsdproto.roles.client import Committed, Completed, Failed, Interrupted, SessionItem, Started
+
+
+@dataclass(slots=True)
+class Answer(ClientDriver):
+    """Under `quorum` it is resumed until it is complete. Under `solo` a failure is its end."""
+
+    began: float = field(default=0.0, kw_only=True)
+    ended: float = inf
+    started: bool = False
+    tokens: int = 0
+    complete: bool = False
+    broken: str = ""
+    """why it failed or was interrupted, the first time that it was"""
+
+    @property
+    def quorum(self) -> bool:
+        return self.cluster.scenario.commit is CommitProfile.QUORUM
+
+    def deliver(self, item: SessionItem) -> None:
+        """See :meth:`ClientDriver.deliver`. Raises Violation."""
+        ClientDriver.deliver(self, item)
+        match item.item:
+            case Started():
+                self.started = True
+            case Committed(tokens=tokens):
+                self.tokens += len(tokens)
+            case Completed():
+                self.complete = True
+            case Interrupted(reason):
+                self.broken = self.broken or reason
+            case Failed(text=text):
+                self.broken, self.done = self.broken or text, True
+        if self.done:
+            self.ended = self.cluster.world.now
+
+
+def ask(lan: Lan, checker: Checker, number: int, leader: str, tokens: int, quorum: bool) -> Answer:
+    """Open the session with this number at a leader to which the client has a link."""
+    scenario = Scenario(
+        seed=0,
+        commit=CommitProfile.QUORUM if quorum else CommitProfile.SOLO,
+        members=len(lan.nodes) - 1,
+        tokens=tokens,
+        prompt=(3, 1, 4) if tokens > 2 else (),  # The shortest answers save the time of a prefill, too.
+        opens_at=MEMBERS.index(leader),
+        temperature=0.8,
+    )
+    cluster = SimCluster(scenario, lan, clients=lan.clients)
+    answer = Answer(cluster, checker, lan.rng, stream=1 + number % 8, sessions=number, began=lan.now)
+    answer.attempt()
+    return answer

@@ -1,0 +1,147 @@
+"""The role machines of nodes whose layers change, on a network that costs nothing while it is idle."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Collection
+from typing import Any
+
+from dsdplab.simulator.cluster import MODEL, MODEL_SEED, VOCABULARY, _hello, _layers, _offer, model_of, node_id
+from dsdplab.simulator.disk import Disk
+from dsdplab.simulator.host import SimNode
+from dsdplab.simulator.network import Conditions, Dialing, FaultyWorld
+from dsdplab.simulator.parts import HeadTable, StageTable
+from dsdplab.simulator.scenario import CLIENT
+from dsdplab.simulator.tables import TableDrafter, TableVerifier
+from dsdproto.node import NodeMachine
+from dsdproto.registry import Role
+from dsdproto.roles.client import Clients
+from dsdproto.roles.drafter import Drafter, DrafterConfig
+from dsdproto.roles.group import Group, GroupConfig
+from dsdproto.roles.head import Head
+from dsdproto.roles.layout import Layout
+from dsdproto.roles.leader import Leader, LeaderConfig
+from dsdproto.roles.stage import Stage
+from dsdproto.roles.verifier import Verifier, VerifierConfig
+from dsdproto.roles.voter import Voter, VoterConfig
+from dsdproto.roles.work import VerifyWork
+from dsdproto.testmodel import LAYERS, TestModel
+from reference_nodes.healing import Span
+
+WHOLE = (0, LAYERS)
+NOTICE = 4.0
+"""Seconds of silence after which a machine is given up."""
+REDIAL = 1.0
+"""Seconds within which links are back."""
+STEP = 0.002
+"""Seconds of a message, a sync, and all work but a forward."""
+SLOTS = 1 << 16
+DRAFT_MODEL = TestModel(VOCABULARY, MODEL_SEED, agreement_q16=52429, drafter=1)
+LEADING = LeaderConfig(gather_for=0.0)
+
+
+class Lan(FaultyWorld):
+    """Everybody keeps a link to everybody. Who cannot be reached is dialed again only once it can be."""
+
+    def __init__(self, rng: random.Random) -> None:
+        super().__init__(rng, Conditions(heartbeat=NOTICE, redial=REDIAL - 4 * STEP, redial_longest=REDIAL - 4 * STEP))
+        self.forward = STEP
+        """seconds that verifiers take"""
+        self.away: frozenset[str] = frozenset()
+        """machines that reach each other, and neither the rest nor the client"""
+        self.clients = Clients()
+        self.add(SimNode(CLIENT, NodeMachine(_hello(CLIENT, (Role.CLIENT,), (), 0), {Role.CLIENT: self.clients})))
+
+    def plug_in(self, name: str, on_durable: Callable[[SimNode, Any], None]) -> None:
+        """Add a machine on the client's side. It does not run yet."""
+        others = list(self.nodes)
+        machine = NodeMachine(_hello(name, (Role.VOTER,), (), 0))
+        node = self.nodes[name] = SimNode(name, machine, alive=False, disk=Disk(lambda: STEP, on_durable=on_durable))
+        node.world = self
+        for other in others:
+            self.join(name, other, STEP, STEP)
+            if other in self.away:
+                self.block_all([(name, other), (other, name)])
+
+    def part(self, away: Collection[str]) -> None:
+        """Cut these machines off, and let those back that were."""
+        before, self.away = self.away, frozenset(away)
+        for sender, receiver in self._roads:
+            was, cut = (sender in before) != (receiver in before), (sender in away) != (receiver in away)
+            if was != cut:
+                (self.block if cut else self.unblock)(sender, receiver)
+        self._dial_again()
+
+    def reaches(self, one: str, other: str) -> bool:
+        """Whether both run, on the same side."""
+        return self.nodes[one].alive and self.nodes[other].alive and (one in self.away) == (other in self.away)
+
+    def head(self, name: str) -> Head | None:
+        """The verifier of a machine that has the first layers only."""
+        verifier = self.nodes[name].machine.roles.get(Role.VERIFIER)
+        return verifier if isinstance(verifier, Head) else None
+
+    def serves(self, name: str) -> bool:
+        """Whether a machine has a verifier with all layers."""
+        head = self.head(name)
+        return Role.VERIFIER in self.nodes[name].machine.roles if head is None else head.group.ready
+
+    def take_roles(self, name: str, layers: Span | None, drafts: bool) -> None:
+        """Start a machine's node with these layers. If it runs, its links drop and come back."""
+        node = self.nodes[name]
+        if node.alive:
+            self.kill(name, kept=1 << 16, silent=False)
+        roles, offers = [Role.VOTER], []
+        target = _offer(Role.VERIFIER, MODEL, 0)
+        if drafts and layers in (None, WHOLE):
+            roles.append(Role.DRAFTER)
+            offers.append(_offer(Role.DRAFTER, DRAFT_MODEL.name, 0))
+        if layers is not None:
+            roles += [Role.STAGE] if layers[0] else [Role.LEADER, Role.VERIFIER]
+            offers += [_layers(*layers, SLOTS)] if layers[0] else [target] if layers == WHOLE else []
+        machine = NodeMachine(_hello(name, tuple(sorted(roles)), tuple(offers), node.life))
+        voter = machine.roles[Role.VOTER] = Voter(VoterConfig(), node_id(name))
+        voter.restore(record for role, record in node.stored if role is Role.VOTER)
+        if Role.DRAFTER in roles:
+            machine.roles[Role.DRAFTER] = Drafter(DrafterConfig(offers[0]))
+            node.run[Role.DRAFTER] = TableDrafter(DRAFT_MODEL).run, self._takes
+        if Role.STAGE in roles:
+            machine.roles[Role.STAGE] = Stage(tuple(offers))
+            node.run[Role.STAGE] = StageTable().run, self._takes
+        elif layers is not None:
+            machine.roles[Role.VERIFIER] = self._verifier(node, machine, layers[1], VerifierConfig(target))
+            machine.roles[Role.LEADER] = Leader(LEADING, machine.channel)
+        self.restart(name, machine)
+        node.perform(machine.perform(Role.VOTER, voter.wake(node.now), node.now))
+        self._dial_again()
+
+    def _verifier(self, node: SimNode, machine: NodeMachine, own: int, config: VerifierConfig) -> Verifier:
+        if own == LAYERS:
+            node.run[Role.VERIFIER] = TableVerifier(model_of(0)).run, self._takes
+            return Verifier(config)
+        table = HeadTable(model_of(0), own)
+        node.run[Role.VERIFIER] = table.run, self._takes
+
+        def complete(layout: Layout) -> VerifierConfig:
+            table.cut(layout)
+            return config
+
+        group = Group(GroupConfig(_layers(0, own, SLOTS), LAYERS), machine.channel)
+        return Head(config, group=group, complete=complete)
+
+    def _takes(self, work: Any) -> float:
+        return self.forward if isinstance(work, VerifyWork) else STEP
+
+    def _dial(self, dialing: Dialing, attempt: int) -> None:
+        if attempt != dialing.attempt:
+            return
+        if self._reachable(dialing):
+            super()._dial(dialing, attempt)
+        else:
+            dialing.failures = 1  # _dial_again knows it by that.
+
+    def _dial_again(self) -> None:
+        for dialing in self._dialings.values():
+            if dialing.failures and self._reachable(dialing):
+                dialing.failures = 0
+                self._redial(dialing)

@@ -1,0 +1,379 @@
+"""One seed: bursts of events, each followed by rest, and the judgement of what the machines make of them."""
+
+from __future__ import annotations
+
+import random
+import traceback
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from hashlib import sha256
+from itertools import permutations
+from math import inf
+from typing import Any
+
+from dsdplab.simulator._upkeep.asking import Answer, ask
+from dsdplab.simulator._upkeep.computer import ANEW, HEAR, LOOK, Computer, Site
+from dsdplab.simulator._upkeep.nodes import NOTICE, REDIAL, STEP, WHOLE, Lan
+from dsdplab.simulator.checks import Checker
+from dsdplab.simulator.cluster import contract_of, name_of
+from dsdplab.simulator.host import SimNode
+from dsdplab.simulator.scenario import CLIENT, MEMBERS, Scenario
+from dsdplab.simulator.violation import Violation
+from dsdproto.policy.splitting import gaps
+from dsdproto.roles.group import SHUNNED
+from dsdproto.testmodel import LAYERS
+from reference_nodes.healing import AGREE, GRACE, Change, Machine, Room, Span, copies, survival
+
+HEALS = NOTICE + HEAR + GRACE + AGREE + ANEW + SHUNNED + 2 * (LOOK + REDIAL)
+"""Seconds after the last event within which the model answers again, loading not counted."""
+RESTS = 900.0
+"""Seconds after which a cluster that has not come to rest never will."""
+MOST = 6
+"""Machines of a run."""
+SPEEDS = tuple([0.1 * 1.25**step for step in range(10)])
+"""Seconds of a forward. Neighbours differ by more than noise, and by about what makes a machine clearly faster."""
+OFF = 1.2
+"""Ratio by which a machine may err about its speed for good: measurements agree within 15 %, and have noise."""
+SIZES = ((20,), (20, 20, 10, 0), (20, 10, 10, 6), (12, 10, 8, 6), (9, 7, 5, 3))
+"""Layers that the machines of a run have memory for. A head needs that of two more."""
+
+
+def can_hold(machines: Sequence[Machine], layers: int) -> bool:
+    """Whether these machines could hold a model between them. It tries each order, and knows nothing of the plan."""
+    if any(each.holds == (0, layers) or (not each.fixed and each.room and each.room.whole) for each in machines):
+        return True
+    for order in permutations(machines):
+        reach = 0
+        for each in order:
+            if not each.fixed and each.room is not None:
+                reach = reach + each.room.stage if reach else min(each.room.head, layers - 1)
+            elif each.holds is not None and (0 < each.holds[0] <= reach or not each.holds[0] + reach):
+                reach = max(reach, each.holds[1])
+        if reach >= layers:
+            return True
+    return False
+
+
+@dataclass(slots=True)
+class Healed:
+    """What a run came to."""
+
+    violation: Violation | None = None
+    lines: list[tuple[float, str]] = field(default_factory=list)
+    """events, changes and answers, by the machines' clocks"""
+    counts: Counter[str] = field(default_factory=Counter)
+    longest: dict[str, float] = field(default_factory=dict)
+    """seconds"""
+    trace: list[tuple[float, str, str, str, Any]] = field(default_factory=list, repr=False)
+    events: int = 0
+    """of the simulator"""
+    seconds: float = 0.0
+    """virtual"""
+
+    def digest(self) -> str:
+        """SHA-256 over all that happened: equal for equal runs, in whichever process."""
+        return sha256(repr((self.lines, self.trace, self.events, str(self.violation))).encode()).hexdigest()
+
+
+def play(seed: int) -> Healed:
+    """Run a seed to its end or to the first violation. Raises nothing that a machine raises."""
+    story = Story(seed)
+    healed = story.healed
+    try:
+        story.tell()
+    except Violation as found:
+        healed.violation = found
+    except Exception as error:
+        healed.violation = Violation("exception", f"{type(error).__name__}: {error}\n{traceback.format_exc(limit=-3)}")
+    healed.trace, healed.events, healed.seconds = story.lan.trace, story.lan.events, story.site.now
+    return healed
+
+
+class Story:
+    """Draws the events, asks for answers, and raises :class:`Violation`."""
+
+    def __init__(self, seed: int) -> None:
+        self.rng = random.Random(f"dsdp machines {seed}")
+        self.lan = Lan(self.rng)
+        self.site = Site(self.lan, self.rng, self)
+        self.healed = Healed()
+        self._checker = Checker(self.lan, contract_of(Scenario(0)), ())
+        self.lan.observe, self.lan.on_sent = self._observed, self._checker.sent
+        self._sizes = self.rng.choice(SIZES)
+        self._events = 0
+        """since the cluster was at rest; so are the next two"""
+        self._changes = Counter[str]()
+        self._loading = 0.0
+        """the longest"""
+        self._struck = self._switched = self._measured = -inf
+        """when the last event was, when a node last took roles, and when a change of speed was last found out"""
+        self._changed: dict[str, float] = {}
+        """when each machine changed last"""
+        self._unmeasured: set[str] = set()
+        """machines that have not found out yet that their speed has changed"""
+        self._owed: tuple[float, str] | None = None
+        """since when, and after what, an answer is due"""
+        self._answer: Answer | None = None
+        self._judged = True
+        self._calm = False
+        """nothing had happened for a while when that answer began"""
+        self._sessions = 0
+
+    # ------------------------------------------------------------ the events
+
+    def tell(self) -> None:
+        """Machines join; then come one or two bursts of events; then an hour passes in which nothing happens."""
+        rng = self.rng
+        for _ in range(rng.choice((2, 2, 3, 3, 3, 3, 4, 4, 5))):
+            self._pass(rng.choice((0.1, 3.0, 30.0)) * rng.random())
+            self._join()
+        self._rest()
+        for _ in range(rng.choice((1, 1, 1, 2))):
+            self._skip(min(self._dues(), default=0.0) - 40.0 * rng.random())
+            for number in range(rng.choice((1, 1, 2, 3, 5))):
+                if number:
+                    self._pass(rng.choice((1.0, 10.0, 25.0, 60.0)) * rng.random())
+                self._run(lambda: self._answer is None or self._answer.done or not self._answer.quorum)
+                self._strike(at_rest=not number)
+            self._rest()
+        self._skip(max(self._dues(), default=0.0))
+        self._rest()
+
+    def _strike(self, at_rest: bool) -> None:
+        rng, all_of = self.rng, list(self.site.computers.values())
+        living, dead = [each for each in all_of if each.alive], [each for each in all_of if not each.alive]
+        measured, holders = [each for each in living if each.room.whole], [each for each in living if each.runs]
+        choices: list[tuple[Callable[[], None], float]] = [
+            (self._join, 1.0 * (len(all_of) < MOST)),
+            (lambda: self._die(rng.choice(living + holders), at_rest), 4.0 * bool(living)),
+            (lambda: self._come_back(rng.choice(dead)), 6.0 * bool(dead)),
+            (lambda: self._change_speed(rng.choice(measured)), 2.0 * bool(measured)),
+            (self._partition, 4.0 if self.lan.away else 1.0),
+        ]
+        rng.choices([action for action, _ in choices], [weight for _, weight in choices])[0]()
+
+    def _event(self, kind: str, text: str) -> None:
+        self._note(kind, text)
+        self._events += 1
+        self._struck, self._owed = self.lan.now, None
+
+    def _join(self) -> None:
+        rng, site = self.rng, self.site
+        size, name = rng.choice(self._sizes), MEMBERS[len(site.computers)]
+        room = Room(size >= LAYERS + 2, min(max(size - 2, 0), LAYERS - 1), min(size, LAYERS - 1))
+        said = Machine(name, drafts=rng.random() < 0.7, stored=rng.random() < 0.4)
+        held = [each.holds for each in self._living() if each.holds is not None]
+        if not site.computers or (not copies(held, LAYERS) and rng.random() < 0.6):
+            behind = max((last for first, last in held if not first), default=0)
+            first, last = gaps(behind, LAYERS, [span for span in held if span[0]])[0]
+            last = min(last, first + (room.stage if first else room.head))
+            holds = WHOLE if room.whole else (first, last) if first < last else None
+            said = replace(said, holds=holds, keeps=holds is not None or not site.computers)
+        elif rng.random() < 0.1:
+            first = rng.randrange(LAYERS)
+            span = (first, rng.randint(first + 1, LAYERS)) if rng.random() < 0.7 else WHOLE
+            said = replace(said, holds=span if room.takes(span, LAYERS) else None, fixed=True)
+        elif room.whole and rng.random() < 0.25:
+            said = replace(said, holds=WHOLE)
+        computer = Computer(site, said, room, rng.choice(SPEEDS), rng.choice((1.0, 5.0, 20.0)))
+        traits = [trait for trait in ("keeps", "fixed", "drafts", "stored") if getattr(said, trait)]
+        facts = [f"memory for {size} layers", f"{computer.seconds:.2f} s a forward", *traits]
+        self._event("joins", f"{name} joins with {_said(said.holds)}: {', '.join(facts)}")
+        self.lan.plug_in(name, self._checker.durable)
+        site.computers[name] = computer
+        computer.start()
+
+    def _die(self, computer: Computer, at_rest: bool) -> None:
+        """Where :func:`survival` says that an answer outlives it, it mostly dies in the middle of one."""
+        living, silent = self._living(), self.rng.random() < 0.5
+        safe = len(living) >= 3 and computer.said in living and computer.name not in survival(living, LAYERS)
+        if at_rest and safe and self.rng.random() < 0.7 and (answer := self._ask(6, True, 0.02)) is not None:
+            self._run(lambda: answer.tokens > 0 or answer.done)
+            self.healed.counts["deaths in mid-answer"] += not answer.done
+        self._event("deaths", f"{computer.name} {'loses power' if silent else 'is killed'}")
+        computer.die(silent)
+
+    def _come_back(self, computer: Computer) -> None:
+        self._event("returns", f"{computer.name} comes back")
+        computer.start()
+
+    def _change_speed(self, computer: Computer) -> None:
+        computer.seconds = self.rng.choice([each for each in SPEEDS if each != computer.seconds])
+        self._unmeasured.add(computer.name)
+        self._event("changes of speed", f"{computer.name} takes {computer.seconds:.2f} s a forward")
+
+    def _partition(self) -> None:
+        names = list(self.site.computers)
+        away = [] if self.lan.away else sorted(self.rng.sample(names, self.rng.randint(1, len(names) // 2)))
+        self._event("partitions and their ends", f"cut off: {', '.join(away) or 'nobody'}")
+        self.lan.part(away)
+        self.site.rewired()
+
+    # ------------------------------------------------------------ time
+
+    def _pass(self, seconds: float) -> None:
+        end = self.lan.now + seconds
+        self.lan.at(end, lambda: None)
+        self._run(lambda: self.lan.now >= end)
+
+    def _run(self, until: Callable[[], bool]) -> None:
+        lan, limit = self.lan, self.lan.now + RESTS
+        while not until():
+            lan.step()
+            if not self._judged:
+                self._judge()
+            if lan.now > limit:
+                raise Violation("rest", f"the cluster has not come to rest in {RESTS:g} s")
+
+    def _dues(self) -> list[float]:
+        return [each.speed.due for each in self.site.computers.values() if each.alive and each.room.whole]
+
+    def _skip(self, to: float) -> None:
+        """Let idle time pass, up to a moment on the machines' clocks."""
+        self.site.skipped += max(0.0, to - self.site.now)
+        for computer in self.site.computers.values():
+            computer.measure_within(60.0)
+
+    def _rest(self) -> None:
+        """Wait for the answer after a burst, and until every machine has measured itself and has nothing more to do."""
+        site = self.site
+        if self._events:
+            self._owe(self._struck, "an event")
+        while True:
+            self._run(lambda: not site.pending and self._judged)
+            measuring = [each for each in site.computers.values() if each.alive and each.room.whole]
+            stale = [each for each in measuring if not 1 / OFF < (each.speed.seconds or 0.0) / each.seconds < OFF]
+            if stale and self.lan.now < self._struck + RESTS:
+                self._skip(min(each.speed.due for each in stale))
+            elif stale:
+                raise Violation("rest", f"{stale[0].name} never learns how fast it is")
+            elif self._answer is None or self._switched < self._answer.began or not self._owe(self.lan.now, "rest"):
+                break
+        living = self._living()
+        able = sum(each.holds == WHOLE or (not each.fixed and (each.room or Room()).whole) for each in living)
+        if len(living) >= 3 and able >= 2 and (needed := survival(living, LAYERS)):
+            raise Violation("second-copy", f"{able} machines have room for the model, and it depends on {needed[0]}")
+        self._events, self._loading = 0, 0.0
+        self._changes.clear()
+        self.healed.lines.append((site.now, "at rest"))
+
+    # ------------------------------------------------------------ what the machines do
+
+    def changes(self, computer: Computer, change: Change) -> None:
+        """A steward has told its machine to hold something else."""
+        name, share = computer.name, change.share
+        why = "" if share is None else f" ({share.reason.value}{', urgent' if change.urgent else ''})"
+        self._note("changes", f"{name} is to hold {_said(share.layers if share else None)}{why}")
+        if computer.said.fixed or (share is not None and not computer.room.takes(share.layers, LAYERS)):
+            raise Violation("room", f"{name} is told to hold what it has no room for, or its owner did not choose")
+        self._changes[name] += 1
+        if self._changes[name] > self._events:
+            raise Violation("flap", f"change {self._changes[name]} of {name} after {self._events} events")
+        before, self._changed[name] = self._changed.get(name, -inf), self.lan.now
+        if max(self._struck, self._measured) < before - NOTICE - HEAR:
+            raise Violation("flap", f"{name} changes again though nothing has happened since its last change")
+
+    def measured(self, computer: Computer) -> None:
+        """A machine says another speed than before."""
+        if computer.name in self._unmeasured:
+            self._unmeasured.remove(computer.name)
+            self._measured = self.lan.now
+
+    def loads(self, seconds: float) -> None:
+        """A machine begins to fetch and load."""
+        self._loading = max(self._loading, seconds)
+
+    def before_roles(self, computer: Computer) -> float:
+        """A node is about to take other roles. Somebody may ask just then, and mostly does where it has layers to lose.
+        Returns the seconds until it goes on.
+        """
+        if self._owed is not None or not self._judged or self.rng.random() > (0.8 if computer.runs else 0.1):
+            return 0.0
+        quorum = self.rng.random() < 0.3 and self.lan.now > self._struck + GRACE and len(self._living()) >= 3
+        if self._ask(3, quorum, 0.7, computer.name) is None:
+            return 0.0
+        self.healed.counts["answers across a change"] += 1
+        return 1.0
+
+    def took_roles(self, computer: Computer, before: Span | None) -> None:
+        """A node runs with other layers, or a head has started anew."""
+        self._switched, anew = self.lan.now, before == computer.runs
+        self.healed.counts["heads started anew"] += anew
+        text = "starts anew" if anew else f"runs with {_said(computer.runs)}"
+        self.healed.lines.append((self.site.now, f"{computer.name} {text}"))
+        answered = self._owed is None and self._answer is not None and self._answer.began >= self._struck
+        if before is not None and answered:
+            self._owe(self.lan.now, "a change")
+
+    def asked(self, at: float) -> bool:
+        """Whether an answer was under way at a moment not long ago."""
+        return self._answer is not None and self._answer.began <= at < self._answer.ended
+
+    def _observed(self, node: SimNode, event: Any) -> None:
+        self._checker.observed(node, event)
+        if self.lan.head(node.name) is not None and not self.lan.serves(node.name):
+            self.site.computers[node.name].wake()
+
+    # ------------------------------------------------------------ answers
+
+    def _living(self) -> list[Machine]:
+        """The machines that the client reaches."""
+        return [each.said for each in self.site.computers.values() if self.lan.reaches(CLIENT, each.name)]
+
+    def _owe(self, since: float, after: str) -> bool:
+        """If the machines can hold the model, ask until it answers."""
+        if not can_hold([replace(each, room=self.site.computers[each.id].room) for each in self._living()], LAYERS):
+            return False
+        self._owed = since, after
+        self.site.later(0.0, self._insist, self._owed)
+        return True
+
+    def _insist(self, owed: tuple[float, str]) -> None:
+        if owed is not self._owed:
+            return
+        if self.lan.now > owed[0] + HEALS + self._loading:
+            raise Violation("answers", f"no answer {HEALS:g} s and {self._loading:.0f} s of loading after {owed[1]}")
+        if self._judged:
+            self._ask(2, False, STEP)
+        self.site.later(LOOK, self._insist, owed)
+
+    def _ask(self, tokens: int, quorum: bool, forward: float, at: str = "") -> Answer | None:
+        """Ask at a machine that has all layers, best ``at`` this one. While none has, asking would only cost time."""
+        lan = self.lan
+        linked = [name_of(up.peer.node_id) for up in lan.nodes[CLIENT].machine.links.values()]
+        leaders = [name for name in linked if lan.reaches(CLIENT, name) and lan.serves(name)]
+        if not leaders or lan.now < self._switched + 4 * STEP:
+            return None
+        lan.forward, self._judged, self._sessions = forward, False, self._sessions + 1
+        self._calm = lan.now > max(self._struck + NOTICE + HEAR, self._switched + REDIAL)
+        leader = at if at in leaders else self.rng.choice(leaders)
+        self._answer = ask(lan, self._checker, self._sessions, leader, tokens, quorum)
+        return self._answer
+
+    def _judge(self) -> None:
+        answer, now = self._answer, self.lan.now
+        assert answer is not None
+        if answer.broken and answer.started and self._calm and self._struck < answer.began:
+            raise Violation("mid-answer", f"an answer broke off though no machine had failed: {answer.broken}")
+        if answer.quorum and now > max(answer.began, self._struck) + HEALS:
+            raise Violation("survives", f"an answer under `quorum` stands at {answer.tokens} tokens for {HEALS:g} s")
+        if not answer.done:
+            return
+        self._judged = True
+        if not answer.complete:
+            self.healed.lines.append((self.site.now, f"no answer: {answer.broken}"))
+            return
+        self._note("answers", f"an answer of {answer.tokens} tokens{' under quorum' if answer.quorum else ''}")
+        if self._owed is not None and (answer.began >= self._owed[0] or answer.quorum):
+            (since, after), self._owed, longest = self._owed, None, self.healed.longest
+            longest[f"after {after}"] = max(longest.get(f"after {after}", 0.0), now - since)
+            longest["without loading"] = max(longest.get("without loading", 0.0), now - since - self._loading)
+
+    def _note(self, kind: str, text: str) -> None:
+        self.healed.counts[kind] += 1
+        self.healed.lines.append((self.site.now, text))
+
+
+def _said(layers: Span | None) -> str:
+    return "nothing" if layers is None else "the model" if layers == WHOLE else f"layers {layers[0]} to {layers[1] - 1}"

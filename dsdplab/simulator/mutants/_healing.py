@@ -1,0 +1,69 @@
+"""Planted bugs of the plan that says who holds which layers, and of the steward that follows it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
+
+from dsdplab.simulator.mutants.planting import mutant
+from reference_nodes.healing import Change, Machine, Room, Speed, Steward, _plan
+
+RULE = "healing"
+"""No clause of the protocol says how a cluster heals."""
+
+
+@mutant(RULE, (_plan, "fill"), machines=True)
+def lost_layers_are_not_taken(original: Callable[..., Any]) -> Callable[..., None]:
+    """Only a machine with room for the whole model stands in."""
+    return lambda *_: None
+
+
+@mutant(RULE, (_plan, "_room"), machines=True)
+def everybody_has_room(original: Callable[[Machine], Room]) -> Callable[[Machine], Room]:
+    """Each machine is taken to have room for the whole model."""
+    return lambda each: replace(original(each), whole=True)
+
+
+@mutant(RULE, (_plan, "QUORUM"), machines=True)
+def nobody_stands_by(original: int) -> int:
+    """Three machines keep one copy of the model."""
+    return original + 1
+
+
+@mutant(RULE, (_plan, "answers"), machines=True)
+def any_machine_may_die(original: Callable[..., bool]) -> Callable[..., bool]:
+    """An answer is said to outlive the only machine that has the model."""
+    return lambda *_: True
+
+
+@mutant(RULE, (_plan, "_copied"), machines=True)
+def plan_forgets_who_has_the_model(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Copies go to the machines that rank first, whoever has loaded one."""
+
+    def copied(shares: _plan.Plan, able: Sequence[Machine], wanted: int, layers: int) -> Any:
+        return original(shares, [replace(each, holds=None, stored=False) for each in able], wanted, layers)
+
+    return copied
+
+
+@mutant(RULE, (Speed, "measured"), machines=True)
+def one_measurement_is_believed(original: Callable[..., None]) -> Callable[..., None]:
+    """A machine's speed is what it measured last."""
+
+    def measured(self: Speed, seconds: float, now: float) -> None:
+        original(self, seconds, now)
+        self.seconds = seconds
+
+    return measured
+
+
+@mutant(RULE, (Steward, "look"), machines=True)
+def every_change_is_urgent(original: Callable[..., Change | None]) -> Callable[..., Change | None]:
+    """A machine takes its new roles whatever runs through it."""
+
+    def look(*args: Any) -> Change | None:
+        change = original(*args)
+        return change and replace(change, urgent=True)
+
+    return look

@@ -1,0 +1,65 @@
+"""The swarm whose machines join, die, come back and change their speed. And that it notices a broken plan."""
+
+from __future__ import annotations
+
+import json
+import os
+
+import pytest
+
+from dsdplab.simulator._upkeep import play
+from dsdplab.simulator.mutants import planted
+from dsdplab.simulator.swarm import sweep
+from reference_nodes.cli.main import main
+
+CAUGHT = {
+    "lost-layers-are-not-taken": (1, "answers"),
+    "everybody-has-room": (1, "room"),
+    "nobody-stands-by": (8, "second-copy"),
+    "any-machine-may-die": (9, "survives"),
+    "plan-forgets-who-has-the-model": (8, "flap"),
+    "one-measurement-is-believed": (143, "flap"),
+    "every-change-is-urgent": (28, "mid-answer"),
+}
+"""Planted bugs, a seed that catches each, and the check."""
+
+
+def test_a_sample() -> None:
+    swarm = sweep(range(1, 41), machines=True)
+    assert not swarm.found
+    # Else nothing was tested.
+    kinds = ("joins", "deaths", "returns", "changes of speed", "partitions and their ends", "changes")
+    for kind in (*kinds, "deaths in mid-answer", "answers across a change"):
+        assert swarm.totals[kind] > 2, kind
+    assert swarm.longest["without loading"] > 15.0
+
+
+@pytest.mark.campaign
+def test_twenty_thousand_seeds() -> None:
+    assert not sweep(range(1, 20_001), jobs=os.cpu_count() or 1, machines=True).found
+
+
+@pytest.mark.parametrize("name", CAUGHT)
+def test_a_broken_plan_is_caught(name: str) -> None:
+    seed, check = CAUGHT[name]
+    with planted(name):
+        violation = play(seed).violation
+    assert violation is not None and violation.check == check
+
+
+def test_the_command_replays_a_seed(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["sim", "swarm", "--machines", "--seeds", "3", "--jobs", "1", "--json", "--check-determinism"]) == 0
+    totals = json.loads(capsys.readouterr().out)["totals"]
+    assert main(["sim", "run", "--machines", "--seed", "3", "--chart", "--last", "5"]) == 0
+    text = capsys.readouterr().out
+    assert text.startswith("seed 3: no violation") and text.count(" joins with ") == totals["joins"]
+    assert main(["sim", "run", "--machines", "--seed", "3", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["digest"] in text
+    assert main(["sim", "run", "--machines", "--seed", "3", "--shrink"]) == 2
+
+
+def test_the_command_explains_a_violation(capsys: pytest.CaptureFixture[str]) -> None:
+    name = "lost-layers-are-not-taken"
+    assert main(["sim", "swarm", "--mutant", name, "--seeds", str(CAUGHT[name][0]), "--jobs", "1"]) == 1
+    text = capsys.readouterr().out
+    assert "answers: no answer" in text and "a joins with" in text and "allowed are 55 s" in text
