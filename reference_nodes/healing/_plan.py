@@ -54,7 +54,7 @@ def plan(machines: Iterable[Machine], layers: int) -> Plan:
     for each in known:
         if each.holds is not None and (each.keeps or each.fixed):
             shares[each.id] = Share(each.holds, Reason.OWN)
-        elif each.keeps and not each.fixed and _room(each).whole:
+        elif each.keeps and _room(each).whole:
             shares[each.id] = Share(whole, Reason.OWN)
     free = [each for each in known if not each.fixed]
     able = [each for each in free if each.id not in shares and (_room(each).whole or each.holds == whole)]

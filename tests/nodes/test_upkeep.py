@@ -139,6 +139,14 @@ async def test_roles_that_were_asked_for_stay(swarm: Swarm) -> None:
 
 
 @in_swarm
+async def test_a_verifier_that_was_asked_for_follows_the_clusters_model(swarm: Swarm) -> None:
+    one = await swarm.up(why=AS_ASKED)
+    await one.keeper.wish(OTHER)
+    await swarm.until(lambda: one.serves == {OTHER}, 2 * SETTLE)
+    assert [(part.roles, part.model, part.why) for part in one.parts] == [(FOUNDER, OTHER, AS_ASKED)]
+
+
+@in_swarm
 async def test_another_model_takes_the_place_of_the_first_on_all_machines(swarm: Swarm) -> None:
     one, two, three = await swarm.up(), await swarm.up(room=Room()), await swarm.up()
     await swarm.until(lambda: one.safe, HEALS + AGREE)
