@@ -23,7 +23,7 @@ def test_up_and_up_again(machines: Machines) -> None:
     first = machines.type("one", f"dsdp up --model {TARGET} --no-http")
     line = first.shows(r"dsdp up dsdp-join-\S+")
     second = machines.type("two", f"{line} --no-http")
-    assert second.shows(r"this machine  ([a-z, ]+):") in ("drafter, voter", "verifier, voter")
+    assert second.shows(r"this machine  ([a-z, ]+):") in ("drafter, voter", "leader, verifier, voter")
     assert second.shows(r"listens       (\S+), port 7171 for nodes\n") == "10.77.0.2"
     first.shows(rf"joined   {machine_name()} from 10\.77\.0\.2")
     first.shows(r"linked .* at 10\.77\.0\.2")
