@@ -41,7 +41,7 @@ class Machine:
     keeps: bool = False
     """it is there for the model, as the first machine is, and so gives nothing back"""
     fixed: bool = False
-    """its owner chose its roles, so it is never asked to stand in"""
+    """its owner chose its roles, so it never stands in. If it ``keeps``, it takes a new model whole"""
     drafts: bool = False
     """it has a draft model that pays"""
     stored: bool = False

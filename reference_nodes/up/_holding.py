@@ -8,6 +8,7 @@ import trio
 
 from dsdpmodels import memory
 from dsdproto.roles.head import Head
+from reference_nodes._told import Told
 from reference_nodes.draft_models import is_here
 from reference_nodes.healing import GRACE, Change, Room, answers
 from reference_nodes.up._facts import ALL
@@ -61,8 +62,12 @@ async def keep_share(site: Site) -> None:
 
 
 def _lacks_stages(site: Site) -> bool:
+    """Whether it is a head that waits for stages, and not because they compute for another head."""
     head = site.cast.verifiers.get(site.model or "")
-    return isinstance(head, Head) and head.group.layout is not None and not head.group.ready
+    if not isinstance(head, Head) or head.group.layout is None or head.group.ready:
+        return False
+    groups = [Told(peer.document)["group"] for peer in site.hearing.peers]
+    return not any(group["whole"] and group["model"].value == site.model for group in groups)
 
 
 def _wanted_back(site: Site) -> bool:
@@ -81,6 +86,9 @@ async def _take(site: Site, urgent: bool) -> None:
         async with site.lock:
             if site.loaded_span() == span:
                 return
+            # A stage cannot tell whether an answer runs through it, so it waits until none runs anywhere.
+            while site.cast.stage is not None and not urgent and not site.quiet():
+                await trio.sleep(TICK)
             while not await unload(site, site.piece, force=urgent):
                 await trio.sleep(TICK)
             if span is not None:

@@ -101,6 +101,7 @@ CASES: dict[str, tuple[list[Machine], dict[str, tuple[Span, Reason]]]] = {
         [machine("b", (6, 9), Room(stage=3)), machine("c", room=Room(head=2))],
         {"b": ((6, 9), STANDS_IN)},
     ),
+    "a fixed verifier takes a new model": ([machine("a", fixed=True, keeps=True)], {"a": (ALL, OWN)}),
     "a fixed machine is not asked": ([HEAD, machine("c", fixed=True)], {"a": ((0, 6), OWN)}),
 }
 
@@ -152,7 +153,7 @@ def spans(machines: list[Machine]) -> dict[str, Span | None]:
 @pytest.mark.parametrize("seeds", [1000, pytest.param(200_000, marks=pytest.mark.campaign)])
 def test_any_machines(seeds: int) -> None:
     for seed in range(seeds):
-        machines = drawn(seed)
+        machines = [replace(each, keeps=False) if each.fixed and not each.holds else each for each in drawn(seed)]
         said, wanted = f"seed {seed}: {machines}", spans(machines)
         assert plan(random.Random(seed).sample(machines, len(machines)), LAYERS) == plan(machines, LAYERS), said
         assert bool(copies([span for span in wanted.values() if span], LAYERS)) == can_hold(machines, LAYERS), said
