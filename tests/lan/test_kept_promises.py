@@ -6,7 +6,9 @@ from __future__ import annotations
 
 import codecs
 import contextlib
+import json
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -33,6 +35,7 @@ HEAVY, PIECES = "acme/heavy", [f" word{number}" for number in range(9)]
 """TM-1 takes no memory, so it never lies on several machines. This one has six layers of 61 MB."""
 LOADED = 600.0
 """Seconds within which a model is fetched and loaded, and machines have measured themselves."""
+API = "http://127.0.0.1:7180/v1"
 QUESTION = '"Tell a long story about a lighthouse keeper." -t 0'
 real = [
     pytest.mark.slow,
@@ -55,11 +58,11 @@ class Typed:
     machines: Beginners
     first: Terminal
 
-    def join(self, machine: str) -> Terminal:
+    def join(self, machine: str, options: str = "") -> Terminal:
         """With the latest token."""
         count = MACHINES.index(machine)
         line = self.first.shows(rf"(?s)(?:.*?dsdp up dsdp-join-\S+){{{count - 1}}}.*?(dsdp up dsdp-join-\S+)", LOADED)
-        terminal = self.machines.type(machine, line)
+        terminal = self.machines.type(machine, line + options)
         terminal.shows("Ctrl-C leaves", LOADED)
         return terminal
 
@@ -128,6 +131,25 @@ def test_an_answer_outlives_the_first_machine_and_another_model_comes(
             terminal.shows(f"this machine .*: {other}", LOADED)
         again.shows(f"unloaded {model}", LOADED)
         assert whole.startswith(typed.answer("two", f"-n 16 -m {model}").rstrip()), "it is on the disk"
+        for name in (model, other):
+            assert typed.machines.ask("two", API, name, 4)[0]
+            assert typed.machines.run("one", *DSDP, "chat", "-n", "4", "-m", name, text="Hello\n").strip()
+        assert re.match(f"All is well: .*{re.escape(other)}", typed.machines.run("two", *DSDP, "status"))
+
+
+@pytest.mark.slow
+def test_clients_hear_of_the_other_machine_and_the_page_changes_the_model(tmp_path: Path) -> None:
+    reachable, other = " --http 0.0.0.0:7180 --api-key only-for-this-test", "tm-1:v=256,s=3"
+    with begun(tmp_path, TARGET + reachable) as typed:
+        second = typed.join("two", reachable)
+        key = second.shows(r"page +\S+#key=(\S+)")
+        curl = ["curl", "-sSi", "-H", f"Authorization: Bearer {key}"]
+        wish = ["-H", "Content-Type: application/json", "-d", json.dumps({"name": other})]
+        assert " 202 " in typed.machines.run("two", *curl, "http://10.77.0.2:7180/dsdp/wish", *wish)
+        typed.first.shows(f"this machine .*: {other}", LOADED)
+        second.shows(f"this machine .*: {other}", LOADED)
+        head, _, body = typed.machines.run("three", *curl, "http://10.77.0.2:7180/v1/models").partition("\n\n")
+        assert '<http://10.77.0.1:7180/v1>; rel="alternate"' in head and json.loads(body)["data"][0]["id"] == other
 
 
 @pytest.mark.slow
