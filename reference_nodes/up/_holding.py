@@ -19,7 +19,7 @@ from reference_nodes.up.trial import seconds_here
 
 SHUNNED = 300.0
 """Seconds for which a machine leaves the model to others after it could not load it."""
-ROOM_AGAIN = 60.0
+ROOM_AGAIN = 10.0
 """Seconds after which a machine looks at its memory again while the model is down: other programs may have ended."""
 ROUND_TRIP = 0.001
 """Seconds of a forward below which no machine counts as faster than another."""

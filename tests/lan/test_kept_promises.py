@@ -156,18 +156,23 @@ def test_clients_hear_of_the_other_machine_and_the_page_changes_the_model(tmp_pa
 @pytest.mark.parametrize(("model", "memory"), [(HEAVY, 420_000_000), pytest.param(REAL, 700_000_000, marks=real)])
 def test_a_machine_that_drafts_takes_the_layers_of_one_that_dies(tmp_path: Path, model: str, memory: int) -> None:
     with begun(tmp_path, model, dict.fromkeys(MACHINES, memory)) as typed:
+
+        def ask() -> str:
+            """By curl: these machines have no room for a second Python."""
+            return typed.machines.ask("three", API, model, 16)[0]
+
         second = typed.join("two")
         layers = second.shows(r"because +the cluster lacked (layers \d+ to \d+)")
         typed.first.shows(f"serves .*{model}", LOADED)
         third = typed.join("three")
         third.shows("this machine +drafter, voter")
-        said = typed.answer("three")
+        said = ask()
         kill(second)
         third.shows(f"because +the cluster lacked {layers}", LOADED)
-        assert typed.answer("three") == said
+        assert ask() == said
         typed.machines.type("two", "dsdp up")
         third.shows("(?s)the cluster lacked .*this machine +drafter, voter", LOADED)
-        assert typed.answer("three") == said
+        assert ask() == said
 
 
 @pytest.mark.slow
