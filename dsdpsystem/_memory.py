@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import sys
 import warnings
 from typing import NamedTuple
@@ -44,6 +45,12 @@ def taken() -> int:
         return 0
     # On Windows `vms` is what is committed, with pages that were never touched.
     return min(mine.rss, mine.vms) if sys.platform == "win32" else mine.rss - mine.shared
+
+
+def give_back() -> None:
+    """Return freed memory to the system. glibc keeps much of it otherwise, where it counts as taken."""
+    if sys.platform == "linux" and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        trim(0)
 
 
 def writable() -> int:

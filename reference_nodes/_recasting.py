@@ -20,6 +20,7 @@ from dsdproto.registry import Role
 from dsdproto.roles.drafter import Drafter
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.verifier import Verifier
+from dsdpsystem._memory import give_back
 from reference_nodes.assembly import features_of, role_machine
 from reference_nodes.running import Node
 from reference_nodes.runtime.executors import Executor
@@ -203,6 +204,7 @@ def collect() -> None:
     gc.unfreeze()
     gc.collect()
     gc.freeze()
+    give_back()
 
 
 def _seat(machine: NodeMachine, role: Role, made: RoleMachine, now: float) -> list[Effect]:
