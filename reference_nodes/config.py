@@ -91,6 +91,8 @@ class NodeConfig:
     """file that gets a line for each job (see :mod:`reference_nodes.runtime.job_trace`)"""
     known: tuple[str, ...] = ()
     """as ``peers``, but these may be stale: no warning tells of one that does not answer"""
+    upkept: bool = False
+    """``dsdp up`` will change its part as the cluster needs, so notices do not ask people to"""
 
     @property
     def heartbeat(self) -> int:

@@ -115,7 +115,7 @@ def _passed_drafters(node: Node) -> Iterable[Notice]:
     for hello in known:
         drafts = _offers(hello.models, Role.DRAFTER)
         # A drafter of `dsdp up`, which is a client too, turns to another model by itself, or says why it cannot.
-        follows = node.upkeep is not None and Role.CLIENT in hello.roles
+        follows = node.config.upkept and Role.CLIENT in hello.roles
         if drafts and targets and not follows and not _in_common(drafts, targets):
             yield Notice(
                 "other-vocabulary",
@@ -128,7 +128,7 @@ def _passed_drafters(node: Node) -> Iterable[Notice]:
 def _passing_leaders(node: Node) -> Iterable[Notice]:
     """Leaders that cannot use this drafter, as far as they say what they serve."""
     drafts = _offers(node.hello.models, Role.DRAFTER)
-    if not drafts or node.upkeep is not None:
+    if not drafts or node.config.upkept:
         return
     for link in node.links_to(Role.LEADER):
         assert link.peer is not None
@@ -151,7 +151,7 @@ def _missing_layers(node: Node) -> Iterable[Notice]:
     head = _head(node)
     if head is not None and (missing := head.group.missing):
         advice = "A machine of `dsdp up` that has room takes them by itself: wait, or add one with `dsdp up TOKEN`."
-        if node.upkeep is None:
+        if not node.config.upkept:
             advice = (
                 "The next machine that joins with `dsdp up TOKEN` takes them. On one that has joined, end its node and "
                 f"run `dsdp serve --model {node.config.target} --layers auto`."

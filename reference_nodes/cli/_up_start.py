@@ -180,6 +180,7 @@ async def _config(args: argparse.Namespace, place: Place, http: HttpOptions | No
         peers=peers,
         interfaces=places,
         leader=LeaderConfig(audit=args.audit),
+        upkept=True,
     )
     return config, part
 

@@ -162,6 +162,7 @@ def test_a_machine_that_drafts_takes_the_layers_of_one_that_dies(tmp_path: Path,
             return typed.machines.ask("three", API, model, 16)[0]
 
         second = typed.join("two")
+        assert "dsdp serve" not in "".join(typed.first.lines)
         layers = second.shows(r"because +the cluster lacked (layers \d+ to \d+)")
         typed.first.shows(f"serves .*{model}", LOADED)
         third = typed.join("three")

@@ -120,6 +120,7 @@ class Swarm:
             draft_for=part.model,
             peers=tuple(f"127.0.0.1:{each.node.port}" for each in self.living),
             seed=1,
+            upkept=True,
         )
         terms = Terms(member.first, part.roles if part.why == AS_ASKED else None, None, member.compute)
         with trio.CancelScope() as member.scope:
