@@ -153,7 +153,7 @@ def test_clients_hear_of_the_other_machine_and_the_page_changes_the_model(tmp_pa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("model", "memory"), [(HEAVY, 420_000_000), pytest.param(REAL, 700_000_000, marks=real)])
+@pytest.mark.parametrize(("model", "memory"), [(HEAVY, 420_000_000), pytest.param(REAL, 780_000_000, marks=real)])
 def test_a_machine_that_drafts_takes_the_layers_of_one_that_dies(tmp_path: Path, model: str, memory: int) -> None:
     with begun(tmp_path, model, dict.fromkeys(MACHINES, memory)) as typed:
 
