@@ -177,7 +177,7 @@ def test_a_machine_that_drafts_takes_the_layers_of_one_that_dies(tmp_path: Path,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("model", [f"{TARGET}@40", pytest.param(REAL, marks=real)])
+@pytest.mark.parametrize("model", [f"{TARGET}@40,2,2.5", pytest.param(REAL, marks=real)])
 def test_a_trial_beside_other_peoples_answers_decides_nothing_for_good(tmp_path: Path, model: str) -> None:
     with begun(tmp_path, model) as typed:
         typed.join("two")
@@ -186,4 +186,5 @@ def test_a_trial_beside_other_peoples_answers_decides_nothing_for_good(tmp_path:
         third = typed.join("three")
         for terminal in asked:
             terminal.close()
-        third.shows("because +(answers go on here|it has no drafts to give|a token takes .* less than)", LOADED)
+        measured = "answers go on here|it has no drafts to give|a token takes .* less than|other machines compute"
+        third.shows(f"because +({measured})", LOADED)

@@ -91,7 +91,7 @@ async def test_the_machine_that_helped_is_named(town: Town, capsys: pytest.Captu
 
 @in_trio
 async def test_all_commands_say_alike_that_layers_are_missing(town: Town, capsys: pytest.CaptureFixture[str]) -> None:
-    config = town.config(Role.LEADER, Role.VERIFIER, layers="0:5")
+    config = town.config(Role.LEADER, Role.VERIFIER, layers="0:5", upkept=True)
     async with open_node(config) as head, trio.open_nursery() as nursery:
         head.upkeep = Upkeep()
         told = await typed(capsys, head, "status")
