@@ -51,6 +51,17 @@ def names_another_model(args: argparse.Namespace, before: Memory, first: bool) -
     return can_be_had(args.model) and served_name(args.model) != before.wish.model
 
 
+def without_share(before: Memory) -> Part | None:
+    """What is left of its part for a machine that stood in or by, and cannot now. None: it is no such machine."""
+    from reference_nodes.up.part import AS_ASKED
+
+    part, holding = before.part, {Role.LEADER, Role.VERIFIER, Role.STAGE}
+    if part is None or before.keeps or before.asked is None or part.why == AS_ASKED or not holding & set(part.roles):
+        return None
+    roles = tuple(role for role in part.roles if role not in holding)
+    return replace(part, roles=roles, layers=None, why="it could not load the model again")
+
+
 def memory_of(args: argparse.Namespace, place: Place, before: Memory, part: Part) -> Memory:
     """What is known at this start. The first machine's model is the cluster's; any other's is a guess."""
     from reference_nodes.up._stock import lasting, served_name

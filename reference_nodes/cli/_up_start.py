@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from dsdpmodels.base import BackendError, ModelError
 from dsdproto.identity import JoinToken
 from dsdproto.registry import Role
 from reference_nodes.cli._computing import engine_rows
-from reference_nodes.cli._up_before import as_before, memory_of, names_another_model
+from reference_nodes.cli._up_before import as_before, memory_of, names_another_model, without_share
 from reference_nodes.cli._up_screen import tell_part, tell_ready, tell_survival
 from reference_nodes.cli._up_tokens import await_newcomers
 from reference_nodes.cli.options import (
@@ -73,7 +74,7 @@ def _prepare(args: argparse.Namespace) -> None:
     from reference_nodes.cli.fetching import ensure_models
     from reference_nodes.paths import cluster_dir, node_dir
     from reference_nodes.up.layers import whole_or_first
-    from reference_nodes.up.memory import recall
+    from reference_nodes.up.memory import keep, recall
     from reference_nodes.up.part import FOUNDER
 
     if args.token is not None:
@@ -83,7 +84,14 @@ def _prepare(args: argparse.Namespace) -> None:
     memory = recall(node_dir(home, args.name))
     before = memory.part
     if before is not None and as_before(args, memory, begun):
-        return ensure_models(before.roles, before.model, before.draft_model, compute, layers=before.layers)
+        try:
+            return ensure_models(before.roles, before.model, before.draft_model, compute, layers=before.layers)
+        except (ModelError, BackendError) as error:
+            if (before := without_share(memory)) is None:
+                raise
+            say(f"note: this machine begins without the model: {error}")
+            keep(node_dir(home, args.name), replace(memory, part=before))
+            return ensure_models(before.roles, before.model, before.draft_model, compute)
     for package in ("tokenizers", "llvmlite") if args.roles is None or MODELLED & set(args.roles) else ():
         import_module(package)
     guest = args.token is not None or (known and not begun)

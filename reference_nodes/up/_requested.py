@@ -7,6 +7,7 @@ from functools import partial
 
 import trio
 
+from reference_nodes._recasting import is_needed
 from reference_nodes.draft_models import is_here
 from reference_nodes.healing import SETTLE
 from reference_nodes.up._facts import ALL, loader_of
@@ -29,6 +30,9 @@ async def keep_shelf(site: Site) -> None:
         with suppress(*CANNOT):  # A model is being removed, or this machine has no packages for models.
             site.shelf = await in_thread(look, dict(site.sources))
         await trio.sleep(EVERY)
+        with trio.move_on_after(SETTLE):  # Walking a large cache would take time from answers.
+            while is_needed(site.node):
+                await trio.sleep(TICK)
 
 
 async def serve_requests(site: Site) -> None:

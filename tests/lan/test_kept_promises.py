@@ -23,7 +23,7 @@ from parrot import make_heavy, write_parrot
 from dsdpmodels.files.hub_cache import HubName, snapshot
 from tests.lan.beginners import Beginners
 from tests.lan.lan import namespaces_fault
-from tests.lan.namespaces import open_namespaces
+from tests.lan.namespaces import open_namespaces, run
 from tests.lan.terminals import DSDP, Terminal
 from tests.live import TARGET
 
@@ -36,6 +36,8 @@ HEAVY, PIECES = "acme/heavy", [f" word{number}" for number in range(9)]
 LOADED = 600.0
 """Seconds within which a model is fetched and loaded, and machines have measured themselves."""
 API = "http://127.0.0.1:7180/v1"
+NO_MULTICAST = "table bridge quiet { chain pass { type filter hook forward priority 0; udp dport 5353 drop; }; }"
+JOIN = r"(dsdp up dsdp-join-\S+)"
 QUESTION = '"Tell a long story about a lighthouse keeper." -t 0'
 real = [
     pytest.mark.slow,
@@ -83,7 +85,7 @@ def begun(folder: Path, model: str, memory: Mapping[str, int] | None = None) -> 
         if model == HEAVY:
             write_parrot(folder / "hub" / HEAVY, PIECES, endless=True)
             make_heavy(folder / "hub" / HEAVY, 6, 160_000)
-        if model == REAL:
+        if model.startswith(REAL):
             (folder / "hub" / REAL).parent.mkdir(parents=True)
             for name in (REAL, SMALL):
                 (folder / "hub" / name).symlink_to(str(snapshot(HubName(name))))
@@ -188,3 +190,30 @@ def test_a_trial_beside_other_peoples_answers_decides_nothing_for_good(tmp_path:
             terminal.close()
         measured = "answers go on here|it has no drafts to give|a token takes .* less than|other machines compute"
         third.shows(f"because +({measured})", LOADED)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("model", [TARGET, pytest.param(REAL, marks=real)])
+def test_without_multicast_a_restart_another_address_and_a_third_machine(tmp_path: Path, model: str) -> None:
+    with begun(tmp_path, f"{model} --max-context 777 --port 7300") as typed:
+        machines, lan, one = typed.machines, typed.machines.lan, typed.first
+        run("ip", "netns", "exec", lan.switch, "nft", "-f", "-", text=NO_MULTICAST)
+        one.shows(JOIN, LOADED)
+        one.interrupt()
+        one = machines.type("one", "dsdp up")
+        one.shows("(?s)as before .*--max-context 777.*context +777 .* port 7300", LOADED)
+
+        two = machines.type("two", one.shows(JOIN))
+        two.shows("linked .*leader", LOADED)
+        one.shows(rf"(?s)joined .*{JOIN}\s+page +http")
+        assert "note" not in machines.type("two", "dsdp run Hi --max-tokens 3").ends()
+
+        run("ip", "-n", lan.namespace("one"), "address", "flush", "dev", "eth0")
+        run("ip", "-n", lan.namespace("one"), "address", "add", "10.77.0.99/24", "dev", "eth0")
+        three = machines.type("three", one.shows(f"(?s)has another address.*?{JOIN}"))
+        three.shows(r"linked .* at 10\.77\.0\.2:", LOADED)
+        two.shows(r"linked .* at 10\.77\.0\.99:")
+        nodes = json.loads(machines.type("two", "dsdp status --json").ends())["nodes"]
+        assert sorted(node["address"] for node in nodes) == ["10.77.0.2:7171", "10.77.0.3:7171", "10.77.0.99:7300"]
+        said = "".join(one.lines)
+        assert "Traceback" not in said and "refused" not in said, said

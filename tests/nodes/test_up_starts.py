@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 import json
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from dsdpmodels.base import ModelError
 from dsdproto.registry import Role
 from reference_nodes.cli._up_before import names_another_model
 from reference_nodes.cli._up_options import Options
-from reference_nodes.cli._up_start import _config
+from reference_nodes.cli._up_start import _config, _prepare
 from reference_nodes.cli.main import make_parser
 from reference_nodes.paths import node_dir
 from reference_nodes.up._options import keep_option
 from reference_nodes.up.admission import enter
-from reference_nodes.up.memory import FILE, Memory, recall
-from reference_nodes.up.part import FOUNDER
+from reference_nodes.up.memory import FILE, Memory, keep, recall
+from reference_nodes.up.part import FOUNDER, Part
 from tests.live import TARGET, in_trio
 
 OTHER = "tm-1:v=256,s=3"
@@ -61,6 +63,19 @@ async def test_a_second_node_with_a_model_of_its_own_does_not_change_the_cluster
     await start(tmp_path, "--model", TARGET)
     second, _ = await start(tmp_path, "--name", "second", "--model", OTHER)
     assert second.wish and not second.wish.stamp and second.keeps
+
+
+@pytest.mark.parametrize("keeps", [False, True])
+@in_trio
+async def test_a_machine_that_only_stood_by_starts_without_a_model_that_is_gone(tmp_path: Path, keeps: bool) -> None:
+    directory = (await enter(tmp_path, "default", None)).identity.directory
+    part = Part((Role.LEADER, Role.VERIFIER, Role.VOTER), str(tmp_path / "gone"), None, "it stands by")
+    keep(directory, Memory(part, keeps=keeps, asked={"model": None}))
+    args = make_parser().parse_args(["up", "--home", str(tmp_path)])
+    Options(args, lambda args: None)
+    with pytest.raises(ModelError) if keeps else nullcontext():
+        _prepare(args)
+    assert recall(directory).part.roles == (part.roles if keeps else (Role.VOTER,))  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import json
 import weakref
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 import pytest
 import trio
@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsdpmodels.base import ModelError
-from dsdproto.registry import Role
+from dsdproto.registry import CommitProfile, Role
 from reference_nodes.client import open_session
 from reference_nodes.healing import AGREE, GRACE, SETTLE, Room, plan
 from reference_nodes.node import open_node
@@ -25,7 +25,7 @@ from reference_nodes.up._wish import Wish, hand_over
 from reference_nodes.up.found import Found
 from reference_nodes.up.memory import recall
 from reference_nodes.up.part import AS_ASKED, FOUNDER
-from tests.live import TARGET, contract
+from tests.live import TARGET, alone, contract
 from tests.nodes.upkeep import DRAFTER, Swarm, in_swarm
 
 OTHER, THIRD = "tm-1:v=256,s=3", "tm-1:v=512,s=4"
@@ -44,8 +44,12 @@ async def test_with_three_machines_another_one_leads_and_the_first_may_die(swarm
     assert three.roles == set(FOUNDER) and "if the other machine with the model dies" in three.parts[0].why
     await swarm.ask(three, quorum=True)
     assert not three.site.cast.verifiers[TARGET].counters.forwards, "a slow machine only stands by"
-    await swarm.kill(one)
-    await swarm.ask(two, quorum=True)
+    asked = replace(contract(200), commit_profile=CommitProfile.QUORUM)
+    async with open_session(two.node, asked, leader=one.node.node_id) as session:
+        async for _ in session:
+            if session.tokens and one in swarm.living:
+                await swarm.kill(one)
+    assert tuple(session.tokens) == alone(asked) and three.node.host.machine.roles[Role.LEADER].totals.takeovers == 1
     await swarm.again(one)
     await trio.sleep(SETTLE + AGREE)
     assert [len(each.parts) for each in (one, two, three)] == [0, 0, 1]
