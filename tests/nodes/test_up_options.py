@@ -1,4 +1,4 @@
-"""`dsdp up` keeps its options. The node's start is left out here; tests/lan/test_up_remembers.py has it."""
+"""`dsdp up` keeps its options. The node's start is left out here; tests/lan/test_kept_promises.py has it."""
 
 from __future__ import annotations
 
