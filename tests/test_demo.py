@@ -178,7 +178,7 @@ def test_a_cluster_from_init_to_run(dsdp: Start, tmp_path: Path) -> None:
     assert node["node"] == ready["node"]
     assert node["leader"]["finished"] == 4
     assert drafter(1) in [model for link in node["links"] for model in link["models"]]
-    assert "drafter" in finished(dsdp("status", "--peer", address))[0]
+    assert "drafts" in finished(dsdp("status", "--peer", address))[0]
 
     # A helper whose stdin ends leaves, as it does when whoever started it is killed.
     assert helper.stdin is not None

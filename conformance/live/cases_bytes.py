@@ -80,8 +80,7 @@ async def frames_in_pieces(t: LiveTestee) -> None:
     numbers = [t.rng.randrange(1 << 32) for _ in range(12)]
     data = b"".join(encode_message(0, Ping(sequence=n)) for n in numbers)
     cuts = sorted(t.rng.sample(range(1, len(data)), 9))
-    for start, end in zip([0, *cuts], [*cuts, len(data)]):
-        await peer.raw(data[start:end], "a piece of twelve PINGs")
+    await peer.raw(data, "twelve PINGs in ten pieces", cuts=cuts)
     for number in numbers:
         pong = await peer.expect(Pong, 0, "H-2")
         t.trial.expect("H-2", "PONG answers another PING than is due", number, pong.sequence)

@@ -13,7 +13,7 @@ import math
 import socket
 import ssl
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
@@ -195,26 +195,28 @@ class Peer:
 
     # ------------------------------------------------------------ out
 
-    async def raw(self, data: bytes, remark: str = "", *, pieces: int = 0) -> None:
-        """Exactly these bytes. ``pieces``: so many bytes a TLS record and TCP segment (1: byte by byte).
+    async def raw(self, data: bytes, remark: str = "", *, pieces: int = 0, cuts: Sequence[int] = ()) -> None:
+        """Exactly these bytes. ``pieces``: so many bytes a TLS record and TCP segment (1: byte by byte). ``cuts``: or
+        where each ends. No heartbeat comes between the pieces, where it would land inside a frame.
 
         A connection that the testee has closed by now is no fault here: whoever waits for something will see it.
         """
         self.trial.wire.sent(self.name, data, remark)
         now = self.trial.elapsed
-        if not pieces:
+        cuts = range(pieces, len(data), pieces) if pieces else cuts
+        if not (pieces or cuts):
             self.history.feed(now, self.dialer, data)
         if now - self._said >= self._silence or now > self._spoke + CROSSES:
             self._silence, self._spoke = now - self._said, now
         self._said = now
         try:
             async with self._sending:
-                if not pieces:
+                if not (pieces or cuts):
                     await self.stream.send_all(data)
                     return
-                for start in range(0, len(data), pieces):
-                    self.history.feed(self.trial.elapsed, self.dialer, data[start : start + pieces])
-                    await self.stream.send_all(data[start : start + pieces])
+                for start, end in zip([0, *cuts], [*cuts, len(data)]):
+                    self.history.feed(self.trial.elapsed, self.dialer, data[start:end])
+                    await self.stream.send_all(data[start:end])
         except (trio.BrokenResourceError, trio.ClosedResourceError, OSError) as error:
             self.reset = self.reset or isinstance(error.__cause__, ConnectionResetError)
             self.trial.wire.event(self.name, f"could not be sent: {why(error)[0]}")

@@ -17,10 +17,10 @@ import httpx
 import pytest
 
 from reference_nodes.http import HttpSide
-from reference_nodes.http.answering import _read
 from reference_nodes.http.api import Api
 from reference_nodes.http.app import CHAT, COMPLETION, make_app
 from reference_nodes.http.exchange import MAX_BODY
+from reference_nodes.http.fields import read_json
 from reference_nodes.http.messages import Counted, Messages
 from reference_nodes.http.ollama import Ollama, OllamaPrompt
 from reference_nodes.http.refusals import ApiError, not_asked
@@ -119,7 +119,7 @@ def prepare(target: Target, path: str, body: bytes) -> bool:
     api = APIS[path]()
     with suppress(ApiError):
         try:
-            request = _read(api, body)
+            request = api.read(read_json(body))
             if isinstance(api, Counted):
                 return length_of(target, request) > 0
             parameters_of(request, target, prompt_of(target, request))

@@ -151,7 +151,7 @@ def test_rows_go_to_csv_and_parquet_says_what_it_needs(tmp_path: Path) -> None:
     try:
         import pyarrow.parquet
     except ImportError:
-        with pytest.raises(ScenarioError, match="needs pyarrow"), RowWriter(tmp_path / "rows.parquet"):
+        with pytest.raises(ScenarioError, match="install pyarrow"), RowWriter(tmp_path / "rows.parquet"):
             pass
         return
     with RowWriter(tmp_path / "rows.parquet") as writer:
