@@ -110,6 +110,7 @@ def test_the_leader_hangs(cluster: Cluster) -> None:
     finish(cluster, stream)
 
 
+@pytest.mark.slow
 @mostly
 def test_a_follower_hangs(cluster: Cluster) -> None:
     stream = begin(cluster)
@@ -265,6 +266,7 @@ def test_one_packet_of_ten_is_lost(cluster: Cluster) -> None:
     assert cluster.lan.lost()
 
 
+@pytest.mark.slow
 @mostly
 def test_a_delay_and_the_leader_is_killed(kind: str, tmp_path_factory: pytest.TempPathFactory) -> None:
     """40 +- 10 ms in each direction between any two machines."""
