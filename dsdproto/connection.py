@@ -32,7 +32,7 @@ answer) draw on an allowance that refills with time; a peer that exhausts it is 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from enum import Enum
 from operator import attrgetter
@@ -49,10 +49,11 @@ from dsdproto.registry import (
     MAX_TEXT,
     ErrorCode,
     Feature,
+    Role,
     Scope,
     default_scope,
 )
-from dsdproto.versions import Negotiated, negotiate
+from dsdproto.versions import KNOWN_ROLES, Negotiated, negotiate
 from dsdproto.wire import messages as m
 from dsdproto.wire.codec import decode_message, encode_payload, payload_item, type_of
 from dsdproto.wire.frames import Frame, FrameCount, FrameDecoder, encode_frame
@@ -86,6 +87,7 @@ class Connection:
     :param link: the number that events carry.
     :param handshake_seconds: how long the peer may take to get to READY.
     :param alpn: the protocol that TLS chose, which says what planes there are.
+    :param certified: the roles to which the peer's certificate limits it; None: it names none.
     """
 
     def __init__(
@@ -99,6 +101,7 @@ class Connection:
         link: int = 0,
         handshake_seconds: float = HANDSHAKE_SECONDS,
         alpn: str = ALPN,
+        certified: frozenset[int] | None = None,
     ) -> None:
         if len(entropy) < 16:
             raise LocalError(f"{len(entropy)} bytes of entropy; a connection needs 16 or more")
@@ -114,6 +117,7 @@ class Connection:
         """seconds from the last PING to its PONG"""
         self._entropy = entropy
         self._peer_id = peer_id
+        self._certified = certified
         self._hello = hello
         self._me = Party()
         self._them = Party()
@@ -436,6 +440,7 @@ class Connection:
             case m.Offers():
                 self._charge(now)
                 assert self.peer is not None
+                self._judge_certified(offer.role for offer in message.models)
                 self.peer = replace(self.peer, models=message.models)
                 events.append(self._link_up())
             case m.StatusRequest() | m.Capacity() | m.Renew() | m.Renewed() | m.Revoked():
@@ -454,6 +459,7 @@ class Connection:
         if peer.cluster != self._hello.cluster:
             text = f"the peer is of cluster {peer.cluster.hex()}, this node of {self._hello.cluster.hex()}"
             raise PeerError(ErrorCode.CLUSTER_MISMATCH, "C-5", text)
+        self._judge_certified((*peer.roles, *(offer.role for offer in peer.models)))
         self.negotiated = negotiate(self._hello, peer)
         agreed = frozenset(self.negotiated.features)
         for kind, fields in FEATURE_FIELDS.items():
@@ -464,6 +470,13 @@ class Connection:
         if self.side is Side.DIALER:
             self._send_hello()
             self._send_ready()
+
+    def _judge_certified(self, roles: Iterable[int]) -> None:
+        """Channels follow the roles of HELLO (C-9), so a peer that cannot claim a role gets nothing by it (RC-2)."""
+        for role in () if self._certified is None else roles:
+            if role in KNOWN_ROLES and role not in (self._certified or ()):
+                text = f"the role {Role(role).name.lower()} is not among those of the sender's certificate"
+                raise PeerError(ErrorCode.ROLE_UNSUPPORTED, "RC-2", text, scope=Scope.CONNECTION)
 
     def _agree(self, ready: m.Ready, now: float, events: list[Event]) -> None:
         """READY came: both HELLOs arrived as they were sent, or somebody changed them (C-6)."""

@@ -14,6 +14,9 @@ from enum import IntEnum
 ALPN = "dsdp/1"
 ALPN_JOIN = "dsdp-join/1"
 ALPN_STATE = "dsdp-state/1"
+TUNNEL_PROTOCOL = "dsdp.tls.1"
+ROLE_URI = "dsdp:role:"
+FLEET_URI = "dsdp:fleet:"
 SERVICE_TYPE = "_dsdp._tcp.local."
 VERSION = 1
 

@@ -1,8 +1,20 @@
-"""HOST:PORT, as people write it."""
+"""Where a node is, as people write it: HOST:PORT, ``dns:NAME:PORT`` for each address of a name, and ``wss://HOST`` or
+``ws://HOST`` for one behind a proxy that passes WebSockets.
+
+In a pair (host, port) the host keeps its prefix, so that whatever dials a pair takes all of them.
+"""
 
 from __future__ import annotations
 
+import re
+
 HIGHEST_PORT = (1 << 16) - 1
+EACH = "dns:"
+TUNNELS = {"wss://": 443, "ws://": 80}
+"""With the port that each has where none is written."""
+TUNNEL_PATH = "/dsdp/link"
+
+_URL = re.compile(rf"(wss?://)(\[[0-9a-f:.]+\]|[a-z0-9._-]+)(?::(\d{{1,99}}))?(?:/|{TUNNEL_PATH})?", re.I | re.A)
 
 
 def split_address(text: str) -> tuple[str, int] | None:
@@ -20,12 +32,40 @@ def split_address(text: str) -> tuple[str, int] | None:
     return host, int(port)
 
 
-def peer_address(text: str) -> tuple[str, int] | None:
-    """As :func:`split_address`, of a place that can be dialed."""
+def split_peer(text: str) -> tuple[str, int] | None:
+    """As :func:`split_address`, with the prefixes, and never without a host."""
+    if url := _URL.fullmatch(text):
+        way = url[1].lower()
+        return way + url[2], TUNNELS[way] if url[3] is None else int(url[3])
+    if text.startswith(EACH) and (found := split_address(text.removeprefix(EACH))) and found[0]:
+        return EACH + found[0], found[1]
     found = split_address(text)
-    return found if found and found[0] and 0 < found[1] <= HIGHEST_PORT else None
+    return found if found and found[0] else None
+
+
+def peer_address(text: str) -> tuple[str, int] | None:
+    """As :func:`split_peer`, of a place that can be dialed."""
+    found = split_peer(text)
+    return found if found and 0 < found[1] <= HIGHEST_PORT else None
+
+
+def split_way(host: str) -> tuple[str, str]:
+    """(prefix or nothing, name or address) of the host of a pair."""
+    way = next((way for way in (EACH, *TUNNELS) if host.startswith(way)), "")
+    return way, host.removeprefix(way).strip("[]")
 
 
 def address_text(host: str, port: int | str) -> str:
-    """HOST:PORT, or [IPV6]:PORT."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    """HOST:PORT, or [IPV6]:PORT, behind the prefix that the host has."""
+    way, name = split_way(host)
+    return f"{way}[{name}]:{port}" if ":" in name else f"{way}{name}:{port}"
+
+
+def into_token(address: str) -> str:
+    """As a join token holds it, whose hosts have no colon (clause W-5)."""
+    return address.replace("://", "/", 1)
+
+
+def from_token(address: str) -> str:
+    """The other way round."""
+    return re.sub(r"^(wss?)/", r"\1://", address)

@@ -73,7 +73,8 @@ class Seated:
 async def load_models(config: NodeConfig, say: Say, seats: EngineSeats | None = None) -> dict[Role, Any]:
     """The models that its roles run. Raises :class:`ConfigError`, ModelError, BackendError."""
     roles = config.roles
-    if not roles:
+    # A machine that may not be a client looks at its cluster without a role.
+    if not roles and (config.identity is None or config.identity.roles is None):
         raise ConfigError("a node needs at least one role.", "Roles are client, leader, drafter, verifier, voter.")
     if Role.VOTER in roles and config.identity is None and config.store is None:
         raise ConfigError("a voter without an identity needs a directory for its votes.", "Set `store`.")

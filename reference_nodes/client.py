@@ -17,7 +17,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
 import trio
@@ -40,6 +40,7 @@ from dsdproto.roles.client import (
 from dsdproto.sampling import SamplingParameters
 from dsdproto.wire.messages import Contract, Sampling
 from dsdproto.wire.parameters import Parameters, encode_parameters
+from reference_nodes._reopening import leader_again, rest_of
 from reference_nodes.resume import keep_going
 from reference_nodes.running import Node
 from reference_nodes.sessions import Item, NoLeader, Session, SessionBook, SessionFailed
@@ -67,6 +68,8 @@ log = logging.getLogger("dsdp.client")
 
 LEADER_WAIT = 10.0
 PATIENCE = 30.0
+CUT_PATIENCE = 4
+"""Times its patience that an answer waits for a link that was cut."""
 
 
 def make_contract(
@@ -130,6 +133,7 @@ async def open_session(
     followers: int = 0,
     logprobs: int | None = None,
     receipt: bool = False,
+    cut_for: float = 0.0,
 ) -> AsyncIterator[Session]:
     """Open a session through ``node``, which must have the client role. Leaving the block early closes the session.
 
@@ -148,6 +152,8 @@ async def open_session(
         20 at most (clause S-23). Not under `quorum`.
     :param receipt: have the verifiers sign the stream: what they signed is then in ``session.result.receipt``, and
         :func:`reference_nodes.receipts.receipt_of` makes a file of it (clause S-24). Not under `quorum`.
+    :param cut_for: seconds to wait for a link that fell silent. The stream then goes on, between Interrupted and
+        Resumed; under `solo` its figures are those of the part behind the cut.
 
     Raises :class:`NoLeader`, and LocalError for a contract that the protocol does not allow.
     """
@@ -163,24 +169,29 @@ async def open_session(
         domain = node.identity.secret("dsdp domain")
     client = _client(contract, max_drafters, origins, domain, followers)
     client.logprobs, client.receipt = logprobs, receipt
-    session = Session(client, elsewhere=quorum)
+    session = Session(client, elsewhere=quorum, reopened=cut_for > 0 and not quorum)
     node.book.sessions[session.id] = session
-    keeper = trio.CancelScope()
+    keeper, far = trio.CancelScope(), node.peers.links.get(link)
     try:
         await _open_at(node, session, link)
         if quorum:
-            node.nursery.start_soon(_keep, node, session, patience, keeper)
+            node.nursery.start_soon(_keep, node, session, patience, cut_for, keeper)
+        elif far is not None and session.reopened:
+            node.nursery.start_soon(_outlast_cuts, node, session, far.peer_id, cut_for, keeper)
         yield session
     finally:
         keeper.cancel()
         del node.book.sessions[session.id]
-        if not session.over:
+        if not session.client.over:
             with trio.CancelScope(shield=True), trio.move_on_after(1.0):
                 await _close(node, session.id)
 
 
 async def end_session(node: Node, session: Session) -> None:
     """Ask for no more tokens. What is committed by then still comes, and then Completed, with the stream's figures."""
+    session.reopened = False
+    if session.cut is not None:
+        session.fail(session.cut)
     await _close(node, session.id)
 
 
@@ -198,16 +209,42 @@ def _client(contract: Contract, max_drafters: int, origins: bool, domain: bytes 
     return Client(os.urandom(SESSION_ID_BYTES), contract, max_drafters, origins, domain=domain, followers=followers)
 
 
-async def _keep(node: Node, session: Session, patience: float, scope: trio.CancelScope) -> None:
+async def _keep(node: Node, session: Session, patience: float, cut_for: float, scope: trio.CancelScope) -> None:
     """As long as the session lasts: another leader before OPENED, another voter after it."""
     with scope:
         while not session.over or session.unheard is not None:
             if session.unheard is not None:
                 await _open_elsewhere(node, session, patience)
             elif session.client.state is ClientState.INTERRUPTED:
-                await keep_going(node, session, patience)
+                await keep_going(node, session, patience, cut_for)
             else:
                 await session.change()
+
+
+async def _outlast_cuts(node: Node, session: Session, leader: bytes, seconds: float, scope: trio.CancelScope) -> None:
+    """As long as a `solo` session lasts: after each cut, the rest of it in a session of its own."""
+    with scope, suppress(trio.BrokenResourceError):  # The node has ended, which is told by whoever ended it.
+        while not session.over:
+            if (failure := session.cut) is None:
+                await session.change()
+                continue
+            old, contract, link = session.client, session.contract, None
+            with trio.move_on_after(seconds):
+                link = await leader_again(node, leader, session.opened, _needed(contract, old.logprobs, old.receipt))
+            if session.cut is None:  # Its reader wants no more.
+                return
+            if link is None:
+                return session.fail(replace(failure, text=f"{failure.text}; it did not come back in {seconds:g} s"))
+            if session.opened is not None:
+                contract = rest_of(contract, session.opened, session.tokens, old.receipt)
+            fresh = _client(contract, old.max_drafters, old.origins, old.domain, old.followers)
+            fresh.logprobs, fresh.receipt = old.logprobs, old.receipt
+            node.book.sessions[fresh.session] = node.book.sessions.pop(old.session)
+            session.go_on(fresh)
+            try:
+                await _open_at(node, session, link)
+            except NoLeader:
+                return session.fail(failure)
 
 
 async def _open_elsewhere(node: Node, session: Session, patience: float) -> None:

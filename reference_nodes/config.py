@@ -59,7 +59,7 @@ class NodeConfig:
     port: int = 0
     """0: any free one"""
     peers: tuple[str, ...] = ()
-    """HOST:PORT each, dialed for as long as the node runs"""
+    """dialed for as long as the node runs; :mod:`reference_nodes.addresses` has the forms"""
     interfaces: tuple[str, ...] | None = None
     """announce and look for peers by mDNS on these; (): the usual ones; None: no mDNS"""
     plain_loopback: bool = False
@@ -93,6 +93,10 @@ class NodeConfig:
     """as ``peers``, but these may be stale: no warning tells of one that does not answer"""
     upkept: bool = False
     """``dsdp up`` will change its part as the cluster needs, so notices do not ask people to"""
+    advertised: tuple[str, ...] = ()
+    """addresses that lead to its port from outside, for the tokens that are made here"""
+    token: str | None = field(default=None, repr=False)
+    """of its fleet: it joins again with this where its certificate could not be renewed over a link"""
 
     @property
     def heartbeat(self) -> int:
@@ -112,7 +116,7 @@ def config_of(document: Mapping[str, Any]) -> NodeConfig:
     try:
         if "roles" in values:
             values["roles"] = tuple(Role[name.upper()] for name in values["roles"])
-        for key in ("peers", "interfaces", "hosts", "follow", "known"):
+        for key in ("peers", "interfaces", "hosts", "follow", "known", "advertised"):
             if values.get(key) is not None:
                 values[key] = tuple(values[key])
         if "leader" in values:
@@ -134,7 +138,7 @@ def config_of(document: Mapping[str, Any]) -> NodeConfig:
 
 
 def parse_address(text: str) -> tuple[str, int]:
-    """(host, port) from HOST:PORT or [IPV6]:PORT. Raises :class:`ConfigError`."""
+    """(host, port) of a peer: see :mod:`reference_nodes.addresses`. Raises :class:`ConfigError`."""
     if (found := peer_address(text)) is None:
-        raise ConfigError(f"{text!r} is not an address.", "Write HOST:PORT, or [ADDRESS]:PORT for IPv6.")
+        raise ConfigError(f"{text!r} is not an address.", "Write HOST:PORT, [IPV6]:PORT, dns:NAME:PORT or wss://HOST.")
     return found

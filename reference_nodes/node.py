@@ -34,18 +34,20 @@ from dsdproto.wire.messages import Hello
 from reference_nodes.assembly import hello_of, load_models, machine_of, restore_votes, sink_of, wake_voter
 from reference_nodes.config import ConfigError, NodeConfig, config_of, parse_address
 from reference_nodes.errors import NodeError, leaves
+from reference_nodes.joining._reception import Reception
 from reference_nodes.leaving import SIGNALS, farewell
+from reference_nodes.network._gate import Arrival, Gate
 from reference_nodes.network._key_log import key_log
 from reference_nodes.network.interfaces import choose_interfaces, is_loopback, present_interfaces
 from reference_nodes.network.link import Link, LinkOptions
-from reference_nodes.network.peers import Peers
+from reference_nodes.network.peers import MAX_HANDSHAKES, Accept, Peers
 from reference_nodes.network.presence import Places, Presence
 from reference_nodes.network.state_links import StateLinks
 from reference_nodes.network.transport import Opened, PlainTransport, TlsTransport
 from reference_nodes.network.txt import Description
 from reference_nodes.notices import tell
 from reference_nodes.plain import begin_log
-from reference_nodes.renewal import Renewal
+from reference_nodes.renewal import Renewal, authority_of, rejoined
 from reference_nodes.revocation import Revocation, beside
 from reference_nodes.running import Node
 from reference_nodes.runtime.descriptors import raise_limit
@@ -56,6 +58,7 @@ from reference_nodes.runtime.offers import Say
 from reference_nodes.sessions import SessionBook
 from reference_nodes.status import status_text
 from reference_nodes.trust import NodeIdentity
+from reference_nodes.trust._limits import check_roles
 from reference_nodes.trust.notary import NodeNotary
 
 log = logging.getLogger("dsdp.node")
@@ -75,7 +78,11 @@ async def open_node(
     exception group.
     """
     key_log()  # before a model is fetched or a draft server is asked
+    if config.identity is not None:
+        check_roles(config.identity.certificate, config.roles)
     loaded = await load_models(config, say, seats)
+    if config.identity is not None and config.token is not None:  # Loading may outlast a fleet's certificate.
+        config = replace(config, identity=await rejoined(config.identity, config.token))
     hello = hello_of(config, loaded)
     book = SessionBook()
     executors = {role: item.executor for role, item in loaded.items() if item.executor is not None}
@@ -113,7 +120,7 @@ async def open_node(
         node.node_id,
         hello.roles,
         transport.dial,
-        transport.accept,
+        _entrance(transport, config) if isinstance(transport, TlsTransport) else transport.accept,
         make_link,
         redial=config.redial,
         rng=random.Random(config.seed),
@@ -173,6 +180,20 @@ def _first(group: BaseExceptionGroup) -> BaseException:
 
 
 # ---------------------------------------------------------------- parts
+
+
+def _entrance(transport: TlsTransport, config: NodeConfig) -> Accept:
+    """What the node's port does with a connection. Where the authority is, it lets machines join too."""
+    gate = Gate(MAX_HANDSHAKES, logging.getLogger("dsdp.peers"))
+    cluster = authority_of(transport.identity) if config.host is not None or config.follow is not None else None
+    reception = None if cluster is None else Reception(cluster)
+
+    async def meet(arrival: Arrival) -> Opened | None:
+        if arrival.joins and reception is not None:
+            return await reception.converse(arrival)
+        return await transport.accept_from(arrival.stream, arrival.address)
+
+    return partial(gate.receive, meet=meet)
 
 
 async def _appear(node: Node, nursery: trio.Nursery) -> None:

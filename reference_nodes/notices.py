@@ -67,7 +67,7 @@ async def tell(node: Node) -> None:
 
 def _certificate(node: Node) -> Iterable[Notice]:
     identity = node.identity
-    if identity is not None and identity.expires_soon():
+    if identity is not None and identity.expires_soon() and not identity.in_fleet:
         days = max((identity.expires - utc_now()).days, 0)
         yield Notice(
             "certificate-expires-soon",

@@ -2,12 +2,14 @@
 
 The machine that ran `dsdp init` has the authority's key: there a node issues what is due by itself, and answers those
 of other machines over the links that they have anyway. What is new on disk is taken up while the node runs, whoever put
-it there; links that are up are not touched.
+it there; links that are up are not touched. A machine of a fleet renews after half of its certificate's time, and joins
+again with its token where that did not work (clause FL-4).
 """
 
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path
@@ -22,6 +24,7 @@ from dsdproto.identity import node_id_of, node_id_text, parse_node_id, spki_of
 from dsdproto.registry import Feature
 from dsdproto.wire.messages import Renew, Renewed
 from reference_nodes.errors import NodeError
+from reference_nodes.joining.join import join
 from reference_nodes.paths import cluster_dir, replace_file
 from reference_nodes.running import Node
 from reference_nodes.trust import (
@@ -33,7 +36,9 @@ from reference_nodes.trust import (
     read_identity,
     renew_identity,
 )
-from reference_nodes.trust.certificates import load_public_key, utc_now
+from reference_nodes.trust._limits import certified_roles, fleet_of
+from reference_nodes.trust._tokens import NoSeat, kept_token
+from reference_nodes.trust.certificates import certificate_name, load_public_key, utc_now
 from reference_nodes.trust.revoked import read_revoked
 
 log = logging.getLogger("dsdp.renewal")
@@ -41,6 +46,8 @@ log = logging.getLogger("dsdp.renewal")
 LOOK_EVERY = 60.0
 """Seconds."""
 ASK_AGAIN = 3600.0
+STEPS = 16
+"""Looks, at least, in the time in which a certificate is to be renewed."""
 NOT_ANEW = timedelta(days=1)
 """A certificate younger than this is not replaced: nobody keeps the authority busy."""
 DENIED = "denied"
@@ -55,19 +62,26 @@ class Renewal:
 
     def __init__(self, node: Node, use: Callable[[NodeIdentity], None]) -> None:
         self._node, self._use = node, use
-        self._asked = -ASK_AGAIN
+        self._asked = self._joined = -ASK_AGAIN
 
     async def run(self) -> None:
         """As long as the node lives."""
         while True:
+            identity, token = self._node.identity, self._node.config.token
+            assert identity is not None
+            step = identity.renew_before.total_seconds() / STEPS
+            if token is not None and trio.current_time() >= self._joined + min(LOOK_EVERY, step):
+                self._joined = trio.current_time()
+                await rejoined(identity, token)
             try:
                 await trio.to_thread.run_sync(self._look)
             except (NodeError, OSError) as error:
                 log.warning("the certificate on disk cannot be used: %s", error)
             identity = self._node.identity
-            if identity is not None and identity.expires_soon() and trio.current_time() >= self._asked + ASK_AGAIN:
+            again = min(ASK_AGAIN, step)
+            if identity is not None and identity.expires_soon() and trio.current_time() >= self._asked + again:
                 self._ask(identity)
-            with trio.move_on_after(LOOK_EVERY):
+            with trio.move_on_after(min(LOOK_EVERY, step)):
                 await self._node.peers.wait_for_change()
 
     def _look(self) -> None:
@@ -78,13 +92,14 @@ class Renewal:
             renew_here(cluster, identity)
         found = read_identity(identity.directory)
         if found.certificate != identity.certificate:
-            log.warning("this node has a new certificate, good until %s", f"{found.expires:%Y-%m-%d}")
+            level = logging.INFO if found.in_fleet else logging.WARNING
+            log.log(level, "this node has a new certificate, good until %s", f"{found.expires:%Y-%m-%d}")
             self._node.identity = found
             self._use(found)
 
     def _ask(self, identity: NodeIdentity) -> None:
         """All peers at once: one of them may hold the authority."""
-        request = Renew(name=identity.name, public_key=spki_of(identity.key.public_key()))
+        request = Renew(name=certificate_name(identity.certificate) or identity.name, public_key=spki_of(identity.key.public_key()))
         for link in self._node.peers.links.values():
             if link.up and Feature.RENEWAL in link.features:
                 link.send(0, request)
@@ -103,14 +118,15 @@ class Renewal:
         """A certificate for a peer, in DER; None: not here, or not for that one."""
         identity = self._node.identity
         cluster = None if identity is None else authority_of(identity)
-        if cluster is None:
+        link = next((link for link in self._node.peers.links.values() if link.peer_id == peer_id), None)
+        if cluster is None or link is None or link.certificate is None:
             return None
         who = node_id_text(peer_id)
         try:
             if node_id_of(load_public_key(request.public_key)) != peer_id or peer_id in barred(cluster):
                 log.warning("not renewing the certificate of %s, who may not have one for this key", who)
                 return None
-            certificate = issue(cluster, request.public_key, request.name)
+            certificate = _anew(cluster, link.certificate, request.name, link.address)
         except (NodeError, DsdpError, OSError) as error:
             log.warning("not renewing the certificate of %s: %s", who, error)
             return None
@@ -142,7 +158,27 @@ def renew_here(cluster: Cluster, identity: NodeIdentity) -> NodeIdentity:
     """A new certificate for an identity on the authority's own machine; one that is new already stays."""
     if utc_now() - identity.certificate.not_valid_before_utc < NOT_ANEW:
         return identity
-    return renew_identity(identity, issue(cluster, spki_of(identity.key.public_key()), identity.name))
+    return renew_identity(identity, _anew(cluster, identity.certificate, identity.name, ""))
+
+
+def _anew(cluster: Cluster, old: x509.Certificate, name: str, address: str) -> x509.Certificate:
+    """For the same key, and with the same limits (clauses RC-3, FL-4). Raises NodeError, OSError."""
+    key, fleet = spki_of(old.public_key()), fleet_of(old)
+    if fleet is None:
+        return issue(cluster, key, name, roles=certified_roles(old))
+    if (kept := kept_token(cluster, fleet)) is None:
+        raise NoSeat(f"the token of its fleet {fleet} is void.")
+    return kept.seat(key, name, address, time.time())
+
+
+async def rejoined(identity: NodeIdentity, token: str) -> NodeIdentity:
+    """With a new certificate, where it is of a fleet and half of the time for renewing has gone by in vain."""
+    if identity.in_fleet and identity.expires - utc_now() < identity.renew_before / 2:
+        try:
+            return await join(token, _base(identity), identity.name)
+        except (DsdpError, OSError) as error:
+            log.warning("the certificate ends at %s UTC, and joining again failed: %s", identity.expires.time(), error)
+    return identity
 
 
 def identities(base: Path) -> Iterator[NodeIdentity]:

@@ -47,14 +47,16 @@ def patience_for(session: Session, patience: float) -> float:
     return patience + SLOWER * session.reading * prefix / prompt
 
 
-async def keep_going(node: Node, session: Session, patience: float) -> None:
+async def keep_going(node: Node, session: Session, patience: float, cut_for: float = 0.0) -> None:
     """From the first interruption of ``session`` on: resume it wherever it is interrupted, until it is over.
 
     A leader without a majority says so, a voter just waits: from here on silence means something.
+
+    :param cut_for: seconds that it waits at least where the links to most voters fell silent.
     """
     # BrokenResourceError: the node has ended, which is told by whoever ended it.
     with contextlib.suppress(trio.BrokenResourceError):
-        await _Keeper(node, session, patience).run()
+        await _Keeper(node, session, patience).run(cut_for)
 
 
 class _Keeper:
@@ -73,12 +75,14 @@ class _Keeper:
         self._in_vain = 0
         """tries since the last new token"""
 
-    async def run(self) -> None:
+    async def run(self, cut_for: float = 0.0) -> None:
         """Returns when the session is over."""
         self._deadline.deadline = trio.current_time() + self._patience
         paused = 0
         with self._deadline:
             while not self._client.over:
+                if self._session.silent_since is not None and 2 * len(self._connected()) <= len(self._order):
+                    self._deadline.deadline = max(self._deadline.deadline, self._session.silent_since + cut_for)
                 link = self._choose()
                 if link is None:
                     await self._wait_for_link()
@@ -161,8 +165,11 @@ class _Keeper:
 
         await self._node.host.call(perform)
 
+    def _connected(self) -> list[bytes]:
+        return [member for member in self._order if self._node.link_to(member) is not None]
+
     def _explain(self) -> str:
-        connected = [member for member in self._order if self._node.link_to(member) is not None]
+        connected = self._connected()
         text = (
             f"the stream was interrupted at position {self._position} and did not go on within {self._patience:g} s: "
             f"{len(connected)} of its {len(self._order)} voters can be reached from here"

@@ -26,6 +26,9 @@ from reference_nodes.runtime.host import Host
 from reference_nodes.sessions import NoLeader, SessionBook
 from reference_nodes.votes.journal_sqlite import SqliteJournal
 
+NEAR = (1.25, 0.005)
+"""A peer is as near as the nearest up to so many times that one's round trip, and so many seconds more."""
+
 
 class Upkeep(Protocol):
     """What changes the part of a node while it runs, under ``dsdp up``."""
@@ -105,6 +108,12 @@ class Node:
             if link.up and link.peer is not None and set(roles) <= set(link.peer.roles)
         ]
 
+    def nearest(self, *roles: Role) -> list[Link]:
+        """The same, near ones first and those that leave last. Those that are about as near keep their order."""
+        links = self.links_to(*roles)
+        near = NEAR[0] * min((link.distance for link in links if not self._leaves(link)), default=0.0) + NEAR[1]
+        return sorted(links, key=lambda link: (self._leaves(link), max(link.distance, near)))
+
     def link_to(self, node_id: bytes) -> int | None:
         """Number of the live link to a node, or None; to this node itself, that of the local link."""
         if node_id == self.node_id:
@@ -132,7 +141,7 @@ class Node:
             return LOCAL_NEAR
         with trio.move_on_after(wait):
             while True:
-                for link in sorted(self.links_to(*roles), key=self._leaves):
+                for link in self.nearest(*roles):
                     if leader in (None, link.peer_id) and set(features) <= set(link.features):
                         return link.number
                 await self.peers.wait_for_change()

@@ -6,6 +6,7 @@ Nothing here knows a node: :mod:`reference_nodes.client` opens sessions on one.
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 import trio
 
@@ -24,6 +25,11 @@ from dsdproto.wire.messages import Contract, DrafterEntry
 from reference_nodes.errors import NodeError
 
 Item = Started | Committed | Interrupted | Resumed | Completed
+
+
+def _is_cut(reason: str) -> bool:
+    """Whether a link was lost although its peer neither left nor hung up, so that the peer may well be there."""
+    return "H-3" in reason or "this machine slept" in reason
 
 
 class NoLeader(NodeError):
@@ -46,15 +52,28 @@ class SessionFailed(NodeError):
 class Session:
     """One open session: an asynchronous iterator of Started, Committed and, last, Completed.
 
-    Under `quorum` there may be Interrupted in between, each followed by Resumed. What was received and not read yet
-    waits in memory: at most the ``contract.max_tokens`` that the caller asked for.
+    Under `quorum`, or after a cut, there may be Interrupted in between, each followed by Resumed. What was received
+    and not read yet waits in memory: at most the ``contract.max_tokens`` that the caller asked for.
 
     :param elsewhere: whether somebody opens it at another leader if its own is lost before it answers; see
         :attr:`unheard`.
+    :param reopened: whether somebody goes on with it when its link is cut; see :attr:`cut`.
     """
 
-    def __init__(self, client: Client, elsewhere: bool = False) -> None:
+    def __init__(self, client: Client, elsewhere: bool = False, reopened: bool = False) -> None:
         self.client = client
+        self.reopened = reopened
+        self.cut: Failed | None = None
+        """a `solo` stream has lost its link to silence, and waits for :meth:`go_on`"""
+        self.silent_since: float | None = None
+        """on Trio's clock, when a cut interrupted it; None: tokens have come since"""
+        self.opened: Started | None = None
+        """as :attr:`started`, read from the iterator or not"""
+        self._contract = client.contract
+        self._earlier: tuple[int, ...] = ()
+        """tokens of the sessions before a cut"""
+        self._drafters: dict[int, DrafterEntry] | None = None
+        """after a cut: those of all its sessions"""
         self.unheard: Failed | None = None
         """its leader was lost before OPENED, and the caller was not told so yet"""
         self._elsewhere = elsewhere
@@ -70,22 +89,22 @@ class Session:
 
     @property
     def id(self) -> bytes:
-        """16 bytes; another one after it was opened at another leader, which can only be before Started."""
+        """16 bytes; another one after it was opened at another leader before Started, or anew after a cut."""
         return self.client.session
 
     @property
     def contract(self) -> Contract:
-        return self.client.contract
+        return self._contract
 
     @property
     def tokens(self) -> tuple[int, ...]:
         """What is committed so far, without the prompt, read from the iterator or not."""
-        return self.client.tokens
+        return max(self.client.chain.tokens_from(len(self._contract.prompt)), self._earlier, key=len)
 
     @property
     def drafters(self) -> dict[int, DrafterEntry]:
         """Whose the numbers in ``Committed.origins`` are; 0 is the target."""
-        return self.client.drafters
+        return self.client.drafters if self._drafters is None else self._drafters
 
     @property
     def group(self) -> tuple[bytes, ...]:
@@ -94,7 +113,7 @@ class Session:
 
     @property
     def over(self) -> bool:
-        return self.client.over
+        return self.client.over and self.cut is None
 
     async def change(self) -> None:
         """Until something more has come, read from the iterator or not."""
@@ -124,25 +143,62 @@ class Session:
         assert self.result is not None
         return self.result
 
-    def push(self, item: Item | Waiting | Failed) -> None:
+    def push(self, item: Item | Waiting | Failed | None) -> None:
         """Something came from the machine."""
         self.waiting = item if isinstance(item, Waiting) else None
+        if isinstance(item, Committed):
+            self.silent_since = None
+        elif isinstance(item, Interrupted) and _is_cut(item.reason):
+            self.silent_since = self.silent_since or trio.current_time()
         match item:
+            case Started() if self.opened is not None:
+                item = Resumed(item.model, item.profile, item.profile_text, 0)
             case Started():
-                self._begun = trio.current_time()
+                self.opened, self._begun = item, trio.current_time()
+            case Committed() if self._drafters is not None:
+                item = self._spliced(item)
+            case Failed(clause="E-4") if self.reopened and _is_cut(item.text):
+                self.cut = item
+                item = Interrupted(item.text) if self.opened is not None else None
             case Committed() if self._begun is not None:
                 self.reading, self._begun = trio.current_time() - self._begun, None
         # E-4: a lost link. What a leader says, it has a reason to say, and another one would say it too.
         if self._elsewhere and isinstance(item, Failed) and item.clause == "E-4" and not self.client.group:
             self.unheard = item
-        elif not isinstance(item, Waiting):
+        elif item is not None and not isinstance(item, Waiting):
             self._items.send_nowait(item)
         self._pulse.set()
         self._pulse = trio.Event()
 
+    def go_on(self, client: Client) -> None:
+        """After a cut, with a session whose stream begins anywhere within what has come."""
+        self._earlier, self._drafters = self.tokens, dict(self.drafters)
+        self.client, self.cut = client, None
+
+    def _spliced(self, block: Committed) -> Committed | Failed | None:
+        """What is new in a block of a later session, with the numbers that its drafters had before."""
+        assert self._drafters is not None
+        at = block.position - len(self._contract.prompt)
+        old = self._earlier[at : at + len(block.tokens)]
+        if block.tokens[: len(old)] != old:
+            return Failed(None, "E-4", "the link to the leader was cut, and the target does not say the same once more")
+        if len(old) == len(block.tokens):
+            return None
+        origins = None if block.origins is None else bytes(map(self._renumbered, block.origins[len(old) :]))
+        return Committed(block.position + len(old), block.tokens[len(old) :], origins, block.logprobs[len(old) :])
+
+    def _renumbered(self, origin: int) -> int:
+        assert self._drafters is not None
+        if (entry := self.client.drafters.get(origin)) is None:
+            return origin
+        known = (number for number, each in self._drafters.items() if replace(each, number=origin) == entry)
+        number = next(known, min(max(self._drafters, default=0) + 1, 255))
+        self._drafters[number] = replace(entry, number=number)
+        return number
+
     def fail(self, failure: Failed) -> None:
         """There is no other leader: tell the caller what happened."""
-        self._elsewhere, self.unheard = False, None
+        self._elsewhere, self.unheard, self.reopened, self.cut = False, None, False, None
         self.push(failure)
 
 

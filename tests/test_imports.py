@@ -83,7 +83,7 @@ reference_nodes.assembly reference_nodes.running
 reference_nodes._names
 reference_nodes.leaving reference_nodes.notices reference_nodes.redrafting reference_nodes.renewal
     reference_nodes.revocation
-reference_nodes._recasting reference_nodes.resume reference_nodes.status
+reference_nodes._recasting reference_nodes._reopening reference_nodes.resume reference_nodes.status
 reference_nodes.client reference_nodes.node
 reference_nodes.text
 reference_nodes.cli._details reference_nodes.cli._screen

@@ -141,12 +141,13 @@ def test_wrong_secrets_are_counted_and_end_the_service(cluster):
     desk = JoinDesk(cluster, ["h:1"])
     wrong = [
         request(desk.token, secret=secrets.token_bytes(16)),
-        request(desk.token, secret_id=secrets.token_bytes(8)),
         request(dataclasses.replace(desk.token, secret=bytes(16))),
     ]
     for number in range(MAX_WRONG):
+        # A stranger, who has never seen the token, does not count.
+        assert refused(desk, request(desk.token, secret_id=secrets.token_bytes(8)), "not known here") == "J-4"
         assert not desk.closed
-        assert refused(desk, wrong[number % 3], "not known here") == "J-4"
+        assert refused(desk, wrong[number % 2], "not known here") == "J-4"
     assert desk.closed
     assert refused(desk, request(desk.token), "too many wrong") == "J-8"
     assert desk.admitted is None

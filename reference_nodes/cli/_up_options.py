@@ -30,7 +30,7 @@ NEVER = ("help", "name", "home", "json", "forget")
 """These say which file is meant, or are about one start alone."""
 RIVALS = (("http", "no-http"), ("api-key", "api-key-file"))
 """One that is typed drops the other."""
-OF_THE_CLUSTER = ("model", "draft-model", "roles", "peer")
+OF_THE_CLUSTER = ("model", "draft-model", "roles", "peer", "advertise")
 """These stay behind when a machine goes to another cluster."""
 TO_THE_CLUSTER = ("peer", "interface", "no-mdns")
 """Without these a machine that has joined may not find its cluster again."""

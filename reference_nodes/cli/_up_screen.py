@@ -5,8 +5,10 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING
 
+from dsdpsystem._processes import quoted
 from reference_nodes.cli._computing import promise_text
 from reference_nodes.cli._context import context_text
+from reference_nodes.cli._reach import tell_of_vpn, unused_vpns
 from reference_nodes.cli.output import say
 from reference_nodes.cli.serving import json_line, json_ready
 from reference_nodes.paths import DEFAULT_NAME
@@ -52,6 +54,7 @@ def tell_ready(
             model=part.model,
             draft_model=part.draft_model,
             why=part.why,
+            advertised=list(node.config.advertised),
             kept=args.kept,
             **more,
             **rows,
@@ -67,15 +70,18 @@ def tell_ready(
     if better:
         print(f"better here   {command}   ({better.text()})")
     print(f"listens       {', '.join(where)}, port {node.port} for nodes", end="")
-    print(
-        f", {node.port + 1} and {node.port + 2} for newcomers"
-        if place.cluster and not args.unattended and node.port
-        else ""
-    )
+    if place.cluster and node.config.advertised:
+        print(f" and newcomers\nreached at    {', '.join(node.config.advertised)}")
+    elif place.cluster and not args.unattended and node.port:
+        print(f", {node.port + 1} and {node.port + 2} for newcomers")
+    else:
+        print()
     if side is not None:
         print(f"page          {page}\nAPI           {side.api}")
     if all(map(is_loopback, where)):
         say("note: no interface here leads to other machines: only this one can reach the node")
+    for vpn, used in unused_vpns(where) if place.cluster and not args.interface else ():
+        tell_of_vpn(vpn, f"dsdp up{named}" + "".join(f" --interface {quoted(item.name)}" for item in (vpn, *used)))
     if place.cluster is None or args.unattended:
         print("Ctrl-C leaves; `dsdp up` comes back.", flush=True)
 

@@ -16,6 +16,7 @@ from dsdpmodels.base import BackendError, ModelError
 from dsdproto.identity import JoinToken
 from dsdproto.registry import Role
 from reference_nodes.cli._computing import engine_rows
+from reference_nodes.cli._reach import advertised
 from reference_nodes.cli._up_before import as_before, memory_of, names_another_model, without_share
 from reference_nodes.cli._up_screen import tell_part, tell_ready, tell_survival
 from reference_nodes.cli._up_tokens import await_newcomers
@@ -32,6 +33,7 @@ from reference_nodes.plain import plain
 if TYPE_CHECKING:
     from reference_nodes.http import HttpOptions, HttpSide
     from reference_nodes.node import Node, NodeConfig
+    from reference_nodes.trust import NodeIdentity
     from reference_nodes.up.admission import Place
     from reference_nodes.up.found import Found
     from reference_nodes.up.memory import Memory
@@ -124,6 +126,10 @@ async def _up(args: argparse.Namespace, http: HttpOptions | None, took: Callable
         say(note)
     if place.how != "known":
         say(f"{place.how} cluster {place.identity.cluster_id.hex()[:8]}")
+    if args.advertise and place.cluster is None:
+        say("note: --advertise does nothing here: it goes into tokens, which the first machine makes")
+    if place.identity.roles is not None:
+        http = _within_limits(args, place.identity, http)
     running, page = False, None
 
     def ready(node: Node, side: HttpSide | None) -> None:
@@ -151,6 +157,21 @@ async def _up(args: argparse.Namespace, http: HttpOptions | None, took: Callable
         raise
 
 
+def _within_limits(args: argparse.Namespace, identity: NodeIdentity, http: HttpOptions | None) -> HttpOptions | None:
+    """A machine whose token named roles has these, and no part that follows from measuring; gives its HTTP side.
+
+    Raises RoleNotCertified, UsageError.
+    """
+    from reference_nodes.trust._limits import check_roles
+
+    given = identity.roles or frozenset()
+    check_roles(identity.certificate, (*(args.roles or ()), *([Role.CLIENT] if "http" in args.typed else ())))
+    args.roles = args.roles or tuple(sorted(given - {Role.CLIENT, Role.STAGE}))
+    if not args.roles and Role.CLIENT not in given:
+        raise UsageError("this machine joined as a stage alone: start it with `dsdp serve --model MODEL --layers auto`")
+    return http if Role.CLIENT in given else None
+
+
 async def _config(args: argparse.Namespace, place: Place, http: HttpOptions | None) -> tuple[NodeConfig, Part]:
     from dsdproto.roles.leader import LeaderConfig
     from reference_nodes.cli.network import multicast_fault, serving_places
@@ -173,7 +194,7 @@ async def _config(args: argparse.Namespace, place: Place, http: HttpOptions | No
     if args.audit and Role.LEADER not in part.roles:
         say("note: --audit does nothing here while this machine leads no answers: it goes with the machine that does")
     config = NodeConfig(
-        roles=tuple(dict.fromkeys((Role.CLIENT, *part.roles))),
+        roles=tuple(dict.fromkeys((*place.identity.asking_roles, *part.roles))),
         identity=place.identity,
         name=args.name,
         target=part.model if {Role.VERIFIER, Role.STAGE} & set(part.roles) else None,
@@ -189,6 +210,8 @@ async def _config(args: argparse.Namespace, place: Place, http: HttpOptions | No
         interfaces=places,
         leader=LeaderConfig(audit=args.audit),
         upkept=True,
+        advertised=advertised(args.advertise, args.port),
+        token=args.standing,
     )
     return config, part
 
@@ -204,7 +227,7 @@ async def _part(
     from reference_nodes.cli.status_command import nodes_found
     from reference_nodes.up.layers import missing_part, spare_part, told, whole_or_first
     from reference_nodes.up.part import FOUNDER, Part, chosen
-    from reference_nodes.up.trying import drafts_for, explore, first_draft
+    from reference_nodes.up.trying import drafts_for, explore, first_draft, served_by_cluster
 
     have = partial(ensure_model, compute=compute_of(args))
     if before.part is not None and as_before(args, before, place.cluster is not None):
@@ -215,8 +238,10 @@ async def _part(
         if before.part.draft_model is not None:
             await trio.to_thread.run_sync(have, before.part.draft_model, abandon_on_cancel=True)
         return before.part, before.found
-    wanted, model = args.roles or FOUNDER, args.model or _usual(before)
+    wanted, model = FOUNDER if args.roles is None else args.roles, args.model or _usual(before)
     here = place.identity, peers, places, args.model, args.draft_model, compute_of(args)
+    if place.identity.roles is not None and Role.VERIFIER in wanted and args.model is None:
+        model = await served_by_cluster(place.identity, peers, places)
     if args.roles is None and place.cluster is None:
         nodes = await nodes_found(argparse.Namespace(**{**vars(args), "peer": list(peers)}), place.identity)
         missing = partial(missing_part, nodes, args.model, compute_of(args), say)

@@ -21,7 +21,7 @@ async def await_newcomers(place: Place, args: argparse.Namespace, node: Node, pa
     from dsdproto.identity import node_id_text
     from dsdpsystem._install import install_elsewhere
     from reference_nodes.up.admission import JOIN_OFFSET
-    from reference_nodes.up.desk import follow_node
+    from reference_nodes.up.desk import follow_node, keep_inviting
 
     last: JoinToken | None = None
     install = "" if args.json else await trio.to_thread.run_sync(install_elsewhere, abandon_on_cancel=True)
@@ -49,4 +49,7 @@ async def await_newcomers(place: Place, args: argparse.Namespace, node: Node, pa
             print(f"joined   {admitted.name} from {admitted.address}", flush=True)
 
     assert place.cluster is not None and node.presence is not None
-    await follow_node(place.cluster, node.presence, JOIN_OFFSET, on_token=show, on_joined=greet)
+    if node.config.advertised:
+        await keep_inviting(place.cluster, node.config.advertised, on_token=show, on_joined=greet)
+    else:
+        await follow_node(place.cluster, node.presence, JOIN_OFFSET, on_token=show, on_joined=greet)

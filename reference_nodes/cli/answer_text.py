@@ -23,9 +23,10 @@ STOPPED = "stop_string"
 def tell_stall(stall: Stall) -> None:
     """Say on stderr what happens to a stream that was interrupted."""
     if stall.resumed is None:
-        say(f"\nnote: interrupted after {stall.position} tokens: {in_words(stall.reason)}; looking for another voter")
+        say(f"\nnote: interrupted after {stall.position} tokens: {in_words(stall.reason)}; looking for a way on")
     elif stall.seconds is None:
-        say(f"note: a voter serves the rest, view {stall.view}, after {stall.resumed:.2f} s")
+        who = f"a voter serves the rest, view {stall.view}," if stall.view else "the rest is served"
+        say(f"note: {who} after {stall.resumed:.2f} s")
     else:
         say(f"note: the text goes on after {stall.seconds:.2f} s")
 

@@ -11,7 +11,7 @@ import trio
 
 from dsdproto.connection import Connection, Side
 from dsdproto.effects import LinkDown, LinkUp, Received
-from dsdproto.registry import MAX_PAYLOAD, VERSION, Feature, Role
+from dsdproto.registry import MAX_PAYLOAD, VERSION, Feature
 from dsdproto.wire.messages import Hello, Limits, Status, StatusRequest
 from reference_nodes.about import agent
 from reference_nodes.errors import NodeError
@@ -94,7 +94,7 @@ async def open_asker(address: str, identity: NodeIdentity, *, seconds: float = S
         version_max=VERSION,
         node_id=identity.node_id,
         instance=os.urandom(8),
-        roles=(int(Role.CLIENT),),
+        roles=tuple(map(int, identity.asking_roles)),
         cluster=identity.cluster_id,
         features=tuple(sorted(int(feature) for feature in Feature)),
         limits=Limits(max_payload=MAX_PAYLOAD, max_channels=16, heartbeat_ms=HEARTBEAT_MS),

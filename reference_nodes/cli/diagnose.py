@@ -161,7 +161,7 @@ def check_identity(base: Path, name: str) -> tuple[NodeIdentity | None, list[Fin
         return None, [_from_error(fault)]
     text = f"node {short_node_id(identity.node_id)} of cluster {identity.cluster_id.hex()[:8]}"
     until = f"certificate valid until {identity.expires:%Y-%m-%d}"
-    if identity.expires_soon():
+    if identity.expires_soon() and not identity.in_fleet:
         advice = how_to_renew(name)
         return identity, [Finding("certificate-expires-soon", Severity.WARNING, f"{text}: {until}.", advice)]
     return identity, [Finding("identity", Severity.OK, f"{text}, {until}.")]

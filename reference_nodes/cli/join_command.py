@@ -22,7 +22,7 @@ def add(parsers: Any) -> None:
         "never leaves. Joining again with a new token renews the certificate and keeps the node's id.",
         "dsdp join dsdp-join-1-aebagba...\ndsdp join TOKEN --name laptop",
     )
-    parser.add_argument("token", metavar="TOKEN", help="what `dsdp token` printed")
+    parser.add_argument("token", nargs="?", metavar="TOKEN", help="what `dsdp token` printed (default: $DSDP_TOKEN)")
     add_node(parser)
     add_json(parser)
 
@@ -33,9 +33,13 @@ def run(args: argparse.Namespace) -> int:
 
 async def _join(args: argparse.Namespace) -> int:
     from dsdproto.identity import node_id_text
+    from reference_nodes.cli._enrolling import token_in_environment
     from reference_nodes.joining.join import join
+    from reference_nodes.trust._limits import roles_text
 
-    identity = await join(args.token, home_of(args), args.name)
+    if (token := args.token or token_in_environment()) is None:
+        args.parser.error("the following arguments are required: TOKEN")
+    identity = await join(token, home_of(args), args.name)
     if args.json:
         print(
             json.dumps(
@@ -45,11 +49,16 @@ async def _join(args: argparse.Namespace) -> int:
                     "cluster": identity.cluster_id.hex(),
                     "identity": str(identity.directory),
                     "expires": identity.expires.isoformat(),
+                    "roles": None if identity.roles is None else [role.name.lower() for role in sorted(identity.roles)],
                 }
             )
         )
         return 0
     print(f"joined cluster {identity.cluster_id.hex()}")
     print(f"this node is {node_id_text(identity.node_id)}, good until {identity.expires:%Y-%m-%d}")
+    if identity.roles is not None:
+        print(f"it may be {roles_text(identity.roles)}, and nothing else")
+    if identity.in_fleet:
+        print(f"it is of a fleet: its certificate ends at {identity.expires:%H:%M} UTC unless a node runs with it")
     print("next: `dsdp up`, which finds out what this machine is good for, and serves")
     return 0

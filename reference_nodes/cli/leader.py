@@ -155,7 +155,7 @@ async def _with_model(args: argparse.Namespace, node: Node, link: Link, voting: 
     name = text and (meant(text, served()) or await have_loaded(node, text, served, _silent if args.quiet else say))
     if not name:
         return link, served(link)
-    leaders = node.links_to(Role.LEADER, *([Role.VOTER] if voting else []))
+    leaders = node.nearest(Role.LEADER, *([Role.VOTER] if voting else []))
     having = [each for each in sorted(leaders, key=lambda each: each is not link) if name in served(each)]
     if not having and not link.up:
         having = [node.peers.links[await node.leader_link(None, args.wait, voting=voting)]]

@@ -14,7 +14,7 @@ from dsdpmodels.disk import as_home
 from dsdpmodels.memory import ROOM
 from dsdproto.errors import LocalError
 from dsdproto.registry import Role
-from reference_nodes.addresses import HIGHEST_PORT, split_address
+from reference_nodes.addresses import HIGHEST_PORT, split_peer
 from reference_nodes.errors import UsageError as UsageError
 from reference_nodes.paths import CLIENT_NAME as CLIENT_NAME
 from reference_nodes.paths import DEFAULT_NAME, home, node_dir
@@ -88,7 +88,8 @@ def add_network(parser: argparse.ArgumentParser) -> None:
         default=[],
         type=address,
         metavar="HOST:PORT",
-        help="a node to connect to; may be given several times, works where multicast does not",
+        help="a node to connect to, where multicast does not find it; dns:NAME:PORT for each address of a name, "
+        "wss://HOST for one behind a proxy; may be given several times",
     )
     parser.add_argument(
         "--interface",
@@ -166,10 +167,12 @@ def add_settings(parser: argparse.ArgumentParser, over: str) -> None:
 
 
 def address(text: str) -> str:
-    """``host:port`` or ``[v6]:port``, as it is. Raises argparse's error with what to write instead."""
-    found = split_address(text)
-    if not found or not found[0]:
-        raise argparse.ArgumentTypeError(f"{text!r} is no address; write HOST:PORT or [IPV6]:PORT")
+    """That of a peer, as it is. Raises argparse's error with what to write instead."""
+    found = split_peer(text)
+    if not found:
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is no address; write HOST:PORT or [IPV6]:PORT, dns:NAME:PORT, or wss://HOST without a path"
+        )
     if not 1 <= found[1] <= HIGHEST_PORT:
         raise argparse.ArgumentTypeError(f"{text!r}: the port must be in 1..65535")
     return text

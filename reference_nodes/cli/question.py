@@ -53,7 +53,8 @@ def add_question(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
         type=seconds,
         default=30.0,
         metavar="SECONDS",
-        help="without a new token after an interruption, before giving up (default: %(default)s)",
+        help="without a new token after an interruption, before giving up; four times as long for a link that "
+        "was cut (default: %(default)s)",
     )
     parser.add_argument(
         "--commit",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,6 +19,7 @@ from reference_nodes.cli.runner import run_trio
 
 if TYPE_CHECKING:
     from reference_nodes.trust import Cluster
+    from reference_nodes.trust._tokens import Kept
     from reference_nodes.trust.members import Member
 
 SHORTEST = 6
@@ -37,12 +39,14 @@ def add(parsers: Any) -> None:
         "dsdp revoke                  who joined, and when\n"
         "dsdp revoke aebagb           by its id, or the beginning of it\n"
         "dsdp revoke laptop           by its name, if only one has it\n"
-        "dsdp revoke laptop --undo",
+        "dsdp revoke laptop --undo\n"
+        "dsdp revoke --fleet 3f9a     a fleet's token, and all machines that it has let in",
     )
     parser.add_argument(
         "node", nargs="?", metavar="NODE", help="a node id as `dsdp status -v` has it, its beginning, or a name"
     )
     parser.add_argument("--undo", action="store_true", help="let it in again, with the certificate that it has")
+    parser.add_argument("--fleet", metavar="ID", help="a fleet's id, or its beginning, in the place of NODE")
     parser.add_argument(
         "--home",
         type=Path,
@@ -57,13 +61,21 @@ def add(parsers: Any) -> None:
 def run(args: argparse.Namespace) -> int:
     from reference_nodes.paths import cluster_dir
     from reference_nodes.trust import load_cluster
-    from reference_nodes.trust.members import members
+    from reference_nodes.trust._tokens import kept_tokens
+    from reference_nodes.trust.members import Member, members
     from reference_nodes.trust.revoked import read_revoked, revoke
 
     cluster = load_cluster(cluster_dir(home_of(args)))
     joined = members(cluster.directory)
+    fleets = [kept for kept in kept_tokens(cluster) if kept.terms.machines is not None]
+    if args.fleet is not None:
+        return _end_fleet(args, cluster, fleets)
+    for kept in fleets:
+        joined += [
+            Member(seat.node_id, None, seat.name, seat.address, f"fleet {kept.id}") for seat in kept.seats(time.time())
+        ]
     if args.node is None:
-        return _list(joined, set(read_revoked(cluster.directory).nodes), args.json)
+        return _list(joined, fleets, set(read_revoked(cluster.directory).nodes), args.json)
     found = find(args.node, joined)
     if not args.undo:
         _spare_this_machine(args, found)
@@ -76,6 +88,26 @@ def run(args: argparse.Namespace) -> int:
         return 0
     print(f"{names[0]} {'is let in again' if args.undo else 'is put out of the cluster'}")
     say(f"told {told} node(s) now; each tells those that it meets")
+    return 0
+
+
+def _end_fleet(args: argparse.Namespace, cluster: Cluster, fleets: Sequence[Kept]) -> int:
+    from reference_nodes.trust.revoked import read_revoked, revoke
+
+    if args.node is not None or args.undo:
+        raise UsageError("--fleet stands alone, and is not undone: `dsdp token --fleet` makes a new one")
+    meant = [kept for kept in fleets if args.fleet and kept.id.startswith(args.fleet.lower())]
+    if len(meant) != 1:
+        raise UsageError(f"{args.fleet!r} is the id of {len(meant)} fleets, not of one; `dsdp revoke` lists them")
+    nodes = [seat.node_id for seat in meant[0].void(time.time())]
+    for node in nodes:
+        revoke(cluster, node)
+    told = run_trio(_tell, args, cluster) if nodes else 0
+    if args.json:
+        names, number = [*map(node_id_text, nodes)], read_revoked(cluster.directory).number
+        print(json.dumps({"fleet": meant[0].id, "revoked": names, "number": number, "told": told}))
+    else:
+        print(f"the token of fleet {meant[0].id} is void, and its {len(nodes)} machine(s) are put out of the cluster")
     return 0
 
 
@@ -128,17 +160,36 @@ async def _tell(args: argparse.Namespace, cluster: Cluster) -> int:
     return len(met)
 
 
-def _list(joined: Sequence[Member], revoked: set[bytes], as_json: bool) -> int:
+def _list(joined: Sequence[Member], fleets: Sequence[Kept], revoked: set[bytes], as_json: bool) -> int:
     rows = [
         (member.name, node_id_text(member.node), member.address, member.joined, member.node in revoked)
         for member in joined
     ]
+    tokens = [_fleet_row(kept) for kept in fleets]
     if as_json:
         keys = ("name", "node", "address", "joined", "revoked")
-        print(json.dumps({"members": [dict(zip(keys, row)) for row in rows]}))
-    elif rows:
+        print(json.dumps({"members": [dict(zip(keys, row)) for row in rows], "fleets": tokens}))
+        return 0
+    if rows:
         shown = [(*row[:4], "revoked" if row[4] else "") for row in rows]
         print(table(("name", "node", "came from", "joined", ""), shown))
     else:
         say("nobody has joined this cluster yet")
+    if tokens:
+        shown = [
+            (one["id"], ", ".join(one["roles"] or ["all"]), f"{one['joined']} of {one['machines']}", one["expires"])
+            for one in tokens
+        ]
+        print("\n" + table(("fleet", "roles", "machines", "lets them in until"), shown))
     return 0
+
+
+def _fleet_row(kept: Kept) -> dict[str, Any]:
+    roles = kept.terms.roles
+    return {
+        "id": kept.id,
+        "roles": None if roles is None else [role.name.lower() for role in sorted(roles)],
+        "machines": kept.terms.machines,
+        "joined": len(kept.seats(time.time())),
+        "expires": time.strftime("%Y-%m-%d %H:%M:%S+00:00", time.gmtime(kept.expires)),
+    }

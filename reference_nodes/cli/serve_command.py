@@ -54,7 +54,7 @@ def add(parsers: Any) -> None:
         run,
         COMMANDS["serve"],
         f"Run a node until Ctrl-C. Nodes of one cluster find each other by multicast DNS, or at the addresses given "
-        f"with --peer. {MODELS}",
+        f"with --peer. With a token in $DSDP_TOKEN the machine joins first. {MODELS}",
         "dsdp serve --roles leader,verifier --model smollm2 --interface eth0\n"
         "dsdp serve --roles leader,verifier --model smollm2-1.7b --http 7180     OpenAI's API and a page\n"
         "dsdp serve --roles voter                     a third vote, on a machine without the model\n"
@@ -227,8 +227,11 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _identity(args: argparse.Namespace) -> NodeIdentity:
+    from reference_nodes.cli._enrolling import enrol, token_in_environment
     from reference_nodes.trust import load_identity, read_identity
 
+    if not args.identity and (token := token_in_environment()):
+        return run_trio(enrol, home_of(args), args.name, token)
     return read_identity(args.identity) if args.identity else load_identity(home_of(args), args.name)
 
 
@@ -263,9 +266,12 @@ def _roles_with(layers: str, model: str | None, roles: tuple[Role, ...] | None) 
 
 async def _serve(args: argparse.Namespace, http: HttpOptions | None, identity: NodeIdentity) -> int:
     from dsdproto.roles.leader import LeaderConfig
+    from reference_nodes.cli._enrolling import fleet_peers, token_in_environment
     from reference_nodes.cli.network import multicast_fault, serving_places
     from reference_nodes.node import NodeConfig
 
+    token = None if args.identity else token_in_environment()
+    args.peer = args.peer or fleet_peers(identity, token)
     hosts, interfaces = serving_places(args)
     late = "" if hosts else f"{', '.join(interfaces)} has no address yet; the node listens there as soon as it has"
     fault = "" if args.no_mdns or late else await multicast_fault(interfaces)
@@ -309,6 +315,7 @@ async def _serve(args: argparse.Namespace, http: HttpOptions | None, identity: N
             audit=args.audit,
         ),
         trace_jobs=args.trace_jobs,
+        token=token,
         max_verified=args.max_sessions or NodeConfig.max_verified,
         max_wait=args.max_wait,
         max_drafted=args.max_sessions or NodeConfig.max_drafted,

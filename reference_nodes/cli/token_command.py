@@ -1,4 +1,4 @@
-"""``dsdp token``: make a token that lets one node in, and answer whoever brings it."""
+"""``dsdp token``: make a token that lets one node in and wait for that node, or make one for a fleet."""
 
 from __future__ import annotations
 
@@ -6,8 +6,13 @@ import argparse
 import json
 import math
 import time
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from dsdproto.registry import Role
+from reference_nodes.cli._reach import add_advertise, advertised, tell_of_vpn, unused_vpns
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import UsageError, add_command, add_json, count, home_of
 from reference_nodes.cli.output import say
@@ -16,11 +21,15 @@ from reference_nodes.cli.runner import run_trio
 if TYPE_CHECKING:
     from dsdproto.identity import JoinToken
     from reference_nodes.joining.join import Admitted
+    from reference_nodes.trust import Cluster
+
+DAY = 86400
+TTL, LONGEST_TTL, FLEET_TTL, YEARS = 600, 7 * DAY, 30 * DAY, 3650 * DAY
+"""Seconds."""
+ROLES = {role.name.lower(): role for role in Role}
 
 
 def add(parsers: Any) -> None:
-    from pathlib import Path
-
     parser = add_command(
         parsers,
         "token",
@@ -28,15 +37,17 @@ def add(parsers: Any) -> None:
         COMMANDS["token"],
         "Make a token on the machine that ran `dsdp init`, and stay until a node has joined with it. A token lets one "
         "node in, "
-        "carries the authority's fingerprint and a secret, and is void when this command ends.",
-        "dsdp token\ndsdp token --ttl 3600 --count 3\ndsdp token --host 192.168.1.5 --port 7180",
+        "carries the authority's fingerprint and a secret, and is void when this command ends. The token of a fleet "
+        "is stored instead, and the node that runs here answers it.",
+        "dsdp token\ndsdp token --ttl 3600 --count 3\ndsdp token --host 192.168.1.5 --port 7180\n"
+        "dsdp token --roles drafter\ndsdp token --fleet 20 --roles verifier",
     )
     parser.add_argument(
         "--ttl",
-        type=count(1, 7 * 86400),
-        default=600,
+        type=count(1, YEARS),
+        default=None,
         metavar="SECONDS",
-        help="how long each token is good (default: %(default)s)",
+        help=f"how long each token lets machines in (default: {TTL}; for a fleet {FLEET_TTL // DAY} days)",
     )
     parser.add_argument(
         "--count",
@@ -53,6 +64,24 @@ def add(parsers: Any) -> None:
         help="address of this machine that the newcomer can reach; may be given several times",
     )
     parser.add_argument("--port", type=count(0, 1 << 16), default=0, help="port to wait on (default: any free one)")
+    add_advertise(parser)
+    parser.add_argument(
+        "--roles",
+        type=_roles,
+        help=f"the only ones that the newcomer may have, of {', '.join(ROLES)}; a leader is a voter too (default: all)",
+    )
+    parser.add_argument(
+        "--fleet",
+        type=count(1, 1025),
+        metavar="N",
+        help="one token for machines that come and go, N at a time; prints it and ends",
+    )
+    parser.add_argument(
+        "--lifetime",
+        type=count(10, YEARS),
+        metavar="SECONDS",
+        help="for which a machine of the fleet keeps its certificate, and its place, after it has gone (default: 900)",
+    )
     parser.add_argument(
         "--home",
         type=Path,
@@ -63,41 +92,106 @@ def add(parsers: Any) -> None:
     add_json(parser, "print JSON lines: each token, and each node that joined")
 
 
+def _roles(text: str) -> frozenset[Role]:
+    names = text.replace(" ", "").lower().split(",")
+    for name in names:
+        if name not in ROLES:
+            raise argparse.ArgumentTypeError(f"{name!r} is no role; there are: {', '.join(ROLES)}")
+    return frozenset(ROLES[name] for name in (*names, *(["voter"] if "leader" in names else ())))
+
+
 def run(args: argparse.Namespace) -> int:
-    return run_trio(_offer, args)
-
-
-async def _offer(args: argparse.Namespace) -> int:
-    from reference_nodes.joining.join import offer
-    from reference_nodes.network.interfaces import choose_interfaces
     from reference_nodes.paths import cluster_dir
     from reference_nodes.trust import load_cluster
 
+    if args.fleet is not None and (args.count > 1 or args.host or args.port):
+        raise UsageError("a fleet joins at the node's own port: leave out --count, --host and --port; see --advertise")
+    if args.fleet is None and args.lifetime is not None:
+        raise UsageError("--lifetime goes with --fleet")
+    if args.fleet is None and (args.ttl or TTL) >= LONGEST_TTL:
+        args.parser.error(f"argument --ttl: must be in 1..{LONGEST_TTL - 1}; only a --fleet has longer ones")
     cluster = load_cluster(cluster_dir(home_of(args)))
-    hosts = args.host or [address for item in choose_interfaces() for address in item.addresses]
-    if not hosts:
-        raise UsageError("this machine has no address that others could reach; name one with --host")
-    for _ in range(args.count):
-        admitted = await offer(
-            cluster, hosts, port=args.port, valid_for=float(args.ttl), on_token=lambda token: _show(token, args)
-        )
-        _joined(admitted, args)
+    return run_trio(_offer, args, cluster) if args.fleet is None else _fleet(args, cluster)
+
+
+def _node_here(args: argparse.Namespace) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Addresses of the node of ``dsdp up`` on this machine: (those to advertise, its own). Either may be empty."""
+    from reference_nodes.cli.up_command import PORT
+    from reference_nodes.config import parse_address
+    from reference_nodes.network._known import recall_known, texts
+    from reference_nodes.network.interfaces import is_loopback
+    from reference_nodes.paths import node_dir
+    from reference_nodes.up._options import read_options
+
+    directory = node_dir(home_of(args))
+    own = recall_known(directory).own
+    kept = read_options(directory).get("advertise") if not (args.advertise or args.host or args.port) else None
+    given = args.advertise or texts([kept] if isinstance(kept, str) else kept)
+    outer = tuple(address for address in own if not is_loopback(parse_address(address)[0]))
+    return advertised(given, args.port or (parse_address(own[0])[1] if own else PORT)), outer or own
+
+
+def _fleet(args: argparse.Namespace, cluster: Cluster) -> int:
+    from reference_nodes.addresses import into_token
+    from reference_nodes.trust._tokens import FLEET_LIFETIME, Terms, keep_token, new_token
+
+    addresses = next(filter(None, _node_here(args)), ())
+    if not addresses:
+        raise UsageError("say where the fleet reaches the node of this machine: --advertise HOST:PORT")
+    token = new_token(cluster, [*map(into_token, addresses)], time.time() + (args.ttl or FLEET_TTL))
+    lifetime = timedelta(seconds=args.lifetime) if args.lifetime else FLEET_LIFETIME
+    kept = keep_token(cluster, token, Terms(args.roles, args.fleet, lifetime), time.time())
+    if args.json:
+        print(json.dumps(_token_line(token) | {"fleet": kept.id}))
+        return 0
+    print(token.encode())
+    until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(token.expires))
+    say(f"{args.fleet} machine(s) at a time join at {', '.join(addresses)} with this in $DSDP_TOKEN, until {until}")
+    say(f"`dsdp revoke --fleet {kept.id}` makes it void, and puts them out")
     return 0
 
 
-def _show(token: JoinToken, args: argparse.Namespace) -> None:
-    text = token.encode()
+async def _offer(args: argparse.Namespace, cluster: Cluster) -> int:
+    from reference_nodes.joining._reception import invite
+    from reference_nodes.joining.join import offer
+    from reference_nodes.network.interfaces import choose_interfaces
+
+    outside = _node_here(args)[0]
+    if args.advertise and args.host and not args.port:
+        raise UsageError("with --host and --advertise, name the --port that is forwarded")
+    if outside and not args.port:
+        one, note = partial(invite, cluster, outside), "the node that runs on this machine answers it, at its own port"
+    else:
+        hosts = args.host or [address for item in choose_interfaces() for address in item.addresses]
+        if not hosts:
+            raise UsageError("this machine has no address that others could reach; name one with --host")
+        for vpn, _ in () if args.host or outside else unused_vpns(hosts):
+            tell_of_vpn(vpn, f"dsdp token --host {vpn.addresses[0]}")
+        one = partial(offer, cluster, hosts, port=args.port, advertised=outside)
+        note = "" if args.port else "behind a firewall, choose the port that it lets through: --port"
+    show = partial(_show, args=args, note=note)
+    for _ in range(args.count):
+        _joined(await one(valid_for=float(args.ttl or TTL), on_token=show, roles=args.roles), args)
+    return 0
+
+
+def _token_line(token: JoinToken) -> dict[str, Any]:
+    from reference_nodes.addresses import from_token
+
+    addresses = [*map(from_token, token.addresses)]
+    return {"event": "token", "token": token.encode(), "expires": token.expires, "addresses": addresses}
+
+
+def _show(token: JoinToken, args: argparse.Namespace, note: str = "") -> None:
+    line = _token_line(token)
     if args.json:
-        print(
-            json.dumps({"event": "token", "token": text, "expires": token.expires, "addresses": list(token.addresses)}),
-            flush=True,
-        )
+        print(json.dumps(line), flush=True)
         return
-    print(f"on the other machine, run:\n\n  dsdp join {text}\n", flush=True)
+    print(f"on the other machine, run:\n\n  dsdp join {line['token']}\n", flush=True)
     left = math.ceil(token.expires - time.time())
-    say(f"waiting for it at {', '.join(token.addresses)} for {left} s; Ctrl-C makes the token void")
-    if not args.port:
-        say("behind a firewall, choose the port that it lets through: --port")
+    say(f"waiting for it at {', '.join(line['addresses'])} for {left} s; Ctrl-C makes the token void")
+    if note:
+        say(note)
 
 
 def _joined(admitted: Admitted, args: argparse.Namespace) -> None:

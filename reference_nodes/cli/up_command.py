@@ -7,6 +7,7 @@ import os
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from reference_nodes.cli._reach import add_advertise
 from reference_nodes.cli._up_start import MODEL, start
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import (
@@ -20,6 +21,7 @@ from reference_nodes.cli.options import (
     add_room,
     compute_of,
     count,
+    home_of,
     roles,
 )
 from reference_nodes.cli.output import say
@@ -49,7 +51,9 @@ def add(parsers: Any) -> None:
         "dsdp up --model ./Llama-3.2-1B-Instruct      a model of yours; ORG/NAME: one of the Hugging Face hub\n"
         "dsdp up --roles drafter --draft-model ngram  no measuring: this part",
     )
-    parser.add_argument("token", nargs="?", metavar="TOKEN", help="what `dsdp up` or `dsdp token` printed elsewhere")
+    parser.add_argument(
+        "token", nargs="?", metavar="TOKEN", help="what `dsdp up` or `dsdp token` printed elsewhere, or $DSDP_TOKEN"
+    )
     parser.add_argument("--model", "-m", metavar="MODEL", help=f"the target (default: the cluster's, else {MODEL})")
     parser.add_argument("--draft-model", metavar="MODEL", help="what this machine drafts with (default: by measuring)")
     parser.add_argument("--roles", type=roles, help="of leader, verifier, drafter, voter (default: by measuring)")
@@ -60,6 +64,7 @@ def add(parsers: Any) -> None:
         default=PORT,
         help="port for other nodes; newcomers are awaited at the two above it (default: %(default)s)",
     )
+    add_advertise(parser)
     add_network(parser)
     add_http(parser)
     add_audit(parser)
@@ -80,9 +85,14 @@ def add(parsers: Any) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
+    from reference_nodes.cli._enrolling import good_identity, token_in_environment
     from reference_nodes.cli._up_options import Options
 
     begin_log("WARNING", "%(levelname)s %(name)s: %(message)s")
+    # A token in the environment is there at each start, and a machine that has joined begins as before.
+    args.standing = args.token or token_in_environment()
+    if args.standing is not None and not good_identity(home_of(args), args.name, args.standing):
+        args.token = args.standing
     options = Options(args, _check)
     with options.tried():
         _tell_unused_key(args)

@@ -17,6 +17,7 @@ from reference_nodes.http.forms import event
 from reference_nodes.http.options import EVERYWHERE, usual_addresses
 from reference_nodes.http.refusals import ApiError
 from reference_nodes.http.service import Service
+from reference_nodes.joining._reception import invite
 from reference_nodes.joining.join import Admitted, offer
 from reference_nodes.node import announced_hosts, places_of
 from reference_nodes.paths import cluster_dir
@@ -81,6 +82,8 @@ class Inviting:
         if config.identity is None or config.identity.cluster_id != cluster.cluster_id:
             text = "The authority on this machine is that of another cluster than this node's."
             raise ApiError(409, text, code="other_cluster")
+        if config.advertised:
+            return await invite(cluster, config.advertised, valid_for=VALID_SECONDS, on_token=on_token)
         return await offer(
             cluster, reachable(config), port=options.join_port, valid_for=VALID_SECONDS, on_token=on_token
         )

@@ -20,6 +20,7 @@ from dsdproto.identity import JOIN_CONTEXT, JoinToken, PrivateKey, join_payload,
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Error, Join, Joined
 from dsdpsystem._network import permission_hint
+from reference_nodes.addresses import from_token, peer_address
 from reference_nodes.joining.join_service import Admitted, JoinDesk, OfferEnded, offer
 from reference_nodes.joining.join_wire import (
     EXCHANGE_SECONDS,
@@ -132,12 +133,16 @@ def _keep_client(base: Path, key: PrivateKey, certificate: x509.Certificate, aut
         save_identity(base, CLIENT_NAME, key, certificate, authority)
 
 
+def places_in(token: JoinToken) -> list[tuple[str, int]]:
+    """Its addresses, as they are dialed."""
+    return [place for address in token.addresses if (place := peer_address(from_token(address)))]
+
+
 async def _reach(token: JoinToken) -> tls.Stream:
     failures = []
-    for address in token.addresses:
-        host, _, port = address.rpartition(":")
+    for host, port in places_in(token):
         try:
-            return await tls.connect_join(host.strip("[]"), int(port), token.authority, timeout=DIAL_SECONDS)
+            return await tls.connect_join(host, port, token.authority, timeout=DIAL_SECONDS)
         except ConnectError as fault:
             # Also when somebody else answers: private addresses mean other machines on other networks.
             failures.append(fault)
@@ -145,6 +150,7 @@ async def _reach(token: JoinToken) -> tls.Stream:
     raise JoinUnreachable(
         f"none of the token's addresses led to the authority. {reasons}",
         "Does `dsdp up` (or `dsdp token`) still run there, are both on one network, does a firewall drop the port?"
+        " Across the internet, that machine names its public address with --advertise."
         + permission_hint(),
     )
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import hmac
 import logging
-import secrets
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -21,11 +20,15 @@ from dsdproto.identity import JOIN_CONTEXT, JoinToken, join_payload, verify
 from dsdproto.registry import ALPN_JOIN, ErrorCode
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Error, Join, Joined
-from reference_nodes.joining.join_wire import EXCHANGE_SECONDS, JoinError, receive_message
+from reference_nodes.addresses import into_token
+from reference_nodes.joining.join_wire import EXCHANGE_SECONDS, JoinError, JoinRefused, receive_message
 from reference_nodes.network import tls
+from reference_nodes.network._gate import Arrival, Gate
 from reference_nodes.network.accepting import accept_all
-from reference_nodes.network.connect_errors import ConnectError
+from reference_nodes.network.connect_errors import Hung, TimedOut, explain
 from reference_nodes.paths import BadName, check_name
+from reference_nodes.trust._limits import Roles
+from reference_nodes.trust._tokens import Terms, new_token
 from reference_nodes.trust.authority import Cluster, issue
 from reference_nodes.trust.certificates import UnsupportedKey, certificate_node_id, load_public_key, utc_now
 from reference_nodes.trust.members import Member, remember
@@ -34,10 +37,11 @@ log = logging.getLogger("dsdp.join")
 
 VALID_SECONDS = 600.0
 MAX_WRONG = 5
-"""Wrong secrets until the service closes. The secret has 128 bits: this stops noise, not a lucky guess."""
+"""Wrong secrets until the service closes. Only those count that name its secret id, so strangers cannot close it."""
 MAX_CONVERSATIONS = 8
 FAREWELL_SECONDS = 1.0
 UNSPECIFIED = ("", "0.0.0.0", "::")
+UNKNOWN = "this token is not known here, or was replaced by a newer one; ask for a new token"
 
 
 class OfferEnded(JoinError):
@@ -65,6 +69,8 @@ async def offer(
     valid_for: float = VALID_SECONDS,
     on_token: Callable[[JoinToken], None],
     clock: Callable[[], float] = time.time,
+    roles: Roles = None,
+    advertised: Sequence[str] = (),
 ) -> Admitted:
     """Listen on ``hosts``, hand a fresh token to ``on_token``, and wait up to ``valid_for`` seconds for its
     holder.
@@ -72,12 +78,14 @@ async def offer(
     :param hosts: addresses of this machine that the newcomer can reach, best first.
     :param port: 0 takes a free one.
     :param clock: seconds since 1970 UTC.
+    :param roles: the only ones that the newcomer may have; None: all.
+    :param advertised: addresses that lead to the port from outside, for the token in the place of the machine's own.
 
     Raises :class:`OfferEnded`, or :class:`JoinError` if none of ``hosts`` can be listened on.
     """
     listeners = await _listen(hosts, port)
-    addresses = [_address_text(listener) for listener in listeners]
-    desk = JoinDesk(cluster, addresses, valid_for=valid_for, clock=clock)
+    addresses = [*map(into_token, advertised)] or [_address_text(listener) for listener in listeners]
+    desk = JoinDesk(cluster, addresses, valid_for=valid_for, clock=clock, roles=roles)
     on_token(desk.token)
     with trio.move_on_after(valid_for):
         await _serve_until(desk, listeners)
@@ -101,22 +109,17 @@ class JoinDesk:
         *,
         valid_for: float = VALID_SECONDS,
         clock: Callable[[], float] = time.time,
+        roles: Roles = None,
     ) -> None:
         self.cluster = cluster
         self.clock = clock
-        self.token = JoinToken(
-            cluster=cluster.cluster_id,
-            authority=cluster.pin,
-            secret_id=secrets.token_bytes(8),
-            secret=secrets.token_bytes(16),
-            expires=int(clock() + valid_for),
-            addresses=tuple(addresses),
-        )
+        self.token = new_token(cluster, addresses, clock() + valid_for)
         self.admitted: Admitted | None = None
         self.wrong = 0
         self.over = trio.Event()
         """set once somebody was admitted or the desk closed, and the answer is on its way"""
-        self._conversations = 0
+        self._terms = Terms(roles)
+        self._gate = Gate(MAX_CONVERSATIONS, log)
 
     @property
     def closed(self) -> bool:
@@ -126,78 +129,92 @@ class JoinDesk:
     def decide(self, request: Join, address: str = "") -> Joined:
         """Admit or refuse. Raises PeerError(JOIN_REFUSED) with the clause and a text for the newcomer."""
         if self.closed:
-            raise _refusal("J-8", "the join service has closed after too many wrong secrets; ask for a new token")
+            raise refusal("J-8", "the join service has closed after too many wrong secrets; ask for a new token")
         known = hmac.compare_digest(request.secret_id, self.token.secret_id)
         if not (hmac.compare_digest(request.secret, self.token.secret) and known):
-            self.wrong += 1
-            raise _refusal("J-4", "this token is not known here, or was replaced by a newer one; ask for a new token")
+            self.wrong += known
+            raise refusal("J-4", UNKNOWN)
         if self.token.expired(self.clock()):
-            raise _refusal("J-6", "the token has expired; ask for a new one")
+            raise refusal("J-6", "the token has expired; ask for a new one")
         if self.admitted is not None:
-            raise _refusal("J-6", "the token was used already, and lets one node in; ask for a new one")
-        # What fails from here on is a faulty request by the token's rightful holder: the token stays good.
-        try:
-            certificate = self._certify(request, request.public_key, request.proof)
-            client = None
-            if request.client_key is not None:
-                client = self._certify(request, request.client_key, request.client_proof or b"")
-        except (UnsupportedKey, BadName) as fault:
-            raise _refusal("J-5", str(fault)) from None
-        node = certificate_node_id(certificate)
-        client_id = None if client is None else certificate_node_id(client)
-        try:
-            remember(self.cluster, Member(node, client_id, request.name, address, utc_now().isoformat(" ", "seconds")))
-        except OSError as fault:
-            log.warning("%s is let in, and not in the list of members: %s", request.name, fault)
-        self.admitted = Admitted(request.name, node, certificate, address)
-        return Joined(
-            certificate=certificate.public_bytes(Encoding.DER),
-            authority=self.cluster.certificate.public_bytes(Encoding.DER),
-            cluster=self.cluster.cluster_id,
-            client_certificate=None if client is None else client.public_bytes(Encoding.DER),
-        )
-
-    def _certify(self, request: Join, public_key: bytes, proof: bytes) -> x509.Certificate:
-        """For a key that proves itself (clause J-5). Raises PeerError, UnsupportedKey, BadName."""
-        payload = join_payload(request.secret_id, request.secret, public_key)
-        if not verify(load_public_key(public_key), JOIN_CONTEXT, payload, proof):
-            raise _refusal("J-5", "the proof is not a signature by the key that asks to join")
-        return issue(self.cluster, public_key, check_name(request.name))
+            raise refusal("J-6", "the token was used already, and lets one node in; ask for a new one")
+        check_request(request)
+        certificate = issue(self.cluster, request.public_key, request.name, roles=self._terms.roles)
+        self.admitted = Admitted(request.name, certificate_node_id(certificate), certificate, address)
+        return welcome(self.cluster, request, certificate, address, self._terms)
 
     async def converse(self, transport: trio.SocketStream) -> None:
         """One connection, from accept to close. Whatever a visitor does ends here."""
-        if self._conversations >= MAX_CONVERSATIONS:
-            await trio.aclose_forcefully(transport)
-            return
-        self._conversations += 1
         try:
-            with trio.move_on_after(EXCHANGE_SECONDS):
-                await self._converse(transport)
-        except (ConnectError, trio.BrokenResourceError, trio.ClosedResourceError, OSError) as fault:
-            log.info("a visitor of the join service left: %s", fault)
+            await self._gate.receive(transport, lambda arrival: answer_join(arrival, self.cluster, self.decide))
         finally:
-            self._conversations -= 1
-            await trio.aclose_forcefully(transport)
             if self.admitted is not None or self.closed:
                 self.over.set()
 
-    async def _converse(self, transport: trio.SocketStream) -> None:
-        address = "{}:{}".format(*transport.socket.getpeername()[:2])
-        stream = await tls.accept(transport, tls.join_server_context(self.cluster), alpn=ALPN_JOIN)
+
+def check_request(request: Join) -> None:
+    """Keys, proofs and name (clause J-5). What fails here is a fault of the token's rightful holder, so the token stays
+    good. Raises PeerError.
+    """
+    keys = [(request.public_key, request.proof)]
+    keys += [] if request.client_key is None else [(request.client_key, request.client_proof or b"")]
+    try:
+        for key, proof in keys:
+            payload = join_payload(request.secret_id, request.secret, key)
+            if not verify(load_public_key(key), JOIN_CONTEXT, payload, proof):
+                raise refusal("J-5", "the proof is not a signature by the key that asks to join")
+        check_name(request.name)
+    except (UnsupportedKey, BadName) as fault:
+        raise refusal("J-5", str(fault)) from None
+
+
+def welcome(cluster: Cluster, request: Join, certificate: x509.Certificate, address: str, terms: Terms) -> Joined:
+    """The answer to a request that was granted. A machine of a fleet is one identity, and its fleet keeps the list."""
+    client = None
+    if terms.machines is None:
+        if request.client_key is not None:
+            client = issue(cluster, request.client_key, request.name, roles=terms.roles)
+        ids = certificate_node_id(certificate), None if client is None else certificate_node_id(client)
         try:
-            request = await receive_message(stream, Join, Error)
-            if isinstance(request, Error):
-                log.info("a newcomer at %s gave up: %s", address, request.text)
-                return  # ERROR is not answered with ERROR (clause E-6)
-            answer: Joined | Error = self.decide(request, address)
-        except PeerError as fault:
-            log.warning("refused a request to join from %s: %s", address, fault)
-            answer = fault.reply
-        await stream.send_all(encode_message(0, answer))
-        # Closing while the newcomer's bytes are unread would reset the connection and could swallow the answer.
-        with trio.move_on_after(FAREWELL_SECONDS):
-            await stream.receive_some(1)
-        await stream.aclose()
+            remember(cluster, Member(*ids, request.name, address, utc_now().isoformat(" ", "seconds")))
+        except OSError as fault:
+            log.warning("%s is let in, and not in the list of members: %s", request.name, fault)
+    return Joined(
+        certificate=certificate.public_bytes(Encoding.DER),
+        authority=cluster.certificate.public_bytes(Encoding.DER),
+        cluster=cluster.cluster_id,
+        client_certificate=None if client is None else client.public_bytes(Encoding.DER),
+    )
+
+
+async def answer_join(arrival: Arrival, cluster: Cluster, decide: Callable[[Join, str], Joined]) -> None:
+    """TLS, one request and its answer; then the connection is closed. Raises NodeError where nobody was let in."""
+    answer: Joined | Error | None = None
+    try:
+        with trio.move_on_after(EXCHANGE_SECONDS):
+            context = tls.join_server_context(cluster)
+            stream = await tls.accept(arrival.stream, context, alpn=ALPN_JOIN, where=arrival.address)
+            try:
+                request = await receive_message(stream, Join, Error)
+                if isinstance(request, Error):  # ERROR is not answered with ERROR (clause E-6)
+                    raise Hung(f"the newcomer gave up: {request.text!r}")
+                answer = decide(request, arrival.address)
+            except PeerError as fault:
+                answer = fault.reply
+            await stream.send_all(encode_message(0, answer))
+            # Closing while the newcomer's bytes are unread would reset the connection and could swallow the answer.
+            with trio.move_on_after(FAREWELL_SECONDS):
+                await stream.receive_some(1)
+            await stream.aclose()
+    except (trio.BrokenResourceError, trio.ClosedResourceError, OSError) as fault:
+        if answer is None:
+            raise explain(arrival.address, fault) from fault
+    finally:
+        await trio.aclose_forcefully(arrival.stream)
+    if answer is None:
+        raise TimedOut(f"{arrival.address} did not ask to join within {EXCHANGE_SECONDS:g} s.")
+    if isinstance(answer, Error):
+        raise JoinRefused(f"it asked to join: {answer.text}")
 
 
 async def _serve_until(desk: JoinDesk, listeners: Sequence[trio.SocketListener]) -> None:
@@ -227,7 +244,8 @@ async def _listen(hosts: Sequence[str], port: int) -> list[trio.SocketListener]:
         # One port for all addresses is easier to let through a firewall.
         port = port or listeners[0].socket.getsockname()[1]
     if not listeners:
-        raise JoinError(f"cannot listen for newcomers ({'; '.join(faults) or 'no address'}).", "Choose with --host.")
+        advice = "Choose with --host. An address that is forwarded to this machine goes with --advertise."
+        raise JoinError(f"cannot listen for newcomers ({'; '.join(faults) or 'no address'}).", advice)
     for fault in faults:
         log.warning("not listening on %s", fault)
     return listeners
@@ -238,5 +256,6 @@ def _address_text(listener: trio.SocketListener) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _refusal(clause: str, text: str) -> PeerError:
+def refusal(clause: str, text: str) -> PeerError:
+    """Of a request to join, with a text for the newcomer."""
     return PeerError(ErrorCode.JOIN_REFUSED, clause, text)

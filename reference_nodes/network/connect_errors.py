@@ -81,9 +81,18 @@ class WrongNode(TlsFailure):
     code = "wrong-node"
 
 
+class NoTunnel(ConnectError):
+    """A proxy, or the other side, does not give the WebSocket that a link would run in."""
+
+    code = "no-tunnel"
+
+
 class PlainForbidden(ConnectError):
     code = "plain-forbidden"
 
+
+AWAY = ("refused", "timeout", "unreachable", "closed")
+"""Codes of errors that say no more than that nobody is there now."""
 
 # X509_V_ERR_*: no, or no valid, path from the certificate to our authority.
 _FOREIGN = {2, 7, 18, 19, 20, 21, 24, 25, 29, 30}

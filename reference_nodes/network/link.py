@@ -33,6 +33,7 @@ from reference_nodes.network.interfaces import is_loopback
 from reference_nodes.network.meter import Traffic
 from reference_nodes.network.transport import Opened
 from reference_nodes.runtime.host import Host
+from reference_nodes.trust._limits import certified_roles
 
 log = logging.getLogger("dsdp.link")
 
@@ -89,7 +90,11 @@ class Link:
         self.address = address
         self.name = opened.name
         """in the peer's certificate"""
+        self.certificate = opened.certificate
+        self.certified = None if opened.certificate is None else certified_roles(opened.certificate)
+        """the roles to which that limits the peer; None: it may have all"""
         self.since = trio.current_time()
+        self._greeted = math.inf
         self.peer: Hello | None = None
         self.expected: bytes | None = None
         """node id that the peer must have; None: any of the cluster"""
@@ -116,6 +121,7 @@ class Link:
             link=number,
             handshake_seconds=options.handshake_seconds,
             alpn=opened.alpn,
+            certified=self.certified,
         )
         self.traffic = Traffic(opened.count, opened.handshake, self._connection.received, self._connection.sent)
         self._queue = bytearray()
@@ -159,6 +165,11 @@ class Link:
     def rtt(self) -> float | None:
         """Seconds of the last PING."""
         return self._connection.rtt
+
+    @property
+    def distance(self) -> float:
+        """Seconds there and back, known once it is up: by the handshake, or by the last PING if that was quicker."""
+        return min(self._greeted, math.inf if self.rtt is None else self.rtt)
 
     @property
     def queued(self) -> int:
@@ -405,6 +416,7 @@ class Link:
                     await self._host.post(replace(event, place=self._place()))
             case LinkUp():
                 self.peer = event.peer
+                self._greeted = (trio.current_time() - self.since) / (2 if self.dialer else 1)
                 event = replace(event, place=self._place())
                 refusal = owner.admit(self)
                 if refusal:

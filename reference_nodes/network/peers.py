@@ -1,8 +1,8 @@
 """Who this node is connected to: accepts, dials and redials, and keeps one link for each peer.
 
 A static peer (``--peer``) is dialed for as long as the node runs, a discovered one for as long as it is announced, and
-only where the two have something to do with each other. An address that is merely known, from an earlier run or from a
-peer, is dialed like a static one but without a warning: it may be stale.
+only where the two have something to do with each other. An address that is merely known, from an earlier run, from a
+peer or from the DNS, is dialed like a static one but without a warning: it may be stale.
 
 Two nodes that dialed each other at once notice it after the handshake: both keep the link that the lower node id
 dialed, and close the other in good order.
@@ -21,8 +21,11 @@ import trio
 
 from dsdproto.identity import node_id_text
 from dsdproto.registry import ALPN_STATE, Role
+from reference_nodes.addresses import EACH, address_text, split_way
 from reference_nodes.errors import NodeError
+from reference_nodes.network._lookup import follow
 from reference_nodes.network.accepting import accept_all
+from reference_nodes.network.connect_errors import AWAY, explain
 from reference_nodes.network.discovery import Event as DiscoveryEvent
 from reference_nodes.network.discovery import Found, Lost, PeerAddress
 from reference_nodes.network.link import Link
@@ -39,10 +42,8 @@ PARTNERS = (
     (Role.VERIFIER, Role.STAGE),
 )
 MAX_HANDSHAKES = 64
-"""Accepted connections that have not said who they are yet; further ones are closed at once."""
+"""Accepted connections that have not said who they are yet (:mod:`reference_nodes.network._gate`)."""
 TWINS = "a second link between the same two nodes"
-AWAY = ("refused", "timeout", "unreachable", "closed")
-"""Codes of errors that say no more than that nobody is there now."""
 PATIENT = 3
 """Attempts in a row after which it is worth a word that nobody answers: nodes of a cluster start in any order."""
 MAX_TOLD = 256
@@ -67,8 +68,8 @@ class Redial:
 
 
 def useful(mine: Iterable[int], theirs: Iterable[int]) -> bool:
-    """Whether nodes with these roles have anything to do with each other."""
-    mine, theirs = set(mine), set(theirs)
+    """Whether nodes with these roles have anything to do with each other. One without any looks where a client does."""
+    mine, theirs = set(mine) or {Role.CLIENT}, set(theirs)
     return any((a in mine and b in theirs) or (b in mine and a in theirs) for a, b in PARTNERS)
 
 
@@ -95,6 +96,8 @@ class _Dialed:
     static: bool
     known: bool = False
     """static, but nobody has asked for it"""
+    name: str = ""
+    """of a known one: the ``dns:`` peer that has this address"""
     failures: int = 0
     error: str = ""
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
@@ -102,8 +105,8 @@ class _Dialed:
 
 Dial = Callable[[str, int], Awaitable[Opened]]
 """Opens a stream to (host, port), TLS done. Raises :class:`NodeError`."""
-Accept = Callable[[trio.SocketStream], Awaitable[Opened]]
-"""Does the server side of TLS. Raises :class:`NodeError`."""
+Accept = Callable[[trio.SocketStream], Awaitable[Opened | None]]
+"""Does the server side of TLS. Raises :class:`NodeError`; None: the connection is over, and nothing is left to say."""
 MakeLink = Callable[[int, Opened, bool, str], Link]
 """(number, stream, dialer, address) -> a link that was not started yet"""
 
@@ -148,7 +151,8 @@ class Peers:
         self._max_links = max_links
         self._ended = (0, 0)
         self._numbers = itertools.count(1)
-        self._handshakes = 0
+        self._unresolved: dict[str, tuple[int, str]] = {}
+        """by ``dns:`` peer: looks in a row that failed, and why the last did"""
         self._open: set[Link] = set()
         self._dialed: dict[str, _Dialed] = {}
         self._called: set[bytes] = set()
@@ -171,20 +175,37 @@ class Peers:
         await accept_all([listener], self._accepted, self._nursery)
 
     def dial_static(self, host: str, port: int) -> None:
-        """Keep a link to this address."""
-        self._start(f"{host}:{port}", [(host, port)], None, True)
+        """Keep a link to this address; for ``dns:NAME``, to each address that the name has or will have."""
+        if split_way(host)[0] != EACH:
+            return self._start(f"{host}:{port}", [(host, port)], None, True)
+        label = address_text(host, port)
 
-    def dial_known(self, addresses: Iterable[tuple[str, int]]) -> None:
-        """Try these addresses, all at once, in the place of those of the last call. Links that there are stay."""
-        wanted = {f"{host}:{port}": (host, port) for host, port in addresses}
+        def found(addresses: list[tuple[str, int]]) -> None:
+            if addresses:
+                self._unresolved.pop(label, None)
+            self.dial_known(addresses, label)
+
+        def failed(fault: OSError) -> None:
+            failures, error = self._unresolved.get(label, (0, ""))[0] + 1, str(explain(label, fault))
+            self._unresolved[label] = failures, error
+            self._tell(label, error, failures > PATIENT)
+
+        assert self._nursery is not None
+        self._nursery.start_soon(follow, split_way(host)[1], port, found, failed)
+
+    def dial_known(self, addresses: Iterable[tuple[str, int]], name: str = "") -> None:
+        """Try these addresses, all at once, in the place of those of the last call with this ``name``. Links that there
+        are stay.
+        """
+        wanted = {f"{name} at " * bool(name) + f"{host}:{port}": (host, port) for host, port in addresses}
         for label, entry in list(self._dialed.items()):
-            if entry.known and label not in wanted:
+            if entry.known and entry.name == name and label not in wanted:
                 del self._dialed[label]
                 if entry.node_id not in self._called:
                     entry.scope.cancel()
         for label, address in wanted.items():
             if label not in self._dialed:
-                self._start(label, [address], None, True, known=True)
+                self._start(label, [address], None, True, known=True, name=name)
 
     def discovered(self, event: DiscoveryEvent) -> None:
         """Take what mDNS found or lost."""
@@ -230,10 +251,15 @@ class Peers:
         """For status: what is dialed and has no link now. A node that serves leaves out known addresses that have not
         answered in this run; a client has nothing else to tell why it found nobody.
         """
-        return [
-            {"peer": entry.label, "failures": entry.failures, "error": entry.error}
+        failing = {
+            entry.label: (entry.failures, entry.error)
             for entry in self._dialed.values()
-            if not self._has(entry) and not (entry.known and entry.node_id is None and self.own)
+            if not (self._has(entry) or entry.node_id == self.node_id)
+            and not (entry.known and not entry.name and entry.node_id is None and self.own)
+        }
+        return [
+            {"peer": label, "failures": failures, "error": error}
+            for label, (failures, error) in (self._unresolved | failing).items()
         ]
 
     def addresses(self, node_id: bytes) -> list[tuple[str, int]]:
@@ -264,21 +290,18 @@ class Peers:
     # ------------------------------------------------------------ accepting
 
     async def _accepted(self, transport: trio.SocketStream) -> None:
-        if self._closing or self._handshakes >= MAX_HANDSHAKES or len(self._open) >= self._max_links:
-            most = f"{self._max_links} links and {MAX_HANDSHAKES} handshakes are the most of a node"
-            self._tell("", f"turning away connections: {most}")
+        if self._closing or len(self._open) >= self._max_links:
+            self._tell("", f"turning away connections: {self._max_links} links are the most of a node")
             await trio.aclose_forcefully(transport)
             return
-        self._handshakes += 1
         try:
             opened = await self._accept(transport)
         except NodeError as error:
             host = peer_name(transport).rpartition(":")[0]
             self._tell(host, f"refused a connection from {host}: {error}", error.code not in AWAY)
             return
-        finally:
-            self._handshakes -= 1
-        await self.run_link(opened, False, peer_name(transport))
+        if opened is not None:
+            await self.run_link(opened, False, opened.address or peer_name(transport))
 
     # ------------------------------------------------------------ dialing
 
@@ -307,11 +330,12 @@ class Peers:
         static: bool,
         delay: float = 0.0,
         known: bool = False,
+        name: str = "",
     ) -> None:
         assert self._nursery is not None
         if label in self._dialed or self._closing:
             return
-        entry = self._dialed[label] = _Dialed(label, addresses, node_id, static, known)
+        entry = self._dialed[label] = _Dialed(label, addresses, node_id, static, known, name)
         self._nursery.start_soon(self._keep, entry, delay)
 
     async def _keep(self, entry: _Dialed, delay: float) -> None:
@@ -333,7 +357,8 @@ class Peers:
                 opened = await self._dial(host, port)
             except NodeError as error:
                 loud = error.code not in AWAY or (entry.static and entry.failures >= PATIENT)
-                self._tell(entry.label, f"dialing {entry.label}: {error}", loud and not entry.known)
+                stale = entry.known and (not entry.name or error.code in AWAY)
+                self._tell(entry.label, f"dialing {entry.label}: {error}", loud and not stale)
                 entry.error = str(error)
                 continue
             node_id = opened.node_id

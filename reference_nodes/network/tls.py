@@ -14,15 +14,20 @@ from __future__ import annotations
 import ipaddress
 import socket
 import ssl
+from importlib import import_module
+from types import ModuleType
 
 import trio
 from cryptography import x509
 
 from dsdproto.registry import ALPN, ALPN_JOIN
+from dsdpsystem._install import pip_command
+from reference_nodes.addresses import TUNNELS, address_text, split_way
 from reference_nodes.errors import NodeError
 from reference_nodes.network._key_log import key_log
 from reference_nodes.network.connect_errors import (
     ConnectError,
+    NoTunnel,
     PlainForbidden,
     TimedOut,
     WrongCluster,
@@ -101,7 +106,7 @@ def peer_node_id(stream: Stream) -> bytes:
 
     Raises :class:`WrongNode` if it showed no certificate, :class:`TrustError` for one that is no node's (clause T-4).
     """
-    certificate = _peer_certificate(stream)
+    certificate = peer_certificate(stream)
     check_node_certificate(certificate)
     return certificate_node_id(certificate)
 
@@ -110,7 +115,7 @@ def require_authority(stream: Stream, pin: bytes) -> None:
     """Check that a join server holds the authority's key whose SHA-256 the token pins; raises
     :class:`WrongCluster`.
     """
-    found = certificate_node_id(_peer_certificate(stream))
+    found = certificate_node_id(peer_certificate(stream))
     if found != pin:
         raise WrongCluster(
             f"the join service proved the key {found.hex()[:16]}..., but the token pins {pin.hex()[:16]}... .",
@@ -120,10 +125,11 @@ def require_authority(stream: Stream, pin: bytes) -> None:
 
 def peer_called(stream: Stream) -> str:
     """The name in the certificate of the node at the other end, which may be any text."""
-    return certificate_name(_peer_certificate(stream))
+    return certificate_name(peer_certificate(stream))
 
 
-def _peer_certificate(stream: Stream) -> x509.Certificate:
+def peer_certificate(stream: Stream) -> x509.Certificate:
+    """Raises :class:`WrongNode` if the other end showed none."""
     der = stream.tls.getpeercert(binary_form=True)
     if der is None:
         raise WrongNode("the peer showed no certificate.")
@@ -152,7 +158,7 @@ async def connect(
     :meth:`NodeIdentity.check_validity`.
     """
     context = context or client_context(identity, alpn)
-    where = f"{_bracketed(host)}:{port}"
+    where = address_text(host, port)
     stream = await _dial(host, port, where, context, alpn, timeout)
     try:
         found = peer_node_id(stream)
@@ -170,7 +176,7 @@ async def connect(
 
 async def connect_join(host: str, port: int, pin: bytes, *, timeout: float = CONNECT_SECONDS) -> Stream:
     """Dial a join service and make sure that it is the pinned authority. Raises :class:`ConnectError`."""
-    stream = await _dial(host, port, f"{_bracketed(host)}:{port}", join_client_context(), ALPN_JOIN, timeout)
+    stream = await _dial(host, port, address_text(host, port), join_client_context(), ALPN_JOIN, timeout)
     try:
         require_authority(stream, pin)
     except ConnectError:
@@ -237,11 +243,24 @@ async def _reach(host: str, port: int) -> trio.SocketStream:
         raise socket.gaierror(socket.EAI_NONAME, "a name cannot look like this") from fault
 
 
+def websockets() -> ModuleType:
+    """Imported when the first one is needed: a node inside another program's environment may lack the packages.
+
+    Raises :class:`NoTunnel`.
+    """
+    try:
+        return import_module("reference_nodes.network._websocket")
+    except ImportError as fault:
+        raise NoTunnel(f"WebSockets need {fault.name}.", f"Install it: {pip_command(str(fault.name))}") from fault
+
+
 async def _dial(host: str, port: int, where: str, context: ssl.SSLContext, alpn: str, timeout: float) -> Stream:
-    step = "answer the TCP connection"
+    way, name = split_way(host)
+    step = "open a WebSocket" if way in TUNNELS else "answer the TCP connection"
+    timeout *= 2 if way in TUNNELS else 1  # It takes three times the round trips.
     try:
         with trio.fail_after(timeout):
-            transport = await _reach(host, port)
+            transport = await (websockets().dial(host, port, _reach) if way in TUNNELS else _reach(name, port))
             step = "finish the TLS handshake"
             stream = TlsStream(transport, context)
             await _handshake(stream, where, alpn)

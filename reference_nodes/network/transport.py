@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import trio
+from cryptography import x509
 
 from dsdproto.registry import ALPN, ALPN_STATE, MAX_TEXT, ErrorCode
 from dsdproto.wire.codec import encode_message
@@ -36,9 +37,12 @@ class WireCount:
 class CountingStream(trio.abc.Stream):
     """A stream that counts what passes through it."""
 
-    def __init__(self, stream: trio.SocketStream) -> None:
+    def __init__(self, stream: trio.abc.Stream) -> None:
         self.stream = stream
         self.count = WireCount()
+        self.unread = b""
+        """was read and counted, and comes once more"""
+        self._socket = getattr(stream, "socket", None)
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         await self.stream.send_all(data)
@@ -47,8 +51,10 @@ class CountingStream(trio.abc.Stream):
 
     def send_nowait(self, data: bytes) -> int:
         """Send as much as the kernel takes at once; returns how many bytes that is. Faults are left to ``send_all``."""
+        if self._socket is None:  # a WebSocket
+            return 0
         try:
-            sent = write_socket(self.stream.socket.fileno(), data)
+            sent = write_socket(self._socket.fileno(), data)
         except OSError:
             return 0
         self.count.sent += sent
@@ -59,6 +65,11 @@ class CountingStream(trio.abc.Stream):
         await self.stream.wait_send_all_might_not_block()
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
+        if self.unread:
+            await trio.lowlevel.checkpoint()
+            data = self.unread[:max_bytes]
+            self.unread = self.unread[len(data) :]
+            return data
         data = await self.stream.receive_some(max_bytes)
         self.count.received += len(data)
         return data
@@ -82,6 +93,10 @@ class Opened:
     """which protocol it is for"""
     name: str = ""
     """in the peer's certificate"""
+    certificate: x509.Certificate | None = None
+    """the peer's"""
+    address: str = ""
+    """of a peer that was accepted, where the socket does not tell it"""
 
 
 class TlsTransport:
@@ -101,7 +116,8 @@ class TlsTransport:
         stream = await tls.connect(host, port, self.identity, context=self._clients[alpn], alpn=alpn)
         counting = CountingStream(stream.transport_stream)
         stream.transport_stream = counting
-        return Opened(stream, counting.count, None, await _proved(stream), alpn, tls.peer_called(stream))
+        node_id, name = await _proved(stream), tls.peer_called(stream)
+        return Opened(stream, counting.count, None, node_id, alpn, name, tls.peer_certificate(stream))
 
     async def dial_state(self, host: str, port: int) -> Opened:
         """A connection of the state plane (clause ST-13). Raises :class:`ConnectError`."""
@@ -109,17 +125,20 @@ class TlsTransport:
 
     async def accept(self, transport: trio.SocketStream) -> Opened:
         """Raises :class:`ConnectError`; the transport is closed then."""
-        counting = CountingStream(transport)
+        return await self.accept_from(CountingStream(transport), peer_name(transport))
+
+    async def accept_from(self, counting: CountingStream, where: str) -> Opened:
+        """The same on any stream; ``where`` is the peer's address."""
         try:
-            where = peer_name(transport)
             stream = await tls.accept(counting, self._server, alpn=PROTOCOLS, where=where)  # type: ignore[arg-type]
         except OSError as fault:
-            await trio.aclose_forcefully(transport)
-            raise explain(peer_name(transport), fault) from fault
+            await trio.aclose_forcefully(counting)
+            raise explain(where, fault) from fault
         count = counting.count
         handshake = WireCount(count.received, count.sent, count.writes)
         alpn = stream.tls.selected_alpn_protocol() or ALPN
-        return Opened(stream, count, handshake, await _proved(stream, tell=True), alpn, tls.peer_called(stream))
+        node_id, name = await _proved(stream, tell=True), tls.peer_called(stream)
+        return Opened(stream, count, handshake, node_id, alpn, name, tls.peer_certificate(stream), where)
 
 
 class PlainTransport:

@@ -11,8 +11,10 @@ from cryptography.exceptions import InvalidSignature
 
 from dsdproto.errors import DsdpError
 from dsdproto.identity import RECEIPT_CONTEXT, load_spki, node_id_of, spki_of, stretch_payload, verify
+from dsdproto.registry import Role
 from dsdproto.session import chain_of, finish_at
 from reference_nodes.receipts.document import BadReceipt, Receipt
+from reference_nodes.trust._limits import certified_roles
 from reference_nodes.trust.certificates import check_node_certificate
 
 NO_LIMIT = 1 << 62
@@ -48,6 +50,8 @@ def check_signatures(receipt: Receipt) -> list[Signer]:
         covered = f"tokens {start - prompt + 1} to {stretch.position - prompt}"
         _check_issued(certificate, authority, f"the certificate for {covered}")
         check_node_certificate(certificate)
+        if (roles := certified_roles(certificate)) is not None and Role.VERIFIER not in roles:
+            raise BadReceipt(f"{covered} were signed by a node that may not verify.")
         signed_at = _time(stretch.signed_at)
         if not certificate.not_valid_before_utc <= signed_at <= certificate.not_valid_after_utc:
             raise BadReceipt(f"{covered} were signed on {signed_at:%Y-%m-%d}, when the certificate was not valid.")

@@ -38,7 +38,8 @@ async def told(node: Node) -> list[Told]:
     with trio.move_on_after(STATUS_SECONDS):
         async with trio.open_nursery() as nursery:
             for link in node.links_to(Role.CLIENT):  # Every node of `dsdp up` has that role.
-                nursery.start_soon(ask, link)
+                if link.certified is None:  # A machine with limited roles does not speak for the cluster.
+                    nursery.start_soon(ask, link)
     return found
 
 

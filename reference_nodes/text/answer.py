@@ -21,7 +21,7 @@ from typing import Any
 
 from dsdproto.registry import CommitProfile, Role
 from dsdproto.wire.messages import Contract, Stats
-from reference_nodes.client import make_contract, open_session
+from reference_nodes.client import CUT_PATIENCE, make_contract, open_session
 from reference_nodes.running import Node
 from reference_nodes.sessions import Session
 from reference_nodes.text._infill import infill_ends
@@ -112,7 +112,7 @@ class Answer(Reading):
     @property
     def cached(self) -> int:
         """Tokens of the prompt that needed no prefill; 0 until the end, and where nobody knows."""
-        return (self.stats and self.stats.cached) or 0
+        return min((self.stats and self.stats.cached) or 0, len(self.session.contract.prompt))
 
     def usage(self) -> dict[str, Any]:
         """OpenAI's ``usage``. Rejected ones are all that were drafted in vain; left out where nobody knows."""
@@ -201,6 +201,7 @@ async def open_answer(
         followers=request.followers,
         logprobs=request.logprobs,
         receipt=request.receipt,
+        cut_for=CUT_PATIENCE * request.patience,
     ) as session:
         yield Answer(node, session, target, request, begin, left_out, spare)
 
@@ -237,7 +238,7 @@ def _leader(node: Node, target: Target, voting: bool) -> bytes | None:
     """Another node that leads and has the target itself; None: whichever leader there is, this node first."""
     if Role.LEADER in node.host.machine.roles:
         return None
-    for link in node.links_to(Role.LEADER, Role.VERIFIER, *([Role.VOTER] if voting else [])):
+    for link in node.nearest(Role.LEADER, Role.VERIFIER, *([Role.VOTER] if voting else [])):
         if link.peer is not None and any(offer.name == target.name for offer in link.peer.models):
             return link.peer_id
     return None

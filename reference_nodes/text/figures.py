@@ -19,7 +19,7 @@ from reference_nodes.sessions import Item
 
 @dataclass(slots=True)
 class Stall:
-    """An interruption of a `quorum` stream. Times in seconds."""
+    """An interruption of a stream. Times in seconds."""
 
     position: int
     """tokens that had come, without the prompt"""

@@ -7,6 +7,7 @@ bytes of the SHA-256 of its public key.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -17,7 +18,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dsdproto.identity import node_id_of, node_id_text
+from dsdproto.registry import Role
 from reference_nodes.paths import AlreadyThere, check_name, publish_directory
+from reference_nodes.trust._limits import limit_names
 from reference_nodes.trust.certificates import (
     BadIdentity,
     NoCluster,
@@ -140,9 +143,14 @@ def issue(
     *,
     now: datetime | None = None,
     lifetime: timedelta = NODE_LIFETIME,
+    roles: Collection[Role] | None = None,
+    fleet: bytes | None = None,
 ) -> x509.Certificate:
     """Certificate for the node that holds ``public_key`` (DER SubjectPublicKeyInfo) and calls itself
     ``name``.
+
+    :param roles: the only ones that peers will take from it (clause RC-1); None: all.
+    :param fleet: id of the fleet that it belongs to (clause FL-3).
 
     Raises :class:`UnsupportedKey`, :class:`reference_nodes.paths.BadName`.
     """
@@ -157,7 +165,7 @@ def issue(
         ]
     )
     end = min(now + lifetime, ca.certificate.not_valid_after_utc)
-    names = [x509.DNSName(TLS_NAME), x509.UniformResourceIdentifier(f"dsdp:node:{text}")]
+    names = [x509.DNSName(TLS_NAME), x509.UniformResourceIdentifier(f"dsdp:node:{text}"), *limit_names(roles, fleet)]
     usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     return (
         certificate_builder(subject, ca.certificate.subject, public, now - CLOCK_SLACK, end)

@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from dsdproto.identity import node_id_of, spki_of
+from dsdproto.registry import Role
 from reference_nodes.paths import (
     CLIENT_NAME,
     DEFAULT_NAME,
@@ -27,7 +28,8 @@ from reference_nodes.paths import (
     publish_directory,
     replace_file,
 )
-from reference_nodes.trust.authority import BEGIN_ANEW, Cluster, init_cluster, issue, load_cluster
+from reference_nodes.trust._limits import Roles, certified_roles, fleet_of
+from reference_nodes.trust.authority import BEGIN_ANEW, CLOCK_SLACK, Cluster, init_cluster, issue, load_cluster
 from reference_nodes.trust.certificates import (
     BadIdentity,
     Expired,
@@ -113,6 +115,27 @@ class NodeIdentity:
     def expires(self) -> datetime:
         return self.certificate.not_valid_after_utc
 
+    @property
+    def roles(self) -> Roles:
+        """The only ones that it may have; None: all."""
+        return certified_roles(self.certificate)
+
+    @property
+    def asking_roles(self) -> tuple[Role, ...]:
+        """Client, where it may be one. Without any role a node is still told HELLO and status."""
+        return (Role.CLIENT,) if self.roles is None or Role.CLIENT in self.roles else ()
+
+    @property
+    def in_fleet(self) -> bool:
+        """Whether its certificate is meant to end soon after its machine."""
+        return fleet_of(self.certificate) is not None
+
+    @property
+    def renew_before(self) -> timedelta:
+        """How long before its end the certificate is renewed: in a fleet, after half of its time."""
+        lifetime = self.expires - self.certificate.not_valid_before_utc - CLOCK_SLACK
+        return min(RENEW_BEFORE, lifetime / 2) if self.in_fleet else RENEW_BEFORE
+
     def secret(self, purpose: str) -> bytes:
         """32 bytes that only this node can know, the same as long as it keeps its key; others for each purpose."""
         key = self.key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
@@ -121,12 +144,14 @@ class NodeIdentity:
     def check_validity(self, now: datetime | None = None) -> None:
         """Raises :class:`Expired` or :class:`NotYetValid`, saying what to do."""
         renew = f"{how_to_renew(self.name)} On the machine that began the cluster, run `dsdp renew` instead."
+        if self.in_fleet:
+            renew = "It is of a fleet, and ends soon after its node. Start that with the fleet's token in $DSDP_TOKEN."
         check_validity(self.certificate, f"the certificate of node {self.name!r}", now, renew)
         check_validity(self.authority, "the cluster's authority", now, BEGIN_ANEW)
 
     def expires_soon(self, now: datetime | None = None) -> bool:
-        """Whether less than :data:`RENEW_BEFORE` is left."""
-        return self.expires - (now or utc_now()) < RENEW_BEFORE
+        """Whether less than :attr:`renew_before` is left."""
+        return self.expires - (now or utc_now()) < self.renew_before
 
 
 def how_to_renew(name: str) -> str:

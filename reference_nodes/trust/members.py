@@ -7,7 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dsdproto.identity import node_id_text, parse_node_id
+from reference_nodes.trust._tokens import kept_tokens
 from reference_nodes.trust.authority import Cluster
+from reference_nodes.trust.certificates import TrustError
 
 FILE = "members.jsonl"
 
@@ -35,8 +37,9 @@ def begin_list(cluster: Cluster) -> None:
 def founded_alone(cluster: Cluster) -> bool:
     """Whether nobody ever joined, as far as one can be sure."""
     try:
-        return (cluster.directory / FILE).is_file() and not members(cluster.directory)
-    except (OSError, ValueError):
+        fleets = any(kept.terms.machines is not None for kept in kept_tokens(cluster))
+        return (cluster.directory / FILE).is_file() and not members(cluster.directory) and not fleets
+    except (OSError, ValueError, TrustError):
         return False
 
 

@@ -30,6 +30,16 @@ class Peer:
     facts: Facts | None
 
 
+def _believed(document: dict[str, Any], link: Link) -> dict[str, Any]:
+    """A machine with limited roles speaks of these alone. It cannot name the cluster's model, claim layers that others
+    would give up, or have people sent to its API.
+    """
+    if link.certified is None:
+        return document
+    sections = {"asks": Role.CLIENT, "group": Role.VERIFIER}
+    return {name: document[name] for name, role in sections.items() if role in link.certified and name in document}
+
+
 class Hearing:
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -70,7 +80,7 @@ class Hearing:
                     document = from_json(text)
                 except ValueError:
                     document = {}
-                document = document if isinstance(document, dict) else {}
+                document = _believed(document, link) if isinstance(document, dict) else {}
                 self._heard[link.number] = document, facts_in(document)
                 await trio.sleep(max(EVERY, len(text) / RATE))
                 if client:

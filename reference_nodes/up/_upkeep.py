@@ -9,6 +9,7 @@ from typing import Any
 
 import trio
 
+from dsdpmodels.base import ModelError
 from dsdproto.identity import parse_node_id
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
@@ -50,6 +51,8 @@ class Keeper:
     async def wish(self, model: str) -> None:
         """See :class:`~reference_nodes.running.Upkeep`."""
         site = self._site
+        if site.node.identity is not None and site.node.identity.roles is not None:
+            raise ModelError("this machine joined with limited roles; name another model on one that has all")
         model = site.sources.get(model) or site.shelf.get(model) or model
         if any(model in facts.shelf or model in facts.idle for _, facts in site.everybody()[1:]):
             name = model  # Another machine has it, perhaps as a folder of its own.

@@ -8,10 +8,10 @@ from pathlib import Path
 import trio
 
 from dsdproto.identity import JoinToken
-from reference_nodes.config import parse_address
-from reference_nodes.joining.join import JoinError, join
+from reference_nodes.addresses import address_text, split_way
+from reference_nodes.joining.join import JoinError, join, places_in
 from reference_nodes.network import tls
-from reference_nodes.network.connect_errors import ConnectError
+from reference_nodes.network.connect_errors import ConnectError, TimedOut
 from reference_nodes.paths import CLIENT_NAME, cluster_dir, node_dir
 from reference_nodes.trust import (
     Cluster,
@@ -100,14 +100,15 @@ def _authority(home: Path, identity: NodeIdentity) -> Cluster | None:
 
 
 async def _nodes_at(token: JoinToken, identity: NodeIdentity) -> tuple[str, ...]:
-    """The node beside the desk that the token came from, if ``dsdp up`` runs there: one answer is enough."""
-    for address in token.addresses:
-        host, port = parse_address(address)
-        for node_port in (port - JOIN_OFFSET, port - PAGE_OFFSET):
+    """The node at the token's port, or beside the desk there, if ``dsdp up`` runs there: one answer is enough."""
+    for host, port in places_in(token):
+        for node_port in (port,) if split_way(host)[0] else (port, port - JOIN_OFFSET, port - PAGE_OFFSET):
             try:
                 stream = await tls.connect(host, node_port, identity, timeout=KNOCK_SECONDS)
-            except (ConnectError, OverflowError):
+            except (ConnectError, OverflowError) as error:
+                if node_port == port and isinstance(error, TimedOut):
+                    break  # It has not joined at this address.
                 continue
             await trio.aclose_forcefully(stream)
-            return (f"{address.rpartition(':')[0]}:{node_port}",)
+            return (address_text(host, node_port),)
     return ()

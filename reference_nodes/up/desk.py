@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 import trio
 
 from dsdproto.identity import JoinToken
-from reference_nodes.joining.join import Admitted, JoinError, OfferEnded, offer
+from reference_nodes.errors import NodeError
+from reference_nodes.joining._reception import invite
+from reference_nodes.joining.join import Admitted, OfferEnded, offer
 from reference_nodes.network.interfaces import is_loopback
 from reference_nodes.network.presence import LOOK_EVERY, Presence
 from reference_nodes.trust import Cluster
@@ -29,12 +31,27 @@ async def keep_open(
     on_joined: Callable[[Admitted], None],
 ) -> None:
     """Runs until cancelled, or until it cannot listen, which the log says: the node goes on without it."""
+    await _again(partial(offer, cluster, hosts, port=port, valid_for=TOKEN_SECONDS, on_token=on_token), on_joined)
+
+
+async def keep_inviting(
+    cluster: Cluster,
+    addresses: Sequence[str],
+    *,
+    on_token: Callable[[JoinToken], None],
+    on_joined: Callable[[Admitted], None],
+) -> None:
+    """The same with tokens that name ``addresses``, which lead to the node's own port."""
+    await _again(partial(invite, cluster, addresses, valid_for=TOKEN_SECONDS, on_token=on_token), on_joined)
+
+
+async def _again(one: Callable[[], Awaitable[Admitted]], on_joined: Callable[[Admitted], None]) -> None:
     while True:
         try:
-            on_joined(await offer(cluster, hosts, port=port, valid_for=TOKEN_SECONDS, on_token=on_token))
+            on_joined(await one())
         except OfferEnded as error:
             log.info("%s", error.text)
-        except JoinError as error:
+        except (NodeError, OSError) as error:
             log.warning("no machine can join through this node: %s", error)
             return
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 
 import trio
@@ -81,7 +82,7 @@ async def explore(
     Raises NoLeader where the cluster does not answer, SessionFailed, ModelError, BackendError.
     """
     config = NodeConfig(
-        roles=(Role.CLIENT,), identity=asking_identity(identity), host=None, peers=peers, interfaces=interfaces
+        roles=identity.asking_roles, identity=asking_identity(identity), host=None, peers=peers, interfaces=interfaces
     )
     say("asking the cluster what it serves")
     async with open_node(config) as node:
@@ -102,6 +103,12 @@ async def explore(
             say(f"note: {error}")
             why = f"the tokenizer of {served}, which the cluster serves, is not here (name its directory with --model)"
             return Part((Role.VOTER,), None, None, why), None
+        if not config.roles:  # It may ask for no text to try draft models on.
+            if draft_model is not None:
+                return Part((Role.DRAFTER,), name, draft_model, "as asked"), None
+            likely = partial(first_draft, name, compute=compute, apart=True)
+            draft, guess = await trio.to_thread.run_sync(likely, abandon_on_cancel=True)
+            return Part((Role.DRAFTER,), name, draft, "as asked"), guess
         say(f"asking {served} for {TOKENS} tokens, to try draft models beside them")
         contract = make_contract(
             (vocabulary.size, vocabulary.digest),
@@ -125,6 +132,17 @@ async def explore(
         best = max(gains, key=lambda each: gains[each], default=None)
         return Part((Role.DRAFTER,), name, best, "as asked"), found
     return decide(name, costs), found
+
+
+async def served_by_cluster(identity: NodeIdentity, peers: tuple[str, ...], interfaces: tuple[str, ...] | None) -> str:
+    """The name of the cluster's target, without asking it for a text. Raises NoLeader."""
+    config = NodeConfig(identity=asking_identity(identity), host=None, peers=peers, interfaces=interfaces)
+    async with open_node(config) as node:
+        link = node.peers.links[await node.leader_link(None, LEADER_SECONDS)]
+        offered = [offer.name for offer in (link.peer.models if link.peer else ()) if offer.role == Role.VERIFIER]
+        if (name := await cluster_model(node) or next(iter(offered), None)) is None:
+            raise NoLeader(f"the leader at {link.address} has no model of its own.", "Say which one to serve: --model.")
+        return name
 
 
 class Heard:

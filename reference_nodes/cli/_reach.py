@@ -1,0 +1,60 @@
+"""What the commands say about being reached from elsewhere: ``--advertise``, and the interfaces of VPNs."""
+
+from __future__ import annotations
+
+import argparse
+import re
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
+
+from reference_nodes.addresses import EACH, address_text, into_token, peer_address, split_way
+from reference_nodes.cli.output import say
+
+if TYPE_CHECKING:
+    from reference_nodes.network.interfaces import Interface
+
+_IN_TOKEN = re.compile(r"(\[[0-9A-Fa-f:.]+\]|(wss?/)?[A-Za-z0-9._-]{1,200}):\d+")
+
+
+def add_advertise(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--advertise",
+        action="append",
+        default=[],
+        type=_advertisable,
+        metavar="HOST[:PORT]",
+        help="for tokens: an address that leads to the node's port from outside, such as the public one of a rented "
+        "machine, or wss://HOST behind a proxy; may be given several times",
+    )
+
+
+def _advertisable(text: str) -> str:
+    found = _place(text, 1)
+    if found is None or split_way(found[0])[0] == EACH or not _IN_TOKEN.fullmatch(into_token(address_text(*found))):
+        raise argparse.ArgumentTypeError(f"{text!r} is no address; write HOST, HOST:PORT, [IPV6]:PORT or wss://NAME")
+    if found[0] in ("0.0.0.0", "::"):
+        raise argparse.ArgumentTypeError(f"{text!r} means every address, and a newcomer needs one that leads here")
+    return text
+
+
+def _place(text: str, port: int) -> tuple[str, int] | None:
+    bare = text.count(":") > 1 and not text.startswith(("[", EACH)) and "/" not in text
+    return peer_address(f"[{text}]:{port}") if bare else peer_address(text) or peer_address(f"{text}:{port}")
+
+
+def advertised(given: Iterable[str], port: int) -> tuple[str, ...]:
+    """The values of ``--advertise`` as addresses; ``port`` stands in where none is written."""
+    return tuple(address_text(*place) for text in given if (place := _place(text, port)))
+
+
+def unused_vpns(hosts: Sequence[str]) -> list[tuple[Interface, list[Interface]]]:
+    """Each VPN of this machine in which ``hosts`` are not reached, with the interfaces at which they are."""
+    from reference_nodes.network.interfaces import list_interfaces
+
+    present = [item for item in list_interfaces() if item.addresses and not item.loopback]
+    used = [item for item in present if set(item.addresses) & set(hosts)]
+    return [(item, used) for item in present if item.skip.startswith("tunnel") and item not in used]
+
+
+def tell_of_vpn(vpn: Interface, command: str) -> None:
+    say(f"note: machines in the VPN of {vpn.name} ({vpn.addresses[0]}) do not reach this one. For them: {command}")

@@ -1,0 +1,208 @@
+"""A WebSocket as a stream of bytes, and the way to one through proxies (spec/websocket.md).
+
+What travels in it is a connection between nodes with its own TLS, so whoever ends the outer TLS reads nothing.
+"""
+
+from __future__ import annotations
+
+import base64
+import ssl
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from urllib.parse import SplitResult, unquote, urlsplit
+from urllib.request import getproxies, proxy_bypass
+
+import h11
+import trio
+import truststore
+from wsproto import ConnectionType, WSConnection, events
+from wsproto.utilities import LocalProtocolError, RemoteProtocolError
+
+from dsdproto.registry import TUNNEL_PROTOCOL
+from reference_nodes.addresses import TUNNEL_PATH, TUNNELS, address_text, split_way
+from reference_nodes.network.connect_errors import ConnectError, NoTunnel, explain
+
+CHUNK = 1 << 16
+NORMAL, UNSUPPORTED_DATA = 1000, 1003
+"""Codes with which a WebSocket is closed (RFC 6455, section 7.4.1)."""
+ADVICE = f"The proxy has to pass WebSockets at {TUNNEL_PATH} on to the port of a node that runs."
+
+Reach = Callable[[str, int], Awaitable[trio.SocketStream]]
+
+
+class WebSocketStream(trio.abc.Stream):
+    """Binary messages carry the bytes, and where one ends means nothing. At most one task reads and one writes."""
+
+    def __init__(self, transport: trio.abc.Stream, socket: WSConnection) -> None:
+        self._transport, self._socket = transport, socket
+        self._writing = trio.StrictFIFOLock()
+        self._unread = b""
+        self._over = False
+
+    async def tell(self, event: events.Event) -> None:
+        """Send one event of the WebSocket itself."""
+        async with self._writing:
+            try:
+                data = self._socket.send(event)
+            except LocalProtocolError as error:  # The peer has closed it.
+                raise trio.BrokenResourceError from error
+            await self._transport.send_all(data)
+
+    async def hear(self) -> events.Event | None:
+        """The next one; None: the peer has hung up. Raises wsproto's RemoteProtocolError during the handshake."""
+        while (event := next(self._socket.events(), None)) is None:
+            if not (data := await self._transport.receive_some(CHUNK)):
+                return None
+            self._socket.receive_data(bytes(data))
+        return event
+
+    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
+        await self.tell(events.BytesMessage(bytes(data)))
+
+    async def receive_some(self, max_bytes: int | None = None) -> bytes:
+        await trio.lowlevel.checkpoint_if_cancelled()
+        while not (self._unread or self._over):
+            match await self.hear():
+                case events.BytesMessage(data=data):  # A long message comes in parts, so none is held whole.
+                    self._unread = bytes(data)
+                case events.Ping() as ping:
+                    await self.tell(ping.response())
+                case events.Pong():
+                    pass
+                case events.TextMessage():
+                    self._over = True
+                    await self.tell(events.CloseConnection(UNSUPPORTED_DATA))
+                case _:
+                    self._over = True
+        data = self._unread[:max_bytes]
+        self._unread = self._unread[len(data) :]
+        return data
+
+    async def wait_send_all_might_not_block(self) -> None:
+        await self._transport.wait_send_all_might_not_block()
+
+    async def aclose(self) -> None:
+        try:
+            with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+                await self.tell(events.CloseConnection(NORMAL))
+        finally:
+            await self._transport.aclose()
+
+
+async def accept(transport: trio.abc.Stream, begun: bytes, where: str) -> tuple[WebSocketStream, str]:
+    """Answer an HTTP request, of which ``begun`` was read. Also gives the address that a proxy says it came from, which
+    may be any text. Raises :class:`NoTunnel`, and what the transport raises.
+    """
+    socket = WSConnection(ConnectionType.SERVER)
+    stream = WebSocketStream(transport, socket)
+    try:
+        socket.receive_data(begun)
+        request = await stream.hear()
+    except RemoteProtocolError as error:
+        await transport.send_all(_refusal("400 Bad Request"))
+        raise NoTunnel(f"{where} speaks neither TLS nor asks for a WebSocket.", ADVICE) from error
+    if not isinstance(request, events.Request):
+        raise trio.BrokenResourceError
+    if request.target != TUNNEL_PATH or TUNNEL_PROTOCOL not in request.subprotocols:
+        await transport.send_all(_refusal("400 Bad Request" if request.target == TUNNEL_PATH else "404 Not Found"))
+        raise NoTunnel(f"{where} asks for another WebSocket than {TUNNEL_PROTOCOL} at {TUNNEL_PATH}.")
+    await stream.tell(events.AcceptConnection(subprotocol=TUNNEL_PROTOCOL))
+    # Each proxy adds to the end, and what stands before is the visitor's own word.
+    passed = b",".join(value for name, value in request.extra_headers if name == b"x-forwarded-for")
+    return stream, passed.rpartition(b",")[2].strip().decode("latin-1")
+
+
+def _refusal(status: str) -> bytes:
+    return f"HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n".encode()
+
+
+async def dial(host: str, port: int, reach: Reach) -> WebSocketStream:
+    """A WebSocket to ``ws://NAME`` or ``wss://NAME``, through the proxy that the environment names for it.
+
+    :param reach: opens TCP.
+
+    Raises :class:`ConnectError`, and what ``reach`` raises.
+    """
+    (way, name), where = split_way(host), address_text(host, port)
+    proxy = _proxy_for(name, port, "https" if way == "wss://" else "http")
+    transport: trio.abc.Stream = await (reach(name, port) if proxy is None else _reach_proxy(proxy, reach))
+    try:
+        if proxy is not None:
+            if proxy.scheme == "https":
+                transport = await _secured(transport, str(proxy.hostname))
+            await _connect(transport, proxy, address_text(name, port))
+        if way == "wss://":
+            transport = await _secured(transport, name)
+        stream = WebSocketStream(transport, WSConnection(ConnectionType.CLIENT))
+        named = address_text(name, port).removesuffix(f":{TUNNELS[way]}")
+        await stream.tell(events.Request(host=named, target=TUNNEL_PATH, subprotocols=[TUNNEL_PROTOCOL]))
+        match await stream.hear():
+            case events.AcceptConnection(subprotocol=chosen) if chosen == TUNNEL_PROTOCOL:
+                return stream
+            case events.RejectConnection(status_code=status):
+                raise NoTunnel(f"{where} answers with HTTP status {status}, not with a WebSocket.", ADVICE)
+            case None:
+                raise trio.BrokenResourceError
+        raise NoTunnel(f"{where} has a WebSocket that does not carry {TUNNEL_PROTOCOL}.", ADVICE)
+    except BaseException as fault:
+        await trio.aclose_forcefully(transport)
+        if isinstance(fault, RemoteProtocolError | h11.RemoteProtocolError):
+            raise NoTunnel(f"on the way to {where} somebody does not speak HTTP.", "Check scheme and port.") from fault
+        if isinstance(fault, trio.BrokenResourceError):
+            raise explain(where, fault) from fault
+        raise
+
+
+def _proxy_for(name: str, port: int, scheme: str) -> SplitResult | None:
+    named = getproxies().get(scheme)
+    if not named or proxy_bypass(address_text(name, port)):
+        return None
+    with suppress(ValueError):
+        proxy = urlsplit(named if "://" in named else f"http://{named}")
+        if proxy.scheme in ("http", "https") and proxy.hostname and proxy.port != 0:
+            return proxy
+    # The value stays out of the message, since it may hold a password.
+    raise NoTunnel(f"${scheme.upper()}_PROXY names no HTTP proxy.", "Write http://HOST:PORT there, or unset it.")
+
+
+async def _reach_proxy(proxy: SplitResult, reach: Reach) -> trio.SocketStream:
+    place = str(proxy.hostname), proxy.port or (443 if proxy.scheme == "https" else 80)
+    try:
+        return await reach(*place)
+    except OSError as fault:
+        found = explain(f"the proxy {address_text(*place)}", fault)
+        raise type(found)(found.text, "See $HTTPS_PROXY and $NO_PROXY.") from fault
+
+
+async def _connect(transport: trio.abc.Stream, proxy: SplitResult, target: str) -> None:
+    """Have a proxy pass the bytes on to ``target`` (RFC 9110, section 9.3.6)."""
+    headers = [("Host", target)]
+    if proxy.username is not None:
+        login = base64.b64encode(unquote(f"{proxy.username}:{proxy.password or ''}").encode()).decode()
+        headers.append(("Proxy-Authorization", f"Basic {login}"))
+    http = h11.Connection(h11.CLIENT)
+    await transport.send_all(http.send(h11.Request(method="CONNECT", target=target, headers=headers)) or b"")
+    while not isinstance(answer := http.next_event(), h11.Response):
+        if answer is h11.NEED_DATA:
+            http.receive_data(bytes(await transport.receive_some(CHUNK)))
+    if not 200 <= answer.status_code < 300:
+        raise NoTunnel(
+            f"the proxy {proxy.hostname} refuses to connect to {target}, with HTTP status {answer.status_code}.",
+            "Write a login as http://USER:PASSWORD@HOST:PORT in $HTTPS_PROXY." if answer.status_code == 407 else "",
+        )
+
+
+async def _secured(transport: trio.abc.Stream, name: str) -> trio.abc.Stream:
+    """The web's TLS, by the authorities that this system trusts."""
+    context = truststore.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    try:
+        stream = trio.SSLStream(transport, context, server_hostname=name, https_compatible=True)
+        await stream.do_handshake()
+    except (trio.BrokenResourceError, ValueError) as fault:
+        if isinstance(cause := fault.__cause__, ssl.SSLCertVerificationError):
+            raise NoTunnel(
+                f"this system does not trust the certificate of {name}: {cause.verify_message or cause}.",
+                "For an authority of your own, name its file in $SSL_CERT_FILE.",
+            ) from fault
+        raise ConnectError(explain(name, fault).text, "Check scheme and port.") from fault
+    return stream

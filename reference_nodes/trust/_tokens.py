@@ -1,0 +1,204 @@
+"""Tokens that are kept beside the authority, so that whichever node runs there answers them (spec/fleets.md).
+
+Each has a folder with its terms, and with a file for each machine that it has let in. It holds the digest of the
+secret, never the secret. Commands and the node change different files, so none has to wait for another.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import secrets
+import shutil
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from cryptography import x509
+
+from dsdproto.identity import JoinToken, node_id_of
+from dsdproto.registry import Role
+from reference_nodes import locks
+from reference_nodes.paths import publish_directory, replace_file
+from reference_nodes.trust._limits import Roles
+from reference_nodes.trust.authority import NODE_LIFETIME, Cluster, issue
+from reference_nodes.trust.certificates import TrustError, certificate_file, certificate_node_id, load_public_key
+
+FOLDER = "tokens"
+TERMS, HELD = "terms.json", "held"
+FLEET_LIFETIME = timedelta(minutes=15)
+
+
+class NoSeat(TrustError):
+    """A token lets no further machine in."""
+
+    code = "no-seat"
+
+
+@dataclass(frozen=True, slots=True)
+class Terms:
+    """What a token gives."""
+
+    roles: Roles = None
+    machines: int | None = None
+    """of a fleet: that may hold a certificate at one time; None: it lets one machine in"""
+    lifetime: timedelta = NODE_LIFETIME
+    """of each certificate"""
+
+
+@dataclass(frozen=True, slots=True)
+class Seat:
+    """A machine that a token has let in."""
+
+    certificate: x509.Certificate
+    name: str
+    address: str
+
+    @property
+    def node_id(self) -> bytes:
+        return certificate_node_id(self.certificate)
+
+
+@dataclass(frozen=True, slots=True)
+class Kept:
+    """One token. Times are seconds since 1970 UTC. What reads or writes raises OSError and :class:`TrustError`."""
+
+    cluster: Cluster
+    id: str
+    """its name for people and in certificates; the secret id does not follow from it"""
+    digest: bytes
+    expires: int
+    terms: Terms
+
+    @property
+    def directory(self) -> Path:
+        return self.cluster.directory / FOLDER / self.id
+
+    def seats(self, now: float) -> list[Seat]:
+        """The machines whose certificates have not ended. The files of the others are removed."""
+        found = []
+        for path in sorted(self.directory.glob("*.seat")):
+            with suppress(FileNotFoundError), _reading(path):
+                said = json.loads(path.read_bytes())
+                seat = Seat(x509.load_pem_x509_certificate(said["certificate"].encode()), said["name"], said["address"])
+                if seat.certificate.not_valid_after_utc.timestamp() >= now:
+                    found.append(seat)
+                else:
+                    path.unlink()
+        return found
+
+    def seat(self, public_key: bytes, name: str, address: str, now: float) -> x509.Certificate:
+        """A certificate by its terms. Raises :class:`NoSeat`, and what :func:`issue` raises."""
+        node, terms = node_id_of(load_public_key(public_key)), self.terms
+        taken = {seat.node_id for seat in self.seats(now)}
+        if terms.machines is None and taken:
+            raise NoSeat("the token was used already, and lets one node in; ask for a new one")
+        if terms.machines is not None and node not in taken and len(taken) >= terms.machines:
+            raise NoSeat(
+                f"the token is for {terms.machines} machine(s), and as many hold a certificate; that of one which "
+                f"has gone ends within {terms.lifetime.total_seconds():.0f} s"
+            )
+        certificate = issue(
+            self.cluster,
+            public_key,
+            name,
+            now=datetime.fromtimestamp(now, UTC),
+            lifetime=terms.lifetime,
+            roles=terms.roles,
+            fleet=None if terms.machines is None else bytes.fromhex(self.id),
+        )
+        said = {"name": name, "address": address, "certificate": certificate_file(certificate)[0].decode()}
+        replace_file(self.directory / f"{node.hex()}.seat", json.dumps(said).encode(), 0o600)
+        if not (self.directory / TERMS).exists():  # Whoever made it void meanwhile may not have seen this machine.
+            raise NoSeat("the token was revoked; ask for a new one")
+        return certificate
+
+    def void(self, now: float) -> list[Seat]:
+        """It lets nobody in, and renews nobody, from now on. Gives the machines that still hold a certificate."""
+        (self.directory / TERMS).unlink(missing_ok=True)
+        try:
+            return self.seats(now)
+        finally:
+            shutil.rmtree(self.directory, ignore_errors=True)
+
+    @property
+    def abandoned(self) -> bool:
+        """A token for one machine lasts as long as the command that waits for that machine."""
+        if self.terms.machines is not None:
+            return False
+        with suppress(locks.NoLocks, FileNotFoundError), open(self.directory / HELD, "rb") as file:
+            return locks.take(file, shared=True)
+        return False
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """A token for one machine is void after this block, however the process ends."""
+        try:
+            with open(self.directory / f".{HELD}", "wb") as file:
+                with suppress(locks.NoLocks, PermissionError):  # Windows renames no open file; there it only expires.
+                    locks.take(file)
+                    (self.directory / f".{HELD}").rename(self.directory / HELD)
+                yield
+        finally:
+            shutil.rmtree(self.directory, ignore_errors=True)
+
+
+def new_token(cluster: Cluster, addresses: Sequence[str], expires: float) -> JoinToken:
+    return JoinToken(
+        cluster=cluster.cluster_id,
+        authority=cluster.pin,
+        secret_id=secrets.token_bytes(8),
+        secret=secrets.token_bytes(16),
+        expires=int(expires),
+        addresses=tuple(addresses),
+    )
+
+
+def token_id(secret_id: bytes) -> str:
+    return hashlib.sha256(secret_id).hexdigest()[:16]
+
+
+def keep_token(cluster: Cluster, token: JoinToken, terms: Terms, now: float) -> Kept:
+    """Store a token, and remove those that are of no more use. Raises OSError, :class:`TrustError`."""
+    for old in kept_tokens(cluster):
+        if old.abandoned or (now >= old.expires and not old.seats(now)):
+            old.void(now)
+    kept = Kept(cluster, token_id(token.secret_id), hashlib.sha256(token.secret).digest(), token.expires, terms)
+    said = {
+        "digest": kept.digest.hex(),
+        "expires": kept.expires,
+        "roles": None if terms.roles is None else [role.name.lower() for role in sorted(terms.roles)],
+        "machines": terms.machines,
+        "lifetime": int(terms.lifetime.total_seconds()),
+    }
+    publish_directory(kept.directory, {TERMS: (json.dumps(said, indent=1).encode() + b"\n", 0o600)})
+    return kept
+
+
+def kept_token(cluster: Cluster, name: str) -> Kept | None:
+    """By its id, which may be any text. Raises OSError, and :class:`TrustError` for a damaged one."""
+    path = cluster.directory / FOLDER / name / TERMS
+    if not (name.isascii() and name.isalnum() and len(name) == 16 and path.exists()):
+        return None
+    with _reading(path):
+        said = json.loads(path.read_bytes())
+        roles = None if said["roles"] is None else frozenset(Role[each.upper()] for each in said["roles"])
+        machines = None if said["machines"] is None else int(said["machines"])
+        terms = Terms(roles, machines, timedelta(seconds=said["lifetime"]))
+        return Kept(cluster, name, bytes.fromhex(said["digest"]), int(said["expires"]), terms)
+
+
+def kept_tokens(cluster: Cluster) -> list[Kept]:
+    """All of them, by their ids."""
+    paths = sorted((cluster.directory / FOLDER).glob(f"*/{TERMS}"))
+    return [kept for path in paths if (kept := kept_token(cluster, path.parent.name))]
+
+
+@contextmanager
+def _reading(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except (ValueError, KeyError, TypeError, AttributeError, OverflowError) as error:
+        raise TrustError(f"{path} is damaged: {error!r}.", f"Remove {path.parent}, and make a new token.") from error
