@@ -20,6 +20,7 @@ from dsdproto.roles.drafter import Drafter
 from dsdproto.roles.group import Group
 from dsdproto.roles.head import Head
 from dsdproto.roles.leader import Leader
+from dsdproto.roles.leader._need import drafters_needed, verifiers_needed
 from dsdproto.roles.leader.audit_book import Contradiction
 from dsdproto.roles.leader.session import WASTE_CAUSES
 from dsdproto.roles.leader.session import Session as LeaderSession
@@ -86,6 +87,8 @@ def status_document(node: Node) -> dict[str, Any]:
             "refused": leader.refused,
             "changeovers": leader.changeovers,
             "leaving": leader.leaves,
+            "verifiers_needed": round(verifiers_needed(leader, now), 3),
+            "drafters_needed": round(drafters_needed(leader), 3),
             "paces": paces(leader),
             "drafters": _drafters(leader),
             "totals": _totals(node, leader),

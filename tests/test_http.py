@@ -351,6 +351,7 @@ async def test_the_metrics_are_what_prometheus_reads_and_add_up(town: Town) -> N
     assert value("dsdp_request_refused_total", code="invalid_value") == 1
     assert value("dsdp_time_to_first_token_seconds_count") == value("dsdp_e2e_request_latency_seconds_count") == 1
     assert min(value("dsdp_wire_bytes_total", direction=way) for way in ("received", "sent")) > 1000
+    assert (value("dsdp_verifiers_needed"), value("dsdp_drafters_needed")) == (0.01, 0)
     assert 300 < value("dsdp_certificate_days_left") < 400
     # Whatever the dashboard asks for is there, but for what nothing has happened to yet.
     asked = set(re.findall(r"dsdp_\w+", (ROOT / "docs/grafana.json").read_text("utf-8")))

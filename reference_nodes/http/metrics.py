@@ -116,6 +116,9 @@ def _leader(leader: dict[str, Any]) -> Iterator[Metric]:
     yield _gauge(
         "num_requests_running", "Sessions that this node leads, of HTTP clients and others.", len(leader["sessions"])
     )
+    for kind in ("verifiers", "drafters"):
+        text = f"How many {kind} this leader's load would need; add up over leaders, then round up."
+        yield _gauge(f"{kind}_needed", text, leader[f"{kind}_needed"])
     counts = {
         "spec_decode_num_drafts": ("Rounds in which draft tokens were verified.", totals["drafts"]),
         "spec_decode_num_draft_tokens": ("Draft tokens received.", totals["drafted"]),

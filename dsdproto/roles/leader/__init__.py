@@ -16,6 +16,7 @@ order, and a session that may go on is marked with ``leader.mark_due``.
 ``changing_over``  a session goes on at one that did
 ``balance``        sessions move to a verifier that has less to do
 ``waiting``        sessions wait for room at a verifier
+``_need``          how many verifiers and drafters the sessions would need
 ``ending``         sessions end, and everybody is let go
 ``audits``         other verifiers check a share of what was said; ``audit_book`` holds what became of it
 ``old_names``      what programs knew of a leader by other names, and ``old_calls`` how they called its functions

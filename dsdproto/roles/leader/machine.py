@@ -42,7 +42,18 @@ from dsdproto.effects import (
 )
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode, Feature, Finish, Role
-from dsdproto.roles.leader import audits, balance, changing_over, commit, ending, following, opening, waiting, workers
+from dsdproto.roles.leader import (
+    _need,
+    audits,
+    balance,
+    changing_over,
+    commit,
+    ending,
+    following,
+    opening,
+    waiting,
+    workers,
+)
 from dsdproto.roles.leader.links import Neighbour
 from dsdproto.roles.leader.old_names import OldNames
 from dsdproto.roles.leader.rounds import Outcome, advance_for, ask, plan_round, record_of, take_proposal, take_verdict
@@ -312,6 +323,8 @@ class Leader(OldNames):
         cost = self.links[seat.key[0]].cost_of(session.model)
         outcome = take_verdict(session, seat, flight, verdict, cost, now)
         audits.said(self, session, seat, len(outcome.block.tokens))
+        if outcome.computed:
+            _need.computed(self, session, seat, verdict, now)
         if self.config.never_slower and outcome.computed:
             waited = (verdict.queue_us or 0) / 1e6
             workers.compare(self, session, seat, len(outcome.block.tokens), len(flight.subtree.tokens), waited)

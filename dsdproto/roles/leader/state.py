@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from dsdproto.effects import Deliver, Key, Speaker
 from dsdproto.errors import PeerError
+from dsdproto.policy._need import Need
 from dsdproto.policy.admission import Turnover
 from dsdproto.policy.shared_prefixes import SharedPrefixes
 from dsdproto.prefix import PrefixChain
@@ -78,6 +79,8 @@ class LeaderState(Speaker):
     """node ids of the verifiers to ask, the best first; others get a session that none of these can take"""
     due: dict[bytes, Session] = field(default_factory=dict)
     """sessions whose next round may begin, once the event is dealt with"""
+    needs: dict[str, Need] = field(default_factory=dict)
+    """what a verifier can do, by the name of its target"""
 
     def seats_at(self, link: int) -> list[tuple[Key, Seat]]:
         """Whoever speaks on a link, in the order in which the channels were opened."""

@@ -1,0 +1,152 @@
+"""How many verifiers and drafters a leader says its load needs, and that so many do serve it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from math import ceil
+from typing import Any
+
+import pytest
+
+from dsdproto.policy._need import LEAST, SLACK, SPAN, Load, Need
+from dsdproto.registry import Role
+from dsdproto.roles.leader._need import drafters_needed, verifiers_needed
+from tests.cluster import Cluster, contract
+
+FORWARD, ROW = 0.54, 0.06
+"""Seconds, so long that few rounds make a minute. Rounds of 3.5 sessions take SLACK times as long as those of one."""
+ENDLESS = contract((3,), max_tokens=4000)
+
+
+class Fleet(Cluster):
+    """A leader without a model, and verifiers that are alike."""
+
+    def __init__(self, verifiers: int, **config: Any) -> None:
+        super().__init__()
+        self.world.observe = None
+        self.leader = self.leader_node()
+        for number in range(verifiers):
+            self.verifier(f"v{number}", **config)
+
+    def verifier(self, name: str, **config: Any) -> None:
+        self.target(name, leads=False, **config)
+        run, _ = self.world.nodes[name].run[Role.VERIFIER]
+
+        def took(work: Any) -> float:
+            rows = sum(1 + len(item.tokens) for item in work.score)
+            return FORWARD + ROW * rows if rows else 0.0
+
+        self.world.nodes[name].run[Role.VERIFIER] = lambda work: replace(run(work), seconds=took(work)), took
+        self.world.connect("leader", name, 0.001)
+
+    def ask(self, sessions: int, drafters: int = 0) -> list[bytes]:
+        """One after the other, as people do."""
+        opened = []
+        for _ in range(sessions):
+            opened.append(self.open(ENDLESS, leader="leader", drafters=drafters))
+            self.wait(1.0)
+        return opened
+
+    def wait(self, seconds: float) -> None:
+        until = self.world.now + seconds
+        self.world.at(until, lambda: None)
+        self.finish(until=lambda: self.world.now >= until)
+
+    @property
+    def needed(self) -> float:
+        return verifiers_needed(self.leader, self.world.now)
+
+
+def measured(forward: float = FORWARD, row: float = ROW) -> Need:
+    need = Need()
+    for rows in (1, 2, 4, 8):
+        need.forward(rows, forward + row * rows)
+    return need
+
+
+@pytest.mark.parametrize("verifiers", [1, 3, 6])
+def test_the_need_is_the_same_however_many_verifiers_there_are(verifiers: int) -> None:
+    fleet = Fleet(verifiers)
+    fleet.ask(12)
+    fleet.wait(3.0)
+    prompts_forgotten = fleet.world.now + 10 * SPAN
+    assert verifiers_needed(fleet.leader, prompts_forgotten) == pytest.approx(12 / 3.5, rel=0.01)
+
+
+def test_so_many_verifiers_keep_rounds_within_the_slack_and_one_fewer_does_not() -> None:
+    def slowdown(verifiers: int) -> float:
+        fleet = Fleet(verifiers)
+        fleet.ask(12)
+        fleet.wait(5.0)
+        return max(session.pace for session in fleet.leader.sessions.values()) / (FORWARD + ROW)
+
+    needed = ceil(measured().verifiers(Load(12, 60), 0.0))
+    assert slowdown(needed) <= SLACK < slowdown(needed - 1)
+
+
+def test_a_leader_without_load_asks_for_one_verifier_and_no_drafter() -> None:
+    for fleet in (Fleet(0), Fleet(3)):
+        assert (fleet.needed, drafters_needed(fleet.leader)) == (LEAST, 0)
+
+
+def test_what_was_learned_outlives_the_verifiers() -> None:
+    fleet = Fleet(1)
+    fleet.ask(7)
+    before = fleet.needed
+    fleet.world.crash("v0")
+    assert fleet.needed == before > 2
+
+
+@pytest.mark.parametrize("room", [{"max_sessions": 2}, {"positions": 250}], ids=["places", "cache"])
+def test_sessions_that_wait_for_room_count_and_still_do_when_they_have_it(room: dict[str, int]) -> None:
+    fleet = Fleet(1, max_waiting=16, max_wait=1e6, **room)
+    for _ in range(6):
+        fleet.open(contract(tuple(range(30)), max_tokens=30), leader="leader", drafters=0)
+    fleet.wait(6.0)
+    need = fleet.leader.needs[next(iter(fleet.leader.needs))]
+    need.forwards.clear()  # Room alone is to decide.
+    assert sum(session.rounds > 0 for session in fleet.leader.sessions.values()) == 2
+    assert 2.5 < fleet.needed <= 3
+    for name in ("v1", "v2"):
+        fleet.verifier(name, max_waiting=16, max_wait=1e6, **room)
+    fleet.wait(6.0)
+    need.forwards.clear()
+    assert all(session.rounds for session in fleet.leader.sessions.values()) and 2.5 < fleet.needed <= 3
+
+
+def test_drafts_are_rows_too_and_only_who_allows_them_needs_drafters() -> None:
+    plain, drafted = Fleet(2), Fleet(2)
+    drafted.drafter("one", 0.8, leader="leader")
+    plain.ask(4)
+    drafted.ask(4, drafters=8)
+    assert drafted.needed > 1.3 * plain.needed
+    assert (drafters_needed(plain.leader), drafters_needed(drafted.leader)) == (0, 0.5)
+
+
+def test_the_needs_of_two_leaders_add_up() -> None:
+    whole, one, other = measured(), measured(), measured()
+    for need, positions in ((whole, 90), (one, 30), (other, 60)):
+        need.read(positions, 0.0)
+    parts = one.verifiers(Load(4, 40), 1.0) + other.verifiers(Load(8, 80), 1.0)
+    assert parts == pytest.approx(whole.verifiers(Load(12, 120), 1.0))
+
+
+def test_prompts_count_for_a_while_but_one_session_needs_one_verifier_at_most() -> None:
+    need = measured()
+    need.read(100, 0.0)
+    quiet = measured().verifiers(Load(7, 70), 0.0)
+    assert quiet == pytest.approx(2) and need.verifiers(Load(7, 70), 0.0) > quiet + 0.5
+    assert need.verifiers(Load(7, 70), 10 * SPAN) == pytest.approx(quiet, abs=0.001)
+    need.read(10_000, 0.0)
+    assert need.verifiers(Load(1, 10), 0.0) == 1
+
+
+def test_where_rows_cost_nothing_the_width_of_a_forward_decides() -> None:
+    assert measured(row=0.0).verifiers(Load(32, 320, rows=6.0), 0.0) == 3
+
+
+def test_a_slow_first_forward_does_not_tilt_the_line() -> None:
+    need = Need()
+    for rows, more in ((1, 20.0), (1, 0.0), (1, 1e-6), (2, 0.0), (4, 0.0)):
+        need.forward(rows, FORWARD + ROW * rows + more)
+    assert need.verifiers(Load(7, 70), 0.0) == pytest.approx(2, rel=0.01)
