@@ -11,6 +11,7 @@ import pytest
 from dsdproto.policy._need import LEAST, SLACK, SPAN, Load, Need
 from dsdproto.registry import Role
 from dsdproto.roles.leader._need import drafters_needed, verifiers_needed
+from dsdproto.roles.verifier import Verifier
 from tests.cluster import Cluster, contract
 
 FORWARD, ROW = 0.54, 0.06
@@ -150,3 +151,21 @@ def test_a_slow_first_forward_does_not_tilt_the_line() -> None:
     for rows, more in ((1, 20.0), (1, 0.0), (1, 1e-6), (2, 0.0), (4, 0.0)):
         need.forward(rows, FORWARD + ROW * rows + more)
     assert need.verifiers(Load(7, 70), 0.0) == pytest.approx(2, rel=0.01)
+
+
+@pytest.mark.parametrize("followers", [0, 1])
+def test_a_verifier_that_is_needed_no_more_hands_its_sessions_to_others_that_are_busy(followers: int) -> None:
+    """One session keeps a verifier busy, and what merely follows there would never catch up."""
+    fleet = Fleet(2)
+    terms = contract(tuple(range(100)), max_tokens=80)
+    sessions = [fleet.open(terms, leader="leader", drafters=0, followers=followers) for _ in range(4)]
+    fleet.wait(8.0)
+    node = fleet.world.nodes["v1"]
+    leaving = node.machine.roles[Role.VERIFIER]
+    assert isinstance(leaving, Verifier) and leaving.served == 2
+    node.perform(node.machine.leave(60.0, node.now))
+    fleet.wait(8.0)
+    assert (leaving.served, fleet.leader.changeovers, fleet.ends) == (0, 2, {})
+    fleet.finish(*sessions)
+    for session in sessions:
+        fleet.check(session, terms)

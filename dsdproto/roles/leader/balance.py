@@ -29,7 +29,8 @@ def look(leader: LeaderState, now: float) -> None:
     by_link: dict[int, list[Session]] = {}
     for session in leader.sessions.values():
         if session.moves_to is not None:
-            if now > balance.began + LONGEST:
+            must = session.verifier is not None and changing_over.leaves(leader, session.verifier.key[0])
+            if now > balance.began + LONGEST and not must:
                 _stay(leader, session, now)
             return
         if session.verifier is not None and session.verifier.ready and session.opened and session.finish is None:
@@ -90,6 +91,8 @@ def _still_better(leader: LeaderState, here: int, to: int) -> bool:
     assert placement is not None
     if there is not None and (not there.room or there.leaving_ms is not None):
         return False
+    if changing_over.leaves(leader, here):
+        return True
     fewer = there is not None and load is not None and there.sessions < load.sessions
     return fewer or placement.uneven(_round(leader, here), _round(leader, to, here))
 

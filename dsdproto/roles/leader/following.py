@@ -23,6 +23,7 @@ from dsdproto.roles.leader.changing_over import (
     forget,
     is_close,
     leaves,
+    release_all,
 )
 from dsdproto.roles.leader.choosing import (
     answers_of,
@@ -56,6 +57,22 @@ def look_after(leader: LeaderState, session: Session, now: float) -> None:
         link = find(leader, session, now)
         if link is not None:
             begin(leader, session, link, now)
+    if wanted and session.verifier is not None and leaves(leader, session.verifier.key[0]):
+        _hand_over(leader, session, now)
+
+
+def _hand_over(leader: LeaderState, session: Session, now: float) -> None:
+    """The session's verifier is to leave. Where nobody has the time to follow, it moves to one that serves others."""
+    if session.moves_to is not None or abreast(session) is not None:
+        return
+    most = leader.config.following.most_busy
+    if any(_taken(leader.links[link].load, False) <= most for link, _ in session.followers):
+        return
+    to = find(leader, session, now, moving=True)
+    if to is not None and leader.links[to].has(Feature.PROGRESS):
+        release_all(leader, session)
+        session.moves_to = to
+        begin(leader, session, to, now, moving=True)
 
 
 def begin(leader: LeaderState, session: Session, link: int, now: float, moving: bool = False) -> None:
