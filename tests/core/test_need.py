@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from dsdproto.policy._need import LEAST, SLACK, SPAN, Load, Need
+from dsdproto.policy._need import DRAFTED, LEAST, SLACK, SPAN, Load, Need
 from dsdproto.registry import Role
 from dsdproto.roles.leader._need import drafters_needed, verifiers_needed
 from dsdproto.roles.verifier import Verifier
@@ -169,3 +169,16 @@ def test_a_verifier_that_is_needed_no_more_hands_its_sessions_to_others_that_are
     fleet.finish(*sessions)
     for session in sessions:
         fleet.check(session, terms)
+
+
+def test_drafters_that_are_alike_share_the_sessions() -> None:
+    fleet = Fleet(1)
+    drafters = [fleet.drafter(name, 0.8, leader="leader", max_sessions=2 * DRAFTED) for name in ("a", "b", "c")]
+    for _ in range(3 * DRAFTED):
+        fleet.open(ENDLESS, leader="leader")
+    fleet.wait(0.1)
+    assert drafters_needed(fleet.leader) == len(drafters)
+    assert all(session.drafters for session in fleet.leader.sessions.values())
+    fleet.world.crash("c")
+    fleet.wait(0.1)
+    assert all(session.drafters for session in fleet.leader.sessions.values())

@@ -247,6 +247,7 @@ class Leader(OldNames):
                 self.note(f"drafter {seat.entry.number} left: {text}", session.id)
                 session.left_drafters.add(seat.key[0])
                 ending.unseat_drafter(self, session, seat.key)
+                workers.replace_drafter(self, session)
             case _:
                 raise unexpected(message, "D-1", "a drafter")
         self._next_round(session, now)
@@ -280,6 +281,7 @@ class Leader(OldNames):
                 if error is not None:
                     session.left_drafters.add(key[0])
                 ending.unseat_drafter(self, session, key)
+                workers.replace_drafter(self, session)
                 self.mark_due(session)
 
     # ------------------------------------------------------------ rounds

@@ -193,6 +193,8 @@ class Session:
     drafters: dict[Key, DrafterSeat] = field(default_factory=dict)
     left_drafters: set[int] = field(default_factory=set)
     """links whose drafter left this session or was put aside (clause D-13)"""
+    passed_over: bool = False
+    """a drafter was not attached, as it has much to do and another one has the same model"""
     failed_verifiers: set[int] = field(default_factory=set)
     """links whose verifier failed this session or refused it (clause L-9)"""
     full_verifiers: dict[int, float] = field(default_factory=dict)

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from dsdproto.effects import CancelTimer, Key, Refuse, Send, SetTimer
 from dsdproto.errors import PeerError
+from dsdproto.policy._need import DRAFTED
 from dsdproto.policy.lag import GIVE_UP
 from dsdproto.policy.pace import QUICK, Pace
 from dsdproto.policy.worth import Worth
@@ -183,8 +184,12 @@ def attach_drafters(leader: LeaderState, session: Session) -> None:
             continue
         if not speaks_of(session.contract, neighbour.up.features):
             continue
-        key = (link, leader.open_channel(link))
         entry = DrafterEntry(number=number, node_id=neighbour.node_id, model=neighbour.drafts_with or offer.name)
+        if neighbour.drafts >= DRAFTED and any(seat.entry.model == entry.model for seat in session.drafters.values()):
+            # If each session took every replica, all would be full at once, and a further one would bring no room.
+            session.passed_over = True
+            continue
+        key = (link, leader.open_channel(link))
         session.entries[number] = entry
         credit, window = limits(leader, session, key)
         session.drafters[key] = DrafterSeat(key, entry, credit, last_sent=(credit, window))
@@ -199,6 +204,12 @@ def attach_drafters(leader: LeaderState, session: Session) -> None:
             width=leader.config.width if neighbour.has(Feature.TREES) else 1,
         )
         leader.out.append(Send(*key, attach))
+
+
+def replace_drafter(leader: LeaderState, session: Session) -> None:
+    """A drafter has gone: one with the same model, which was passed over for it, may take its place."""
+    if session.passed_over and session.wants_workers:
+        attach_drafters(leader, session)
 
 
 def attached(leader: LeaderState, session: Session, seat: DrafterSeat, model: str) -> None:
