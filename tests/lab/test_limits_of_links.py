@@ -1,4 +1,4 @@
-"""docs/past-one-site.md reckons with bounds and sizes of the implementation: they are still what it says."""
+"""docs/limits.md reckons links with bounds and sizes of the implementation: they are still what it says."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from reference_nodes.config import VOTING_HEARTBEAT_MS
 from reference_nodes.network.discovery import MAX_SERVICES
 from reference_nodes.network.peers import Peers
 
-TEXT = (Path(__file__).parents[2] / "docs" / "past-one-site.md").read_text(encoding="utf-8")
+TEXT = (Path(__file__).parents[2] / "docs" / "limits.md").read_text(encoding="utf-8")
 
 
 def test_bounds_and_sizes_are_those_of_the_implementation() -> None:
