@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from dsdplab.cli import (
+    _elastic_command,
     engines_command,
     fidelity_command,
     http_command,
@@ -62,6 +63,7 @@ def add(parsers: Any) -> None:
         "dsdp bench failover --runs 30\n"
         "dsdp bench takeover --runs 10\n"
         "dsdp bench state\n"
+        "dsdp bench elastic\n"
         "dsdp bench commit\n"
         "dsdp bench simulator\n"
         "dsdp bench fidelity --quick",
@@ -114,6 +116,7 @@ def add(parsers: Any) -> None:
     _add_quorum(kinds)
     takeover_command.add(kinds)
     state_command.add(kinds)
+    _elastic_command.add(kinds)
     _add_simulator(kinds)
     fidelity_command.add(kinds)
 

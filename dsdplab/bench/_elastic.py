@@ -1,0 +1,177 @@
+"""``dsdp bench elastic``: the load rises fourfold and falls again, and an autoscaler follows the leader's metric.
+
+Each user asks again as soon as the last answer is over. *Time per token* is the mean gap between a user's tokens,
+averaged over the users. Every stream is compared with that of the target alone.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import os
+import random
+from dataclasses import dataclass, field
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+import trio
+
+from dsdplab.bench._elastic_fleet import CALM, LEADER, PERIOD, open_fleet
+from dsdplab.bench.alone import decode_alone
+from dsdplab.bench.cluster import shortened
+from dsdplab.bench.failover import Run
+from dsdpmodels.files.models_store import locate
+from dsdpmodels.files.tokens import vocabulary_of
+from dsdpmodels.tm1 import tm1_target
+from dsdproto.roles.client import NOBODY, Committed
+from dsdproto.sampling import SamplingParameters
+from dsdproto.wire.messages import Contract
+from reference_nodes.cli.asking import ask_status
+from reference_nodes.cli.output import figures, say, table
+from reference_nodes.client import SessionFailed, end_session, make_contract, open_session
+from reference_nodes.node import Node
+
+TM1 = "v=4096,s=7"
+RISE = 4
+PROMPT = 8
+"""Tokens."""
+WITHIN = 1.3
+"""Times its quiet value from which on the time per token counts as back."""
+STEP = 2.0
+"""Seconds of a row of the series."""
+
+
+@dataclass(slots=True)
+class User:
+    """Asks from ``begin`` to ``end``, in seconds of the run."""
+
+    begin: float
+    end: float
+    streams: list[tuple[Contract, Run]] = field(default_factory=list)
+    """each with the contract whose whole text it must be"""
+
+    def gaps(self, since: float, until: float) -> list[float]:
+        """Seconds before each token that came in this time, but the first of a stream."""
+        pairs = (pair for _, run in self.streams for pair in itertools.pairwise(run.times))
+        return [late - early for early, late in pairs if since <= late < until]
+
+
+async def bench_elastic(args: argparse.Namespace, folder: Path, logs: Path) -> dict[str, Any]:
+    """The whole benchmark, within its namespaces. Keys as printed by ``--json``. Raises ChildFailed."""
+    model = f"tm-1:{TM1}@{args.device}"
+    rise, fall, end = itertools.accumulate((args.quiet, args.high, args.after))
+    users = [User(0.0, end) for _ in range(args.users)] + [User(rise, fall) for _ in range((RISE - 1) * args.users)]
+    series: list[dict[str, Any]] = []
+    load = os.getloadavg()[0]
+    say("starting a DNS server, a leader and its first verifier")
+    async with open_fleet(model, folder, logs) as (fleet, client):
+        say(f"{args.users} users, {len(users)} from {rise:g} s to {fall:g} s, the end at {end:g} s")
+        zero = trio.current_time()
+        async with trio.open_nursery() as asking:
+            for number, user in enumerate(users):
+                asking.start_soon(_ask, client, user, zero, args.max_tokens, random.Random(f"{args.seed}/{number}"))
+            while (at := STEP * (len(series) + 1)) <= end:
+                await trio.sleep_until(zero + at)
+                series.append({"at_s": at, "needed": fleet.needed, "verifiers": fleet.linked})
+        assert client.identity is not None
+        moved = (await ask_status(LEADER, client.identity))["leader"]["changeovers"]
+    for row in series:
+        row["ms_per_token"] = time_per_token(users, row["at_s"] - STEP, row["at_s"])
+    quiet = time_per_token(users, rise / 4, rise)
+    high = [(row["at_s"] - rise, row["ms_per_token"]) for row in series if rise < row["at_s"] <= fall]
+    back = None if quiet is None else back_after(high, WITHIN * quiet)
+    return {
+        "model": model,
+        "users": [args.users, len(users)],
+        "max_tokens": args.max_tokens,
+        "seed": args.seed,
+        "rise_s": rise,
+        "fall_s": fall,
+        "autoscaler": {"period_s": PERIOD, "calm_s": CALM},
+        "load_average": [round(load, 2), round(os.getloadavg()[0], 2)],
+        "ms_per_token": {
+            "quiet": quiet,
+            "at_the_rise": max((ms for _, ms in high if ms is not None), default=None),
+            "scaled": None if back is None else time_per_token(users, rise + back, fall),
+            "after": time_per_token(users, fall, end),
+        },
+        "within": WITHIN,
+        "back_after_s": back,
+        "longest_gap_s": round(max((gap for user in users for gap in user.gaps(0.0, end)), default=0.0), 3),
+        "sessions_moved": moved,
+        "verifiers": {
+            "most": max(row["verifiers"] for row in series),
+            "at_the_end": series[-1]["verifiers"],
+            "startup_s": [round(each, 1) for each in fleet.startups],
+            "drain_s": [round(each, 1) for each in fleet.drains],
+        },
+        **_compared(users),
+        "series": series,
+    }
+
+
+async def _ask(client: Node, user: User, zero: float, max_tokens: int, draw: random.Random) -> None:
+    """One question after the other; the answer that is under way at the user's end is stopped."""
+    vocabulary, sampling = vocabulary_of(locate(f"tm-1:{TM1}")), SamplingParameters.from_floats(0.8)
+    await trio.sleep_until(zero + user.begin + draw.random())
+    while trio.current_time() < zero + user.end:
+        prompt, length = draw.choices(range(vocabulary[0]), k=PROMPT), draw.randint(-(-max_tokens // 2), max_tokens)
+        contract = make_contract(vocabulary, prompt, max_tokens=length, sampling=sampling, seed=draw.getrandbits(32))
+        run, stopped = Run("", 0), False
+        try:
+            async with open_session(client, contract, max_drafters=0, domain=NOBODY) as session:
+                async for item in session:
+                    if isinstance(item, Committed):
+                        run.blocks.append((item.position - PROMPT, item.tokens))
+                        run.times.append(trio.current_time() - zero)
+                        if run.times[-1] >= user.end and not stopped:
+                            stopped = True
+                            await end_session(client, session)
+        except SessionFailed as failure:
+            run.failure = str(failure)
+            await trio.sleep(1.0)
+        if stopped:
+            contract = shortened(contract, run.blocks[-1][0] + len(run.blocks[-1][1]))
+        user.streams.append((contract, run))
+
+
+def time_per_token(users: list[User], since: float, until: float) -> float | None:
+    """Milliseconds; None: no token came in this time."""
+    means = [fmean(gaps) for user in users if (gaps := user.gaps(since, until))]
+    return round(1000 * fmean(means), 1) if means else None
+
+
+def back_after(rows: list[tuple[float, float | None]], most: float) -> float | None:
+    """Seconds from which on the time per token stays at or below ``most``; None: the last row is above it.
+
+    :param rows: when each ends, and its time per token.
+    """
+    slow = [at for at, ms in rows if ms is None or ms > most]
+    return None if not rows or rows[-1][0] in slow else max(slow, default=0.0)
+
+
+def _compared(users: list[User]) -> dict[str, Any]:
+    target, streams = tm1_target(TM1), [each for user in users for each in user.streams]
+    found = [run.compare(decode_alone(target, contract).tokens) for contract, run in streams]
+    return {
+        "streams": len(streams),
+        "tokens": sum(len(tokens) for _, run in streams for _, tokens in run.blocks),
+        **{key: sum(each[key] for each in found) for key in ("lost", "repeated", "changed")},
+        "failures": [run.failure for _, run in streams if run.failure],
+    }
+
+
+def elastic_text(found: dict[str, Any]) -> str:
+    """For people."""
+    rows = [(f"{row['at_s']:g}", row["needed"], row["verifiers"], row["ms_per_token"]) for row in found["series"]]
+    back, pace = found["back_after_s"], found["ms_per_token"]
+    said = {
+        "ms a token": ", ".join(f"{ms} {when.replace('_', ' ')}" for when, ms in pace.items() if ms is not None),
+        f"back within {found['within']} of quiet": "never" if back is None else f"{back:g} s after the rise",
+        "longest gap in a stream": f"{found['longest_gap_s']} s; {found['sessions_moved']} sessions moved",
+        "tokens": "{tokens} in {streams} streams: {lost} lost, {repeated} repeated, {changed} changed".format(**found),
+        "streams that failed": "; ".join(found["failures"]) or "none",
+    }
+    title = "{model}: {users[0]} users, and {users[1]} from {rise_s:g} s to {fall_s:g} s".format(**found)
+    return f"{title}\n\n{table(('s', 'needed', 'verifiers', 'ms a token'), rows)}\n\n{figures(said)}"

@@ -1,0 +1,157 @@
+"""The cluster of ``dsdp bench elastic``: a leader, and verifiers that come and go as the pods of a deployment do."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import os
+import sys
+import urllib.request
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import trio
+from prometheus_client.parser import text_string_to_metric_families
+
+from dsdplab.bench._private_dns import ZONE, Dns, open_dns
+from dsdproto.registry import Role
+from reference_nodes.cli.processes import Child, ChildFailed, Nursery, open_children
+from reference_nodes.node import Node, NodeConfig, open_node
+from reference_nodes.paths import CLIENT_NAME
+from reference_nodes.trust import load_identity
+
+# The network is the run's own, so no port is taken.
+PORT, HTTP = 7171, 7180
+LEADER = f"127.0.0.1:{PORT}"
+VERIFIERS = f"verifiers.{ZONE}"
+NETWORK = ("--port", str(PORT), "--no-mdns", "--peer", f"dns:{VERIFIERS}:{PORT}")
+"""Verifiers too look the name up: one that knows of no other does not wait to hand its sessions over."""
+MOST = 16
+"""Verifiers at one time."""
+PERIOD, CALM = 2.0, 10.0
+"""Seconds between two looks of the autoscaler, and for which the need must be lower before it drains. Kubernetes has
+15 and 300 unless it is told otherwise."""
+
+
+@dataclass(slots=True, eq=False)
+class Fleet:
+    """Made by :func:`open_fleet`."""
+
+    model: str
+    folder: Path
+    children: Nursery
+    dns: Dns
+    leader: Child
+    tasks: trio.Nursery
+    replicas: list[Child] = field(default_factory=list)
+    """started and not told to end, the oldest first"""
+    ready: dict[Child, str] = field(default_factory=dict)
+    """those that serve or drain, with their addresses"""
+    needed: float = 0.0
+    """as the leader said last"""
+    startups: list[float] = field(default_factory=list)
+    """seconds from the start of each verifier until the leader had a link to it"""
+    drains: list[float] = field(default_factory=list)
+    """seconds from each SIGTERM to the end of the process"""
+    _numbers: itertools.count[int] = field(default_factory=lambda: itertools.count(1))
+
+    async def autoscale(self) -> None:
+        """What a HorizontalPodAutoscaler does with an external metric and an average value of 1; never returns."""
+        wishes: list[tuple[float, int]] = []
+        while True:
+            self.needed = await trio.to_thread.run_sync(_gauge, "dsdp_verifiers_needed")
+            now = trio.current_time()
+            wishes = [(at, wish) for at, wish in wishes if at > now - CALM] + [(now, math.ceil(self.needed))]
+            wanted = min(max(wish for _, wish in wishes), MOST)
+            while len(self.replicas) < wanted:
+                await self._start()
+            while len(self.replicas) > wanted:
+                self.tasks.start_soon(self._drain, self.replicas.pop())
+            await trio.sleep(PERIOD)
+
+    async def _start(self) -> None:
+        """A verifier with an empty home and an address of its own. It has the token from our environment."""
+        number = next(self._numbers)
+        name, address = f"verifier-{number}", f"127.1.{number // 250}.{number % 250 + 1}"
+        options = ("--home", str(self.folder / name), "--roles", "verifier", "--model", self.model, "--host", address)
+        self.replicas.append(await self.children.start(name, *options, *NETWORK))
+        self.tasks.start_soon(self._watch, self.replicas[-1], address)
+
+    async def _watch(self, child: Child, address: str) -> None:
+        """It is in the DNS from when it is ready until it has ended. Raises ChildFailed if it ends unasked."""
+        began = trio.current_time()
+        try:
+            await self.children.wait_ready(child)
+        except ChildFailed:
+            if child in self.replicas:
+                raise
+            return
+        self.ready[child] = address
+        self.dns.publish(VERIFIERS, self.ready.values())
+        while child.node not in self.leader.links and not child.ended:
+            await trio.sleep(0.1)
+        if not child.ended:
+            self.startups.append(trio.current_time() - began)
+        await child.process.wait()
+        del self.ready[child]
+        self.dns.publish(VERIFIERS, self.ready.values())
+        if child in self.replicas:
+            raise child.fault("ended during the benchmark")
+
+    async def _drain(self, child: Child) -> None:
+        began = trio.current_time()
+        child.process.terminate()
+        await child.process.wait()
+        self.drains.append(trio.current_time() - began)
+
+    @property
+    def linked(self) -> int:
+        """Verifiers that the leader has a link to."""
+        return sum("verifier" in link["roles"] for link in self.leader.links.values())
+
+
+def _gauge(name: str) -> float:
+    direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with direct.open(f"http://127.0.0.1:{HTTP}/metrics", timeout=30) as answer:
+        families = text_string_to_metric_families(answer.read().decode())
+    return float(next(family.samples[0].value for family in families if family.name == name))
+
+
+async def _dsdp(home: Path, *words: str) -> str:
+    """What a command prints. Raises ChildFailed."""
+    command = [sys.executable, "-m", "reference_nodes.cli.main", *words, "--home", str(home)]
+    done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
+    if done.returncode:
+        raise ChildFailed(f"`dsdp {words[0]}` failed: {done.stderr.decode(errors='replace').strip()}")
+    return done.stdout.decode().strip()
+
+
+@asynccontextmanager
+async def open_fleet(model: str, folder: Path, logs: Path) -> AsyncIterator[tuple[Fleet, Node]]:
+    """Within the namespaces: a leader under the autoscaler, once that has brought its first verifier, and a client.
+
+    Raises ChildFailed. All processes end with the block.
+    """
+    home = folder / "leader"
+    for inherited in ("DSDP_TOKEN", "DSDP_API_KEY"):  # These are of the user's own cluster.
+        os.environ.pop(inherited, None)
+    await _dsdp(home, "init", "--node", "leader")
+    # A verifier that was drained keeps its place until its certificate has run out.
+    token = await _dsdp(home, "token", "--fleet", str(16 * MOST), "--roles", "verifier", "--advertise", LEADER)
+    async with open_dns(folder, logs) as dns, open_children(home, logs) as children:
+        options = ("--roles", "leader", "--no-voter", "--host", "127.0.0.1", "--http", str(HTTP))
+        leader = await children.start("leader", *options, *NETWORK)
+        await children.wait_ready(leader)
+        os.environ["DSDP_TOKEN"] = token
+        identity = load_identity(home, CLIENT_NAME)
+        config = NodeConfig(roles=(Role.CLIENT,), identity=identity, name=CLIENT_NAME, host=None, peers=(LEADER,))
+        async with open_node(config) as client, trio.open_nursery() as tasks:
+            fleet = Fleet(model, folder, children, dns, leader, tasks)
+            tasks.start_soon(fleet.autoscale)
+            while not fleet.ready:
+                await trio.sleep(0.1)
+            await children.wait_linked(leader, fleet.replicas)
+            yield fleet, client
+            tasks.cancel_scope.cancel()

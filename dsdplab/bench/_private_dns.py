@@ -1,0 +1,102 @@
+"""A real DNS server for a benchmark, in a network of its own: the machine's resolver is neither asked nor changed.
+
+Nodes use the system's resolver, which only ``/etc/resolv.conf`` can point elsewhere. So the benchmark runs once more in
+a user, mount and network namespace, where other files lie over that one and all of 127.0.0.0/8 is free.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import trio
+
+from reference_nodes.cli.processes import ChildFailed, tail
+from reference_nodes.errors import NodeError
+
+INSIDE = "_DSDP_PRIVATE_DNS"
+"""Variable with the folder of a run, set within its namespaces alone."""
+ZONE = "dsdp.test"
+PROGRAMS = {"dnsmasq": "dnsmasq", "ip": "iproute2", "mount": "mount", "setpriv": "util-linux", "unshare": "util-linux"}
+"""With their packages in Debian."""
+WITH_PARENT = ("setpriv", "--pdeathsig", "KILL")
+"""Before a command: it ends with us, however we end."""
+# systemd-resolved and nscd answer through sockets in the file system, which a network namespace does not hide.
+ENTER = """set -e
+ip link set lo up
+mount --bind "$0/resolv.conf" /etc/resolv.conf
+[ ! -e /etc/nsswitch.conf ] || mount --bind "$0/nsswitch.conf" /etc/nsswitch.conf
+[ ! -d /var/run/nscd ] || mount -t tmpfs none /var/run/nscd
+exec "$@"
+"""
+
+
+def own_folder() -> Path | None:
+    """The temporary folder of this run within its namespaces; None: this process is outside."""
+    return Path(os.environ[INSIDE]) if INSIDE in os.environ else None
+
+
+def run_inside(command: Sequence[str]) -> int:
+    """Run a command in new namespaces; gives its exit code. Raises NodeError where this machine cannot do that."""
+    if sys.platform != "linux":
+        raise NodeError("this benchmark needs the namespaces of Linux for its DNS server.", "Run it on Linux.")
+    path = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"])
+    missing = [name for name in PROGRAMS if shutil.which(name, path=path) is None]
+    if missing:
+        packages = " ".join(sorted({PROGRAMS[name] for name in missing}))
+        raise NodeError(f"this benchmark needs {', '.join(missing)}.", f"On Debian: apt-get install {packages}")
+    with tempfile.TemporaryDirectory(prefix="dsdp-", ignore_cleanup_errors=True) as folder:
+        Path(folder, "resolv.conf").write_text("nameserver 127.0.0.1\n", "ascii")
+        Path(folder, "nsswitch.conf").write_text("passwd: files\ngroup: files\nhosts: files dns\n", "ascii")
+        enter = ["unshare", "--user", "--map-root-user", "--net", "--mount", "sh", "-c", ENTER, folder]
+        environment = {**os.environ, "PATH": path, INSIDE: folder}
+        tried = subprocess.run([*enter, "true"], env=environment, capture_output=True, text=True, check=False)
+        if tried.returncode:
+            text = f"this benchmark needs namespaces of its own for its DNS server: {tried.stderr.strip()}"
+            raise NodeError(text, "Run it as root outside a container, or allow user namespaces.")
+        return subprocess.call([*enter, *WITH_PARENT, *command], env=environment)
+
+
+@dataclass(frozen=True, slots=True)
+class Dns:
+    """A running dnsmasq. Made by :func:`open_dns`."""
+
+    process: trio.Process
+    hosts: Path
+
+    def publish(self, name: str, addresses: Iterable[str]) -> None:
+        """From now on the server knows this name alone, with these addresses."""
+        fresh = self.hosts.with_suffix(".new")
+        fresh.write_text("".join(f"{address} {name}\n" for address in addresses), "ascii")
+        fresh.replace(self.hosts)
+        self.process.send_signal(signal.SIGHUP)
+
+
+@asynccontextmanager
+async def open_dns(folder: Path, logs: Path) -> AsyncIterator[Dns]:
+    """Within the namespaces: dnsmasq for :data:`ZONE`, as long as the block lasts. Raises ChildFailed."""
+    hosts, log = folder / "hosts", logs / "dnsmasq.log"
+    hosts.touch()
+    command = [*WITH_PARENT, "dnsmasq", "--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts"]
+    command += [f"--addn-hosts={hosts}", f"--local=/{ZONE}/", "--listen-address=127.0.0.1", "--bind-interfaces"]
+    with log.open("ab") as file:
+        process = await trio.lowlevel.open_process(command, stdout=file, stderr=file, start_new_session=True)
+    try:
+        # A SIGHUP would end it before it has read the file for the first time.
+        while str(hosts) not in log.read_text("utf-8", "replace"):
+            if process.poll() is not None:
+                raise ChildFailed(f"dnsmasq ended. The end of its log ({log}):\n{tail(log)}")
+            await trio.sleep(0.05)
+        yield Dns(process, hosts)
+    finally:
+        process.kill()
+        with trio.CancelScope(shield=True):
+            await process.wait()

@@ -1,0 +1,65 @@
+"""``dsdp bench elastic``: verifiers follow the load, by the leader's metric."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from typing import Any
+
+from reference_nodes.cli.options import add_command, add_json, count
+from reference_nodes.cli.runner import run_trio
+
+
+def add(kinds: Any) -> None:
+    parser = add_command(
+        kinds,
+        "elastic",
+        run,
+        "how soon verifiers follow a load that rises fourfold",
+        "The load rises fourfold and falls again. A loop reads dsdp_verifiers_needed from the leader, starts verifiers "
+        "that join with a fleet token and are found in the DNS, and drains them with SIGTERM. Each node is a process; "
+        "the target is the test model on a stated device. Reports time per token, how soon it is back within 1.3 of "
+        "its quiet value, and verifiers over time. Needs Linux, dnsmasq and namespaces, in which it has a network and "
+        "a resolver of its own. Exit code 1 if a stream fails or differs from that of the target alone.",
+        "dsdp bench elastic --json\ndsdp bench elastic --max-tokens 4000     long sessions, which have to move",
+    )
+    parser.add_argument(
+        "--device",
+        default="60,6,6",
+        metavar="MS,MS,MS",
+        help="a forward, each further row, each position of a prompt (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--users", type=count(1, 17), default=3, metavar="N", help="at once, while it is quiet (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--max-tokens",
+        type=count(2, 16_000),
+        default=200,
+        metavar="N",
+        help="answers have between half as many and so many (default: %(default)s)",
+    )
+    phases = (("quiet", 16, "before the rise"), ("high", 60, "of the fourfold load"), ("after", 30, "after the fall"))
+    for name, default, text in phases:
+        parser.add_argument(
+            f"--{name}", type=count(4), default=default, metavar="SECONDS", help=f"{text} (default: %(default)s)"
+        )
+    parser.add_argument("--seed", type=count(0), default=1, metavar="S", help="of the questions (default: 1)")
+    add_json(parser)
+
+
+def run(args: argparse.Namespace) -> int:
+    from dsdplab.bench._elastic import bench_elastic, elastic_text
+    from dsdplab.bench._private_dns import own_folder, run_inside
+    from dsdpmodels.pretended import Device
+    from reference_nodes.cli.demo_command import log_directory
+
+    Device.parse(args.device)
+    folder = own_folder()
+    if folder is None:
+        return run_inside([sys.executable, "-m", "reference_nodes.cli.main", *args.words])
+    with log_directory(None) as logs:
+        report = run_trio(bench_elastic, args, folder, logs)
+    print(json.dumps(report) if args.json else elastic_text(report))
+    return 1 if any(report[key] for key in ("lost", "repeated", "changed", "failures")) else 0
