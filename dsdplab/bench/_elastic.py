@@ -94,7 +94,7 @@ async def bench_elastic(args: argparse.Namespace, folder: Path, logs: Path) -> d
             "quiet": quiet,
             "at_the_rise": max((ms for _, ms in high if ms is not None), default=None),
             "scaled": None if back is None else time_per_token(users, rise + back, fall),
-            "after": time_per_token(users, fall, end),
+            "after": time_per_token(users[: args.users], fall, end),
         },
         "within": WITHIN,
         "back_after_s": back,

@@ -30,6 +30,8 @@ NETWORK = ("--port", str(PORT), "--no-mdns", "--peer", f"dns:{VERIFIERS}:{PORT}"
 """Verifiers too look the name up: one that knows of no other does not wait to hand its sessions over."""
 MOST = 16
 """Verifiers at one time."""
+JOINING = 40.0
+"""Seconds in which a verifier must serve. One that is stuck ends the run with its log, and is not merely missed."""
 PERIOD, CALM = 2.0, 10.0
 """Seconds between two looks of the autoscaler, and for which the need must be lower before it drains. Kubernetes has
 15 and 300 unless it is told otherwise."""
@@ -83,7 +85,7 @@ class Fleet:
         """It is in the DNS from when it is ready until it has ended. Raises ChildFailed if it ends unasked."""
         began = trio.current_time()
         try:
-            await self.children.wait_ready(child)
+            await self.children.wait_ready(child, seconds=JOINING)
         except ChildFailed:
             if child in self.replicas:
                 raise
