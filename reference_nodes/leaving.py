@@ -39,6 +39,12 @@ def leading(node: Node) -> int:
     return len({*led, *node.book.sessions})
 
 
+def is_leaving(node: Node) -> bool:
+    """Whether it leads, and takes no more sessions."""
+    machine = node.host.machine.roles.get(Role.LEADER)
+    return isinstance(machine, Leader) and machine.leaves
+
+
 def replaceable(node: Node) -> bool:
     """Whether another node, linked or announced, has the target that this one verifies with."""
     own = {offer.name for offer in node.hello.models if offer.role == Role.VERIFIER}

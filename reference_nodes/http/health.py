@@ -15,6 +15,7 @@ from reference_nodes.http._elsewhere import for_client
 from reference_nodes.http._listing import is_loaded
 from reference_nodes.http.live import leader_status
 from reference_nodes.http.service import Service
+from reference_nodes.leaving import is_leaving
 from reference_nodes.running import Node
 from reference_nodes.text.catalogue import AWAY_SECONDS
 
@@ -23,7 +24,9 @@ GOOD_SECONDS = 1.0
 
 
 class Health:
-    """The endpoint: 200 while a target can be reached, else 503. ``elsewhere``: other machines' APIs, if any."""
+    """The endpoint: 200 while a target can be reached and the node stays, else 503. ``elsewhere``: other machines'
+    APIs, if any.
+    """
 
     def __init__(self, service: Service) -> None:
         self._service = service
@@ -37,10 +40,11 @@ class Health:
                 self._well = loaded and await verified(self._service.node)
                 self._until = trio.current_time() + GOOD_SECONDS
         away = {"Retry-After": str(AWAY_SECONDS)}
-        said: dict[str, Any] = {"status": "ok" if self._well else "no model"}
+        status = "leaving" if is_leaving(self._service.node) else "ok" if self._well else "no model"
+        said: dict[str, Any] = {"status": status}
         if found := for_client(self._service, Headers(scope=scope)):
             said["elsewhere"] = [{"machine": other.machine, "api": other.api} for other in found]
-        response = JSONResponse(said) if self._well else JSONResponse(said, 503, away)
+        response = JSONResponse(said) if status == "ok" else JSONResponse(said, 503, away)
         await response(scope, receive, send)
 
 

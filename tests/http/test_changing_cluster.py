@@ -17,6 +17,7 @@ from dsdpmodels import shelf
 from dsdpmodels.files.hub_cache import SHORT
 from dsdpmodels.files.models_store import PULLABLE
 from reference_nodes.http import answering, choosing, serving
+from reference_nodes.leaving import leave
 from reference_nodes.text.catalogue import Catalogue, Target
 
 OTHER = "other"
@@ -132,6 +133,14 @@ async def test_clients_with_the_key_learn_of_the_apis_that_they_can_reach(town: 
         assert health["elsewhere"] == [{"machine": name, "api": api} for name, api in good.items()]
         _, headers, health = await ask(side, "GET", "/health", x_api_key="wrong")
         assert (headers["link"], health) == (None, {"status": "ok"})
+
+
+@in_trio
+async def test_a_leader_that_drains_sends_load_balancers_away(town: Town) -> None:
+    async with served(town) as (node, side):
+        assert (await ask(side, "GET", "/health"))[::2] == (200, {"status": "ok"})
+        await leave(node)
+        assert (await ask(side, "GET", "/health"))[::2] == (503, {"status": "leaving"})
 
 
 @in_trio
