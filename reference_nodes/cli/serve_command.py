@@ -159,6 +159,7 @@ def add(parsers: Any) -> None:
         metavar="FILE.jsonl",
         help="write a JSON line for each forward: when it ran, rows, sessions, what the node did meanwhile",
     )
+    parser.add_argument("--unattended", action="store_true", help="for services: print no key of the page")
     parser.add_argument("--until-eof", action="store_true", help="end when stdin ends: for programs that start nodes")
     add_json(parser, "print JSON lines: one when ready (port, node), then one for each link that comes or goes")
 
@@ -322,7 +323,7 @@ async def _serve(args: argparse.Namespace, http: HttpOptions | None, identity: N
     )
 
     def ready(node: Node, side: HttpSide | None) -> None:
-        tell_ready(node, side, args.json)
+        tell_ready(node, side, args.json, args.unattended)
 
     beside = None if found is None else partial(_go_on_looking, found, args)
     return await serve(config, http, ready, command="serve", as_json=args.json, until_eof=args.until_eof, beside=beside)
@@ -334,8 +335,8 @@ async def _go_on_looking(found: Found, args: argparse.Namespace, node: Node) -> 
     await keep_looking(node, found, args.draft_model, compute_of(args), say, lambda found, drafts: None)
 
 
-def tell_ready(node: Node, side: HttpSide | None, as_json: bool) -> None:
-    """What runs and where it listens."""
+def tell_ready(node: Node, side: HttpSide | None, as_json: bool, unattended: bool = False) -> None:
+    """What runs and where it listens. ``unattended``: without the key of the page."""
     from dsdproto.identity import node_id_text
     from reference_nodes.network.interfaces import is_loopback
     from reference_nodes.node import announced_hosts
@@ -344,8 +345,9 @@ def tell_ready(node: Node, side: HttpSide | None, as_json: bool) -> None:
     config = node.config
     names = role_names(node.hello.roles)
     models = [offer.name for offer in node.hello.models]
+    page = {} if side is None else {"page": side.address if unattended else side.page}
     if as_json:
-        json_ready(node, side, roles=names, models=models)
+        json_ready(node, side, roles=names, models=models, **page)
         return
     print(f"node {node_id_text(node.node_id)} ({config.name})")
     print(f"  serves   {', '.join(names)}{': ' if models else ''}{', '.join(models)}")
@@ -358,6 +360,6 @@ def tell_ready(node: Node, side: HttpSide | None, as_json: bool) -> None:
     found = f"announced by multicast DNS on {', '.join(config.interfaces or ())}" if node.announced else "not announced"
     print(f"  found    {found}", flush=True)
     if side is not None:
-        print(f"  page     {side.page}\n  API      {side.api}", flush=True)
+        print(f"  page     {page['page']}\n  API      {side.api}", flush=True)
     if config.host is not None and all(map(is_loopback, announced_hosts(config))):
         say("note: loopback only; for other machines name an --interface or a --host")
