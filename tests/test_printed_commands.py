@@ -54,6 +54,7 @@ RUN_BY = {
 }
 """By the beginning of the command; the longest one counts."""
 SPECIAL = {
+    "wss://dsdp.example.com": "tests/lan/test_kubernetes.py::test_the_pods_serve_and_outlive_each_other",
     "--commit quorum": "tests/test_quorum_nodes.py::test_dsdp_run_finds_voters_and_survives_its_leader",
     "--draft-model http": "tests/test_translate.py::test_a_real_llama_server_drafts",
     "--layers ": "tests/test_parts_processes.py::test_each_machine_is_killed_in_mid_answer",

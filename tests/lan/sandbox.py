@@ -24,7 +24,7 @@ mount -t tmpfs -o mode=1777 none "$root/tmp"
 while [ "$1" != -- ]; do
     mkdir -p "$root$(dirname "$1")"
     if [ -L "$1" ]; then cp -P "$1" "$root$1"
-    elif [ -e "$1" ]; then mkdir -p "$root$1"; mount --bind "$1" "$root$1"; mount -o remount,ro,bind "$root$1"; fi
+    elif [ -e "$1" ]; then mkdir -p "$root$1"; mount --rbind "$1" "$root$1"; mount -o remount,ro,bind "$root$1"; fi
     shift
 done
 shift

@@ -1,0 +1,196 @@
+"""Plays Kubernetes for the manifests: pods are sandboxes in network namespaces, and dnsmasq names the services.
+
+There is no kube-proxy, so a service with an address of its own resolves to its pods like a headless one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import signal
+import socket
+import stat
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import httpx
+
+from tests.lan.processes import HANG
+from tests.lan.sandbox import Sandbox
+from tests.lan.terminals import Machines, Terminal
+from tests.lan.test_deploy import of_container
+from tests.manifests import (
+    KUSTOMIZATION,
+    SERVICES,
+    WORKLOADS,
+    Object,
+    container_of,
+    expanded,
+    port_of,
+    selects,
+)
+
+HOST = "host"
+"""The machine of the name server, from which the test asks. Each of the others is the network of one pod."""
+DOMAIN = f"{KUSTOMIZATION['namespace']}.svc.cluster.local"
+IMAGE = of_container()
+LOOK_EVERY = 0.2
+
+
+@contextlib.contextmanager
+def inside(namespace: str) -> Iterator[None]:
+    """The sockets of this thread are in that network namespace for the time of the block."""
+    setns = ctypes.CDLL(None).setns
+    with open("/proc/thread-self/ns/net") as own, open(f"/run/netns/{namespace}") as other:
+        assert setns(other.fileno(), 0) == 0
+        try:
+            yield
+        finally:
+            setns(own.fileno(), 0)
+
+
+def until(condition: Callable[[], Any], what: str) -> None:
+    """Probes tell of no change, so they are asked again."""
+    for _ in range(round(HANG / LOOK_EVERY)):
+        if condition():
+            return
+        threading.Event().wait(LOOK_EVERY)
+    raise AssertionError(f"not within {HANG:g} s: {what}")
+
+
+@dataclass
+class Pod:
+    workload: str
+    name: str
+    ip: str
+    sandbox: Sandbox
+    terminal: Terminal
+    ready: bool = False
+
+    @property
+    def container(self) -> Object:
+        return container_of(self.workload)
+
+    @property
+    def pid(self) -> int:
+        """Of the container's first process, as this machine counts."""
+        return int(Path(f"/proc/{self.terminal.pid}/task/{self.terminal.pid}/children").read_text())
+
+    def passes(self, probe: str, seconds: float = HANG) -> bool:
+        """A probe that the container has not is passed."""
+        assert not self.terminal.over, f"{self.name} has ended:\n{''.join(self.terminal.lines)}"
+        if (asked := self.container.get(probe)) is None:
+            return True
+        try:
+            if get := asked.get("httpGet"):
+                url = f"http://{self.ip}:{port_of(self.container, get['port'])}{get['path']}"
+                return httpx.get(url, timeout=seconds, trust_env=False, verify=False).status_code < 400
+            socket.create_connection((self.ip, port_of(self.container, asked["tcpSocket"]["port"])), seconds).close()
+        except (OSError, httpx.TransportError):
+            return False
+        return True
+
+    def entering(self) -> list[str]:
+        """Before a program's own words, to run it in the container."""
+        user = str(self.sandbox.user)
+        spaces = ("--mount", "--net", "--pid", "--uts", "--root", "--wd")
+        variables = (f"{name}={value}" for name, value in self.sandbox.environment.items())
+        return ["nsenter", "-t", str(self.pid), *spaces, "-S", user, "-G", user, "env", "-i", *variables]
+
+
+class Kubelet:
+    """To be used :func:`inside` the namespace of :data:`HOST`. The folder ``secrets`` has files NAME/KEY."""
+
+    def __init__(self, machines: Machines, config_maps: dict[str, dict[str, str]]) -> None:
+        self.pods: dict[str, Pod] = {}
+        self.secrets = machines.folder / "secrets"
+        self._machines, self._config_maps = machines, config_maps
+        self._free = (machine for machine in machines.lan.machines if machine != HOST)
+        self._hosts, self._resolver = machines.folder / "hosts", machines.folder / "resolv.conf"
+        self._hosts.touch()
+        self._resolver.write_text(f"nameserver {machines.lan.ip(HOST)}\nsearch {DOMAIN}\noptions ndots:5\n")
+        self.outside: dict[str, str] = {}
+        """Addresses of names that are no services."""
+        options = ("--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--address=/#/")
+        self._dns = self.run(HOST, "dnsmasq", *options, f"--addn-hosts={self._hosts}")
+        self._dns.shows("started")
+
+    def run(self, machine: str, *command: str) -> Terminal:
+        """A program on a machine that has this name server and its own name."""
+        setup = 'mount --bind "$0" /etc/resolv.conf && hostname "$1" && shift && exec "$@"'
+        apart = ("unshare", "--mount", "--uts", "sh", "-c", setup, str(self._resolver), machine)
+        return self._machines.begun(Terminal([*self._machines.command(machine), *apart, *command], {}, machine))
+
+    def create(self, workload: str, name: str) -> Pod:
+        """Start a pod at a new address. One of a StatefulSet gets the volume that its name had."""
+        spec, container = WORKLOADS[workload]["template"]["spec"], container_of(workload)
+        machine = next(self._free)
+        (volume,) = (mount["name"] for mount in container["volumeMounts"] if mount["mountPath"] == IMAGE.place)
+        claims = {claim["metadata"]["name"] for claim in WORKLOADS[workload].get("volumeClaimTemplates", ())}
+        kept = self._machines.folder / f"{volume}-{name if volume in claims else machine}"
+        _give_to_group(kept, spec["securityContext"])
+        (root := self._machines.folder / f"root-{machine}").mkdir()
+        variables = self._variables(container, name)
+        sandbox = Sandbox(root, kept, IMAGE.place, spec["securityContext"]["runAsUser"], variables)
+        words = expanded([*container.get("command", ["dsdp"]), *container["args"]], variables)
+        terminal = self.run(machine, *sandbox.command(), *words)
+        self.pods[name] = Pod(workload, name, self._machines.lan.ip(machine), sandbox, terminal)
+        self.publish()
+        return self.pods[name]
+
+    def _variables(self, container: Object, name: str) -> dict[str, str]:
+        found = {"PATH": f"{sys.prefix}/bin:/usr/bin:/bin", "PYTHONPATH": str(Path(__file__).parents[2])}
+        found |= IMAGE.environment
+        for source in container.get("envFrom", ()):
+            found |= self._config_maps[source["configMapRef"]["name"]]
+        for variable in container["env"]:
+            if secret := variable["valueFrom"].get("secretKeyRef"):
+                file = self.secrets / secret["name"] / secret["key"]
+                if file.exists() or not secret.get("optional"):
+                    found[variable["name"]] = file.read_text()
+            else:
+                assert variable["valueFrom"] == {"fieldRef": {"fieldPath": "metadata.name"}}
+                found[variable["name"]] = name
+        return found
+
+    def wait_until_ready(self, *pods: Pod) -> None:
+        for pod in pods:
+            for probe in ("startupProbe", "readinessProbe", "livenessProbe"):
+                until(lambda: pod.passes(probe), f"{probe} of {pod.name}")  # noqa: B023
+            pod.ready = True
+            self.publish()
+
+    def delete(self, pod: Pod) -> str:
+        """Gives all that it said. Its hook has to end it, so the signal that would follow is left out."""
+        pod.ready = False
+        self.publish()
+        hook = pod.container["lifecycle"]["preStop"]["exec"]["command"]
+        self._machines.begun(Terminal([*pod.entering(), *hook], {}, "preStop"))
+        said = pod.terminal.ends()
+        del self.pods[pod.name]
+        self.publish()
+        return said
+
+    def endpoints(self, service: str) -> list[Pod]:
+        spec = SERVICES[service]
+        chosen = (pod for pod in self.pods.values() if selects(spec["selector"], pod.workload, pod.name))
+        return [pod for pod in chosen if pod.ready or spec.get("publishNotReadyAddresses")]
+
+    def publish(self) -> None:
+        lines = [f"{pod.ip} {service}.{DOMAIN}\n" for service in SERVICES for pod in self.endpoints(service)]
+        self._hosts.write_text("".join(lines + [f"{ip} {name}\n" for name, ip in self.outside.items()]))
+        os.kill(self._dns.pid, signal.SIGHUP)
+
+
+def _give_to_group(volume: Path, context: Object) -> None:
+    """What ``fsGroup`` does at each mount: the group may read and write all files."""
+    volume.mkdir(exist_ok=True)
+    folders = stat.S_ISGID | 0o770
+    if context.get("fsGroupChangePolicy") != "OnRootMismatch" or volume.stat().st_mode & folders != folders:
+        for path in (volume, *volume.rglob("*")):
+            path.chmod(path.stat().st_mode | (folders if path.is_dir() else 0o660))

@@ -1,0 +1,307 @@
+"""deploy/kubernetes against Kubernetes' own API server, and against the program with a stand-in for the kubelet."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+import yaml
+
+from tests.lan.kubelet import HOST, Kubelet, Pod, inside, until
+from tests.lan.lan import namespaces_fault
+from tests.lan.namespaces import open_namespaces, run
+from tests.lan.processes import HANG
+from tests.lan.terminals import DSDP, Machines, Terminal
+from tests.live import TARGET, drafter
+from tests.manifests import CONFIG_MAPS, FOLDER, GUIDE, ROOT, SERVICES, STEPS, WORKLOADS, of_kind, read
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}"),
+]
+SET_UP, POD_TOKENS, LAPTOP_TOKEN = STEPS
+PACED = f"{TARGET}@20,0,0"
+"""Slow enough for an answer to outlast the start of `dsdp drain`."""
+LONG = 1500
+
+
+def needs(*programs: str) -> pytest.MarkDecorator:
+    missing = [program for program in programs if shutil.which(program) is None]
+    return pytest.mark.skipif(bool(missing), reason=f"not installed: {', '.join(missing)}")
+
+
+@pytest.fixture
+def machines(tmp_path: Path) -> Iterator[Machines]:
+    """The test itself is on the first, so that it reaches nothing else."""
+    names = (HOST, *(f"pod{number}" for number in range(9)), "laptop")
+    with open_namespaces(names, None) as lan, contextlib.ExitStack() as stack, inside(lan.namespace(HOST)):
+        yield Machines(lan, tmp_path, stack)
+
+
+def shell(script: str, **environment: str) -> str:
+    done = subprocess.run(
+        ["bash", "-eo", "pipefail", "-c", script],
+        cwd=ROOT,
+        env=os.environ | environment,
+        capture_output=True,
+        text=True,
+    )
+    assert done.returncode == 0 and "Warning" not in done.stderr, done.stderr
+    return done.stdout
+
+
+def certificate(folder: Path, name: str) -> tuple[Path, Path]:
+    """One that signs itself, and its key."""
+    made, key = folder / "tls.pem", folder / "tls.key"
+    subject = ("-subj", "/CN=test", "-addext", f"subjectAltName={name}")
+    run("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", *subject, "-out", str(made), "-keyout", str(key))
+    return made, key
+
+
+# ---------------------------------------------------------------- the API server
+
+
+def control_plane(machines: Machines) -> str:
+    """Start etcd, the API server and the controllers; gives the path of a kubeconfig."""
+    folder, server = machines.folder, "https://127.0.0.1:6443"
+    made, key = certificate(folder, "IP:127.0.0.1")
+    (folder / "users.csv").write_text("secret,admin,admin,system:masters\n")
+    config = {
+        "clusters": [{"name": "test", "cluster": {"server": server, "certificate-authority": str(made)}}],
+        "users": [{"name": "test", "user": {"token": "secret"}}],
+        "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
+        "current-context": "test",
+    }
+    (kubeconfig := folder / "kubeconfig").write_text(json.dumps(config))
+
+    def start(line: str) -> None:
+        machines.begun(Terminal(shlex.split(line), {}, line))
+
+    start(f"etcd --data-dir {folder}/etcd")
+    start(
+        f"kube-apiserver --etcd-servers http://127.0.0.1:2379 --bind-address 127.0.0.1"
+        f" --advertise-address {machines.lan.ip(HOST)} --tls-cert-file {made} --tls-private-key-file {key}"
+        f" --service-account-issuer {server} --service-account-key-file {made} --service-account-signing-key-file {key}"
+        f" --service-cluster-ip-range 10.96.0.0/24 --token-auth-file {folder}/users.csv"
+    )
+    asking = ["kubectl", "--kubeconfig", str(kubeconfig), "get", "--raw", "/readyz"]
+    until(lambda: subprocess.run(asking, capture_output=True).returncode == 0, "the API server is ready")
+    start(f"kube-controller-manager --kubeconfig {kubeconfig} --leader-elect=false --secure-port 0")
+    return str(kubeconfig)
+
+
+@needs("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "openssl")
+def test_the_api_server_takes_them_and_admits_their_pods(machines: Machines) -> None:
+    environment = {"KUBECONFIG": control_plane(machines), "KUBECACHEDIR": str(machines.folder / "cache")}
+
+    def get(kind: str) -> dict[str, Any]:
+        items = json.loads(shell(f"kubectl -n dsdp get {kind} -o json", **environment))["items"]
+        return {item["metadata"]["name"]: item for item in items}
+
+    applying, keying, waiting = SET_UP.splitlines()
+    shell(f"{applying}\n{keying}", **environment)
+    until(lambda: len(get("pods")) == 5, "three leaders, a verifier and a drafter")
+    assert len(get("persistentvolumeclaims")) == 3
+    with pytest.raises(AssertionError, match=r'violates PodSecurity "restricted'):
+        shell("kubectl -n dsdp run careless --image dsdp", **environment)
+
+    # No container runs here, so the test says that one has started, and answers in its place.
+    status = {"status": {"containerStatuses": [{"name": "node", "started": True}]}}
+    shell(f"kubectl -n dsdp patch pod dsdp-leader-0 --subresource status -p '{json.dumps(status)}'", **environment)
+    shell(waiting + "\n" + re.sub(r"kubectl -n dsdp exec \S+ --", "echo", POD_TOKENS), **environment)
+    secrets = get("secrets")
+    for pod in get("pods").values():
+        for variable in pod["spec"]["containers"][0]["env"]:
+            if wanted := variable["valueFrom"].get("secretKeyRef"):
+                assert secrets[wanted["name"]]["data"][wanted["key"]]
+    reading = next(line for line in GUIDE.splitlines() if "get secret" in line)
+    assert re.fullmatch("[0-9a-f]{48}", shell(reading, **environment))
+
+    # The other tests read the manifests without kustomize, which only adds the names of the image and the ConfigMap.
+    built = re.sub(r"(dsdp-models)-\w+|(?<=image: )\S+/(dsdp):\S+", r"\1\2", shell(f"kubectl kustomize {FOLDER}"))
+    found = {
+        each["metadata"]["name"]: each["spec"]
+        for each in yaml.safe_load_all(built)
+        if "template" in each.get("spec", ())
+    }
+    assert in_any_order(found) == in_any_order(WORKLOADS)
+
+
+def in_any_order(value: Any) -> Any:
+    """Lists of named items as dictionaries."""
+    if isinstance(value, list) and all(isinstance(item, dict) and "name" in item for item in value):
+        value = {item["name"]: item for item in value}
+    return {key: in_any_order(item) for key, item in value.items()} if isinstance(value, dict) else value
+
+
+# ---------------------------------------------------------------- the program
+
+
+def follow(kubelet: Kubelet, script: str) -> str:
+    """Steps of the guide, with a `kubectl` that runs commands in the first leader and keeps secrets as files."""
+    first = kubelet.pods.get("dsdp-leader-0")
+    kubectl = f"""kubectl() {{
+        case "$*" in
+            "-n dsdp exec dsdp-leader-0 -- "*) shift 5; {shlex.join(first.entering()) if first else "false"} "$@" ;;
+            "-n dsdp create secret generic "*=/dev/stdin)
+                key=${{7#--from-file=}}; mkdir -p "{kubelet.secrets}/$6"; cat > "{kubelet.secrets}/$6/${{key%=*}}" ;;
+            *) false ;;
+        esac
+    }}"""
+    return shell(f"{kubectl}\n{script}")
+
+
+class Api:
+    """At a leader behind the service, with the key of the secret."""
+
+    def __init__(self, kubelet: Kubelet, leader: Pod) -> None:
+        assert leader in kubelet.endpoints("dsdp-api")
+        self._url = f"http://{leader.ip}:{SERVICES['dsdp-api']['ports'][0]['port']}"
+        key = (kubelet.secrets / "dsdp-api-key" / "key").read_text()
+        self._options: dict[str, Any] = {"headers": {"X-Api-Key": key}, "timeout": HANG, "trust_env": False}
+
+    def pieces(self, tokens: int, **more: Any) -> Iterator[str]:
+        body = {"prompt": "Once", "max_tokens": tokens, "seed": 7, "stream": True, **more}
+        with httpx.stream("POST", f"{self._url}/v1/completions", json=body, **self._options) as response:
+            assert response.status_code == 200, response.read()
+            for line in response.iter_lines():
+                if line.startswith("data: {"):
+                    yield json.loads(line.removeprefix("data: "))["choices"][0]["text"]
+
+    def metric(self, name: str) -> float:
+        found = re.search(rf"^{name} (\S+)", httpx.get(f"{self._url}/metrics", **self._options).text, re.M)
+        assert found, name
+        return float(found[1])
+
+
+def links(pod: Pod, role: str) -> int:
+    """How many nodes of a role it is linked to, by its log."""
+    events = re.findall(rf"^(linked|unlinked) .*\(.*{role}", "".join(pod.terminal.lines), re.M)
+    return events.count("linked") - events.count("unlinked")
+
+
+def set_up(kubelet: Kubelet) -> list[Pod]:
+    """As the guide does; gives the leaders, a verifier and a drafter."""
+    follow(kubelet, SET_UP.splitlines()[1])
+    first = kubelet.create("dsdp-leader", "dsdp-leader-0")
+    kubelet.create("dsdp-leader", "dsdp-leader-1").terminal.ends(1)
+    until(lambda: first.passes("startupProbe"), "the first leader has started")
+    assert first.passes("livenessProbe") and not first.passes("readinessProbe")
+    follow(kubelet, POD_TOKENS)
+    others = [kubelet.create("dsdp-leader", f"dsdp-leader-{number}") for number in (1, 2)]
+    pods = [first, *others, kubelet.create("dsdp-verifier", "verifier-a"), kubelet.create("dsdp-drafter", "drafter")]
+    kubelet.wait_until_ready(*pods)
+    until(lambda: links(first, "drafter") == 1 and links(first, "leader") == 2, "all are linked")
+    return pods
+
+
+@pytest.fixture
+def kubelet(machines: Machines) -> Iterator[Kubelet]:
+    (name,) = CONFIG_MAPS
+    kubelet = Kubelet(machines, {name: {"MODEL": PACED, "DRAFT_MODEL": drafter(1)}})
+    yield kubelet
+    for pod in kubelet.pods.values():
+        print(f"{pod.name}:\n{''.join(pod.terminal.lines)}")
+
+
+@needs("dnsmasq", "nginx", "nsenter", "openssl")
+def test_the_pods_serve_and_outlive_each_other(machines: Machines, kubelet: Kubelet) -> None:
+    first, second, _, verifier, _ = set_up(kubelet)
+    api = Api(kubelet, first)
+    text = "".join(api.pieces(LONG, commit="quorum"))
+    assert api.metric("dsdp_spec_decode_num_accepted_tokens_total") > 0
+    assert "All is well" in follow(kubelet, next(line for line in GUIDE.splitlines() if "dsdp status" in line))
+
+    # The first leader finishes its answer, and comes back at another address as the node that it was.
+    pieces = api.pieces(LONG)
+    begun = next(pieces)
+    said = kubelet.delete(first)
+    assert "leaving: 1 session" in said and begun + "".join(pieces) == text
+    assert "key=" not in said and "dsdp-join-" not in said, "a pod's log is read by others"
+    first = kubelet.create("dsdp-leader", first.name)
+    kubelet.wait_until_ready(first)
+    assert first.terminal.shows(r"node (\S+) \(") in said
+
+    # It still lets machines in. The new verifier takes an answer over from the old one.
+    kubelet.wait_until_ready(new := kubelet.create("dsdp-verifier", "verifier-b"))
+    until(lambda: links(second, "verifier") == 2, "the second leader has both verifiers")
+    answers = [Api(kubelet, second).pieces(LONG) for _ in range(2)]
+    begins = [next(pieces) for pieces in answers]
+    assert "leaving: 1 session" in kubelet.delete(verifier)
+    assert [begun + "".join(pieces) for begun, pieces in zip(begins, answers)] == [text, text]
+
+    # A node that hangs still takes connections.
+    os.kill(new.pid, signal.SIGSTOP)
+    assert new.passes("startupProbe") and not new.passes("livenessProbe", 0.5)
+    os.kill(new.pid, signal.SIGCONT)
+
+    from_outside(machines, kubelet)
+    if shutil.which("prometheus"):
+        scraped(machines, kubelet)
+
+    # Without its volume, the first leader begins no second cluster.
+    kubelet.delete(first)
+    shutil.rmtree(first.sandbox.kept)
+    assert "lost the authority" in kubelet.create("dsdp-leader", first.name).terminal.ends(1)
+
+
+def from_outside(machines: Machines, kubelet: Kubelet) -> None:
+    """The guide's laptop joins and drafts, with nginx in the place of an ingress controller."""
+    (rule,) = of_kind("Ingress")["dsdp"]["rules"]
+    (path,) = rule["http"]["paths"]
+    backend = path["backend"]["service"]
+    (leader,) = kubelet.endpoints(backend["name"])
+    (port,) = (port["port"] for port in SERVICES[backend["name"]]["ports"] if port["name"] == backend["port"]["name"])
+    made, key = certificate(machines.folder, f"DNS:{rule['host']}")
+    (config := machines.folder / "nginx.conf").write_text(f"""
+        daemon off; master_process off; pid {machines.folder}/nginx.pid; events {{}}
+        http {{ access_log off; server {{
+            listen 443 ssl; ssl_certificate {made}; ssl_certificate_key {key};
+            location = {path["path"]} {{
+                proxy_pass http://{leader.ip}:{port}; proxy_http_version 1.1;
+                proxy_set_header Upgrade $http_upgrade; proxy_set_header Connection upgrade;
+        }} }} }}""")
+    kubelet.run(HOST, "nginx", "-e", "stderr", "-c", str(config))
+    kubelet.outside[rule["host"]] = machines.lan.ip(HOST)
+    kubelet.publish()
+
+    line = next(line for line in GUIDE.splitlines() if line.startswith("DSDP_TOKEN="))
+    line = line.replace("=TOKEN dsdp", f"={follow(kubelet, LAPTOP_TOKEN).strip()} {shlex.join(DSDP)}")
+    line = line.replace("smollm2-1.7b", TARGET).replace("smollm2:q4", drafter(2))
+    own = (f"DSDP_HOME={machines.folder}/laptop", f"SSL_CERT_FILE={made}")
+    kubelet.run("laptop", "env", "-i", f"PYTHONPATH={ROOT}", *own, *shlex.split(line)).shows(r"linked .*leader")
+    with inside(machines.lan.namespace("laptop")):
+        body = {"prompt": "Once", "max_tokens": 20}
+        answer = httpx.post("http://127.0.0.1:7180/v1/completions", json=body, timeout=HANG, trust_env=False)
+    assert answer.status_code == 200 and answer.json()["usage"]["completion_tokens"] == 20, answer.text
+
+
+def scraped(machines: Machines, kubelet: Kubelet) -> None:
+    """Prometheus finds all leaders, and answers what the adapter would ask for the autoscalers."""
+    config = (FOLDER / "metrics" / "prometheus.yaml").read_text("utf-8")
+    config = config.replace("/etc/dsdp", str(kubelet.secrets / "dsdp-api-key")).replace("15s", "1s")
+    (file := machines.folder / "prometheus.yaml").write_text(config)
+    kubelet.run(HOST, "prometheus", f"--config.file={file}", f"--storage.tsdb.path={machines.folder}/tsdb").shows(
+        "ready"
+    )
+
+    def ask(query: str) -> list[Any]:
+        answer = httpx.get("http://127.0.0.1:9090/api/v1/query", params={"query": query}, trust_env=False)
+        return answer.json()["data"]["result"]
+
+    (rule,) = read(FOLDER / "metrics" / "adapter.yaml")[0]["externalRules"]
+    until(lambda: len(ask(rule["seriesQuery"])) == 6, "two metrics of three leaders")
+    for scaler in of_kind("HorizontalPodAutoscaler").values():
+        name = scaler["metrics"][0]["external"]["metric"]["name"]
+        assert len(ask(rule["metricsQuery"].replace("<<.Series>>", name))) == 1
