@@ -118,15 +118,17 @@ class Renewal:
         """A certificate for a peer, in DER; None: not here, or not for that one."""
         identity = self._node.identity
         cluster = None if identity is None else authority_of(identity)
-        link = next((link for link in self._node.peers.links.values() if link.peer_id == peer_id), None)
-        if cluster is None or link is None or link.certificate is None:
+        if cluster is None:
             return None
         who = node_id_text(peer_id)
         try:
             if node_id_of(load_public_key(request.public_key)) != peer_id or peer_id in barred(cluster):
                 log.warning("not renewing the certificate of %s, who may not have one for this key", who)
                 return None
-            certificate = _anew(cluster, link.certificate, request.name, link.address)
+            if (link := self._node.peers.any_link(peer_id)) is None:  # A program asks, not a peer.
+                certificate = issue(cluster, request.public_key, request.name)
+            else:
+                certificate = _anew(cluster, link.certificate, request.name, link.address)
         except (NodeError, DsdpError, OSError) as error:
             log.warning("not renewing the certificate of %s: %s", who, error)
             return None

@@ -68,8 +68,8 @@ class Redial:
 
 
 def useful(mine: Iterable[int], theirs: Iterable[int]) -> bool:
-    """Whether nodes with these roles have anything to do with each other. One without any looks where a client does."""
-    mine, theirs = set(mine) or {Role.CLIENT}, set(theirs)
+    """Whether nodes with these roles have anything to do with each other."""
+    mine, theirs = set(mine), set(theirs)
     return any((a in mine and b in theirs) or (b in mine and a in theirs) for a, b in PARTNERS)
 
 
@@ -247,6 +247,10 @@ class Peers:
         """Whether there is a link to this node."""
         return any(link.peer is not None and link.peer.node_id == node_id for link in self.links.values())
 
+    def any_link(self, node_id: bytes) -> Link | None:
+        """One on which this node can still be heard, be it refused, closing or of the state plane."""
+        return next((link for link in self._open if link.peer is not None and link.peer_id == node_id), None)
+
     def dialing(self) -> list[dict[str, Any]]:
         """For status: what is dialed and has no link now. A node that serves leaves out known addresses that have not
         answered in this run; a client has nothing else to tell why it found nobody.
@@ -312,7 +316,8 @@ class Peers:
             self._nursery.start_soon(self._check_double, addresses)
             return
         self.announced[_label(peer)] = peer
-        if not useful(self.roles, peer.description.roles):
+        # A node without any role has come to look, as a client does.
+        if not useful(self.roles or (Role.CLIENT,), peer.description.roles):
             return
         entry = self._dialed.get(_label(peer))
         if entry is not None:

@@ -1,0 +1,105 @@
+"""An answer whose link falls silent goes on with the same text."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import trio
+
+from dsdproto.registry import Role
+from dsdproto.sampling.adjust import parameters_from_floats
+from dsdproto.wire.messages import Contract
+from dsdproto.wire.parameters import encode_parameters
+from reference_nodes._reopening import rest_of
+from reference_nodes.client import Committed, Interrupted, Resumed, SessionFailed, Started, end_session, open_session
+from reference_nodes.node import Node, open_node
+from reference_nodes.receipts import check_signatures, receipt_of
+from tests.live import PROMPT, Brake, Guest, Town, alone, contract, drafter, in_trio
+
+WARM = contract(30, temperature=0.9)
+PENALISED = replace(WARM, parameters=encode_parameters(parameters_from_floats(frequency=1.5, presence=1.0)))
+
+
+def fall_silent(node: Node) -> None:
+    """Its links end as they do when their heartbeats run out."""
+    for link in list(node.peers.links.values()):
+        link._after(link._connection.tick(trio.current_time() + 100))
+        link._after(link._connection.tick(trio.current_time() + 200))
+
+
+@pytest.mark.parametrize(("asked", "receipt"), [(WARM, False), (PENALISED, False), (WARM, True)])
+@in_trio
+async def test_the_text_is_the_same_after_two_cuts(tmp_path: Path, asked: Contract, receipt: bool) -> None:
+    town = Town.found(tmp_path)
+    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as cloud:
+        home = town.config(Role.CLIENT, Role.DRAFTER, draft=drafter(1), peers=(str(cloud.address),))
+        async with open_node(home) as laptop:
+            async with open_session(laptop, asked, max_drafters=0) as uncut:
+                await uncut.finish()
+            brake, items = Brake(cloud), []
+            stops = [len(PROMPT) + 8, len(PROMPT) + 20]
+            brake.stop(stops.pop(0))
+
+            async def cut_twice() -> None:
+                for then in (*stops, None):
+                    await brake.stopped()
+                    fall_silent(laptop)
+                    await brake.until(lambda: not brake.leader.sessions)
+                    brake.go(then)
+
+            async with (
+                trio.open_nursery() as nursery,
+                open_session(laptop, asked, receipt=receipt, cut_for=30) as session,
+            ):
+                nursery.start_soon(cut_twice)
+                items = [item async for item in session]
+    blocks = [item for item in items if isinstance(item, Committed)]
+    assert tuple(token for block in blocks for token in block.tokens) == session.tokens == uncut.tokens
+    assert [type(item) for item in items if isinstance(item, Started | Interrupted | Resumed)] == [
+        *(Started, Interrupted, Resumed, Interrupted, Resumed)
+    ]
+    assert session.contract == asked and [each.node_id for each in session.drafters.values()] == [laptop.node_id]
+    assert {origin for block in blocks for origin in block.origins or ()} == {0, *session.drafters}
+    if receipt:
+        assert check_signatures(receipt_of(session, town.cluster.certificate))
+
+
+@pytest.mark.parametrize("ending", ["another leader", "nobody", "enough", "goodbye"])
+@in_trio
+async def test_a_leader_that_does_not_come_back(tmp_path: Path, ending: str) -> None:
+    town = Town.found(tmp_path)
+    async with trio.open_nursery() as nursery:
+        first = await Guest.arrive(nursery, town.config(Role.LEADER, Role.VERIFIER))
+        brake = Brake(first.node, wait_for_drafts=False)
+        brake.stop(len(PROMPT) + 8)
+        async with open_node(town.config(Role.CLIENT, peers=(str(first.node.address),))) as laptop:
+            seconds = 0.05 if ending == "nobody" else 600
+            async with open_session(laptop, WARM, cut_for=seconds) as session:
+                await brake.stopped()
+                first.node.peers._closing = True  # It takes no new link.
+                if ending != "goodbye":
+                    fall_silent(laptop)
+                    while session.cut is None and not session.over:
+                        await session.change()
+                first.node.peers.drop_all("the test")
+                brake.go()
+                await first.leave()
+                if ending == "another leader":
+                    async with open_node(town.config(Role.LEADER, Role.VERIFIER, peers=(str(laptop.address),))):
+                        await session.finish()
+                    assert session.tokens == alone(WARM)
+                    return
+                if ending == "enough":
+                    await end_session(laptop, session)
+                with pytest.raises(SessionFailed, match="did not come back" if ending == "nobody" else "was lost"):
+                    await session.finish()
+
+
+@pytest.mark.parametrize("whole", [WARM, replace(WARM, stop_tokens=(alone(WARM)[9],))])
+def test_the_rest_of_a_stream_is_the_rest_wherever_it_is_cut(whole: Contract) -> None:
+    text = alone(whole)
+    for count in range(len(text) + 1):
+        rest = rest_of(whole, Started("tm-1", bytes(32), ""), text[:count], False)
+        assert rest.max_tokens > 0 and rest.prompt + alone(rest) == whole.prompt + text

@@ -1,0 +1,115 @@
+"""What an open port costs: places, handshakes and lines of log, on a clock of its own."""
+
+from __future__ import annotations
+
+import logging
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+import trio.testing
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from reference_nodes.errors import NodeError
+from reference_nodes.network._gate import ALL_FAILURES, FAILURES, Arrival, Gate
+
+HELLO = b"\x16\x03\x01\x00\x07\x06dsdp/1"
+UPGRADE = (
+    b"GET /dsdp/link HTTP/1.1\r\nHost: a\r\nUpgrade: websocket\r\nConnection: upgrade\r\nSec-WebSocket-Version: 13\r\n"
+    b"Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\nSec-WebSocket-Protocol: dsdp.tls.1\r\n"
+    b"X-Forwarded-For: 9.9.9.9\r\n\r\n"
+)
+MASKED = b"\x82" + bytes([0x80 | len(HELLO)]) + bytes(4) + HELLO
+
+
+class Port:
+    """A gate before handshakes that fail unless they are a member's."""
+
+    def __init__(self, most: int = 64) -> None:
+        self.gate, self.handshakes = Gate(most, logging.getLogger("dsdp.peers")), 0
+
+    async def visit(self, host: str, said: bytes = HELLO, *, member: bool = False, stays: bool = False) -> Any:
+        near, far = trio.testing.memory_stream_pair()
+        socket = SimpleNamespace(getpeername=lambda: (host, 4000))
+        transport = SimpleNamespace(
+            socket=socket, send_all=far.send_all, receive_some=far.receive_some, aclose=far.aclose
+        )
+        await near.send_all(said)
+        if not stays:
+            await near.send_eof()
+
+        async def meet(arrival: Arrival) -> Arrival:
+            self.handshakes += 1
+            if not member:
+                raise NodeError("it showed no certificate.")
+            return arrival
+
+        return await self.gate.receive(transport, meet)
+
+
+def run(main: Any) -> None:
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_a_stranger_costs_a_handshake_a_second_and_a_line_a_minute(caplog: pytest.LogCaptureFixture) -> None:
+    async def main() -> None:
+        port = Port()
+        for number in range(600):  # four a second
+            await port.visit(f"2001:db8::{number:x}", HELLO if number % 2 else HELLO + b"more")
+            await trio.sleep(0.25)
+        assert port.handshakes == pytest.approx(FAILURES[0] + 150, abs=1)
+        assert await port.visit("2001:db8:1::1", member=True)
+
+    run(main)
+    assert len(caplog.records) == 3 and "239 more were refused" in caplog.records[1].getMessage()
+
+
+def test_many_strangers_are_bounded_together_and_keep_no_known_member_out() -> None:
+    async def main() -> None:
+        port = Port()
+        assert await port.visit("192.0.2.1", member=True)
+        for number in range(ALL_FAILURES[0] + 50):
+            await port.visit(f"10.0.{number // 250}.{number % 250}")
+        assert port.handshakes == 1 + ALL_FAILURES[0]
+        assert await port.visit("192.0.2.1", member=True)
+        await trio.sleep(1)
+        assert await port.visit("192.0.2.2", member=True)
+
+    run(main)
+
+
+def test_who_holds_all_places_in_silence_gives_one_up() -> None:
+    async def main() -> None:
+        port = Port(most=4)
+        async with trio.open_nursery() as nursery:
+            for _ in range(4):
+                nursery.start_soon(lambda: port.visit("198.51.100.7", b"\x16", stays=True))
+            await trio.testing.wait_all_tasks_blocked()
+            assert await port.visit("198.51.100.7", member=True) is None
+            assert await port.visit("192.0.2.1", member=True)
+        assert port.handshakes == 1 and not port.gate._visits
+
+    run(main)
+
+
+def test_probes_cost_no_line_and_only_a_near_proxy_is_believed(caplog: pytest.LogCaptureFixture) -> None:
+    async def main() -> None:
+        port = Port()
+        assert [await port.visit("10.0.0.1", said) for said in (b"", b"GET /dsdp/alive HTTP/1.1\r\n\r\n")] == [None] * 2
+        for proxy, seen in (("10.0.0.1", "9.9.9.9"), ("8.8.8.8", "8.8.8.8")):
+            assert (await port.visit(proxy, UPGRADE + MASKED, member=True)).address == f"ws://{seen}:4000"
+
+    caplog.set_level(logging.INFO)
+    run(main)
+    assert not caplog.records
+
+
+@settings(max_examples=60, deadline=None)
+@given(st.sampled_from([HELLO, UPGRADE + MASKED]), st.integers(0, 260), st.binary(max_size=6), st.integers(0, 4))
+def test_no_first_bytes_break_the_gate(good: bytes, at: int, noise: bytes, lost: int) -> None:
+    async def main() -> None:
+        assert await Port().visit("10.0.0.1", good[:at] + noise + good[at + lost :]) is None
+
+    run(main)
