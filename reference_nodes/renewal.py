@@ -99,7 +99,8 @@ class Renewal:
 
     def _ask(self, identity: NodeIdentity) -> None:
         """All peers at once: one of them may hold the authority."""
-        request = Renew(name=certificate_name(identity.certificate) or identity.name, public_key=spki_of(identity.key.public_key()))
+        name = certificate_name(identity.certificate) or identity.name
+        request = Renew(name=name, public_key=spki_of(identity.key.public_key()))
         for link in self._node.peers.links.values():
             if link.up and Feature.RENEWAL in link.features:
                 link.send(0, request)

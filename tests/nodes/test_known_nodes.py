@@ -188,7 +188,8 @@ async def test_a_new_address_gives_a_new_token(
         return JoinToken.parse(said[-1].partition("dsdp up ")[2].split()[0])
 
     async with trio.open_nursery() as nursery:
-        place, node = Place(town.identity(), town.cluster, "known"), SimpleNamespace(config=SimpleNamespace(advertised=()), presence=presence)
+        place = Place(town.identity(), town.cluster, "known")
+        node = SimpleNamespace(config=SimpleNamespace(advertised=()), presence=presence)
         nursery.start_soon(await_newcomers, place, argparse.Namespace(json=False), node, "http://the-page")
         first = await token()
         presence.hosts = ("127.0.0.1",)

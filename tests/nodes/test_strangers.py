@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+import math
+import re
 from types import SimpleNamespace
 from typing import Any
 
@@ -31,14 +33,17 @@ class Port:
         self.gate, self.handshakes = Gate(most, logging.getLogger("dsdp.peers")), 0
 
     async def visit(self, host: str, said: bytes = HELLO, *, member: bool = False, stays: bool = False) -> Any:
-        near, far = trio.testing.memory_stream_pair()
+        pieces = [piece for piece in re.split(rb"(?<=\r\n\r\n)", said) if piece]  # A frame waits for the upgrade.
+
+        async def receive_some(most: int | None = None) -> bytes:
+            await trio.sleep(math.inf if stays and not pieces else 0)
+            return pieces.pop(0) if pieces else b""
+
+        async def nothing(*_: Any) -> None:
+            pass
+
         socket = SimpleNamespace(getpeername=lambda: (host, 4000))
-        transport = SimpleNamespace(
-            socket=socket, send_all=far.send_all, receive_some=far.receive_some, aclose=far.aclose
-        )
-        await near.send_all(said)
-        if not stays:
-            await near.send_eof()
+        transport = SimpleNamespace(socket=socket, send_all=nothing, receive_some=receive_some, aclose=nothing)
 
         async def meet(arrival: Arrival) -> Arrival:
             self.handshakes += 1
