@@ -17,7 +17,7 @@ from typing import Any
 
 import trio
 from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from dsdproto.errors import DsdpError
 from dsdproto.identity import node_id_of, node_id_text, parse_node_id, spki_of
@@ -126,8 +126,8 @@ class Renewal:
             if node_id_of(load_public_key(request.public_key)) != peer_id or peer_id in barred(cluster):
                 log.warning("not renewing the certificate of %s, who may not have one for this key", who)
                 return None
-            if (link := self._node.peers.any_link(peer_id)) is None:  # A program asks, not a peer.
-                certificate = issue(cluster, request.public_key, request.name)
+            if (link := self._node.peers.any_link(peer_id)) is None or link.certificate is None:
+                certificate = issue(cluster, request.public_key, request.name)  # A program asks, not a peer.
             else:
                 certificate = _anew(cluster, link.certificate, request.name, link.address)
         except (NodeError, DsdpError, OSError) as error:
@@ -166,7 +166,7 @@ def renew_here(cluster: Cluster, identity: NodeIdentity) -> NodeIdentity:
 
 def _anew(cluster: Cluster, old: x509.Certificate, name: str, address: str) -> x509.Certificate:
     """For the same key, and with the same limits (clauses RC-3, FL-4). Raises NodeError, OSError."""
-    key, fleet = spki_of(old.public_key()), fleet_of(old)
+    key, fleet = old.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo), fleet_of(old)
     if fleet is None:
         return issue(cluster, key, name, roles=certified_roles(old))
     if (kept := kept_token(cluster, fleet)) is None:

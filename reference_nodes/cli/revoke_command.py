@@ -176,11 +176,11 @@ def _list(joined: Sequence[Member], fleets: Sequence[Kept], revoked: set[bytes],
     else:
         say("nobody has joined this cluster yet")
     if tokens:
-        shown = [
+        lines = [
             (one["id"], ", ".join(one["roles"] or ["all"]), f"{one['joined']} of {one['machines']}", one["expires"])
             for one in tokens
         ]
-        print("\n" + table(("fleet", "roles", "machines", "lets them in until"), shown))
+        print("\n" + table(("fleet", "roles", "machines", "lets them in until"), lines))
     return 0
 
 

@@ -99,6 +99,8 @@ class Gate:
                         met = await self._meet(visit.source, arrival, meet)
         except NodeError as error:
             self._say(visit.source, str(error), error.code not in AWAY)
+        except Exception as error:  # A stranger ends his own connection at most, also where he finds a bug.
+            self._say(visit.source, f"a bug of this node: {error!r}")
         finally:
             with suppress(ValueError):
                 self._visits.remove(visit)

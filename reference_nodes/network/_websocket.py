@@ -26,6 +26,8 @@ CHUNK = 1 << 16
 NORMAL, UNSUPPORTED_DATA = 1000, 1003
 """Codes with which a WebSocket is closed (RFC 6455, section 7.4.1)."""
 ADVICE = f"The proxy has to pass WebSockets at {TUNNEL_PATH} on to the port of a node that runs."
+NO_HTTP = (RemoteProtocolError, h11.RemoteProtocolError, UnicodeError)
+"""wsproto lets the last one through for a header that is not ASCII."""
 
 Reach = Callable[[str, int], Awaitable[trio.SocketStream]]
 
@@ -49,7 +51,7 @@ class WebSocketStream(trio.abc.Stream):
             await self._transport.send_all(data)
 
     async def hear(self) -> events.Event | None:
-        """The next one; None: the peer has hung up. Raises wsproto's RemoteProtocolError during the handshake."""
+        """The next one; None: the peer has hung up. Raises one of :data:`NO_HTTP` during the handshake."""
         while (event := next(self._socket.events(), None)) is None:
             if not (data := await self._transport.receive_some(CHUNK)):
                 return None
@@ -98,7 +100,7 @@ async def accept(transport: trio.abc.Stream, begun: bytes, where: str) -> tuple[
     try:
         socket.receive_data(begun)
         request = await stream.hear()
-    except RemoteProtocolError as error:
+    except NO_HTTP as error:
         await transport.send_all(_refusal("400 Bad Request"))
         raise NoTunnel(f"{where} speaks neither TLS nor asks for a WebSocket.", ADVICE) from error
     if not isinstance(request, events.Request):
@@ -146,7 +148,7 @@ async def dial(host: str, port: int, reach: Reach) -> WebSocketStream:
         raise NoTunnel(f"{where} has a WebSocket that does not carry {TUNNEL_PROTOCOL}.", ADVICE)
     except BaseException as fault:
         await trio.aclose_forcefully(transport)
-        if isinstance(fault, RemoteProtocolError | h11.RemoteProtocolError):
+        if isinstance(fault, NO_HTTP):
             raise NoTunnel(f"on the way to {where} somebody does not speak HTTP.", "Check scheme and port.") from fault
         if isinstance(fault, trio.BrokenResourceError):
             raise explain(where, fault) from fault

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import trio
 import trio.testing
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from reference_nodes.errors import NodeError
@@ -113,8 +113,12 @@ def test_probes_cost_no_line_and_only_a_near_proxy_is_believed(caplog: pytest.Lo
 
 @settings(max_examples=60, deadline=None)
 @given(st.sampled_from([HELLO, UPGRADE + MASKED]), st.integers(0, 260), st.binary(max_size=6), st.integers(0, 4))
+@example(UPGRADE, UPGRADE.index(b"dsdp.tls"), b"\xff", 0)
 def test_no_first_bytes_break_the_gate(good: bytes, at: int, noise: bytes, lost: int) -> None:
     async def main() -> None:
-        assert await Port().visit("10.0.0.1", good[:at] + noise + good[at + lost :]) is None
+        port, said = Port(), list[str]()
+        port.gate._say = lambda source, text, loud=True: said.append(text)
+        assert await port.visit("10.0.0.1", good[:at] + noise + good[at + lost :]) is None
+        assert "a bug" not in str(said)
 
     run(main)
