@@ -69,7 +69,7 @@ def run_inside(command: Sequence[str]) -> int:
 class Dns:
     """A running dnsmasq. Made by :func:`open_dns`."""
 
-    process: trio.Process
+    process: subprocess.Popen[bytes]
     hosts: Path
 
     def publish(self, name: str, addresses: Iterable[str]) -> None:
@@ -88,7 +88,8 @@ async def open_dns(folder: Path, logs: Path) -> AsyncIterator[Dns]:
     command = [*WITH_PARENT, "dnsmasq", "--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts"]
     command += [f"--addn-hosts={hosts}", f"--local=/{ZONE}/", "--listen-address=127.0.0.1", "--bind-interfaces"]
     with log.open("ab") as file:
-        process = await trio.lowlevel.open_process(command, stdout=file, stderr=file, start_new_session=True)
+        # Linux takes the thread that starts it for its parent. Trio would use one that ends after ten idle seconds.
+        process = subprocess.Popen(command, stdout=file, stderr=file, start_new_session=True)
     try:
         # A SIGHUP would end it before it has read the file for the first time.
         while str(hosts) not in log.read_text("utf-8", "replace"):
@@ -98,5 +99,4 @@ async def open_dns(folder: Path, logs: Path) -> AsyncIterator[Dns]:
         yield Dns(process, hosts)
     finally:
         process.kill()
-        with trio.CancelScope(shield=True):
-            await process.wait()
+        process.wait()
