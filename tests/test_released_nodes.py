@@ -98,7 +98,7 @@ def answer(process: subprocess.Popen[str]) -> dict[str, object]:
     [
         (NEW, NEW, OLD, OLD),
         (OLD, NEW, NEW, NEW),
-        (NEW, OLD, NEW, NEW),
+        pytest.param(NEW, OLD, NEW, NEW, marks=pytest.mark.slow),
         pytest.param(OLD, OLD, NEW, OLD, marks=pytest.mark.slow),
     ],
 )
@@ -120,6 +120,27 @@ def test_roles_of_both_versions_make_one_cluster(
     assert found["accepted"], "drafts were of use"
 
 
+@pytest.mark.slow
+def test_the_old_version_joins_with_a_limited_token_is_held_to_it_and_ignores_the_limits_of_others(
+    dsdp: Start, town: Town, released: Path, tmp_path: Path
+) -> None:
+    def run(source: Path, home: Path, *words: str) -> str:
+        command = [sys.executable, "-m", "reference_nodes.cli.main", *words, "--home", str(home)]
+        return subprocess.run(command, cwd=source, capture_output=True, text=True, check=True).stdout.strip()
+
+    new, address = serve(dsdp, NEW, "leader")
+    old, old_address = serve(dsdp, OLD, "leader")
+    # An address that it cannot read is passed over.
+    places = "--advertise", f"ws://{address}", "--advertise", address
+    run(released, tmp_path / "old", "join", run(ROOT, town.home, "token", "--fleet", "1", "--roles", "drafter", *places))
+    limited = "--identity", str(tmp_path / "old/nodes/default"), "--peer", address, "--peer", old_address
+    serve(dsdp, OLD, "verifier", *limited)
+    assert line(old, "linked")["roles"] == ["verifier"]
+    serve(dsdp, OLD, "drafter", "--draft-model", drafter(1), *limited)
+    assert line(new, "linked")["roles"] == ["drafter"]
+
+
+@pytest.mark.slow
 def test_a_leader_of_the_old_version_uses_a_target_in_parts(dsdp: Start) -> None:
     """It knows neither stages nor OFFERS: the head closes the link, and says what it has in its next HELLO."""
     _, head = serve(dsdp, NEW, "verifier", "--layers", "0:6")
