@@ -132,7 +132,8 @@ def test_the_old_version_joins_with_a_limited_token_is_held_to_it_and_ignores_th
     old, old_address = serve(dsdp, OLD, "leader")
     # An address that it cannot read is passed over.
     places = "--advertise", f"ws://{address}", "--advertise", address
-    run(released, tmp_path / "old", "join", run(ROOT, town.home, "token", "--fleet", "1", "--roles", "drafter", *places))
+    token = run(ROOT, town.home, "token", "--fleet", "1", "--roles", "drafter", *places)
+    run(released, tmp_path / "old", "join", token)
     limited = "--identity", str(tmp_path / "old/nodes/default"), "--peer", address, "--peer", old_address
     serve(dsdp, OLD, "verifier", *limited)
     assert line(old, "linked")["roles"] == ["verifier"]

@@ -93,9 +93,9 @@ def tell_part(part: Part, as_json: bool) -> None:
     if as_json:
         known = {"model": part.model, "draft_model": part.draft_model, "layers": part.layers, "why": part.why}
         return json_line(event="part", roles=names, **known)
-    model = f" {part.model}" if part.model else ""
+    model = f": {part.model}" if part.model else ""
     drafts = f", drafts with {part.draft_model}" if part.draft_model else ""
-    print(plain(f"this machine  {', '.join(names)}:{model}{drafts}"))
+    print(plain(f"this machine  {', '.join(names) or 'client'}{model}{drafts}"))
     print(plain(f"because       {part.why}"), flush=True)
 
 

@@ -174,6 +174,7 @@ def _within_limits(args: argparse.Namespace, identity: NodeIdentity, http: HttpO
 
 async def _config(args: argparse.Namespace, place: Place, http: HttpOptions | None) -> tuple[NodeConfig, Part]:
     from dsdproto.roles.leader import LeaderConfig
+    from reference_nodes.cli._enrolling import token_in_environment
     from reference_nodes.cli.network import multicast_fault, serving_places
     from reference_nodes.node import NodeConfig
     from reference_nodes.up.memory import keep, recall
@@ -211,7 +212,7 @@ async def _config(args: argparse.Namespace, place: Place, http: HttpOptions | No
         leader=LeaderConfig(audit=args.audit),
         upkept=True,
         advertised=advertised(args.advertise, args.port),
-        token=args.standing,
+        token=args.token or token_in_environment(),
     )
     return config, part
 
@@ -240,8 +241,11 @@ async def _part(
         return before.part, before.found
     wanted, model = FOUNDER if args.roles is None else args.roles, args.model or _usual(before)
     here = place.identity, peers, places, args.model, args.draft_model, compute_of(args)
-    if place.identity.roles is not None and Role.VERIFIER in wanted and args.model is None:
-        model = await served_by_cluster(place.identity, peers, places)
+    if place.identity.roles is not None and args.model is None:
+        if Role.VERIFIER in wanted:
+            model = await served_by_cluster(place.identity, peers, places)
+        elif Role.DRAFTER not in wanted:
+            return chosen(wanted, None, None), None
     if args.roles is None and place.cluster is None:
         nodes = await nodes_found(argparse.Namespace(**{**vars(args), "peer": list(peers)}), place.identity)
         missing = partial(missing_part, nodes, args.model, compute_of(args), say)

@@ -39,14 +39,15 @@ def add(parsers: Any) -> None:
         "dsdp revoke                  who joined, and when\n"
         "dsdp revoke aebagb           by its id, or the beginning of it\n"
         "dsdp revoke laptop           by its name, if only one has it\n"
-        "dsdp revoke laptop --undo\n"
-        "dsdp revoke --fleet 3f9a     a fleet's token, and all machines that it has let in",
+        "dsdp revoke laptop --undo",
     )
     parser.add_argument(
         "node", nargs="?", metavar="NODE", help="a node id as `dsdp status -v` has it, its beginning, or a name"
     )
     parser.add_argument("--undo", action="store_true", help="let it in again, with the certificate that it has")
-    parser.add_argument("--fleet", metavar="ID", help="a fleet's id, or its beginning, in the place of NODE")
+    parser.add_argument(
+        "--fleet", metavar="ID", help="in the place of NODE: a fleet's token, and all machines that it has let in"
+    )
     parser.add_argument(
         "--home",
         type=Path,

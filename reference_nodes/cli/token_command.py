@@ -133,11 +133,12 @@ def _node_here(args: argparse.Namespace) -> tuple[tuple[str, ...], tuple[str, ..
 
 def _fleet(args: argparse.Namespace, cluster: Cluster) -> int:
     from reference_nodes.addresses import into_token
+    from reference_nodes.cli.up_command import PORT
+    from reference_nodes.network.interfaces import choose_interfaces
     from reference_nodes.trust._tokens import FLEET_LIFETIME, Terms, keep_token, new_token
 
-    addresses = next(filter(None, _node_here(args)), ())
-    if not addresses:
-        raise UsageError("say where the fleet reaches the node of this machine: --advertise HOST:PORT")
+    outside, own = _node_here(args)
+    addresses = outside or own or advertised((item.addresses[0] for item in choose_interfaces()), PORT)
     token = new_token(cluster, [*map(into_token, addresses)], time.time() + (args.ttl or FLEET_TTL))
     lifetime = timedelta(seconds=args.lifetime) if args.lifetime else FLEET_LIFETIME
     kept = keep_token(cluster, token, Terms(args.roles, args.fleet, lifetime), time.time())

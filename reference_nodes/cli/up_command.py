@@ -90,9 +90,9 @@ def run(args: argparse.Namespace) -> int:
 
     begin_log("WARNING", "%(levelname)s %(name)s: %(message)s")
     # A token in the environment is there at each start, and a machine that has joined begins as before.
-    args.standing = args.token or token_in_environment()
-    if args.standing is not None and not good_identity(home_of(args), args.name, args.standing):
-        args.token = args.standing
+    standing = token_in_environment()
+    if args.token is None and standing is not None and not good_identity(home_of(args), args.name, standing):
+        args.token = standing
     options = Options(args, _check)
     with options.tried():
         _tell_unused_key(args)

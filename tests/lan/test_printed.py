@@ -136,7 +136,7 @@ def type_it(machines: Machines, line: str, environment: dict[str, str]) -> None:
                 SERVES["serve"]
             )
         terminal = fork(machines, words[1:], environment)
-        if words[1] in SERVES:
+        if words[1] in SERVES and "--fleet" not in words:
             terminal.shows(SERVES[words[1]])
             terminal.interrupt(130 if words[1] == "token" else 0)  # whose work is not done
         else:
