@@ -90,6 +90,7 @@ def test_they_work_as_printed(machines: Machines) -> None:
     token = newest(first)
     machines.type("two", f"dsdp join {token()}").ends()
     homes = Homes(machines.folder, machines.folder / "one", machines.folder / "two")
+    (machines.folder / "key.txt").write_text("a-key-that-is-long-enough\n")
     wrong = {}
     lines = {each.line for each in PRINTED if each.whole and {runner_of(part) for part in parts(each)} == {TYPED}}
     assert len(lines) > 30
@@ -97,6 +98,7 @@ def test_they_work_as_printed(machines: Machines) -> None:
         command = next((words[1] for part in line.split(" && ") if (words := words_of(part))[0] == "dsdp"), "")
         home = homes.for_command(command, line)
         typed = re.split(r" \| ", known(line))[0].replace("/var/lib/dsdp", str(home))
+        typed = typed.replace(" key.txt", f" {machines.folder}/key.txt")
         if "TOKEN" in line or "dsdp-join-" in line:
             typed = re.sub(r"TOKEN|dsdp-join-\S+", token(), typed)
         environment = {
