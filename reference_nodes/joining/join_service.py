@@ -25,7 +25,7 @@ from reference_nodes.joining.join_wire import EXCHANGE_SECONDS, JoinError, JoinR
 from reference_nodes.network import tls
 from reference_nodes.network._gate import Arrival, Gate
 from reference_nodes.network.accepting import accept_all
-from reference_nodes.network.connect_errors import Hung, TimedOut, explain
+from reference_nodes.network.connect_errors import Hung, TimedOut, WrongProtocol, explain
 from reference_nodes.paths import BadName, check_name
 from reference_nodes.trust._limits import Roles
 from reference_nodes.trust._tokens import Terms, new_token
@@ -119,7 +119,8 @@ class JoinDesk:
         self.over = trio.Event()
         """set once somebody was admitted or the desk closed, and the answer is on its way"""
         self._terms = Terms(roles)
-        self._gate = Gate(MAX_CONVERSATIONS, log)
+        # A newcomer tries this port for a link too, since its token does not say whether the node is there.
+        self._gate = Gate(MAX_CONVERSATIONS, log, usual=(WrongProtocol,))
 
     @property
     def closed(self) -> bool:

@@ -76,10 +76,11 @@ class _Budget:
 class Gate:
     """:param most: visitors at one time.
     :param log: gets a line a minute at most, of each level.
+    :param usual: errors that are no reason for a warning at this port.
     """
 
-    def __init__(self, most: int, log: logging.Logger) -> None:
-        self._most, self._log = most, log
+    def __init__(self, most: int, log: logging.Logger, usual: tuple[type[NodeError], ...] = ()) -> None:
+        self._most, self._log, self._usual = most, log, usual
         self._visits: list[_Visit] = []
         self._budgets: dict[str, _Budget] = {}
         self._all = _Budget(*ALL_FAILURES)
@@ -98,7 +99,7 @@ class Gate:
                         visit.source = _source(arrival.address)
                         met = await self._meet(visit.source, arrival, meet)
         except NodeError as error:
-            self._say(visit.source, str(error), error.code not in AWAY)
+            self._say(visit.source, str(error), error.code not in AWAY and not isinstance(error, self._usual))
         except Exception as error:  # A stranger ends his own connection at most, also where he finds a bug.
             self._say(visit.source, f"a bug of this node: {error!r}")
         finally:
