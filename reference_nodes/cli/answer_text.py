@@ -121,7 +121,8 @@ def summary_text(
         # A voter tells neither who proposed what nor what it cost (clause Q-54).
         rows = {name: text for name, text in rows.items() if name not in ("guesses", "per round", "delivery")}
         stalls = ", ".join(f"{stall.seconds or 0:.2f} s" for stall in done.stalls)
-        rows["stood still"] = f"{stalls}, while another node took over"
+        why = "another node took over" if any(stall.view for stall in done.stalls) else "the link was cut"
+        rows["stood still"] = f"{stalls}, while {why}"
     return figures(rows)
 
 
