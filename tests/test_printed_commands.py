@@ -21,6 +21,7 @@ TYPED = "tests/lan/test_printed.py::test_they_work_as_printed"
 DEPLOYED = "tests/lan/test_deploy.py::test_it_serves_and_comes_back"
 LAB = "tests/lab/test_printed_lab.py::test_it_works_as_printed"
 """Types those of the workshop, with small models under the names of large ones."""
+RENTED = "tests/lan/test_rented_machine.py::test_an_answer_crosses_the_link_and_outlasts_a_cut"
 ALL_TESTS = "the tests themselves: whoever runs them has typed it"
 RUN_BY = {
     "dsdp": TYPED,
@@ -39,6 +40,7 @@ RUN_BY = {
     "journalctl": DEPLOYED,
     "systemctl": DEPLOYED,
     "export": TYPED,
+    "export HTTPS_PROXY=http://proxy.example.com:8888": RENTED,
     "firewall-cmd": TYPED,
     "iconv": "tests/test_printed_commands.py::test_text_of_another_encoding_is_converted_as_advised",
     "make": ALL_TESTS,
@@ -54,6 +56,10 @@ RUN_BY = {
 }
 """By the beginning of the command; the longest one counts."""
 SPECIAL = {
+    "--advertise 203.0.113.5": RENTED,
+    "--advertise wss://llm.example.com": RENTED,
+    "--interface wg0": RENTED,
+    "--roles client,drafter": "tests/lan/test_rented_machine.py::test_a_token_for_less",
     "wss://dsdp.example.com": "tests/lan/test_kubernetes.py::test_the_pods_serve_and_outlive_each_other",
     "--commit quorum": "tests/test_quorum_nodes.py::test_dsdp_run_finds_voters_and_survives_its_leader",
     "--draft-model http": "tests/test_translate.py::test_a_real_llama_server_drafts",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import os
 import re
@@ -11,6 +12,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -98,6 +100,14 @@ class Terminal:
         self._reader.join(HANG)
         assert self._process.stdout is not None
         self._process.stdout.close()
+
+
+class Streaming(Terminal):
+    """Shows words before their line has ended."""
+
+    def _read(self) -> None:
+        assert self._process.stdout is not None
+        self._take(codecs.iterdecode(iter(partial(os.read, self._process.stdout.fileno(), 4096), b""), "utf-8"))
 
 
 class Machines:

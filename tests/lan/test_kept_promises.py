@@ -4,7 +4,6 @@ model. ``make slow ARGS=tests/lan/test_kept_promises.py`` does it with SmolLM2-3
 
 from __future__ import annotations
 
-import codecs
 import contextlib
 import json
 import os
@@ -14,7 +13,6 @@ import shutil
 import signal
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -24,7 +22,7 @@ from dsdpmodels.files.hub_cache import HubName, snapshot
 from tests.lan.beginners import Beginners
 from tests.lan.lan import namespaces_fault
 from tests.lan.namespaces import open_namespaces, run
-from tests.lan.terminals import DSDP, Terminal
+from tests.lan.terminals import DSDP, Streaming, Terminal
 from tests.live import TARGET
 
 pytestmark = pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}")
@@ -45,14 +43,6 @@ real = [
         not all(snapshot(HubName(name)) for name in (REAL, SMALL)), reason=f"dsdp pull {REAL}; dsdp pull {SMALL}"
     ),
 ]
-
-
-class Streaming(Terminal):
-    """Shows words before their line has ended."""
-
-    def _read(self) -> None:
-        assert self._process.stdout is not None
-        self._take(codecs.iterdecode(iter(partial(os.read, self._process.stdout.fileno(), 4096), b""), "utf-8"))
 
 
 @dataclass(frozen=True, slots=True)

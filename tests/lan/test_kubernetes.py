@@ -20,8 +20,9 @@ import yaml
 
 from tests.lan.kubelet import HOST, Kubelet, Pod, inside, until
 from tests.lan.lan import namespaces_fault
-from tests.lan.namespaces import open_namespaces, run
+from tests.lan.namespaces import open_namespaces
 from tests.lan.processes import HANG
+from tests.lan.programs import certificate, needs
 from tests.lan.terminals import DSDP, Machines, Terminal
 from tests.live import TARGET, drafter
 from tests.manifests import CONFIG_MAPS, FOLDER, GUIDE, ROOT, SERVICES, STEPS, WORKLOADS, of_kind, read
@@ -34,11 +35,6 @@ SET_UP, POD_TOKENS, LAPTOP_TOKEN = STEPS
 PACED = f"{TARGET}@20,0,0"
 """Slow enough for an answer to outlast the start of `dsdp drain`."""
 LONG = 1500
-
-
-def needs(*programs: str) -> pytest.MarkDecorator:
-    missing = [program for program in programs if shutil.which(program) is None]
-    return pytest.mark.skipif(bool(missing), reason=f"not installed: {', '.join(missing)}")
 
 
 @pytest.fixture
@@ -59,14 +55,6 @@ def shell(script: str, **environment: str) -> str:
     )
     assert done.returncode == 0 and "Warning" not in done.stderr, done.stderr
     return done.stdout
-
-
-def certificate(folder: Path, name: str) -> tuple[Path, Path]:
-    """One that signs itself, and its key."""
-    made, key = folder / "tls.pem", folder / "tls.key"
-    subject = ("-subj", "/CN=test", "-addext", f"subjectAltName={name}")
-    run("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", *subject, "-out", str(made), "-keyout", str(key))
-    return made, key
 
 
 # ---------------------------------------------------------------- the API server

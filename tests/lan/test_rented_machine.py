@@ -1,0 +1,172 @@
+"""docs/rented-machine.md, typed as printed on two machines behind NAT. The test model stands in for the real one."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from traceback import format_exception
+
+import pytest
+
+from tests.lan.internet import Internet, open_internet
+from tests.lan.lan import namespaces_fault
+from tests.lan.programs import certificate, needs
+from tests.lan.terminals import DSDP, Streaming, Terminal
+from tests.live import TARGET, drafter
+from tests.printed import BLOCK, ROOT
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}"),
+]
+
+GUIDE = (ROOT / "docs" / "rented-machine.md").read_text("utf-8")
+MODEL = f"{TARGET}@40,2,2.5 --draft-model {drafter(3, 0.3)}"
+"""Slow enough for drafts from 40 ms away to be in time. The rented machine drafts too, and here worse than the laptop:
+of two drafters that guess alike one rests, and chance decides which.
+"""
+CUT = 60.0
+TOKEN = r"dsdp (?:up|join) (dsdp-join-\S+)\n"
+
+
+class Section:
+    """One of the guide."""
+
+    def __init__(self, title: str) -> None:
+        self.blocks = BLOCK.findall(GUIDE.split(f"\n## {title}\n")[1].split("\n## ")[0])
+
+    def line(self, machine: str, beginning: str) -> str:
+        """The one command for this machine that begins so."""
+        printed = "".join(block for language, block in self.blocks if not language)
+        (line,) = re.findall(rf"(?m)^(?:{machine}|both)\$ +({beginning}.*?)(?: +#.*)?$", printed)
+        return str(line).replace("smollm2-1.7b", MODEL)
+
+    def files(self, language: str) -> list[str]:
+        return [block for its, block in self.blocks if its == language]
+
+
+PORT, NGINX, VPN, LESS = map(Section, ("One forwarded port", "Only port 443", "A VPN", "A token for less"))
+Way = Callable[[Internet], tuple[Section, Terminal]]
+"""Prepares the rented machine. Gives the section that the laptop follows, and `dsdp up` there."""
+
+
+def forwarded_port(internet: Internet) -> tuple[Section, Terminal]:
+    internet.forward("tcp", 7171)
+    return PORT, internet.type("cloud", PORT.line("cloud", "dsdp up"))
+
+
+def nginx(internet: Internet) -> tuple[Section, Terminal]:
+    internet.forward("tcp", 443)
+    folder, (server,) = internet.folder, NGINX.files("nginx")
+    made, key = certificate(folder, "DNS:llm.example.com")
+    server = re.sub(r"\S+/privkey.pem", str(key), re.sub(r"\S+/fullchain.pem", str(made), server))
+    around = f"daemon off; master_process off; pid {folder}/nginx.pid; events {{}} http {{ access_log off; {server} }}"
+    (folder / "nginx.conf").write_text(around)
+    internet.shell("cloud", f"exec nginx -e stderr -c {folder}/nginx.conf", {})
+    internet.environment["laptop"]["SSL_CERT_FILE"] = str(made)
+    return NGINX, internet.type("cloud", NGINX.line("cloud", "dsdp up"))
+
+
+def proxy(internet: Internet) -> tuple[Section, Terminal]:
+    internet.lock_in()
+    (config := internet.folder / "tinyproxy.conf").write_text("Port 8888\nListen 192.168.1.1\nConnectPort 443\n")
+    internet.shell("home", f"exec tinyproxy -d -c {config}", {})
+    name, value = NGINX.line("laptop", "export").split()[1].split("=")
+    internet.environment["laptop"][name] = value
+    return nginx(internet)
+
+
+def wireguard(internet: Internet) -> tuple[Section, Terminal]:
+    internet.forward("udp", 51820)
+    folders = {machine: internet.folder / f"wg-{machine}" for machine in ("cloud", "laptop")}
+
+    def shell(machine: str, beginning: str) -> str:
+        line = VPN.line(machine, beginning).removeprefix("sudo ")
+        return internet.shell(machine, f"mkdir -p {folders[machine]} && cd {folders[machine]} && {line}", {}).ends()
+
+    public = [shell(machine, "umask 077 && wg genkey").strip() for machine in folders]
+    for (machine, folder), config, other in zip(folders.items(), VPN.files("ini"), reversed(public), strict=True):
+        private = (folder / "private.key").read_text().strip()
+        (folder / "wg0.conf").write_text(config.replace("PRIVATE", private).replace("PUBLIC", other))
+        shell(machine, "sudo wg-quick")
+    line = VPN.line("cloud", "dsdp up")
+    unnamed = internet.type("cloud", line.removesuffix(" --interface wg0"))
+    unnamed.shows(r"note: .*\(10\.8\.0\.1\).* dsdp up --interface wg0")
+    unnamed.interrupt()
+    return VPN, internet.type("cloud", line)
+
+
+def join(internet: Internet, section: Section, token: str, cloud: Terminal) -> tuple[Terminal, str]:
+    """Gives `dsdp up` on the laptop, and its node's id."""
+    laptop = internet.type("laptop", section.line("laptop", "dsdp up").replace("TOKEN", token))
+    laptop.shows(r"linked .*leader")
+    return laptop, cloud.shows(r"linked +\S+ \((\w+)\) .*drafter")
+
+
+def ask(internet: Internet, question: str) -> tuple[str, dict[str, int]]:
+    """On the laptop: the text, and how many of its tokens each node has drafted."""
+    answer = json.loads(internet.type("laptop", f"{question} --json").ends())
+    return answer["text"], {each["node"]: each["committed"] for each in answer["drafters"]}
+
+
+def follow(way: Way, folder: Path) -> None:
+    with open_internet(folder) as internet:
+        internet.shrink()
+        section, cloud = way(internet)
+        laptop, node = join(internet, section, cloud.shows(TOKEN), cloud)
+        assert cloud.shows(r"joined +\S+ from (?:ws://)?([\d.]+)") == ("10.8.0.2" if section is VPN else "203.0.113.77")
+        assert "WARNING" not in "".join(cloud.lines + laptop.lines)
+        question = section.line("laptop", "dsdp run")
+        text, drafted = ask(internet, question)
+        assert drafted.get(node)
+        assert ask(internet, f"{question} --drafters 0") == (text, {})
+
+        assert across_a_cut(internet, question, text) == text
+        cloud.shows(rf"(?s)(linked +\S+ \({node}\).*){{2}}")
+        assert ask(internet, f"{question} --temperature 1")[1].get(node)
+        assert "Traceback" not in "".join(cloud.lines + laptop.lines)
+
+
+def across_a_cut(internet: Internet, question: str, text: str) -> str:
+    notes = internet.folder / "notes"
+    apart = ["sh", "-c", 'exec "$@" 2> "$0"', str(notes)]
+    command = [*internet.command("laptop"), *apart, *DSDP, *shlex.split(question)[1:]]
+    asked = internet.begun(Streaming(command, internet.environment["laptop"], question))
+    asked.shows(r"(\d+ ){10}")
+    internet.lan.part("home", "provider")
+    time.sleep(CUT)
+    assert not asked.over and len("".join(asked.lines)) < len(text), f"in mid-answer: {notes.read_text()}"
+    internet.lan.heal()
+    try:
+        whole: str = asked.ends().strip()
+    finally:
+        print(said := notes.read_text())
+    assert re.search("(?s)interrupted after .*the text goes on .*stood still .*, while the link was cut", said)
+    return whole
+
+
+@needs("nginx", "openssl", "tinyproxy", "wg", "wg-quick", "wireguard-go")
+def test_an_answer_crosses_the_link_and_outlasts_a_cut(tmp_path: Path) -> None:
+    """The ways wait most of the time, so they are taken side by side."""
+    ways = (forwarded_port, nginx, proxy, wireguard)
+    with ThreadPoolExecutor(len(ways)) as pool:
+        taken = {way.__name__: pool.submit(follow, way, tmp_path / way.__name__) for way in ways}
+    failed = {name: error for name, each in taken.items() if (error := each.exception())}
+    assert not failed, "\n".join(f"{name}: {''.join(format_exception(error))}" for name, error in failed.items())
+
+
+def test_a_token_for_less(tmp_path: Path) -> None:
+    """This laptop has room for the target, and would take it with any other token."""
+    with open_internet(tmp_path) as internet:
+        _, cloud = forwarded_port(internet)
+        cloud.shows(TOKEN)
+        offered = internet.type("cloud", LESS.line("cloud", "dsdp token"))
+        laptop, node = join(internet, LESS, offered.shows(TOKEN), cloud)
+        offered.ends()
+        assert laptop.shows(r"this machine +(.*?):") == "drafter"
+        assert ask(internet, LESS.line("laptop", "dsdp run"))[1].get(node)
