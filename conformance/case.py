@@ -30,7 +30,7 @@ ID = re.compile(r"[a-z0-9]+(?:-[a-z0-9]+)*/[a-z0-9]+(?:-[a-z0-9]+)*")
 
 Level = spec.Level
 ALONE = "alone"
-TOKEN_COMMAND, JOIN_COMMAND = "token-command", "join-command"
+TOKEN_COMMAND, JOIN_COMMAND, FLEET_COMMAND = "token-command", "join-command", "fleet-command"
 """What the live cases of joining need: an option of ``run``. Neither an authority nor a newcomer has a role."""
 
 
@@ -61,7 +61,7 @@ PACKAGES = {Rung.STATIC: "static", Rung.TRANSCRIPT: "transcripts", Rung.LIVE: "l
 _EXTENSIONS: dict[str | Role | None, str] = {
     "FOLLOWERS": "followers", "AUDITS": "followers", "STATE": "state", "LAYERS": "layers", "PARAMETERS": "parameters",
     "LOGPROBS": "parameters", "RECEIPTS": "receipts", "RENEWAL": "cluster", TOKEN_COMMAND: "cluster",
-    JOIN_COMMAND: "cluster", Role.VOTER: "quorum", Role.STAGE: "layers",
+    JOIN_COMMAND: "cluster", "ROLES": "roles", Role.VOTER: "quorum", Role.STAGE: "layers",
 }  # fmt: skip
 """The document that a need or a role belongs to, where that is not the core."""
 
@@ -80,7 +80,7 @@ class Case:
     """Goes up when the case demands something else than before."""
     needs: tuple[str, ...] = ()
     """What the testee has to offer: names of features (`TREES`), of families of `compute`, or `replay`, `start`,
-    `token-command`, `join-command`."""
+    `token-command`, `join-command`, `fleet-command`."""
     bracket: bool = False
     """A negative case: after the refusal a fresh happy path has to work (``t.happy_path()``)."""
     timeout: float = 60.0
@@ -113,7 +113,7 @@ class Case:
     @property
     def joining(self) -> str:
         """Which command a live case of joining is about; empty: it is none of those."""
-        return next((need for need in self.needs if need in (TOKEN_COMMAND, JOIN_COMMAND)), "")
+        return next((need for need in self.needs if need in (TOKEN_COMMAND, JOIN_COMMAND, FLEET_COMMAND)), "")
 
     def concerns(self, roles: Collection[Role]) -> bool:
         """Whether it belongs to a run of these roles; none: of everything."""

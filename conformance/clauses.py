@@ -31,6 +31,9 @@ _SECTIONS = {
     "layers": "14.7 14.8 14.9",
     "parameters": "11.7 11.8 17.8",
     "receipts": "11.9",
+    "websocket": "4.3",
+    "roles": "4.4",
+    "fleets": "5.4",
     ADVICE: "15.4 17.7",
 }
 """The sections with clauses of each document in spec/; a test compares this with the files."""

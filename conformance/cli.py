@@ -50,7 +50,7 @@ one case again, with the same randomness (every failure prints its own line):
 
 conformance/IMPLEMENTERS.md takes you from nothing to the first rung in ten minutes.
 """
-TESTEES = ("exec", "dial", "token_command", "join_command")
+TESTEES = ("exec", "dial", "token_command", "join_command", "fleet_command")
 """Options of `run`, one of which has to be there."""
 RUN_EXAMPLES = """\
 exit status: 0 nothing failed; 1 FAIL, XPASS or ERROR; 2 the run could not begin; 130 interrupted.
@@ -182,6 +182,12 @@ def _door_options(run: argparse.ArgumentParser) -> None:
         help="uses the token that stands in it as {token}, keeps what it has in the directory {home}, and exits with 0 "
         "if it became a node; the suite is the authority",
     )
+    joining.add_argument(
+        "--fleet-command",
+        metavar="CMD",
+        help="begins a cluster in the directory {home}, prints the token of a fleet of two, and runs the node that "
+        "answers it at {port}",
+    )
 
 
 def _selection_options(command: argparse.ArgumentParser) -> None:
@@ -296,7 +302,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     options = parser().parse_args(words)
     options.command_line = quoted(PROG, *words)
     if options.command == "run" and not any(getattr(options, name) is not None for name in TESTEES):
-        parser().error("run: name the testee: --exec, --dial, --token-command or --join-command")
+        parser().error("run: name the testee: --exec, --dial, --token-command, --join-command or --fleet-command")
     try:
         return options.act(options)
     except DsdpError as error:

@@ -146,7 +146,7 @@ def _progress(options: argparse.Namespace, seed: int) -> TerminalProgress | None
 def _door(options: argparse.Namespace) -> Door:
     from conformance.door.joining import JoinDoor
 
-    return JoinDoor(options.token_command, options.join_command, _node_door(options))
+    return JoinDoor(options.token_command, options.join_command, _node_door(options), options.fleet_command)
 
 
 def _node_door(options: argparse.Namespace) -> Door | None:

@@ -192,6 +192,8 @@ class Feature(IntEnum):
     """A target may lie on several machines: the layers plane."""
     AUDITS = 25
     """Verifiers judge what another one has said: ``audit`` of ASSIGN."""
+    ROLES = 27
+    """The sender refuses roles beyond a peer's certificate, whether or not that peer names the feature."""
 
 
 class Method(IntEnum):

@@ -1,22 +1,26 @@
-"""``python tests/broken_joining.py FAULT token|join ...``: the reference's commands with one fault in them."""
+"""``python tests/broken_joining.py FAULT token|join|fleet ...``: the reference's commands with one fault in them."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from cryptography import x509
+from wsproto.events import AcceptConnection
 
 from dsdproto.errors import PeerError
+from dsdproto.registry import ALPN_JOIN, TUNNEL_PROTOCOL
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Join, Ping
+from reference_nodes import renewal
 from reference_nodes.cli.main import main
-from reference_nodes.joining import join, join_service, join_wire
+from reference_nodes.joining import _reception, join, join_service, join_wire
 from reference_nodes.joining.join_service import JoinDesk
-from reference_nodes.network import tls
-from reference_nodes.trust import authority
+from reference_nodes.network import _gate, _websocket, tls
+from reference_nodes.trust import _tokens, authority
 
 FAULTS: dict[str, Callable[[], Any]] = {}
 
@@ -26,12 +30,35 @@ def fault(function: Callable[[], Any]) -> Callable[[], Any]:
     return function
 
 
+@fault
+def none() -> None:
+    pass
+
+
+def changed(module: Any, name: str, **arguments: Any) -> None:
+    """The function gets these arguments, whatever its caller says."""
+    function = getattr(module, name)
+    setattr(module, name, lambda *given, **named: function(*given, **named | arguments))
+
+
 # ---------------------------------------------------------------- authorities
 
 
 @fault
 def hears_any_number_of_guesses() -> None:
     join_service.MAX_WRONG = 50
+
+
+@fault
+def counts_strangers() -> None:
+    decide = JoinDesk.decide
+    JoinDesk.decide = lambda self, join, *given: decide(self, replace(join, secret_id=self.token.secret_id), *given)  # type: ignore[method-assign]
+
+
+@fault
+def gives_the_client_all_roles() -> None:
+    welcome = join_service.welcome
+    join_service.welcome = lambda *given: welcome(*given[:-1], _tokens.Terms())
 
 
 @fault
@@ -103,7 +130,103 @@ def prints_no_token() -> None:
     sys.exit(0)
 
 
+# ---------------------------------------------------------------- fleets
+
+
+@fault
+def takes_a_machine_too_many() -> None:
+    seats = _tokens.Kept.seats
+    _tokens.Kept.seats = lambda self, now: seats(self, now)[1:]  # type: ignore[method-assign]
+
+
+@fault
+def counts_a_key_again() -> None:
+    _tokens.Seat.node_id = property(lambda self: self.certificate.serial_number)  # type: ignore[assignment]
+
+
+@fault
+def closes_a_fleet_to_guesses() -> None:
+    decide = _reception.Reception.decide
+
+    def closing(self: Any, *given: Any) -> Any:
+        if self._wrong.total() >= join_service.MAX_WRONG:
+            raise join_service.refusal("J-8", "closed")
+        return decide(self, *given)
+
+    _reception.Reception.decide = closing  # type: ignore[method-assign]
+
+
+@fault
+def names_no_fleet() -> None:
+    changed(_tokens, "issue", fleet=None)
+
+
+@fault
+def gives_a_fleet_clients() -> None:
+    _reception.welcome = lambda *given: join_service.welcome(*given[:-1], _tokens.Terms())
+
+
+@fault
+def takes_all_for_newcomers() -> None:
+    _gate._offers = lambda record, protocol: protocol == ALPN_JOIN
+
+
+def renews(**terms: Any) -> None:
+    anew = renewal._anew
+
+    def otherwise(*given: Any) -> Any:
+        changed(_tokens, "issue", **terms)
+        return anew(*given)
+
+    renewal._anew = otherwise
+
+
+@fault
+def renews_without_the_fleet() -> None:
+    renews(fleet=None)
+
+
+@fault
+def renews_with_all_roles() -> None:
+    renews(roles=None)
+
+
+@fault
+def renews_for_long() -> None:
+    renews(lifetime=authority.NODE_LIFETIME)
+
+
+def fleet(home: str, port: str) -> int:
+    """What ``--fleet-command`` asks for."""
+    main(["init", "--home", home])
+    main(["token", "--home", home, "--fleet", "2", "--roles", "drafter", "--advertise", f"127.0.0.1:{port}"])
+    sys.stdout.flush()
+    return main(["serve", "--home", home, "--roles", "leader", "--host", "127.0.0.1", "--port", port, "--no-mdns"])
+
+
 # ---------------------------------------------------------------- newcomers
+
+
+@fault
+def tries_one_address() -> None:
+    places = join.places_in
+    join.places_in = lambda token: places(token)[:1]
+
+
+@fault
+def asks_at_another_path() -> None:
+    _websocket.TUNNEL_PATH = "/dsdp"
+
+
+@fault
+def takes_any_websocket() -> None:
+    hear = _websocket.WebSocketStream.hear
+
+    async def content(self: Any) -> Any:
+        event = await hear(self)
+        return replace(event, subprotocol=TUNNEL_PROTOCOL) if isinstance(event, AcceptConnection) else event
+
+    _websocket.WebSocketStream.hear = content  # type: ignore[method-assign]
 
 
 @fault
@@ -140,4 +263,4 @@ def is_always_content() -> None:
 
 if __name__ == "__main__":
     FAULTS[sys.argv.pop(1)]()
-    sys.exit(main(sys.argv[1:]))
+    sys.exit(fleet(*sys.argv[2:]) if sys.argv[1] == "fleet" else main(sys.argv[1:]))

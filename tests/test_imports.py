@@ -112,7 +112,7 @@ conformance.mutants.patching
 conformance.mutants.kinds
 conformance.mutants._linking conformance.mutants._one_killer
 conformance.mutants._links_open
-conformance.mutants._drafts conformance.mutants._links conformance.mutants._sessions
+conformance.mutants._drafts conformance.mutants._entrance conformance.mutants._links conformance.mutants._sessions
     conformance.mutants._verdicts conformance.mutants._views conformance.mutants._voters
     conformance.mutants.broken_audits conformance.mutants.broken_bytes conformance.mutants.broken_company
     conformance.mutants.broken_details conformance.mutants.broken_followers conformance.mutants.broken_guesses

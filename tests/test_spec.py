@@ -40,7 +40,7 @@ from reference_nodes.network import txt
 CODE = ("dsdproto", "reference_nodes", "conformance")
 LEVELS = ("MAY", "SHOULD", "MUST")
 NO_CLAUSES = {"UTF-8", "SHA-256", "P-256", "P-384", "TM-1", "X-509"}
-FAMILIES = re.compile(r"\b((?:S-(?:PFX|RNG|SAMP|TM1|PAR)|TRIE|ROLE|REJ|SEC|DI|CH|ST|LY|[A-Z])-\d+)\b")
+FAMILIES = re.compile(r"\b((?:S-(?:PFX|RNG|SAMP|TM1|PAR)|TRIE|ROLE|REJ|SEC|DI|CH|ST|LY|RC|FL|[A-Z])-\d+)\b")
 """What looks like a clause id of this document, in running text."""
 
 

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from conformance import cli, commands
-from conformance.case import JOIN_COMMAND, TOKEN_COMMAND, Case, Rung, load
+from conformance.case import FLEET_COMMAND, JOIN_COMMAND, TOKEN_COMMAND, Case, Rung, load
 from conformance.door.dial import Dial, DialDoor
 from conformance.door.joining import TOKEN, JoinDoor, filled, running
 from conformance.reach.pki import Authority
@@ -37,10 +37,28 @@ SAMPLE = (
     "join-newcomer/answer-in-pieces",
     "join-newcomer/node-in-its-place",
     "join-newcomer/answer-by-another-authority",
+    "join-newcomer/websocket",
+    "join-fleet/renewal",
 )
 """A few cases of each kind; all of them run with ``-m slow``."""
 
+OF_EXTENSIONS = (
+    ("gives_the_client_all_roles", "join-authority/client-roles", "RC-3"),
+    ("takes_a_machine_too_many", "join-fleet/places", "FL-2"),
+    ("counts_a_key_again", "join-fleet/places", "FL-2"),
+    ("closes_a_fleet_to_guesses", "join-fleet/guesses", "FL-2"),
+    ("names_no_fleet", "join-fleet/certificates", "FL-3"),
+    ("gives_a_fleet_clients", "join-fleet/certificates", "FL-3"),
+    ("takes_all_for_newcomers", "join-fleet/renewal", "FL-1"),
+    ("renews_without_the_fleet", "join-fleet/renewal", "FL-4"),
+    ("renews_with_all_roles", "join-fleet/renewal", "FL-4"),
+    ("renews_for_long", "join-fleet/renewal", "FL-4"),
+    ("asks_at_another_path", "join-newcomer/websocket", "W-5"),
+    ("takes_any_websocket", "join-newcomer/websocket-of-another-kind", "W-2"),
+    ("tries_one_address", "join-newcomer/websocket-of-another-kind", "W-5"),
+)
 BROKEN = (
+    *OF_EXTENSIONS,
     ("hears_any_number_of_guesses", "join-authority/guesses", "J-8"),
     ("takes_any_proof", "join-authority/faulty-requests", "J-5"),
     ("counts_bad_proofs_as_guesses", "join-authority/faulty-requests", "J-3"),
@@ -59,15 +77,23 @@ BROKEN = (
 )
 """Fault of ``broken_joining.py``, a case that finds it, the clause that it names."""
 LONG = ("hears_any_number_of_guesses", "counts_bad_proofs_as_guesses", "reads_long_payloads")
-"""Found only by waiting for something, or with many connections."""
+LONG += tuple(fault for fault, _, _ in OF_EXTENSIONS)
+"""Found only by waiting for something, with many connections, or with a whole node."""
+
+
+@pytest.fixture(autouse=True)
+def no_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A newcomer would ask the proxy of whoever runs the tests for the suite's WebSocket."""
+    monkeypatch.setenv("no_proxy", "*")
 
 
 def commands_of(home: Path, *program: str) -> JoinDoor:
-    """``dsdp token`` and ``dsdp join``, the first for an authority in ``home``."""
+    """``dsdp token`` and ``dsdp join``, the first for an authority in ``home``; and a node with a fleet."""
     init_cluster(cluster_dir(home), "ours")
     dsdp = shlex.join([sys.executable, *(program or ("-c", MAIN))])
-    token = f"{dsdp} token --home {shlex.quote(str(home))} --host 127.0.0.1"
-    return JoinDoor(token, f"{dsdp} join --home {{home}} {{token}}")
+    token = f"{dsdp} token --home {shlex.quote(str(home))} --host 127.0.0.1 --roles drafter"
+    fleet = shlex.join([sys.executable, *(program or (str(SCRIPT), "none")), "fleet", "{home}", "{port}"])
+    return JoinDoor(token, f"{dsdp} join --home {{home}} {{token}}", None, fleet)
 
 
 def joining() -> list[Case]:
@@ -111,6 +137,13 @@ def test_what_is_broken_is_found(fault: str, case_id: str, clause: str, tmp_path
     (result,) = judged(commands_of(tmp_path, str(SCRIPT), fault), [load()[case_id]])
     assert result.outcome.verdict is Verdict.FAIL, result.outcome
     assert [finding.clause for finding in result.outcome.findings] == [clause], result.outcome
+
+
+@pytest.mark.slow
+def test_counting_strangers_is_warned_of(tmp_path: Path) -> None:
+    door = commands_of(tmp_path, str(SCRIPT), "counts_strangers")
+    (result,) = judged(door, [load()["join-authority/guesses-of-strangers"]])
+    assert result.outcome.verdict is Verdict.WARN, result.outcome
 
 
 def test_without_a_home_newcomers_come_one_by_one(tmp_path: Path) -> None:
@@ -192,7 +225,7 @@ def test_commands_alone_are_asked_for_joining_alone(monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr(commands, "Runner", Recorder)
     cli.main(["run", "--token-command", "dsdp token", "--quiet"])
-    assert {case.joining for case in asked} == {TOKEN_COMMAND, JOIN_COMMAND}
+    assert {case.joining for case in asked} == {TOKEN_COMMAND, JOIN_COMMAND, FLEET_COMMAND}
 
 
 def test_joining_has_no_role(capsys: pytest.CaptureFixture[str]) -> None:

@@ -89,6 +89,7 @@ def test_a_sample_through_dial(role: Role, tmp_path: Path) -> None:
 
 @some_cases(0, 13)
 def test_the_example_alone_passes_rung_3(part: slice) -> None:
-    """Its own links and store, on asyncio. It passes on no state, as it may (clause ST-1)."""
+    """Its own links and store, on asyncio. It has not the extensions state, roles and websocket."""
+    lacks = ("HELLO does not name the feature STATE", "HELLO does not name the feature ROLES", "accepts no WebSocket")
     found = faults(judged_exec(EXAMPLE, part=part))
-    assert [fault for fault in found if "HELLO does not name the feature STATE" not in fault] == []
+    assert [fault for fault in found if not any(each in fault for each in lacks)] == []

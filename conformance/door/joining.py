@@ -16,11 +16,12 @@ from typing import Any
 
 import trio
 
-from conformance.case import JOIN_COMMAND, TOKEN_COMMAND, Case
+from conformance.case import FLEET_COMMAND, JOIN_COMMAND, TOKEN_COMMAND, Case
 from conformance.live.authority import NewcomerTestee
 from conformance.live.newcomer import AuthorityTestee
 from conformance.reach.command import START_SECONDS, TOKEN, Running, filled, running
 from conformance.reach.pki import Authority
+from conformance.reach.places import free_places
 from conformance.testee import About, Door
 from conformance.trial import Trial
 from conformance.verdict import Conclusion, Skipped, Unsupported
@@ -39,12 +40,20 @@ class JoinDoor:
     has ``{home}`` too, that is a directory of the case's own; without, one such command runs at a time, always as a
     newcomer to the same cluster.
     :param node: the door of the node itself, to which all other cases go.
+    :param fleet_command: prints the token of a fleet of two, and runs its node. ``{home}`` and ``{port}`` are a
+    directory and a port of the case's own.
 
     Raises LocalError for a command that cannot be used.
     """
 
-    def __init__(self, token_command: str | None, join_command: str | None, node: Door | None = None) -> None:
-        self.commands = {TOKEN_COMMAND: token_command, JOIN_COMMAND: join_command}
+    def __init__(
+        self,
+        token_command: str | None,
+        join_command: str | None,
+        node: Door | None = None,
+        fleet_command: str | None = None,
+    ) -> None:
+        self.commands = {TOKEN_COMMAND: token_command, JOIN_COMMAND: join_command, FLEET_COMMAND: fleet_command}
         self.node = node
         for name, command in self.commands.items():
             if command is None:
@@ -85,6 +94,8 @@ class JoinDoor:
             return self._as_newcomer(trial)
         if trial.case.joining == JOIN_COMMAND:
             return self._as_authority(trial)
+        if trial.case.joining == FLEET_COMMAND:
+            return self._as_fleet(trial)
         assert self.node is not None
         return self.node.live_trial(trial)
 
@@ -94,6 +105,16 @@ class JoinDoor:
         assert command is not None
         async with contextlib.AsyncExitStack() as stack:
             yield AuthorityTestee(trial, lambda: running(TOKEN_COMMAND, filled(command), trial), stack)
+
+    @asynccontextmanager
+    async def _as_fleet(self, trial: Trial) -> AsyncIterator[Any]:
+        command = self.commands[FLEET_COMMAND]
+        assert command is not None
+        async with contextlib.AsyncExitStack() as stack:
+            home = stack.enter_context(tempfile.TemporaryDirectory(prefix="dsdp-fleet-"))
+            ((_, port),) = stack.enter_context(free_places(1))
+            words = filled(command, home=home, port=str(port))
+            yield AuthorityTestee(trial, lambda: running(FLEET_COMMAND, words, trial), stack)
 
     @asynccontextmanager
     async def _as_authority(self, trial: Trial) -> AsyncIterator[Any]:

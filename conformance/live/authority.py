@@ -13,19 +13,22 @@ from pathlib import Path
 import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
+from trio.abc import Stream
 
 from conformance.live.joining import NAMES, Line
 from conformance.reach.command import START_SECONDS, Running
 from conformance.reach.dial import why, written
 from conformance.reach.pki import Authority, key_pem, pem
 from conformance.trial import Trial
-from conformance.verdict import Failed
+from conformance.verdict import DOOR, Failed
 from dsdproto.identity import JOIN_CONTEXT, IdentityError, JoinToken, join_payload, load_spki, node_id_of, verify
 from dsdproto.registry import ALPN_JOIN
 from dsdproto.wire.messages import Join, Joined
 
 HOST = "127.0.0.1"
 VALID_SECONDS = 3600
+LOOK_EVERY = 0.25
+"""Seconds between two looks whether a command has ended without dialing."""
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,47}")
 
 
@@ -42,14 +45,26 @@ class Guest:
         self.command = command
         self._listener = listener
 
-    async def arrives(self, host: ssl.SSLContext | None = None) -> Line | None:
+    async def dials(self, clause: str = DOOR) -> trio.SocketStream:
+        """Its next TCP connection, which ``clause`` asks for."""
+        with trio.move_on_after(self.t.trial.seconds(START_SECONDS)) as waiting:
+            while self.command.process.poll() is None:
+                with trio.move_on_after(LOOK_EVERY):
+                    return await self._listener.accept()
+        timed = waiting.cancelled_caught
+        if clause != DOOR:
+            raise Failed(clause, "the newcomer does not try the token's next address", "a connection", timed=timed)
+        raise self.command.broken("did not dial the address in its token", "a connection", timed=timed)
+
+    async def arrives(self, host: ssl.SSLContext | None = None, transport: Stream | None = None) -> Line | None:
         """Its TLS connection; None: it broke off the handshake.
 
         :param host: whom the suite shows; None: the authority.
+        :param transport: on which it has come; None: its next TCP connection.
         """
         trial = self.t.trial
+        transport = transport or await self.dials()
         with trio.move_on_after(trial.seconds(START_SECONDS)):
-            transport = await self._listener.accept()
             stream = trio.SSLStream(
                 transport, host or self.t.shows(self.t.authority), server_side=True, https_compatible=True
             )
@@ -61,12 +76,12 @@ class Guest:
                 await trio.aclose_forcefully(stream)
                 return None
             return Line("authority", trial, stream, Join)
-        raise self.command.broken("did not dial the address in its token", "a connection", timed=True)
+        raise self.command.broken("dials, and does not finish the TLS handshake", "TLS", timed=True)
 
-    async def asks(self) -> tuple[Line, Join]:
+    async def asks(self, transport: Stream | None = None) -> tuple[Line, Join]:
         """It arrives at the authority and says JOIN, as clauses J-2, J-3 and J-5 have it."""
         trial = self.t.trial
-        line = await self.arrives()
+        line = await self.arrives(transport=transport)
         if line is None:
             raise Failed(
                 "J-3", "the newcomer does not talk to the authority that its token pins", "a connection", "none"
@@ -135,8 +150,11 @@ class NewcomerTestee:
         self._count = 0
 
     @asynccontextmanager
-    async def invited(self) -> AsyncIterator[Guest]:
-        """Run the command with a new token of the suite's cluster, which leads to the suite."""
+    async def invited(self, *ways: str) -> AsyncIterator[Guest]:
+        """Run the command with a new token of the suite's cluster, which leads to the suite.
+
+        :param ways: the token has the suite's address behind each of these (clause W-5); none: once, as it is.
+        """
         (listener,) = await trio.open_tcp_listeners(0, host=HOST)
         async with listener:
             token = JoinToken(
@@ -145,7 +163,7 @@ class NewcomerTestee:
                 secret_id=self.rng.randbytes(8),
                 secret=self.rng.randbytes(16),
                 expires=int(time.time()) + VALID_SECONDS,
-                addresses=(written(*listener.socket.getsockname()[:2]),),
+                addresses=tuple(way + written(*listener.socket.getsockname()[:2]) for way in ways or ("",)),
             )
             async with self._start(token.encode()) as command:
                 yield Guest(self, token, listener, command)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
@@ -203,6 +204,25 @@ async def guesses_beside(t: AuthorityTestee) -> None:
     if isinstance(await early.next("J-8"), Joined):
         said = f"after {MAX_WRONG} wrong secrets the right one still lets in who was connected"
         raise Failed("J-8", said, "ERROR or the end", "JOINED")
+
+
+@authority_case(
+    "guesses-of-strangers",
+    "Who does not know the secret id cannot close the service",
+    "J-8",
+    level=Level.SHOULD,
+    since="draft-4",
+    quote="SHOULD NOT count those with another one",
+)
+async def guesses_of_strangers(t: AuthorityTestee) -> None:
+    token = await t.token()
+    for _ in range(MAX_WRONG):
+        with suppress(NoService):
+            line = await t.visit(token)
+            await line.send(request(token, secret_id=t.rng.randbytes(8), secret=t.rng.randbytes(16)), "another token")
+            await t.refused(line, "J-4", "an unknown token is not refused")
+    if not await t.let_in(token):
+        raise Failed("J-8", "strangers have closed the service", "JOINED", "nothing")
 
 
 @authority_case("guess-on-one-line", "A connection has one JOIN: a second guess on it is not answered", "J-3")

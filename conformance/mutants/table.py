@@ -5,6 +5,7 @@ from __future__ import annotations
 from conformance.mutants import (
     _bytes,
     _drafts,
+    _entrance,
     _links,
     _sessions,
     _verdicts,
@@ -49,6 +50,7 @@ PARTS = (
     broken_guesses,
     _bytes,
     _drafts,
+    _entrance,
     _links,
     _sessions,
     _verdicts,

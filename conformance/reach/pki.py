@@ -211,6 +211,11 @@ class Authority:
         made = self.identity()
         return replace(made, chain=(self._certify("peer", made.key, common=os.urandom(32).hex()),))
 
+    def limited(self, *roles: str) -> Identity:
+        """A good node whose certificate names these roles, known or not (clause RC-1)."""
+        made = self.identity()
+        return replace(made, chain=(self._certify("peer", made.key, roles=roles),))
+
     def certify(self, name: str, public: PublicKey) -> x509.Certificate:
         """What a newcomer of that name is given for its key (clause J-7)."""
         return self._certify(name, public)
@@ -267,17 +272,19 @@ class Authority:
         ca: bool = False,
         signs: bool = True,
         common: str = "",
+        roles: tuple[str, ...] = (),
     ) -> x509.Certificate:
         """Clause T-4, as far as the arguments let it be."""
         public = key.public_key() if isinstance(key, ec.EllipticCurvePrivateKey) else key
         subject = _name(name, common or hashlib.sha256(_spki(public)).hexdigest())
         issuer = subject if own_name else self.certificate.subject
+        limits = [x509.UniformResourceIdentifier(f"dsdp:role:{role}") for role in roles]
         return (
             _builder(subject, issuer, public, begins, ends)
             .add_extension(x509.BasicConstraints(ca=ca, path_length=None), critical=True)
             .add_extension(_usage(digital_signature=signs, key_agreement=not signs, key_cert_sign=ca), critical=True)
             .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
-            .add_extension(x509.SubjectAlternativeName([x509.DNSName(TLS_NAME)]), critical=False)
+            .add_extension(x509.SubjectAlternativeName([x509.DNSName(TLS_NAME), *limits]), critical=False)
             .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False)
             .sign(self.key, hashes.SHA256())
         )

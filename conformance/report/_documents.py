@@ -117,6 +117,7 @@ def _offered(name: str, cases: Sequence[Case], found: Mapping[str, Result], vote
         case
         for case in cases
         if case.joining
+        or name == "websocket"
         or any(need.isupper() for need in case.needs)
         or case.role in (Role.VOTER, Role.STAGE)
         or (name == "quorum" and (case.role is Role.CLIENT or (case.role is Role.LEADER and votes)))

@@ -19,6 +19,7 @@ from reference_nodes.network import tls
 from reference_nodes.node import parse_address
 from reference_nodes.textfiles import from_json
 from reference_nodes.trust import NodeIdentity
+from reference_nodes.trust._limits import certified_roles
 
 SECONDS = 10.0
 HEARTBEAT_MS = 5000
@@ -110,6 +111,7 @@ async def open_asker(address: str, identity: NodeIdentity, *, seconds: float = S
         trio.current_time(),
         link=0,
         handshake_seconds=seconds,
+        certified=certified_roles(tls.peer_certificate(stream)),
     )
     asker = Asker(stream, connection, address)
     try:

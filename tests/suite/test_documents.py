@@ -101,6 +101,12 @@ def test_an_extension(outcome: Outcome | None, state: str) -> None:
     assert by_document({FOLLOWS: outcome})["followers"].state == state
 
 
+@pytest.mark.parametrize(("outcome", "state"), [(None, "partial"), (NO, "unsupported")])
+def test_websockets_are_offered_without_a_feature(outcome: Outcome | None, state: str) -> None:
+    results = [result(CASES["verifier-link/websocket"], outcome), result(CASES["join-newcomer/websocket"], NO)]
+    assert _documents.documents([], results, [Role.VERIFIER], {})[0].state == state
+
+
 def test_a_feature_that_one_role_lacks_is_named() -> None:
     leads = next(case for case in CASES if case.needs == ("FOLLOWERS",) and case.role is Role.LEADER)
     results = [result(CASES[FOLLOWS]), result(leads, NO)]

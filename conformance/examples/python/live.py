@@ -74,7 +74,7 @@ class Node:
             instance=os.urandom(8),
             roles=tuple(sorted(int(role) for role in roles)),
             cluster=cluster_of(identity["authority"]),
-            features=tuple(int(feature) for feature in Feature if feature is not Feature.STATE),
+            features=tuple(int(feature) for feature in Feature if feature not in (Feature.STATE, Feature.ROLES)),
             limits=Limits(max_payload=1 << 20, max_channels=64, heartbeat_ms=config.get("heartbeat_ms", 1000)),
             models=tuple(offers.values()),
             nonce=os.urandom(16),

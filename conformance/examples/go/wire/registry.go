@@ -35,6 +35,7 @@ const (
 	FeatureReceipts   uint64 = 21
 	FeatureLayers     uint64 = 23
 	FeatureAudits     uint64 = 25
+	FeatureRoles      uint64 = 27
 )
 
 // Verification methods (20.6).

@@ -1,0 +1,135 @@
+"""Section 5.4, the testee holds the authority and answers the token of a fleet of two: ``--fleet-command``."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import trio
+from cryptography import x509
+
+from conformance.case import FLEET_COMMAND
+from conformance.live.cases_join_authority import GOOD, MAX_WRONG, authority_case, extension, wrong_secret
+from conformance.live.hello import hello_of
+from conformance.live.joining import join_case
+from conformance.live.newcomer import AuthorityTestee, Key, new_key, public_bytes, request
+from conformance.live.peer import Peer
+from conformance.reach.command import START_SECONDS
+from conformance.reach.dial import Dial, Refused, Unreachable, parse_address
+from conformance.reach.pki import Authority, Identity
+from conformance.verdict import DOOR, Failed, Unsupported
+from dsdproto.identity import JoinToken
+from dsdproto.registry import ALPN, Feature
+from dsdproto.wire.messages import Join, Joined, Renew, Renewed
+
+FLEET, ROLE = "dsdp:fleet:", "dsdp:role:"
+COOLED = 2.0
+"""Seconds within which a bound on the rate of failed attempts lets the next one through."""
+
+
+def fleet_case(name: str, title: str, *clauses: str, **more: Any) -> Any:
+    return join_case(FLEET_COMMAND, "join-fleet", name, title, *clauses, extension="fleets", **more)
+
+
+def _names(certificate: x509.Certificate, prefix: str) -> set[str]:
+    names = extension(certificate, x509.SubjectAlternativeName, "T-4")
+    return {uri for uri in names.get_values_for_type(x509.UniformResourceIdentifier) if uri.startswith(prefix)}
+
+
+def _with_client(token: JoinToken) -> Join:
+    client = request(token)
+    return request(token, client_key=client.public_key, client_proof=client.proof)
+
+
+async def _served(t: AuthorityTestee) -> tuple[JoinToken, Dial]:
+    """The token, once its node listens."""
+    token = await t.token()
+    dial = Dial(*parse_address(token.addresses[0]), Authority.new())
+    try:
+        await trio.aclose_forcefully(await dial.tcp(t.trial.seconds(START_SECONDS)))
+    except Unreachable as error:
+        raise Failed(DOOR, f"--{FLEET_COMMAND} starts no node", "a port", str(error), timed=True) from error
+    return token, dial
+
+
+async def _join(t: AuthorityTestee, token: JoinToken, key: Key | None = None, said: str = GOOD) -> Joined:
+    line = await t.visit(token)
+    joined = await t.admitted(line, request(token, key), "FL-2", said)
+    await line.close()
+    return joined
+
+
+@fleet_case("places", "A fleet of two takes two keys, each of them again, and no third", "FL-2", "J-6", "J-9")
+async def places(t: AuthorityTestee) -> None:
+    token, _ = await _served(t)
+    first, second = new_key(), new_key()
+    for key in (first, first, second, first):
+        await _join(t, token, key, "a key is not let in, though the fleet has a place for it")
+    line = await t.visit(token)
+    await line.send(request(token), "a third key")
+    await t.refused(line, "FL-2", "a fleet of two takes a third machine")
+
+
+@fleet_case("guesses", "Wrong secrets do not close the token of a fleet", "FL-2", "J-8")
+async def guesses(t: AuthorityTestee) -> None:
+    token, _ = await _served(t)
+    for _ in range(MAX_WRONG + 1):
+        line = await t.visit(token)
+        await line.send(wrong_secret(t, token), "a wrong secret")
+        await t.refused(line, "J-4", "a wrong secret is not refused")
+        await line.close()
+    if not await t.let_in_soon(token, COOLED):
+        raise Failed("FL-2", "after wrong secrets the right one lets nobody in", "JOINED", "none")
+
+
+@fleet_case("certificates", "Certificates name their fleet, and no client gets one beside them", "FL-3")
+async def certificates(t: AuthorityTestee) -> None:
+    token, _ = await _served(t)
+    joined = await t.admitted(await t.visit(token), _with_client(token), "FL-2", GOOD)
+    t.trial.expect("FL-3", "JOINED has a client's certificate", None, joined.client_certificate)
+    fleets = _names(t.certified(joined), FLEET)
+    if len(fleets) != 1 or not re.fullmatch(f"{FLEET}[0-9a-f]+", min(fleets)):
+        raise Failed("FL-3", "the certificate does not name one fleet", f"{FLEET}HEX", sorted(fleets))
+    second = t.certified(await _join(t, token))
+    t.trial.expect("FL-3", "two machines of one token are of different fleets", fleets, _names(second, FLEET))
+
+
+@fleet_case("renewal", "A machine gets a link where it joined, and a renewal on its terms", "FL-1", "FL-4", "RC-3")
+async def renewal(t: AuthorityTestee) -> None:
+    (token, dial), key = await _served(t), new_key()
+    joined = await _join(t, token, key)
+    old = t.certified(joined)
+    identity = Identity("newcomer", key, (old,), x509.load_der_x509_certificate(joined.authority), Path())
+    try:
+        stream = await dial.tls(identity, seconds=t.trial.seconds())
+    except Refused as error:
+        raise Failed("FL-1", f"the port of joining takes no link: {error}", "a link", "none") from error
+    t.trial.expect("FL-1", "a dialer of a link is met with another protocol", ALPN, stream.selected_alpn_protocol())
+    peer = Peer("machine", t.trial, stream, identity, hello_of(identity, t.rng, (), features=(int(Feature.RENEWAL),)))
+    async with stream, trio.open_nursery() as nursery:
+        nursery.start_soon(peer.read)
+        if Feature.RENEWAL not in (await peer.greet()).features:
+            raise Unsupported("HELLO does not name the feature RENEWAL")
+        await peer.send(Renew(name="newcomer", public_key=public_bytes(key)))
+        renewed = await peer.expect(Renewed, 0, "J-12")
+        nursery.cancel_scope.cancel()
+    if renewed.certificate is None:
+        raise Failed("FL-4", "a machine of the fleet is not renewed", "a certificate", "none")
+    new = x509.load_der_x509_certificate(renewed.certificate)
+    for what, prefix in (("fleet", FLEET), ("roles", ROLE)):
+        t.trial.expect("FL-4", f"a renewal changes the {what}", _names(old, prefix), _names(new, prefix))
+    lifetimes = (each.not_valid_after_utc - each.not_valid_before_utc for each in (old, new))
+    t.trial.expect("FL-4", "a renewal changes the lifetime", *lifetimes)
+
+
+@authority_case("client-roles", "The client beside a node has no more roles than the node", "RC-3", extension="roles")
+async def client_roles(t: AuthorityTestee) -> None:
+    token = await t.token()
+    joined = await t.admitted(await t.visit(token), _with_client(token), "J-3", GOOD)
+    if not (roles := _names(t.certified(joined), ROLE)):
+        raise Unsupported("its token limits no roles")
+    if joined.client_certificate is not None:
+        given = _names(x509.load_der_x509_certificate(joined.client_certificate), ROLE)
+        if not given or given - roles:
+            raise Failed("RC-3", "the client has more roles than its node", sorted(roles), sorted(given) or "all")

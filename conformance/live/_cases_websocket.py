@@ -1,0 +1,186 @@
+"""Section 4.3: links inside a WebSocket, and newcomers whose token names one. A testee need not have either."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Sequence
+from contextlib import suppress
+
+import trio
+from wsproto import ConnectionType, events
+
+from conformance.live._tunnel import PATH, SUBPROTOCOL, Tunnel
+from conformance.live.authority import Guest, NewcomerTestee
+from conformance.live.cases_join_newcomer import newcomer_case
+from conformance.live.every_role import link_case
+from conformance.live.hello import hello_of
+from conformance.live.peer import CHUNK, Peer
+from conformance.live.testee import LiveTestee
+from conformance.live.verifying import assign
+from conformance.reach.command import START_SECONDS
+from conformance.reach.dial import why
+from conformance.reach.pki import TLS_NAME, Flaw, Identity
+from conformance.verdict import Failed, Unsupported
+
+OTHER = "dsdp.tls.2"
+FORWARDED = b"x-forwarded-for"
+
+
+async def _ask(
+    t: LiveTestee, subprotocols: Sequence[str], headers: Sequence[tuple[bytes, bytes]] = ()
+) -> tuple[Tunnel, events.AcceptConnection | None]:
+    transport = await t.site.dial.tcp(t.trial.seconds())
+    t.nursery.start_soon(_hold, transport)
+    tunnel = Tunnel(transport, ConnectionType.CLIENT, t.trial.dice(f"{t.trial.source}/cuts"))
+    with trio.move_on_after(t.trial.seconds()):
+        return tunnel, await tunnel.ask(t.site.dial.address, subprotocols, headers)
+    return tunnel, None
+
+
+async def _hold(transport: trio.SocketStream) -> None:
+    """Until the case ends."""
+    async with transport:
+        await trio.sleep_forever()
+
+
+async def _tunnel(t: LiveTestee) -> Tunnel:
+    """Raises Unsupported for a testee that takes no WebSockets."""
+    tunnel, answer = await _ask(t, [OTHER, SUBPROTOCOL])
+    if answer is None:
+        raise Unsupported(f"it accepts no WebSocket at {PATH}")
+    t.trial.expect("W-2", "another subprotocol was chosen", SUBPROTOCOL, answer.subprotocol)
+    t.trial.expect("W-1", "an extension was agreed on", [], [each.name for each in answer.extensions])
+    return tunnel
+
+
+def _inner(tunnel: Tunnel, identity: Identity) -> trio.SSLStream[Tunnel]:
+    return trio.SSLStream(tunnel, identity.context(False), server_hostname=TLS_NAME, https_compatible=True)
+
+
+async def _link(t: LiveTestee, tunnel: Tunnel, clause: str) -> Peer:
+    identity = t.identity()
+    stream = _inner(tunnel, identity)
+    try:
+        with trio.fail_after(t.trial.seconds()):
+            await stream.do_handshake()
+    except (trio.BrokenResourceError, trio.TooSlowError) as error:
+        timed = isinstance(error, trio.TooSlowError)
+        raise Failed(clause, "no TLS handshake inside the WebSocket", "TLS", why(error)[0], timed=timed) from error
+    peer = Peer("tunnel", t.trial, stream, identity, hello_of(identity, t.rng, (int(t.usual_role),)))
+    t.peers.append(peer)
+    t.nursery.start_soon(peer.read)
+    await peer.greet()
+    return peer
+
+
+@link_case("websocket", "A session runs in a WebSocket whose messages are cut anywhere", "W-1", "W-2")
+async def works(t: LiveTestee) -> None:
+    work = await assign(await _link(t, await _tunnel(t), "W-1"), await t.session())
+    await work.ask()
+    await work.ask(work.session.drafts(2))
+
+
+@link_case("websocket-text", "A text message ends the connection", "W-1", bracket=True)
+async def text(t: LiveTestee) -> None:
+    tunnel = await _tunnel(t)
+    peer = await _link(t, tunnel, "W-1")
+    await peer.alive("H-2")
+    await tunnel.tell(events.TextMessage("text"))
+    await peer.over("W-1")
+
+
+@link_case("websocket-of-another-kind", "A WebSocket without the subprotocol is refused", "W-2", bracket=True)
+async def another_kind(t: LiveTestee) -> None:
+    await _link(t, await _tunnel(t), "W-1")
+    for offered in ([], [OTHER]):
+        # A client's library takes a subprotocol that it did not offer for a broken answer, so the status is read here.
+        request = (
+            f"GET {PATH} HTTP/1.1\r\nHost: {t.site.dial.address}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
+            f"Sec-WebSocket-Key: {'A' * 22}==\r\nSec-WebSocket-Version: 13\r\n"
+            + "".join(f"Sec-WebSocket-Protocol: {each}\r\n" for each in offered)
+        )
+        async with await t.site.dial.tcp(t.trial.seconds()) as transport:
+            with suppress(trio.BrokenResourceError), trio.move_on_after(t.trial.seconds()):
+                await transport.send_all(f"{request}\r\n".encode())
+                if (await transport.receive_some(CHUNK)).startswith(b"HTTP/1.1 101"):
+                    raise Failed("W-2", f"a WebSocket with the subprotocols {offered} is accepted", "a refusal", "101")
+
+
+@link_case(
+    "websocket-stranger",
+    "Inside a WebSocket a certificate of another cluster is refused, whatever a proxy says of the visitor",
+    "W-3",
+    "W-4",
+    bracket=True,
+)
+async def stranger(t: LiveTestee) -> None:
+    await _link(t, await _tunnel(t), "W-1")
+    identity = t.site.dial.authority.identity("stranger", Flaw.FOREIGN)
+    for clause, headers in (("W-3", []), ("W-4", [(FORWARDED, b"127.0.0.1")])):
+        tunnel, answer = await _ask(t, [SUBPROTOCOL], headers)
+        with suppress(trio.BrokenResourceError), trio.move_on_after(t.trial.seconds()):
+            if answer is not None and (data := await _inner(tunnel, identity).receive_some(CHUNK)):
+                raise Failed(clause, "the testee speaks to a node of another cluster", "nothing", data[:32])
+
+
+@link_case("websocket-hint", "A node gets its link though what a proxy says of its address is none", "W-4")
+async def hint(t: LiveTestee) -> None:
+    await _link(t, await _tunnel(t), "W-1")
+    tunnel, answer = await _ask(t, [SUBPROTOCOL], [(FORWARDED, b"unknown")])
+    if answer is None:
+        raise Failed("W-4", "a WebSocket is refused for its X-Forwarded-For", "101", "none")
+    await (await _link(t, tunnel, "W-4")).alive("W-4")
+
+
+# ---------------------------------------------------------------- newcomers
+
+
+async def _asked(t: NewcomerTestee, guest: Guest, transport: trio.SocketStream) -> Tunnel:
+    """Its request for a WebSocket. A newcomer that passes the address over has to get in at the next one."""
+    tunnel = Tunnel(transport, ConnectionType.SERVER, t.rng)
+    request = None
+    with trio.move_on_after(t.trial.seconds(START_SECONDS)):
+        if await transport.socket.recv(1, socket.MSG_PEEK) != b"G":
+            await _admit(t, guest, transport)
+            raise Unsupported("it passes over the address of a WebSocket")
+        request = await tunnel.hear()
+    if not isinstance(request, events.Request):
+        raise Failed("W-5", "the newcomer asks for no WebSocket", "a request", "none", timed=True)
+    t.trial.expect("W-5", "the newcomer asks for another path", PATH, request.target)
+    t.trial.expect("W-2", f"the newcomer offers {SUBPROTOCOL}", True, SUBPROTOCOL in request.subprotocols)
+    return tunnel
+
+
+async def _admit(t: NewcomerTestee, guest: Guest, transport: trio.abc.Stream) -> None:
+    line, join = await guest.asks(transport)
+    await line.send(t.answer(join))
+    await line.close()
+    await guest.joined("W-5", "a newcomer that was let in does not say so")
+
+
+@newcomer_case(
+    "websocket", "A newcomer joins inside the WebSocket of its token", "W-5", "W-1", "W-2", extension="websocket"
+)
+async def joins(t: NewcomerTestee) -> None:
+    async with t.invited("ws/", "") as guest, await guest.dials() as transport:
+        tunnel = await _asked(t, guest, transport)
+        await tunnel.tell(events.AcceptConnection(SUBPROTOCOL))
+        await _admit(t, guest, tunnel)
+
+
+@newcomer_case(
+    "websocket-of-another-kind",
+    "Where the subprotocol is not chosen, a newcomer says nothing and tries the next address",
+    "W-5",
+    "W-2",
+    extension="websocket",
+)
+async def goes_on(t: NewcomerTestee) -> None:
+    async with t.invited("ws/", "") as guest:
+        async with await guest.dials() as transport:
+            tunnel = await _asked(t, guest, transport)
+            await tunnel.tell(events.AcceptConnection())
+            with trio.move_on_after(t.trial.seconds()):
+                if data := await tunnel.receive_some():
+                    raise Failed("W-2", "the newcomer talks without the subprotocol", "nothing", data[:32])
+        await _admit(t, guest, await guest.dials("W-5"))

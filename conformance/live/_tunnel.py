@@ -1,0 +1,88 @@
+"""The suite's end of a WebSocket (section 4.3): a stream of bytes, cut into messages and fragments at random."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+
+import trio
+from wsproto import ConnectionType, WSConnection, events
+from wsproto.extensions import PerMessageDeflate
+from wsproto.utilities import RemoteProtocolError
+
+from conformance.live.peer import CHUNK
+from conformance.verdict import Failed
+
+PATH, SUBPROTOCOL = "/dsdp/link", "dsdp.tls.1"
+SIZES = (0, 1, 2, 5, 60, 125, 126, 1000)
+"""Of fragments, in bytes. From 126 on, a length is written in another way."""
+
+
+class Tunnel(trio.abc.Stream):
+    """:param side: the suite's, in HTTP."""
+
+    def __init__(self, transport: trio.SocketStream, side: ConnectionType, rng: random.Random) -> None:
+        self.socket = transport.socket
+        self._transport, self._rng = transport, rng
+        self._machine = WSConnection(side)
+        self._writing = trio.StrictFIFOLock()
+        self._unread = b""
+        self._over = False
+
+    async def ask(
+        self, host: str, subprotocols: Sequence[str], headers: Sequence[tuple[bytes, bytes]] = ()
+    ) -> events.AcceptConnection | None:
+        """The handshake of a client, which offers compression as browsers do. None: it got no WebSocket."""
+        offers = [PerMessageDeflate()]
+        await self.tell(events.Request(host, PATH, [*offers], [*headers], [*subprotocols]))
+        answer = await self.hear()
+        return answer if isinstance(answer, events.AcceptConnection) else None
+
+    async def tell(self, *said: events.Event) -> None:
+        """Nothing is sent once the testee has closed the WebSocket."""
+        async with self._writing:
+            if not self._over:
+                await self._transport.send_all(b"".join(map(self._machine.send, said)))
+
+    async def hear(self) -> events.Event | None:
+        """The next event; None: the testee has hung up, or speaks something else."""
+        try:
+            while (event := next(self._machine.events(), None)) is None:
+                if not (data := await self._transport.receive_some(CHUNK)):
+                    break
+                self._machine.receive_data(bytes(data))
+        except (RemoteProtocolError, trio.BrokenResourceError):
+            event = None
+        self._over |= event is None or isinstance(event, events.CloseConnection)
+        return event
+
+    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
+        said: list[events.Event] = []
+        rest = bytes(data)
+        while rest:
+            size = self._rng.choice(SIZES)
+            piece, rest = rest[:size], rest[size:]
+            said.append(events.BytesMessage(piece, message_finished=not rest or self._rng.random() < 0.5))
+            if self._rng.random() < 0.1:
+                said.append(events.Ping(b"between"))
+        await self.tell(*said)
+
+    async def receive_some(self, max_bytes: int | None = None) -> bytes:
+        await trio.lowlevel.checkpoint()
+        while not (self._unread or self._over):
+            match await self.hear():
+                case events.BytesMessage(data=data):
+                    self._unread = bytes(data)
+                case events.Ping() as ping:
+                    await self.tell(ping.response())
+                case events.TextMessage():
+                    raise Failed("W-1", "the testee sends a text message", "binary messages", "text")
+        taken = self._unread[:max_bytes]
+        self._unread = self._unread[len(taken) :]
+        return taken
+
+    async def wait_send_all_might_not_block(self) -> None:
+        await self._transport.wait_send_all_might_not_block()
+
+    async def aclose(self) -> None:
+        await self._transport.aclose()
