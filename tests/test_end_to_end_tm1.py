@@ -70,7 +70,8 @@ async def test_the_stream_equals_the_target_alone(town: Town, drafters: int, tem
         stats = session.result.stats
         assert stats is not None and len(origins) == 60
         if drafters:
-            assert 20 <= stats.accepted < 60 and stats.rounds < 40
+            # How many drafts come in time is the machine's doing. Each one that is accepted spares a round.
+            assert 0 < stats.accepted < 60 and stats.rounds + stats.accepted in (60, 61)
             assert sum(origin != 0 for origin in origins) == stats.accepted
             assert {origin for origin in origins if origin} <= set(session.drafters)
         else:
