@@ -44,6 +44,8 @@ class LinkUp:
     one, or unknown"""
     state: bool = False
     """a connection of the state plane (clause ST-13), which is for verifiers alone"""
+    guest: bool = False
+    """the peer has no certificate: it drafts for the sessions that name it, and for no others (clause G-4)"""
 
 
 @dataclass(frozen=True, slots=True)

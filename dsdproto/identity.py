@@ -99,6 +99,11 @@ def node_id_from_spki(spki: bytes) -> bytes:
     return hashlib.sha256(spki).digest()
 
 
+def guest_id(key: str) -> bytes:
+    """The 32-byte node id of a guest. No SubjectPublicKeyInfo begins like this, so it is no node's (clause G-2)."""
+    return hashlib.sha256(b"DSDP guest v1\0" + key.encode("utf-8", "surrogatepass")).digest()
+
+
 def spki_of(key: PublicKey) -> bytes:
     """DER SubjectPublicKeyInfo. Raises IdentityError for kinds of keys that the protocol does not use."""
     _supported(key)

@@ -153,6 +153,8 @@ class Client:
     """how likely was each token, and so many of the likeliest in its place? None: no matter (clause S-23)"""
     receipt: bool = False
     """have the verifiers sign the stream (clause S-24)"""
+    guest: bytes | None = None
+    """node id of the guest that may draft for it (clause G-4)"""
 
     def __post_init__(self) -> None:
         self.chain = chain_of(self.contract)
@@ -177,6 +179,7 @@ class Client:
             domain=self.domain,
             logprobs=self.logprobs,
             receipt=int(self.receipt) or None,
+            guest=self.guest,
         )
         return [Send(link, channel, message)]
 

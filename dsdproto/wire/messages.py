@@ -254,6 +254,8 @@ class Open:
     """how likely was each token, and so many of the likeliest in its place? absent: nobody asks (clause S-23)"""
     receipt: int | None = uint(13, max=1, default=None)
     """1: END is to carry what the verifiers signed (clause S-24)"""
+    guest: bytes | None = bstr(15, size=NODE_ID_BYTES, default=None)
+    """node id of the guest that may draft for it (clause G-4); absent: none may"""
 
 
 @message(MessageType.RESUME, plane="session", senders=(Role.CLIENT,), opens=True)

@@ -202,6 +202,7 @@ async def open_answer(
         logprobs=request.logprobs,
         receipt=request.receipt,
         cut_for=CUT_PATIENCE * request.patience,
+        guest=request.guest,
     ) as session:
         yield Answer(node, session, target, request, begin, left_out, spare)
 

@@ -96,3 +96,5 @@ class Request:
     """seconds for a leader to be there"""
     patience: float = PATIENCE
     """seconds without a new token after which an interrupted answer of a quorum fails"""
+    guest: bytes | None = None
+    """node id of the guest who asks; it may draft for the answer"""

@@ -40,6 +40,7 @@ def open_session(leader: LeaderState, key: Key, message: Open, now: float) -> No
         raise PeerError(ErrorCode.COMMIT_PROFILE_UNSUPPORTED, "S-24", text)
     session = _session(leader, message.session, key, contract, (), message.max_drafters)
     session.logprobs, session.receipt = message.logprobs, bool(message.receipt)
+    session.guest = message.guest
     session.origins = bool(message.origins) and leader.links[key[0]].has(Feature.ORIGINS)
     session.max_followers = min(message.followers or 0, leader.config.max_followers)
     session.allowed = message.max_drafters, message.followers or 0

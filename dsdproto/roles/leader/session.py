@@ -217,6 +217,8 @@ class Session:
     """of OPEN"""
     receipt: bool = False
     """its client wants to have what the verifiers signed (clause S-24)"""
+    guest: bytes | None = None
+    """of OPEN; a session that was taken over has none"""
     stretches: list[tuple[Key, Stretch]] = field(default_factory=list)
     """with the channel of the verifier, in the order of the stream"""
     said: list[tuple[bytes, int, int]] = field(default_factory=list)

@@ -182,6 +182,8 @@ def attach_drafters(leader: LeaderState, session: Session) -> None:
         offer = drafter_offer(neighbour.up.peer, session.contract)
         if offer is None or link in session.left_drafters or neighbour.node_id in seated:
             continue
+        if neighbour.up.guest and neighbour.node_id != session.guest:
+            continue
         if not speaks_of(session.contract, neighbour.up.features):
             continue
         entry = DrafterEntry(number=number, node_id=neighbour.node_id, model=neighbour.drafts_with or offer.name)
