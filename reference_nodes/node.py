@@ -37,7 +37,9 @@ from reference_nodes.errors import NodeError, leaves
 from reference_nodes.joining._reception import Reception
 from reference_nodes.leaving import SIGNALS, farewell
 from reference_nodes.network._gate import Arrival, Gate
+from reference_nodes.network._guests import GuestLinks
 from reference_nodes.network._key_log import key_log
+from reference_nodes.network.connect_errors import NoGuest
 from reference_nodes.network.interfaces import choose_interfaces, is_loopback, present_interfaces
 from reference_nodes.network.link import Link, LinkOptions
 from reference_nodes.network.peers import MAX_HANDSHAKES, Accept, Peers
@@ -120,11 +122,12 @@ async def open_node(
         node.node_id,
         hello.roles,
         transport.dial,
-        _entrance(transport, config) if isinstance(transport, TlsTransport) else transport.accept,
+        _entrance(transport, node) if isinstance(transport, TlsTransport) else transport.accept,
         make_link,
         redial=config.redial,
         rng=random.Random(config.seed),
     )
+    node.guests = GuestLinks(host, node.peers.numbers)
     if revocation is not None:
         node.peers.barred = revocation
     async with AsyncExitStack() as stack:
@@ -182,9 +185,10 @@ def _first(group: BaseExceptionGroup) -> BaseException:
 # ---------------------------------------------------------------- parts
 
 
-def _entrance(transport: TlsTransport, config: NodeConfig) -> Accept:
+def _entrance(transport: TlsTransport, node: Node) -> Accept:
     """What the node's port does with a connection. Where the authority is, it lets machines join too."""
-    gate = Gate(MAX_HANDSHAKES, logging.getLogger("dsdp.peers"))
+    config = node.config
+    gate = Gate(MAX_HANDSHAKES, logging.getLogger("dsdp.peers"), (NoGuest,), lambda *come: node.guests.receive(*come))
     cluster = authority_of(transport.identity) if config.host is not None or config.follow is not None else None
     reception = None if cluster is None else Reception(cluster)
 

@@ -19,6 +19,7 @@ from dsdproto.roles.signing import Notary
 from dsdproto.roles.verifier import Verifier
 from dsdproto.wire.messages import Hello
 from reference_nodes.config import NodeConfig
+from reference_nodes.network._guests import GuestLinks
 from reference_nodes.network.link import Link
 from reference_nodes.network.peers import Peers
 from reference_nodes.network.presence import Presence
@@ -54,6 +55,7 @@ class Node:
         self.identity = config.identity
         """with the certificate that it has now"""
         self.peers: Peers
+        self.guests: GuestLinks
         self.presence: Presence | None = None
         """where it listens and is announced"""
         self.votes: SqliteJournal | None = None

@@ -1,7 +1,7 @@
 """Who comes to an open port, before he has proved anything: by which way, what for, and what he may cost.
 
-One port takes links and joins, directly and inside a WebSocket. The first bytes tell which. Strangers try such a port
-all day, so the gate bounds their connections, their failed handshakes, and the lines of log about them.
+One port takes links and joins, directly and inside a WebSocket, and guests. The first bytes tell which. Strangers try
+such a port all day, so the gate bounds their connections, their failed handshakes, and the lines of log about them.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import ipaddress
 import logging
 import math
+import re
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -25,11 +26,18 @@ from reference_nodes.network.tls import CONNECT_SECONDS, websockets
 from reference_nodes.network.transport import CountingStream, peer_name
 
 T = TypeVar("T")
+Stay = Callable[[], Awaitable[None]]
+Guests = Callable[[trio.SocketStream, bytes, str], Awaitable[Stay | None]]
+"""(connection, head of its HTTP request, address) -> what serves it from there on; None: it is no guest's"""
 
 HANDSHAKE, HEADER = 0x16, 5
 """The first byte of TLS, and the bytes before the content of a record."""
 ALIVE = b"GET /dsdp/alive "
 """Of probes and load balancers: the kernel accepts a mere connection also for a node that hangs."""
+METHODS = (b"GET ", b"HEAD ", b"POST ", b"DELETE ")
+"""With which guests' browsers begin."""
+LONGEST_HEAD = 1 << 16
+"""Bytes of a request's head that are waited for; what is longer, its reader refuses."""
 FAILURES = (64, 1.0)
 """Failed handshakes and joins of one address: at once, and each second after that."""
 ALL_FAILURES = (512, 32.0)
@@ -77,10 +85,13 @@ class Gate:
     """:param most: visitors at one time.
     :param log: gets a line a minute at most, of each level.
     :param usual: errors that are no reason for a warning at this port.
+    :param guests: None: this port has none.
     """
 
-    def __init__(self, most: int, log: logging.Logger, usual: tuple[type[NodeError], ...] = ()) -> None:
-        self._most, self._log, self._usual = most, log, usual
+    def __init__(
+        self, most: int, log: logging.Logger, usual: tuple[type[NodeError], ...] = (), guests: Guests | None = None
+    ) -> None:
+        self._most, self._log, self._usual, self._guests = most, log, usual, guests
         self._visits: list[_Visit] = []
         self._budgets: dict[str, _Budget] = {}
         self._all = _Budget(*ALL_FAILURES)
@@ -91,13 +102,16 @@ class Gate:
     async def receive(self, transport: trio.SocketStream, meet: Callable[[Arrival], Awaitable[T]]) -> T | None:
         """What ``meet`` makes of a connection. With None, also after a NodeError, the connection is closed."""
         where = peer_name(transport)
-        visit, met = _Visit(_source(where)), None
+        visit, met, arrival = _Visit(_source(where)), None, None
         try:
             if self._make_room(visit):
                 with visit.scope:
-                    if (arrival := await _arrive(transport, where)) is not None:
+                    if isinstance(arrival := await _arrive(transport, where, self._guests), Arrival):
                         visit.source = _source(arrival.address)
                         met = await self._meet(visit.source, arrival, meet)
+            if callable(arrival) and not visit.scope.cancel_called:
+                self._visits.remove(visit)  # Guests have bounds of their own, and take no member's place.
+                await arrival()
         except NodeError as error:
             self._say(visit.source, str(error), error.code not in AWAY and not isinstance(error, self._usual))
         except Exception as error:  # A stranger ends his own connection at most, also where he finds a bug.
@@ -177,7 +191,7 @@ def _source(address: str) -> str:
     return str(ipaddress.ip_network((ip, 64), strict=False))
 
 
-async def _arrive(transport: trio.SocketStream, where: str) -> Arrival | None:
+async def _arrive(transport: trio.SocketStream, where: str, guests: Guests | None) -> Arrival | Stay | None:
     """None: it hung up without a word, as probes do. Raises ConnectError."""
     stream = CountingStream(transport)
     try:
@@ -187,6 +201,10 @@ async def _arrive(transport: trio.SocketStream, where: str) -> Arrival | None:
             if begun.startswith(ALIVE):
                 await transport.send_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n")
                 return None
+            if guests is not None and any(method.startswith(begun[: len(method)]) for method in METHODS):
+                begun = await _head(stream, begun)
+                if (stay := await guests(transport, begun, where)) is not None:
+                    return stay
             if begun[:1] == b"G":
                 tunnel, passed = await websockets().accept(transport, begun, where)
                 # Only a proxy of one's own is believed, and that is not out on the internet.
@@ -204,6 +222,13 @@ async def _arrive(transport: trio.SocketStream, where: str) -> Arrival | None:
     # The two have different certificates, and Python's TLS cannot choose by the protocols of a ClientHello. This
     # look only picks the settings: the handshake checks the protocol.
     return Arrival(stream, where, _offers(record, ALPN_JOIN) and not _offers(record, ALPN))
+
+
+async def _head(stream: CountingStream, read: bytes) -> bytes:
+    """At least the head of an HTTP request, or as much as came of it."""
+    while not re.search(rb"\n\r?\n", read) and len(read) < LONGEST_HEAD and (more := await stream.receive_some()):
+        read += more
+    return read
 
 
 async def _first_record(stream: CountingStream, read: bytes, where: str) -> bytes:

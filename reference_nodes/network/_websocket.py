@@ -18,9 +18,9 @@ import truststore
 from wsproto import ConnectionType, WSConnection, events
 from wsproto.utilities import LocalProtocolError, RemoteProtocolError
 
-from dsdproto.registry import TUNNEL_PROTOCOL
+from dsdproto.registry import GUEST_PROTOCOL, TUNNEL_PROTOCOL
 from reference_nodes.addresses import TUNNEL_PATH, TUNNELS, address_text, split_way
-from reference_nodes.network.connect_errors import ConnectError, NoTunnel, explain
+from reference_nodes.network.connect_errors import ConnectError, NoGuest, NoTunnel, explain
 
 CHUNK = 1 << 16
 NORMAL, UNSUPPORTED_DATA = 1000, 1003
@@ -95,6 +95,31 @@ async def accept(transport: trio.abc.Stream, begun: bytes, where: str) -> tuple[
     """Answer an HTTP request, of which ``begun`` was read. Also gives the address that a proxy says it came from, which
     may be any text. Raises :class:`NoTunnel`, and what the transport raises.
     """
+    stream, request = await _asked(transport, begun, where)
+    if request.target != TUNNEL_PATH or TUNNEL_PROTOCOL not in request.subprotocols:
+        await transport.send_all(_refusal("400 Bad Request" if request.target == TUNNEL_PATH else "404 Not Found"))
+        raise NoTunnel(f"{where} asks for another WebSocket than {TUNNEL_PROTOCOL} at {TUNNEL_PATH}.")
+    await stream.tell(events.AcceptConnection(subprotocol=TUNNEL_PROTOCOL))
+    # Each proxy adds to the end, and what stands before is the visitor's own word.
+    passed = b",".join(value for name, value in request.extra_headers if name == b"x-forwarded-for")
+    return stream, passed.rpartition(b",")[2].strip().decode("latin-1")
+
+
+async def accept_guest(
+    transport: trio.abc.Stream, begun: bytes, where: str, takes: Callable[[str], bool]
+) -> tuple[WebSocketStream, str]:
+    """As :func:`accept`, for a guest whose key ``takes`` approves of; also gives that key (clause G-1)."""
+    stream, request = await _asked(transport, begun, where)
+    # A browser can set no header here but the list of subprotocols, so the key travels in that.
+    keys = [word.removeprefix("key.") for word in request.subprotocols if word.startswith("key.")]
+    if request.target != TUNNEL_PATH or GUEST_PROTOCOL not in request.subprotocols or not (keys and takes(keys[0])):
+        await transport.send_all(_refusal("403 Forbidden"))
+        raise NoGuest(f"{where} asks for a guest's link with a key that gets none.")
+    await stream.tell(events.AcceptConnection(subprotocol=GUEST_PROTOCOL))
+    return stream, keys[0]
+
+
+async def _asked(transport: trio.abc.Stream, begun: bytes, where: str) -> tuple[WebSocketStream, events.Request]:
     socket = WSConnection(ConnectionType.SERVER)
     stream = WebSocketStream(transport, socket)
     try:
@@ -105,13 +130,7 @@ async def accept(transport: trio.abc.Stream, begun: bytes, where: str) -> tuple[
         raise NoTunnel(f"{where} speaks neither TLS nor asks for a WebSocket.", ADVICE) from error
     if not isinstance(request, events.Request):
         raise trio.BrokenResourceError
-    if request.target != TUNNEL_PATH or TUNNEL_PROTOCOL not in request.subprotocols:
-        await transport.send_all(_refusal("400 Bad Request" if request.target == TUNNEL_PATH else "404 Not Found"))
-        raise NoTunnel(f"{where} asks for another WebSocket than {TUNNEL_PROTOCOL} at {TUNNEL_PATH}.")
-    await stream.tell(events.AcceptConnection(subprotocol=TUNNEL_PROTOCOL))
-    # Each proxy adds to the end, and what stands before is the visitor's own word.
-    passed = b",".join(value for name, value in request.extra_headers if name == b"x-forwarded-for")
-    return stream, passed.rpartition(b",")[2].strip().decode("latin-1")
+    return stream, request
 
 
 def _refusal(status: str) -> bytes:

@@ -87,6 +87,12 @@ class NoTunnel(ConnectError):
     code = "no-tunnel"
 
 
+class NoGuest(ConnectError):
+    """A browser has no key of a guest, or not any more."""
+
+    code = "no-guest"
+
+
 class PlainForbidden(ConnectError):
     code = "plain-forbidden"
 

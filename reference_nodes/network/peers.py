@@ -150,7 +150,8 @@ class Peers:
         self._rng = rng or random.Random()
         self._max_links = max_links
         self._ended = (0, 0)
-        self._numbers = itertools.count(1)
+        self.numbers = itertools.count(1)
+        """for links"""
         self._unresolved: dict[str, tuple[int, str]] = {}
         """by ``dns:`` peer: looks in a row that failed, and why the last did"""
         self._open: set[Link] = set()
@@ -442,7 +443,7 @@ class Peers:
 
     async def run_link(self, opened: Opened, dialer: bool, address: str, expected: bytes | None = None) -> Link:
         """Make a link of a stream, and return it when it has ended. ``expected``: node id that the peer must have."""
-        link = self._make_link(next(self._numbers), opened, dialer, address)
+        link = self._make_link(next(self.numbers), opened, dialer, address)
         link.expected = expected
         self._open.add(link)
         try:

@@ -197,7 +197,7 @@ async def open_answer(
         leader=leader or _leader(node, target, voting=bool(request.quorum)),
         wait=request.wait,
         patience=request.patience,
-        domain=_domain(node, request.cache_salt),
+        domain=_domain(node, request.cache_salt, request.guest),
         followers=request.followers,
         logprobs=request.logprobs,
         receipt=request.receipt,
@@ -207,12 +207,15 @@ async def open_answer(
         yield Answer(node, session, target, request, begin, left_out, spare)
 
 
-def _domain(node: Node, salt: str | None) -> bytes | None:
-    """Whose sessions may share computed text (clause V-20): nobody who knows the salt alone can name it."""
-    if salt is None:
+def _domain(node: Node, salt: str | None, guest: bytes | None) -> bytes | None:
+    """Whose sessions may share computed text (clause V-20): nobody who knows the salt alone can name it, and no salt
+    leads into a guest's (clause G-6).
+    """
+    if salt is None and guest is None:
         return None
-    secret = b"" if node.identity is None else node.identity.secret("dsdp cache salt")
-    return sha256(secret + salt.encode("utf-8", "surrogatepass")).digest()
+    purpose = "dsdp cache salt" if guest is None else "dsdp guest domain"
+    secret = b"" if node.identity is None else node.identity.secret(purpose)
+    return sha256(secret + (guest or b"") + (salt or "").encode("utf-8", "surrogatepass")).digest()
 
 
 def _contract(target: Target, request: Request) -> tuple[Contract, int]:
