@@ -160,8 +160,8 @@ class Emitter:
         return ir.Constant(f32x8, [value] * LANES)
 
     def fma(self, x: ir.Value, y: ir.Value, z: ir.Value) -> ir.Value:
-        """x * y + z, rounded once."""
-        return self._intrinsic("llvm.fma", x, y, z)
+        """x * y + z, rounded once. WebAssembly has no such instruction: there it may be rounded twice."""
+        return self._intrinsic("llvm.fmuladd" if self.module.triple.startswith("wasm") else "llvm.fma", x, y, z)
 
     def unary(self, intrinsic: str, x: ir.Value) -> ir.Value:
         return self._intrinsic(intrinsic, x)
@@ -259,8 +259,8 @@ def host_cpu() -> str:
     return llvm.get_host_cpu_name()
 
 
-def optimised(module: ir.Module, machine: llvm.TargetMachine) -> llvm.ModuleRef:
-    """A module as it goes to the code generator."""
+def optimised(module: ir.Module | str, machine: llvm.TargetMachine) -> llvm.ModuleRef:
+    """A module, or its text, as it goes to the code generator."""
     parsed = llvm.parse_assembly(str(module))
     parsed.verify()
     options = llvm.create_pipeline_tuning_options(speed_level=2)

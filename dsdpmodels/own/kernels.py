@@ -17,7 +17,7 @@ from functools import lru_cache
 
 from llvmlite import ir
 
-from ._isa import instruction_set
+from ._isa import InstructionSet, instruction_set
 from .jit import LANES, Emitter, Library, f32, f32p, f32x8, host_cpu, i16p, i32p, i64, i64p
 from .matrix8 import Bytes
 from .matrix16 import Words, pack
@@ -316,6 +316,11 @@ def compile_forward(
     module, bits = ir.Module("dsdp_llama"), (4,) if q4 else bits
     _forward(module, shape, [_product(module, kind, cpu, features) for kind in bits], short=4 in bits)
     return Library(module, cpu, features)
+
+
+def emit_four_bits(module: ir.Module, shape: Shape, isa: InstructionSet) -> None:
+    """Put `forward` and `gemm` for four-bit weights into a module that is compiled for another machine."""
+    _forward(module, shape, [product(module, Nibbles(isa=isa))], short=True)
 
 
 @lru_cache(maxsize=8)

@@ -76,6 +76,21 @@ def _biases(c: LlamaConfig, weights: Mapping[str, Matrix], layer: int) -> np.nda
     return np.concatenate([floats(part) for part in parts], dtype=np.float32)
 
 
+def vectors(c: LlamaConfig, weights: Mapping[str, Matrix], layer: int) -> dict[str, np.ndarray]:
+    """A layer's norms and biases, float32, by their names in `LAYER_FIELDS`. Raises UnsupportedModel."""
+    found = {name: floats(tensor(weights, f"{LAYER}{layer}.{norm}.weight", c.hidden)) for name, norm in NORMS.items()}
+    if c.biases:
+        found["qkv_bias"] = _biases(c, weights, layer)
+    for name, norm in HEAD_NORMS.items() if c.head_norms else ():
+        found[name] = floats(tensor(weights, f"{LAYER}{layer}.{norm}.weight", c.head_dim))
+    return found
+
+
+def shape_of(c: LlamaConfig, layers: int) -> Shape:
+    """Of so many layers of a model."""
+    return Shape(layers, c.hidden, c.heads, c.kv_heads, c.head_dim, c.intermediate, c.eps, c.biases, c.head_norms)
+
+
 class Layers:
     """Neighbouring layers, or all."""
 
@@ -90,9 +105,7 @@ class Layers:
         packings = {packing for packing, _ in matrices} or {FOUR if q4 else SIXTEEN}
         self.packings: tuple[Packing, ...] = tuple(sorted(packings, key=lambda packing: packing.bits))
         """that occur among the model's layers, the one of the fewest bits first"""
-        self.shape = Shape(
-            len(part), c.hidden, c.heads, c.kv_heads, c.head_dim, c.intermediate, c.eps, c.biases, c.head_norms
-        )  # fmt: skip
+        self.shape = shape_of(c, len(part))
         self.cell = np.uint16 if FOUR in self.packings else np.float32
         """type of keys and values in the cache; 16-bit ones are the upper half of a float32"""
         matrices = of_part(matrices, part)
@@ -102,12 +115,7 @@ class Layers:
         for row, layer in enumerate(part):
             own = matrices[row * len(MATRICES) :][: len(MATRICES)]
             arrays = {name: place.matrix(*matrix) for name, matrix in zip(MATRICES, own)}
-            for name, norm in NORMS.items():
-                arrays[name] = floats(tensor(weights, f"{LAYER}{layer}.{norm}.weight", c.hidden))
-            if c.biases:
-                arrays["qkv_bias"] = _biases(c, weights, layer)
-            for name, norm in HEAD_NORMS.items() if c.head_norms else ():
-                arrays[name] = floats(tensor(weights, f"{LAYER}{layer}.{norm}.weight", c.head_dim))
+            arrays |= vectors(c, weights, layer)
             self._keep.append(arrays)
             fields = dict.fromkeys(LAYER_FIELDS, 0) | {name: array.ctypes.data for name, array in arrays.items()}
             fields |= {f"{name}_kind": 1 + self.packings.index(packing) for name, (packing, _) in zip(MATRICES, own)}

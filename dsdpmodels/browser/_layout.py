@@ -1,0 +1,86 @@
+"""Where things lie in a tab's memory: the stack, then what the node sends, then buffers and the KV cache."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from dsdpmodels.files.hf_files import LlamaConfig
+from dsdpmodels.own.kernels import LAYER_FIELDS
+from dsdpmodels.own.layers import HEAD_NORMS, NORMS, shape_of
+from dsdpmodels.own.matrix16 import scratch_bytes
+from dsdpmodels.own.panels import GROUP, padded
+from dsdpmodels.own.quantised import q4_bytes
+
+STACK = 1 << 16
+"""Where the stack begins, growing down, and the image, growing up. A stack that overflows traps."""
+POSITIONS = 2048
+"""Of the KV cache. A tab reads a longer prompt so slowly that the answer is over before its first draft."""
+ROWS = 16
+"""Of one forward. Between two, the tab attends to its link."""
+LINE = 64
+
+
+class Layout:
+    """Addresses in bytes. They follow from the configuration, so a model's size is known before its weights are."""
+
+    def __init__(self, c: LlamaConfig, tied: bool) -> None:
+        """`tied`: the head serves as the embedding."""
+        self.shape = shape_of(c, c.layers)
+        self.positions = min(POSITIONS, c.max_positions)
+        self.slots = self.positions + 1
+        """one more, in which the tab times a step"""
+        self.end = STACK
+        """of all memory"""
+        self.layers = [self._place(self._layer()) for _ in range(c.layers)]
+        """by the names in `LAYER_FIELDS`"""
+        self.at = self._place(self._beside_layers(c, tied))
+        """all else, by the names that `draft-engine.js` knows"""
+        self.at.setdefault("embedding", self.at["head"])
+        self.sent = self.end - STACK
+        """bytes of the image"""
+        self.at |= self._place(self._buffers(c))
+        for layer in self.layers:
+            layer |= self._place(dict.fromkeys(("keys", "values"), 2 * c.kv_heads * self.slots * c.head_dim))
+
+    def _place(self, sizes: Mapping[str, int]) -> dict[str, int]:
+        """One behind the other, each on a cache line."""
+        found = {}
+        for name, size in sizes.items():
+            found[name] = self.end
+            self.end += size + -size % LINE
+        return found
+
+    def _layer(self) -> dict[str, int]:
+        s = self.shape
+        return {
+            "qkv": q4_bytes(s.qkv, s.hidden),
+            "output": q4_bytes(s.hidden, s.heads * s.head_dim),
+            "gate_up": q4_bytes(2 * s.intermediate, s.hidden),
+            "down": q4_bytes(s.hidden, s.intermediate),
+            **dict.fromkeys(NORMS, 4 * s.hidden),
+            **dict.fromkeys(HEAD_NORMS if s.head_norms else (), 4 * s.head_dim),
+            **({"qkv_bias": 4 * s.qkv} if s.biases else {}),
+        }
+
+    def _beside_layers(self, c: LlamaConfig, tied: bool) -> dict[str, int]:
+        return {
+            **dict.fromkeys(("head",) if tied else ("head", "embedding"), q4_bytes(c.vocab_rows, c.hidden)),
+            **dict.fromkeys(("tokens", "columns"), 4 * c.vocab_rows),
+            **dict.fromkeys(("cos", "sin"), 4 * self.positions * c.head_dim // 2),
+            "final": 4 * c.hidden,
+            "table": 8 * len(LAYER_FIELDS) * c.layers,
+        }
+
+    def _buffers(self, c: LlamaConfig) -> dict[str, int]:
+        """Those of `own.kernels.FORWARD`, and for the head `logits` and a group of columns that are `gathered`."""
+        return {
+            **dict.fromkeys(("positions", "slots"), 4 * ROWS),
+            **dict.fromkeys(("x", "normed"), 4 * ROWS * padded(c.hidden)),
+            "path": 4 * self.positions,
+            "wide": 4 * ROWS * padded(max(self.shape.qkv, 2 * c.intermediate)),
+            "scores": 4 * self.shape.together * (self.positions + 8),
+            "out": 4 * ROWS * c.hidden,
+            "scratch": scratch_bytes(max(c.hidden, c.intermediate, c.heads * c.head_dim)),
+            "logits": 4 * padded(c.vocab_rows),
+            "gathered": q4_bytes(GROUP, c.hidden),
+        }

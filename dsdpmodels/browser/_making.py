@@ -1,0 +1,115 @@
+"""From a model's files to its image. Matrices are packed as the native engine packs them in four bits."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterator, Mapping
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from dsdpmodels.base import UnsupportedModel
+from dsdpmodels.files._shipped_draft import read_shipped
+from dsdpmodels.files.gguf_blocks import Matrix, floats
+from dsdpmodels.files.hf_files import LlamaConfig, read_config, rope_tables
+from dsdpmodels.files.models_store import ModelFiles
+from dsdpmodels.files.tokens import vocabulary_of
+from dsdpmodels.own.heads import common_ids
+from dsdpmodels.own.jit import aligned
+from dsdpmodels.own.kernels import LAYER_FIELDS, MATRICES
+from dsdpmodels.own.layers import EMBEDDING, FINAL, HEAD, head_of, plan, tensor, vectors
+from dsdpmodels.own.opening import open_model
+from dsdpmodels.own.packing import FOUR
+from dsdpmodels.own.panels import padded
+
+from ._image import KINDS, MOST_BYTES, PIECE, Image, Unfit, checksum
+from ._layout import ROWS, STACK, Layout
+from ._modules import compiled, source
+
+FORMAT = 1
+"""Of manifest and image, as `draft-engine.js` reads them. A page may stay open while its node is upgraded."""
+
+
+def make(files: ModelFiles, target: ModelFiles | None) -> Image:
+    """See `image_of`. Raises Unfit and UnsupportedModel."""
+    c = read_config(files.directory)
+    _layout(files.name, c, tied=True)  # the least that it may take
+    weights, shortlist = _open(files, target)
+    layout = _layout(files.name, c, tied=HEAD not in weights)
+    kernels = [hashlib.sha256(source(layout.shape, kind).encode()).hexdigest() for kind in KINDS]
+    size, vocabulary = vocabulary_of(files, target)
+    if size > c.vocab_rows:
+        raise UnsupportedModel(f"{files.directory}: the tokenizer has {size} entries, the model only {c.vocab_rows}")
+    common = common_ids(size) if shortlist is None else shortlist[shortlist < size]
+    tokens = np.concatenate((common, np.setdiff1d(np.arange(size, dtype=np.int32), common)))
+    data = np.zeros(layout.sent, np.uint8)
+    for address, array in _contents(layout, c, weights, tokens):
+        data[address - STACK :][: array.nbytes] = array.reshape(-1).view(np.uint8)
+    pieces = [data[first : first + PIECE] for first in range(0, len(data), PIECE)]
+    manifest: dict[str, Any] = {
+        "format": FORMAT,
+        "name": files.name,
+        "bytes": len(data),
+        "piece": PIECE,
+        "checksums": [checksum(piece) for piece in pieces],
+        "positions": layout.positions,
+        "slots": layout.slots,
+        "rows": ROWS,
+        "vocabulary": {"size": size, "digest": vocabulary.hex()},
+        "common": len(common),
+        "hidden": c.hidden,
+        "stride": padded(c.hidden),
+        "base": STACK,
+        "memory": layout.end,
+        "at": layout.at,
+    }
+    digest = hashlib.sha256(json.dumps([manifest, kernels]).encode())
+    digest.update(data.data)
+    modules = {kind: partial(compiled, layout.shape, kind) for kind in KINDS}
+    return Image(manifest | {"digest": digest.hexdigest()}, pieces, modules)
+
+
+def _layout(name: str, c: LlamaConfig, tied: bool) -> Layout:
+    """Raises Unfit."""
+    if any(width % FOUR.multiple for width in (c.hidden, c.intermediate, c.heads * c.head_dim)):
+        raise Unfit(f"{name} has no four-bit form: its widths are not multiples of {FOUR.multiple}.")
+    layout = Layout(c, tied)
+    if layout.end > MOST_BYTES:
+        raise Unfit(
+            f"{name} is too large for a browser: it needs {-(-layout.end // 10**6):,} MB of memory or more, "
+            f"and the limit is {MOST_BYTES // 10**6} MB."
+        )
+    return layout
+
+
+def _open(files: ModelFiles, target: ModelFiles | None) -> tuple[Mapping[str, Matrix], np.ndarray | None]:
+    """Tensors, and the model's own shortlist if it has one."""
+    if files.kind != "draft":
+        return open_model(files).weights, None
+    if target is None or target.path is None:
+        raise Unfit(f"{files.name} shares tensors with its target, and the node does not have that model's files.")
+    _, weights, shortlist, _ = read_shipped(files.directory, target)
+    return weights, shortlist
+
+
+def _contents(
+    layout: Layout, c: LlamaConfig, weights: Mapping[str, Matrix], tokens: np.ndarray
+) -> Iterator[tuple[int, np.ndarray]]:
+    """All that is sent, with its address. `tokens`: the id of each column of head and embedding, common ones first."""
+    matrices = iter(plan(c, weights, q4=True))
+    for number, places in enumerate(layout.layers):
+        for name, (packing, parts) in zip(MATRICES, matrices):
+            yield places[name], packing.pack(parts, aligned)
+        for name, vector in vectors(c, weights, number).items():
+            yield places[name], vector
+    at = layout.at
+    yield at["head"], FOUR.pack([head_of(c, weights)[tokens]], aligned)
+    if at["embedding"] != at["head"]:
+        yield at["embedding"], FOUR.pack([tensor(weights, EMBEDDING, c.vocab_rows, c.hidden)[tokens]], aligned)
+    yield at["tokens"], tokens
+    yield at["columns"], np.argsort(tokens).astype(np.int32)
+    yield from zip((at["cos"], at["sin"]), rope_tables(c, layout.positions))
+    yield at["final"], floats(tensor(weights, FINAL, c.hidden))
+    yield at["table"], np.array([[layer.get(name, 0) for name in LAYER_FIELDS] for layer in layout.layers], np.int64)

@@ -1,0 +1,57 @@
+"""The own engine's kernels as WebAssembly.
+
+No linker is needed. What LLVM writes for a single module is a whole WebAssembly module already: it imports its memory
+and its stack pointer, and exports the functions that have an export name.
+"""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+
+import llvmlite.binding as llvm
+from llvmlite import ir
+
+from dsdpmodels.own._isa import WebAssembly
+from dsdpmodels.own.jit import optimised
+from dsdpmodels.own.kernels import emit_four_bits
+from dsdpmodels.own.shape import Shape
+
+from ._image import KINDS, Unfit
+
+TRIPLE = "wasm32-unknown-unknown"
+PLAIN = "+simd128,+bulk-memory,+sign-ext,+nontrapping-fptoint,+mutable-globals"
+FEATURES = {"plain": PLAIN, "relaxed": f"{PLAIN},+relaxed-simd"}
+EXPORTS = ("forward", "gemm")
+
+
+def machine_for(kind: str) -> llvm.TargetMachine:
+    """Raises Unfit."""
+    llvm.initialize_all_targets()
+    llvm.initialize_all_asmprinters()
+    try:
+        target = llvm.Target.from_triple(TRIPLE)
+    except RuntimeError as error:
+        raise Unfit("The node's llvmlite was built without WebAssembly.") from error
+    return target.create_target_machine(cpu="mvp", features=FEATURES[kind], opt=3)
+
+
+@lru_cache(maxsize=2 * len(KINDS))
+def source(shape: Shape, kind: str) -> str:
+    """LLVM's text of a module, which says what compiles it too. Raises Unfit."""
+    module = ir.Module(f"dsdp, LLVM {llvm.llvm_version_info}, {FEATURES[kind]}")
+    module.triple, module.data_layout = TRIPLE, str(machine_for(kind).target_data)
+    emit_four_bits(module, shape, WebAssembly(relaxed=kind == "relaxed"))
+    # Nobody can bring a team then, so LLVM drops all that threads need.
+    for function in module.functions:
+        if not function.is_declaration and function.name not in EXPORTS:
+            function.linkage = "internal"
+    # llvmlite has no way to write this attribute.
+    return re.sub(rf'(?m)^define void @"({"|".join(EXPORTS)})"\(.*\)', r'\g<0> "wasm-export-name"="\1"', str(module))
+
+
+@lru_cache(maxsize=2 * len(KINDS))
+def compiled(shape: Shape, kind: str) -> bytes:
+    """A module that exports `forward` and `gemm` of `own.kernels`, for four-bit weights and one thread."""
+    machine = machine_for(kind)
+    return bytes(machine.emit_object(optimised(source(shape, kind), machine)))
