@@ -30,6 +30,7 @@ def tell_ready(
     args: argparse.Namespace,
     advice: Advice | None,
     rows: dict[str, str],
+    last_rows: dict[str, str],
 ) -> None:
     from reference_nodes.network.interfaces import is_loopback
     from reference_nodes.node import announced_hosts
@@ -58,6 +59,7 @@ def tell_ready(
             kept=args.kept,
             **more,
             **rows,
+            **last_rows,
         )
         return
     tell_part(part, False)
@@ -78,6 +80,8 @@ def tell_ready(
         print()
     if side is not None:
         print(f"page          {page}\nAPI           {side.api}")
+    for name, text in last_rows.items():
+        print(f"{name:14}{text}")
     if all(map(is_loopback, where)):
         say("note: no interface here leads to other machines: only this one can reach the node")
     for vpn, used in unused_vpns(where) if place.cluster and not args.interface else ():

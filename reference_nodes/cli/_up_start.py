@@ -18,6 +18,7 @@ from dsdproto.registry import Role
 from reference_nodes.cli._computing import engine_rows
 from reference_nodes.cli._reach import advertised
 from reference_nodes.cli._up_before import as_before, memory_of, names_another_model, without_share
+from reference_nodes.cli._up_phone import Phones
 from reference_nodes.cli._up_screen import tell_part, tell_ready, tell_survival
 from reference_nodes.cli._up_tokens import await_newcomers
 from reference_nodes.cli.options import (
@@ -130,13 +131,15 @@ async def _up(args: argparse.Namespace, http: HttpOptions | None, took: Callable
         say("note: --advertise does nothing here: it goes into tokens, which the first machine makes")
     if place.identity.roles is not None:
         http = _within_limits(args, place.identity, http)
-    running, page = False, None
+    running, page, phones = False, None, Phones(args.json)
+    if http is not None and not args.unattended:
+        http = phones.heard(http)
 
     def ready(node: Node, side: HttpSide | None) -> None:
         nonlocal running, page
         running, page = True, None if side is None else side.page
         took()
-        tell_ready(node, side, part, place, args, advice, rows)
+        tell_ready(node, side, part, place, args, advice, rows, phones.rows)
 
     async def beside(node: Node) -> None:
         await _beside(place, args, node, page, args.model if wishes else None)

@@ -178,20 +178,27 @@ def add_http(parser: argparse.ArgumentParser) -> None:
         help="that HTTP requests must bring (better in $DSDP_API_KEY: others here can read a command line)",
     )
     http.add_argument("--api-key-file", type=Path, metavar="FILE", help="a file that holds the key")
+    http.add_argument(
+        "--public-url",
+        metavar="URL",
+        help="for the codes that phones scan: https://HOST of a proxy that passes all on to the node's --port",
+    )
 
 
 def http_options(args: argparse.Namespace) -> HttpOptions | None:
     """What ``--http`` and its keys ask for. Raises ConfigError, :class:`UsageError`."""
     from reference_nodes.http import HttpOptions, find_key, parse_place
 
+    public_url = getattr(args, "public_url", None)
     if args.http is None:
+        if public_url is not None:
+            raise UsageError("--public-url goes with --http [HOST:]PORT, whose page invites phones")
         if args.api_key is not None or args.api_key_file is not None:
             raise UsageError("an API key goes with --http [HOST:]PORT")
         return None
     host, port = parse_place(args.http)
-    return HttpOptions(
-        port=port, host=host, api_key=find_key(args.api_key, args.api_key_file, os.environ), home=home_of(args)
-    )
+    key = find_key(args.api_key, args.api_key_file, os.environ)
+    return HttpOptions(port=port, host=host, api_key=key, home=home_of(args), public_url=public_url)
 
 
 def odd(text: str) -> int:

@@ -62,7 +62,7 @@ def add(parsers: Any) -> None:
         "--port",
         type=count(1, (1 << 16) - 2),
         default=PORT,
-        help="port for other nodes; newcomers are awaited at the two above it (default: %(default)s)",
+        help="port for other nodes and for phones; newcomers are awaited at the two above it (default: %(default)s)",
     )
     add_advertise(parser)
     add_network(parser)
@@ -81,7 +81,7 @@ def add(parsers: Any) -> None:
         metavar="NAME",
         help="drop an option that an earlier start has kept, such as max-context or no-http, or `all`; may be repeated",
     )
-    add_json(parser, "print JSON lines: ready, token, joined, and one for each link that comes or goes")
+    add_json(parser, "print JSON lines: ready, token, joined, guest, phone, and one for each link that comes or goes")
 
 
 def run(args: argparse.Namespace) -> int:
@@ -107,6 +107,8 @@ def _check(args: argparse.Namespace) -> None:
     serving_places(argparse.Namespace(host=None, interface=args.interface))
     if args.no_http and args.http is not None:
         raise UsageError("--http and --no-http contradict each other")
+    if args.no_http and getattr(args, "public_url", None) is not None:
+        raise UsageError("--public-url is for the page of phones, and --no-http forbids that")
     if not args.no_http:
         http_options(argparse.Namespace(**vars(args) | {"http": args.http or str(HTTP_PORT)}))
 

@@ -27,6 +27,7 @@ from reference_nodes.http.chat import chat_routes
 from reference_nodes.http.choosing import list_models, wish_model
 from reference_nodes.http.exchange import answer_to
 from reference_nodes.http.fetching import Fetching
+from reference_nodes.http.guests import Reception
 from reference_nodes.http.health import Health
 from reference_nodes.http.inviting import Inviting
 from reference_nodes.http.live import Looking
@@ -49,8 +50,8 @@ FORMS: dict[str, Callable[[], Api]] = {"/v1/messages": Messages, "/api/": Ollama
 """Where errors have another form than OpenAI's."""
 
 
-def make_app(service: Service) -> Starlette:
-    """The application, in ASGI."""
+def make_app(service: Service, guests: Reception | None = None) -> Starlette:
+    """The application, in ASGI. ``guests``: None: nobody can be invited."""
     app = Starlette(
         routes=[
             Route("/v1/chat/completions", Answering(service, CHAT), methods=["POST"]),
@@ -68,7 +69,8 @@ def make_app(service: Service) -> Starlette:
             Route("/dsdp/models", list_models, methods=["GET"]),
             Route("/dsdp/models", Fetching(service), methods=["POST"]),
             Route("/dsdp/wish", wish_model, methods=["POST"]),
-            Route("/dsdp/cluster", Looking(service), methods=["GET"]),
+            Route("/dsdp/cluster", Looking(service, guests.listed if guests else None), methods=["GET"]),
+            *(guests.routes if guests else ()),
             Route("/dsdp/tokens", Inviting(service), methods=["POST"]),
             Route("/health", Health(service), methods=["GET"]),
             *page_routes(),

@@ -40,11 +40,14 @@ class Connection:
 
     :param app: an ASGI application.
     :param idle: seconds after which it ends without a whole request.
+    :param begun: what was read from the stream already.
     """
 
-    def __init__(self, app: ASGIApp, stream: Stream, idle: float) -> None:
+    def __init__(self, app: ASGIApp, stream: Stream, idle: float, begun: bytes = b"") -> None:
         self._app, self._stream, self._idle = app, stream, idle
         self._http = h11.Connection(h11.SERVER)
+        if begun:
+            self._http.receive_data(begun)
         self._over = False
         """nobody reads any more, or there is no more to say"""
         self._head: h11.Response | None = None

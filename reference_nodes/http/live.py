@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict
 from typing import Any
@@ -19,6 +19,7 @@ from reference_nodes.http.answering import unhurried
 from reference_nodes.http.chat.heard import figures, named
 from reference_nodes.http.exchange import Sender, while_connected
 from reference_nodes.http.forms import WAITING, event
+from reference_nodes.http.refusals import ApiError
 from reference_nodes.http.service import Service
 from reference_nodes.http.static import page_version
 from reference_nodes.http.view import cluster_view
@@ -55,29 +56,51 @@ async def write_pieces(answer: Answer, request: Request, sender: Sender) -> None
     await sender.end(event({"done": figures(answer)}))
 
 
-class Looking:
-    """The endpoint that shows the cluster: an event whenever something has changed."""
+class Watching:
+    """An endpoint that sends what ``view`` gives, whenever that has changed."""
 
-    def __init__(self, service: Service) -> None:
-        self._service = service
+    def __init__(self, view: Callable[[], Awaitable[dict[str, Any]]]) -> None:
+        self._view = view
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        self._service.access.check(Http(scope, receive).headers)
         sender = Sender(send)
         await sender.begin_events()
         await while_connected(receive, lambda: self._look(sender))
 
     async def _look(self, sender: Sender) -> None:
-        node, shown, quiet = self._service.node, None, 0.0
+        shown, quiet = None, 0.0
         while True:
-            status = await leader_status(node)
-            view = None if status is None else cluster_view(status, short_node_id(node.node_id))
-            now = {"cluster": view, "offered": sorted(self._service.catalogue.offers()), "up": _upkeep(node)}
+            now = await self._view()
             if now != shown or quiet >= 15:
                 await sender.more(event({**now, "page": page_version()}))
                 shown, quiet = now, 0.0
             quiet += LOOK_SECONDS
             await trio.sleep(LOOK_SECONDS)
+
+
+class Looking:
+    """The endpoint that shows the cluster. ``guests`` lists them, for whoever has the page's key."""
+
+    def __init__(self, service: Service, guests: Callable[[], list[dict[str, Any]]] | None = None) -> None:
+        self._service, self._guests = service, guests
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        headers, owner = Http(scope, receive).headers, False
+        self._service.access.check(headers)
+        with suppress(ApiError):
+            self._service.access.check_change(headers)
+            owner = True
+        await Watching(lambda: self._view(owner))(scope, receive, send)
+
+    async def _view(self, owner: bool) -> dict[str, Any]:
+        node = self._service.node
+        status = await leader_status(node)
+        return {
+            "cluster": None if status is None else cluster_view(status, short_node_id(node.node_id)),
+            "offered": sorted(self._service.catalogue.offers()),
+            "up": _upkeep(node),
+            "guests": self._guests() if owner and self._guests else None,
+        }
 
 
 def _upkeep(node: Node) -> dict[str, Any] | None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import secrets
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from reference_nodes.addresses import HIGHEST_PORT, split_address
 from reference_nodes.config import ConfigError
@@ -15,12 +17,22 @@ KEY_VARIABLE = "DSDP_API_KEY"
 LOOPBACK = "127.0.0.1"
 EVERYWHERE = ("0.0.0.0", "::")
 """Stand for all addresses of a machine."""
+_ORIGIN = re.compile(r"https?://(\[[0-9a-f:.]{2,45}\]|[a-z0-9._-]{1,253})(:[0-9]{1,5})?/?", re.I | re.A)
+
+
+class Invitation(NamedTuple):
+    """What lets one browser in as a guest."""
+
+    address: str
+    """with the ticket in it"""
+    code: list[list[int]]
+    """the same as a QR code without its margin: rows, with 1 for dark"""
 
 
 @dataclass(frozen=True)
 class HttpOptions:
-    """Raises :class:`ConfigError` for an address beyond this machine without a key, and for a key that no header can
-    carry.
+    """Raises :class:`ConfigError` for an address beyond this machine without a key, for a key that no header can
+    carry, and for a ``public_url`` that is more or less than an origin.
     """
 
     port: int
@@ -38,6 +50,13 @@ class HttpOptions:
     join_command: str = "dsdp join"
     """what to run on the other machine, with the token behind it"""
 
+    public_url: str | None = None
+    """at which a proxy leads guests to the node's own port; None: they come to that port itself"""
+    on_code: Callable[[Invitation], None] | None = None
+    """gets an invitation for a phone at the start, and another whenever the last one was used"""
+    on_guest: Callable[[str], None] | None = None
+    """gets the name of each new guest"""
+
     def __post_init__(self) -> None:
         if self.api_key is None and self.host.lower() != "localhost" and not is_loopback(self.host):
             raise ConfigError(
@@ -47,6 +66,8 @@ class HttpOptions:
         for key in (self.api_key, self.page_key):
             if key is not None and not (key.isascii() and key.isprintable() and key and " " not in key):
                 raise ConfigError("an API key has to be printable ASCII without spaces, and not empty.")
+        if self.public_url is not None and not _ORIGIN.fullmatch(self.public_url):
+            raise ConfigError(f"{self.public_url!r} is no address for guests.", "Write https://HOST[:PORT], no path.")
 
 
 def usual_addresses() -> list[str]:

@@ -63,25 +63,29 @@ async def open_listeners(host: str, port: int) -> list[trio.SocketListener]:
     return listeners[:1] if port == 0 else listeners
 
 
-async def serve_app(app: ASGIApp, listeners: list[trio.SocketListener]) -> None:
-    """Serve until cancelled; then all connections end at once."""
-    open_now = 0
+class Connections:
+    """Serves each connection that it is called with, and closes it. ``begun``: what was read of it already."""
 
-    async def serve(stream: trio.SocketStream) -> None:
-        nonlocal open_now
-        if open_now >= MAX_CONNECTIONS:
+    def __init__(self, app: ASGIApp) -> None:
+        self._app, self._open = app, 0
+
+    async def __call__(self, stream: trio.SocketStream, begun: bytes = b"") -> None:
+        if self._open >= MAX_CONNECTIONS:
             async with stream:
                 with trio.move_on_after(1.0):
                     await stream.send_all(FULL)
             return
-        open_now += 1
+        self._open += 1
         try:
-            await Connection(app, Patient(stream), IDLE_SECONDS).run()
+            await Connection(self._app, Patient(stream), IDLE_SECONDS, begun).run()
         except Exception:
             log.exception("a connection ended by a bug")
         finally:
-            open_now -= 1
+            self._open -= 1
             await trio.aclose_forcefully(stream)
 
+
+async def serve_app(app: ASGIApp, listeners: list[trio.SocketListener]) -> None:
+    """Serve until cancelled; then all connections end at once."""
     async with trio.open_nursery() as nursery:
-        await accept_all(listeners, serve, nursery)
+        await accept_all(listeners, Connections(app), nursery)

@@ -11,6 +11,7 @@ from dsdproto.registry import Role
 from reference_nodes.config import ConfigError
 from reference_nodes.http.access import Access
 from reference_nodes.http.app import make_app
+from reference_nodes.http.guests import Reception
 from reference_nodes.http.metrics import Metrics
 from reference_nodes.http.options import EVERYWHERE, LOOPBACK, HttpOptions, usual_addresses
 from reference_nodes.http.server import open_listeners, serve_app
@@ -27,20 +28,23 @@ async def serve(node: Node, options: HttpOptions, ready: Callable[[str], None]) 
     catalogue = Catalogue(node)
     config = node.config
     await catalogue.name(dict.fromkeys(name for name in (config.target, config.draft_for) if name is not None))
+    service = Service(node, options, Access(options.api_key, options.page_key), catalogue, Metrics(node))
+    guests = None if node.identity is None else Reception(service)
     listeners = await open_listeners(options.host, options.port)
     port = listeners[0].socket.getsockname()[1]
     address = _address(options.host, port)
     node.api = f"{address}/v1"
+    if guests is not None:
+        guests.open()
     ready(address)
-    service = Service(node, options, Access(options.api_key, options.page_key), catalogue, Metrics(node))
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(catalogue.watch)
             if options.host in EVERYWHERE:
                 nursery.start_soon(_follow_address, node, options.host, port)
-            await serve_app(make_app(service), listeners)
+            await serve_app(make_app(service, guests), listeners)
     finally:
-        node.api = None
+        node.api = node.guests.page = None
 
 
 async def _follow_address(node: Node, host: str, port: int) -> None:

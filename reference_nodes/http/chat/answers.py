@@ -24,10 +24,15 @@ MOST = 64
 
 
 class Answers:
-    """Those that the page has asked for lately. They live as long as the node."""
+    """Those that the page has asked for lately. They live as long as the node.
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    :param single: a new one stops the one before.
+    """
+
+    def __init__(self, node: Node, single: bool = False) -> None:
+        self._node, self._single = node, single
+        self.begun = 0
+        """how many there have been"""
         self._kept: dict[str, tuple[Heard, trio.CancelScope]] = {}
 
     def find(self, name: str) -> Heard:
@@ -42,8 +47,15 @@ class Answers:
         if name in self._kept:
             self._kept.pop(name)[1].cancel()
 
+    def stop_all(self) -> None:
+        for name in list(self._kept):
+            self.stop(name)
+
     def begin(self, heard: Heard, work: Callable[[], Awaitable[None]]) -> None:
         """Have ``work`` done, which lets ``heard`` hear an answer, whoever reads it."""
+        self.begun += 1
+        if self._single:
+            self.stop_all()
         unread = sorted((kept.read, name) for name, (kept, _) in self._kept.items() if not kept.reading)
         for _, name in unread[: max(len(self._kept) + 1 - MOST, 0)]:
             self.stop(name)

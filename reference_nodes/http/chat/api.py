@@ -163,8 +163,13 @@ class _Typesetting:
 def chat_routes(service: Service) -> list[Route]:
     """What the page's chat asks for."""
     answers = Answers(service.node)
+    return routes_of(service, answers, Chatting(service, answers))
+
+
+def routes_of(service: Service, answers: Answers, chatting: Chatting) -> list[Route]:
+    """The same for somebody who has answers of his own."""
     return [
-        Route("/dsdp/chat", Chatting(service, answers), methods=["POST"]),
+        Route("/dsdp/chat", chatting, methods=["POST"]),
         Route("/dsdp/chat/{name}", Reading(service, answers), methods=["GET", "DELETE"]),
         Route("/dsdp/markdown", _Typesetting(service), methods=["POST"]),
         Route("/dsdp/text", read_file, methods=["POST"]),

@@ -1,0 +1,119 @@
+"""Who is a guest, and the tickets that make one. Of tickets and keys only digests are kept."""
+
+from __future__ import annotations
+
+import json
+import math
+import secrets
+import time
+import unicodedata
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import trio
+
+from dsdproto.identity import guest_id
+from reference_nodes.config import ConfigError
+from reference_nodes.http.refusals import ApiError, invalid
+from reference_nodes.network._guests import MOST_GUESTS
+from reference_nodes.paths import replace_file
+from reference_nodes.textfiles import from_json
+
+FILE = "guests.json"
+MOST_TICKETS = 64
+"""That are good at one time; then the one goes that would end first."""
+LONGEST_NAME = 40
+
+
+@dataclass(frozen=True, slots=True)
+class Guest:
+    id: bytes
+    """its node id, which is a digest of its key (clause G-2)"""
+    name: str
+    """its own word, in one line"""
+    since: int
+    """seconds since 1970"""
+
+
+class Book:
+    """The guests of the node whose identity lies in ``directory``. Tickets end with the process.
+
+    Raises :class:`ConfigError` for a file that cannot be read.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / FILE
+        self.guests = {guest.id: guest for guest in _read(self._path)}
+        self._tickets: dict[bytes, float] = {}
+        """by digest: until when each is good, on Trio's clock"""
+        self._writing = trio.Lock()
+
+    def ticket(self, seconds: float = math.inf) -> str:
+        """A secret of 128 bits that lets one browser in."""
+        if len(self._tickets) >= MOST_TICKETS:
+            del self._tickets[min(self._tickets, key=self._tickets.__getitem__)]
+        ticket = secrets.token_urlsafe(16)
+        self._tickets[guest_id(ticket)] = trio.current_time() + seconds
+        return ticket
+
+    def check_room(self) -> None:
+        """Raises :class:`ApiError` where no further guest may come."""
+        if len(self.guests) >= MOST_GUESTS:
+            text = f"This machine has {MOST_GUESTS} guests, and takes no more. Its owner can put one out on the page."
+            raise ApiError(409, text, code="too_many_guests")
+
+    async def enter(self, ticket: str, name: str) -> tuple[Guest, str]:
+        """Spend a ticket; gives the new guest and its key. Raises :class:`ApiError`, and then spends nothing."""
+        async with self._writing:
+            if self._tickets.get(guest_id(ticket), -math.inf) < trio.current_time():
+                raise ApiError(403, "This code was used already, or is too old. Ask for another.", code="bad_ticket")
+            self.check_room()
+            key = secrets.token_hex(16)
+            guest = Guest(guest_id(key), self._own_name(name), int(time.time()))
+            await self._keep(self.guests | {guest.id: guest})
+            self._tickets.pop(guest_id(ticket), None)
+            return guest, key
+
+    async def rename(self, guest: bytes, name: str) -> None:
+        """Raises :class:`ApiError`."""
+        async with self._writing:
+            if guest in self.guests:
+                await self._keep(self.guests | {guest: replace(self.guests[guest], name=self._own_name(name, guest))})
+
+    async def remove(self, guest: bytes) -> None:
+        """Raises :class:`ApiError`."""
+        async with self._writing:
+            await self._keep({key: other for key, other in self.guests.items() if key != guest})
+
+    def _own_name(self, text: str, guest: bytes | None = None) -> str:
+        """With a number where another guest has that name: the owner has to tell two phones of one make apart."""
+        wanted = name = " ".join(text.split())
+        if not 0 < len(name) <= LONGEST_NAME or any(unicodedata.category(each) in ("Cc", "Cs") for each in name):
+            raise invalid("name", f"has to be 1 to {LONGEST_NAME} characters, without control characters.")
+        taken, number = {other.name for other in self.guests.values() if other.id != guest}, 1
+        while name in taken:
+            number += 1
+            name = f"{wanted[: LONGEST_NAME - 3]} {number}"
+        return name
+
+    async def _keep(self, guests: dict[bytes, Guest]) -> None:
+        listed = [{"id": each.id.hex(), "name": each.name, "since": each.since} for each in guests.values()]
+        try:
+            await trio.to_thread.run_sync(replace_file, self._path, json.dumps({"guests": listed}).encode(), 0o600)
+        except OSError as error:
+            text = f"The machine cannot write its list of guests ({error.strerror}), so nothing was changed."
+            raise ApiError(507, text, code="not_stored") from error
+        self.guests = guests
+
+
+def _read(path: Path) -> list[Guest]:
+    try:
+        listed = from_json(path.read_text("utf-8-sig"))["guests"]
+        return [Guest(bytes.fromhex(each["id"]), str(each["name"]), int(each["since"])) for each in listed]
+    except FileNotFoundError:
+        return []
+    except (OSError, ValueError, LookupError, TypeError, OverflowError) as error:
+        raise ConfigError(
+            f"{path} is no list of guests ({type(error).__name__}: {error}).",
+            "Mend it, or remove it: then each guest needs a new code.",
+        ) from error

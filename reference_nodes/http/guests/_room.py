@@ -1,0 +1,108 @@
+"""One guest's own application. What has no route here, no guest can reach."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+import trio
+from starlette.requests import Request as Http
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
+
+from dsdpmodels.browser import KINDS
+from dsdpmodels.files.models_store import meant
+from reference_nodes.http.access import Access
+from reference_nodes.http.api import Api
+from reference_nodes.http.chat.answers import Answers
+from reference_nodes.http.chat.api import Chatting, routes_of
+from reference_nodes.http.exchange import Sender, read_body
+from reference_nodes.http.fields import Fields, read_json
+from reference_nodes.http.guests._book import Book
+from reference_nodes.http.guests._offering import Offering
+from reference_nodes.http.live import Watching
+from reference_nodes.http.refusals import ApiError
+from reference_nodes.http.service import Service
+from reference_nodes.text.catalogue import Target
+from reference_nodes.text.errors import RequestError
+from reference_nodes.text.request import Request
+
+CONTEXT = 4096
+"""Tokens of a guest's prompt and answer together: a longer prompt would hold everybody up for minutes."""
+
+
+class _Admitted(Access):
+    """A request only gets here with the key of this guest."""
+
+    def check(self, headers: Mapping[str, str]) -> None:
+        pass
+
+
+class _Chatting(Chatting):
+    def __init__(self, service: Service, answers: Answers, guest: bytes, offering: Offering) -> None:
+        super().__init__(service, answers)
+        self._guest, self._offering = guest, offering
+
+    async def find(self, api: Api, name: str | None) -> Target:
+        """A guest has no other model loaded, and does not learn which there are."""
+        target = await self._offering.target()
+        if name and meant(name, [target.name]) is None:
+            raise RequestError(f"A guest can ask {target.name!r} alone.", param="model", code="model_not_found")
+        return replace(target, max_context=min(target.max_context, CONTEXT))
+
+    async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
+        await super().answer(api, replace(request, guest=self._guest), target, sender)
+
+
+class Room:
+    """The routes of one guest, and its one answer."""
+
+    def __init__(self, service: Service, guest: bytes, book: Book, offering: Offering) -> None:
+        self._guest, self._book, self._offering = guest, book, offering
+        self.service = replace(service, access=_Admitted())
+        self.answers = Answers(service.node, single=True)
+        self.routes = [
+            *routes_of(self.service, self.answers, _Chatting(self.service, self.answers, guest, offering)),
+            Route("/dsdp/cluster", Watching(self._view), methods=["GET"]),
+            Route("/dsdp/guest", self._rename, methods=["POST"]),
+            Route("/dsdp/guest/draft/{digest}/{part}", self._part, methods=["GET"]),
+        ]
+
+    async def _view(self) -> dict[str, Any]:
+        """In the form of the owner's events, with nothing of the cluster in it."""
+        said: dict[str, Any] = {"model": None, "draft": None, "why": "", "target_ms": None}
+        try:
+            target = await self._offering.target()
+        except RequestError as error:
+            said["why"] = error.text
+        else:
+            offer = self._offering.offer_for(target)
+            draft = offer.image and {name: offer.image.manifest[name] for name in ("name", "bytes", "digest")}
+            said = {"model": target.name, "draft": draft, "why": offer.why}
+            said["target_ms"] = self._offering.token_ms(target)
+        guest = self._book.guests.get(self._guest)
+        said |= {"id": self._guest.hex(), "name": guest and guest.name}
+        return {"cluster": None, "offered": [], "up": None, "guest": said}
+
+    async def _rename(self, http: Http) -> Response:
+        fields = Fields(read_json(await read_body(http)))
+        name = fields.need("name", str)
+        fields.end()
+        await self._book.rename(self._guest, name)
+        return Response(status_code=204)
+
+    async def _part(self, http: Http) -> Response:
+        image, part = self._offering.offer.image, http.path_params["part"]
+        if image is None or image.manifest["digest"] != http.path_params["digest"]:
+            raise ApiError(404, "This is not the draft model now.", code="draft_model_gone")
+        if part == "manifest":
+            return JSONResponse(image.manifest)
+        if part in KINDS:
+            return Response(await trio.to_thread.run_sync(image.module, part), media_type="application/wasm")
+        try:
+            piece = image.piece(int(part) if part.isascii() and part.isdigit() else -1)
+        except (IndexError, ValueError):
+            raise ApiError(404, f"The draft model has no part {part!r}.", code="unknown_url") from None
+        # The page keeps the pieces itself, and a phone has no room for a second copy.
+        return Response(piece, media_type="application/octet-stream", headers={"Cache-Control": "no-store"})

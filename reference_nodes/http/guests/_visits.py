@@ -1,0 +1,87 @@
+"""The HTTP requests that come to the node's own port: whose each is, and how many anybody may have under way."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+import trio
+from starlette.applications import Starlette
+from starlette.datastructures import Headers
+from starlette.exceptions import HTTPException
+from starlette.requests import Request as Http
+from starlette.responses import Response
+from starlette.routing import Route
+from starlette.types import Receive, Scope, Send
+
+from dsdproto.identity import guest_id
+from reference_nodes.http.access import key_of
+from reference_nodes.http.exchange import ClientGone, Sender, answer_to
+from reference_nodes.http.refusals import ApiError
+from reference_nodes.http.service import Service
+
+OF_A_GUEST, OF_STRANGERS = 8, 64
+"""Requests under way at one time."""
+STRANGER_SECONDS = 10.0
+"""For a request without a key: the page's files are small, and so is a ticket."""
+
+
+@dataclass(eq=False)
+class Visitor:
+    """One guest, or all who have no key."""
+
+    app: Starlette
+    most: int = OF_A_GUEST
+    seconds: float = math.inf
+    """for each request"""
+    under_way: set[trio.CancelScope] = field(default_factory=set)
+
+    def hang_up(self) -> None:
+        for scope in self.under_way:
+            scope.cancel()
+
+
+def guest_at(routes: Sequence[Route], service: Service) -> Visitor:
+    return Visitor(_app(routes, service, ApiError(404, "A guest has only the chat here.", code="unknown_url")))
+
+
+def strangers_at(routes: Sequence[Route], service: Service) -> Visitor:
+    nothing = ApiError(401, "This is for guests: ask the owner for a new code, and scan it.", code="guest_key_needed")
+    return Visitor(_app(routes, service, nothing), OF_STRANGERS, STRANGER_SECONDS)
+
+
+def _app(routes: Sequence[Route], service: Service, nothing: ApiError) -> Starlette:
+    """``nothing``: the answer where there is no route."""
+
+    async def refuse(http: Http, error: Exception) -> Response:
+        return answer_to(error if isinstance(error, ApiError) else nothing)
+
+    app = Starlette(routes=routes, exception_handlers=dict.fromkeys((ApiError, HTTPException, ClientGone), refuse))
+    app.router.redirect_slashes = False
+    app.state.service = service
+    return app
+
+
+class Visits:
+    """An ASGI application that hands each request to that of its sender."""
+
+    def __init__(self, strangers: Visitor, guests: Mapping[bytes, Visitor]) -> None:
+        self._strangers, self._guests = strangers, guests
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        visitor = self._guests.get(guest_id(key_of(Headers(scope=scope))), self._strangers)
+        sender = Sender(send)
+        # The node's port looks at the first request of a connection alone, and a proxy would send WebSockets after it.
+        sender.headers.append((b"connection", b"close"))
+        if len(visitor.under_way) >= visitor.most:
+            text = f"{visitor.most} requests are under way: ask again."
+            return await answer_to(ApiError(429, text, code="too_many_requests", retry=1))(scope, receive, sender)
+        with trio.move_on_after(visitor.seconds) as visit:
+            visitor.under_way.add(visit)
+            try:
+                await visitor.app(scope, receive, sender)
+            finally:
+                visitor.under_way.remove(visit)
+        if visit.cancelled_caught and not sender.begun:
+            await answer_to(ApiError(408, "This request was ended.", code="timeout"))(scope, receive, sender)

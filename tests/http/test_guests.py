@@ -1,0 +1,396 @@
+"""Guests at a node's own port: how one gets in, what it can reach, and what it costs at most."""
+
+from __future__ import annotations
+
+import io
+import json
+import random
+import re
+import sys
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+import segno
+import trio
+import trio.testing
+from starlette.routing import Route
+from wsproto import ConnectionType, WSConnection, events
+
+from dsdproto.identity import guest_id
+from dsdproto.madeup import hello
+from dsdproto.registry import GUEST_PROTOCOL, Role
+from dsdproto.wire.messages import Attach, ModelOffer, Status, StatusRequest
+from reference_nodes.cli._up_phone import BLOCKS, MARGIN, Phones
+from reference_nodes.config import ConfigError, NodeConfig
+from reference_nodes.http import HttpOptions, HttpSide, serve_http
+from reference_nodes.http.app import make_app
+from reference_nodes.http.guests import _book, _room, _visits
+from reference_nodes.http.options import Invitation
+from reference_nodes.http.refusals import ApiError
+from reference_nodes.network._websocket import WebSocketStream
+from reference_nodes.network.transport import Opened, WireCount
+from reference_nodes.node import Node, open_node
+from reference_nodes.status import status_document
+from tests.live import Brake, Stranger, Town, in_trio, vocabulary
+from tests.tiny_hf import write_folder, write_tokenizer
+
+PUBLIC = "https://chat.example"
+ROLES = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
+TEMPLATE = "{% for message in messages %}{{ message.content }}\n{% endfor %}"
+
+
+@pytest.fixture
+def town(tmp_path: Path) -> Town:
+    return Town.found(tmp_path)
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> str:
+    return str(write_tokenizer(write_folder(tmp_path_factory.mktemp("tiny")), {"chat_template": TEMPLATE}))
+
+
+@dataclass
+class House:
+    """A node with its page, and a client for each way to it."""
+
+    node: Node
+    side: HttpSide
+    stack: AsyncExitStack
+
+    async def client(self, key: str | None = None, *, at_page: bool = False) -> httpx.AsyncClient:
+        base = self.side.address if at_page else f"http://{self.node.address}"
+        headers = {} if key is None else {"Authorization": f"Bearer {key}"}
+        made = httpx.AsyncClient(base_url=base, headers=headers, trust_env=False, verify=False, timeout=None)
+        return await self.stack.enter_async_context(made)
+
+    async def owner(self) -> httpx.AsyncClient:
+        return await self.client(self.side.page_key, at_page=True)
+
+    async def enter(self, ticket: str, name: str = "phone") -> httpx.Response:
+        return await (await self.client()).post("/dsdp/guest/enter", json={"ticket": ticket, "name": name})
+
+    async def ticket(self) -> str:
+        return (await (await self.owner()).post("/dsdp/guests", json={})).json()["address"].partition("#ticket=")[2]
+
+    async def key(self, name: str = "phone") -> str:
+        return (await self.enter(await self.ticket(), name)).json()["key"]
+
+    async def link(self, key: str, *roles: Role, target: str | None = None) -> Stranger | int:
+        """A guest's link as far as READY, or the status with which it was refused."""
+        transport = await self.stack.enter_async_context(await trio.open_tcp_stream("127.0.0.1", self.node.port or 0))
+        stream = WebSocketStream(transport, WSConnection(ConnectionType.CLIENT))
+        await stream.tell(events.Request("node", "/dsdp/link", subprotocols=[GUEST_PROTOCOL, f"key.{key}"]))
+        if isinstance(answer := await stream.hear(), events.RejectConnection):
+            return answer.status_code
+        size, digest = vocabulary(target) if target else vocabulary()
+        offer = ModelOffer(
+            role=Role.DRAFTER, name="tab", vocabulary_size=size, vocabulary_digest=digest, max_context=99
+        )
+        said = hello("", roles or [Role.DRAFTER], [offer], node_id=guest_id(key), cluster=self.node.hello.cluster)
+        said = replace(said, limits=replace(said.limits, heartbeat_ms=60_000))
+        tab = Stranger(None, Opened(stream, WireCount(), None, None), said)
+        await tab.event()
+        return tab
+
+
+@asynccontextmanager
+async def house(config: NodeConfig, **options: Any) -> AsyncIterator[House]:
+    async with open_node(config) as node, AsyncExitStack() as stack:
+        side = await node.nursery.start(serve_http, node, HttpOptions(port=0, **{"public_url": PUBLIC, **options}))
+        yield House(node, side, stack)
+
+
+async def watch(client: httpx.AsyncClient, enough: Any = lambda event: True) -> dict[str, Any]:
+    """The first event of the page's stream that is ``enough``."""
+    async with client.stream("GET", "/dsdp/cluster") as response:
+        lines = response.aiter_lines()
+        while not ((line := await anext(lines)).startswith("data: ") and enough(found := json.loads(line[6:]))):
+            continue
+        await lines.aclose()
+    return found
+
+
+async def chat(client: httpx.AsyncClient, text: str, **more: Any) -> dict[str, Any]:
+    """All events of an answer in one."""
+    asked = {"messages": [{"role": "user", "content": text}], "max_tokens": 4, "temperature": 0, **more}
+    response = await client.post("/dsdp/chat", json=asked)
+    lines = re.findall("^data: (.*)$", response.text, re.MULTILINE) or [response.text]
+    return {name: value for line in lines for name, value in json.loads(line).items()}
+
+
+def code_of(response: httpx.Response) -> tuple[int, str]:
+    return response.status_code, response.json()["error"]["code"]
+
+
+# ---------------------------------------------------------------- getting in, and out
+
+
+@in_trio
+async def test_a_ticket_is_good_once_and_its_key_outlives_the_node_as_a_digest(town: Town) -> None:
+    config = town.config(*ROLES)
+    async with house(config) as first:
+        assert (await (await first.client()).get("/")).status_code == 400, "before any invitation there is no page"
+        assert code_of(await (await first.client(at_page=True)).post("/dsdp/guests")) == (403, "page_key_needed")
+        ticket = await first.ticket()
+        assert "<title>" in (await (await first.client()).get("/")).text
+        assert code_of(await first.enter(ticket, "\x1b[2J")) == (400, "invalid_value"), "and it is not spent"
+        key = (await first.enter(ticket, " Ada's\n<b>phone</b> ")).json()["key"]
+        assert code_of(await first.enter(ticket)) == code_of(await first.enter("\ufffd")) == (403, "bad_ticket")
+        await first.key("Ada's <b>phone</b>")
+        unused = await first.ticket()
+    kept = (config.identity.directory / _book.FILE).read_text()
+    assert guest_id(key).hex() in kept and key not in kept
+    async with house(config) as second:
+        assert code_of(await second.enter(unused)) == (403, "bad_ticket")
+        assert (await (await second.client(key)).post("/dsdp/guest", json={"name": "Ada"})).status_code == 204
+        assert isinstance(await second.link(key), Stranger)
+        listed = (await watch(await second.owner(), lambda event: event["guests"][0]["linked"]))["guests"]
+        assert [(each["name"], each["linked"]) for each in listed] == [("Ada", True), ("Ada's <b>phone</b> 2", False)]
+        assert (await watch(await second.client(at_page=True)))["guests"] is None
+
+
+def test_tickets_run_out_and_the_book_has_its_bounds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def refusal(book: _book.Book, ticket: str) -> str | None:
+        with pytest.raises(ApiError) as raised:
+            await book.enter(ticket, "phone")
+        return raised.value.code
+
+    async def main() -> None:
+        book = _book.Book(tmp_path / "node")
+        standing, late = book.ticket(), book.ticket(600)
+        clock.jump(601)
+        assert await refusal(book, late) == "bad_ticket"
+        oldest = book.ticket(599)
+        for _ in range(_book.MOST_TICKETS):
+            newest = book.ticket(600)
+        assert await refusal(book, oldest) == "bad_ticket"
+        (tmp_path / "node").write_text("no folder")
+        assert await refusal(book, standing) == "not_stored" and not book.guests
+        (tmp_path / "node").unlink()
+        (tmp_path / "node").mkdir()
+        guest, _ = await book.enter(standing, "phone")
+        monkeypatch.setattr(_book, "MOST_GUESTS", 1)
+        assert await refusal(book, newest) == "too_many_guests"
+        await book.remove(guest.id)
+        await book.enter(newest, "phone")
+
+    trio.run(main, clock=(clock := trio.testing.MockClock()))
+
+
+@pytest.mark.parametrize("text", ["", "[]", '{"guests": 1}', '{"guests": [{"id": "x", "name": "", "since": 1}]}'])
+def test_a_broken_list_of_guests_is_named_and_kept(tmp_path: Path, text: str) -> None:
+    (tmp_path / _book.FILE).write_text(text)
+    with pytest.raises(ConfigError, match=f"{_book.FILE} is no list of guests.*remove it"):
+        _book.Book(tmp_path)
+
+
+@in_trio
+async def test_who_is_put_out_loses_link_answer_and_page_at_once(town: Town) -> None:
+    config = town.config(*ROLES)
+    async with house(config) as home:
+        key, other = await home.key(), await home.key()
+        tab, phone, brake = await home.link(key), await home.client(key), Brake(home.node, wait_for_drafts=False)
+        brake.stop(0)
+        async with trio.open_nursery() as nursery:
+
+            async def ask() -> None:
+                with pytest.raises(httpx.RemoteProtocolError):
+                    await chat(phone, "1 2 3")
+
+            nursery.start_soon(ask)
+            await brake.stopped()
+            path = f"/dsdp/guests/{guest_id(key).hex()}"
+            assert code_of(await phone.delete(path)) == (404, "unknown_url")
+            assert (await (await home.owner()).delete(path)).status_code == 204
+        await brake.until(lambda: not brake.leader.sessions)
+        brake.go()
+        assert "left" in await tab.end() and await home.link(key) == 403
+        assert code_of(await phone.get("/dsdp/cluster")) == (401, "guest_key_needed")
+    assert list(_book.Book(config.identity.directory).guests) == [guest_id(other)]
+
+
+@pytest.mark.parametrize(
+    ("advertised", "roles", "wanted"),
+    [
+        (("wss://chat.example:443",), ROLES, "https://chat.example/#ticket="),
+        (("ws://chat.example:8080",), ROLES, "http://chat.example:8080/#ticket="),
+        (("[fd00::7]:7171",), ROLES, "http://[fd00::7]:7171/#ticket="),
+        ((), ROLES, "not_reachable"),
+        (("203.0.113.5:7171",), (Role.CLIENT,), "not_leading"),
+    ],
+)
+@in_trio
+async def test_where_the_code_leads(town: Town, advertised: tuple[str, ...], roles: Any, wanted: str) -> None:
+    async with house(town.config(*roles, advertised=advertised), public_url=None) as home:
+        said = (await (await home.owner()).post("/dsdp/guests")).json()
+        assert (said.get("address") or said["error"]["code"]).startswith(wanted)
+
+
+@pytest.mark.parametrize("url", ["chat.example", "https://chat.example/dsdp", "wss://a", "https://me@a", "http://"])
+def test_a_public_url_is_an_origin(url: str) -> None:
+    with pytest.raises(ConfigError, match="no address for guests"):
+        HttpOptions(port=0, public_url=url)
+
+
+@in_trio
+async def test_the_terminal_has_a_code_that_is_good_at_all_times(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+    terminal = io.TextIOWrapper(io.BytesIO(), "utf-8", write_through=True)
+    terminal.isatty = lambda: True
+    monkeypatch.setattr(sys, "stdout", terminal)
+    monkeypatch.setenv("TERM", "xterm")
+    phones = Phones(as_json=False)
+    told = phones.heard(HttpOptions(port=0))
+    async with house(town.config(*ROLES), on_code=told.on_code, on_guest=told.on_guest) as home:
+        address = phones.rows["phone"].rpartition(" ")[2]
+        lines = re.findall("\x1b\\[30;107m(.*)\x1b", terminal.buffer.getvalue().decode())
+        rows = [[BLOCKS.index(each) >> half & 1 for each in line] for line in lines for half in (0, 1)]
+        assert [row[MARGIN:-MARGIN] for row in rows[MARGIN : -MARGIN - 1]] == [
+            *map(list, segno.make_qr(address).matrix)
+        ]
+        assert (await home.enter(address.partition("=")[2], "Ada")).is_success
+        following = re.search(
+            "guest    Ada has come\n.*next phone .*=(.*)\n", terminal.buffer.getvalue().decode(), re.S
+        )
+        assert following and (await home.enter(following[1])).is_success
+
+
+def test_a_terminal_without_blocks_gets_the_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    terminal = io.TextIOWrapper(io.BytesIO(), "cp1252")
+    terminal.isatty = lambda: True
+    monkeypatch.setattr(sys, "stdout", terminal)
+    phones = Phones(as_json=False)
+    phones.heard(HttpOptions(port=0)).on_code(Invitation(PUBLIC, [[1]]))
+    assert phones.rows == {"phone": PUBLIC} and not terminal.buffer.getvalue()
+
+
+# ---------------------------------------------------------------- what a guest reaches
+
+
+@in_trio
+async def test_a_guest_reaches_the_chat_and_nothing_else(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+    apps = []
+    monkeypatch.setattr("reference_nodes.http.serving.make_app", lambda *args: apps.append(make_app(*args)) or apps[0])
+    async with house(town.config(*ROLES), api_key="secret") as home:
+        key = await home.key()
+        phone, at_page, owner = await home.client(key), await home.client(key, at_page=True), await home.owner()
+        routes = [route for route in apps[0].routes if isinstance(route, Route) and route.path != "/"]
+        shared = ("/dsdp/chat", "/dsdp/markdown", "/dsdp/text", "/dsdp/cluster", "/page/")
+        others = [route for route in routes if not route.path.startswith(shared)]
+        assert {"/metrics", "/v1/models", "/dsdp/tokens", "/dsdp/guests"} < {route.path for route in others}
+        for route in others:
+            assert (await phone.request(min(route.methods), route.path)).status_code == 404, route.path
+        for path in ("/metrics", "/v1/models", "/dsdp/cluster"):
+            assert (await at_page.get(path)).status_code == 401
+        for theirs in ("secret", home.side.page_key):
+            assert code_of(await (await home.client(theirs)).get("/dsdp/cluster")) == (401, "guest_key_needed")
+        seen = await watch(phone)
+        assert (seen["cluster"], seen["offered"], seen["up"], seen["guest"]["id"]) == (
+            None,
+            [],
+            None,
+            guest_id(key).hex(),
+        )
+        assert (await chat(phone, "1", model="other"))["error"]["code"] == "model_not_found"
+        for reader, writer in ((phone, owner), (await home.client(await home.key()), phone)):
+            path = f"/dsdp/chat/{(await chat(writer, '1 2'))['answer']}"
+            await reader.delete(path)
+            assert code_of(await reader.get(path)) == (404, "answer_gone") and (await writer.get(path)).is_success
+
+
+@in_trio
+async def test_a_guest_is_attached_to_its_own_questions_and_shares_computed_text_with_nobody(
+    town: Town, model: str
+) -> None:
+    async with house(town.config(*ROLES, target=model)) as home:
+        key, text = await home.key(), "the same long question " * 4
+        tab, phone, owner = await home.link(key, target=model), await home.client(key), await home.owner()
+        askers = [(owner, None), (owner, guest_id(key).hex()), (await home.client(await home.key()), None)]
+        for client, salt in [*askers, (phone, None)]:
+            assert (await chat(client, text, cache_salt=salt, seed=int(client is phone)))["done"]["timings"][
+                "cache_n"
+            ] == 0
+        assert (await chat(phone, text))["done"]["timings"]["cache_n"] > 0
+        assert (await tab.message(Attach)).message.contract.sampling.seed == 1, "the first that reached it is its own"
+
+
+@in_trio
+async def test_a_guest_has_one_link_as_a_drafter_and_is_no_member(town: Town) -> None:
+    async with house(town.config(*ROLES)) as home:
+        key = await home.key()
+        assert await home.link("0" * 32) == 403
+        assert "G-3" in await (await home.link(key, Role.CLIENT, Role.DRAFTER)).end()
+        older, tab = await home.link(key), await home.link(key)
+        assert "left" in await older.end()
+        assert (tab.connection.peer.roles, tab.connection.peer.models) == ((Role.LEADER,), ())
+        await tab.send(0, StatusRequest())
+        assert (await tab.message(Status)).message.document == "{}"
+        assert status_document(home.node)["links"] == []
+
+
+@in_trio
+async def test_a_guest_has_limits_of_its_own(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_room, "CONTEXT", 16)
+    async with house(town.config(*ROLES)) as home:
+        phone, other = await home.client(await home.key()), await home.client(await home.key())
+        assert (await chat(phone, "x", max_tokens=999))["done"]["usage"]["total_tokens"] == 16
+        assert (await chat(phone, "x" * 20))["error"]["code"] == "context_length_exceeded"
+        assert "done" in await chat(await home.owner(), "x" * 20)
+
+        first, second = await chat(phone, "x"), await chat(phone, "y")
+        assert [(await phone.get(f"/dsdp/chat/{each['answer']}")).status_code for each in (first, second)] == [404, 200]
+
+        for _ in range(_visits.OF_A_GUEST):
+            assert (await home.stack.enter_async_context(phone.stream("GET", "/dsdp/cluster"))).is_success
+        assert code_of(await phone.get("/dsdp/cluster")) == (429, "too_many_requests")
+        assert "done" in await chat(other, "x") and (await (await home.client()).get("/")).is_success
+
+
+@in_trio
+async def test_the_draft_model_is_served_where_there_is_one(
+    town: Town, model: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("reference_nodes.http.live.LOOK_SECONDS", 0.02)
+    async with house(town.config(*ROLES)) as home:
+        seen = await watch(await home.client(await home.key()), lambda event: event["guest"]["why"])
+        assert seen["guest"]["draft"] is None and "small enough" in seen["guest"]["why"]
+    async with house(town.config(*ROLES, Role.DRAFTER, target=model, draft=f"{model}:q4")) as home:
+        phone = await home.client(await home.key())
+        await chat(phone, "the")
+        seen = (await watch(phone, lambda event: event["guest"]["draft"]))["guest"]
+        assert seen["target_ms"] > 0 and model not in json.dumps(seen), "paths are the owner's matter"
+        base = f"/dsdp/guest/draft/{seen['draft']['digest']}"
+        assert len((await phone.get(f"{base}/0")).content) == (await phone.get(f"{base}/manifest")).json()["bytes"]
+        for wrong in (f"{base}/1", f"{base}/-1", f"{base}/{'9' * 5000}", f"{base}0/0"):
+            assert (await phone.get(wrong)).status_code == 404
+        assert (await (await home.client()).get(f"{base}/0")).status_code == 401
+
+
+@in_trio
+async def test_no_request_finds_a_bug_at_the_port(town: Town, caplog: pytest.LogCaptureFixture) -> None:
+    print("seed", seed := 49)
+    rng = random.Random(seed)
+    async with house(town.config(*ROLES)) as home:
+        key = await home.key()
+        upgrade = "Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: a2V5"
+        good = [
+            f"GET /dsdp/link HTTP/1.1\r\nHost: a\r\n{upgrade}\r\n"
+            f"Sec-WebSocket-Protocol: {GUEST_PROTOCOL}, key.{key}\r\n\r\n",
+            'POST /dsdp/guest/enter HTTP/1.1\r\nHost: a\r\nContent-Length: 15\r\n\r\n{"ticket":"abc"}',
+            f'POST /dsdp/guest HTTP/1.1\r\nHost: a\r\nX-Api-Key: {key}\r\nContent-Length: 17\r\n\r\n{{"name":"\\ud800"}}',
+        ]
+        for _ in range(200):
+            data = bytearray(rng.choice(good).encode())
+            for _ in range(rng.randrange(3)):
+                at = rng.randrange(len(data))
+                data[at : at + rng.randrange(4)] = rng.randbytes(rng.randrange(3))
+            async with await trio.open_tcp_stream("127.0.0.1", home.node.port) as stream:
+                await stream.send_all(data)
+                await stream.send_eof()
+                answer = b"".join([part async for part in stream])
+            assert not answer.startswith(b"HTTP/1.1 5"), data
+    assert "bug" not in caplog.text
