@@ -35,6 +35,8 @@ def machine_name(node: Node, node_id: bytes) -> str:
 
     Where two have one name, the short node id follows in brackets. Where no name is known, it is the short node id.
     """
+    if node_id in node.guests.known:  # It must not pass for a machine of the cluster.
+        return Told(f"guest {node.guests.known[node_id] or short_node_id(node_id)}").text
     names = node.peers.names | {node.node_id: _own_name(node)}
     name = names.get(node_id, DEFAULT_NAME)
     if name in ("", DEFAULT_NAME):

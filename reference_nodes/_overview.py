@@ -103,18 +103,21 @@ class Overview:
     def parts(self) -> dict[str, str]:
         """By the name of each machine: what it does, and what that brings. Leaders first."""
         accepted: Counter[str] = Counter()
-        tokens = 0.0
+        tokens, guests = 0.0, set[str]()
         for document in self._documents:
             totals = document["leader"]["totals"]
             tokens += totals["tokens"].number
             for drafter in totals["drafters"]:
                 accepted[drafter["node"].text] += int(drafter["accepted"].number)
+                guests |= {drafter["node"].text} if drafter["guest"] else set()
         shares = {node: share_text(count / tokens) for node, count in accepted.items() if tokens}
         machines = sorted(self._machines, key=lambda each: ("leader" not in each.roles, each.name))
         rows = {each.name: "; ".join(self._part(each, shares.pop(each.node, ""))) or "idle" for each in machines}
         names = names_in(*self._documents)
-        gone = {names.get(node, short(node)): share for node, share in shares.items() if accepted[node]}
-        return rows | {name: f"has left; it drafted {share} of the text" for name, share in gone.items()}
+        for node in filter(accepted.get, shares):
+            what = "drafts for its own questions:" if node in guests else "has left; it drafted"
+            rows[names.get(node, short(node))] = f"{what} {shares[node]} of the text"
+        return rows
 
     def _part(self, machine: _Machine, share: str) -> Iterator[str]:
         document, group, stage = machine.document, machine.document["group"], machine.document["stage"]

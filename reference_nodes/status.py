@@ -245,6 +245,7 @@ def _totals(node: Node, leader: Leader) -> dict[str, Any]:
                 "node": node_id_text(drafter),
                 "machine": machine_name(node, drafter),
                 "model": share.model,
+                **({"guest": True} if drafter in node.guests.known else {}),
                 "drafted": share.drafted,
                 "accepted": share.accepted,
             }

@@ -56,21 +56,22 @@ class GuestLinks:
     """
 
     def __init__(self, host: Host, numbers: Iterator[int]) -> None:
+        self.known: dict[bytes, str] = {}
+        """by node id: what each calls itself"""
         self.links: dict[bytes, Link] = {}
         """by node id, from the WebSocket's handshake on"""
         self.page: Page | None = None
         """None: the node's port serves no page"""
         self._host, self._numbers = host, numbers
-        self._known: set[bytes] = set()
         self._open = Counter[bytes]()
 
-    def welcome(self, guest: bytes) -> None:
+    def welcome(self, guest: bytes, name: str = "") -> None:
         """From now on the key of this node id gets a link."""
-        self._known.add(guest)
+        self.known[guest] = name
 
     def put_out(self, guest: bytes) -> None:
         """End its link, and give it no other."""
-        self._known.discard(guest)
+        self.known.pop(guest, None)
         if (link := self.links.pop(guest, None)) is not None:
             link.close("the guest was put out")
 
@@ -90,7 +91,7 @@ class GuestLinks:
 
     def _takes(self, guest: bytes) -> bool:
         room = self._open[guest] < MOST_ENDING and (guest in self.links or len(self.links) < MOST_GUESTS)
-        return guest in self._known and room and Role.LEADER in self._host.machine.roles
+        return guest in self.known and room and Role.LEADER in self._host.machine.roles
 
     async def _run(self, stream: CountingStream, guest: bytes, where: str) -> None:
         if not self._takes(guest):  # It may have been put out during the handshake.

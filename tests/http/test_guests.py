@@ -24,8 +24,10 @@ from wsproto import ConnectionType, WSConnection, events
 from dsdproto.identity import guest_id
 from dsdproto.madeup import hello
 from dsdproto.registry import GUEST_PROTOCOL, Role
+from dsdproto.roles.leader.totals import Share
 from dsdproto.wire.messages import Attach, ModelOffer, Status, StatusRequest
 from reference_nodes.cli._up_phone import BLOCKS, MARGIN, Phones
+from reference_nodes.cli.status_command import overview_text
 from reference_nodes.config import ConfigError, NodeConfig
 from reference_nodes.http import HttpOptions, HttpSide, serve_http
 from reference_nodes.http.app import make_app
@@ -333,6 +335,15 @@ async def test_a_guest_has_one_link_as_a_drafter_and_is_no_member(town: Town) ->
 
 
 @in_trio
+async def test_status_names_a_guest_that_has_drafted(town: Town) -> None:
+    async with house(town.config(*ROLES)) as home:
+        key = await home.key("laptop")
+        totals = home.node.host.machine.roles[Role.LEADER].totals
+        totals.tokens, totals.drafters[guest_id(key)] = 10, Share("tab", drafted=9, accepted=4)
+        assert "guest laptop  drafts for its own questions: 40 %" in overview_text([status_document(home.node)])
+
+
+@in_trio
 async def test_a_guest_has_limits_of_its_own(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_room, "CONTEXT", 16)
     async with house(town.config(*ROLES)) as home:
@@ -381,7 +392,8 @@ async def test_no_request_finds_a_bug_at_the_port(town: Town, caplog: pytest.Log
             f"GET /dsdp/link HTTP/1.1\r\nHost: a\r\n{upgrade}\r\n"
             f"Sec-WebSocket-Protocol: {GUEST_PROTOCOL}, key.{key}\r\n\r\n",
             'POST /dsdp/guest/enter HTTP/1.1\r\nHost: a\r\nContent-Length: 15\r\n\r\n{"ticket":"abc"}',
-            f'POST /dsdp/guest HTTP/1.1\r\nHost: a\r\nX-Api-Key: {key}\r\nContent-Length: 17\r\n\r\n{{"name":"\\ud800"}}',
+            f'POST /dsdp/guest HTTP/1.1\r\nHost: a\r\nX-Api-Key: {key}\r\n'
+            'Content-Length: 17\r\n\r\n{"name":"\\ud800"}',
         ]
         for _ in range(200):
             data = bytearray(rng.choice(good).encode())

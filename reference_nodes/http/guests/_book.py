@@ -74,11 +74,12 @@ class Book:
             self._tickets.pop(guest_id(ticket), None)
             return guest, key
 
-    async def rename(self, guest: bytes, name: str) -> None:
-        """Raises :class:`ApiError`."""
+    async def rename(self, guest: bytes, name: str) -> Guest | None:
+        """None: it was put out meanwhile. Raises :class:`ApiError`."""
         async with self._writing:
             if guest in self.guests:
                 await self._keep(self.guests | {guest: replace(self.guests[guest], name=self._own_name(name, guest))})
+            return self.guests.get(guest)
 
     async def remove(self, guest: bytes) -> None:
         """Raises :class:`ApiError`."""

@@ -135,7 +135,7 @@ class Reception:
     def _welcome(self, guest: Guest) -> None:
         room = self._rooms[guest.id] = Room(self._service, guest.id, self._book, self._offering)
         self._visitors[guest.id] = guest_at(room.routes, room.service)
-        self._node.guests.welcome(guest.id)
+        self._node.guests.welcome(guest.id, guest.name)
         self._node.guests.page = self._page
 
     async def _put_out(self, http: Http) -> Response:

@@ -89,7 +89,8 @@ class Room:
         fields = Fields(read_json(await read_body(http)))
         name = fields.need("name", str)
         fields.end()
-        await self._book.rename(self._guest, name)
+        if (guest := await self._book.rename(self._guest, name)) is not None:
+            self.service.node.guests.welcome(guest.id, guest.name)
         return Response(status_code=204)
 
     async def _part(self, http: Http) -> Response:
