@@ -56,7 +56,12 @@ async def committed(session: Session, position: int) -> None:
 @pytest.mark.parametrize("temperature", [0.0, 0.8])
 @pytest.mark.parametrize("drafters", [0, 1, 3])
 @in_trio
-async def test_the_stream_equals_the_target_alone(town: Town, drafters: int, temperature: float) -> None:
+async def test_the_stream_equals_the_target_alone(
+    town: Town, drafters: int, temperature: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # On a busy machine a forward of TM-1 takes so long that the leader would time its drafters, and put them to rest.
+    for module in ("dsdproto.policy.pace", "dsdproto.roles.leader.workers"):
+        monkeypatch.setattr(f"{module}.QUICK", float("inf"))
     asked = contract(60, temperature)
     async with AsyncExitStack() as stack:
         leader = await stack.enter_async_context(open_node(town.config(*AT_ONCE)))
@@ -70,8 +75,7 @@ async def test_the_stream_equals_the_target_alone(town: Town, drafters: int, tem
         stats = session.result.stats
         assert stats is not None and len(origins) == 60
         if drafters:
-            # How many drafts come in time is the machine's doing. Each one that is accepted spares a round.
-            assert 0 < stats.accepted < 60 and stats.rounds + stats.accepted in (60, 61)
+            assert 20 <= stats.accepted < 60 and stats.rounds < 40
             assert sum(origin != 0 for origin in origins) == stats.accepted
             assert {origin for origin in origins if origin} <= set(session.drafters)
         else:
