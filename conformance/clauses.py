@@ -34,6 +34,7 @@ _SECTIONS = {
     "websocket": "4.3",
     "roles": "4.4",
     "fleets": "5.4",
+    "guests": "4.5",
     ADVICE: "15.4 17.7",
 }
 """The sections with clauses of each document in spec/; a test compares this with the files."""

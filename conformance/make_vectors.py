@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from conformance.static import (
+    _make_guests,
     make_cbor,
     make_commit,
     make_drafts,
@@ -42,6 +43,7 @@ MAKERS: dict[str, Callable[[], list[Vector]]] = {
     "testmodel": make_testmodel.testmodel,
     "identity": make_identity.make,
     "joining": make_joining.make,
+    "guests": _make_guests.make,
     "negotiation": make_identity.negotiation,
     "verify": make_verify.make,
     "drafts": make_drafts.make,

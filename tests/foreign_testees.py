@@ -13,9 +13,9 @@ from conformance.static import vectors
 ROOT = Path(__file__).parent.parent
 
 
-def all_but_parameters(verdicts: dict[str, Counter[str]]) -> bool:
-    """Whether everything of rungs 1 and 2 passed but the vectors of a feature that the examples have not."""
-    missing = Counter({"UNSUPPORTED": len(vectors.load("parameters"))})
+def all_but(verdicts: dict[str, Counter[str]], *files: str) -> bool:
+    """Whether everything of rungs 1 and 2 passed but the vectors of these files, which are unsupported."""
+    missing = Counter({"UNSUPPORTED": sum(len(vectors.load(name)) for name in files)})
     return set(verdicts) == {"1", "2"} and set(verdicts["1"] - missing) == set(verdicts["2"]) == {"PASS"}
 
 

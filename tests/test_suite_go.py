@@ -8,7 +8,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from foreign_testees import ROOT, all_but_parameters, run_suite
+from foreign_testees import ROOT, all_but, run_suite
 
 from dsdproto.registry import Role
 
@@ -44,7 +44,7 @@ def testee(tmp_path_factory: pytest.TempPathFactory) -> str:
 @needs_go
 def test_static_vectors_and_transcripts(testee: str, tmp_path: Path) -> None:
     verdicts = run_suite([testee], tmp_path / "report.json", "--rung", "1", "--rung", "2")
-    assert all_but_parameters(verdicts), verdicts
+    assert all_but(verdicts, "parameters", "guests"), verdicts
 
 
 @needs_go

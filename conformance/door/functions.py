@@ -225,6 +225,7 @@ FUNCTIONS: dict[str, tuple[Shape, Shape]] = {
     "checked": (record({"bytes": ANY_BYTES}), record({"text": text()})),
     "node_id": (record({"spki": ANY_BYTES}), record({"node_id": hexadecimal(32), "text": text()})),
     "read_node_id": (record({"text": text()}), record({"node_id": hexadecimal(32)})),
+    "guest_id": (record({"key": text()}), record({"node_id": hexadecimal(32)})),
     "statement": (record(SIGNED), record({"statement": ANY_BYTES})),
     "sign": (
         record({"scalar": hexadecimal(32), **SIGNED}, about="scalar: of the private P-256 key, big-endian"),

@@ -22,6 +22,8 @@ _OF_A_GROUP = frozenset({5, 7})
 
 def needs(each: Vector) -> str:
     """What the testee has to support to be asked."""
+    if each["id"].startswith("guest/"):
+        return "guest_id"  # Whoever has no guests is right to ignore their field.
     request = each["request"]
     return request.get("function", request["verb"])
 

@@ -18,7 +18,7 @@ LATER = {
     "BLOCK": ("logprobs",),
     "Contract": ("parameters",),
     "ENLIST": ("followers",),
-    "OPEN": ("domain", "followers", "logprobs", "receipt"),
+    "OPEN": ("domain", "followers", "logprobs", "receipt", "guest"),
     "END": ("receipt",),
     "Stretch": (),
     "JOIN": ("client_key", "client_proof"),
@@ -32,7 +32,7 @@ LATER = {
     **dict.fromkeys(("SEAT", "SEATED", "ROWS", "PASSED", "VACATE"), ()),
 }
 """Optional fields, and messages of features, that came after 0.1.0: who does not know them is right to ignore them, so
-no vector has them. Their keys and types are none that a vector holds to be unknown."""
+no vector of `messages` has them. Their keys and types are none that a vector holds to be unknown."""
 LIST = re.compile(r"\[(?P<inner>[^\]]+)\] 0\.\.(?P<count>\d+)\Z")
 
 

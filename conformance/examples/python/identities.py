@@ -59,6 +59,7 @@ FUNCTIONS = {
         "checked": lambda given: {"text": identity.checked_text(bytes.fromhex(given["bytes"]))},
         "node_id": node_id,
         "read_node_id": lambda given: {"node_id": identity.parse_node_id(given["text"]).hex()},
+        "guest_id": lambda given: {"node_id": identity.guest_id(given["key"]).hex()},
         "statement": lambda given: {
             "statement": identity.statement(given["context"], bytes.fromhex(given["payload"])).hex()
         },

@@ -349,6 +349,7 @@ type Open struct {
 	Domain      []byte   `dsdp:"9,32..32,optional"`
 	Logprobs    *uint64  `dsdp:"11,0..20,optional"`
 	Receipt     *uint64  `dsdp:"13,0..1,optional"`
+	Guest       []byte   `dsdp:"15,32..32,optional"`
 }
 
 // Resume is the message RESUME.

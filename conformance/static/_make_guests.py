@@ -1,0 +1,42 @@
+"""Vectors of section 4.5: the node id of a guest, and the OPEN that names one."""
+
+from __future__ import annotations
+
+from hashlib import sha256
+
+from conformance.static.make_messages import INVALID, ask
+from conformance.static.sample_messages import channel_of, code_of, pairs, said, sample
+from conformance.static.vectors import Vector, compute, vector
+from conformance.static.wirebytes import bstr, fields, frame
+
+KEYS = {
+    "shortest": "AAECAwQFBgcICQoLDA0ODw",
+    "each-character": "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_",
+    "like-hexadecimal": bytes(range(16)).hex(),
+}
+GUEST = 15
+"""Its key in OPEN."""
+
+
+def _node_id(key: str) -> bytes:
+    return sha256(b"DSDP guest v1\x00" + key.encode("ascii")).digest()
+
+
+def _open(guest: bytes) -> bytes:
+    return frame(code_of("OPEN"), channel_of("OPEN"), fields([*pairs("OPEN", sample("OPEN")), (GUEST, bstr(guest))]))
+
+
+def make() -> list[Vector]:
+    out = []
+    for name, key in KEYS.items():
+        title, answer = f"the node id of a guest's key: {name.replace('-', ' ')}", {"node_id": _node_id(key).hex()}
+        out.append(vector(f"guest/id-{name}", title, "G-2", compute("guest_id", key=key), ok=answer))
+    guest = _node_id(KEYS["shortest"])
+    data, message = _open(guest), said("OPEN", {**sample("OPEN"), "guest": guest})
+    title = "OPEN that names a guest"
+    out.append(vector("guest/open", title, "G-4", ask(data), ok={"message": message}))
+    out.append(vector("guest/encode-open", title, "G-4", {"verb": "encode", **message}, ok={"bytes": data.hex()}))
+    for size in (31, 33):
+        title = f"OPEN whose guest has {size} bytes"
+        out.append(vector(f"guest/open-of-{size}", title, "G-4 R-5", ask(_open(bytes(size))), error=INVALID))
+    return out
