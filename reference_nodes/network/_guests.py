@@ -22,7 +22,7 @@ from dsdproto.wire.messages import Hello, Limits, StatusRequest
 from reference_nodes.addresses import TUNNEL_PATH
 from reference_nodes.network.link import Link, LinkOptions, Owner
 from reference_nodes.network.tls import websockets
-from reference_nodes.network.transport import CountingStream, Opened
+from reference_nodes.network.transport import Opened, WireCount
 from reference_nodes.runtime.host import Host
 
 MOST_GUESTS = 32
@@ -87,18 +87,18 @@ class GuestLinks:
         if GUEST_PROTOCOL.encode() not in head or TUNNEL_PROTOCOL.encode() in head:
             return None
         stream, key = await websockets().accept_guest(transport, head, where, lambda key: self._takes(guest_id(key)))
-        return partial(self._run, CountingStream(stream), guest_id(key), where)
+        return partial(self._run, stream, guest_id(key), where)
 
     def _takes(self, guest: bytes) -> bool:
         room = self._open[guest] < MOST_ENDING and (guest in self.links or len(self.links) < MOST_GUESTS)
         return guest in self.known and room and Role.LEADER in self._host.machine.roles
 
-    async def _run(self, stream: CountingStream, guest: bytes, where: str) -> None:
+    async def _run(self, stream: trio.abc.Stream, guest: bytes, where: str) -> None:
         if not self._takes(guest):  # It may have been put out during the handshake.
             return
         if (older := self.links.get(guest)) is not None:
             older.close("the guest has a newer link")
-        opened, options = Opened(stream, stream.count, None, guest), LinkOptions(_for_guests(self._host.machine.hello))
+        opened, options = Opened(stream, WireCount(), None, guest), LinkOptions(_for_guests(self._host.machine.hello))
         link = _GuestLink(next(self._numbers), opened, False, where, self._host, options, lambda: "{}")
         self.links[guest] = link
         self._open[guest] += 1
