@@ -70,7 +70,7 @@ MUTANTS: tuple[Mutant, ...] = (
     broken("reader-of-any-length", "takes a node id of another length", "N-4", "identity/text-refused-too-long", IDENTITY, Unchecked(within="parse_node_id")),
     broken("reader-of-any-check", "does not compare the check characters", "N-4", "identity/text-refused-last-check-character-wrong", IDENTITY, "    if _check_digits(body) != digits:", "    plain = body + _check_digits(body)\n    if False:"),
     # N-6.1
-    broken("statement-without-zero", "leaves out the zero byte behind the label", "N-6", "statement/join", IDENTITY, 'v1\\0"', 'v1"'),
+    broken("statement-without-zero", "leaves out the zero byte behind the label", "N-6", "statement/join", IDENTITY, 'statement v1\\0"', 'statement v1"'),
     broken("statement-without-length", "leaves out the length of the context", "N-6", "statement/join", IDENTITY, "bytes([len(name)]) + name", "name"),
     broken("statement-of-any-purpose", "takes a signature over the bare payload", "N-6", "statement/verify-without-the-label", IDENTITY, "    data = statement(context, payload)\n    try:", "    data = payload\n    try:"),
     # N-6.2

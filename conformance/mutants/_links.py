@@ -100,7 +100,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("dialer-linked-by-tls", "takes a connection without HELLO for the link to that node, and closes a real one", "T-8", "dials-a-slow-higher-twin",
            before("        twin = next(", "if any(each.dialer and each.peer is None and each._connection._peer_id == peer.node_id for each in self._open): return TWINS", PEERS)),
     mutant("acceptor-falls-back-to-plain", "speaks plain TCP with a dialer that begins without TLS", "T-9", "plain-tcp",
-           before("        visit, met = ", "from reference_nodes.network.transport import _plain\nif await transport.socket.recv(1, __import__('socket').MSG_PEEK) != b'\\x16': return _plain(transport)", GATE)),
+           before("        visit, met, arrival = ", "from reference_nodes.network.transport import _plain\nif await transport.socket.recv(1, __import__('socket').MSG_PEEK) != b'\\x16': return _plain(transport)", GATE)),
     mutant("dialer-plain-on-loopback", "dials loopback addresses without TLS, unasked", "T-9", "dials-as-a-node",
            before("        stream = await tls.connect(", "opened = await PlainTransport().dial(host, port)\nawait opened.stream.send_all(encode_message(0, Error(code=32, clause='E-7', text='in the clear')))\nreturn opened", TRANSPORT)),
     # ------------------------------------------------------------ the order of the handshake
