@@ -32,6 +32,8 @@ Level = spec.Level
 ALONE = "alone"
 TOKEN_COMMAND, JOIN_COMMAND, FLEET_COMMAND = "token-command", "join-command", "fleet-command"
 """What the live cases of joining need: an option of ``run``. Neither an authority nor a newcomer has a role."""
+WELCOME = "welcome"
+"""What the live cases of guests need: the verb that makes a key known."""
 
 
 class Rung(IntEnum):
@@ -61,7 +63,7 @@ PACKAGES = {Rung.STATIC: "static", Rung.TRANSCRIPT: "transcripts", Rung.LIVE: "l
 _EXTENSIONS: dict[str | Role | None, str] = {
     "FOLLOWERS": "followers", "AUDITS": "followers", "STATE": "state", "LAYERS": "layers", "PARAMETERS": "parameters",
     "LOGPROBS": "parameters", "RECEIPTS": "receipts", "RENEWAL": "cluster", TOKEN_COMMAND: "cluster",
-    JOIN_COMMAND: "cluster", "ROLES": "roles", Role.VOTER: "quorum", Role.STAGE: "layers",
+    JOIN_COMMAND: "cluster", "ROLES": "roles", WELCOME: "guests", Role.VOTER: "quorum", Role.STAGE: "layers",
 }  # fmt: skip
 """The document that a need or a role belongs to, where that is not the core."""
 
@@ -80,7 +82,7 @@ class Case:
     """Goes up when the case demands something else than before."""
     needs: tuple[str, ...] = ()
     """What the testee has to offer: names of features (`TREES`), of families of `compute`, or `replay`, `start`,
-    `token-command`, `join-command`, `fleet-command`."""
+    `welcome`, `token-command`, `join-command`, `fleet-command`."""
     bracket: bool = False
     """A negative case: after the refusal a fresh happy path has to work (``t.happy_path()``)."""
     timeout: float = 60.0

@@ -33,7 +33,7 @@ EXAMPLES = """\
 begin here:
   dsdp-conformance list --rung 1                        what the first rung asks
   dsdp-conformance run --exec 'node testee.js' --rung 1
-                                                        your code behind eight verbs on stdin and stdout
+                                                        your code behind a few verbs on stdin and stdout
 nodes of several implementations in one cluster:
   dsdp-conformance run --exec 'node testee.js' --exec ./testee
 every implementation against every other, in each pairing of roles:

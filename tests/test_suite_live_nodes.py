@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 from live_testees import cases_of, faults, judged, judged_exec, running, some_cases
 
+from conformance.door.exec import ExecDoor
 from conformance.reach.places import free_places
-from conformance.runner import Result
+from conformance.runner import Options, Result, Runner
 from conformance.verdict import Verdict
 from conformance.wirelog import Direction
 from dsdproto.errors import PeerError
@@ -87,9 +88,16 @@ def test_a_sample_through_dial(role: Role, tmp_path: Path) -> None:
     assert faults(results) == []
 
 
+def test_another_persons_question_never_reaches_a_guest() -> None:
+    cases = cases_of(Role.LEADER, "guest-drafts", "guest-and-others", "guest-late")
+    with ExecDoor([sys.executable, "-m", "reference_nodes.door"]) as door:
+        results = Runner(door, Options(seed=1, patience=3.0)).run(cases)
+    assert faults(results) == [] and [result.outcome.verdict for result in results] == [Verdict.PASS] * 3
+
+
 @some_cases(0, 13)
 def test_the_example_alone_passes_rung_3(part: slice) -> None:
-    """Its own links and store, on asyncio. It has not the extensions state, roles and websocket."""
-    lacks = ("HELLO does not name the feature STATE", "HELLO does not name the feature ROLES", "accepts no WebSocket")
+    """Its own links and store, on asyncio. It has not the extensions state, roles, websocket and guests."""
+    lacks = ("name the feature STATE", "name the feature ROLES", "accepts no WebSocket", "does not support welcome")
     found = faults(judged_exec(EXAMPLE, part=part))
     assert [fault for fault in found if not any(each in fault for each in lacks)] == []

@@ -43,7 +43,8 @@ def test_rung_3(part: slice, tmp_path: Path) -> None:
     found = run_suite([TESTEE], tmp_path / "report.json", "--rung", "3", *named)["3"]
     assert found.total() == len(cases)
     assert set(found) <= {"PASS", "SKIP", "UNSUPPORTED", "WARN"} and found["SKIP"] <= 2, found
-    assert found["PASS"] > 0.9 * sum(case.document not in ("roles", "websocket") for case in cases)  # it has neither
+    lacks = ("roles", "websocket", "guests")
+    assert found["PASS"] > 0.9 * sum(case.document not in lacks for case in cases)
     assert found["WARN"] <= 1  # it does not hear that a verifier is to leave (L-17)
 
 

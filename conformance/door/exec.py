@@ -1,4 +1,4 @@
-"""The exec door: a testee that is a subprocess and answers eight verbs (`verbs.schema.json`, IMPLEMENTERS.md)."""
+"""The exec door: a testee that is a subprocess and answers verbs (`verbs.schema.json`, IMPLEMENTERS.md)."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ import contextlib
 import shlex
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from typing import Any
 
 import trio
 
-from conformance.case import Case, Rung
+from conformance.case import WELCOME, Case, Rung
 from conformance.chaos.pool import Pool, Stock
 from conformance.chaos.town import chaos_trial
 from conformance.live.testee import HELLO_SECONDS, Site, ask, live_trial, shut_out
@@ -34,6 +35,8 @@ PEERS = "peers"
 PLACES = 4
 TOGETHER = {Role.LEADER: (Role.LEADER, Role.VOTER), Role.VOTER: (Role.LEADER, Role.VOTER)}
 """Roles that are started together, as far as the testee has them: a leader of `quorum` needs a voter (clause Q-3)."""
+WITH_GUESTS = (Role.LEADER, Role.VERIFIER, Role.VOTER)
+"""Likewise for the cases of guests, which have a node of their own: it has a model and a load to keep from them."""
 
 __all__ = ["Answer", "ExecDoor", "ExecTestee", "Refusal"]
 
@@ -64,7 +67,7 @@ class ExecDoor:
         self._processes: Pool | None = None
         """of rung 4"""
         self._places = contextlib.ExitStack()
-        self._sites: dict[Role, tuple[int, Site | Failed | None]] = {}
+        self._sites: dict[tuple[Role, bool], tuple[int, Site | Failed | None]] = {}
         """nodes that run: how often the testee had been started then, and where they are, or why they are of no use"""
 
     def about(self) -> About:
@@ -150,7 +153,8 @@ class ExecDoor:
         """Where the node of that role is. Raises Failed if it does not start."""
         async with self._starting:
             patience = max(self.patience, trial.patience) * trial.slowness
-            starts, site = self._sites.get(role, (0, None))
+            guests = WELCOME in trial.case.needs
+            starts, site = self._sites.get((role, guests), (0, None))
             if trial.again and isinstance(site, Failed) and site.finding.timed:
                 site = None
             if site is not None and self.process.running and self.process.starts == starts:
@@ -158,26 +162,32 @@ class ExecDoor:
                     raise site.with_traceback(None)
                 return site
             listen = self._places.enter_context(free_places(PLACES))
-            answer = await trio.to_thread.run_sync(self._start, role, listen, patience)
+            answer = await trio.to_thread.run_sync(self._start, role, guests, listen, patience)
             assert self._authority is not None
             dial = Dial.at(answer["address"], self._authority)
-            site = Site(dial, listen=listen)
+            site = Site(dial, listen=listen, tell=partial(self._tell, answer.get("node")))
             try:
                 site.hello = await ask(dial, HELLO_SECONDS * patience)
             except Refused as error:
                 site = shut_out(error)
             except Unreachable as error:  # it was started by this door and can be again, so the run goes on
                 site = Failed("C-3", str(error), "HELLO", "none", timed=error.finding.timed)
-            self._sites[role] = self.process.starts, site
+            self._sites[role, guests] = self.process.starts, site
             if isinstance(site, Failed):
                 raise site
             return site
 
-    def _start(self, role: Role, listen: tuple[tuple[str, int], ...], patience: float) -> dict[str, Any]:
+    async def _tell(self, node: str, trial: Trial, verb: str, key: str) -> bool:
+        """See :attr:`conformance.live.testee.Site.tell`."""
+        asking = partial(ExecTestee(self.process, trial, self.seconds).ask, verb, node=node, key=key)
+        return (await trio.to_thread.run_sync(asking)).ok is not None
+
+    def _start(self, role: Role, guests: bool, listen: tuple[tuple[str, int], ...], patience: float) -> dict[str, Any]:
         if self._authority is None:
             self._authority = Authority.new()
         names = self.about().roles
-        roles = [each for each in TOGETHER.get(role, (role,)) if each.name.lower() in names]
+        together = WITH_GUESTS if guests else TOGETHER.get(role, (role,))
+        roles = [each for each in together if each.name.lower() in names]
         identity = self._authority.identity(f"testee-{role.name.lower()}")
         self._authority.knows(identity)
         request = {

@@ -1,4 +1,4 @@
-"""The eight verbs of the exec door, as JSON Schema (`compute`: see :mod:`conformance.door.functions`)."""
+"""The verbs of the exec door, as JSON Schema (`compute`: see :mod:`conformance.door.functions`)."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ LAYERS = {
     "value": "what never travels as a message (a text form, a key, a row of logits, a model name): no error code",
     "internal": "a defect of the testee itself; always a failed case",
 }
-VERBS = ("describe", "decode", "encode", "compute", "replay", "start", "stop", "reset")
+VERBS = ("describe", "decode", "encode", "compute", "replay", "start", "stop", "reset", "welcome", "put_out")
 ROLES = ("client", "leader", "drafter", "verifier", "voter", "stage")
 U32 = (1 << 32) - 1
 Fields = dict[str, Shape]
@@ -97,6 +97,7 @@ def request_shapes(messages: list[str]) -> dict[str, Shape]:
         },
         about="run a live node until stop, reset or the end of input (rungs 3 and 4); answer when it listens",
     )
+    guest = {"node": text("as start named it; it leads"), "key": text("of a guest (G-1)")}
     return {
         "request.describe": request("describe"),
         "request.decode": decode,
@@ -113,6 +114,8 @@ def request_shapes(messages: list[str]) -> dict[str, Shape]:
             },
         ),
         "request.reset": request("reset", about="stop every node and forget everything"),
+        "request.welcome": request("welcome", guest, about="the node knows the key from now on; error: it is full"),
+        "request.put_out": request("put_out", guest, about="the node withdraws the key; comes with welcome"),
     }
 
 
@@ -134,7 +137,7 @@ def ok_shapes(messages: list[str]) -> dict[str, Shape]:
                 "spec": {"const": 1},
                 "roles": array(choice(*ROLES), "what start can run"),
                 "supports": array(
-                    choice("decode", "encode", "replay", "start", *FUNCTIONS),
+                    choice("decode", "encode", "replay", "start", "welcome", *FUNCTIONS),
                     "verbs and functions of compute that are implemented",
                 ),
             },
@@ -155,6 +158,8 @@ def ok_shapes(messages: list[str]) -> dict[str, Shape]:
         ),
         "ok.stop": record({}, {"sessions": array(ref("outcome"), "of a client: how they went")}),
         "ok.reset": record({}),
+        "ok.welcome": record({}),
+        "ok.put_out": record({}),
     }
 
 

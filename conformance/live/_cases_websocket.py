@@ -30,17 +30,11 @@ async def _ask(
     t: LiveTestee, subprotocols: Sequence[str], headers: Sequence[tuple[bytes, bytes]] = ()
 ) -> tuple[Tunnel, events.AcceptConnection | None]:
     transport = await t.site.dial.tcp(t.trial.seconds())
-    t.nursery.start_soon(_hold, transport)
     tunnel = Tunnel(transport, ConnectionType.CLIENT, t.trial.dice(f"{t.trial.source}/cuts"))
+    t.nursery.start_soon(tunnel.hold)
     with trio.move_on_after(t.trial.seconds()):
         return tunnel, await tunnel.ask(t.site.dial.address, subprotocols, headers)
     return tunnel, None
-
-
-async def _hold(transport: trio.SocketStream) -> None:
-    """Until the case ends."""
-    async with transport:
-        await trio.sleep_forever()
 
 
 async def _tunnel(t: LiveTestee) -> Tunnel:

@@ -23,6 +23,7 @@ class Tunnel(trio.abc.Stream):
 
     def __init__(self, transport: trio.SocketStream, side: ConnectionType, rng: random.Random) -> None:
         self.socket = transport.socket
+        self.sizes: Sequence[int] = SIZES
         self._transport, self._rng = transport, rng
         self._machine = WSConnection(side)
         self._writing = trio.StrictFIFOLock()
@@ -37,6 +38,11 @@ class Tunnel(trio.abc.Stream):
         await self.tell(events.Request(host, PATH, [*offers], [*headers], [*subprotocols]))
         answer = await self.hear()
         return answer if isinstance(answer, events.AcceptConnection) else None
+
+    async def hold(self) -> None:
+        """Keeps the connection until the case ends."""
+        async with self._transport:
+            await trio.sleep_forever()
 
     async def tell(self, *said: events.Event) -> None:
         """Nothing is sent once the testee has closed the WebSocket."""
@@ -60,7 +66,7 @@ class Tunnel(trio.abc.Stream):
         said: list[events.Event] = []
         rest = bytes(data)
         while rest:
-            size = self._rng.choice(SIZES)
+            size = self._rng.choice(self.sizes)
             piece, rest = rest[:size], rest[size:]
             said.append(events.BytesMessage(piece, message_finished=not rest or self._rng.random() < 0.5))
             if self._rng.random() < 0.1:

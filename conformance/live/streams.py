@@ -156,6 +156,7 @@ async def open_stream(
     domain: bytes | None = None,
     logprobs: int | None = None,
     receipt: int | None = None,
+    guest: bytes | None = None,
     peer: Peer | None = None,
     **hello: Any,
 ) -> Stream:
@@ -170,5 +171,6 @@ async def open_stream(
         domain=domain,
         logprobs=logprobs,
         receipt=receipt,
+        guest=guest,
     )
     return Stream(peer, await peer.open(message), session, origins, logprobs=logprobs)

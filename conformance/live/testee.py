@@ -120,6 +120,8 @@ class Site:
     """sessions that the testee has had at one time"""
     drafts: bool | None = None
     """whether a drafter under test has proposed anything in this run; None: nobody waited for it yet"""
+    tell: Callable[[Trial, str, str], Awaitable[bool]] | None = None
+    """(trial, `welcome` or `put_out`, a guest's key) -> whether the node did so; None: no door leads to it"""
 
     def lock(self, name: str) -> trio.Lock:
         return self.locks.setdefault(name, trio.Lock())

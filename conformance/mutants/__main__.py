@@ -1,9 +1,9 @@
 """Runs one mutant or odd node as a testee: ``python -m conformance.mutants NAME [-- OPTIONS OF THE NODE]``.
 
-Where it is for rungs 1 and 2 it answers the exec door (``conformance.examples.python``), for rung 4 it starts nodes
-behind that door (``reference_nodes.door``), else it is a live node with the options of
-``reference_nodes.door.testee``. NAME `none` with `exec`, `chaos` or a node's options is the unchanged one, `@FILE` one
-with the patches of a JSON file, each with `module`, `old` and `new`.
+Where it is for rungs 1 and 2 it answers the exec door (``conformance.examples.python``), for rung 4 and for guests it
+starts nodes behind that door (``reference_nodes.door``), else it is a live node with the options of
+``reference_nodes.door.testee``. NAME `none` with `exec`, `chaos`, `started` or a node's options is the unchanged one,
+`@FILE` one with the patches of a JSON file, each with `module`, `old` and `new`.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from conformance.mutants.kinds import CHAOS, EXEC
+from conformance.mutants.kinds import CHAOS, EXEC, STARTED
 from conformance.mutants.patching import PATCHES, Patch, PatchError, install
 from conformance.mutants.table import MUTANTS, ODD
 from dsdpsystem._install import install_command
 from dsdpsystem._limits import cap_memory
 
-PROGRAMS = {EXEC: "conformance.examples.python", CHAOS: "reference_nodes.door"}
+PROGRAMS = {EXEC: "conformance.examples.python", CHAOS: "reference_nodes.door", STARTED: "reference_nodes.door"}
 NODE = "reference_nodes.door.testee"
 """By name, not by import: the suite sees a node only from outside, as a program."""
 UNCHANGED = "none"

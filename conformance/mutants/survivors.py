@@ -92,6 +92,11 @@ SURVIVORS = (
         "drafter", _in("dsdproto.roles.drafter", Unchecked("D-2", about="sessions")),
     ),
     Survivor(
+        "any-number-of-guests", "gives links to any number of guests", "G-5",
+        "The bound is the leader's own, and the suite brings 64. That guests take no node's place has a case.",
+        LEADER, _in("reference_nodes.network._guests", "len(self.links) < MOST_GUESTS", "True"), (VOTER,),
+    ),
+    Survivor(
         "boasts", "gives all of its drafts the best score", "D-5",
         "A score is an opinion, and the suite does not know what the drafter's model thinks. A leader that believes too much loses time and no token.",
         "drafter", _in("dsdproto.roles.drafter", "scores=bytes([node.score for node in members])", "scores=bytes(len(members))"),

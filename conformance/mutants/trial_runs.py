@@ -19,7 +19,7 @@ from conformance.case import Case, Rung, load
 from conformance.door.dial import Dial, DialDoor
 from conformance.door.exec import ExecDoor
 from conformance.mutants import warm
-from conformance.mutants.kinds import CHAOS, EXEC
+from conformance.mutants.kinds import CHAOS, EXEC, STARTED
 from conformance.mutants.patching import PATCHES, Patch
 from conformance.reach.pki import issue
 from conformance.reach.places import free_places
@@ -34,7 +34,7 @@ END_SECONDS = 2.0
 PROBES = {
     EXEC: "frame/one", "verifier": "verifier/greedy", "drafter": "drafter/attached-first",
     "leader": "leader/solo-greedy", "voter": "voter/promise", "client": "client/whole-stream",
-    "stage": "stage/chain", CHAOS: "chaos/verifier-killed",
+    "stage": "stage/chain", CHAOS: "chaos/verifier-killed", STARTED: "leader/solo-greedy",
 }  # fmt: skip
 """A happy path for each role, which a mutant should pass that is broken somewhere else."""
 
@@ -113,7 +113,7 @@ def _door(order: Order) -> Iterator[Door]:
             path = Path(directory, "patches.json")
             path.write_text(json.dumps([asdict(patch) for patch in order.patches]), "utf-8")
             subject = f"{PATCHES}{path}"
-        if order.role in (EXEC, CHAOS):
+        if order.role in (EXEC, CHAOS, STARTED):
             command = [sys.executable, "-m", "conformance.mutants", subject, order.role]
             with ExecDoor(command, patience=order.patience) as door:
                 yield door

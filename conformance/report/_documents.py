@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import cache
 
-from conformance.case import Case, Rung
+from conformance.case import WELCOME, Case, Rung
 from conformance.clauses import ADVICE, CORE, DOCUMENTS, known
 from conformance.report.model import BadgeState, Document, counts
 from conformance.requirements import requirements
@@ -118,6 +118,7 @@ def _offered(name: str, cases: Sequence[Case], found: Mapping[str, Result], vote
         for case in cases
         if case.joining
         or name == "websocket"
+        or WELCOME in case.needs
         or any(need.isupper() for need in case.needs)
         or case.role in (Role.VOTER, Role.STAGE)
         or (name == "quorum" and (case.role is Role.CLIENT or (case.role is Role.LEADER and votes)))

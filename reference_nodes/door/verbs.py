@@ -1,8 +1,8 @@
 """The reference nodes behind the conformance suite's exec door: ``dsdp-conformance run --exec 'python -m
 reference_nodes.door'``.
 
-Answers the verbs `describe`, `start`, `stop` and `reset` of conformance/IMPLEMENTERS.md, one JSON line each; what rungs
-1 and 2 ask, the library answers: ``python -m conformance.examples.python --nodes reference_nodes.door`` has all verbs.
+Answers `describe` and the verbs about live nodes of conformance/IMPLEMENTERS.md, one JSON line each; what rungs 1 and 2
+ask, the library answers: ``python -m conformance.examples.python --nodes reference_nodes.door`` has all verbs.
 Any number of nodes; they end with stdin.
 """
 
@@ -21,6 +21,7 @@ import trio
 
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.tokens import vocabulary_of
+from dsdproto.identity import guest_id
 from dsdproto.registry import CommitProfile, ErrorCode, Role
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.sampling import SamplingParameters
@@ -76,6 +77,12 @@ class Door:
                 for name in list(self.running):
                     await self.stop(name, goodbye=False)
                 return {"ok": {}}
+            case "welcome":
+                self.running[request["node"]].node.guests.welcome(guest_id(request["key"]))
+                return {"ok": {}}
+            case "put_out":
+                self.running[request["node"]].node.guests.put_out(guest_id(request["key"]))
+                return {"ok": {}}
             case verb:
                 return {"unsupported": f"{verb} is asked of the library: python -m conformance.examples.python"}
 
@@ -86,7 +93,7 @@ class Door:
             "version": version(),
             "spec": 1,
             "roles": [role.name.lower() for role in Role],
-            "supports": ["start"],
+            "supports": ["start", "welcome"],
             "language": "Python",
         }
 

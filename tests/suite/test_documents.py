@@ -107,6 +107,12 @@ def test_websockets_are_offered_without_a_feature(outcome: Outcome | None, state
     assert _documents.documents([], results, [Role.VERIFIER], {})[0].state == state
 
 
+@pytest.mark.parametrize(("outcome", "state"), [(None, "passed"), (NO, "unsupported")])
+def test_the_vectors_of_guests_do_not_make_a_leader_have_any(outcome: Outcome | None, state: str) -> None:
+    results = [result(CASES["leader/guest-drafts"], outcome), result(CASES["guest/open"])]
+    assert _documents.documents([], results, [Role.LEADER], {})[0].state == state
+
+
 def test_a_feature_that_one_role_lacks_is_named() -> None:
     leads = next(case for case in CASES if case.needs == ("FOLLOWERS",) and case.role is Role.LEADER)
     results = [result(CASES[FOLLOWS]), result(leads, NO)]

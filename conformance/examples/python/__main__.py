@@ -67,7 +67,7 @@ VERBS = {
 class Elsewhere:
     """Live nodes behind a door of their own."""
 
-    VERBS = ("start", "stop", "reset")
+    VERBS = ("start", "stop", "reset", "welcome", "put_out")
 
     def __init__(self, module: str) -> None:
         command = [sys.executable, "-m", module]
@@ -89,7 +89,9 @@ def answer(request: dict[str, Any], elsewhere: Elsewhere | None = None) -> dict[
     if elsewhere is not None and request["verb"] in Elsewhere.VERBS:
         return elsewhere.ask(request)
     if elsewhere is not None and request["verb"] == "describe":
-        return {"ok": describe(request) | {"roles": elsewhere.ask(request)["ok"]["roles"]}}
+        own, theirs = describe(request), elsewhere.ask(request)["ok"]
+        supports = list(dict.fromkeys([*own["supports"], *theirs["supports"]]))
+        return {"ok": own | {"roles": theirs["roles"], "supports": supports}}
     verb = VERBS.get(request["verb"])
     if verb is None or (verb is compute and request["function"] not in COMPUTE):
         return {"unsupported": f"no {request['verb']} {request.get('function', '')}".rstrip()}

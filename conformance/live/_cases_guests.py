@@ -1,0 +1,294 @@
+"""Section 4.5: a leader with guests. Above all, another person's question never reaches one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import trio
+
+from conformance.case import WELCOME, CheckFunction, Rung, case
+from conformance.live import hands
+from conformance.live._guests import FORBIDDEN, SUBPROTOCOL, SWITCHING, Guest, GuestPeer, request, welcomed
+from conformance.live._tunnel import PATH
+from conformance.live.cases_leader import pace, solo, whole
+from conformance.live.cases_takeover import TURN, other_member, read_all, scene
+from conformance.live.peer import CHUNK, described
+from conformance.live.sessions import Session
+from conformance.live.streams import Stream, open_stream
+from conformance.live.testee import LiveTestee
+from conformance.verdict import Failed, Silence
+from dsdproto.identity import spki_of
+from dsdproto.registry import ErrorCode, Feature, Role
+from dsdproto.wire.codec import encode_message
+from dsdproto.wire.messages import (
+    Capacity,
+    Offers,
+    Open,
+    Ready,
+    Renew,
+    Renewed,
+    Revoked,
+    Status,
+    StatusRequest,
+    Verdict,
+    Verify,
+)
+
+MANY = 64
+"""Guests that the suite brings at most, twice what the reference takes."""
+
+
+def guest_case(
+    name: str, title: str, *clauses: str, role: Role = Role.LEADER, needs: tuple[str, ...] = (), **more: Any
+) -> Callable[[CheckFunction], CheckFunction]:
+    """They run one after the other, so that none finds the room for guests taken."""
+    case_id, needs = f"{role.name.lower()}/guest-{name}", (WELCOME, *needs)
+    return case(case_id, title, clauses=clauses, rung=Rung.LIVE, role=role, needs=needs, serial="guests", **more)
+
+
+# ---------------------------------------------------------------- its own sessions alone
+
+
+async def _saw_no_other(guest: Guest, *own: Stream) -> None:
+    await guest.links[-1].alive("H-2")  # An ATTACH that was on its way has come.
+    if others := guest.sessions - {stream.session.id for stream in own}:
+        raise Failed("G-4", "a guest gets the prompt of a session that does not name it", "no ATTACH", sorted(others))
+
+
+@guest_case("drafts", "A guest is attached to the session that names it, and its drafts are used", "G-4", "G-1", "G-2")
+async def drafts(t: LiveTestee) -> None:
+    async with welcomed(t, 1) as (guest,):
+        await hands.verifier(t, t.own_model(), twist=pace(0.03))
+        await guest.drafts()
+        stream = await whole(t, solo(t, max_tokens=40), guest=guest.node_id, origins=True)
+        if not guest.sessions:
+            raise Failed("L-12", "a guest is not attached to its own session", "ATTACH", "none")
+        if not any(any(block.origins or b"") for block in stream.blocks):
+            raise Silence("L-12", "no draft of the guest is in the stream", "its number in `origins`", "zeros")
+        t.trial.expect("G-2", "BLOCK names another drafter", [guest.node_id], list(stream.known.values()))
+
+
+@guest_case("and-others", "A guest gets no session that names nobody, or somebody else", "G-4", "ROLE-1")
+async def and_others(t: LiveTestee) -> None:
+    async with welcomed(t, 3) as (guest, other, absent):
+        await hands.verifier(t, t.own_model())
+        await guest.drafts()
+        await other.drafts()
+        # One client opens them all, as a node does for everybody who asks at its page.
+        client = await t.connect(Role.CLIENT)
+        own = await whole(t, solo(t), peer=client, guest=guest.node_id)
+        for named in (None, absent.node_id, bytes(32), guest.node_id[:-1] + bytes([guest.node_id[-1] ^ 1])):
+            await whole(t, solo(t), peer=client, guest=named)
+        others = await whole(t, solo(t), peer=client, guest=other.node_id)
+        await _saw_no_other(guest, own)
+        await _saw_no_other(other, others)
+
+
+@guest_case("late", "A guest that comes late, comes again or offers anew gets no session of another person", "G-4")
+async def late(t: LiveTestee) -> None:
+    go_on = trio.Event()
+
+    async def held(hand: hands.VerifierHand, channel: int, session: Session, asked: Verify, right: Verdict) -> Verdict:
+        await go_on.wait()
+        return right
+
+    async with welcomed(t, 2) as (guest, other):
+        await hands.verifier(t, t.own_model(), twist=held)
+        member = await hands.drafter(t, t.own_model().drafter())
+        streams = [await open_stream(t, solo(t), guest=named) for named in (guest.node_id, None, other.node_id)]
+        for stream in streams:
+            await stream.start()
+        first = await guest.drafts()
+        await _saw_no_other(guest, streams[0])
+        await first.peer.leave()
+        await guest.drafts()
+        await _saw_no_other(guest, streams[0])
+        # Its next link takes the place of one that is open, and the member's seats become free.
+        last = await guest.dial(features=(int(Feature.LAYERS),))
+        if Feature.LAYERS in last.features:
+            await last.send(Offers(models=last.hello.models))
+        await member.peer.leave()
+        go_on.set()
+        for stream in streams:
+            await stream.finish()
+        await _saw_no_other(guest, streams[0])
+        if not guest.sessions:
+            raise Failed("L-12", "a guest that comes late is not attached to its own session", "ATTACH", "none")
+
+
+@guest_case("after-takeover", "A guest gets no session that was taken over", "G-4", "Q-41", role=Role.VOTER)
+async def after_takeover(t: LiveTestee) -> None:
+    async with welcomed(t, 2) as (early, later):
+        at = await scene(t, max_drafters=8, max_tokens=30)
+        await hands.verifier(t, at.group.session.model, twist=pace(0.02))
+        await early.drafts()
+        last = await other_member(t, at)
+        await at.leading.peer.hang_up()
+        await last.until(lambda: bool(last.enlists), "Q-41", "no ENLIST of the next view", TURN)  # type: ignore[misc]
+        await later.drafts()
+        await read_all(t, at)
+        await _saw_no_other(early)
+        await _saw_no_other(later)
+
+
+@guest_case("counts", "A guest counts towards `max_drafters`", "G-4", "ROLE-1")
+async def counts(t: LiveTestee) -> None:
+    async with welcomed(t, 1) as (guest,):
+        await hands.verifier(t, t.own_model())
+        drafters = [await guest.drafts(), await hands.drafter(t, t.own_model().drafter())]
+        for allowed in (0, 1):
+            session = solo(t)
+            await whole(t, session, guest=guest.node_id, max_drafters=allowed)
+            for drafter in drafters:
+                await drafter.peer.alive("H-2")
+            got = sum(seat.attach.session == session.id for drafter in drafters for seat in drafter.seats)
+            if got > allowed:
+                raise Failed("G-4", "more drafters get the prompt than the client allowed", f"{allowed} at most", got)
+
+
+# ---------------------------------------------------------------- key and node id
+
+
+async def _forbidden(t: LiveTestee, what: str, subprotocols: list[str], **how: Any) -> None:
+    _, status = await request(t, subprotocols, **how)
+    t.trial.expect("G-1", f"the status of a request with {what}", FORBIDDEN, status)
+
+
+@guest_case("without-a-key", "Without a known key among the subprotocols there is no link", "G-1", bracket=True)
+async def without_a_key(t: LiveTestee) -> None:
+    async with welcomed(t, 1) as (guest,):
+        await _forbidden(t, "an unknown key", Guest.new(t).subprotocols)
+        await _forbidden(t, "no key", [SUBPROTOCOL])
+        await _forbidden(t, "the node id for a key", [SUBPROTOCOL, f"key.{guest.node_id.hex()}"])
+        await _forbidden(t, "its key in a cookie", [SUBPROTOCOL], headers=[(b"cookie", f"key={guest.key}".encode())])
+        if (await request(t, [SUBPROTOCOL], f"{PATH}?key={guest.key}"))[1] == SWITCHING:
+            raise Failed("G-1", "a key is taken from the address", "a refusal", SWITCHING)
+        await guest.dial()
+
+
+@guest_case("put-out", "A guest that is put out loses its link and gets no other", "G-1", bracket=True)
+async def put_out(t: LiveTestee) -> None:
+    async with welcomed(t, 2) as (guest, other):
+        link, stays = await guest.dial(), await other.dial()
+        await guest.put_out()
+        await link.over("G-1")
+        await _forbidden(t, "a key that was withdrawn", guest.subprotocols)
+        await stays.alive("G-1")
+
+
+@guest_case("of-another-id", "A guest cannot take the node id of another guest, or of a node", "G-2", bracket=True)
+async def another_id(t: LiveTestee) -> None:
+    async with welcomed(t, 2) as (guest, other):
+        for node_id in (other.node_id, t.identity().node_id):
+            peer = await guest.dial(greet=False, node_id=node_id)
+            await _refused(peer, "G-2", ErrorCode.IDENTITY_MISMATCH)
+        await guest.dial()
+
+
+# ---------------------------------------------------------------- a drafter, and nothing else
+
+
+async def _refused(peer: GuestPeer, clause: str, code: ErrorCode, behind: bytes = b"") -> None:
+    """The refusal may follow READY. :param behind: sent in one message with READY, so that it is read with that."""
+    await peer.meet()
+    await peer.say_hello()
+    peer.tunnel.sizes = (CHUNK,)
+    ready = Ready(negotiated=peer.negotiated())
+    peer.judge.said(0, ready)
+    await peer.raw(encode_message(0, ready) + behind)
+    answer = await peer.anything(0, clause, "ERROR")
+    if not isinstance(answer.message, Ready):
+        peer.put_back(answer)
+    await peer.refused(0, clause, code)
+
+
+@guest_case("of-another-role", "A guest gets no link with another role, or with an offer of one", "G-3", bracket=True)
+async def another_role(t: LiveTestee) -> None:
+    async with welcomed(t, 1) as (guest,):
+        claims: list[dict[str, Any]] = [{"models": (t.own_model().drafter().offer(), t.own_model().offer())}]
+        for role in (role for role in Role if role is not Role.DRAFTER):
+            claims += [{"roles": (role,), "models": ()}, {"roles": (Role.DRAFTER, role)}]
+        for claim in claims:
+            await _refused(await guest.dial(greet=False, **claim), "G-3", ErrorCode.ROLE_UNSUPPORTED)
+
+
+@guest_case("asks", "A guest that calls itself a client opens nothing, not even with its READY", "G-3", bracket=True)
+async def asks(t: LiveTestee) -> None:
+    async with welcomed(t, 1) as (guest,):
+        verifier = await hands.verifier(t, t.own_model())
+        peer, session = await guest.dial(greet=False, roles=(Role.CLIENT, Role.DRAFTER)), solo(t)
+        opening = Open(session=session.id, contract=session.contract, max_drafters=0, origins=0)
+        peer.judge.wild.add(1)
+        await _refused(peer, "G-3", ErrorCode.ROLE_UNSUPPORTED, encode_message(1, opening))
+        await verifier.peer.alive("H-2")
+        t.trial.expect("G-3", "a guest has opened a session", [], verifier.assigns)
+
+
+@guest_case("offers-a-target", "A guest cannot offer a target later", "G-3", needs=("LAYERS",), bracket=True)
+async def offers_a_target(t: LiveTestee) -> None:
+    async with welcomed(t, 1) as (guest,):
+        peer = await guest.dial(features=(int(Feature.LAYERS),))
+        if Feature.LAYERS not in peer.features:
+            return  # Without the feature OFFERS counts for nothing (clause C-17).
+        await peer.send(Offers(models=peer.hello.models))
+        await peer.alive("G-3")
+        await peer.send(Offers(models=(t.own_model().offer(),)), wild=True)
+        await peer.refused(0, "G-3", ErrorCode.ROLE_UNSUPPORTED)
+
+
+@guest_case("is-told-nothing", "A guest learns of no role, model, status, load or certificate", "G-3")
+async def is_told_nothing(t: LiveTestee) -> None:
+    async with welcomed(t, 1) as (guest,):
+        peer = await guest.dial(features=(int(Feature.RENEWAL), int(Feature.LAYERS)))
+        assert peer.their is not None
+        t.trial.expect("G-3", "the roles of HELLO", (int(Role.LEADER),), peer.their.roles)
+        t.trial.expect("G-3", "the models of HELLO", (), peer.their.models)
+        await peer.send(Capacity(role=int(Role.VERIFIER), sessions=0, room=8))
+        await peer.send(Revoked(number=1, nodes=peer.peer_id, signature=b""))
+        if Feature.RENEWAL in peer.features:
+            await peer.send(Renew(name="guest", public_key=spki_of(peer.identity.key.public_key())))
+            await peer.send(Renewed())
+        await peer.send(StatusRequest())
+        status = await peer.expect(Status, 0, "G-3")
+        t.trial.expect("G-3", "the document of STATUS", "{}", status.document)
+        await peer.alive("G-3")
+        for arrival in peer.arrivals:
+            if isinstance(arrival.message, Capacity | Offers | Renew | Renewed | Revoked):
+                raise Failed("G-3", "a guest is told of the cluster", "nothing", described(arrival.message))
+
+
+# ---------------------------------------------------------------- one link, and a bound
+
+
+@guest_case("twice", "A guest's newer link ends its older one, whatever their instances", "G-5")
+async def twice(t: LiveTestee) -> None:
+    async with welcomed(t, 1) as (guest,):
+        older = await guest.dial()
+        for instance in (older.hello.instance, t.rng.randbytes(8)):
+            newer = await guest.dial(instance=instance)
+            await older.over("G-5")
+            await newer.alive("G-5")
+            older = newer
+
+
+@guest_case("crowd", "With as many guests as a leader takes, nodes still get their links", "G-5")
+async def crowd(t: LiveTestee) -> None:
+    async with welcomed(t, 1) as guests:
+        verifier = await hands.verifier(t, t.own_model())
+        await guests[0].dial()
+        while len(guests) < MANY and await (guest := Guest.new(t)).welcome():
+            guests.append(guest)
+            tunnel, status = await request(t, guest.subprotocols)
+            if status != SWITCHING:
+                break
+            await guest.link(tunnel)
+        t.trial.note(f"{sum(bool(guest.links) for guest in guests)} guests have a link, of {MANY} at most")
+        await verifier.peer.alive("G-5")
+        try:
+            client = await t.connect(Role.CLIENT)
+            await client.alive("G-5")
+        except Failed as error:
+            said = f"beside guests a node gets no link: {error.finding.said}"
+            raise Failed("G-5", said, "a link", "none", timed=error.finding.timed) from error
+        await whole(t, solo(t), peer=client)

@@ -1,0 +1,151 @@
+"""The suite as a guest (section 4.5): a key that the testee is told through its door, and links made with it."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import socket
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from typing import Any, cast
+
+import trio
+from wsproto import ConnectionType, events
+
+from conformance.case import WELCOME
+from conformance.live._tunnel import PATH, Tunnel
+from conformance.live.hands import DrafterHand
+from conformance.live.hello import hello_of
+from conformance.live.peer import Peer
+from conformance.live.testee import LiveTestee
+from conformance.verdict import DOOR, Failed, Silence
+from dsdproto.registry import Role
+from dsdproto.wire.messages import Attach
+
+SUBPROTOCOL = "dsdp.guest.1"
+SWITCHING, FORBIDDEN = 101, 403
+
+
+class GuestPeer(Peer):
+    """A link whose stream is a :class:`Tunnel`, without TLS."""
+
+    @property
+    def tunnel(self) -> Tunnel:
+        return cast(Tunnel, self.stream)
+
+    @property
+    def peer_id(self) -> bytes:
+        """As the testee has proved it to a node of its cluster."""
+        return cast(bytes, self.site.hello.node_id)
+
+    def _close_half(self) -> None:
+        self.closes = False
+        with suppress(OSError):
+            self.tunnel.socket.shutdown(socket.SHUT_WR)
+
+
+async def request(
+    t: LiveTestee, subprotocols: Sequence[str], target: str = PATH, headers: Sequence[tuple[bytes, bytes]] = ()
+) -> tuple[Tunnel, int]:
+    """Ask for a guest's WebSocket. Also gives the status of the answer; 0: the testee gave none."""
+    transport = await t.site.dial.tcp(t.trial.seconds())
+    tunnel = Tunnel(transport, ConnectionType.CLIENT, t.trial.dice(f"{t.trial.source}/cuts"))
+    t.nursery.start_soon(tunnel.hold)
+    with trio.move_on_after(t.trial.seconds()):
+        with suppress(trio.BrokenResourceError):
+            await tunnel.tell(events.Request(t.site.dial.address, target, [], [*headers], [*subprotocols]))
+        answer = await tunnel.hear()
+        if isinstance(answer, events.AcceptConnection):
+            t.trial.expect("G-1", "another subprotocol was chosen", SUBPROTOCOL, answer.subprotocol)
+            return tunnel, SWITCHING
+        return tunnel, answer.status_code if isinstance(answer, events.RejectConnection) else 0
+    raise Silence("G-1", "a request for a guest's link is not answered", "a status", "nothing")
+
+
+@dataclass
+class Guest:
+    """One key. The testee knows it from :meth:`welcome` on."""
+
+    t: LiveTestee
+    key: str
+    known: bool = False
+    links: list[GuestPeer] = field(default_factory=list)
+
+    @classmethod
+    def new(cls, t: LiveTestee) -> Guest:
+        return cls(t, base64.urlsafe_b64encode(t.rng.randbytes(18)).decode())
+
+    @property
+    def node_id(self) -> bytes:
+        """Clause G-2."""
+        return hashlib.sha256(b"DSDP guest v1\x00" + self.key.encode("ascii")).digest()
+
+    @property
+    def subprotocols(self) -> list[str]:
+        return [SUBPROTOCOL, f"key.{self.key}"]
+
+    @property
+    def sessions(self) -> set[bytes]:
+        """Ids of those that it was attached to, on any of its links."""
+        heard = (arrival.message for link in self.links for arrival in link.arrivals)
+        return {message.session for message in heard if isinstance(message, Attach)}
+
+    async def welcome(self) -> bool:
+        """Whether the testee has room for it."""
+        self.known = await self._tell(WELCOME)
+        return self.known
+
+    async def put_out(self) -> None:
+        self.known = False
+        await self._tell("put_out")
+
+    async def _tell(self, verb: str) -> bool:
+        assert self.t.site.tell is not None
+        return await self.t.site.tell(self.t.trial, verb, self.key)
+
+    async def dial(self, *, greet: bool = True, **hello: Any) -> GuestPeer:
+        """:param hello: fields that differ from those of a drafter of the case's own model."""
+        tunnel, status = await request(self.t, self.subprotocols)
+        if status != SWITCHING:
+            raise Failed("G-1", "a key that the testee knows gets no link", SWITCHING, status)
+        return await self.link(tunnel, greet=greet, **hello)
+
+    async def link(self, tunnel: Tunnel, *, greet: bool = True, **hello: Any) -> GuestPeer:
+        """As :meth:`dial`, in a WebSocket that is there."""
+        t = self.t
+        identity = t.identity()  # It is never shown, and only names the cluster.
+        usual: dict[str, Any] = {"roles": (Role.DRAFTER,), "models": (t.own_model().drafter().offer(),)}
+        said = hello_of(identity, t.rng, **{"node_id": self.node_id, **usual, **hello})
+        peer = GuestPeer(f"guest-{len(t.peers) + 1}", t.trial, cast(Any, tunnel), identity, said)
+        peer.site = t.site
+        self.links.append(peer)
+        t.peers.append(peer)
+        t.nursery.start_soon(peer.read)
+        if greet:
+            await peer.greet()
+        return peer
+
+    async def drafts(self) -> DrafterHand:
+        """A new link, on which it takes each session and proposes mostly what the target says."""
+        model = self.t.own_model().drafter(60_000)
+        hand = DrafterHand(self.t, await self.dial(models=(model.offer(),)), model)
+        self.t.nursery.start_soon(hand.serve)
+        await hand.peer.alive("H-2")
+        return hand
+
+
+@asynccontextmanager
+async def welcomed(t: LiveTestee, count: int) -> AsyncIterator[list[Guest]]:
+    """So many guests. They and those that the case adds to the list are put out at the end, to make room."""
+    guests = [Guest.new(t) for _ in range(count)]
+    try:
+        for guest in guests:
+            if not await guest.welcome():
+                raise Failed(DOOR, f"the testee has no room for {count} guests", "ok", "an error")
+        yield guests
+    finally:
+        with trio.CancelScope(shield=True):
+            for guest in guests:
+                if guest.known:
+                    await guest.put_out()

@@ -1,0 +1,77 @@
+"""Mutants of a leader with guests. They are started through the exec door, which alone makes a key known."""
+
+# ruff: noqa: E501 (pieces of source stand as they are)
+from __future__ import annotations
+
+from conformance.mutants._linking import CONNECTION, GATE, before, unless
+from conformance.mutants.kinds import STARTED, Mutant
+from conformance.mutants.patching import Patch
+
+GUESTS, WEBSOCKET = "reference_nodes.network._guests", "reference_nodes.network._websocket"
+WORKERS = "dsdproto.roles.leader.workers"
+OTHERS = "neighbour.up.guest and neighbour.node_id != session.guest"
+CLAIMED = "{*event.peer.roles, *(offer.role for offer in event.peer.models)}"
+NO_DRAFTER = "{role for role in roles if role in KNOWN_ROLES} != {Role.DRAFTER}"
+KEYS = '[word.removeprefix("key.") for word in request.subprotocols if word.startswith("key.")]'
+OLDER = "(older := self.links.get(guest)) is not None"
+
+
+def _mutant(name: str, breaks: str, clause: str, killer: str, *patches: Patch) -> Mutant:
+    return Mutant(name, breaks, clause, STARTED, (killer if "/" in killer else f"leader/guest-{killer}",), patches)
+
+
+def _shows(condition: str) -> Patch:
+    """It attaches a guest to another person's ``session`` where the condition holds."""
+    return unless(OTHERS, condition, WORKERS)
+
+
+def _says(condition: str, message: str) -> Patch:
+    """At such an ``event`` of a guest's link it sends a message, of the module ``m``."""
+    code = f"import dsdproto.wire.messages as m\nif {condition}: self.send(0, {message})"
+    return before("        if isinstance(event, LinkUp):\n", code, GUESTS)
+
+
+MUTANTS: tuple[Mutant, ...] = (
+    # ------------------------------------------------------------ its own sessions alone
+    _mutant("guest-is-a-member", "attaches a guest to every session", "G-4", "and-others", Patch(GUESTS, "event = replace(event, guest=True)", "pass")),
+    _mutant("guest-of-nobody", "attaches guests to sessions that name none", "G-4", "and-others", _shows("session.guest is None")),
+    _mutant("guest-of-anybody", "attaches all guests to a session that names one", "G-4", "and-others", _shows("session.guest is not None")),
+    _mutant("guest-by-short-id", "compares only the beginning of a guest's id", "G-4", "and-others", _shows("(session.guest or b'')[:16] == neighbour.node_id[:16]")),
+    _mutant("guest-sticks", "takes the guest of the last OPEN for one that names none", "G-4", "and-others",
+            Patch("dsdproto.roles.leader.opening", "session.guest = message.guest", "session.guest = open_session.last = message.guest or getattr(open_session, 'last', None)")),
+    _mutant("late-guest-gets-all", "attaches a guest to the sessions that are under way when it comes", "G-4", "late", _shows("session.entries")),
+    _mutant("returning-guest-is-a-member", "takes a guest for a member when it comes again", "G-4", "late",
+            Patch(GUESTS, "event = replace(event, guest=True)", "event = replace(event, guest=vars(owner).setdefault(event.peer.node_id.hex(), self.number) == self.number)")),
+    _mutant("guest-with-new-offers-is-a-member", "takes a guest for a member after OFFERS", "G-4", "late", Patch(GUESTS, "event = replace(event, guest=True)", "event = replace(event, guest=not self.lived)")),
+    _mutant("guest-after-takeover", "attaches guests to a session that it took over", "G-4", "voter/guest-after-takeover", _shows("session.ballot is not None and session.ballot.view > 0")),
+    _mutant("guest-is-not-counted", "gives a guest a seat beyond max_drafters", "G-4", "counts",
+            Patch("dsdproto.roles.leader.opening", "(), message.max_drafters)", "(), message.max_drafters + bool(message.guest))")),
+    # ------------------------------------------------------------ key and node id
+    _mutant("guest-of-any-key", "gives a link for any key", "G-1", "without-a-key", Patch(GUESTS, "guest in self.known and ", "")),
+    _mutant("guest-by-cookie", "takes a key from a cookie", "G-1", "without-a-key",
+            Patch(WEBSOCKET, KEYS, f"{KEYS} + [value[4:].decode() for name, value in request.extra_headers if name == b'cookie']")),
+    _mutant("guest-by-address", "takes a key from the address", "G-1", "without-a-key", Patch(WEBSOCKET, KEYS, f"{KEYS} + request.target.split('?key=')[1:]"),
+            Patch(WEBSOCKET, "request.target != TUNNEL_PATH or GUEST_PROTOCOL", "GUEST_PROTOCOL")),
+    _mutant("guest-refused-with-404", "refuses an unknown key with another status", "G-1", "without-a-key", Patch(WEBSOCKET, "403 Forbidden", "404 Not Found")),
+    _mutant("guest-key-is-chosen", "chooses the subprotocol that holds the key", "G-1", "drafts", Patch(WEBSOCKET, "subprotocol=GUEST_PROTOCOL", "subprotocol='key.' + keys[0]")),
+    _mutant("guest-outstays", "leaves its link to a guest that is put out", "G-1", "put-out", Patch(GUESTS, 'link.close("the guest was put out")', "pass")),
+    _mutant("guest-comes-back", "gives a new link to a guest that was put out", "G-1", "put-out", Patch(GUESTS, "self.known.pop(guest, None)", "pass")),
+    _mutant("guest-id-without-label", "takes the bare digest of a key for the node id", "G-2", "drafts", Patch("dsdproto.identity", 'b"DSDP guest v1\\0" + ', "")),
+    _mutant("guest-of-any-id", "believes the node id in a guest's HELLO", "G-2", "of-another-id", unless("self._peer_id is not None and peer.node_id != self._peer_id", "peer.roles == (3,)", CONNECTION)),
+    # ------------------------------------------------------------ a drafter, and nothing else
+    _mutant("guest-may-verify", "takes a guest for a verifier", "G-3", "of-another-role", Patch(GUESTS, CLAIMED, f"{CLAIMED} - {{Role.VERIFIER}}")),
+    _mutant("guest-may-ask", "takes a guest for a client", "G-3", "asks", Patch(GUESTS, CLAIMED, f"{CLAIMED} - {{Role.CLIENT}}")),
+    _mutant("guest-offers-anything", "does not look at the offers in a guest's HELLO", "G-3", "of-another-role", Patch(GUESTS, CLAIMED, "event.peer.roles")),
+    _mutant("guest-offers-anything-later", "does not look at a guest's OFFERS", "G-3", "offers-a-target", unless(NO_DRAFTER, "self.lived", GUESTS)),
+    _mutant("guest-sees-roles", "tells a guest all its roles", "G-3", "is-told-nothing", Patch(GUESTS, "roles=(int(Role.LEADER),), ", "")),
+    _mutant("guest-sees-models", "tells a guest its models", "G-3", "is-told-nothing", Patch(GUESTS, "models=(), ", "")),
+    _mutant("guest-sees-status", "tells a guest how many others there are", "G-3", "is-told-nothing", Patch(GUESTS, 'lambda: "{}"', "lambda: '{\"guests\": %d}' % len(self.links)")),
+    _mutant("guest-sees-load", "sends a guest CAPACITY", "G-3", "is-told-nothing", _says("isinstance(event, LinkUp)", "m.Capacity(role=2, sessions=0, room=1)")),
+    _mutant("guest-is-renewed", "answers a guest's RENEW", "G-3", "is-told-nothing", _says("isinstance(getattr(event, 'message', None), m.Renew)", "m.Renewed()")),
+    _mutant("guest-may-not-revoke", "hangs up on a guest's REVOKED", "G-3", "is-told-nothing", Patch(GUESTS, "            return  # What it says", "            return self.close('no')  # What it says")),
+    # ------------------------------------------------------------ one link, and a bound
+    _mutant("guest-has-two-links", "leaves a guest its older link", "G-5", "twice", unless(OLDER, "True", GUESTS)),
+    _mutant("guest-keeps-the-older-link", "gives no link to a guest that has one", "G-5", "twice", before("        opened, options = ", "if older is not None: return", GUESTS), Patch(GUESTS, 'older.close("the guest has a newer link")', "pass")),
+    _mutant("guests-crowd-nodes-out", "has one bound for guests and for nodes that dial it", "G-5", "crowd", Patch(GATE, "self._visits.remove(visit)  # Guests", "# Guests"),
+            Patch(GATE, "if self._make_room(visit):", "if len(self._visits) < 32 and self._make_room(visit):")),
+)  # fmt: skip
