@@ -1,0 +1,139 @@
+// The role drafter: which sessions the tab takes, and whose turn it is at the model. It outlives links, and with it
+// the KV cache and what was learned about the scores.
+
+import { Acceptance } from "./draft-acceptance.js";
+import { toHex } from "./draft-bytes.js";
+import { KVCache } from "./draft-cache.js";
+import { DetachReason, Method } from "./draft-messages.js";
+import { Code, Refusal } from "./draft-refusal.js";
+import { Session } from "./draft-session.js";
+
+const STEP_GAIN = 0.1;
+
+export class Drafter {
+  fault = null; // why the latest session ended badly, for people
+  #now;
+  #cache;
+  #acceptance = new Acceptance();
+  #sessions = new Map(); // by channel, the oldest first
+  #counts = { steps: 0, read: 0, stepMs: 0 };
+
+  constructor(model, now) {
+    this.model = model;
+    this.#now = now;
+    this.#cache = new KVCache(model);
+  }
+
+  get sessionCount() {
+    return this.#sessions.size;
+  }
+
+  get figures() {
+    return { sessions: this.sessionCount, ...this.#counts };
+  }
+
+  has(channel) {
+    return this.#sessions.has(channel);
+  }
+
+  // Takes a session and answers, or throws a Refusal. send(name, fields) says a message on its channel.
+  attach(channel, attach, features, send) {
+    const { name, positions } = this.model;
+    this.#judge(attach);
+    this.fault = null;
+    this.#sessions.set(channel, new Session({ attach, features, positions, acceptance: this.#acceptance, send }));
+    send("ATTACHED", { model: name });
+    this.#makeRoom();
+  }
+
+  // Throws a Refusal for an ADVANCE that does not fit.
+  advance(channel, message) {
+    const session = this.#sessions.get(channel);
+    session.advance(message, this.#now());
+    if (session.tokens.length < this.model.positions) session.propose(this.#now());
+    else this.#detach(channel, DetachReason.LEAVING, `the text has outgrown the draft model's ${this.model.positions} positions`);
+    this.#makeRoom();
+  }
+
+  drop(channel, fault = this.fault) {
+    this.#sessions.delete(channel);
+    this.fault = fault;
+  }
+
+  dropAll() {
+    this.#sessions.clear();
+  }
+
+  // When `tick` has something to send.
+  get deadline() {
+    return Math.min(...Array.from(this.#sessions.values(), (session) => session.due));
+  }
+
+  tick() {
+    for (const session of this.#sessions.values()) if (session.due <= this.#now()) session.propose(this.#now());
+  }
+
+  get busy() {
+    return [...this.#sessions.values()].some((session) => session.next);
+  }
+
+  // One forward, for the newest session that wants one: its question is the one that somebody waits for.
+  work() {
+    const [channel, session] = [...this.#sessions].findLast(([, each]) => each.next) ?? [];
+    if (!session) return;
+    try {
+      this.#step(session);
+    } catch (fault) {
+      const refusal = new Refusal(Code.COMPUTE_FAILED, "D-8", `the draft model failed: ${fault.message}`);
+      session.send("ERROR", refusal.fields);
+      this.drop(channel, refusal.message);
+    }
+  }
+
+  #step(session) {
+    const began = this.#now();
+    const node = session.next;
+    const text = session.textTo(node);
+    const counts = this.#counts;
+    const { rows, done } = this.#cache.compute(text);
+    counts.read += done ? rows - 1 : rows;
+    if (!done) return;
+    session.expand(node, text, this.model);
+    const took = this.#now() - began;
+    counts.steps += 1;
+    if (rows === 1) counts.stepMs += counts.stepMs ? STEP_GAIN * (took - counts.stepMs) : took;
+    session.stepped(took);
+    session.propose(this.#now());
+  }
+
+  #judge({ contract, committed }) {
+    const { vocabulary, positions } = this.model;
+    const [asked, own] = [[contract.vocabulary_size, toHex(contract.vocabulary_digest)], [vocabulary.size, vocabulary.digest]].map(
+      ([size, digest]) => `${size} entries, digest ${digest}`,
+    );
+    if (asked !== own) throw new Refusal(Code.VOCABULARY_MISMATCH, "S-3", `the session's vocabulary has ${asked}; this drafter's has ${own}`);
+    const { method } = contract.sampling;
+    if (!Object.values(Method).includes(method)) {
+      throw new Refusal(Code.METHOD_UNSUPPORTED, "S-4", `verification method ${method} is not supported; coupled and own are`);
+    }
+    const length = contract.prompt.length + committed.length;
+    if (length >= positions) {
+      this.fault = `the text has ${length} tokens, and the draft model holds ${positions}`;
+      throw new Refusal(Code.CONTEXT_TOO_LONG, "D-2", this.fault);
+    }
+  }
+
+  // Texts that do not fit the cache together would push each other out of it at every turn, so the older ones go.
+  #makeRoom() {
+    let needed = 0;
+    for (const [channel, session] of [...this.#sessions].reverse()) {
+      needed += session.tokens.length;
+      if (needed > this.model.positions) this.#detach(channel, DetachReason.OVERLOADED);
+    }
+  }
+
+  #detach(channel, reason, fault) {
+    this.#sessions.get(channel).send("DETACH", { reason });
+    this.drop(channel, fault);
+  }
+}

@@ -1,0 +1,169 @@
+// One draft channel (SPEC.md, section 12). The tree grows best first and is sent as dsdproto/roles/drafter.py does it,
+// with one node a forward; a test holds the two together.
+
+import { probabilityOf } from "./draft-acceptance.js";
+import { decodeMap, encode } from "./draft-cbor.js";
+import { extend, sha256 } from "./draft-digest.js";
+import { FlushPolicy } from "./draft-flush.js";
+import { Contract, Feature, MAX_NODES, Method, Parameters, SHORT_DIGEST_BYTES } from "./draft-messages.js";
+import { Code, Refusal } from "./draft-refusal.js";
+import { FIELD, adjusted, choices } from "./draft-sampling.js";
+import { DraftTree } from "./draft-tree.js";
+
+const WIDTH = 3; // children of a node, at most
+const FLOOR = 64; // nodes whose path is less likely than 2^(-FLOOR/16) are neither expanded nor sent
+const SIBLING_FLOOR = 48; // second and later choices that are less likely than this are dropped
+const CANDIDATES = 64; // tokens that get noise and penalties: the choice is seldom another one
+
+// Bias, penalties and min-p are applied. A grammar is not, nor is what cannot be read: that only costs drafts (S-PAR-1).
+function parametersOf(contract) {
+  try {
+    return contract.parameters && Parameters.read(decodeMap(contract.parameters), "parameters");
+  } catch (fault) {
+    if (fault instanceof Refusal) return undefined;
+    throw fault;
+  }
+}
+
+export class Session {
+  due = Infinity; // when `propose` wants to be called, if nothing happens before
+  #contract;
+  #parameters;
+  #sampling;
+  #credit;
+  #window;
+  #width;
+  #scores;
+  #met;
+  #acceptance;
+  #flush = new FlushPolicy();
+
+  // attach: the fields of ATTACH. features: of the link. send(name, fields) says a message on this channel.
+  constructor({ attach, features, positions, acceptance, send }) {
+    const { contract, committed } = attach;
+    const { prompt, sampling } = contract;
+    this.send = send;
+    this.tokens = [...prompt, ...committed]; // the verified prefix
+    const digest = this.tokens.reduce(extend, sha256(encode(Contract.write(contract))));
+    this.tree = new DraftTree(this.tokens.length, digest, Math.min(prompt.length + contract.max_tokens, positions), contract.stop_tokens);
+    this.#contract = contract;
+    this.#parameters = parametersOf(contract);
+    // Where the target has a rule of its own, the likeliest token is the best guess (S-22).
+    this.#sampling = { ...sampling, min_p: this.#parameters?.min_p, temperature: sampling.method === Method.OWN ? 0 : sampling.temperature };
+    this.#credit = attach.credit;
+    this.#window = attach.window;
+    this.#width = features.includes(Feature.TREES) ? Math.min(attach.width, WIDTH) : 1;
+    this.#scores = features.includes(Feature.SCORES);
+    this.#met = new Set(this.tokens);
+    this.#acceptance = acceptance;
+  }
+
+  // The node that is most worth expanding; none while there is no credit for its children.
+  get next() {
+    return this.tree.nodes.length < this.#credit ? this.tree.likeliest(FLOOR) : undefined;
+  }
+
+  textTo(node) {
+    return [...this.tokens, ...this.tree.pathTo(node)];
+  }
+
+  advance(message, now) {
+    const path = this.#pathOf(message);
+    if (path.length) {
+      this.#learn(path);
+      this.tokens.push(...path);
+      for (const token of path) this.#met.add(token);
+      this.tree.reroot(path);
+      for (const node of [this.tree.root, ...this.tree.nodes]) this.#grow(node, node.spare);
+      this.#flush.advanced(now);
+    }
+    this.#credit = message.credit ?? this.#credit;
+    this.#window = message.window ?? this.#window;
+  }
+
+  // The model has just computed `text`, which ends in `node`: its choices become the node's children.
+  expand(node, text, model) {
+    const count = this.#sampling.temperature || this.#parameters ? CANDIDATES : FIELD;
+    let row = model.likeliest(count, this.#met);
+    if (this.#parameters) row = adjusted(row, this.#parameters, text, this.#contract.prompt.length);
+    node.expanded = true;
+    this.#grow(node, choices(row, this.#sampling, node.position).slice(0, this.#width));
+  }
+
+  stepped(took) {
+    this.#flush.stepped(took);
+  }
+
+  // Sends what is due.
+  propose(now) {
+    const { unsent, nodes } = this.tree;
+    const sent = nodes.length - unsent.length;
+    // The credit may have been lowered since they were drafted (D-6).
+    const waiting = unsent.slice(0, Math.max(this.#credit - sent, 0));
+    this.due = Infinity;
+    if (!waiting.length) return;
+    const { next } = this;
+    const chance = (node) => probabilityOf(node.cost - this.tree.root.cost);
+    const gain = waiting.reduce((sum, node) => sum + chance(node), 0);
+    const more = next ? now + this.#flush.step : Infinity;
+    const facts = { unsent: waiting.length, sent, window: this.#window, gain, prospect: next ? chance(next) : 0, now, more };
+    const due = waiting.length < this.#window ? this.#flush.due(facts) : now;
+    // No timer fires during a forward, so what falls due in the next one goes before it.
+    if (due > now && !(next && due < more)) {
+      this.due = due;
+      return;
+    }
+    for (const group of this.tree.take(waiting, MAX_NODES)) this.#sendGroup(group);
+    this.#flush.flushed(Math.max(now, due));
+  }
+
+  #sendGroup({ base, members }) {
+    const parents = Uint8Array.from(members, (node) => members.indexOf(node.parent) + 1);
+    this.send("PROPOSE", {
+      position: base.position,
+      base: base.digest.subarray(0, SHORT_DIGEST_BYTES),
+      tokens: members.map((node) => node.token),
+      parents: parents.every((parent, i) => parent === i) ? undefined : parents,
+      scores: this.#scores ? Uint8Array.from(members, (node) => node.score) : undefined,
+    });
+  }
+
+  // The tokens by which an ADVANCE extends the prefix. Throws a Refusal if they do not fit what came before (D-7).
+  #pathOf({ position, ref, tokens }) {
+    const refusal = (text) => new Refusal(Code.ADVANCE_INVALID, "D-7", text);
+    const size = this.#contract.vocabulary_size;
+    const outside = tokens.find((token) => token >= size);
+    if (outside !== undefined) throw refusal(`ADVANCE.tokens holds id ${outside}; the vocabulary has ${size} entries`);
+    const node = this.tree.find(ref);
+    if (!node) throw refusal(`ref ${ref} is no node of this channel that hangs below the last announced prefix`);
+    const path = [...this.tree.pathTo(node), ...tokens];
+    if (position !== this.tokens.length + path.length) {
+      throw refusal(`position ${position}, but prefix ${this.tokens.length} grew by ${path.length} tokens`);
+    }
+    return path;
+  }
+
+  // The path says what the target chose after each of its prefixes, and so what the scores were worth there.
+  #learn(path) {
+    let node = this.tree.root;
+    for (const token of path) {
+      [...node.children.values()].forEach((child, rank) => this.#acceptance.of(rank === 0).observe(child.raw, child.token === token));
+      node = node.children.get(token);
+      if (!node) return;
+    }
+  }
+
+  // Adds what is likely enough and within credit. The best guess below the root always is likely enough.
+  #grow(node, offered) {
+    const { tree } = this;
+    node.spare = [];
+    for (const choice of offered) {
+      const first = !node.children.size && !node.spare.length;
+      if (!first && choice.cost > SIBLING_FLOOR) continue;
+      const score = this.#acceptance.of(!node.children.size).corrected(choice.cost);
+      const unlikely = node.cost + score > tree.root.cost + FLOOR && !(first && node === tree.root);
+      if (unlikely || tree.nodes.length >= this.#credit) node.spare.push(choice);
+      else tree.add(node, choice.token, score, choice.cost);
+    }
+  }
+}
