@@ -8,6 +8,8 @@ PROGRAMS := .venv-programs
 BIN    := $(VENV)/bin
 PIP    := PYTHONWARNINGS=ignore $(BIN)/python -m pip install --quiet --disable-pip-version-check
 ARGS   ?=
+# The linter of the page's JavaScript. Its folder names the version, so that another version is installed anew.
+BIOME  := $(VENV)/biome@2.6.11
 # For installs with --no-deps, as in docs/install.md. A test holds the three lists against pyproject.toml.
 CORE       := 'cbor2>=6.3,<7' 'cryptography>=45' 'numpy>=2.0,<3'
 FOR_VLLM   := $(CORE) 'trio>=0.35,<0.36'
@@ -37,8 +39,11 @@ slow: $(VENV)/.tests ## tests that take over twenty seconds each
 campaign: $(VENV)/.tests ## long campaigns
 	$(PYTEST) -m campaign $(ARGS)
 
-lint: $(VENV)/.tests ## ruff over everything, mypy over the sources that .ci/untyped does not name
+lint: $(VENV)/.tests ## ruff over everything, Biome over the page's JavaScript, mypy over the sources that .ci/untyped does not name
 	$(BIN)/ruff check .
+	@if [ -x $(BIOME)/node_modules/.bin/biome ] || npm install --silent --no-audit --prefix $(BIOME) @biomejs/$(notdir $(BIOME)); \
+	then $(BIOME)/node_modules/.bin/biome lint --error-on-warnings; \
+	else echo "make lint: Biome cannot be had here, so the JavaScript was not linted; it needs npm (.ci/install)" >&2; fi
 	$(BIN)/mypy $$(find dsdp dsdproto dsdpsystem dsdpmodels reference_nodes dsdplab conformance -name '*.py' | grep -vxFf .ci/untyped)
 
 vllm: $(VLLM)/.made ## vLLM's CPU build in an environment of its own (2.5 GB), and drafts for it
