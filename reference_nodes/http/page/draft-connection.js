@@ -128,7 +128,7 @@ export class Connection {
       const ofSession = this.#drafter.has(channel) || MESSAGES[name]?.opens;
       if (!fault.narrow || !ofSession) throw fault;
       this.#charge();
-      this.#drafter.drop(channel);
+      this.#drafter.drop(channel, fault.message);
       this.send("ERROR", channel, fault.fields);
     }
   }

@@ -108,18 +108,18 @@ export class Drafter {
 
   #judge({ contract, committed }) {
     const { vocabulary, positions } = this.model;
-    const [asked, own] = [[contract.vocabulary_size, toHex(contract.vocabulary_digest)], [vocabulary.size, vocabulary.digest]].map(
-      ([size, digest]) => `${size} entries, digest ${digest}`,
-    );
-    if (asked !== own) throw new Refusal(Code.VOCABULARY_MISMATCH, "S-3", `the session's vocabulary has ${asked}; this drafter's has ${own}`);
+    const asked = `${contract.vocabulary_size} entries, digest ${toHex(contract.vocabulary_digest)}`;
+    const own = `${vocabulary.size} entries, digest ${vocabulary.digest}`;
+    if (asked !== own) {
+      throw new Refusal(Code.VOCABULARY_MISMATCH, "S-3", `the session's vocabulary has ${asked}; this drafter's has ${own}`);
+    }
     const { method } = contract.sampling;
     if (!Object.values(Method).includes(method)) {
       throw new Refusal(Code.METHOD_UNSUPPORTED, "S-4", `verification method ${method} is not supported; coupled and own are`);
     }
     const length = contract.prompt.length + committed.length;
     if (length >= positions) {
-      this.fault = `the text has ${length} tokens, and the draft model holds ${positions}`;
-      throw new Refusal(Code.CONTEXT_TOO_LONG, "D-2", this.fault);
+      throw new Refusal(Code.CONTEXT_TOO_LONG, "D-2", `the text has ${length} tokens, and the draft model holds ${positions}`);
     }
   }
 

@@ -8,23 +8,26 @@ const [FIRST_PAUSE_MS, LONGEST_PAUSE_MS] = [500, 15000];
 const TELL_MS = 500; // between two reports in which only counts differ
 const CONNECTING = 0; // a WebSocket's readyState
 
-// now() in milliseconds; after(ms, call) gives a function that cancels; soon(call) lets waiting events go first.
-const realClock = {
-  now: () => performance.now(),
-  after(ms, call) {
-    const timer = setTimeout(call, ms);
-    return () => clearTimeout(timer);
-  },
-  // setTimeout would wait 4 ms, and a second in a hidden tab.
-  soon(call) {
-    const { port1, port2 } = new MessageChannel();
-    port1.onmessage = () => {
-      port1.close();
-      call();
-    };
-    port2.postMessage(null);
-  },
-};
+// now() is in milliseconds. after(ms, call) gives a function that cancels the call.
+// soon(call) lets waiting events go first; one such call waits at a time.
+function realClock() {
+  const turns = new MessageChannel();
+  return {
+    now: () => performance.now(),
+    after(ms, call) {
+      const timer = setTimeout(call, ms);
+      return () => clearTimeout(timer);
+    },
+    // setTimeout would wait 4 ms, and a second in a hidden tab.
+    soon(call) {
+      turns.port1.onmessage = () => {
+        turns.port1.onmessage = null;
+        call();
+      };
+      turns.port2.postMessage(null);
+    },
+  };
+}
 
 export class DraftNode {
   #options;
@@ -47,7 +50,7 @@ export class DraftNode {
   //   read      tokens of prompts and answers that it has computed beside these
   //   fault     why the link or the latest session ended badly, or null
   // Tests bring a `clock` of their own. The conformance suite dials its testee, for which there is `acceptsFor`.
-  constructor({ model, id, connect, tell = () => {}, clock = realClock, acceptsFor }) {
+  constructor({ model, id, connect, tell = () => {}, clock = realClock(), acceptsFor }) {
     this.#options = { id, connect, tell, acceptsFor };
     this.#clock = clock;
     this.#drafter = new Drafter(model, clock.now);
@@ -83,9 +86,12 @@ export class DraftNode {
     socket.binaryType = "arraybuffer";
     socket.onclose = () => this.#hangUp(connection.open ? "the link was lost" : "the node cannot be reached");
     socket.onmessage = ({ data }) => {
-      if (typeof data === "string") return this.#hangUp("the node sent text, where frames belong");
-      connection.receive(new Uint8Array(data));
-      return this.#settle();
+      if (typeof data === "string") {
+        this.#hangUp("the node sent text, where frames belong");
+      } else {
+        connection.receive(new Uint8Array(data));
+        this.#settle();
+      }
     };
     this.#settle();
   }

@@ -137,14 +137,22 @@ const Attach = record(
   { check: ({ committed, contract }) => inVocabulary(committed, contract, "ATTACH.committed") },
 );
 
-// A drafter only writes it, so the rules of trees (R-8) need no check here.
-const Propose = record({
-  position: [1, u32],
-  base: [2, bytes(SHORT_DIGEST_BYTES)],
-  tokens: [3, tokens(1, MAX_NODES)],
-  parents: [4, optional(bytes(0, MAX_NODES))],
-  scores: [5, optional(bytes(0, MAX_NODES))],
-});
+const Propose = record(
+  {
+    position: [1, u32],
+    base: [2, bytes(SHORT_DIGEST_BYTES)],
+    tokens: [3, tokens(1, MAX_NODES)],
+    parents: [4, optional(bytes(0, MAX_NODES))],
+    scores: [5, optional(bytes(0, MAX_NODES))],
+  },
+  {
+    check({ tokens: { length }, parents, scores }) {
+      if ([parents, scores].some((each) => each && each.length !== length) || parents?.some((parent, i) => parent > i)) {
+        throw invalid("R-8", `PROPOSE is no tree of ${length} nodes`);
+      }
+    },
+  },
+);
 
 const Advance = record({
   position: [1, u32],

@@ -66,16 +66,19 @@ export function choices(row, sampling, position) {
 
 // The row after bias and penalties (S-PAR-5). `text` is all that came before it, of which `promptLength` is the prompt.
 export function adjusted(row, parameters, text, promptLength) {
-  const { bias_tokens = [], bias_values, repetition, window = Infinity, frequency = NO_PENALTY, presence = NO_PENALTY } = parameters;
-  const recent = new Set(repetition ? text.slice(-window) : []);
-  const counts = new Map();
-  for (const token of text.slice(promptLength)) counts.set(token, (counts.get(token) ?? 0) + 1);
+  const { bias_tokens, bias_values, repetition = Q16, window = Infinity, frequency = NO_PENALTY, presence = NO_PENALTY } = parameters;
+  const biases = new Map(bias_tokens?.map((token, i) => [token, bias_values[i] - NO_BIAS]));
+  const recent = new Set(repetition === Q16 ? [] : text.slice(-window));
+  const penalties = new Map();
+  for (const token of text.slice(promptLength)) {
+    penalties.set(token, (penalties.get(token) ?? presence - NO_PENALTY) + frequency - NO_PENALTY);
+  }
   return row.map(({ token, logit }) => {
-    const bias = (bias_values?.[bias_tokens.indexOf(token)] ?? NO_BIAS) - NO_BIAS;
-    const penalty = counts.has(token) ? counts.get(token) * (frequency - NO_PENALTY) + presence - NO_PENALTY : 0;
+    const [bias, penalty] = [biases.get(token) ?? 0, penalties.get(token) ?? 0];
     if (logit === -Infinity || !(bias || penalty || recent.has(token))) return { token, logit };
     let value = fixedLogit(logit) + bias * 2 ** 8;
     if (recent.has(token)) value = Math.floor(value > 0 ? (value * Q16) / repetition : (value * repetition) / Q16);
-    return { token, logit: Math.fround(clamp((value - penalty * 2 ** 8) / Q24, LOGIT_MAX)) };
+    value -= penalty * 2 ** 8;
+    return { token, logit: Math.fround(clamp(value / Q24, LOGIT_MAX)) };
   });
 }

@@ -1,0 +1,103 @@
+"""How the tests run the page's draft node in Node.js, and play its leader on a clock that they move."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from conformance.examples.python.models import vocabulary_digest
+from dsdproto import madeup
+from dsdproto.connection import Connection, Side
+from dsdproto.effects import LinkDown, Received
+from dsdproto.registry import Feature, Role
+from dsdproto.testmodel import TestModel
+from dsdproto.wire.messages import Attach, Contract
+
+DRAFT = TestModel.parse("tm-1:v=4096,s=7,a=52429,d=1")
+FEATURES = tuple(map(int, (Feature.TREES, Feature.SCORES, Feature.PARAMETERS)))
+ID = madeup.node_id("tab")
+
+
+def command(script: str) -> list[str]:
+    """The page's modules end in .js, which Node.js before 20.19 takes for modules only with this flag."""
+    return ["node", "--experimental-detect-module", str(Path(__file__).with_name(script))]
+
+
+@contextmanager
+def puppet() -> Iterator[subprocess.Popen[str]]:
+    """It ends with its input."""
+    with subprocess.Popen(command("puppet.mjs"), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        yield process
+
+
+def contract(prompt: tuple[int, ...], max_tokens: int = 1000, **changes: Any) -> Contract:
+    return madeup.contract(prompt, max_tokens, (DRAFT.vocabulary, vocabulary_digest(DRAFT.vocabulary)), **changes)
+
+
+def attach(contract: Contract, credit: int = 1, window: int = 4, width: int = 3) -> Attach:
+    return Attach(session=bytes(16), contract=contract, committed=(), credit=credit, window=window, width=width)
+
+
+class Tab:
+    """A new DraftNode in the puppet's process, with the reference's own Connection at the other end of its link.
+
+    Times are milliseconds.
+    """
+
+    def __init__(self, process: subprocess.Popen[str], positions: int = 2048, step: float = 20.0) -> None:
+        self._process = process
+        self._events: list[dict[str, Any]] = []
+        self._heard: list[Any] = []
+        self.link: Connection | None = None
+        self.ended: str | None = None
+        """why the link ended, as the leader saw it"""
+        self.now = 0.0
+        self.do("make", DRAFT.name, ID.hex(), positions, step)
+
+    def do(self, *command: Any) -> None:
+        """One command of puppet.mjs. What the tab sends goes to the link, whose answers go back."""
+        assert self._process.stdin and self._process.stdout
+        print(json.dumps(command), file=self._process.stdin, flush=True)
+        answer = json.loads(self._process.stdout.readline())
+        self.now = answer["now"]
+        self._events += answer["events"]
+        if self.link is None:
+            return
+        sent = bytes.fromhex("".join(event["value"] for event in answer["events"] if event["kind"] == "send"))
+        for event in self.link.receive(sent, self.now / 1000):
+            if isinstance(event, Received):
+                self._heard.append((event.channel, event.message))
+            elif isinstance(event, LinkDown):
+                self.ended = event.reason
+        self._write()
+
+    def accept(self) -> None:
+        """Answer the socket that the tab has dialed."""
+        hello = madeup.hello("leader", [Role.LEADER], features=FEATURES, cluster=b"c" * 16)
+        self.link, self.ended = Connection(Side.ACCEPTOR, hello, ID, bytes(16), self.now / 1000), None
+        self._write()
+        assert self.link.open, self.ended
+
+    def send(self, channel: int, message: Any) -> None:
+        assert self.link is not None
+        self.link.send(channel, message)
+        self._write()
+
+    def _write(self) -> None:
+        if self.link is not None and (data := self.link.data_to_send()):
+            self.do("bytes", data.hex())
+
+    def heard(self) -> list[tuple[int, Any]]:
+        """Channel and message of what the tab has said since the last call."""
+        heard, self._heard = self._heard, []
+        return heard
+
+    def did(self, kind: str, field: str = "value") -> list[Any]:
+        """That field of each event of this kind, since the last call for it."""
+        found = [event[field] for event in self._events if event["kind"] == kind]
+        self._events = [event for event in self._events if event["kind"] != kind]
+        return found

@@ -1,0 +1,132 @@
+"""The page's draft node before the conformance suite, and its parsers beside the reference's."""
+
+from __future__ import annotations
+
+import json
+import random
+import subprocess
+from collections import Counter
+from typing import Any
+
+import pytest
+
+from conformance.case import Case
+from conformance.door.exec import ExecDoor
+from conformance.reach.process import Answer, read_answer
+from conformance.runner import Options, Runner
+from conformance.static import vectors
+from conformance.static.compare import difference, differs
+from conformance.verdict import Verdict
+from dsdproto.registry import Role
+from dsdproto.wire import cbor
+from dsdproto.wire.frames import encode_frame
+from tests.http.tab.driving import command
+from tests.live_testees import cases_of
+from tests.test_suite_node import needs_node
+from tests.test_vectors import said
+
+pytestmark = needs_node
+
+FUNCTIONS = "philox word fixed choose choose_min_p siblings score adjust prefix contract drafter".split()
+READ = "HELLO READY PING PONG GOODBYE ERROR STATUS_REQUEST STATUS CAPACITY ATTACH ADVANCE DETACH".split()
+"""The messages whose fields a drafter reads."""
+OF_CERTIFICATES = ("other-node-id", "other-cluster", "dials-another-node-id", "dials-a-hello-of-another-cluster")
+"""Cases that hold HELLO against a certificate. A guest has none: it believes the node that served its page."""
+OF_TWINS = ("twins", "not-twins", "dials-a-twin", "dials-a-lower-twin", "dials-a-far-twin", "dials-one-that-restarts")
+"""Cases with two links to one node. A tab has one link."""
+QUICK = (
+    "dials-and-works",
+    "dials-channel-parity",
+    "proposals-legal",
+    "attach-vocabularies-told",
+    "advance-unknown-node",
+    "channel-other-plane",
+    "channel-closed-ones",
+    "flood-beyond",
+)
+
+
+def answers(requests: list[dict[str, Any]]) -> list[Answer]:
+    lines = "".join(json.dumps({"id": 1, **request}) + "\n" for request in requests)
+    done = subprocess.run(command("door.mjs"), input=lines.encode(), capture_output=True, check=True)
+    return [read_answer(line, 1) for line in done.stdout.splitlines(keepends=True)]
+
+
+def applies(case: Case) -> bool:
+    """TLS is the bridge's here, and the browser's in a tab."""
+    of_tls = case.clauses[0].startswith(("T-", "RC-"))
+    return not of_tls and case.id.partition("/")[2] not in OF_CERTIFICATES + OF_TWINS
+
+
+@pytest.mark.parametrize(
+    ("longest", "least"), [(5000, 1300), pytest.param(1 << 30, 1446, marks=pytest.mark.slow)], ids=["short", "all"]
+)
+def test_the_vectors_that_concern_a_drafter(longest: int, least: int) -> None:
+    every = [each for name in vectors.files() for each in vectors.load(name)]
+    asked = [each for each in every if each["request"].get("function") in (None, *FUNCTIONS)]
+    asked = [each for each in asked if len(str(each["request"])) <= longest]
+    answered = zip(asked, answers([each["request"] for each in asked]), strict=True)
+    judged = [(each, found) for each, found in answered if found.unsupported is None]
+    assert {each["id"]: wrong for each, found in judged if (wrong := difference(each, found))} == {}
+    assert len(judged) >= least
+
+
+@pytest.mark.parametrize("names", [QUICK, pytest.param((), marks=pytest.mark.slow)], ids=["some", "all"])
+def test_the_live_cases_of_a_drafter(names: tuple[str, ...]) -> None:
+    cases = [case for case in cases_of(Role.DRAFTER, *names) if applies(case)]
+    with ExecDoor(command("door.mjs")) as door:
+        results = Runner(door, Options(seed=1, jobs=8, patience=3.0)).run(cases)
+    assert len(results) == len(cases) >= max(len(names), 1)
+    assert {result.case.id: result.outcome for result in results if result.outcome.verdict is not Verdict.PASS} == {}
+
+
+# ---------------------------------------------------------------- random input
+
+
+def some_item(rng: random.Random, depth: int = 4) -> Any:
+    kind = rng.randrange(5 if depth else 3)
+    if kind == 0:
+        return min(max((1 << rng.choice((0, 4, 8, 16, 32, 53, 64))) + rng.randint(-9, 9), 0), cbor.U64_MAX)
+    if kind == 1:
+        return rng.randbytes(rng.choice((0, 3, 24)))
+    if kind == 2:
+        return "".join(rng.choices("a\0é\ud7ff\ufeff\U0010ffff", k=rng.randrange(5)))
+    if kind == 3:
+        return [some_item(rng, depth - 1) for _ in range(rng.randrange(4))]
+    keys = sorted(rng.sample((0, 1, 23, 24, 256, 1 << 53, (1 << 53) + 1, cbor.U64_MAX), rng.randrange(4)))
+    return {key: some_item(rng, depth - 1) for key in keys}
+
+
+def damaged(rng: random.Random, data: bytes) -> str:
+    """With a few bytes changed, added or taken out, or none; in hexadecimal."""
+    for _ in range(rng.choice((0, 1, 1, 2))):
+        at = rng.randrange(len(data) + 1)
+        data = data[:at] + rng.randbytes(rng.choice((0, 1, 1))) + data[at + rng.choice((0, 1, 1)) :]
+    return data.hex()
+
+
+def some_request(rng: random.Random, layer: str, messages: list[bytes]) -> dict[str, Any]:
+    if layer == "cbor":
+        return {"bytes": damaged(rng, cbor.encode(some_item(rng)))}
+    if layer == "frame":
+        frames = [encode_frame(rng.randrange(256), rng.getrandbits(32), rng.randbytes(size)) for size in (0, 9, 40)]
+        stream = damaged(rng, b"".join(rng.choices(frames, k=3)))
+        return {"bytes": stream, "max_payload": rng.choice((39, 40, 1 << 16)), "end": False, "cut": rng.randint(1, 60)}
+    frame = rng.choice(messages)
+    return {"bytes": encode_frame(frame[3], 2, bytes.fromhex(damaged(rng, frame[8:]))).hex()}
+
+
+@pytest.mark.parametrize("count", [1000, pytest.param(30_000, marks=pytest.mark.campaign)])
+@pytest.mark.parametrize("layer", ["cbor", "frame", "message"])
+def test_it_reads_random_bytes_as_the_reference_does(layer: str, count: int) -> None:
+    rng = random.Random(count)
+    written = [each for each in vectors.load("messages") if each["request"].get("type") in READ]
+    messages = [bytes.fromhex(each["expect"]["ok"]["bytes"]) for each in written]
+    requests = [{"verb": "decode", "layer": layer, **some_request(rng, layer, messages)} for _ in range(count)]
+    verdicts: Counter[bool] = Counter()
+    for request, found in zip(requests, answers(requests), strict=True):
+        wanted = said(request)
+        assert str(found.refusal) == str(wanted.refusal), request
+        assert wanted.ok is None or differs(wanted.ok, found.ok) is None, request
+        verdicts[wanted.ok is None] += 1
+    assert min(verdicts[True], verdicts[False]) > count / 10

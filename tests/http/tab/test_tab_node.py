@@ -1,0 +1,288 @@
+"""The page's draft node on a clock that stands still: its link, its KV cache, and its drafts beside the reference's."""
+
+from __future__ import annotations
+
+import random
+import subprocess
+from collections.abc import Iterator
+from dataclasses import replace
+from itertools import pairwise
+from math import inf
+from typing import Any
+
+import pytest
+
+from conformance.examples.python import models
+from dsdproto import madeup
+from dsdproto.effects import Compute, Computed, LinkUp, Received, Send, SetTimer, TimerFired
+from dsdproto.registry import DetachReason, ErrorCode, Role
+from dsdproto.roles.drafter import Drafter, DrafterConfig
+from dsdproto.sampling.adjust import Adjuster
+from dsdproto.testmodel import context_of
+from dsdproto.wire.messages import Advance, Attached, Contract, Detach, Propose
+from dsdproto.wire.parameters import Parameters, encode_parameters
+from tests.http.tab.driving import DRAFT, FEATURES, Tab, attach, contract, puppet
+from tests.test_suite_node import needs_node
+
+pytestmark = needs_node
+Process = subprocess.Popen[str]
+
+
+@pytest.fixture(scope="module")
+def process() -> Iterator[Process]:
+    with puppet() as running:
+        yield running
+
+
+def linked(process: Process, **how: Any) -> Tab:
+    tab = Tab(process, **how)
+    tab.do("start")
+    tab.accept()
+    return tab
+
+
+def words(count: int, first: int = 10) -> tuple[int, ...]:
+    return tuple(range(first, first + count))
+
+
+def answered(tab: Tab, channel: int, prompt: tuple[int, ...]) -> list[int]:
+    """A session up to its first draft. Gives the rows of each forward."""
+    tab.send(channel, attach(contract(prompt)))
+    tab.do("wait", 500)
+    assert [type(message) for _, message in tab.heard()] == [Attached, Propose]
+    tab.send(channel, Detach(reason=0))
+    return tab.did("forward")
+
+
+# ---------------------------------------------------------------- the link
+
+
+def test_it_dials_again_ever_more_seldom_and_at_once_after_a_link_that_lasted(process: Process) -> None:
+    tab = Tab(process)
+    tab.do("break", "connect")
+    tab.do("start")
+    tab.do("wait", 60_000)
+    pauses = [after - before for before, after in pairwise(tab.did("dial", "at"))]
+    for pause, longest in zip(pauses[:7], (500, 1000, 2000, 4000, 8000, 15_000, 15_000), strict=True):
+        assert 0.75 * longest <= pause <= longest
+    assert [(told["state"], told["fault"]) for told in tab.did("tell")] == [("away", "no network")]
+    tab.do("break", None)
+    while not tab.did("dial"):
+        tab.do("wait", 1000)
+    tab.accept()
+    for _ in range(20):
+        tab.do("wait", 1000)
+    tab.do("lose")
+    tab.do("wait", 501)
+    assert len(tab.did("dial")) == 1
+    assert [(told["state"], told["fault"]) for told in tab.did("tell")] == [("ready", None), ("away", "the link was lost")]
+
+
+def test_a_socket_that_never_opens_is_given_up_without_a_word(process: Process) -> None:
+    tab = Tab(process)
+    tab.do("start")
+    tab.do("wait", 10_501)
+    assert (tab.did("send"), tab.did("close", "at"), len(tab.did("dial"))) == ([], [10_000], 2)
+
+
+def test_it_stops_with_goodbye_stays_away_and_starts_again_with_its_cache(process: Process) -> None:
+    tab = linked(process)
+    tab.send(2, attach(contract(words(40))))
+    tab.do("wait", 30)
+    tab.do("stop")
+    tab.do("wait", 60_000)
+    assert (tab.ended, len(tab.did("dial")), tab.did("forward")) == ("the peer left (reason 0)", 1, [16, 16])
+    assert tab.did("tell")[-1] == {"state": "away", "sessions": 0, "steps": 0, "read": 32, "stepMs": 0, "fault": None}
+    tab.heard()
+    tab.do("start")
+    tab.do("start")
+    tab.accept()
+    assert (answered(tab, 2, words(40)), len(tab.did("dial"))) == ([8], 1)
+
+
+def test_stop_ends_the_dialing_too(process: Process) -> None:
+    tab = linked(process)
+    tab.do("lose")
+    tab.do("stop")
+    tab.do("wait", 60_000)
+    assert len(tab.did("dial")) == 1
+
+
+def test_a_text_message_ends_the_link(process: Process) -> None:
+    tab = linked(process)
+    tab.do("text", "hello")
+    assert len(tab.did("close")) == 1 and "text" in tab.did("tell")[-1]["fault"]
+
+
+def test_a_tab_that_was_frozen_asks_before_it_judges_silence(process: Process) -> None:
+    tab = linked(process)
+    tab.do("freeze", 60_000)
+    tab.do("wait", 999)
+    assert (tab.ended, tab.did("close")) == (None, [])
+    tab.do("wait", 4001)  # the answer to its PING comes only when the time is over
+    assert tab.ended is not None and "HEARTBEAT_TIMEOUT" in tab.ended
+
+
+# ---------------------------------------------------------------- the KV cache
+
+
+def test_a_chat_is_computed_once_also_behind_another_one(process: Process) -> None:
+    tab = linked(process)
+    assert answered(tab, 2, words(40)) == [16, 16, 8]
+    assert answered(tab, 4, words(20, 500)) == [16, 4]
+    assert answered(tab, 6, words(45)) == [5]
+    assert answered(tab, 8, words(45)) == [1]
+    assert answered(tab, 10, words(30) + words(3, 900)) == [3]
+
+
+def test_the_text_that_was_used_longest_ago_makes_room_from_its_end(process: Process) -> None:
+    tab = linked(process, positions=64)
+    for channel, first in ((2, 100), (4, 200), (6, 100), (8, 300)):
+        answered(tab, channel, words(25, first))
+    assert answered(tab, 10, words(25, 100)) == [1]
+    assert answered(tab, 12, words(25, 200)) == [3 * 25 - 64]
+
+
+def test_an_accepted_draft_is_not_computed_again(process: Process) -> None:
+    tab = linked(process)
+    tab.send(2, attach(contract(words(5)), credit=4, width=1))
+    tab.do("wait", 500)
+    assert tab.did("forward") == [5, 1, 1, 1]
+    tab.send(2, Advance(position=9, ref=3, tokens=(1,), credit=1))
+    tab.do("wait", 500)
+    assert tab.did("forward") == [1]
+    tab.send(2, Detach(reason=0))
+    assert tab.did("tell")[-1] == {"state": "ready", "sessions": 0, "steps": 5, "read": 4, "stepMs": 20, "fault": None}
+
+
+def test_the_newest_session_goes_first_and_stays_when_two_do_not_fit(process: Process) -> None:
+    tab = linked(process, positions=64)
+    tab.send(2, attach(contract(words(30, 100))))
+    tab.send(4, attach(contract(words(30, 200))))
+    tab.do("wait", 500)
+    assert [channel for channel, message in tab.heard() if isinstance(message, Propose)] == [4, 2]
+    tab.send(4, Advance(position=35, ref=0, tokens=words(5)))
+    assert tab.heard() == [(2, Detach(reason=DetachReason.OVERLOADED))]
+
+
+def test_a_text_that_outgrows_the_cache_is_drafted_to_its_last_position_and_left(process: Process) -> None:
+    tab = linked(process, positions=32)
+    tab.send(2, attach(contract(words(20)), credit=64))
+    for position in range(20, 32):
+        tab.do("wait", 200)
+        last = tab.heard()
+        tab.send(2, Advance(position=position + 1, ref=0, tokens=(1,)))
+    assert [(type(message), message.position) for _, message in last] == [(Propose, 31)]
+    assert tab.heard() == [(2, Detach(reason=DetachReason.LEAVING))]
+    assert "32 positions" in tab.did("tell")[-1]["fault"]
+    assert answered(tab, 4, words(31, 500))[-2:] == [16, 15]
+
+
+def test_a_model_that_fails_costs_its_session_and_leaves_no_empty_slots_behind(process: Process) -> None:
+    tab = linked(process)
+    tab.do("break", "forward")
+    tab.send(2, attach(contract(words(20))))
+    tab.do("wait", 100)
+    assert tab.heard()[-1][1].code == ErrorCode.COMPUTE_FAILED
+    tab.do("break", None)
+    assert answered(tab, 4, words(20)) == [16, 4]
+
+
+# ---------------------------------------------------------------- what it drafts, and when it sends
+
+
+def drafted_alone(process: Process, asked: Contract, count: int) -> list[int]:
+    """The stream that results if each first guess is accepted."""
+    tab, stream = linked(process), []
+    tab.send(2, attach(asked))
+    while len(stream) < count:
+        tab.do("wait", 3000)
+        stream += tab.heard()[-1][1].tokens
+        tab.send(2, Advance(position=len(asked.prompt) + len(stream), ref=len(stream), tokens=()))
+    return stream
+
+
+def chosen_alone(asked: Contract, parameters: Parameters, count: int) -> list[int]:
+    """The stream of a target that is the draft model."""
+    text, sampler = asked.prompt, models.sampler(asked.sampling, parameters.min_p or 0)
+    adjuster = Adjuster(parameters, len(text), DRAFT.vocabulary)
+    for _ in range(count):
+        adjuster.begin(text)
+        text += (sampler.choose(adjuster.row(DRAFT.row(context_of(text))), len(text)).token,)
+    return list(text[len(asked.prompt) :])
+
+
+@pytest.mark.parametrize(
+    "parameters",
+    [
+        Parameters(bias_tokens=tuple(range(0, 4096, 4)), bias_values=(110 << 16,) * 1024),
+        Parameters(repetition=4 << 16, window=1500),
+        Parameters(presence=4 << 16, min_p=60_000),
+    ],
+    ids=["bias", "repetition", "min-p"],
+)
+def test_it_drafts_under_the_parameters_of_the_contract(process: Process, parameters: Parameters) -> None:
+    asked = contract(tuple(range(0, 3600, 2)), temperature=2.0, seed=5, parameters=encode_parameters(parameters))
+    expected = chosen_alone(asked, parameters, 12)
+    assert drafted_alone(process, asked, 12) == expected != chosen_alone(asked, Parameters(), 12)
+
+
+class Twin:
+    """The reference's drafter under a tab's conditions: one node a forward, and messages only between two forwards."""
+
+    def __init__(self, step: float) -> None:
+        self.drafter = Drafter(DrafterConfig(models.offer(DRAFT, Role.DRAFTER, 2048), expansions=1))
+        self.now, self.step, self.alarm = 0.0, step / 1000, inf
+        self.said: list[Any] = []
+        self.take(LinkUp(0, madeup.hello("leader", [Role.LEADER]), frozenset(FEATURES), True))
+
+    def take(self, event: Any) -> None:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Drafter, "_start", lambda *_: None)
+            for effect in self.drafter.handle(event, self.now):
+                if isinstance(effect, Send):
+                    self.said.append((effect.channel, effect.message))
+                elif isinstance(effect, SetTimer):
+                    self.alarm = effect.at
+
+    def wait(self, ms: float) -> None:
+        end = self.now + ms / 1000
+        while self.now < end:
+            jobs = [effect for effect in self.drafter.handle(TimerFired(None), self.now) if isinstance(effect, Compute)]
+            until = self.now + self.step if jobs else end
+            while self.alarm < until:
+                self.now, self.alarm = max(self.now, self.alarm), inf
+                self.take(TimerFired((0, 2)))
+            self.now = until
+            for job in jobs:
+                self.take(Computed(job.job, models.draft(DRAFT, job.work, self.step)))
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.campaign) for seed in range(4, 100))]
+)
+def test_it_says_what_the_reference_drafter_says_round_by_round(process: Process, seed: int) -> None:
+    """The simulator and the benchmark model a tab by the reference's drafter."""
+    rng = random.Random(seed)
+    step, usual = rng.uniform(5, 40), rng.uniform(30, 300)
+    tab, twin = linked(process, step=step), Twin(step)
+    asked = contract(words(5), 200, temperature=rng.choice((0, 0.7, 1.5)), top_p=rng.choice((1, 0.9)), seed=seed)
+    sampler, text, trees = models.sampler(asked.sampling), asked.prompt, 0
+    message: Any = attach(asked, rng.choice((6, 24, 64)), rng.choice((2, 4, 12)), 1 if seed % 4 == 3 else 4)
+    for _ in range(60):
+        tab.send(2, message)
+        twin.take(Received(0, 2, message))
+        took = usual * rng.uniform(0.7, 1.3)
+        tab.do("wait", took)
+        twin.wait(took)
+        assert tab.heard() == twin.said
+        trees += sum(isinstance(said, Propose) and said.parents is not None for _, said in twin.said)
+        twin.said.clear()
+        count = rng.randint(1, 3)
+        for _ in range(count):
+            logits, ids = DRAFT.target.candidates(context_of(text))
+            text += (sampler.choose(logits, len(text), ids).token,)
+        message = Advance(position=len(text), ref=0, tokens=text[-count:])
+        if rng.random() < 0.1:
+            message = replace(message, credit=rng.choice((1, 3, 24)), window=rng.choice((1, 8)))
+    assert bool(trees) == (seed % 4 != 3)
