@@ -7,6 +7,7 @@ const FORGET = 0.998; // weight that the past keeps at each new trial
 // Powers of an opinion to choose from: 1 believes it, less finds it too modest, more too bold.
 const TRUSTS = [8, 4, 2, 1.4, 1, 0.7, 0.5, 0.35, 0.25, 0.12, 0.06, 0.03];
 const [LEAST, MOST] = [1e-4, 0.9999];
+const TIE = 1e-9; // a score times a power often ends in .5, where the last bit of a logarithm shall not decide
 
 export const probabilityOf = (score) => 2 ** (-score / 16);
 const bucketOf = (score) => Math.min(Math.floor(score / BUCKET_WIDTH), BUCKETS - 1);
@@ -34,7 +35,7 @@ class Record {
     const prior = probabilityOf(score * TRUSTS[misfits.indexOf(Math.min(...misfits))]);
     const { hits, trials } = this.#buckets[bucketOf(score)];
     const probability = (hits + PRIOR_WEIGHT * prior) / (trials + PRIOR_WEIGHT);
-    return Math.round(-16 * Math.log2(Math.min(Math.max(probability, LEAST), MOST))) || 1;
+    return Math.round(-16 * Math.log2(Math.min(Math.max(probability, LEAST), MOST)) + TIE) || 1;
   }
 }
 

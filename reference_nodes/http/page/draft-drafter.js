@@ -92,6 +92,7 @@ export class Drafter {
 
   #step(session) {
     const began = this.#now();
+    session.beforeStep(began);
     const node = session.next;
     const text = session.textTo(node);
     const counts = this.#counts;
@@ -102,8 +103,7 @@ export class Drafter {
     const took = this.#now() - began;
     counts.steps += 1;
     if (rows === 1) counts.stepMs += counts.stepMs ? STEP_GAIN * (took - counts.stepMs) : took;
-    session.stepped(took);
-    session.propose(this.#now());
+    session.afterStep(took, began + took);
   }
 
   #judge({ contract, committed }) {

@@ -90,8 +90,14 @@ export class Session {
     this.#grow(node, choices(row, this.#sampling, node.position).slice(0, this.#width));
   }
 
-  stepped(took) {
+  // No timer fires during a forward, so what would fall due in it goes before.
+  beforeStep(now) {
+    if (this.due < now + this.#flush.step) this.propose(Math.max(this.due, now));
+  }
+
+  afterStep(took, now) {
     this.#flush.stepped(took);
+    this.propose(now);
   }
 
   // Sends what is due.
@@ -108,13 +114,12 @@ export class Session {
     const more = next ? now + this.#flush.step : Infinity;
     const facts = { unsent: waiting.length, sent, window: this.#window, gain, prospect: next ? chance(next) : 0, now, more };
     const due = waiting.length < this.#window ? this.#flush.due(facts) : now;
-    // No timer fires during a forward, so what falls due in the next one goes before it.
-    if (due > now && !(next && due < more)) {
+    if (due > now) {
       this.due = due;
       return;
     }
     for (const group of this.tree.take(waiting, MAX_NODES)) this.#sendGroup(group);
-    this.#flush.flushed(Math.max(now, due));
+    this.#flush.flushed(now);
   }
 
   #sendGroup({ base, members }) {

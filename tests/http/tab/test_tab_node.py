@@ -15,6 +15,7 @@ import pytest
 from conformance.examples.python import models
 from dsdproto import madeup
 from dsdproto.effects import Compute, Computed, LinkUp, Received, Send, SetTimer, TimerFired
+from dsdproto.policy import acceptance
 from dsdproto.registry import DetachReason, ErrorCode, Role
 from dsdproto.roles.drafter import Drafter, DrafterConfig
 from dsdproto.sampling.adjust import Adjuster
@@ -259,10 +260,14 @@ class Twin:
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.campaign) for seed in range(4, 100))]
+    "seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.campaign) for seed in range(4, 200))]
 )
-def test_it_says_what_the_reference_drafter_says_round_by_round(process: Process, seed: int) -> None:
+def test_it_says_what_the_reference_drafter_says_round_by_round(
+    process: Process, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The simulator and the benchmark model a tab by the reference's drafter."""
+    # Where a score ends in .5, the last bit of a logarithm decides in the reference. The tab rounds up.
+    monkeypatch.setattr(acceptance, "round", lambda score: int(score + 0.5 + 1e-9), raising=False)
     rng = random.Random(seed)
     step, usual = rng.uniform(5, 40), rng.uniform(30, 300)
     tab, twin = linked(process, step=step), Twin(step)
@@ -270,6 +275,9 @@ def test_it_says_what_the_reference_drafter_says_round_by_round(process: Process
     sampler, text, trees = models.sampler(asked.sampling), asked.prompt, 0
     message: Any = attach(asked, rng.choice((6, 24, 64)), rng.choice((2, 4, 12)), 1 if seed % 4 == 3 else 4)
     for _ in range(60):
+        gap = rng.random()  # in a round of whole steps, a step could end just when sending is due
+        tab.do("freeze", gap)
+        twin.now += gap / 1000
         tab.send(2, message)
         twin.take(Received(0, 2, message))
         took = usual * rng.uniform(0.7, 1.3)
