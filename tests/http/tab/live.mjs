@@ -10,16 +10,6 @@ import { TM1 } from "./tm1.mjs";
 const ALPN = "dsdp/1";
 const REDIAL_MS = 100;
 
-// In Node.js the messages of a MessageChannel go ahead of sockets, which they do not in a browser.
-const clock = {
-  now: () => performance.now(),
-  after(ms, call) {
-    const timer = setTimeout(call, ms);
-    return () => clearTimeout(timer);
-  },
-  soon: setImmediate,
-};
-
 const keyDigest = (pem) => createHash("sha256").update(new X509Certificate(pem).publicKey.export({ type: "spki", format: "der" })).digest();
 
 export async function startNode({ identity, peers = [], config = {} }) {
@@ -43,7 +33,7 @@ export async function startNode({ identity, peers = [], config = {} }) {
       },
     };
     const id = keyDigest(certificate).toString("hex");
-    const tab = new DraftNode({ model: new TM1(config.draft), id, connect: () => socket, clock, acceptsFor });
+    const tab = new DraftNode({ model: new TM1(config.draft), id, connect: () => socket, acceptsFor });
     stream.setNoDelay(true);
     stream.on("data", (data) => socket.onmessage?.({ data }));
     stream.on("error", () => stream.destroy());

@@ -27,8 +27,9 @@ from tests.test_vectors import said
 
 pytestmark = needs_node
 
-FUNCTIONS = "philox word fixed choose choose_min_p siblings score adjust prefix contract drafter".split()
-READ = "HELLO READY PING PONG GOODBYE ERROR STATUS_REQUEST STATUS CAPACITY ATTACH ADVANCE DETACH".split()
+SAMPLING = ("philox", "word", "fixed", "choose", "choose_min_p", "siblings", "score", "adjust")
+FUNCTIONS = (*SAMPLING, "prefix", "contract", "drafter")
+READ = ("HELLO", "READY", "PING", "PONG", "GOODBYE", "ERROR", "STATUS", "CAPACITY", "ATTACH", "ADVANCE", "DETACH")
 """The messages whose fields a drafter reads."""
 OF_CERTIFICATES = ("other-node-id", "other-cluster", "dials-another-node-id", "dials-a-hello-of-another-cluster")
 """Cases that hold HELLO against a certificate. A guest has none: it believes the node that served its page."""

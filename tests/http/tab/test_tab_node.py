@@ -76,7 +76,8 @@ def test_it_dials_again_ever_more_seldom_and_at_once_after_a_link_that_lasted(pr
     tab.do("lose")
     tab.do("wait", 501)
     assert len(tab.did("dial")) == 1
-    assert [(told["state"], told["fault"]) for told in tab.did("tell")] == [("ready", None), ("away", "the link was lost")]
+    states = [(told["state"], told["fault"]) for told in tab.did("tell")]
+    assert states == [("ready", None), ("away", "the link was lost")]
 
 
 def test_a_socket_that_never_opens_is_given_up_without_a_word(process: Process) -> None:
@@ -260,7 +261,7 @@ class Twin:
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.campaign) for seed in range(4, 200))]
+    "seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.campaign) for seed in range(5, 200))]
 )
 def test_it_says_what_the_reference_drafter_says_round_by_round(
     process: Process, seed: int, monkeypatch: pytest.MonkeyPatch
