@@ -161,6 +161,9 @@ class NodeMachine:
             elif isinstance(event, _Told):
                 if event.role in roles:
                     role, event = event.role, event.event
+            elif isinstance(event, LinkUp) and self._is_guest(event):
+                role, event = Role.LEADER, _as_guest(event)
+                self._follow(event)
             elif isinstance(event, Unreached) or self._follow(event):
                 role = Role.VERIFIER if Role.VERIFIER in roles else None
             else:
@@ -169,6 +172,10 @@ class NodeMachine:
             if role in roles:  # A role may have been given up while its timer was set.
                 self._route(role, roles[role].handle(event, now), queue, out)
         return out
+
+    def _is_guest(self, event: LinkUp) -> bool:
+        """A link that came up as a guest's stays one when its models change."""
+        return self.links.get(event.link, event).guest
 
     def _follow(self, event: LinkUp | LinkDown) -> bool:
         """Keep the books of a link that came or went; returns whether it is one of the state plane."""
@@ -188,12 +195,18 @@ class NodeMachine:
         or one that nobody here can serve."""
         key, kind = (event.link, event.channel), type(event.message)
         if kind is Capacity:
+            if self._from_guest(event):
+                return None
             self.capacities[event.link, event.message.role] = event.message
             return Role.LEADER if Role.LEADER in self.roles else None
         owner = self.owners.get(key)
         if owner is None:
             owner = OPENERS.get(kind)
             if owner is None:
+                return None
+            if self._from_guest(event):
+                error = PeerError(ErrorCode.ROLE_UNSUPPORTED, "C-9", "a guest only drafts, and opens no channel")
+                out.append(Refuse(event.link, event.channel, error))
                 return None
             if owner not in self.roles:
                 error = PeerError(ErrorCode.ROLE_UNSUPPORTED, "C-9", f"this node has no {owner.name.lower()} role")
@@ -203,6 +216,9 @@ class NodeMachine:
         elif kind in CLOSERS:
             del self.owners[key]
         return owner
+
+    def _from_guest(self, event: Received) -> bool:
+        return event.link in self.links and self.links[event.link].guest
 
     def _route(self, role: Role, effects: list[Effect], queue: deque[Event | _Told], out: list[Effect]) -> None:
         for effect in effects:
@@ -254,10 +270,16 @@ class NodeMachine:
         for link, up in self.links.items():
             if link == LOCAL_NEAR:
                 queue.append(replace(up, peer=self.hello))
-            elif link != LOCAL_FAR and not up.state:
+            elif link != LOCAL_FAR and not up.state and not up.guest:
                 knows = Feature.LAYERS in up.features
                 offers = Offers(models=self.hello.models)
                 out.append(Send(link, 0, offers) if knows else CloseLink(link, "this node has other models now"))
+
+
+def _as_guest(event: LinkUp) -> LinkUp:
+    """A guest drafts and does nothing else, whatever it says of itself (clause G-3)."""
+    models = tuple([offer for offer in event.peer.models if offer.role == Role.DRAFTER])
+    return replace(event, peer=replace(event.peer, roles=(int(Role.DRAFTER),), models=models), guest=True)
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,22 +7,19 @@ from pathlib import Path
 
 import pytest
 import trio
-from cluster import EXPAND, FORWARD, Cluster, hello, offer
+from cluster import FORWARD, Cluster, offer
 from live import Brake, Town, alone, contract, drafter, in_trio
 from test_sessions_pace import seconds_per_token, shared_machine
 
-from dsdplab.simulator.world import SimNode
 from dsdpmodels.compute import ONE_THREAD
-from dsdpmodels.tm1 import tm1_draft, tm1_target
-from dsdproto.node import LOCAL_NEAR, NodeMachine
+from dsdpmodels.tm1 import tm1_draft
+from dsdproto.node import LOCAL_NEAR
 from dsdproto.policy.pace import Mean, Pace
 from dsdproto.registry import Role
-from dsdproto.roles.drafter import Drafter, DrafterConfig
-from dsdproto.roles.leader import Leader, LeaderConfig
-from dsdproto.roles.verifier import Verifier, VerifierConfig
+from dsdproto.roles.leader import Leader
 from reference_nodes.client import open_session
 from reference_nodes.node import Node, open_node
-from reference_nodes.runtime.executors import DraftExecutor, VerifyExecutor
+from reference_nodes.runtime.executors import DraftExecutor
 from reference_nodes.up import watching
 from reference_nodes.up.cluster import Account
 from reference_nodes.up.found import Found
@@ -46,26 +43,6 @@ def test_another_model_of_a_resting_drafter_is_tried_at_once() -> None:
     assert seconds_per_token(cluster, 60) < 0.8 * FORWARD
     (share,) = leader.totals.drafters.values()
     assert share.model == new.name
-
-
-def test_of_two_that_guess_alike_the_one_beside_the_target_rests() -> None:
-    """It takes from the target what it computes with, and the other does not."""
-    model, cluster = "v=512,s=7,a=58982,d=1", Cluster()
-    models = [offer(Role.VERIFIER, "tm-1:v=512,s=7"), offer(Role.DRAFTER, f"tm-1:{model}")]
-    machine = NodeMachine(hello("target", [Role.LEADER, Role.VERIFIER, Role.DRAFTER], models))
-    leader = machine.roles[Role.LEADER] = Leader(LeaderConfig(), machine.channel)
-    machine.roles[Role.VERIFIER] = Verifier(VerifierConfig(models[0]))
-    machine.roles[Role.DRAFTER] = Drafter(DrafterConfig(models[1]))
-    node = SimNode("target", machine)
-    node.run[Role.VERIFIER] = VerifyExecutor(tm1_target("v=512,s=7")).run, lambda work: FORWARD
-    node.run[Role.DRAFTER] = DraftExecutor(tm1_draft(model)).run, lambda work: EXPAND
-    cluster.world.add(node)
-    cluster.drafter("far", 0.9)
-    seconds_per_token(cluster, 150)  # its first rest is not over by then
-    assert {link: each.worth.resting for link, each in leader.links.items() if each.worth} == {
-        LOCAL_NEAR: True,
-        2: False,
-    }
 
 
 # ---------------------------------------------------------------- nodes

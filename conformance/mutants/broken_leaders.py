@@ -56,7 +56,7 @@ MUTANTS = (
             Patch("dsdproto.connection", "        self._judge_features(message)\n\n    def",
                   "        if not sender_is_me:\n            self._judge_features(message)\n\n    def"))),
     Mutant("leader-too-many-drafters", "attaches more drafters than the client allows", "ROLE-1", "leader", ("leader/drafters-at-most",),
-           (Patch(WORKERS, "if len(session.drafters) >= session.max_drafters or number > MAX_DRAFTER_NUMBER:", "if number > MAX_DRAFTER_NUMBER:"),)),
+           (Patch(WORKERS, "if (full and not guest) or number > MAX_DRAFTER_NUMBER:", "if number > MAX_DRAFTER_NUMBER:"),)),
     Mutant("leader-any-drafter", "attaches drafters of another vocabulary", "S-3", "leader", ("leader/drafter-of-another-vocabulary",),
            (Patch("dsdproto.roles.leader.choosing", "if offer.role == Role.DRAFTER and (offer.vocabulary_size, offer.vocabulary_digest) == wanted:",
                   "if offer.role == Role.DRAFTER:"),)),

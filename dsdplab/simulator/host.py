@@ -76,6 +76,8 @@ class SimNode:
     paused: bool = False
     held: list[tuple[Callable[..., None], tuple[Any, ...]]] = field(default_factory=list)
     """what a paused node gets when it goes on"""
+    guest: bool = False
+    """it has no certificate, and those whom it dials take it as a guest"""
     world: World = field(init=False)
 
     @property

@@ -90,7 +90,7 @@ class World:
         self.links.append(link)
         self._by_end[(dialer, first)] = self._by_end[(acceptor, second)] = link
         a.handle(LinkUp(first, b.machine.hello, features, True, state=state))
-        b.handle(LinkUp(second, a.machine.hello, features, False, state=state))
+        b.handle(LinkUp(second, a.machine.hello, features, False, state=state, guest=a.guest))
         return link
 
     def cut(self, link: SimLink, reason: str = "cut") -> None:

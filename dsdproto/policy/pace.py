@@ -8,12 +8,14 @@ So drafters rest for a few rounds now and then, and the tokens per second of bot
        |                                     v
        +------ drafts were faster -------- RESTING (a few rounds; if it is faster so, many)
 
-One object serves one verifier, over all sessions of a leader: what one session showed spares the next the trial.
+One object serves one verifier with one set of drafters, over all sessions that have these: what one session showed
+spares the next the trial.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Hashable
+from dataclasses import dataclass, replace
 
 GAIN = 0.1
 """Weight of a new round in a pace."""
@@ -77,8 +79,12 @@ class Pace:
     """rounds since the target alone was measured"""
     fresh: int = READY
     """rounds within which drafters may still be reading the prompt; 0: they have begun"""
-    met: frozenset[int] = frozenset()
-    """links of the drafters that had their trial"""
+    met: frozenset[Hashable] = frozenset()
+    """the drafters that had their trial"""
+
+    def for_other_drafters(self) -> Pace:
+        """What holds of the verifier whoever drafts."""
+        return Pace(alone=self.alone and replace(self.alone), age=self.age)
 
     @property
     def speedup(self) -> float | None:
@@ -95,12 +101,12 @@ class Pace:
         self.fresh = READY
 
     def observe(
-        self, tokens: int, drafts: int, seconds: float, drafters: frozenset[int], forward: float, crowd: float
+        self, tokens: int, drafts: int, seconds: float, drafters: frozenset[Hashable], forward: float, crowd: float
     ) -> None:
         """A round brought ``tokens`` tokens ``seconds`` after the one before.
 
         :param drafts: nodes that were verified in it.
-        :param drafters: links of those that are attached, to whichever session.
+        :param drafters: names of those that are attached to its session.
         :param forward: seconds of a forward of one row.
         :param crowd: share of the verifier that other sessions have, 0 to 1.
         """

@@ -9,6 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+LEFT = 0.5
+"""What a proposal is worth a round later, if it foresaw that round: its beginning is used up. Found by simulation."""
+
 
 def best_count(reach: Sequence[float], seconds: Sequence[float], overhead: float = 0.0) -> int:
     """Number of nodes, best first, that maximises expected tokens per second.
@@ -27,13 +30,26 @@ def best_count(reach: Sequence[float], seconds: Sequence[float], overhead: float
     return best
 
 
-def worth_waiting(gain_now: float, gain_later: float, wait: float, round_time: float) -> bool:
+def worth_waiting(gain_now: float, gain_later: float, wait: float, round_time: float, survives: float = 0.0) -> bool:
     """Is it better to verify ``wait`` seconds later, with more drafts?
+
+    Drafts that are not waited for are not lost: where they foresaw what this round brings, the next one has them at no
+    cost. So waiting has to beat both rounds together.
 
     :param gain_now: expected accepted nodes of what is there.
     :param gain_later: expected accepted nodes once the next proposal is in.
     :param round_time: seconds of a round, waiting excluded.
+    :param survives: see :func:`survival`.
     """
     if wait <= 0.0 or round_time <= 0.0:
         return False
-    return (1.0 + gain_later) / (round_time + wait) > (1.0 + gain_now) / round_time
+    without = (1.0 + gain_now + survives * (1.0 + gain_later)) / ((1.0 + survives) * round_time)
+    return (1.0 + gain_later) / (round_time + wait) > without
+
+
+def survival(gain_now: float, brings: float) -> float:
+    """Share of a proposal that is still of use, in the mean, after a round that accepts ``gain_now`` other nodes.
+
+    :param brings: its drafter's accepted nodes in a round: a / (1 - a) for a long chain with i.i.d. acceptance a.
+    """
+    return LEFT * (brings / (1.0 + brings)) ** (1.0 + gain_now)

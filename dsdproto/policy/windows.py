@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from math import log
 from typing import Protocol
 
-from dsdproto.policy.window import best_count, worth_waiting
+from dsdproto.policy.window import best_count, survival, worth_waiting
 
 MOST = 12
 """Largest window of the policies that choose one themselves, as in the DSD paper (arXiv 2511.21669)."""
@@ -24,6 +24,9 @@ GAIN = 0.1
 """Weight of a new round in what a policy remembers of the past."""
 CROWDED = 0.5
 """Share of a verifier in others' hands from which on it does not pay to keep it waiting."""
+GRACE = 0.33
+"""Share of a round for which drafts that are worth waiting for may take, however quick their drafter usually is: to
+give up just before they come loses both the time and the drafts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,9 +121,9 @@ class Adaptive:
             return Choice(count)
         gain, duration = sum(outlook.reach[:count]), outlook.seconds[1 + count] + outlook.overhead
         waits = [
-            arrival.patience
-            for arrival in outlook.arrivals
-            if worth_waiting(gain, max(gain, arrival.tokens), arrival.remaining, duration)
+            max(each.patience, GRACE * duration - outlook.elapsed)
+            for each in outlook.arrivals
+            if worth_waiting(gain, max(gain, each.tokens), each.remaining, duration, survival(gain, each.tokens))
         ]
         return Choice(count, max(waits, default=None))
 

@@ -7,7 +7,7 @@ drafter that adds next to nothing rests for some rounds, then gets another trial
        ^                                                     |
        +-- its rest is over (four times as long next time) --+
 
-One object serves one drafter, over all sessions of a leader.
+One object serves one drafter beside one set of others, over all sessions that have these.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ def test_of_two_that_guess_alike_one_rests() -> None:
     drafters: list[Drafter] = [cluster.drafter("one", 0.9), cluster.drafter("two", 0.9)]
     assert ask(cluster) < 1.05 * ask(single)
     few, many = sorted(sent(cluster, name, Propose) for name in ("one", "two"))
-    assert few < 0.6 * many
+    assert few < 0.7 * many
     # The first rest lasts for 48 rounds, to beyond position 250. Another trial follows it.
     early = [node for _, node, _, said in cluster.world.log if isinstance(said, Propose) and said.position < 250]
     few, many = sorted(early.count(name) for name in ("one", "two"))

@@ -9,7 +9,8 @@ order, and a session that may go on is marked with ``leader.mark_due``.
 ``session``        what it knows of one session, and of who works for that
 ``opening``        sessions begin, or are taken over
 ``choosing``       which verifier gets a session, and who is asked to draft
-``workers``        the session's verifier and drafters come, fail, rest, and are replaced
+``workers``        the session's verifier and drafters come, fail, and are replaced
+``_resting``       drafters rest where they bring nothing
 ``rounds``         proposals, what to verify, the verdict, ADVANCE
 ``commit``         blocks are voted on: the `quorum` profile
 ``following``      other verifiers read along

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from dataclasses import dataclass, field
 
 from dsdproto.effects import LinkUp
+from dsdproto.policy._sharing import Sharing
+from dsdproto.policy._team import Team
 from dsdproto.policy.cost import CostModel
 from dsdproto.policy.pace import Pace
 from dsdproto.policy.worth import Worth
@@ -21,11 +24,11 @@ class Neighbour:
     cost: CostModel | None = None
     """what a forward pass of its verifier takes; None: this leader never asked it for one"""
     pace: Pace | None = None
-    """whether drafts pay with its verifier (clause L-19)"""
+    """whether drafts pay with its verifier (clause L-19), in the latest session without a guest"""
     load: Capacity | None = None
     """how busy its verifier says it is (clause C-15)"""
     worth: Worth | None = None
-    """what its drafter adds to others (clause L-21)"""
+    """what its drafter adds to others (clause L-21), likewise"""
     drafts_with: str | None = None
     """the model of its drafter, where that is another than its HELLO says (clause D-20)"""
     drafts: int = 0
@@ -34,12 +37,17 @@ class Neighbour:
     """the target that ``cost`` and ``pace`` are of"""
     others: dict[str, tuple[CostModel | None, Pace | None]] = field(default_factory=dict)
     """the same of its other targets"""
+    teams: dict[tuple[str, frozenset[Hashable]], Team] = field(default_factory=dict)
+    """by target and names of the drafters, the one that worked last at the end"""
+    sharing: Sharing = field(default_factory=Sharing)
+    """what its drafter takes from the target ``model``"""
 
     def cost_of(self, model: str) -> CostModel:
         """Turn ``cost`` and ``pace`` to one of its targets."""
         if self.model is not None and self.model != model:
             self.others[self.model] = self.cost, self.pace
             self.cost, self.pace = self.others.pop(model, (None, None))
+            self.sharing = Sharing()
             offered = {offer.name for offer in self.up.peer.models}
             self.others = {name: known for name, known in self.others.items() if name in offered}
         self.model, self.cost = model, self.cost or CostModel()

@@ -44,6 +44,7 @@ from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode, Feature, Finish, Role
 from dsdproto.roles.leader import (
     _need,
+    _resting,
     audits,
     balance,
     changing_over,
@@ -119,6 +120,11 @@ class Leader(OldNames):
 
     def _link_up(self, event: LinkUp, now: float) -> None:
         self.links.setdefault(event.link, Neighbour(event)).up = event
+        if event.guest:
+            for own in self.sessions.values():
+                if own.guest == event.peer.node_id and own.wants_workers:
+                    workers.attach_drafters(self, own)
+            return
         if event.link not in (LOCAL_NEAR, LOCAL_FAR):
             commit.meet(self.met, event.peer)
         for session in list(self.sessions.values()):
@@ -140,6 +146,8 @@ class Leader(OldNames):
         text = f"the link to the verifier was lost: {event.reason}"
         seats = sorted(self.seats_at(event.link), key=lambda each: LAST.index(each[1].role))
         for session in list(self.sessions.values()):
+            if lost is not None and lost.up.guest and session.guest != lost.node_id:
+                continue
             session.forget_link(event.link)
             for key, seat in seats:
                 if seat.session is session and key in self.seats:
@@ -313,7 +321,9 @@ class Leader(OldNames):
             assert seat is not None
         verifier = self.links[seat.key[0]]
         cost = verifier.cost_of(session.model)
-        plan = plan_round(session, seat, cost, verifier.has(Feature.TREES), now, workers.resting(self, session))
+        shared = session.guest_seat is not None and len(self.served_at(seat.key[0])) > 1
+        resting = _resting.resting(self, session)
+        plan = plan_round(session, seat, cost, verifier.has(Feature.TREES), now, resting, shared)
         if plan.wait_until is not None:
             self.out.append(SetTimer(("drafts", session.id), plan.wait_until))
             return
@@ -327,19 +337,21 @@ class Leader(OldNames):
         audits.said(self, session, seat, len(outcome.block.tokens))
         if outcome.computed:
             _need.computed(self, session, seat, verdict, now)
+            _resting.time_forward(self, session, seat, verdict)
         if self.config.never_slower and outcome.computed:
             waited = (verdict.queue_us or 0) / 1e6
-            workers.compare(self, session, seat, len(outcome.block.tokens), len(flight.subtree.tokens), waited)
-        workers.weigh(self, session, seat, outcome.added)
+            _resting.compare(self, session, seat, len(outcome.block.tokens), len(flight.subtree.tokens), waited)
+        _resting.weigh(self, session, seat, outcome.added)
         if outcome.finish is not None:
             self._commit(session, outcome, now)
             return
+        _resting.give_way(self, session)
         # The next round is on its way before the disk is asked: only delivery waits for storage.
         for drafter in list(session.drafters.values()):
             if drafter.rounds >= self.config.hopeless_after and drafter.help < self.config.hopeless:
                 workers.release_drafter(self, session, drafter)
             else:
-                limits = workers.limits(self, session, drafter.key)
+                limits = _resting.limits(self, session, drafter.key)
                 steps = advance_for(drafter, session, outcome, limits, now)
                 self.out += [Send(*drafter.key, advance) for advance in steps]
         self._next_round(session, now)

@@ -26,6 +26,8 @@ from dsdproto.wire.messages import Advance, Block, Propose, Verdict, Verify
 
 OVERHEAD_GAIN = 0.2
 HELP_GAIN = 0.1
+AS_GOOD = 0.8
+"""A drafter with this share of another's accepted tokens is about as good; with less of its lag, clearly quicker."""
 MAX_ADVANCE = MAX_NODES + 1
 """tokens that an ADVANCE holds"""
 
@@ -48,6 +50,7 @@ def take_proposal(session: Session, seat: DrafterSeat, message: Propose, max_use
         above.add(parent)
     costs = [seat.acceptance.cost(score, first) for score, first in zip(scores, firsts)]
     result = session.trie.graft(message.position, message.base, message.tokens, parents, seat.entry.number, costs)
+    seat.lag.proposed(now, message.position if session.chain.names(message.position, message.base) else None)
     for index, node_id in enumerate(result.nodes):
         if node_id is not None:
             seat.known.setdefault(node_id, (seat.sent + index + 1, scores[index], firsts[index]))
@@ -76,12 +79,20 @@ class Plan:
 
 
 def plan_round(
-    session: Session, seat: VerifierSeat, cost: CostModel, trees: bool, now: float, resting: bool = False
+    session: Session,
+    seat: VerifierSeat,
+    cost: CostModel,
+    trees: bool,
+    now: float,
+    resting: bool = False,
+    shared: bool = False,
 ) -> Plan:
     """Choose the nodes that give the most tokens per second, and whether waiting for drafts gives more.
 
     :param trees: the verifier takes trees; otherwise one chain is chosen (clause V-5).
     :param resting: drafters are not to work now: the target goes on alone.
+    :param shared: the verifier has other sessions. It would hold their forward back for this one, so the session's
+        guest is not waited for.
     """
     if resting:
         return Plan(session.trie.best_subtree(0), None)
@@ -98,7 +109,7 @@ def plan_round(
         overhead=session.overhead,
         price=cost.price,
         crowd=cost.crowd,
-        arrivals=_arrivals(session, now),
+        arrivals=_arrivals(session, now, shared),
         drafters=sum([drafter.lag.missed < GIVE_UP and not drafter.rests for drafter in session.drafters.values()]),
         room=room,
         elapsed=now - session.verified_at,
@@ -109,14 +120,22 @@ def plan_round(
     return Plan(first_nodes(subtree, choice.count), None if choice.wait is None else now + choice.wait)
 
 
-def _arrivals(session: Session, now: float) -> list[Arrival]:
-    """Proposals that may be expected in answer to the last ADVANCE."""
+def _arrivals(session: Session, now: float, shared: bool) -> list[Arrival]:
+    """Proposals that may be expected in answer to the last ADVANCE, and may bring more than what is there."""
     arrivals = []
     for seat in session.drafters.values():
         remaining = seat.lag.remaining(now)
-        if remaining is not None:
+        if remaining is not None and not (shared and seat.guest) and not _outrun(session, seat):
             arrivals.append(Arrival(remaining, seat.lag.patience(now), seat.lag.tokens))
     return arrivals
+
+
+def _outrun(session: Session, seat: DrafterSeat) -> bool:
+    """Whether drafts of a quicker drafter are there that is about as good. Where these are few, the text is hard."""
+    return any(
+        other.known and other.lag.lag < AS_GOOD * seat.lag.lag and other.lag.tokens >= AS_GOOD * seat.lag.tokens
+        for other in session.drafters.values()
+    )
 
 
 def ask(session: Session, seat: VerifierSeat, subtree: Subtree, now: float) -> Verify:
@@ -337,7 +356,9 @@ def advance_for(
         else:
             ref, tokens = seat.unsent[0], seat.unsent[1] + tokens
     seat.known = {node: entry for node, entry in seat.known.items() if session.trie.node(node) is not None}
-    seat.lag.asked(None if seat.known or not limits[0] else now)
+    seat.lag.asked(None if seat.known or not limits[0] else now, session.chain.position)
+    if not limits[0]:
+        seat.lag.rests()
     if seat.rests and not limits[0]:
         seat.unsent = ref, tokens
         return before

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Hashable
 from dataclasses import dataclass, field
 from math import inf
 
@@ -112,6 +113,14 @@ class DrafterSeat:
     """messages since the last ADVANCE that brought no node (clause D-19)"""
     unsent: tuple[int, tuple[int, ...]] = (0, ())
     """``ref`` and ``tokens`` of what it does not know yet of the verified prefix, as it rests (clause D-18)"""
+    guest: bool = False
+    gives_way: bool = False
+    """a guest whose drafts would make other people's answers slower just now"""
+
+    @property
+    def name(self) -> Hashable:
+        """Under which it is judged. A phone has a new link each time that it is unlocked, and is the same phone."""
+        return self.entry.node_id if self.guest else (self.key[0], self.entry.model)
 
     @property
     def rests(self) -> bool:
@@ -282,6 +291,11 @@ class Session:
     def model(self) -> str:
         """The target that answers; empty until a verifier has said."""
         return "" if self.answers is None else self.answers.model
+
+    @property
+    def guest_seat(self) -> DrafterSeat | None:
+        """Of the guest that it names, while that is attached."""
+        return None if self.guest is None else next((seat for seat in self.drafters.values() if seat.guest), None)
 
     @property
     def may_commit(self) -> bool:

@@ -10,6 +10,9 @@ from dataclasses import dataclass, field
 from dsdproto.roles.leader.session import Session
 from dsdproto.trie import Waste
 
+MOST_GUESTS = 64
+"""Whose shares are kept: guests come and go for as long as a leader runs."""
+
 
 @dataclass(slots=True)
 class Share:
@@ -18,6 +21,7 @@ class Share:
     model: str
     drafted: int = 0
     accepted: int = 0
+    guest: bool = False
 
 
 @dataclass(slots=True)
@@ -39,7 +43,7 @@ class Totals:
     """rounds by how many drafted tokens they accepted"""
     waste: Counter[Waste] = field(default_factory=Counter)
     drafters: dict[bytes, Share] = field(default_factory=dict)
-    """by node id"""
+    """by node id; of guests only the :data:`MOST_GUESTS` that came last"""
 
     def add(self, session: Session) -> None:
         """Count one session in, as far as it has come."""
@@ -54,10 +58,13 @@ class Totals:
         for (_, cause), count in trie.waste.items():
             self.waste[cause] += count
         for number, entry in session.entries.items():
-            share = self.drafters.setdefault(entry.node_id, Share(entry.model))
+            share = self.drafters.setdefault(entry.node_id, Share(entry.model, guest=entry.node_id == session.guest))
             share.model = entry.model
             share.drafted += trie.drafted[number]
             share.accepted += trie.accepted[number]
+        if session.guest is not None:
+            for node in [node for node, share in self.drafters.items() if share.guest][:-MOST_GUESTS]:
+                del self.drafters[node]
 
     def plus(self, sessions: Iterable[Session]) -> Totals:
         """These, and what runs now."""

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from dataclasses import replace
 
 from dsdproto.effects import CancelTimer, Key, Refuse, Send, SetTimer
 from dsdproto.errors import PeerError
 from dsdproto.policy._need import DRAFTED
-from dsdproto.policy.lag import GIVE_UP
-from dsdproto.policy.pace import QUICK, Pace
-from dsdproto.policy.worth import Worth
 from dsdproto.registry import DetachReason, DismissReason, ErrorCode, Feature, Role, Scope
 from dsdproto.roles.leader import changing_over, ending, shared_prefixes
+from dsdproto.roles.leader._resting import compare as compare  # Version 0.3.0 had all "as" names here.
+from dsdproto.roles.leader._resting import give_way, limits, recall_lag
+from dsdproto.roles.leader._resting import resting as resting
+from dsdproto.roles.leader._resting import weigh as weigh
 from dsdproto.roles.leader.choosing import (
     assign_of,
     check_assigned,
@@ -22,6 +22,7 @@ from dsdproto.roles.leader.choosing import (
     sources_of,
     speaks_of,
 )
+from dsdproto.roles.leader.rounds import AS_GOOD as AS_GOOD
 from dsdproto.roles.leader.session import Answers, DrafterSeat, Session, VerifierSeat
 from dsdproto.roles.leader.state import LeaderState, Seat
 from dsdproto.wire.groups import join_group
@@ -33,8 +34,6 @@ MAX_DRAFTER_NUMBER = 255
 
 NEWS_EVERY = 5.0
 """Seconds within which a verifier that works says so (clause V-18): less patience would take it for lost."""
-AS_GOOD = 0.8
-"""Share of the accepted tokens of a drafter on the verifier's machine with which another one replaces it."""
 UNHEARD = 0.25
 """Seconds for each position of a prefix that a verifier gets which cannot say how far it is (clause L-8)."""
 
@@ -170,33 +169,14 @@ def _asked_at(session: Session, seat: VerifierSeat) -> float | None:
 
 def attach_drafters(leader: LeaderState, session: Session) -> None:
     """Attach connected drafters that fit, up to the limits (clause L-12)."""
-    seated = {seat.entry.node_id for seat in session.drafters.values()}
-    if len(session.drafters) >= session.max_drafters:
-        return
-    busy = {link: neighbour.drafts for link, neighbour in leader.links.items()}
-    for link in drafters_in_turn(session, leader.links, busy):
-        neighbour = leader.links[link]
-        number = len(session.entries) + 1
-        if len(session.drafters) >= session.max_drafters or number > MAX_DRAFTER_NUMBER:
-            return
-        offer = drafter_offer(neighbour.up.peer, session.contract)
-        if offer is None or link in session.left_drafters or neighbour.node_id in seated:
-            continue
-        if neighbour.up.guest and neighbour.node_id != session.guest:
-            continue
-        if not speaks_of(session.contract, neighbour.up.features):
-            continue
-        entry = DrafterEntry(number=number, node_id=neighbour.node_id, model=neighbour.drafts_with or offer.name)
-        if neighbour.drafts >= DRAFTED and any(seat.entry.model == entry.model for seat in session.drafters.values()):
-            # If each session took every replica, all would be full at once, and a further one would bring no room.
-            session.passed_over = True
-            continue
-        key = (link, leader.open_channel(link))
-        session.entries[number] = entry
-        credit, window = limits(leader, session, key)
-        session.drafters[key] = DrafterSeat(key, entry, credit, last_sent=(credit, window))
-        leader.seats[key] = Seat(Role.DRAFTER, session)
-        neighbour.drafts += 1
+    # All are seated first: who has credit depends on who else drafts.
+    seats = _seat_drafters(leader, session)
+    give_way(leader, session)
+    for seat in seats:
+        key, neighbour = seat.key, leader.links[seat.key[0]]
+        recall_lag(leader, session, seat)
+        credit, window = seat.last_sent = limits(leader, session, key)
+        seat.credit = credit
         attach = Attach(
             session=session.id,
             contract=session.contract,
@@ -206,6 +186,52 @@ def attach_drafters(leader: LeaderState, session: Session) -> None:
             width=leader.config.width if neighbour.has(Feature.TREES) else 1,
         )
         leader.out.append(Send(*key, attach))
+
+
+def _seat_drafters(leader: LeaderState, session: Session) -> list[DrafterSeat]:
+    """The seats that were taken now."""
+    seats: list[DrafterSeat] = []
+    seated = {seat.entry.node_id for seat in session.drafters.values()}
+    if len(session.drafters) >= session.max_drafters and (session.guest is None or not session.max_drafters):
+        return seats
+    busy = {link: neighbour.drafts for link, neighbour in leader.links.items()}
+    turns = drafters_in_turn(session, leader.links, busy)
+    for link in sorted(turns, key=lambda link: not leader.links[link].up.guest):
+        neighbour = leader.links[link]
+        number = len(session.entries) + 1
+        guest, full = neighbour.up.guest, len(session.drafters) >= session.max_drafters
+        if (full and not guest) or number > MAX_DRAFTER_NUMBER:
+            break
+        offer = drafter_offer(neighbour.up.peer, session.contract)
+        if offer is None or link in session.left_drafters or neighbour.node_id in seated:
+            continue
+        if neighbour.up.guest and neighbour.node_id != session.guest:
+            continue
+        if not speaks_of(session.contract, neighbour.up.features):
+            continue
+        entry = DrafterEntry(number=number, node_id=neighbour.node_id, model=neighbour.drafts_with or offer.name)
+        if guest:
+            if full:
+                least = min(session.drafters.values(), key=lambda seat: (not seat.rests, seat.help))
+                release_drafter(leader, session, least, "makes room for the session's guest")
+            # When it goes, the seat is for a member, or for its own next link, which may be up already.
+            session.passed_over = True
+            seated.add(neighbour.node_id)
+        elif neighbour.drafts >= DRAFTED and _has_member_with(session, entry.model):
+            # If each session took every replica, all would be full at once, and a further one would bring no room.
+            session.passed_over = True
+            continue
+        key = (link, leader.open_channel(link))
+        session.entries[number] = entry
+        session.drafters[key] = DrafterSeat(key, entry, credit=0, guest=guest)
+        leader.seats[key] = Seat(Role.DRAFTER, session)
+        neighbour.drafts += 1
+        seats.append(session.drafters[key])
+    return seats
+
+
+def _has_member_with(session: Session, model: str) -> bool:
+    return any(seat.entry.model == model and not seat.guest for seat in session.drafters.values())
 
 
 def replace_drafter(leader: LeaderState, session: Session) -> None:
@@ -223,88 +249,12 @@ def attached(leader: LeaderState, session: Session, seat: DrafterSeat, model: st
     link = seat.key[0]
     seat.entry = session.entries[seat.entry.number] = replace(seat.entry, model=model)
     leader.links[link].drafts_with, leader.links[link].worth = model, None
-    for neighbour in leader.links.values():
-        if neighbour.pace is not None:
-            neighbour.pace.met -= {link}
 
 
-def compare(
-    leader: LeaderState, session: Session, seat: VerifierSeat, tokens: int, drafts: int, waited: float = 0.0
-) -> None:
-    """Learn whether drafts pay (L-19) from a round that brought ``tokens`` tokens and verified ``drafts`` nodes.
-
-    :param waited: seconds that the request was kept waiting, for a prompt that was being read above all. That is
-        nobody's pace.
-    """
-    verifier = leader.links[seat.key[0]]
-    pace, cost = verifier.pace or Pace(), verifier.cost
-    verifier.pace = pace
-    assert cost is not None
-    if session.rounds == 1:
-        pace.begin()
-    drafters = frozenset([link for link, neighbour in leader.links.items() if neighbour.drafts])
-    pace.observe(tokens, drafts, max(session.pace - waited, 0.0), drafters, cost.curve(1)[1], cost.crowd)
-
-
-def resting(leader: LeaderState, session: Session) -> bool:
-    """Whether the session's verifier goes on alone for now."""
-    pace = None if session.verifier is None else leader.links[session.verifier.key[0]].pace
-    return pace is not None and pace.resting
-
-
-def weigh(leader: LeaderState, session: Session, seat: VerifierSeat, added: Counter[int]) -> None:
-    """Learn what each drafter adds to the others (L-21) from a round, of whose tokens ``added`` came from one alone."""
-    cost = leader.links[seat.key[0]].cost
-    assert cost is not None
-    if resting(leader, session) or cost.curve(1)[1] < QUICK:
-        return
-    working = []
-    for drafter in session.drafters.values():
-        neighbour = leader.links[drafter.key[0]]
-        worth = neighbour.worth = neighbour.worth or Worth()
-        if worth.resting:
-            worth.rested()
-        elif drafter.rounds and drafter.lag.missed < GIVE_UP:  # it has read the prompt, and answers
-            working.append((drafter, worth))
-    if len(working) < 2:
-        return
-    others = [drafter.help for drafter, _ in working if drafter.key[0] != seat.key[0]]
-    idle = []
-    for drafter, worth in working:
-        # A drafter on the verifier's machine takes from the target what that computes with. Where another one is as
-        # often right, it adds no more than a little time.
-        spare = drafter.key[0] == seat.key[0] and max(others, default=0.0) >= AS_GOOD * drafter.help
-        if worth.observe(0 if spare else added[drafter.entry.number]):
-            idle.append((drafter, worth))
-    if idle:
-        # One at a time: what two of them proposed alike was added by neither.
-        min(idle, key=lambda one: (one[0].key[0] != seat.key[0], one[1].added))[1].sleep()
-        for _, worth in working:
-            if not worth.resting:
-                worth.begin()
-
-
-def limits(leader: LeaderState, session: Session, key: Key) -> tuple[int, int]:
-    """Credit and window for one of the session's drafters from here on; no credit while it rests."""
-    credit, window = session.window.limits(leader.config.credit, leader.config.window)
-    worth = leader.links[key[0]].worth
-    rests = worth is not None and worth.resting and _others_work(leader, session, key)
-    return 0 if rests or resting(leader, session) else credit, window
-
-
-def _others_work(leader: LeaderState, session: Session, key: Key) -> bool:
-    """Whether another drafter of the session has brought drafts, and goes on."""
-    for other in session.drafters.values():
-        worth = leader.links[other.key[0]].worth
-        if other.key != key and not (worth is not None and worth.resting) and other.lag.missed < GIVE_UP:
-            return True
-    return False
-
-
-def release_drafter(leader: LeaderState, session: Session, seat: DrafterSeat) -> None:
-    """Send a drafter away that is of no help (clause D-13)."""
+def release_drafter(leader: LeaderState, session: Session, seat: DrafterSeat, why: str = "was of no help") -> None:
+    """Send a drafter away (clause D-13)."""
     leader.out.append(Send(*seat.key, Detach(reason=int(DetachReason.UNHELPFUL))))
-    leader.note(f"drafter {seat.entry.number} was of no help and is released", session.id)
+    leader.note(f"drafter {seat.entry.number} {why} and is released", session.id)
     session.left_drafters.add(seat.key[0])
     ending.unseat_drafter(leader, session, seat.key)
 

@@ -15,7 +15,7 @@ from dsdplab.simulator.plan.rounds.traffic import Interferes, Links, send
 from dsdplab.simulator.plan.sizes import advance_bytes, block_bytes, head_bytes, opened_bytes, size_of
 from dsdplab.simulator.plan.world import PlanWorld
 from dsdproto.policy.cost import CostModel
-from dsdproto.policy.lag import GIVE_UP
+from dsdproto.policy.lag import GIVE_UP, LagEstimator
 from dsdproto.policy.windows import CROWDED, Adaptive, Arrival, Choice, Outlook, Round
 from dsdproto.registry import DetachReason
 from dsdproto.roles.leader.config import LeaderConfig
@@ -51,6 +51,8 @@ class Leader:
     """those that it is linked with, by name of the node, in the order in which they were linked"""
     drafts: Counter[str] = field(default_factory=Counter)
     """sessions that each of them has of this leader"""
+    lags: dict[str, LagEstimator] = field(default_factory=dict)
+    """as the last session of each left it"""
     cost: CostModel = field(default_factory=CostModel)
     sessions: int = 0
     _forward: tuple[int, float] = (0, 0.0)
@@ -87,6 +89,7 @@ class Leader:
         to, back = self.links.of(self.name, name)
         drafter, limits = self.drafters[name], session.window.limits(self.config.credit, self.config.window)
         seat = session.seat = Seat(self, session, drafter, name, to, limits)
+        seat.lag = self.lags.get(name, seat.lag).for_next_session()
         seat.draft = Draft(
             session.question.request.number,
             session.prompt,
@@ -124,6 +127,7 @@ class Leader:
         session.drafted += count
         seat.sent += count
         seat.spoke = True
+        seat.lag.proposed(at, position if position <= min(root, wrong) else None)
         if wrong < root < position:  # the stream has left this chain, and what it hangs from is forgotten
             waste[ORPHAN] += count
             return
@@ -283,7 +287,9 @@ class Leader:
         """Tell the drafter about the new prefix: its own node with the number ``ref``, and so many tokens more."""
         now, position, drafter, last = self.world.now, session.position, seat.drafter, seat.last_sent
         credit, window = limits = session.window.limits(self.config.credit, self.config.window)
-        seat.lag.asked(None if session.scores or not credit else now)
+        seat.lag.asked(None if session.scores or not credit else now, position)
+        if not credit:
+            seat.lag.rests()
         if not credit and not last[0]:
             return
         seat.spoke, seat.last_sent = False, limits
@@ -302,6 +308,8 @@ class Leader:
         session.waste[UNVERIFIED] += len(session.scores)
         self.sessions -= 1
         self._deliver(session, before, tokens)
+        if session.seat is not None:
+            self.lags[session.seat.name] = session.seat.lag
         self.dismiss(session)
         self.clients.end(session)
 

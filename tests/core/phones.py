@@ -1,0 +1,246 @@
+"""A server and the drafters around it on the simulated clock: real role machines, and models that only take time.
+
+``python -m tests.core.phones`` prints what phones bring, as times the speed of the target alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable
+from dataclasses import dataclass, replace
+from itertools import product
+from typing import Any
+
+from dsdplab.simulator.plan.acceptance import IidProcess
+from dsdplab.simulator.plan.oracle import VOCABULARY, DraftOracle, prompt_of, seed_of, token_at, walk
+from dsdplab.simulator.world import SimLink, SimNode, World
+from dsdproto import madeup
+from dsdproto.effects import Computed, Received
+from dsdproto.node import NodeMachine
+from dsdproto.registry import Role
+from dsdproto.roles.client import Client, Clients, Committed, Completed, SessionItem
+from dsdproto.roles.drafter import Drafter, DrafterConfig
+from dsdproto.roles.leader import Leader, LeaderConfig
+from dsdproto.roles.verifier import Verifier, VerifierConfig
+from dsdproto.roles.work import DraftDone, DraftWork, VerifyDone, VerifyWork
+from dsdproto.wire.messages import ModelOffer
+
+SERVER, CLIENT = "server", "client"
+DIGEST = bytes(32)
+
+
+@dataclass(frozen=True)
+class Device:
+    """Seconds of a model's work, and how often each of its choices is the target's token."""
+
+    step: float
+    """a forward of one row"""
+    row: float
+    """each further row"""
+    reading: float
+    """each token of a prompt"""
+    rates: tuple[float, ...] = (0.78, 0.08, 0.04)
+
+
+LARGE, LARGE_QUICK = Device(0.207, 0.017, 0.033), Device(0.142, 0.008, 0.016)
+"""SmolLM2-1.7B on a core of two machines."""
+MIDDLE = Device(0.051, 0.003, 0.009)
+"""SmolLM2-360M on a core."""
+CARDS, CARD = Device(0.040, 0.00006, 0.00012), Device(0.015, 0.00006, 0.00012)
+TAB, SLOW_TAB, NATIVE = Device(0.016, 0.006, 0.006), Device(0.070, 0.030, 0.030), Device(0.008, 0.002, 0.002)
+"""SmolLM2-135M in a browser, in that of a cheap phone, and in the own engine."""
+
+
+class Model:
+    """Says what the planner's oracles say, and knows how long that takes."""
+
+    def __init__(self, device: Device, luck: int) -> None:
+        self.device, self.oracle = device, DraftOracle(IidProcess(device.rates, luck), 0)
+        self.held: dict[Hashable, int] = {}
+
+    def seconds(self, rows: int, read: int) -> float:
+        device = self.device
+        return read * device.reading + (device.step + (rows - 1) * device.row if rows else 0.0)
+
+    def draft(self, work: DraftWork) -> DraftDone:
+        rows = read = 0
+        for item in work.expand:
+            # Of the tokens that came with an ADVANCE the last one is the row of the root.
+            read += max(len(item.prefix) - 1 - self.held.get(item.session, 0), 0)
+            rows += len(item.nodes)
+            depths = [len(item.prefix)]
+            for parent, token in zip(item.parents, item.tokens):
+                depths.append(depths[parent] + 1 if token % 2 == 0 else 0)
+            self.held[item.session] = max(self.held.get(item.session, 0), depths[0], *[depths[n] for n in item.nodes])
+        return DraftDone(tuple(map(self.oracle.expand, work.expand)), self.seconds(rows, read))
+
+    def verify(self, work: VerifyWork) -> VerifyDone:
+        rows, read, prefilled, walks = 0, 0, None, []
+        for item in work.score:
+            walked, path = walk(item)
+            walks.append(walked)
+            rows += max(len(item.prefix) - self.held.get(item.session, 0), 1) + len(item.tokens)
+            self.held[item.session] = len(item.prefix) + path
+        if work.prefill is not None:
+            before = self.held.get(work.prefill.session, 0)
+            prefilled = self.held[work.prefill.session] = min(len(work.prefill.prefix), before + work.prefill.budget)
+            read = prefilled - before
+        return VerifyDone(tuple(walks), prefilled, rows, self.seconds(rows, read))
+
+
+class Machines(World):
+    """Jobs take the time that their results say; two that share the server's core go at half speed."""
+
+    def __init__(self, one_core: bool) -> None:
+        super().__init__()
+        self.one_core = one_core
+        self.jobs: dict[Any, list[Any]] = {}
+        self.looked = 0.0
+
+    def compute(self, node: SimNode, job: Any, result: Any, took: float) -> None:
+        seconds = node.run[job[0]][0].seconds  # type: ignore[attr-defined]
+        if node.name != SERVER or not self.one_core:
+            super().compute(node, job, replace(result, seconds=seconds), seconds)
+            return
+        self._work()
+        self.jobs[job] = [seconds, self.now, result]
+        self._plan()
+
+    def send(self, node: SimNode, number: int, channel: int, message: Any) -> None:
+        """Without the codec, which would take most of the time."""
+        link = self._by_end[node.name, number]
+        name, end = link.ends[1 - link.side(node.name)]
+        self.log.append((self.now, node.name, name, message))
+        self.at(self.now + link.delay, lambda: link.up and self.nodes[name].handle(Received(end, channel, message)))
+
+    def _work(self) -> None:
+        for each in self.jobs.values():
+            each[0] -= (self.now - self.looked) / len(self.jobs)
+        self.looked = self.now
+
+    def _plan(self) -> None:
+        if self.jobs:
+            self.at(self.now + max(min(each[0] for each in self.jobs.values()), 0.0) * len(self.jobs), self._look)
+
+    def _look(self) -> None:
+        self._work()
+        for job, (left, began, result) in list(self.jobs.items()):
+            if left < 1e-9:
+                del self.jobs[job]
+                self._plan()
+                self.nodes[SERVER].handle(Computed(job, replace(result, seconds=self.now - began)))
+
+
+class Timed:
+    """An executor that remembers what its last job took: nodes write their own seconds into a result."""
+
+    def __init__(self, run: Any) -> None:
+        self.run, self.seconds = run, 0.0
+
+    def __call__(self, work: Any) -> Any:
+        done = self.run(work)
+        self.seconds = done.seconds
+        return done
+
+
+def _offer(role: Role, name: str) -> ModelOffer:
+    verifies = role is Role.VERIFIER
+    profile = {"profile": DIGEST, "profile_text": "oracle"} if verifies else {}
+    return ModelOffer(
+        role=int(role), name=name, vocabulary_size=VOCABULARY, vocabulary_digest=DIGEST, max_context=8192, **profile
+    )
+
+
+class Home:
+    """A server that leads and verifies, with a drafter of its ``own`` or without, and whoever joins it.
+
+    All drafters have the same model, and so make the same guesses as far as their ``rates`` are equal.
+    """
+
+    def __init__(
+        self, target: Device, own: Device | None = None, *, one_core: bool = False, luck: int = 1, **config: Any
+    ) -> None:
+        self.world, self.luck = Machines(one_core), luck
+        self.clients = Clients()
+        self.blocks: dict[bytes, list[tuple[float, int]]] = {}
+        """by session: when tokens came, and how many"""
+        self.ends: dict[bytes, Completed] = {}
+        self.links: dict[str, SimLink] = {}
+        offers = [_offer(Role.VERIFIER, "target"), *[_offer(Role.DRAFTER, "draft")] * (own is not None)]
+        machine = NodeMachine(madeup.hello(SERVER, [Role.LEADER, *[Role(each.role) for each in offers]], offers))
+        self.leader = machine.roles[Role.LEADER] = Leader(LeaderConfig(**config), machine.channel)
+        machine.roles[Role.VERIFIER] = Verifier(VerifierConfig(offers[0]))
+        node = SimNode(SERVER, machine, {Role.VERIFIER: (Timed(Model(target, luck).verify), lambda work: 0.0)})
+        if own is not None:
+            self._let_draft(node, own)
+        self.world.add(node)
+        asking = NodeMachine(madeup.hello(CLIENT, [Role.CLIENT], []), {Role.CLIENT: self.clients})
+        self.world.add(SimNode(CLIENT, asking, on_deliver=self._deliver))
+        self.connect(CLIENT, 0.0)
+
+    def _let_draft(self, node: SimNode, device: Device, **config: Any) -> None:
+        node.machine.roles[Role.DRAFTER] = Drafter(DrafterConfig(_offer(Role.DRAFTER, "draft"), **config))
+        node.run[Role.DRAFTER] = Timed(Model(device, self.luck).draft), lambda work: 0.0
+
+    def join(self, name: str, device: Device, rtt: float = 0.005, guest: bool = True, **config: Any) -> Home:
+        """A drafter comes. That of a tab expands one node a step."""
+        hello = madeup.hello(name, [Role.DRAFTER], [_offer(Role.DRAFTER, "draft")])
+        node = SimNode(name, NodeMachine(hello), guest=guest)
+        self._let_draft(node, device, **({} if device is NATIVE else {"expansions": 1}) | config)
+        self.world.add(node)
+        self.connect(name, rtt)
+        return self
+
+    def connect(self, name: str, rtt: float = 0.005) -> None:
+        self.links[name] = self.world.connect(name, SERVER, rtt / 2)
+
+    def open(self, tokens: int, guest: str | None = None, prompt: int = 60, drafters: int = 8) -> bytes:
+        """Ask a question. The n-th one has the same luck in every home."""
+        number, node = len(self.blocks), self.world.nodes[CLIENT]
+        session, link = number.to_bytes(16, "big"), self.links[CLIENT].ends[0][1]
+        contract = madeup.contract(prompt_of(prompt), tokens, (VOCABULARY, DIGEST), seed=seed_of(number, prompt))
+        contract = replace(contract, sampling=replace(contract.sampling, temperature=1 << 16))
+        client = Client(session, contract, drafters, True, guest=guest and madeup.node_id(guest))
+        self.blocks[session] = []
+        effects = self.clients.open(client, link, node.machine.channel(link))
+        node.perform(node.machine.perform(Role.CLIENT, effects, self.world.now))
+        return session
+
+    def finish(self, session: bytes) -> float:
+        """Seconds a token of its answer, from the first block on."""
+        assert self.world.run(lambda: session in self.ends)
+        (began, _), *later = self.blocks[session]
+        return (later[-1][0] - began) / sum(count for _, count in later)
+
+    def ask(self, tokens: int, guest: str | None = None, times: int = 1, **more: int) -> float:
+        """Seconds a token of so many answers, one after the other."""
+        return mean(self.finish(self.open(tokens, guest, **more)) for _ in range(times))
+
+    def _deliver(self, item: SessionItem) -> None:
+        match item.item:
+            case Committed(position, tokens, _):
+                assert tokens == tuple(map(token_at, range(position, position + len(tokens))))
+                self.blocks[item.session].append((self.world.now, len(tokens)))
+            case Completed() as end:
+                self.ends[item.session] = end
+
+
+def mean(values: Iterable[float]) -> float:
+    listed = list(values)
+    return sum(listed) / len(listed)
+
+
+def first_answers(target: Device, phone: Device, rtt: float, homes: int = 8) -> float:
+    """Speed-up of a short answer from a leader that has just started, over so many homes."""
+    made = [Home(target, luck=1 + 7919 * number).join("phone", phone, rtt) for number in range(homes)]
+    return target.step / mean(home.ask(64, "phone") for home in made)
+
+
+if __name__ == "__main__":
+    print("ms a token, ms a draft token: first answer / five in a row, at round trips of 5 and 100 ms")
+    for target, phone in product((LARGE, LARGE_QUICK, MIDDLE, CARD), (TAB, SLOW_TAB, NATIVE)):
+        cells = [
+            f"{first_answers(target, phone, rtt):.2f} / "
+            f"{target.step / Home(target).join('phone', phone, rtt).ask(120, 'phone', 5):.2f}"
+            for rtt in (0.005, 0.1)
+        ]
+        print(f"{1000 * target.step:3.0f}, {1000 * phone.step:2.0f}:", *cells, sep="   ")

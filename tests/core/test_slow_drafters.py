@@ -1,0 +1,188 @@
+"""Slow and far drafters, and guests: they speed up their own sessions where they can, and slow down nobody's."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from dsdproto import madeup
+from dsdproto.effects import LOCAL_NEAR, Received, Show
+from dsdproto.policy._need import DRAFTED
+from dsdproto.registry import ErrorCode, Role
+from dsdproto.roles.leader import totals
+from dsdproto.wire.messages import Advance, Attach, Block, Capacity, Error, Open
+from tests.core.phones import (
+    CARD,
+    CLIENT,
+    LARGE,
+    LARGE_QUICK,
+    MIDDLE,
+    NATIVE,
+    SERVER,
+    SLOW_TAB,
+    TAB,
+    Device,
+    Home,
+    first_answers,
+)
+
+USELESS = replace(TAB, rates=(0.0,))
+
+
+def sent(home: Home, to: str, kind: type = object) -> Iterator[Any]:
+    return (message for _, _, name, message in home.world.log if name == to and isinstance(message, kind))
+
+
+def drafters_of(home: Home, session: bytes) -> set[str]:
+    seats = home.leader.sessions[session].drafters.values()
+    return {seat.entry.node_id.rstrip(b"\0").decode() for seat in seats}
+
+
+def begin(home: Home, guest: str | None, **more: int) -> bytes:
+    """A session that is under way."""
+    session = home.open(200, guest, **more)
+    home.world.run(lambda: len(home.blocks[session]) > 2)
+    return session
+
+
+# ---------------------------------------------------------------- speed
+
+
+@pytest.mark.parametrize(
+    ("target", "phone", "rtt", "least"),
+    [
+        (LARGE, TAB, 0.005, 1.7),
+        (LARGE, TAB, 0.1, 1.4),
+        (LARGE_QUICK, TAB, 0.1, 1.4),
+        (MIDDLE, TAB, 0.1, 1.08),
+        (MIDDLE, SLOW_TAB, 0.005, 0.995),
+        (CARD, TAB, 0.1, 0.995),
+    ],
+)
+def test_the_first_answer_with_a_phone(target: Device, phone: Device, rtt: float, least: float) -> None:
+    assert first_answers(target, phone, rtt, homes=3) > least
+
+
+@pytest.mark.parametrize("guest", [True, False])
+@pytest.mark.parametrize("one_core", [True, False])
+def test_a_far_drafter_does_not_put_the_servers_own_to_rest(one_core: bool, guest: bool) -> None:
+    without = Home(LARGE, NATIVE, one_core=one_core).ask(200)
+    assert without / Home(LARGE, NATIVE, one_core=one_core).join("far", TAB, 0.1, guest).ask(200, "far") > 0.98
+
+
+@pytest.mark.parametrize("one_core", [True, False])
+def test_of_two_that_guess_alike_the_servers_own_rests_if_it_takes_from_the_target(one_core: bool) -> None:
+    home = Home(LARGE_QUICK, NATIVE, one_core=one_core).join("near", TAB, guest=False)
+    home.ask(130)  # The first rest is not over by then.
+    resting = [link for link, each in home.leader.links.items() if each.worth and each.worth.resting]
+    assert resting == [LOCAL_NEAR if one_core else home.links["near"].ends[1][1]]
+
+
+def test_the_servers_own_drafter_stands_in_while_the_phone_reads_a_long_prompt() -> None:
+    reads_slowly = replace(TAB, reading=0.05)
+    home = Home(LARGE_QUICK, NATIVE, one_core=True).join("phone", reads_slowly)
+    home.ask(100, "phone", prompt=8)
+    assert LARGE_QUICK.step / home.ask(60, "phone", prompt=400) > 1.3
+
+
+@pytest.mark.parametrize("guest", [True, False])
+def test_a_useless_drafter_rests_alone(guest: bool) -> None:
+    """Its rest is not that of the next person's drafter, which was there all the time."""
+    home = Home(LARGE).join("good", TAB, guest=guest).join("bad", USELESS)
+    home.ask(30, "good", drafters=1)
+    home.ask(40, "bad", drafters=1)
+    assert [advance.credit for advance in sent(home, "bad", Advance) if advance.credit is not None][-1] == 0
+    assert LARGE.step / home.ask(40, "good", drafters=1) > 1.5
+
+
+def test_unlocking_a_phone_begins_no_new_trial() -> None:
+    home = Home(LARGE).join("phone", USELESS)
+    home.ask(40, "phone")
+    home.world.cut(home.links["phone"])
+    home.connect("phone")
+    home.ask(5, "phone")
+    assert [attach.credit for attach in sent(home, "phone", Attach)] == [48, 0]
+
+
+def test_a_guest_takes_nothing_from_somebody_who_asks_at_the_same_time() -> None:
+    def other_person(home: Home) -> float:
+        session = home.open(40)
+        home.open(200, "phone")
+        return home.finish(session)
+
+    assert other_person(Home(LARGE)) / other_person(Home(LARGE).join("phone", TAB)) > 0.99
+
+
+def test_two_guests_draft_at_the_same_time() -> None:
+    home = Home(LARGE).join("one", TAB).join("two", TAB)
+    for session in [home.open(60, "one"), home.open(60, "two")]:
+        assert home.finish(session) < LARGE.step / 1.2
+
+
+# ---------------------------------------------------------------- a guest's seat
+
+
+@pytest.mark.parametrize("late", [True, False])
+def test_a_guest_gets_a_seat_of_its_own_session_where_members_fill_them(late: bool) -> None:
+    home = Home(LARGE).join("one", NATIVE, guest=False).join("two", NATIVE, guest=False)
+    if not late:
+        home.join("phone", TAB)
+    own, other = begin(home, "phone", drafters=2), begin(home, None, drafters=3)
+    if late:
+        home.join("phone", TAB)
+    assert "phone" in drafters_of(home, own) and len(drafters_of(home, own)) == 2
+    assert drafters_of(home, other) == {"one", "two"}
+    home.finish(other)
+    assert {attach.session for attach in sent(home, "phone", Attach)} == {own}
+
+
+def test_a_busy_member_with_the_guests_model_drafts_beside_it() -> None:
+    home = Home(LARGE).join("member", NATIVE, guest=False).join("phone", TAB)
+    home.leader.links[home.links["member"].ends[1][1]].drafts = DRAFTED
+    assert drafters_of(home, begin(home, "phone")) == {"member", "phone"}
+
+
+def test_a_guests_new_link_takes_over_from_the_old_one() -> None:
+    home = Home(LARGE).join("phone", TAB)
+    session, old = begin(home, "phone"), home.links["phone"]
+    home.connect("phone")
+    home.world.cut(old)
+    assert [key[0] for key in home.leader.sessions[session].drafters] == [home.links["phone"].ends[1][1]]
+
+
+def test_no_block_of_another_session_names_a_guest() -> None:
+    home = Home(LARGE, NATIVE).join("phone", TAB)
+    home.ask(20, "phone")
+    home.world.log.clear()
+    home.ask(20)
+    named = {entry.node_id for block in sent(home, CLIENT, Block) for entry in block.drafters or ()}
+    assert named == {madeup.node_id(SERVER)}
+
+
+def test_a_guest_is_nothing_but_a_drafter_whatever_it_says() -> None:
+    home = Home(LARGE).join("phone", TAB)
+    server, phone = home.world.nodes[SERVER], home.world.nodes["phone"].machine
+    phone.hello = replace(phone.hello, roles=tuple(sorted(map(int, Role))), models=server.machine.hello.models)
+    home.connect("phone")
+    link = home.links["phone"].ends[1][1]
+    server.handle(Received(link, 0, Capacity(role=int(Role.VERIFIER), sessions=0, room=9)))
+    neighbour = home.leader.links[link]
+    assert not neighbour.does(Role.VERIFIER) and neighbour.load is None and neighbour.node_id not in home.leader.met
+    home.ask(5)
+    (asked,) = sent(home, SERVER, Open)
+    server.handle(Received(link, 1, asked))
+    server.perform(server.machine.perform(Role.VERIFIER, [Show(server.machine.hello.models)], home.world.now))
+    server.perform(server.machine.leave(1.0, home.world.now))
+    (refusal,) = sent(home, "phone")
+    assert isinstance(refusal, Error) and refusal.code == ErrorCode.ROLE_UNSUPPORTED
+
+
+def test_totals_keep_members_and_the_last_guests(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(totals, "MOST_GUESTS", 2)
+    home = Home(LARGE, NATIVE)
+    for name in "abc":
+        home.join(name, TAB).ask(8, name)
+    assert set(home.leader.totals.drafters) == set(map(madeup.node_id, (SERVER, "b", "c")))
