@@ -31,7 +31,7 @@ def add(kinds: Any, seed_range: Callable[[str], range]) -> None:
         "--seeds", type=seed_range, default=range(1, 101), metavar="FIRST-LAST", help="(default: 1-100)"
     )
     parser.add_argument("--takeovers", action="store_true", help="leaders are struck again and again: many views")
-    plain = [name for name, mutant in MUTANTS.items() if not (mutant.followers or mutant.parts or mutant.machines)]
+    plain = [name for name, bug in MUTANTS.items() if not (bug.followers or bug.parts or bug.machines or bug.guests)]
     parser.add_argument("--mutant", choices=plain, default=None, metavar="NAME", help="with a planted bug")
     parser.add_argument(
         "--model", type=Path, default=MODEL, metavar="FILE", help="(default: spec/model/quorum.pml of the checkout)"

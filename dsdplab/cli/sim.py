@@ -141,6 +141,7 @@ def _add_followers(parser: argparse.ArgumentParser) -> None:
     kinds.add_argument(
         "--followers", action="store_true", help="sessions also change their verifier, and state passes between them"
     )
+    kinds.add_argument("--guests", action="store_true", help="some sessions name a guest, whose link comes and goes")
     kinds.add_argument("--split", action="store_true", help="the layers of some targets lie on several machines")
     kinds.add_argument(
         "--machines", action="store_true", help="machines of `dsdp up` join, die, come back and change their speed"
@@ -174,6 +175,7 @@ def _swarm(args: argparse.Namespace) -> int:
             progress=progress,
             parts=args.split,
             machines=args.machines,
+            guests=args.guests,
         )
     if args.json:
         print(json.dumps(swarm.as_json()))
@@ -184,7 +186,8 @@ def _swarm(args: argparse.Namespace) -> int:
                 with planted(args.mutant) if args.mutant else nullcontext():
                     print(explain_machines(found.seed, play(found.seed)))
                 continue
-            print(explain(found.seed, mutant=args.mutant, last=LINES, followers=args.followers, parts=args.split))
+            kind = {"followers": args.followers, "parts": args.split, "guests": args.guests}
+            print(explain(found.seed, mutant=args.mutant, last=LINES, **kind))
     return 1 if swarm.found else 0
 
 
@@ -218,7 +221,8 @@ def _run(args: argparse.Namespace) -> int:
     if machines and args.shrink:
         raise UsageError("a run with --machines draws its events as it goes, and cannot be shrunk: leave out --shrink")
     with planted(args.mutant) if args.mutant else nullcontext():
-        outcome = play(args.seed) if machines else run(scenario_of(args.seed, args.followers, args.mutant, args.split))
+        kind = args.followers, args.mutant, args.split, args.guests
+        outcome = play(args.seed) if machines else run(scenario_of(args.seed, *kind))
         if args.shrink:
             outcome = shrink(outcome)
     violation = outcome.violation

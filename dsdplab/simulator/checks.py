@@ -15,6 +15,7 @@ refusal        where no message is lost, nobody finds fault with what verifiers,
 verdict        a verifier says what its target says that remembers nothing of the session
 state          what verifiers pass on is what the target computes for that prefix
 memory         no target keeps anything of a session for longer than it may
+guest          a guest is sent nothing but the drafting of sessions that name it, by the leader that was told so
 progress       with a majority healed the stream reaches its end in time
 bounds         queues and tables stay within their limits
 invariant      predicates of :mod:`dsdproto.invariants` over the machines
@@ -40,7 +41,7 @@ from dsdproto.prefix import PrefixChain
 from dsdproto.registry import ErrorCode, Finish, Role
 from dsdproto.session import chain_of
 from dsdproto.wire.groups import split_group
-from dsdproto.wire.messages import Contract, Enlist, Error, Vote
+from dsdproto.wire.messages import Advance, Attach, Contract, Detach, Enlist, Error, Vote
 
 CHECKS = (
     "agreement",
@@ -55,6 +56,7 @@ CHECKS = (
     "verdict",
     "state",
     "memory",
+    "guest",
     "progress",
     "bounds",
     "invariant",
@@ -109,6 +111,10 @@ class Checker:
     """blocks that took the place of other tokens"""
     incomplete: dict[bytes, None] = field(default_factory=dict)
     """sessions that were founded while some of their voters were away"""
+    guests: dict[bytes, str] = field(default_factory=dict)
+    """by session, the guest that its OPEN names"""
+    attached: dict[tuple[int, int], bytes] = field(default_factory=dict)
+    """by link and channel, the session that a guest was attached to"""
     _committed: dict[bytes, dict[int, bytes]] = field(default_factory=dict)
     """by session and position, the digest that someone holds to be committed"""
     _written: dict[tuple[bytes, int, int], bytes] = field(default_factory=dict)
@@ -232,6 +238,21 @@ class Checker:
             linked = [up.peer.node_id for up in node.machine.links.values()]
             if any(member not in linked for member in split_group(message.group) if name_of(member) != node.name):
                 self.incomplete[message.session] = None
+
+    def sent_to_guest(self, node: SimNode, link: int, channel: int, message: Any) -> None:
+        """A message for a guest left a node."""
+        ends = self.world.other_end(node, link)
+        assert ends is not None
+        guest = ends[0].name
+        if type(message) is Attach:
+            if self.guests.get(message.session) != guest:
+                raise Violation("guest", f"{node.name} shows {guest} the text of a session that does not name it")
+            session = node.machine.roles[Role.LEADER].sessions.get(message.session)
+            if session is not None and session.view:
+                raise Violation("guest", f"{node.name} attaches {guest} to a session that it took over")
+            self.attached[link, channel] = message.session
+        elif type(message) not in (Advance, Detach, Error) or (link, channel) not in self.attached:
+            raise Violation("guest", f"{node.name} sends {guest} {type(message).__name__} on channel {channel}")
 
     def observed(self, node: SimNode, event: Any) -> None:
         """A node's machine handled an event."""

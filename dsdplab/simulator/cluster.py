@@ -12,7 +12,7 @@ from dsdplab.simulator.disk import Disk
 from dsdplab.simulator.host import Clock, SimNode
 from dsdplab.simulator.network import FaultyWorld
 from dsdplab.simulator.parts import HeadTable, StageTable, one_by_one, rows_in
-from dsdplab.simulator.scenario import CLIENT, DRAFTERS, Numerics, Scenario
+from dsdplab.simulator.scenario import CLIENT, DRAFTERS, GUESTS, Numerics, Scenario
 from dsdplab.simulator.tables import TableDrafter, TableVerifier
 from dsdplab.simulator.targets import WatchedTarget
 from dsdplab.simulator.watched import WatchedVerifier
@@ -182,6 +182,10 @@ class SimCluster:
         for name in (*DRAFTERS[: scenario.drafters], *scenario.stage_names, CLIENT):
             for member in scenario.names:
                 world.join(name, member, delay, jitter)
+        for name, comes in zip(GUESTS, scenario.guests):
+            world.add(replace(self._drafter(name, 1), guest=True))
+            for member in scenario.names:
+                world.at(comes, world.join, name, member, delay, jitter)
 
     def restart(self, name: str) -> None:
         """Start a member again with what its disk holds, or a stage with nothing."""

@@ -98,6 +98,9 @@ class ClientDriver:
             session = self.stream.to_bytes(8, "big") + self.sessions.to_bytes(8, "big")
             contract = contract_of(self.cluster.scenario, self.stream) if self.stream else self.checker.contract
             self.checker.opens(session, contract)
+            guest = self.cluster.scenario.guest_of(self.stream)
+            if guest is not None:
+                self.checker.guests[session] = guest
             client = Client(
                 session,
                 contract,
@@ -105,6 +108,7 @@ class ClientDriver:
                 origins=False,
                 followers=self.cluster.scenario.followers,
                 domain=NOBODY if self.cluster.scenario.private else None,
+                guest=None if guest is None else node_id(guest),
             )
             self.client = client
             effects = self.cluster.clients.open(client, found, channel)

@@ -109,6 +109,8 @@ class FaultyWorld(World):
         """(time, kind, node, other node or "", what)"""
         self.on_sent: Callable[[SimNode, Any], None] | None = None
         """called with each message that leaves a node"""
+        self.on_sent_to_guest: Callable[[SimNode, int, int, Any], None] | None = None
+        """and with sender, link, channel and message where it is for a guest"""
         self._roads: dict[tuple[str, str], Road] = {}
         self._dialings: dict[tuple[str, str], Dialing] = {}
 
@@ -137,6 +139,8 @@ class FaultyWorld(World):
             return
         if self.on_sent is not None:
             self.on_sent(node, message)
+        if self.on_sent_to_guest is not None and line.roads[side].receiver.guest:
+            self.on_sent_to_guest(node, number, channel, message)
         if not self.storm or type(message) not in EXPOSED:
             self._travel(line, side, (channel, message), 0.0)
             return
@@ -287,7 +291,7 @@ class FaultyWorld(World):
         self._by_end[(a.name, first)] = self._by_end[(b.name, second)] = line
         self.trace.append((self.now, "up", a.name, b.name, "state" if state else ""))
         a.handle(LinkUp(first, b.machine.hello, ALL_FEATURES, True, state=state))
-        b.handle(LinkUp(second, a.machine.hello, ALL_FEATURES, False, state=state))
+        b.handle(LinkUp(second, a.machine.hello, ALL_FEATURES, False, state=state, guest=a.guest))
         return line
 
     # ------------------------------------------------------------ the state plane

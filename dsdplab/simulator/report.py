@@ -11,7 +11,7 @@ from dsdplab.simulator.chart import chart
 from dsdplab.simulator.mutants import MUTANTS, planted
 from dsdplab.simulator.network import Conditions
 from dsdplab.simulator.runner import Outcome, run
-from dsdplab.simulator.scenario import CLIENT, DRAFTERS, MEMBERS, Fault, Scenario
+from dsdplab.simulator.scenario import CLIENT, DRAFTERS, GUESTS, MEMBERS, Fault, Scenario
 from dsdplab.simulator.swarm import Swarm, scenario_of
 
 
@@ -24,11 +24,12 @@ def explain(
     with_chart: bool = True,
     followers: bool = False,
     parts: bool = False,
+    guests: bool = False,
 ) -> str:
     """Scenario, result and, if wanted, the chart of a run: of ``outcome``, else of the seed's own."""
     if outcome is None:
         with planted(mutant) if mutant else nullcontext():
-            outcome = run(scenario_of(seed, followers, mutant, parts))
+            outcome = run(scenario_of(seed, followers, mutant, parts, guests))
     violation = outcome.violation
     lines = [
         f"seed {seed}: {'no violation' if violation is None else violation}",
@@ -53,7 +54,8 @@ def explain_machines(seed: int, healed: Healed, *, last: int | None = None, with
 
 
 def lanes_of(scenario: Scenario) -> tuple[str, ...]:
-    return (CLIENT, *scenario.names, *DRAFTERS[: scenario.drafters], *scenario.stage_names)
+    drafters = (*DRAFTERS[: scenario.drafters], *GUESTS[: len(scenario.guests)])
+    return (CLIENT, *scenario.names, *drafters, *scenario.stage_names)
 
 
 def _scenario(scenario: Scenario) -> list[str]:

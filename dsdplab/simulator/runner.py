@@ -61,6 +61,10 @@ class Outcome:
     stages_lost: int = 0
     beside: int = 0
     """forwards that began while others of the same head were under way"""
+    guests: int = 0
+    """times that a guest was attached"""
+    guests_back: int = 0
+    """times that it was to a session that it had before"""
 
     def digest(self) -> str:
         """SHA-256 over all that happened: equal for equal runs, in whichever process."""
@@ -87,6 +91,7 @@ def run(
     expected = alone(contract, model_of(0)) if scenario.numerics is Numerics.EQUAL else None
     checker = Checker(world, contract, expected)
     world.observe, world.on_sent = checker.observed, checker.sent
+    world.on_sent_to_guest = checker.sent_to_guest
     drivers = list[ClientDriver]()
     violation = None
     try:
@@ -129,6 +134,8 @@ def run(
         parted=sum(machine.counters.forwards for machine in machines if isinstance(machine, Head)),
         stages_lost=sum(machine.group.losses for machine in machines if isinstance(machine, Head)),
         beside=sum(machine.counters.beside for machine in machines if isinstance(machine, Head)),
+        guests=len(checker.attached),
+        guests_back=len(checker.attached) - len(set(checker.attached.values())),
     )
 
 

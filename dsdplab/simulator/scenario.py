@@ -18,6 +18,7 @@ from dsdproto.testmodel import LAYERS
 MEMBERS = ("a", "b", "c", "d", "e", "f", "g", "h", "i")
 DRAFTERS = ("p", "q")
 STAGES = ("r", "s", "t", "u", "v", "w")
+GUESTS = ("x", "y")
 CLIENT = "client"
 LEADER = "leader"
 """In a fault: whoever leads the highest view when it strikes; the first member if nobody does."""
@@ -136,6 +137,12 @@ class Scenario:
     """positions that heads and stages have memory for"""
     streams: int = 1
     """that the client asks for at the same time"""
+    guests: tuple[float, ...] = ()
+    """when each guest dials the members for the first time"""
+
+    def guest_of(self, stream: int) -> str | None:
+        """The guest that a stream's OPEN names: every other stream has one, as long as there are any."""
+        return None if stream % 2 or stream // 2 >= len(self.guests) else GUESTS[stream // 2]
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -281,6 +288,34 @@ def split(scenario: Scenario) -> Scenario:
         commit=CommitProfile.SOLO if rng.random() < 0.2 else scenario.commit,
         followers=rng.choice((0, 0, 1)),
         elsewhere=rng.random() < 0.5,
+    )
+
+
+def visited(scenario: Scenario) -> Scenario:
+    """The same with longer streams, of which some name a guest. Guests come late, their links flap, and they are linked
+    to every member: also to the one that takes over.
+    """
+    rng = random.Random(f"dsdp guests {scenario.seed}")
+    tokens, forward = min(60, 2 * scenario.tokens + 10), max(scenario.forward, 0.01)
+    lasts = 0.1 + tokens * forward
+    guests = tuple([rng.choice((0.0, round(rng.uniform(0.0, lasts), 4))) for _ in range(rng.choice((1, 2)))])
+    faults = list(scenario.faults)
+    for name, comes in zip(GUESTS, guests):
+        for _ in range(rng.choice((0, 1, 4))):
+            kind = rng.choice((FaultKind.CUT, FaultKind.CUT, FaultKind.PAUSE, FaultKind.PAIR))
+            at, length = round(comes + rng.uniform(0.0, lasts), 4), round(0.001 + rng.expovariate(2.0), 4)
+            faults.append(Fault(at, kind, name, LEADER, length))
+    if rng.random() < 0.5:
+        faults.append(Fault(round(rng.uniform(0.0, lasts), 4), FaultKind.KILL, LEADER, length=2.0))
+    return replace(
+        scenario,
+        tokens=tokens,
+        forward=forward,
+        guests=guests,
+        streams=rng.choice((1, 2, 3)),
+        faults=tuple(sorted(faults, key=lambda fault: fault.at)),
+        chaos=max(scenario.chaos, round(lasts, 4)),
+        commit=CommitProfile.SOLO if rng.random() < 0.2 else scenario.commit,
     )
 
 

@@ -15,7 +15,7 @@ from dsdplab.simulator import _upkeep
 from dsdplab.simulator.mutants import MUTANTS, planted
 from dsdplab.simulator.pool import side_by_side
 from dsdplab.simulator.runner import Outcome, run
-from dsdplab.simulator.scenario import Scenario, draw, followed, split
+from dsdplab.simulator.scenario import Scenario, draw, followed, split, visited
 
 CHUNK = 40
 """Seeds that a worker takes at once."""
@@ -73,8 +73,12 @@ class Swarm:
         }
 
 
-def scenario_of(seed: int, followers: bool = False, mutant: str | None = None, parts: bool = False) -> Scenario:
-    """What a seed is run with; a planted bug may show only where verifiers read along, or targets lie in parts."""
+def scenario_of(
+    seed: int, followers: bool = False, mutant: str | None = None, parts: bool = False, guests: bool = False
+) -> Scenario:
+    """What a seed is run with; a planted bug may show only with followers, targets in parts, or guests."""
+    if guests or (mutant is not None and MUTANTS[mutant].guests):
+        return visited(draw(seed))
     if parts or (mutant is not None and MUTANTS[mutant].parts):
         return split(draw(seed))
     reads = followers or (mutant is not None and MUTANTS[mutant].followers)
@@ -97,6 +101,7 @@ def sweep(
     progress: Callable[[Swarm, int], None] | None = None,
     parts: bool = False,
     machines: bool = False,
+    guests: bool = False,
 ) -> Swarm:
     """Run the scenarios of ``seeds``.
 
@@ -106,6 +111,7 @@ def sweep(
         then the planted bug can show.
     :param parts: targets lie on several machines (:func:`~dsdplab.simulator.scenario.split`), likewise.
     :param machines: the machines of ``dsdp up`` join, die, come back and change their speed, likewise.
+    :param guests: some sessions name a guest (:func:`~dsdplab.simulator.scenario.visited`), likewise.
     :param stop_after: end once that many violations were found; seeds that others are busy with do not count.
     :param progress: called with what there is so far and the number of all seeds, often.
     """
@@ -113,7 +119,7 @@ def sweep(
     total = Swarm()
     how = (mutant, check_determinism, followers, parts)
     chunks = [(seeds[at : at + CHUNK], *how) for at in range(0, len(seeds), CHUNK)]
-    work = partial(_chunk, machines=about_machines(machines, mutant))
+    work = partial(_chunk, machines=about_machines(machines, mutant), guests=guests)
     with closing(_results(work, chunks, jobs)) as results:  # else Ctrl-C is lost that comes while a pool ends
         for part in results:
             total.add(part)
@@ -135,7 +141,7 @@ def _results(work: Callable[[Job], Swarm], chunks: list[Job], jobs: int) -> Gene
         yield from pool.imap(work, chunks)
 
 
-def _chunk(job: Job, machines: bool) -> Swarm:
+def _chunk(job: Job, machines: bool, guests: bool) -> Swarm:
     seeds, mutant, twice, followers, parts = job
     result = Swarm()
     # A world is one big cycle; looking for cycles in the middle of a run is time lost.
@@ -146,7 +152,7 @@ def _chunk(job: Job, machines: bool) -> Swarm:
                 if machines:
                     result.add(_played(seed, twice))
                     continue
-                scenario = scenario_of(seed, followers, mutant, parts)
+                scenario = scenario_of(seed, followers, mutant, parts, guests)
                 _add(result, scenario, run(scenario), twice)
     finally:
         gc.enable()
@@ -185,6 +191,9 @@ def _add(result: Swarm, scenario: Scenario, outcome: Outcome, twice: bool) -> No
     runs["targets in parts"] += outcome.parted > 0
     runs["lost stages"] += outcome.stages_lost > 0
     runs["several forwards at once"] += outcome.beside > 0
+    if scenario.guests:
+        runs["guests"] += outcome.guests > 0
+        runs["guests that came back"] += outcome.guests_back > 0
     if outcome.violation is not None:
         result.found.append(Found(seed, outcome.violation.check, outcome.violation.text))
     elif twice and (again := run(scenario)).digest() != outcome.digest():

@@ -53,6 +53,7 @@ QUICK = {
     "fetched-position-counts-as-computed": 20,
     "new-stage-is-taken-for-the-old-one": 20,
     "heads-wait-for-each-other": 20,
+    "guest-drafts-after-a-takeover": 20,
 }
 """Planted bugs that fall soon, and by which seed. All of them: ``dsdp sim mutants``."""
 
@@ -113,6 +114,14 @@ def test_a_swarm_whose_targets_lie_on_several_machines() -> None:
     assert swarm.runs_with["targets in parts"] > 5
     assert swarm.runs_with["lost stages"] > 3
     assert swarm.runs_with["several forwards at once"] > 1
+
+
+def test_a_swarm_with_guests() -> None:
+    swarm = sweep(range(1, 25), guests=True)
+    assert not swarm.found, explain(swarm.found[0].seed, last=60, guests=True)
+    assert swarm.runs_with["guests"] > 10
+    assert swarm.runs_with["takeovers"] > 3
+    assert swarm.runs_with["guests that came back"] > 0
 
 
 @pytest.mark.slow

@@ -1,7 +1,19 @@
 """Planted bugs, by plane: each takes one rule out of the machines, and the swarm has to notice."""
 
-from dsdplab.simulator.mutants import _healing, commit, following, parts, state
+from dsdplab.simulator.mutants import _guests, _healing, commit, following, parts, state
 from dsdplab.simulator.mutants.commit import *  # noqa: F403  version 0.1.0 had them here
 from dsdplab.simulator.mutants.planting import MUTANTS, Mutant, Patch, mutant, planted
 
-__all__ = ["MUTANTS", "Mutant", "Patch", "_healing", "commit", "following", "mutant", "parts", "planted", "state"]
+__all__ = [
+    "MUTANTS",
+    "Mutant",
+    "Patch",
+    "_guests",
+    "_healing",
+    "commit",
+    "following",
+    "mutant",
+    "parts",
+    "planted",
+    "state",
+]

@@ -28,13 +28,20 @@ class Mutant:
     """only one whose targets lie on several machines"""
     machines: bool = False
     """only one whose machines come and go under ``dsdp up``"""
+    guests: bool = False
+    """only one with guests"""
 
 
 MUTANTS: dict[str, Mutant] = {}
 
 
 def mutant(
-    breaks: str, *places: tuple[Any, str], followers: bool = False, parts: bool = False, machines: bool = False
+    breaks: str,
+    *places: tuple[Any, str],
+    followers: bool = False,
+    parts: bool = False,
+    machines: bool = False,
+    guests: bool = False,
 ) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Register a bug: the decorated function makes a replacement from the original, one for all ``places``."""
 
@@ -42,7 +49,7 @@ def mutant(
         name = make.__name__.replace("_", "-")
         text = " ".join((make.__doc__ or "").split())
         patches = tuple([(owner, attribute, make) for owner, attribute in places])
-        MUTANTS[name] = Mutant(name, breaks, text, patches, followers, parts, machines)
+        MUTANTS[name] = Mutant(name, breaks, text, patches, followers, parts, machines, guests)
         return make
 
     return register
