@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from dsdpmodels.files.hf_files import LlamaConfig
+from dsdpmodels.own._isa import WebAssembly
 from dsdpmodels.own.kernels import LAYER_FIELDS
 from dsdpmodels.own.layers import HEAD_NORMS, NORMS, shape_of
-from dsdpmodels.own.matrix16 import scratch_bytes
 from dsdpmodels.own.panels import GROUP, padded
-from dsdpmodels.own.quantised import q4_bytes
+from dsdpmodels.own.quantised import BLOCK, RECORD, q4_bytes
 
 STACK = 1 << 16
 """Where the stack begins, growing down, and the image, growing up. A stack that overflows traps."""
@@ -18,6 +18,7 @@ POSITIONS = 2048
 ROWS = 16
 """Of one forward. Between two, the tab attends to its link."""
 LINE = 64
+WIDEST_RECORD = max(WebAssembly(relaxed).nibble_record(RECORD) for relaxed in (True, False))
 
 
 class Layout:
@@ -80,7 +81,7 @@ class Layout:
             "wide": 4 * ROWS * padded(max(self.shape.qkv, 2 * c.intermediate)),
             "scores": 4 * self.shape.together * (self.positions + 8),
             "out": 4 * ROWS * c.hidden,
-            "scratch": scratch_bytes(max(c.hidden, c.intermediate, c.heads * c.head_dim)),
+            "scratch": ROWS * 4 * WIDEST_RECORD * max(c.hidden, c.intermediate, c.heads * c.head_dim) // BLOCK,
             "logits": 4 * padded(c.vocab_rows),
             "gathered": q4_bytes(GROUP, c.hidden),
         }

@@ -1,4 +1,4 @@
-"""From a model's files to its image. Matrices are packed as the native engine packs them in four bits."""
+"""From a model's files to its image. Matrices get the four bits that the native engine gives them."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from dsdpmodels.files.gguf_blocks import Matrix, floats
 from dsdpmodels.files.hf_files import LlamaConfig, read_config, rope_tables
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.tokens import vocabulary_of
+from dsdpmodels.own._isa import with_short_scales
 from dsdpmodels.own.heads import common_ids
 from dsdpmodels.own.jit import aligned
 from dsdpmodels.own.kernels import LAYER_FIELDS, MATRICES
@@ -100,16 +101,20 @@ def _contents(
     """All that is sent, with its address. `tokens`: the id of each column of head and embedding, common ones first."""
     matrices = iter(plan(c, weights, q4=True))
     for number, places in enumerate(layout.layers):
-        for name, (packing, parts) in zip(MATRICES, matrices):
-            yield places[name], packing.pack(parts, aligned)
+        for name, (_, parts) in zip(MATRICES, matrices):
+            yield places[name], _packed(*parts)
         for name, vector in vectors(c, weights, number).items():
             yield places[name], vector
     at = layout.at
-    yield at["head"], FOUR.pack([head_of(c, weights)[tokens]], aligned)
+    yield at["head"], _packed(head_of(c, weights)[tokens])
     if at["embedding"] != at["head"]:
-        yield at["embedding"], FOUR.pack([tensor(weights, EMBEDDING, c.vocab_rows, c.hidden)[tokens]], aligned)
+        yield at["embedding"], _packed(tensor(weights, EMBEDDING, c.vocab_rows, c.hidden)[tokens])
     yield at["tokens"], tokens
     yield at["columns"], np.argsort(tokens).astype(np.int32)
     yield from zip((at["cos"], at["sin"]), rope_tables(c, layout.positions))
     yield at["final"], floats(tensor(weights, FINAL, c.hidden))
     yield at["table"], np.array([[layer.get(name, 0) for name in LAYER_FIELDS] for layer in layout.layers], np.int64)
+
+
+def _packed(*parts: Matrix) -> np.ndarray:
+    return with_short_scales(FOUR.pack(parts, aligned))

@@ -46,8 +46,10 @@ def source(shape: Shape, kind: str) -> str:
     for function in module.functions:
         if not function.is_declaration and function.name not in EXPORTS:
             function.linkage = "internal"
+    # Only where an address cannot wrap around may its constant part go into the instruction that loads from it.
+    text = str(module).replace("getelementptr ", "getelementptr inbounds ")
     # llvmlite has no way to write this attribute.
-    return re.sub(rf'(?m)^define void @"({"|".join(EXPORTS)})"\(.*\)', r'\g<0> "wasm-export-name"="\1"', str(module))
+    return re.sub(rf'(?m)^define void @"({"|".join(EXPORTS)})"\(.*\)', r'\g<0> "wasm-export-name"="\1"', text)
 
 
 @lru_cache(maxsize=2 * len(KINDS))

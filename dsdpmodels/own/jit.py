@@ -65,6 +65,11 @@ class Arena:
         return taken.view(dtype).reshape(shape)
 
 
+def opaque(b: ir.IRBuilder, value: ir.Value) -> ir.Value:
+    """For WebAssembly: the same value, of which LLVM knows nothing. It costs no instruction."""
+    return b.call(ir.InlineAsm(ir.FunctionType(value.type, [value.type]), "", "=r,0"), [value])
+
+
 class Emitter:
     """Emits the body of one function; methods are named after the operation they emit."""
 
@@ -73,6 +78,7 @@ class Emitter:
         if not public:
             self.fn.linkage = "internal"
         self.module = module
+        self.wasm = module.triple.startswith("wasm")
         self.entry = ir.IRBuilder(self.fn.append_basic_block("entry"))
         body = self.fn.append_basic_block("body")
         self.b = ir.IRBuilder(body)
@@ -157,11 +163,17 @@ class Emitter:
         return self.b.sitofp(whole, ir.VectorType(f32, whole.type.count))
 
     def const8(self, value: float) -> ir.Value:
+        if self.wasm:  # a browser builds a constant anew wherever it stands, so it has to stand before all loops
+            return self.join([opaque(self.entry, ir.Constant(ir.VectorType(f32, 4), [value] * 4))] * 2)
         return ir.Constant(f32x8, [value] * LANES)
 
     def fma(self, x: ir.Value, y: ir.Value, z: ir.Value) -> ir.Value:
-        """x * y + z, rounded once. WebAssembly has no such instruction: there it may be rounded twice."""
-        return self._intrinsic("llvm.fmuladd" if self.module.triple.startswith("wasm") else "llvm.fma", x, y, z)
+        """x * y + z, rounded once. In WebAssembly it may be rounded twice: not every browser has the instruction."""
+        if not self.wasm:
+            return self._intrinsic("llvm.fma", x, y, z)
+        # LLVM fuses only vectors as wide as a register.
+        fours = (range(first, first + 4) for first in range(0, x.type.count, 4))
+        return self.join([self._intrinsic("llvm.fmuladd", *(self.lanes(four, v) for v in (x, y, z))) for four in fours])
 
     def unary(self, intrinsic: str, x: ir.Value) -> ir.Value:
         return self._intrinsic(intrinsic, x)

@@ -143,7 +143,7 @@ def _attention(module: ir.Module, shape: Shape, short: bool) -> ir.Function:
             e.store8(weight, e.at(score_row[h], p))
             e.set(total[h], b.fadd(e.get(total[h]), weight))
     norm = [e.splat(e.sum8(e.get(total[h]))) for h in heads]
-    at_once = max(1, 12 // together)  # accumulators that fit the registers
+    at_once = max(1, (6 if e.wasm else 12) // together)  # accumulators that fit the registers
     for first in range(0, vectors, at_once):
         part = range(first, min(first + at_once, vectors))
         acc = {(h, j): e.var(e.const8(0.0)) for h in heads for j in part}

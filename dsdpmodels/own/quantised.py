@@ -117,7 +117,7 @@ class Nibbles(Kind):
     """Weights of four bits, values of eight."""
 
     name = "i4"
-    block, record = BLOCK, RECORD
+    block = BLOCK
     streams, strip = 1, 2048
 
     def __init__(
@@ -126,6 +126,7 @@ class Nibbles(Kind):
         """`isa`: None is x86 with the extensions that are named."""
         self._isa = isa or X86(avx2, f16c, fma)
         self.tallest = self._isa.tallest(4)
+        self.record = self._isa.nibble_record(RECORD)
 
     def place(self, b: ir.IRBuilder, k: ir.Value) -> ir.Value:
         return b.mul(b.sdiv(k, i64(BLOCK)), i64(VECTORS * LANES))
@@ -155,6 +156,7 @@ class Nibbles(Kind):
             scale, floats = b.fdiv(top, f32(float(LARGEST))), b.bitcast(record, f32p)
             b.store(scale, e.at(floats, BLOCK // 4))
             b.store(b.fmul(e.sum8(total), scale), e.at(floats, BLOCK // 4 + 1))
+            self._isa.arrange(e, record)
             e.set(target, e.at(record, stride))
         return e.finish()
 
@@ -173,7 +175,7 @@ class Nibbles(Kind):
         with e.loop(first, last, BLOCK):
             record, block, fetching = e.get(values), e.get(weights), e.get(fetched)
             base = [e.at(block, b.mul(panel, i64(p))) for p in panels]
-            records = [e.at(record, r * RECORD) for r in range(rows)]
+            records = [e.at(record, r * self.record) for r in range(rows)]
             if assembled:
                 assembled(e, base, records, sums)
             else:

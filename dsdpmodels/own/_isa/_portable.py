@@ -68,6 +68,13 @@ class InstructionSet:
                 whole.add(q, [e.at(row, j, step) for row in rows])
         return whole.floats
 
+    def nibble_record(self, words: int) -> int:
+        """The words that a rounded row's block of so many has after `arrange`."""
+        return words
+
+    def arrange(self, e: Emitter, record: ir.Value) -> None:
+        """Rewrite a block of a row that was rounded for four-bit weights, as `assembled` wants it."""
+
     def nibble_sums(self, e: Emitter, panels: Places, rows: Places) -> Sums:
         """Four-bit weights, eight-bit values."""
         b, products = e.b, self._products(e)

@@ -1,45 +1,120 @@
-"""WebAssembly with SIMD, for four-bit weights."""
+"""WebAssembly with SIMD, for four-bit weights. Its integer sums are exact, but its floats are not the native bits.
+
+A register has four words, so a panel takes two: its *sides*. A browser on x86 has fifteen registers, and leaves
+instructions in their order. So a tile takes one panel at a time, in an order that LLVM is not allowed to change.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
+import numpy as np
 from llvmlite import ir
 
-from dsdpmodels.own.jit import Emitter, i16x8, i32x8
-from dsdpmodels.own.products import Products, i8x32, i16x16
+from dsdpmodels.files.safetensors_files import bf16_bits
+from dsdpmodels.own.jit import LANES, Emitter, f32, i16x8, i32, opaque
 
-from ._portable import InstructionSet
+from ._portable import LOW_HALVES, VECTORS, InstructionSet, Places, i8x16
+
+SIDE, SIDES = 4, (0, 1)
+i32x4, f32x4 = ir.VectorType(i32, SIDE), ir.VectorType(f32, SIDE)
+VALUES, FLOATS = 2 * VECTORS, 2
+"""Words of a rounded row's block: its values, four k each; then its scale and its sum."""
 
 
 @dataclass(frozen=True, slots=True)
 class WebAssembly(InstructionSet):
-    """With or without relaxed SIMD."""
+    """Relaxed SIMD multiplies bytes. Without it, weights and values are widened to sixteen bits."""
 
     relaxed: bool
 
-    def tallest(self, bits: int) -> int:
-        return 3
+    def nibble_record(self, words: int) -> int:
+        return SIDE * (words if self.relaxed else words + VALUES)
 
-    def _products(self, e: Emitter) -> Products:
-        return _Products(e, self.relaxed)
+    def arrange(self, e: Emitter, record: ir.Value) -> None:
+        """A whole vector for each word, floats first: V8 spends an instruction more on a load that spreads a word.
+
+        Widened, a word of values makes two vectors: its even k, then its odd ones.
+        """
+        b = e.b
+        *values, scale, total = (e.splat(b.load(e.at(record, word)), SIDE) for word in range(VALUES + FLOATS))
+        if not self.relaxed:
+            pairs, eight = [b.bitcast(value, i16x8) for value in values], i16x8([8] * 8)
+            values = [b.ashr(high, eight) for pair in pairs for high in (b.shl(pair, eight), pair)]
+        for number, vector in enumerate([scale, total, *values]):
+            e.store8(vector, e.at(record, number * SIDE))
+
+    def assembled(self, rows: int, panels: int) -> Callable[[Emitter, Places, Places, ir.Value], None]:
+        return self._block
+
+    def _block(self, e: Emitter, panels: Places, rows: Places, totals: ir.Value) -> None:
+        b = e.b
+        # A browser optimises a function once it is hot, and finds registers best in a small one.
+        e.fn.attributes.add("noinline")
+        # Of addresses that it can see through, LLVM counts each by itself, and no load has a constant offset.
+        first, record = opaque(b, rows[0]), self.nibble_record(VALUES + FLOATS)
+        rows = [e.at(first, r * record) for r in range(len(rows))]
+        for p, panel in enumerate(opaque(b, panel) for panel in panels):
+            sums = self._sums(e, panel, rows)
+            scales = [e.load8(e.at(panel, side * SIDE), i32x4) for side in SIDES]  # see `with_short_scales`
+            steps = [b.bitcast(word, f32x4) for word in scales]
+            lows = [b.bitcast(b.shl(word, i32x4([16] * SIDE)), f32x4) for word in scales]
+            for r, row in enumerate(rows):
+                scale, sum_of_row = (e.load8(e.at(row, at * SIDE), f32x4) for at in range(FLOATS))
+                for side in SIDES:
+                    cell = e.at(totals, (r * len(panels) + p) * LANES + side * SIDE)
+                    total = e.fma(lows[side], sum_of_row, e.load8(cell, f32x4))
+                    e.store8(e.fma(sums[r, side], b.fmul(steps[side], scale), total), cell)
+
+    def _sums(self, e: Emitter, panel: ir.Value, rows: Places) -> dict[tuple[int, int], ir.Value]:
+        """What a block's products come to, by row and side, as float32."""
+        b, vector = e.b, FLOATS
+        sums: dict[tuple[int, int], ir.Value] = {}
+        for j in range(1, VECTORS + 1):  # behind the panel's scales
+            words = [e.load8(e.at(panel, j * LANES + side * SIDE), i32x4) for side in SIDES]
+            for weights in zip(*(self._unpacked(e, word) for word in words)):
+                for r, row in enumerate(rows):
+                    values = e.load8(e.at(row, vector * SIDE), i16x8)
+                    for side in SIDES:
+                        products = self._times(e, weights[side], values)
+                        sums[r, side] = _now(b, b.add(sums[r, side], products) if (r, side) in sums else products)
+                vector += 1
+        wide = {at: _now(b, e.call("llvm.wasm.extadd.pairwise.signed.v4i32", i32x4, sums[at])) for at in sums}
+        return {at: _now(b, e.floats(whole)) for at, whole in wide.items()}
+
+    def _unpacked(self, e: Emitter, word: ir.Value) -> list[ir.Value]:
+        """A side's weights of eight k, in the order of the vectors that `arrange` makes of these k."""
+        b = e.b
+        if self.relaxed:
+            mask = opaque(e.entry, i32x4([LOW_HALVES] * SIDE))
+            return [b.and_(word, mask), b.and_(b.lshr(word, i32x4([4] * SIDE)), mask)]
+        mask, word = opaque(e.entry, i16x8([15] * 8)), b.bitcast(word, i16x8)
+        *lower, highest = (b.lshr(word, i16x8([shift] * 8)) for shift in (0, 8, 4, 12))
+        return [*(b.and_(shifted, mask) for shifted in lower), highest]
+
+    def _times(self, e: Emitter, weights: ir.Value, values: ir.Value) -> ir.Value:
+        """i16x8, two neighbours for each column."""
+        if not self.relaxed:
+            return e.b.mul(weights, values)
+        factors = (e.b.bitcast(vector, i8x16) for vector in (values, weights))  # the second must be below 128
+        return e.call("llvm.wasm.relaxed.dot.i8x16.i7x16.signed", i16x8, *factors)
 
 
-class _Products(Products):
-    def __init__(self, e: Emitter, relaxed: bool) -> None:
-        super().__init__(e, avx2=False)
-        self._relaxed = relaxed
+def with_short_scales(panels: np.ndarray) -> np.ndarray:
+    """Rewrite what `quantised.pack_q4` made, in place, as these kernels read it: they have no half precision.
 
-    def of_bytes(self, x: ir.Value, y: ir.Value) -> ir.Value:
-        e, b = self._e, self._e.b
-        if self._relaxed:
-            x, y = b.bitcast(x, i8x32), b.bitcast(y, i8x32)
-            name = "llvm.wasm.relaxed.dot.i8x16.i7x16.signed"
-            return e.join([e.call(name, i16x8, e.lanes(r, y), e.lanes(r, x)) for r in (range(16), range(16, 32))])
-        x, y, eight = b.bitcast(x, i16x16), b.bitcast(y, i16x16), ir.Constant(i16x16, [8] * 16)
-        even = b.mul(b.and_(x, ir.Constant(i16x16, [0xFF] * 16)), b.ashr(b.shl(y, eight), eight))
-        return b.add(even, b.mul(b.lshr(x, eight), b.ashr(y, eight)))
+    A column's d and m share a word. Its low half is m as bfloat16, and the whole word as float32 is as near to d as it
+    can be then. That moves a weight by about a tenth of what four bits have moved it already.
+    """
+    steps, lows = np.split(panels[:, :, 0].view(np.float16).astype(np.float32), 2, axis=-1)
+    low = bf16_bits(lows).astype(np.int32)
+    high = np.maximum(np.abs(steps).view(np.int32) - low + 0x8000, 0) & ~0xFFFF
+    panels[:, :, 0] = np.copysign((high | low).view(np.float32), steps).view(np.uint32)
+    return panels
 
-    def added(self, x: ir.Value) -> ir.Value:
-        e, name = self._e, "llvm.wasm.extadd.pairwise.signed.v4i32"
-        return e.join([e.call(name, ir.VectorType(i32x8.element, 4), e.lanes(r, x)) for r in (range(8), range(8, 16))])
+
+def _now(b: ir.IRBuilder, value: ir.Value) -> ir.Value:
+    """The same value, computed before any load that follows. It costs no instruction."""
+    kind = ir.FunctionType(value.type, [value.type])
+    return b.call(ir.InlineAsm(kind, "", "=r,0,~{memory}", side_effect=True), [value])

@@ -4,7 +4,8 @@
 const FORMAT = 1; // of manifests
 const PAGE = 65536; // bytes in which WebAssembly counts memory
 
-// Four-bit weights lie in panels of LANES columns, BLOCK weights of each at a time: see dsdpmodels/own/quantised.py.
+// Four-bit weights lie in panels of LANES columns, BLOCK weights of each at a time. In dsdpmodels/own, quantised.py
+// describes them, and `with_short_scales` in _isa/_wasm.py their scales.
 const LANES = 8;
 const BLOCK = 32;
 const BLOCK_WORDS = 40;
@@ -60,12 +61,9 @@ function checksum(bytes) {
   return sum >>> 0;
 }
 
-// The value of a finite half-precision number.
-function half(bits) {
-  const exponent = (bits >> 10) & 31;
-  const size = exponent ? (1024 + (bits & 1023)) * 2 ** (exponent - 25) : (bits & 1023) * 2 ** -24;
-  return bits >> 15 ? -size : size;
-}
+// Two views of the same four bytes.
+const WORD = new Int32Array(1);
+const FLOAT = new Float32Array(WORD.buffer);
 
 const isBelow = (number, end) => Number.isInteger(number) && number >= 0 && number < end;
 
@@ -74,7 +72,6 @@ class Engine {
   #manifest;
   #kernels;
   #bytes;
-  #halves;
   #words;
   #floats;
   #missing; // numbers of pieces
@@ -89,7 +86,6 @@ class Engine {
     this.#manifest = manifest;
     this.#kernels = kernels;
     this.#bytes = new Uint8Array(buffer);
-    this.#halves = new Uint16Array(buffer);
     this.#words = new Int32Array(buffer);
     this.#floats = new Float32Array(buffer);
     this.#missing = new Set(manifest.checksums.keys());
@@ -175,8 +171,9 @@ class Engine {
     const column = this.#column(token);
     const lane = column % LANES;
     for (let k = 0, block = this.#panel(at.embedding, column); k < hidden; k += BLOCK, block += BLOCK_WORDS) {
-      const step = half(this.#halves[2 * block + lane]);
-      const low = half(this.#halves[2 * block + LANES + lane]);
+      const step = this.#floats[block + lane];
+      WORD[0] = this.#words[block + lane] << 16;
+      const low = FLOAT[0];
       for (let i = 0; i < BLOCK; i++) {
         const word = this.#words[block + LANES * (1 + (i >> 3)) + lane];
         this.#floats[to + k + i] = step * ((word >> (8 * (i & 3) + (i & 4))) & 15) + low;
@@ -188,16 +185,9 @@ class Engine {
   #gather(token, place) {
     const { at, hidden } = this.#manifest;
     const column = this.#column(token);
-    const fromLane = column % LANES;
-    const toLane = place % LANES;
-    let from = this.#panel(at.head, column);
-    let to = this.#panel(at.gathered, place);
-    for (let k = 0; k < hidden; k += BLOCK, from += BLOCK_WORDS, to += BLOCK_WORDS) {
-      for (let i = 0; i < 2 * LANES; i += LANES) {
-        this.#halves[2 * to + i + toLane] = this.#halves[2 * from + i + fromLane];
-      }
-      for (let i = LANES; i < BLOCK_WORDS; i += LANES) this.#words[to + i + toLane] = this.#words[from + i + fromLane];
-    }
+    const from = this.#panel(at.head, column) + (column % LANES);
+    const to = this.#panel(at.gathered, place) + (place % LANES);
+    for (let i = 0; i < (hidden / BLOCK) * BLOCK_WORDS; i += LANES) this.#words[to + i] = this.#words[from + i];
   }
 
   #likeliest(state, count, met) {
