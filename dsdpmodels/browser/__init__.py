@@ -6,6 +6,8 @@ the native engine but not the same bits, so a tab drafts and never verifies.
 
 from __future__ import annotations
 
+from importlib import import_module
+
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files.models_store import locate
 
@@ -27,9 +29,11 @@ def image_of(name: str, target: str | None = None) -> Image:
         if files.kind not in ("llama", "draft"):
             raise Unfit(f"A browser computes only what the own engine computes, and {files.name} is no such model.")
         try:
-            from ._making import make
+            import_module("llvmlite.binding")
         except (ImportError, OSError) as error:  # the second: its library does not load
             raise Unfit("The node lacks llvmlite, which compiles the engine for a browser.") from error
+        from ._making import make
+
         return make(files, locate(target) if target and files.kind == "draft" else None)
     except UnsupportedModel as error:
         raise Unfit("The draft model's files cannot be made into four-bit weights for a browser.") from error

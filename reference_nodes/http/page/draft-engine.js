@@ -139,7 +139,7 @@ class Engine {
 
   // Hidden states go to `out`. Returns the address of the last one.
   #forward(tokens, path, out) {
-    if (this.#missing.size) throw new Error(`${this.#missing.size} pieces of ${this.name} have not come yet.`);
+    if (this.#missing.size) throw new Error(`Not all pieces of ${this.name} have come yet.`);
     const { at, hidden, stride, slots } = this.#manifest;
     for (let row = 0; row < tokens.length; row++) {
       const position = path.length - tokens.length + row;

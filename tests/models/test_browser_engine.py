@@ -1,0 +1,312 @@
+"""The own engine in a browser, against the native one in four bits."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from dsdpmodels.base import ModelError, TreeRequest
+from dsdpmodels.browser import KINDS, MOST_BYTES, Image, Unfit, _making, _modules, image_of
+from dsdpmodels.compute import Compute
+from dsdpmodels.files.dense import FAMILIES, IN_GGUF
+from dsdpmodels.files.gguf_files import write_safetensors
+from dsdpmodels.files.hf_files import bf16_bits, read_weights
+from dsdpmodels.files.models_store import locate
+from dsdpmodels.files.tokens import vocabulary
+from dsdpmodels.loading import load_target
+from dsdpmodels.own._isa import with_short_scales
+from dsdpmodels.own.layers import EMBEDDING, HEAD
+from dsdpmodels.own.quantised import pack_blocks
+from tests import tiny_gguf
+from tests.backend_models import ODD, random_weights, write_model
+from tests.models.javascript import Call, in_firefox, in_jsc, in_node, lay_out, write_job
+
+SEED = 7
+SHAPE = {"layers": 2, "hidden": 128, "heads": 2, "kv_heads": 1, "head_dim": 64, "intermediate": 256, "vocab": 4300}
+"""That of the tiny GGUF files, so that all Llamas here share their kernels."""
+PADDED = SHAPE | {"hidden": 96, "heads": 6, "kv_heads": 2, "head_dim": 32, "intermediate": 2080}
+"""Rows with padding, three heads together, and a matrix that is deeper than a strip."""
+COMMON, SIZE = 4096, 4250  # the embedding has rows that are no tokens
+TEXT = np.random.default_rng(SEED).integers(0, 256, 45).tolist()
+ENDS = (16, 17, 19, 22, 26, 31, 44, 45)  # of forwards: every height of a tile occurs
+LLAMA3 = {"rope_type": "llama3", "rope_theta": 500.0, "factor": 8.0, "low_freq_factor": 1.0, "high_freq_factor": 4.0}
+
+
+@pytest.fixture(autouse=True)
+def small_pieces_and_no_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
+    if "model" not in request.keywords:
+        monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+        monkeypatch.setattr(_making, "PIECE", 1 << 19)
+
+
+def embedding(rows: int, hidden: int) -> np.ndarray:
+    """One that four bits hold exactly: the native engine does not round its embedding, and a tab does."""
+    whole = np.random.default_rng(SEED).integers(-8, 8, (rows, hidden))
+    whole[:, 0::32], whole[:, 1::32] = -8, 7
+    return (whole / 16).astype(np.float32)
+
+
+def folder_of(path: Path, family: str = "llama", shape: dict[str, int] = SHAPE, head: bool = False, **more: Any) -> str:
+    named = {"architectures": [FAMILIES[family].architecture], "model_type": family, "tie_word_embeddings": not head}
+    write_model(path, shape, vocab=SIZE, rms_norm_eps=float(np.float32(1e-5)), **named, **more)
+    rng, found = np.random.default_rng(SEED), {EMBEDDING: embedding(shape["vocab"], shape["hidden"])}
+    if head:
+        found[HEAD] = rng.standard_normal(found[EMBEDDING].shape)
+    for layer in range(shape["layers"]):
+        for name in FAMILIES[family].tensors.values():
+            heads = 1 if "norm" in name else shape["heads" if "q_proj" in name else "kv_heads"]
+            found[f"model.layers.{layer}.{name}"] = 1 + 0.3 * rng.standard_normal(heads * shape["head_dim"])
+    weights = random_weights(shape, SEED) | {name: bf16_bits(value) for name, value in found.items()}
+    write_safetensors(path / "model.safetensors", weights)
+    return str(path)
+
+
+def gguf_of(path: Path, family: str, kind: str) -> str:
+    from gguf import GGMLQuantizationType, quants
+
+    number, tensors = GGMLQuantizationType[kind], tiny_gguf.family_tensors(family, SEED, layers=2)
+    tensors = {name: value / 4 if value.ndim == 2 else value for name, value in tensors.items()}
+    tensors["token_embd.weight"] = embedding(len(tiny_gguf.TOKENS), tiny_gguf.HIDDEN)
+    matrices = {name: quants.quantize(value, number) for name, value in tensors.items() if value.ndim == 2}
+    raw = dict.fromkeys(matrices, number)
+    return str(tiny_gguf.write_gguf(path / "tiny.gguf", family=family, layers=2, tensors=tensors | matrices, raw=raw))
+
+
+def native_logits(name: str, text: Sequence[int] = TEXT) -> np.ndarray:
+    """[ENDS, vocabulary]."""
+    target = load_target(locate(f"{name}:q4"), cache_tokens=256, compute=Compute("own", threads=1))
+    (rows,) = target.score([TreeRequest("s", text[:1], text[1:], range(len(text) - 1))])
+    return np.stack([rows.row(end - 1) for end in ENDS])
+
+
+def reading(size: int, text: Sequence[int] = TEXT) -> list[Call]:
+    """The text in scattered slots, and all logits after each forward."""
+    slots, calls = np.random.default_rng(SEED).permutation(100).tolist(), []
+    for first, end in zip((0, *ENDS), ENDS):
+        calls += [("forward", text[first:end], slots[:end]), ("likeliest", size, list(range(size)))]
+    return calls
+
+
+def logits_in(results: Sequence[Any]) -> np.ndarray:
+    """Of the calls of `likeliest`, by token."""
+    assert not [result for result in results if isinstance(result, str)]
+    found = [sorted((each["token"], each["logit"]) for each in result) for result in results if result]
+    assert all([token for token, _ in row] == list(range(len(row))) for row in found)
+    return np.array([[logit for _, logit in row] for row in found])
+
+
+def check_near(ours: np.ndarray, native: np.ndarray) -> None:
+    """Rows are rounded to eight bits, so the least difference grows to about 1 % of the logits' spread."""
+    assert ours.shape == native.shape
+    assert (np.abs(ours - native).mean(1) / native.std(1)).max() < 0.03, f"seed {SEED}"
+
+
+def played(tmp_path: Path, image: Image, calls: Sequence[Call], kind: str | None = None) -> list[Any]:
+    """What the calls give in Node.js, once all pieces are there."""
+    puts = lay_out(tmp_path / "tab", image)
+    report = in_node(write_job(tmp_path / "tab", image.manifest, [*puts, *calls], kind))
+    assert report["fetched"] == [kind or KINDS[0]]
+    assert sorted(report["imports"]) == ["__linear_memory", "__stack_pointer"]  # a call of a library would add one
+    assert report["results"][: len(puts)] == [None] * len(puts)
+    return list(report["results"][len(puts) :])
+
+
+def case(name: str, write: Callable[..., str], *given: Any, slow: bool = False, **more: Any) -> Any:
+    return pytest.param(lambda path: write(path, *given, **more), id=name, marks=[pytest.mark.slow] if slow else [])
+
+
+MODELS = [
+    case("separate head, llama3 rope", folder_of, head=True, rope_parameters=LLAMA3, max_position_embeddings=100),
+    case("llama Q4_0", gguf_of, "llama", "Q4_0"),
+    case("linear rope", folder_of, rope_parameters={"rope_type": "linear", "factor": 4.0}, slow=True),
+    *(case(family, folder_of, family, PADDED, slow=True) for family in FAMILIES),
+    *(case(f"{family} {kind}", gguf_of, family, kind, slow=True) for family in IN_GGUF for kind in ("Q8_0", "F16")),
+]
+
+
+@pytest.mark.parametrize("write", MODELS)
+def test_both_modules_give_logits_near_the_native_ones(tmp_path: Path, write: Callable[[Path], str]) -> None:
+    name = write(tmp_path)
+    image, native = image_of(name), native_logits(name)
+    size, digest = vocabulary(locate(name).directory)
+    assert image.manifest["vocabulary"] == {"size": size, "digest": digest.hex()}
+    for kind in KINDS:
+        check_near(logits_in(played(tmp_path, image, reading(size), kind)), native)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_branches_of_a_tree_share_slots_and_leave_each_other_alone(tmp_path: Path, kind: str) -> None:
+    best, trunk, last = ("likeliest", 5, []), [0, 1, 2], 2047
+    tree = [("forward", [5, 6, 7], trunk), ("forward", [8], [*trunk, last]), ("forward", [9], [*trunk, 3]), best]
+    tree += [("stepMs",), best, ("forward", [10], [*trunk, last, 4]), best]
+    chains = [("forward", [5, 6, 7, 9], [13, 12, 11, 10]), best, ("forward", [5, 6, 7, 8, 10], [9, 8, 7, 6, 5]), best]
+    results = played(tmp_path, image_of(folder_of(tmp_path)), [*tree, *chains], kind)
+    short, step_ms, after_timing, long, *alone = (result for result in results if result is not None)
+    assert [short, long] == alone and short != long
+    assert isinstance(step_ms, int | float) and after_timing == short
+
+
+def test_the_likeliest_are_the_best_of_the_common_tokens_and_of_those_met(tmp_path: Path) -> None:
+    met = [3, *range(COMMON + 1, SIZE, 2), SIZE, -1]
+    asked = [("likeliest", SIZE, list(range(SIZE))), ("likeliest", 300, met), ("likeliest", SIZE, [])]
+    _, everything, best, common = played(tmp_path, image_of(folder_of(tmp_path)), [("forward", [5], [0]), *asked])
+    assert everything == sorted(everything, key=lambda each: -each["logit"])
+    assert best == [each for each in everything if each["token"] < COMMON or each["token"] in met][:300]
+    assert any(each["token"] >= COMMON for each in best)
+    assert common == [each for each in everything if each["token"] < COMMON]
+
+
+def test_a_shipped_draft_model_takes_tensors_of_its_target_and_keeps_its_shortlist(tmp_path: Path) -> None:
+    target, shortlist = folder_of(tmp_path / "target"), [3, 1, 4200, 77]
+    (draft := tmp_path / "draft").mkdir()
+    notes = {"dsdp_draft": {"format": 1, "shared": [EMBEDDING]}}
+    (draft / "config.json").write_text(json.dumps(json.loads(Path(target, "config.json").read_text()) | notes))
+    own = {name: value for name, value in read_weights(Path(target)).items() if name != EMBEDDING}
+    write_safetensors(draft / "model.safetensors", own | {"dsdp.shortlist": np.array(shortlist, np.int32)})
+    *results, listed = played(tmp_path, image_of(str(draft), target), [*reading(SIZE), ("likeliest", 9, [8])])
+    check_near(logits_in(results), native_logits(target))
+    assert {each["token"] for each in listed} == {*shortlist, 8}
+    with pytest.raises(Unfit, match="shares tensors with its target"):
+        image_of(str(draft))
+
+
+def test_damaged_pieces_and_wrong_calls_are_refused(tmp_path: Path) -> None:
+    image, tab = image_of(folder_of(tmp_path / "tiny")), tmp_path / "tab"
+    *puts, first = lay_out(tab, image)
+    piece = image.piece(0)
+    damaged = {
+        "flipped": piece[:999] + bytes([piece[999] ^ 0x80]) + piece[1000:],
+        "swapped": piece[4096:8192] + piece[:4096] + piece[8192:],
+        "longer": piece + bytes(4),
+        "empty": b"",
+    }
+    for name, data in damaged.items():
+        (tab / name).write_bytes(data)
+    expected = [
+        *((put, None) for put in puts),
+        *((("put", 0, name), "Piece 0 of tiny is damaged") for name in (*damaged, "1")),
+        (("put", len(puts) + 1, "empty"), "is damaged"),
+        (("forward", [1], [0]), "Not all pieces"),
+        (first, None),
+        (("likeliest", 1, []), "No forward"),
+        (("forward", [], [0]), "not 0 of 1"),
+        (("forward", [1, 2], [0]), "not 2 of 1"),
+        (("forward", [1] * 17, list(range(17))), "not 17 of 17"),
+        (("forward", [1], [0] * 2049), "not 1 of 2049"),
+        *((("forward", [token], [0]), "A token is not among") for token in (SIZE, -1, 0.5)),
+        *((("forward", [1], [slot]), "A slot is not among") for slot in (2048, -1, None)),
+        (("forward", [SIZE - 1] * 16, list(range(2048))), None),
+    ]
+    results = in_node(write_job(tab, image.manifest, [call for call, _ in expected]))["results"]
+    for (call, words), result in zip(expected, results, strict=True):
+        assert result is None if words is None else words in result, call[:2]
+    for changes, words in (({"format": 2}, "Reload the page"), ({"memory": 5 * 10**9}, "give the 5000 MB")):
+        report = in_node(write_job(tab, {**image.manifest, **changes}, []))
+        assert words in report["refusal"] and report["fetched"] == []
+    for number in (-1, len(puts) + 1):
+        with pytest.raises(IndexError):
+            image.piece(number)
+
+
+def test_the_digest_names_weights_tables_vocabulary_and_kernels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def digest(**changes: Any) -> str:
+        return str(image_of(str(write_model(tmp_path / "tiny", SHAPE, **usual | changes))).manifest["digest"])
+
+    usual = {"rms_norm_eps": float(np.float32(1e-5))}
+    found = [digest(), digest(seed=2), digest(rope_parameters=LLAMA3)]
+    assert digest() == found[0]
+    with monkeypatch.context() as patch:
+        patch.setattr(_making, "vocabulary_of", lambda *_: (SHAPE["vocab"], bytes(32)))
+        found.append(digest())
+    monkeypatch.setattr(_making, "source", lambda shape, kind: _modules.source(shape, kind) + "\n" * (kind == "plain"))
+    assert len({*found, digest()}) == 5
+
+
+def test_short_scales_stay_near_for_every_half_precision_number() -> None:
+    halves = np.arange(1 << 16, dtype=np.uint16).view(np.float16)
+    steps = halves[np.isfinite(halves)].reshape(8, -1)
+    lows = np.random.default_rng(SEED).permuted(steps, axis=1)
+    words = with_short_scales(pack_blocks(np.zeros((*steps.shape, 32), np.uint8), steps, lows, 8))[0, :, 0].T
+    np.testing.assert_allclose(words.view(np.float32), steps.astype(np.float32), rtol=2**-8, atol=1e-40)
+    np.testing.assert_allclose((words << 16).view(np.float32), lows.astype(np.float32), rtol=2**-8)
+
+
+@pytest.mark.parametrize(
+    ("shape", "changes", "words"),
+    [
+        (SHAPE, {"num_hidden_layers": 500}, f"too large for a browser.* {MOST_BYTES // 10**6} MB"),
+        (ODD, {}, "not multiples of 32"),
+        (SHAPE, {"hidden_act": "gelu"}, "only what the own engine computes"),
+    ],
+)
+def test_an_unfit_model_is_refused_before_its_weights_are_opened(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shape: dict[str, int], changes: dict[str, Any], words: str
+) -> None:
+    monkeypatch.delattr(_making, "open_model")
+    with pytest.raises(Unfit, match=words) as refusal:
+        image_of(str(write_model(tmp_path / "tiny", shape, **changes)))
+    assert str(tmp_path) not in str(refusal.value)
+
+
+def test_other_refusals_say_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("ngram", "tm-1", "http://127.0.0.1/v1"):
+        with pytest.raises(Unfit, match="only what the own engine computes"):
+            image_of(name)
+    with pytest.raises(ModelError, match="dsdp pull smollm2"):
+        image_of("smollm2")
+    with pytest.raises(Unfit, match="cannot be made into four-bit weights"):
+        image_of(str(write_model(tmp_path / "more words", SHAPE, vocab=5000)))
+    tied, untied = folder_of(tmp_path / "tied"), folder_of(tmp_path / "untied", head=True)
+    monkeypatch.setattr(_making, "MOST_BYTES", image_of(tied).manifest["memory"])
+    with pytest.raises(Unfit, match="too large"):
+        image_of(untied)
+    monkeypatch.setattr(_modules, "TRIPLE", "none-unknown-unknown")
+    with pytest.raises(Unfit, match="without WebAssembly"):
+        _modules.machine_for("plain")
+    monkeypatch.setitem(sys.modules, "llvmlite.binding", None)
+    with pytest.raises(Unfit, match="lacks llvmlite"):
+        image_of(tied)
+
+
+@pytest.mark.parametrize(
+    ("run", "kinds"),
+    [
+        pytest.param(lambda tab: in_jsc(tab, "--useWasmRelaxedSIMD=false"), [["plain"]], id="JavaScriptCore"),
+        pytest.param(in_firefox, [["plain"], list(KINDS)], id="Firefox", marks=pytest.mark.slow),
+    ],
+)
+def test_other_browsers_fetch_one_module_and_compute_the_same(
+    tmp_path: Path, run: Callable[[Path], Any], kinds: list[list[str]]
+) -> None:
+    name, tab = gguf_of(tmp_path, "llama", "Q4_0"), tmp_path / "tab"
+    image = image_of(name)
+    report = run(write_job(tab, image.manifest, [*lay_out(tab, image), *reading(len(tiny_gguf.TOKENS))]))
+    assert report["kinds"] in kinds and report["fetched"] == report["kinds"][:1]
+    check_near(logits_in(report["results"]), native_logits(name))
+
+
+def test_a_browser_without_simd_is_told_so(tmp_path: Path) -> None:
+    image, tab = image_of(folder_of(tmp_path)), tmp_path / "tab"
+    lay_out(tab, image)
+    for option in ("--useWasmSIMD=false", "--useWasm=false"):
+        report = in_jsc(write_job(tab, image.manifest, []), option)
+        assert "no WebAssembly with SIMD" in report["refusal"] and report["fetched"] == []
+
+
+@pytest.mark.slow
+@pytest.mark.model
+@pytest.mark.parametrize("name", ["smollm2", "smollm2-draft"])
+def test_smollm2_knows_the_capital_of_france(tmp_path: Path, name: str) -> None:
+    from dsdpmodels.files.tokens import Text
+
+    words, image = Text(locate("smollm2").directory), image_of(name, "smollm2")
+    text = words.encode("Paris is a city. The capital of France is")
+    for kind in KINDS:
+        _, (best,) = played(tmp_path, image, [("forward", text, list(range(len(text)))), ("likeliest", 1, text)], kind)
+        assert [best["token"]] == words.encode(" Paris")
