@@ -12,6 +12,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+from reference_nodes.errors import UsageError
+
 NAMES = ("chromium", "chromium-browser", "google-chrome", "chrome")
 FLAGS = (
     "--headless", "--no-sandbox", "--disable-gpu", "--no-first-run", "--disable-background-networking",
@@ -22,6 +24,13 @@ FLAGS = (
 def found() -> str | None:
     """The browser's path; None where there is none."""
     return next((path for name in NAMES if (path := shutil.which(name))), None)
+
+
+def needed() -> str:
+    """The same for a command that cannot do without. Raises :class:`UsageError`."""
+    if (path := found()) is None:
+        raise UsageError("this needs a Chromium, which is not installed here; on Debian: apt install chromium")
+    return path
 
 
 class Browser:

@@ -16,10 +16,9 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
-from dsdplab.bench.chromium import Browser, found
+from dsdplab.bench.chromium import Browser, needed
 from dsdplab.bench.spread import spread, spread_text
 from reference_nodes.cli.output import say, table
-from reference_nodes.errors import UsageError
 from reference_nodes.http.chat import Heard, markdown, tell
 from reference_nodes.http.exchange import Sender
 from reference_nodes.http.options import LOOPBACK
@@ -108,9 +107,7 @@ class Quiet:
 
 async def bench_page(words: int, repeat: int) -> dict[str, Any]:
     """The whole benchmark. Keys as printed by ``--json``. Raises :class:`UsageError` without a browser."""
-    path = found()
-    if path is None:
-        raise UsageError("this needs a Chromium, which is not installed here; on Debian: apt install chromium")
+    path = needed()
     speaker = Speaker()
     app = Starlette(
         routes=[

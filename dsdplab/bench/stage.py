@@ -101,12 +101,15 @@ class Stage:
     """Machines that stay up from one answer to the next, as nodes do: leaders learn what forwards cost.
 
     :param prompts: what requests ask; a request is the number of its prompt.
+    :param fleet: builds the nodes.
     """
 
-    def __init__(self, machines: Machines, models: LiveModels, prompts: Asked) -> None:
-        scenario = scenario_of(machines)
+    def __init__(
+        self, machines: Machines | Scenario, models: LiveModels, prompts: Asked, fleet: type[Fleet] = Fleet
+    ) -> None:
+        scenario = scenario_of(machines) if isinstance(machines, Machines) else machines
         self._meter = Meter(scenario.slo)
-        self._fleet = Fleet(scenario, scenario.seed, self._meter, models=models, contracts=prompts)
+        self._fleet = fleet(scenario, scenario.seed, self._meter, models=models, contracts=prompts)
         self._fleet.build()
         self._asked = 0
 

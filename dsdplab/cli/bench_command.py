@@ -9,6 +9,7 @@ from typing import Any
 
 from dsdplab.cli import (
     _elastic_command,
+    _phone_command,
     engines_command,
     fidelity_command,
     http_command,
@@ -57,6 +58,7 @@ def add(parsers: Any) -> None:
         "dsdp bench structured\n"
         "dsdp bench receipts\n"
         "dsdp bench page\n"
+        "dsdp bench phone\n"
         "dsdp bench vllm\n"
         "dsdp bench wire\n"
         "dsdp bench load --model smollm2\n"
@@ -94,6 +96,7 @@ def add(parsers: Any) -> None:
     structured_command.add(kinds)
     receipts_command.add(kinds)
     page_command.add(kinds)
+    _phone_command.add(kinds)
     vllm_command.add(kinds)
     wire = add_command(
         kinds,

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -103,6 +103,7 @@ class VerifyStepper:
     role: str = "verifier"
     _ahead: dict[int, tuple[int, ...]] = field(default_factory=dict)
     _streams: dict[tuple[int, int], _Stream] = field(default_factory=dict)
+    clock: Callable[[], float] = field(default=time.perf_counter, kw_only=True)
 
     def step(self, rows: int, sessions: int, context: int) -> float:
         """Seconds of one forward over ``sessions`` sessions with ``rows`` rows in all. Raises BackendError."""
@@ -110,9 +111,9 @@ class VerifyStepper:
             self._item(self._stream(context, number), nodes)
             for number, nodes in enumerate(shares(rows - sessions, sessions))
         ]
-        begin = time.perf_counter()
+        begin = self.clock()
         done = self.executor.run(VerifyWork(tuple(items), None, ()))
-        took = time.perf_counter() - begin
+        took = self.clock() - begin
         for number, walk in enumerate(done.walks):
             stream = self._streams[context, number]
             stream.at += len(_walked(walk).tokens)
@@ -123,9 +124,9 @@ class VerifyStepper:
         whole = tiled(self.text, context + positions)
         if context:
             self._compute("prefill", whole, context)
-        begin = time.perf_counter()
+        begin = self.clock()
         done = self.executor.run(VerifyWork((), PrefillItem("prefill", whole, positions), ()))
-        took = time.perf_counter() - begin
+        took = self.clock() - begin
         _prefilled(done)
         self.executor.run(VerifyWork((), None, ("prefill",)))
         return took

@@ -1,0 +1,56 @@
+"""The real tab drafts for a real node, as its guest over a WebSocket."""
+
+from __future__ import annotations
+
+import secrets
+import tempfile
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from dsdplab.bench._phone.tab import Tab
+from dsdplab.bench.stage import StageError
+from dsdplab.profile.measure import Report
+from dsdpmodels.compute import ONE_THREAD
+from dsdproto.identity import guest_id
+from dsdproto.policy.windows import Sized
+from dsdproto.registry import Role
+from dsdproto.roles.leader import LeaderConfig
+from dsdproto.wire.messages import Contract
+from reference_nodes.client import open_session
+from reference_nodes.node import NodeConfig, open_node
+from reference_nodes.runtime.offers import LoadedTarget
+from reference_nodes.text.figures import Generation
+from reference_nodes.trust import create_identity, init_cluster
+
+LEADER = LeaderConfig(never_slower=False, window_policy=partial(Sized, size=4, patience=0.5))
+"""It waits for drafts whether they pay or not, so that they are put to the test with any target on any machine."""
+
+
+async def draft_live(
+    tab: Tab, model: str, contracts: Sequence[Contract], progress: Report
+) -> tuple[list[Generation], LoadedTarget]:
+    """The answer to each contract, and the node's target, which is slow to load.
+
+    Raises StageError where the tab gets no link, and what a node raises.
+    """
+    key, answers = secrets.token_hex(16), []
+    progress("loading the target", 0, 1)
+    with tempfile.TemporaryDirectory(prefix="dsdp-", ignore_cleanup_errors=True) as home:
+        identity = create_identity(init_cluster(Path(home) / "cluster", "local"), Path(home), "target")
+        roles = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
+        async with open_node(NodeConfig(roles, identity, target=model, compute=ONE_THREAD, leader=LEADER)) as node:
+            assert node.address is not None
+            node.guests.welcome(guest_id(key))
+            if fault := await trio.to_thread.run_sync(tab.join, node.address, key):
+                raise StageError(f"the tab got no link: {fault}")
+            for number, contract in enumerate(contracts):
+                progress("the real tab", number, len(contracts))
+                answers.append(Generation())
+                async with open_session(node, contract, guest=guest_id(key)) as session:
+                    async for item in session:
+                        answers[-1].note(item, 0.0)
+            await trio.to_thread.run_sync(tab.leave)
+    return answers, node.loaded[Role.VERIFIER]

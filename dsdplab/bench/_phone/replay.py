@@ -1,0 +1,109 @@
+"""A server and its guest on the simulated clock, with the role machines and settings of real nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from dsdplab.bench._phone.recording import Recording
+from dsdplab.bench._phone.stand_ins import Engine, StandIns
+from dsdplab.bench.stage import HOUR, Nodes, Stage, Told
+from dsdplab.profile.measure import Report
+from dsdplab.simulator.cluster import node_id
+from dsdplab.simulator.plan.contracts import Asked
+from dsdplab.simulator.plan.fleet import Fleet
+from dsdplab.simulator.plan.loader import parse
+from dsdplab.simulator.plan.scenario import Group, Scenario
+from dsdplab.simulator.plan.world import PlanNode
+from dsdproto.effects import Effect, Event, LinkUp
+from dsdproto.node import NodeMachine
+from dsdproto.registry import Role
+from dsdproto.roles.client import Client, Clients
+from dsdproto.roles.drafter import Drafter, DrafterConfig
+from dsdproto.roles.leader import LeaderConfig
+
+TARGET, NATIVE, TAB, SERVER = "target", "native", "tab", "server"
+GUEST = node_id(f"{TAB}-0")
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """Who drafts."""
+
+    rtt_ms: float | None = None
+    """between server and tab; None: there is no tab"""
+    native: bool = False
+    """the server has a drafter of its own, on a spare core"""
+
+
+def replay_all(
+    recording: Recording, tab: Engine, native: Engine, rtts: Sequence[float], progress: Report
+) -> dict[Setting, list[Told]]:
+    """Every recorded question in every setting. Machines stay up from one answer to the next. Raises StageError."""
+    first, offer = recording.contracts[0], recording.offer
+    prompts = [contract.prompt for contract in recording.contracts]
+    asked = Asked((offer.vocabulary_size, offer.vocabulary_digest), first.stop_tokens, prompts)
+    settings = [Setting(rtt, own) for own in (False, True) for rtt in (None, *rtts)]
+    engines = {TAB: tab, NATIVE: native}
+    stages = {each: Stage(_scenario(each), StandIns(recording, engines), asked, _WithGuest) for each in settings}
+    told: dict[Setting, list[Told]] = {setting: [] for setting in settings}
+    # Question by question, since the engines that guess keep the KV cache of one text.
+    for number in range(len(prompts)):
+        progress("replays", number, len(prompts))
+        for setting, stage in stages.items():
+            told[setting].append(stage.ask(number, first.max_tokens, len(engines)))
+    return told
+
+
+def _scenario(setting: Setting) -> Scenario:
+    nodes = Nodes()
+    devices = {TARGET: nodes.verifier, NATIVE: nodes.drafter, TAB: nodes.drafter}
+    # A guest asks over HTTP, so the session's client is the server's own.
+    server = {"name": SERVER, "count": 1, "roles": ["client", "leader", "verifier"], "device": TARGET}
+    if setting.native:
+        server |= {"roles": ["client", "leader", "verifier", "drafter"], "drafter_device": NATIVE, "slots": 2}
+    table: dict[str, Any] = {
+        "name": "phone",
+        "duration": HOUR,
+        "device": {name: {"kind": "live", "model": name, **around} for name, around in devices.items()},
+        "group": [server],
+        "link": [],
+        "workload": {"kind": "closed", "clients": 1},
+    }
+    if setting.rtt_ms is not None:
+        table["group"].append({"name": TAB, "count": 1, "roles": ["drafter"], "device": TAB})
+        table["link"].append({"between": [TAB, SERVER], "rtt": setting.rtt_ms / 1e3})
+    return parse(table)
+
+
+class _Server(PlanNode):
+    def handle(self, event: Event) -> None:
+        if isinstance(event, LinkUp) and event.peer.node_id == GUEST:
+            event = replace(event, guest=True)
+        super().handle(event)
+
+
+class _GuestsClients(Clients):
+    def open(self, client: Client, link: int, channel: int) -> list[Effect]:
+        client.guest = GUEST
+        return super().open(client, link, channel)
+
+
+class _WithGuest(Fleet):
+    """Leader and drafters have the settings of real nodes, which differ from a scenario's; the tab is a guest."""
+
+    def _node(self, name: str, machine: NodeMachine, **what: Any) -> PlanNode:
+        return _Server(name, machine, **what)
+
+    def _leader_config(self) -> LeaderConfig:
+        return LeaderConfig()
+
+    def _role(self, role: Role, machine: NodeMachine, group: Group, name: str) -> Any:
+        if role is Role.CLIENT:
+            return _GuestsClients()
+        if role is Role.DRAFTER:
+            config = DrafterConfig(self._offer(role, group))
+            # A tab drafts as the reference does with one node a forward.
+            return Drafter(replace(config, expansions=1) if group.name == TAB else config)
+        return super()._role(role, machine, group, name)

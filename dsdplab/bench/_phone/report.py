@@ -1,0 +1,173 @@
+"""The figures of ``dsdp bench phone``: as ``--json`` prints them, and for people."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from dsdplab.bench._phone.replay import Setting
+from dsdplab.bench._phone.steps import NATIVE, POSITIONS, PROMPT, Times
+from dsdplab.bench.spread import by_class, spread, spread_text
+from dsdplab.bench.stage import Told
+from dsdpmodels.browser import Image
+from dsdproto.wire.messages import Contract
+from reference_nodes.cli.options import UsageError
+from reference_nodes.cli.output import table
+from reference_nodes.text.figures import Generation
+
+SIMULATED = (
+    "Speed-ups are simulated. The role machines of real nodes run on a simulated clock, which moves by the measured "
+    "times of the target's forwards and of the drafters' tokens. Texts and guesses are those of the real models. The "
+    "tab is Chromium on this machine, not a phone. Links have no jitter. The "
+    "server's own drafter has a core to itself, and takes nothing from the target."
+)
+
+Replays = Mapping[Setting, Sequence[Told]]
+
+
+def of_steps(times: Mapping[str, Times], kind: str, image: Image) -> dict[str, Any]:
+    """Ratios are taken turn by turn. ``kind``: of the module that the page takes in this browser."""
+    native = times[NATIVE]
+    engines: dict[str, dict[str, Any]] = {}
+    for name, own in times.items():
+        engines[name] = {"draft_token_ms": _ms(own.draft_token), "prompt_token_ms": _ms(own.prompt_token)}
+        if name != NATIVE:
+            engines[name] |= {
+                "draft_token_over_native": spread(_over(own.draft_token, native.draft_token)),
+                "prompt_token_over_native": spread(_over(own.prompt_token, native.prompt_token)),
+                "module_bytes": len(image.module(name)),
+            }
+    return {
+        "module": kind,
+        **{name: engines[kind][name]["median"] for name in ("draft_token_over_native", "prompt_token_over_native")},
+        "engines": engines,
+        "weights_bytes": image.manifest["bytes"],
+        "memory_bytes": image.manifest["memory"],
+    }
+
+
+def of_replays(told: Replays, rtts: Sequence[float], kinds: Sequence[str]) -> dict[str, Any]:
+    """``kinds``: classes of the questions. Raises UsageError where no answer is long enough to have a speed."""
+    alone, own = told[Setting()], told[Setting(native=True)]
+    apart = {f"{rtt:g}": _cell(told[Setting(rtt)], alone, kinds) for rtt in rtts}
+    beside = {f"{rtt:g}": _cell(told[Setting(rtt, native=True)], own, kinds) for rtt in rtts}
+    return {
+        "speedup_apart": {rtt: cell["speedup"]["median"] for rtt, cell in apart.items()},
+        "tokens_per_round": {rtt: cell["tokens_per_round"] for rtt, cell in apart.items()},
+        # A median would hide a loss that only some of the answers have.
+        "speed_beside_own_drafter": {rtt: cell["speedup_overall"] for rtt, cell in beside.items()},
+        "simulated": SIMULATED,
+        "replays": {
+            "target_alone": _cell(alone, alone, kinds),
+            "tab": apart,
+            "own_drafter": _cell(own, alone, kinds),
+            "tab_beside_own_drafter": beside,
+        },
+    }
+
+
+def _cell(answers: Sequence[Told], without: Sequence[Told], kinds: Sequence[str]) -> dict[str, Any]:
+    """Speed while decoding, over that of the same answers ``without`` somebody."""
+    # An answer that came in one piece has no time between its tokens.
+    timed = [at for at in range(len(kinds)) if answers[at].seconds_per_token and without[at].seconds_per_token]
+    if not timed:
+        raise UsageError("each answer came in one piece, and so has no speed; ask for longer ones")
+    mine, other = ([each[at].seconds_per_token for at in timed] for each in (answers, without))
+    ratios, lengths = _over(other, mine), [len(answers[at].tokens) for at in timed]
+    return {
+        "prompts": len(timed),
+        "speedup": spread(ratios) | {"least": round(min(ratios), 3)},
+        "speedup_overall": round(statistics.fmean(other, lengths) / statistics.fmean(mine, lengths), 3),
+        "speedup_by_class": by_class([kinds[at] for at in timed], ratios),
+        "ms_per_token": _ms(mine),
+        "first_token_ms": _ms([told.figures["ttft_s"] or 0.0 for told in answers]),
+        "tokens_per_round": round(statistics.fmean(told.figures["tokens_per_round"] or 0.0 for told in answers), 3),
+    }
+
+
+def of_texts(
+    told: Replays,
+    recorded: Sequence[tuple[int, ...]],
+    contracts: Sequence[Contract],
+    drafted: Sequence[Generation],
+    alone: Sequence[tuple[int, ...]],
+) -> dict[str, Any]:
+    """Are the replays the ``recorded`` answers, and the real tab's answers to ``contracts`` the target's ``alone``?"""
+    same = [tuple(one.tokens) == text for answers in told.values() for one, text in zip(answers, recorded, strict=True)]
+    texts = {"replayed": {"answers": len(same), "same_text": sum(same)}}
+    for name, sampled in (("greedy", False), ("sampled", True)):
+        some = [at for at, contract in enumerate(contracts) if bool(contract.sampling.temperature) == sampled]
+        texts[name] = {
+            "answers": len(some),
+            "same_text": sum(tuple(drafted[at].tokens) == alone[at] for at in some),
+            "tokens": sum(len(drafted[at].tokens) for at in some),
+            "accepted": sum(drafted[at].accepted for at in some),
+        }
+    return {"texts": texts, "identical": not faults(texts)}
+
+
+def faults(texts: Mapping[str, Mapping[str, int]]) -> list[str]:
+    """Why ``identical`` is false, a sentence each."""
+    found = []
+    for name, counts in texts.items():
+        if differ := counts["answers"] - counts["same_text"]:
+            found.append(f"NOT THE SAME TEXT as the target alone: {differ} of {counts['answers']} {name} answers")
+        if counts.get("accepted") == 0:
+            found.append(f"no draft of the tab was accepted in the {name} answers, so their text proves nothing")
+    return found
+
+
+def _ms(seconds: Sequence[float]) -> dict[str, float]:
+    return spread([1e3 * each for each in seconds])
+
+
+def _over(some: Sequence[float], others: Sequence[float]) -> list[float]:
+    return [one / other for one, other in zip(some, others, strict=True)]
+
+
+def phone_text(found: Mapping[str, Any]) -> str:
+    """For people. Brackets hold quartiles."""
+    columns = ("draft_token_ms", "draft_token_over_native", "prompt_token_ms", "prompt_token_over_native")
+    steps = [
+        (name, *(spread_text(each[key]) if key in each else "" for key in columns), each.get("module_bytes", ""))
+        for name, each in found["engines"].items()
+    ]
+    replays, texts = found["replays"], found["texts"]
+    cells = {
+        "nobody": replays["target_alone"],
+        **{f"the tab, {rtt} ms": cell for rtt, cell in replays["tab"].items()},
+        "the server's own": replays["own_drafter"],
+        **{f"that and the tab, {rtt} ms *": cell for rtt, cell in replays["tab_beside_own_drafter"].items()},
+    }
+    speeds = [
+        (
+            name,
+            spread_text(cell["speedup"]),
+            cell["speedup"]["least"],
+            cell["speedup_overall"],
+            cell["ms_per_token"]["median"],
+            cell["tokens_per_round"],
+        )
+        for name, cell in cells.items()
+    ]
+    lines = [
+        f"{found['draft_model']} on one thread, positions {PROMPT} to {POSITIONS}; processor time, median (quartiles)",
+        table(("engine", "draft token, ms", "over native", "prompt token, ms", "over native", "module, bytes"), steps),
+        f"A tab fetches {found['weights_bytes'] / 1e6:.0f} MB of weights, and its module has "
+        f"{found['memory_bytes'] / 1e6:.0f} MB of memory.",
+        "",
+        f"{found['model']}: {found['prompts']} questions, at most {found['max_tokens']} tokens, greedy; "
+        f"the tab has the {found['module']} module",
+        table(("who drafts, round trip", "speed-up", "least", "overall", "ms/token", "tokens/round"), speeds),
+        "* over the server with its own drafter",
+        found["simulated"],
+        "",
+        *(
+            f"The real tab, {name}: {each['same_text']} of {each['answers']} answers are the target's own; it drafted "
+            f"{each['accepted']} of their {each['tokens']} tokens."
+            for name in ("greedy", "sampled")
+            for each in [texts[name]]
+        ),
+    ]
+    return "\n".join(lines)

@@ -1,0 +1,152 @@
+"""Models for replays: they say what the real ones say, and move a clock by what those were measured to take."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from dsdplab.bench._phone.recording import Recording
+from dsdplab.bench._phone.steps import Times
+from dsdplab.profile.table import Table
+from dsdplab.simulator.plan.live import LiveModels
+from dsdplab.simulator.plan.scenario import Live
+from dsdpmodels.base import (
+    BackendError,
+    Candidates,
+    Counters,
+    ExpandRequest,
+    NumericProfile,
+    Rows,
+    TargetBackend,
+    TreeRequest,
+    path_to,
+)
+from dsdproto.registry import Role
+from reference_nodes.runtime.executors import DraftExecutor, VerifyExecutor
+from reference_nodes.runtime.offers import LoadedDraft, LoadedTarget
+
+Text = tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Engine:
+    """A draft model on one engine."""
+
+    guess: Callable[[Text], Candidates]
+    """what may follow a text"""
+    times: Times
+
+
+class StandIns(LiveModels):
+    """The models of one set of machines.
+
+    :param engines: by the name that devices have as their model.
+    """
+
+    def __init__(self, recording: Recording, engines: Mapping[str, Engine]) -> None:
+        watch = _Watch()
+        super().__init__(lambda: watch.now)
+        target = _Target(recording, watch)
+        self._target = LoadedTarget(recording.files, target, VerifyExecutor(target), recording.offer)
+        self._engines, self._watch = engines, watch
+
+    def target(self, device: Live, where: str) -> LoadedTarget:
+        return self._target
+
+    def draft(self, device: Live, target: Live, where: str) -> LoadedDraft:
+        offer = replace(self._target.offer, role=int(Role.DRAFTER), name=device.model, profile=None, profile_text=None)
+        draft = _Draft(device.model, self._engines[device.model], self._target.backend, self._watch)
+        return LoadedDraft(self._target.files, draft, DraftExecutor(draft), offer)
+
+
+@dataclass(slots=True)
+class _Watch:
+    now: float = 0.0
+
+
+class _Cache:
+    """Which positions a KV cache would hold: each is named by the text that ends in it."""
+
+    def __init__(self) -> None:
+        self._held: dict[Hashable, set[Text]] = {}
+
+    def cached(self, key: Hashable, prefix: Sequence[int]) -> int:
+        held = self._held.get(key, ())
+        return next((length for length in range(len(prefix), 0, -1) if tuple(prefix[:length]) in held), 0)
+
+    def compute(self, key: Hashable, text: Text) -> int:
+        """Hold a text; returns how many of its positions are new."""
+        had = self.cached(key, text)
+        self._held.setdefault(key, set()).update(text[:length] for length in range(had + 1, len(text) + 1))
+        return len(text) - had
+
+    def release(self, key: Hashable) -> None:
+        self._held.pop(key, None)
+
+
+class _Target(_Cache):
+    """A `TargetBackend` for greedy sessions that keep to the recorded texts."""
+
+    def __init__(self, recording: Recording, watch: _Watch) -> None:
+        super().__init__()
+        offer = recording.offer
+        self.name, self.vocab_size, self.max_context = offer.name, offer.vocabulary_size, offer.max_context
+        self.max_rows, self.counters, self.profile = offer.max_context, Counters(), NumericProfile("", "", "recorded")
+        self._table, self._watch, self._luck = Table(recording.forwards), watch, random.Random(1).random
+        self._follows = {
+            (*contract.prompt, *answer[:length]): token
+            for contract, answer in zip(recording.contracts, recording.answers)
+            for length, token in enumerate(answer)
+        }
+
+    def prefill(self, key: Hashable, prefix: Sequence[int], budget: int) -> int:
+        text = tuple(prefix[: self.cached(key, prefix) + budget])
+        self._watch.now += self._table.seconds(0, 0, len(text), self.compute(key, text), self._luck)
+        return len(text)
+
+    def score(self, requests: Sequence[TreeRequest]) -> list[Rows]:
+        (request,) = requests  # Questions are asked one after the other.
+        texts = [tuple(request.prefix)]
+        for parent, token in zip(request.parents, request.tokens):
+            texts.append((*texts[parent], token))
+        beyond = max(self.compute(request.key, texts[0]) - 1, 0)
+        for text in texts[1:]:
+            self.compute(request.key, text)
+        self._watch.now += self._table.seconds(beyond + len(texts), 1, len(texts[0]), 0, self._luck, beyond)
+        return [_Rows([self._follows.get(text) for text in texts], self.vocab_size)]
+
+
+@dataclass(frozen=True, slots=True)
+class _Rows:
+    follows: Sequence[int | None]
+    size: int
+
+    def __len__(self) -> int:
+        return len(self.follows)
+
+    def row(self, node: int) -> np.ndarray:
+        if (token := self.follows[node]) is None:
+            raise BackendError("the session has left the text that the target says alone")
+        row = np.zeros(self.size, np.float32)
+        row[token] = 1.0
+        return row
+
+
+class _Draft(_Cache):
+    """A `DraftBackend`. A forward takes as long as a draft token, and each further row as a prompt token."""
+
+    def __init__(self, name: str, engine: Engine, target: TargetBackend, watch: _Watch) -> None:
+        super().__init__()
+        self.name, self.vocab_size, self.max_context = name, target.vocab_size, target.max_context
+        self.counters = Counters()
+        self._engine, self._watch, self._draw = engine, watch, random.Random(1).choice
+
+    def expand(self, requests: Sequence[ExpandRequest]) -> list[list[Candidates]]:
+        (request,) = requests
+        engine, texts = self._engine, [(*request.prefix, *path_to(request, node)) for node in request.nodes]
+        rows = sum(max(self.compute(request.key, text), 1) for text in texts)
+        self._watch.now += self._draw(engine.times.draft_token) + (rows - 1) * self._draw(engine.times.prompt_token)
+        return [[engine.guess(text) for text in texts]]

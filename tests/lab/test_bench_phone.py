@@ -1,0 +1,133 @@
+"""`dsdp bench phone`: replays with stated times, and the whole command with tiny models; never how long it took."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from dsdplab.bench import chromium
+from dsdplab.bench._phone import report
+from dsdplab.bench._phone.recording import Recording
+from dsdplab.bench._phone.replay import Setting, replay_all
+from dsdplab.bench._phone.stand_ins import Engine
+from dsdplab.bench._phone.steps import Times
+from dsdplab.bench.alone import Alone
+from dsdplab.bench.stage import Told
+from dsdplab.profile.document import Prefill, Profile, Step
+from dsdpmodels.base import Candidates
+from dsdproto.madeup import contract
+from dsdproto.roles.leader import LeaderConfig, workers
+from reference_nodes.cli.main import main
+from reference_nodes.runtime.offers import load_verifier
+from tests.tiny_hf import tokenizer_json, write_folder, write_tokenizer
+
+NO_BROWSER = pytest.mark.skipif(chromium.found() is None, reason="there is no Chromium: see .ci/install")
+PROMPT, TOKENS, FORWARD = 20, 24, 0.2
+
+
+def counting(text: Sequence[int]) -> Candidates:
+    """The target counts upwards, and this guesses so but for every fourth token."""
+    return Candidates(np.array([text[-1] + (1 if len(text) % 4 else 2)], np.int32), np.zeros(1, np.float32))
+
+
+def replayed(draft_token: float = 0.02, prompt_token: float = 0.005) -> dict[Setting, list[Told]]:
+    """One answer, with a tab that takes so many seconds. A forward takes the same for any number of rows."""
+    target = load_verifier("tm-1:v=512,s=7")
+    asked = contract(tuple(range(PROMPT)), TOKENS, (target.offer.vocabulary_size, target.offer.vocabulary_digest))
+    forwards = Profile("verifier", "", {}, (Step(1, 1, 32, (FORWARD,) * 3, 1),), (Prefill(PROMPT, 0, (0.4,) * 3, 1),))
+    recording = Recording(target.files, target.offer, [asked], [tuple(range(PROMPT, PROMPT + TOKENS))], forwards)
+    tab, native = Engine(counting, Times([draft_token], [prompt_token])), Engine(counting, Times([0.008], [0.002]))
+    return replay_all(recording, tab, native, (5, 400), lambda stage, done, total: None)
+
+
+def speedups(**tab: float) -> dict[str, float]:
+    return dict(report.of_replays(replayed(**tab), (5, 400), [""])["speedup_apart"])
+
+
+def test_replays_move_by_the_measured_times() -> None:
+    told = replayed()
+    assert all(answer.tokens == list(range(PROMPT, PROMPT + TOKENS)) for (answer,) in told.values())
+    found = report.of_replays(told, (5, 400), [""])
+    assert found["replays"]["target_alone"]["ms_per_token"]["median"] == pytest.approx(1e3 * FORWARD, rel=0.02)
+    # No round can bring more than three drafts and the target's own token.
+    assert 2 < found["speedup_apart"]["5"] <= 4 and 2 < found["tokens_per_round"]["5"] <= 4
+    assert found["speedup_apart"]["400"] < found["speedup_apart"]["5"]
+    assert found["replays"]["own_drafter"]["speedup_overall"] > 2
+    assert found["speed_beside_own_drafter"]["400"] < 1.2
+
+
+@pytest.mark.parametrize("slow", [{"draft_token": 2.0}, {"prompt_token": 1.0}], ids=str)
+def test_a_tab_that_drafts_or_reads_too_slowly_brings_nothing(slow: dict[str, float]) -> None:
+    assert speedups(**slow)["5"] < 1.1
+
+
+def test_the_leader_takes_the_tab_for_the_guest_of_the_session(monkeypatch: pytest.MonkeyPatch) -> None:
+    seen, limits = set(), workers.limits
+
+    def watched(leader: Any, session: Any, key: Any) -> Any:
+        drafter = leader.links[key[0]]
+        seen.add((drafter.up.guest, drafter.node_id == session.guest, leader.config.never_slower))
+        return limits(leader, session, key)
+
+    monkeypatch.setattr(workers, "limits", watched)
+    replayed()
+    assert seen == {(True, True, True), (False, False, True)}
+
+
+def test_without_chromium_it_says_so(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr(chromium, "NAMES", ())
+    assert main(["bench", "phone"]) == 2
+    assert "needs a Chromium" in capsys.readouterr().err
+
+
+def tiny(folder: Path, seed: int = 0) -> str:
+    return str(write_folder(folder, seed, max_position_embeddings=1024, eos_token_id=None))
+
+
+def command(model: str, draft: str, *more: str) -> int:
+    few = ["--max-prompts", "1", "--max-tokens", "24", "--rtt", "5"]
+    return main(["bench", "phone", "--model", model, "--draft-model", draft, *few, *more])
+
+
+@pytest.mark.slow
+@NO_BROWSER
+def test_a_real_tab_drafts_the_targets_own_text(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    model = tiny(tmp_path / "model")
+    assert command(model, model, "--json") == 0
+    found = json.loads(capsys.readouterr().out)
+    assert found["identical"] and found["texts"]["replayed"] == {"answers": 4, "same_text": 4}
+    assert all(found["texts"][name]["accepted"] > 0 for name in ("greedy", "sampled"))
+    assert set(found["engines"]) == {"native", "relaxed", "plain"} and set(found["speedup_apart"]) == {"5"}
+    assert found["draft_token_over_native"] == found["engines"]["relaxed"]["draft_token_over_native"]["median"]
+    assert "Speed-ups are simulated" in report.phone_text(found)
+
+
+@pytest.mark.slow
+@NO_BROWSER
+def test_it_fails_where_a_text_differs_or_nothing_was_drafted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("dsdplab.bench._phone.decode_alone", lambda backend, asked: Alone((1, 2, 3), 0.0))
+    monkeypatch.setattr("dsdplab.bench._phone.live.LEADER", LeaderConfig(max_drafters=0))
+    model = tiny(tmp_path / "model")
+    assert command(model, model) == 1
+    said = capsys.readouterr().err
+    assert "NOT THE SAME TEXT as the target alone: 1 of 1 sampled answers" in said
+    assert "no draft of the tab was accepted in the greedy answers" in said
+
+
+@NO_BROWSER
+def test_what_a_tab_cannot_draft_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    model, other = tiny(tmp_path / "model"), tiny(tmp_path / "other")
+    words = tokenizer_json()["model"]
+    words["vocab"]["x"] = words["vocab"].pop("!")
+    write_tokenizer(Path(other), model=words)
+    assert command(model, other) == 2
+    assert "another vocabulary" in capsys.readouterr().err
+    assert command(model, model, "--max-tokens", "2000") == 2
+    assert "a tab holds 1024 positions" in capsys.readouterr().err
