@@ -56,6 +56,13 @@ export class AnswerView {
     this.facts.replaceChildren(text);
   }
 
+  // What was noted comes again with the rest.
+  lost() {
+    this.notes.replaceChildren();
+    this.begin = null;
+    this.wait("no connection: trying again …");
+  }
+
   note(text, kind = "") {
     this.notes.append(element("span", { class: `note ${kind}`, role: "status" }, text));
   }

@@ -1,20 +1,10 @@
-// Requests to this server. Events are read with fetch: EventSource can neither post nor bring a key.
+// Requests to this server, also from a worker. Events are read with fetch: EventSource can neither post nor bring a key.
 
-let key = takeKey();
-
-function takeKey() {
-  const given = new URLSearchParams(location.hash.slice(1)).get("key");
-  if (given) {
-    sessionStorage.setItem("dsdp.key", given);
-    // Out of sight, for whoever looks at the screen.
-    history.replaceState(null, "", location.pathname);
-  }
-  return given ?? sessionStorage.getItem("dsdp.key") ?? "";
-}
+const SILENT_MS = 40_000; // the server says something every 15 seconds
+let key = "";
 
 export function useKey(text) {
   key = text;
-  sessionStorage.setItem("dsdp.key", text);
 }
 
 export class Refused extends Error {
@@ -23,8 +13,19 @@ export class Refused extends Error {
     this.code = error?.code;
     this.param = error?.param;
     this.status = status;
+    this.byProxy = !error && status >= 500;
   }
 }
+
+// Whether a request failed on its way, so that it is worth another try.
+export const isLost = (fault) => (fault instanceof Refused ? fault.byProxy : fault.name !== "AbortError");
+
+// Ends early when the signal aborts.
+export const pause = (ms, signal) =>
+  new Promise((done) => {
+    setTimeout(done, ms);
+    signal?.addEventListener("abort", done, { once: true });
+  });
 
 export async function ask(path, body, signal, method = body === undefined ? "GET" : "POST") {
   const headers = key ? { Authorization: `Bearer ${key}` } : {};
@@ -34,15 +35,41 @@ export async function ask(path, body, signal, method = body === undefined ? "GET
   throw new Refused(document?.error, response.status);
 }
 
+// Yields the bytes of a response as they come. A connection that died with the Wi-Fi may never say so: silence ends it.
+// patient: the server may have nothing to say for long.
+export async function* chunks(path, body, signal, patient = false) {
+  const request = new AbortController();
+  const abort = () => request.abort();
+  let timer;
+  const expect = () => {
+    clearTimeout(timer);
+    if (!patient) timer = setTimeout(abort, SILENT_MS);
+  };
+  if (signal?.aborted) abort();
+  signal?.addEventListener("abort", abort);
+  try {
+    if (body === undefined) expect(); // a question may wait for its model before the response begins
+    const reader = (await ask(path, body, request.signal)).body.getReader();
+    for (;;) {
+      expect();
+      const { value, done } = await reader.read();
+      if (done) return;
+      yield value;
+    }
+  } catch (fault) {
+    throw request.signal.aborted && !signal?.aborted ? new Error("The server has fallen silent.") : fault;
+  } finally {
+    clearTimeout(timer);
+    signal?.removeEventListener("abort", abort);
+  }
+}
+
 // Yields the object of each event. Throws Refused for an event that holds an error.
-export async function* events(path, body, signal) {
-  const response = await ask(path, body, signal);
-  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+export async function* events(path, body, signal, patient = false) {
+  const decoder = new TextDecoder();
   let text = "";
-  for (;;) {
-    const { value, done } = await reader.read();
-    if (done) return;
-    text += value;
+  for await (const bytes of chunks(path, body, signal, patient)) {
+    text += decoder.decode(bytes, { stream: true });
     const parts = text.split("\n\n");
     text = parts.pop();
     for (const part of parts) {

@@ -3,11 +3,12 @@
 import { nameOf } from "./cluster.js";
 import { showFull } from "./context.js";
 import { byId } from "./element.js";
-import { ask } from "./events.js";
+import { ask, events, isLost, pause } from "./events.js";
 import { keep, keepRunning } from "./keeping.js";
 import { follow } from "./scrolling.js";
 
 const SAVE_MS = 3000;
+const AGAIN_MS = 1000;
 const send = byId("send");
 let reading = null; // { message, controller, stopped, left }
 
@@ -33,6 +34,26 @@ function rest() {
   send.textContent = "Send";
 }
 
+// The events of an answer that has begun, from its beginning.
+export const readOn = (message, signal) => events(`/dsdp/chat/${message.answer}`, undefined, signal);
+
+// The events of source(signal). Where the connection is lost, { lost: true } comes, and then all of them once more.
+async function* throughout(message, source, signal) {
+  for (let coming = source(signal), done = false; ; coming = readOn(message, signal)) {
+    try {
+      for await (const event of coming) {
+        done ||= Boolean(event.done);
+        yield event;
+      }
+    } catch (fault) {
+      if (!message.answer || !isLost(fault)) throw fault;
+    }
+    if (done || !message.answer) return;
+    yield { lost: true };
+    await pause(AGAIN_MS, signal);
+  }
+}
+
 // Reads an answer into a message and its view. source(signal): its events. fitted(): its context is known now.
 // Returns whether it is over.
 export async function hear(chat, message, view, source, fitted) {
@@ -44,7 +65,11 @@ export async function hear(chat, message, view, source, fitted) {
   let [prompt, written] = [null, null]; // tokens, once they are known
   let saved = performance.now();
   try {
-    for await (const event of source(mine.controller.signal)) {
+    for await (const event of throughout(message, source, mine.controller.signal)) {
+      if (event.lost) {
+        written = null;
+        view.lost();
+      }
       if (event.answer && event.answer !== message.answer) {
         message.answer = event.answer;
         keep(chat);

@@ -15,7 +15,7 @@ byId("invite").addEventListener("click", async () => {
   command.hidden = copy.hidden = true;
   dialog.showModal();
   try {
-    for await (const event of events("/dsdp/tokens", {}, closed.signal)) {
+    for await (const event of events("/dsdp/tokens", {}, closed.signal, true)) {
       if (event.command) {
         const until = new Date(1000 * event.expires).toLocaleTimeString([], { timeStyle: "short" });
         text.textContent = `Run this on the other machine, before ${until} and while this stays open. It lets one machine in.`;

@@ -3,9 +3,10 @@
 import { openChats } from "./chats.js";
 import { happened, showCluster } from "./cluster.js";
 import { byId } from "./element.js";
-import { events, useKey } from "./events.js";
+import { events, pause } from "./events.js";
 import { leave, running } from "./hearing.js";
 import "./invitation.js";
+import { keepKey } from "./keys.js";
 import { followModels } from "./models.js";
 import { showLost, showUpkeep } from "./upkeep.js";
 
@@ -69,13 +70,13 @@ async function watch() {
       showLost();
     }
     lost = true;
-    await new Promise((resolve) => setTimeout(resolve, 1000 * AGAIN_SECONDS));
+    await pause(1000 * AGAIN_SECONDS);
   }
 }
 
 byId("unlock").addEventListener("submit", (event) => {
   event.preventDefault();
-  useKey(byId("key").value.trim());
+  keepKey(byId("key").value.trim());
   byId("locked").close();
   watch();
 });

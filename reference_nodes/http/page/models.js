@@ -129,7 +129,7 @@ fetching.addEventListener("submit", async (event) => {
   const name = wanted.value.trim();
   news.textContent = `Looking for ${name} …`;
   try {
-    for await (const { said, stage, done, total, model } of events("/dsdp/models", { name }, closed.signal)) {
+    for await (const { said, stage, done, total, model } of events("/dsdp/models", { name }, closed.signal, true)) {
       if (said) news.textContent = said;
       if (stage) news.textContent = `${name}: ${stage}, ${far(done, total)}`;
       if (!model) continue;

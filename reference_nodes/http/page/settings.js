@@ -2,12 +2,13 @@
 
 import { byId } from "./element.js";
 import { chosen } from "./models.js";
+import { inBrowser } from "./remembered.js";
 
 const NAME = "dsdp.settings";
 // These fields have the API's names. One that is empty is not sent.
 const SAMPLER = ["top_k", "top_p", "min_p", "repeat_penalty", "frequency_penalty", "presence_penalty", "seed"];
 const FIELDS = ["system", "schema", "temperature", "longest", ...SAMPLER, "drafts", "quorum", "colours"];
-const kept = JSON.parse(localStorage.getItem(NAME) ?? "{}");
+const kept = JSON.parse(inBrowser.get(NAME) ?? "{}");
 
 for (const id of FIELDS) {
   const field = byId(id);
@@ -15,7 +16,7 @@ for (const id of FIELDS) {
   if (id in kept) field[value] = kept[id];
   field.addEventListener("input", () => {
     kept[id] = field[value];
-    localStorage.setItem(NAME, JSON.stringify(kept));
+    inBrowser.set(NAME, JSON.stringify(kept));
   });
 }
 

@@ -2,30 +2,25 @@
 // keeping a few words more costs the same.
 
 import { add, newChat } from "./branches.js";
+import { committed, openDatabase } from "./database.js";
+import { inBrowser } from "./remembered.js";
 
 const OLDER = "dsdp.chats"; // where they were kept before, as lists of messages
 const [CHATS, RUNNING] = ["chats", "running"];
 let database = null;
 
-const asked = (request) =>
-  new Promise((done, failed) => {
-    request.onsuccess = () => done(request.result);
-    request.onerror = () => failed(request.error);
-  });
+function lay(database, older) {
+  if (older < 1) database.createObjectStore(CHATS, { keyPath: "id" });
+  database.createObjectStore(RUNNING, { keyPath: "id" });
+}
 
 async function open() {
-  const request = indexedDB.open("dsdp", 2);
-  request.onupgradeneeded = ({ oldVersion }) => {
-    if (oldVersion < 1) request.result.createObjectStore(CHATS, { keyPath: "id" });
-    request.result.createObjectStore(RUNNING, { keyPath: "id" });
-  };
-  const opened = await asked(request);
-  // A later version of this page, in another tab, may lay it out anew.
-  opened.onversionchange = () => opened.close();
-  const older = JSON.parse(localStorage.getItem(OLDER) ?? "[]");
-  const store = opened.transaction(CHATS, "readwrite").objectStore(CHATS);
-  await Promise.all(older.map((chat, number) => asked(store.put(grown(chat, Date.now() - number)))));
-  localStorage.removeItem(OLDER);
+  const opened = await openDatabase("dsdp", 2, lay);
+  const older = JSON.parse(inBrowser.get(OLDER) ?? "[]");
+  const transaction = opened.transaction(CHATS, "readwrite");
+  older.forEach((chat, number) => transaction.objectStore(CHATS).put(grown(chat, Date.now() - number)));
+  await committed(transaction);
+  inBrowser.set(OLDER, null);
   return opened;
 }
 
@@ -50,7 +45,9 @@ async function begun(mode) {
 // work(chats, running): requests, whose results come back.
 async function inside(mode, work) {
   const transaction = await begun(mode);
-  return Promise.all(work(transaction.objectStore(CHATS), transaction.objectStore(RUNNING)).map(asked));
+  const requests = work(transaction.objectStore(CHATS), transaction.objectStore(RUNNING));
+  await committed(transaction);
+  return requests.map(({ result }) => result);
 }
 
 // running: { id: the chat's, message: that one's, runs, thought }.

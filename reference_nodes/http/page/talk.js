@@ -6,11 +6,12 @@ import { add, beside, choose, newChat, path, textOf } from "./branches.js";
 import { refused, sentFor, showContext } from "./context.js";
 import { copyButton } from "./copying.js";
 import { button, byId, element } from "./element.js";
-import { ask, events } from "./events.js";
-import { hear, leave, running, stop } from "./hearing.js";
+import { ask, events, pause } from "./events.js";
+import { hear, leave, readOn, running, stop } from "./hearing.js";
 import { keep } from "./keeping.js";
 import { loadingText } from "./models.js";
 import { QuestionView } from "./question.js";
+import { inTab } from "./remembered.js";
 import { follow } from "./scrolling.js";
 import { settings, settingsAreRight, systemPrompt } from "./settings.js";
 
@@ -30,7 +31,7 @@ let typesetting = new AbortController(); // of the chat in sight
 export function say(text, files = []) {
   if (running() || !(text.trim() || files.length) || !settingsAreRight()) return false;
   chat.title ||= (text.trim() || files[0].name).slice(0, TITLE);
-  sessionStorage.setItem(OPEN, chat.id);
+  inTab.set(OPEN, chat.id);
   past.append(...now.children);
   now.append(questionOf(add(chat, { role: "user", content: text, ...(files.length && { files }) })));
   answer();
@@ -146,13 +147,13 @@ function switcher(message) {
 
 export function begin(other = newChat()) {
   chat = other;
-  sessionStorage.setItem(OPEN, chat.id);
+  inTab.set(OPEN, chat.id);
   show();
   question.focus();
 }
 
 export const openNow = () => chat.id;
-export const lastOpen = () => sessionStorage.getItem(OPEN);
+export const lastOpen = () => inTab.get(OPEN);
 
 function show() {
   leave();
@@ -174,7 +175,7 @@ function show() {
   follow(true);
   typeset(views);
   // The cluster may have gone on since somebody looked.
-  if (last) listen(last, (signal) => events(`/dsdp/chat/${last.answer}`, undefined, signal));
+  if (last) listen(last, (signal) => readOn(last, signal));
 }
 
 // Has the server read the Markdown of what is kept, the newest first.
@@ -190,7 +191,7 @@ async function typeset(views) {
       follow();
     } catch (fault) {
       if (fault.code !== "overloaded") return; // the server is away: it stays plain text
-      await new Promise((done) => setTimeout(done, AGAIN_MS));
+      await pause(AGAIN_MS);
     }
   }
 }
