@@ -1,7 +1,9 @@
 // One answer on the page: its words as they come, what interrupted it, who wrote it and how fast.
 
 import { nameOf } from "./cluster.js";
+import { colour } from "./colours.js";
 import { element } from "./element.js";
+import { named, THIS_DEVICE } from "./proposers.js";
 import { Words } from "./words.js";
 import { Written } from "./written.js";
 
@@ -35,7 +37,7 @@ export class AnswerView {
 
   say({ pieces, units, tokens, accepted }) {
     if (pieces) {
-      this.words.add(pieces);
+      this.words.add(named(pieces));
       this.text.show(...units);
       this.written = true;
     }
@@ -74,9 +76,11 @@ export class AnswerView {
 
   figures({ tokens, accepted, rate, by = [...this.words.nodes].map(nameOf) }) {
     const share = Math.round((100 * accepted) / (tokens || 1));
-    const who = accepted && by.length ? `${share} % drafted by ${by.join(", ")}` : "written by the target alone";
+    // Nobody points at a word on a phone: the name shows how this device's words look.
+    const names = by.flatMap((name) => [", ", name === THIS_DEVICE ? element("span", { class: colour(name) }, name) : name]).slice(1);
+    const who = accepted && by.length ? [`${share} % drafted by `, ...names] : ["written by the target alone"];
     this.facts.replaceChildren(
-      element("span", { class: "share" }, who),
+      element("span", { class: "share" }, ...who),
       element("span", {}, rate ? `${rate.toFixed(1)} tokens/s` : ""),
     );
   }

@@ -1,10 +1,13 @@
 // One colour for each machine that proposes words, the same in the text and on the map. The target has the ink's.
 
+import { THIS_DEVICE } from "./proposers.js";
+
 const COLOURS = 6;
 const numbers = new Map();
 
 export function colour(node) {
   if (node === null || node === undefined) return "who-0";
+  if (node === THIS_DEVICE) return "who-mine";
   if (!numbers.has(node)) numbers.set(node, numbers.size);
   return `who-${(numbers.get(node) % COLOURS) + 1}`;
 }

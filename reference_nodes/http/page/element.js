@@ -24,3 +24,11 @@ function fill(node, attributes, children) {
 export const button = (text, onclick, kind = null) => element("button", { type: "button", class: kind, onclick }, text);
 
 export const byId = (id) => document.getElementById(id);
+
+// Hides an element that has nothing to say. Only what has changed is written: a screen reader reads it out each time.
+export function say(id, text) {
+  byId(id).hidden = !text;
+  if (text && byId(id).textContent !== text) byId(id).textContent = text;
+}
+
+export const size = (bytes) => (bytes >= 1e9 ? `${(bytes / 1e9).toFixed(1)} GB` : `${Math.max(1, Math.round(bytes / 1e6))} MB`);

@@ -2,19 +2,22 @@
 
 import { openChats } from "./chats.js";
 import { happened, showCluster } from "./cluster.js";
+import { onLinkLost } from "./drafting.js";
 import { byId } from "./element.js";
 import { events, pause } from "./events.js";
+import { enter, isShutOut, showGuest, tryAnotherWay } from "./guest.js";
 import { leave, running } from "./hearing.js";
 import "./invitation.js";
 import { keepKey } from "./keys.js";
 import { followModels } from "./models.js";
+import { showGuests } from "./phone.js";
 import { showLost, showUpkeep } from "./upkeep.js";
 
 const AGAIN_SECONDS = 2;
 const narrow = matchMedia("(max-width: 56rem)");
 
 // On a phone the cluster is one line until somebody opens it.
-const fold = () => (byId("cluster").open = !narrow.matches);
+const fold = () => (byId("cluster").open = byId("device-folded").open = !narrow.matches);
 narrow.addEventListener("change", fold);
 fold();
 openChats();
@@ -32,6 +35,7 @@ const inSight = () =>
   });
 let watching = new AbortController();
 document.addEventListener("visibilitychange", () => document.hidden && watching.abort());
+onLinkLost(() => watching.abort()); // the first event of a new stream says who has it
 addEventListener("pagehide", () => {
   watching.abort();
   leave();
@@ -48,21 +52,30 @@ function compare(served) {
   else location.reload();
 }
 
+function showAll(event) {
+  showCluster(event.cluster);
+  showGuests(event.guests);
+  showUpkeep(event.up);
+  return followModels(event);
+}
+
 async function watch() {
   for (let lost = false; ; ) {
     await inSight();
     watching = new AbortController();
     try {
+      await enter();
       for await (const event of events("/dsdp/cluster", undefined, watching.signal)) {
         if (lost) happened("This page is connected again.");
         lost = false;
         compare(event.page);
-        showCluster(event.cluster);
-        showUpkeep(event.up);
-        await followModels(event);
+        if (event.guest) showGuest(event.guest);
+        else await showAll(event);
       }
     } catch (fault) {
       if (fault.name === "AbortError") continue;
+      if (isShutOut(fault) && tryAnotherWay(fault)) continue;
+      if (isShutOut(fault)) return;
       if (fault.status === 401) return byId("locked").showModal();
     }
     if (!lost) {

@@ -1,7 +1,7 @@
 // Which models answer, which could, and which one is the cluster's.
 
 import { copyButton } from "./copying.js";
-import { button, byId, element } from "./element.js";
+import { button, byId, element, size } from "./element.js";
 import { ask, events } from "./events.js";
 
 const target = byId("target");
@@ -33,9 +33,15 @@ export async function followModels(event) {
 }
 
 // A phone has no room for the organisation that a name begins with.
-function showChosen() {
-  const [, owner = "", name] = chosen().match(/^([^/]*\/)?(.*)$/s);
+function showChosen(model = chosen()) {
+  const [, owner = "", name] = model.match(/^([^/]*\/)?(.*)$/s);
   byId("model").replaceChildren(element("span", { class: "roomy" }, owner), name || "Models");
+}
+
+// A guest has no choice, and its questions name no model.
+export function showOnly(model) {
+  showChosen(model ?? "No model answers now");
+  byId("model").disabled = true;
 }
 
 function pick(name) {
@@ -118,8 +124,6 @@ const suggestion = ({ name, bytes }) =>
     wanted.value = name;
     wanted.focus();
   });
-
-const size = (bytes) => (bytes >= 1e9 ? `${(bytes / 1e9).toFixed(1)} GB` : `${Math.round(bytes / 1e6)} MB`);
 
 // It goes on at the server when this is closed, and asking again shows how far it is.
 fetching.addEventListener("submit", async (event) => {

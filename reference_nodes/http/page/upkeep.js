@@ -1,6 +1,6 @@
 // What `dsdp up` says of the cluster: what this machine is busy with, what an answer outlives, where else a page is.
 
-import { byId, element } from "./element.js";
+import { byId, element, say } from "./element.js";
 
 const NEEDS = "It takes three machines that vote, of which two lead and have the model.";
 let elsewhere = [];
@@ -15,12 +15,6 @@ export function showUpkeep(up) {
   say("quorum-needs", survival ?? NEEDS);
   byId("quorum-text").textContent = up?.survival.safe ? "Go on if a machine dies" : "Try to go on if a machine dies";
   byId("lost").hidden = true;
-}
-
-// Only what has changed is written: a screen reader reads it out each time.
-function say(id, text) {
-  byId(id).hidden = !text;
-  if (text && byId(id).textContent !== text) byId(id).textContent = text;
 }
 
 export function showLost() {

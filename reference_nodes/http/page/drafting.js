@@ -1,0 +1,136 @@
+// Whether this device drafts for its guest: asking first, keeping a worker at it, and saying how it goes.
+
+import { forgetOthers } from "./draft-store.js";
+import { byId, say, size } from "./element.js";
+import { inBrowser } from "./remembered.js";
+
+const CHOICE = "dsdp.drafting"; // "off", or the digest of the model that may be fetched: another one is asked for anew
+const [FIRST_TRY_MS, LAST_TRY_MS] = [3000, 300_000];
+// A module whose one function makes a vector.
+const SIMD = [0, 97, 115, 109, 1, 0, 0, 0, 1, 5, 1, 96, 0, 1, 123, 3, 2, 1, 0, 10, 8, 1, 6, 0, 65, 0, 253, 15, 11];
+const able = Boolean(globalThis.WebAssembly?.validate(new Uint8Array(SIMD)));
+const toggle = byId("drafting");
+
+let guest = null; // as the server has it, with its key
+let choice = inBrowser.get(CHOICE);
+let work = null; // { digest, worker, told: all that the worker has told }
+let [retry, retryMs] = [null, FIRST_TRY_MS];
+// A guest has one link, and a newer one ends the older (G-5). So a tab that loses its link asks whether another has it,
+// and then leaves it there until somebody turns to this tab.
+let turn = "mine"; // or "asking", or "other"
+let askServer = () => {};
+export const onLinkLost = (listener) => (askServer = listener);
+
+// now: the guest of the cluster's latest event, with its key; null: it is none any more.
+export function followGuest(now) {
+  if (now?.draft && now.draft.digest !== guest?.draft?.digest) forgetOthers(now.draft.digest);
+  guest = now;
+  if (turn !== "mine") turn = guest?.linked ? "other" : "mine";
+  steer();
+}
+
+function steer() {
+  // A node that has just started is still preparing the model that this tab has.
+  const digest = guest && !guest.why && (guest.draft?.digest ?? work?.digest);
+  const allowed = able && digest && digest === choice;
+  if (work && !(allowed && work.digest === digest)) end();
+  if (allowed && !work) begin(digest);
+  work?.worker.postMessage({ wanted: !document.hidden && turn === "mine", targetMs: guest.target_ms });
+  if (guest) show();
+}
+
+function begin(digest) {
+  const worker = new Worker("/page/draft-worker.js", { type: "module" });
+  work = { digest, worker, told: { state: "loading", bytes: 0 } };
+  worker.onmessage = ({ data }) => heard(data);
+  worker.onerror = ({ message }) => heard({ state: "failed", fault: message ?? "its program did not load" });
+  worker.postMessage({ key: guest.key, id: guest.id, digest });
+}
+
+function end() {
+  clearTimeout(retry);
+  work.worker.terminate();
+  work = null;
+}
+
+function heard(news) {
+  const lost = work.told.state === "ready" && news.state === "away";
+  Object.assign(work.told, news);
+  if (news.state === "ready") retryMs = FIRST_TRY_MS;
+  if (news.state === "failed") {
+    work.worker.terminate();
+    retry = setTimeout(tryAgain, retryMs);
+    retryMs = Math.min(2 * retryMs, LAST_TRY_MS);
+  }
+  if (lost) {
+    turn = "asking";
+    steer();
+    askServer();
+  }
+  show();
+}
+
+function tryAgain() {
+  end();
+  steer();
+}
+
+// ---------------------------------------------------------------- what people see and do
+
+const CHATS = "This device only chats";
+const ms = (time) => `${time.toFixed(time < 10 ? 1 : 0)} ms`;
+
+// A line that is always in sight, and what there is to say beside it.
+function words() {
+  if (!able) return [CHATS, "This browser has no WebAssembly with SIMD here. Safari has it from 16.4, but may withhold it without https."];
+  if (guest.why) return [CHATS, guest.why];
+  if (!work && !guest.draft) return [CHATS, "The server is preparing a draft model."];
+  if (!work) return [CHATS, choice === "off" ? "Drafting is switched off." : ""];
+  const { state, bytes, stalled, stepMs, fault, memory } = work.told;
+  if (state === "failed") return [CHATS, `${memory ? "The browser has no memory for the draft model" : `It cannot draft: ${fault}`}. It will try again.`];
+  if (state === "loading") {
+    const far = guest.draft ? `: ${Math.floor((100 * bytes) / guest.draft.bytes)} %` : "";
+    return [`Loading the draft model${far}`, stalled ? "It goes on when the connection is back." : "You can ask already."];
+  }
+  if (state === "slow" && guest.target_ms !== null)
+    return [CHATS, `It takes ${ms(stepMs)} for a token, and the server ${ms(guest.target_ms)}. Drafts help only below half of that.`];
+  if (state === "ready") return ["This device drafts for you", ""];
+  return turn === "other" ? ["Another tab drafts for you", ""] : ["This device is connecting …", ""];
+}
+
+function show() {
+  const [line, more] = words();
+  const { draft } = guest;
+  const told = work?.told ?? {};
+  say("device-line", line);
+  say("device-more", more);
+  say("device-unkept", told.unkept && "This browser does not keep the draft model, so the next visit fetches it again.");
+  byId("device").dataset.state = told.state ?? "none";
+  byId("loaded").hidden = told.state !== "loading" || !draft;
+  byId("loaded").value = draft && told.bytes ? told.bytes / draft.bytes : 0;
+  byId("consent").hidden = !able || !draft || choice === "off" || choice === draft.digest;
+  byId("drafting-row").hidden = !able || !draft;
+  toggle.checked = work !== null;
+  if (!draft) return;
+  say("consent-size", size(draft.bytes));
+  say("drafting-model", `${draft.name}, ${size(draft.bytes)}${told.stepMs ? `, ${ms(told.stepMs)} a token` : ""}`);
+}
+
+function choose(on) {
+  choice = on ? guest.draft.digest : "off";
+  inBrowser.set(CHOICE, choice);
+  steer();
+}
+byId("agree").addEventListener("click", () => choose(true));
+byId("decline").addEventListener("click", () => choose(false));
+toggle.addEventListener("change", () => choose(toggle.checked));
+
+function turnHere() {
+  turn = "mine";
+  steer();
+}
+document.addEventListener("visibilitychange", () => {
+  if (!document.hidden && work?.told.state === "failed") end();
+  turnHere();
+});
+for (const kind of ["pointerdown", "keydown"]) document.addEventListener(kind, () => turn === "other" && turnHere());

@@ -1,0 +1,97 @@
+// The page of somebody who has scanned a code: getting in, its name, and being put out.
+
+import { copyButton } from "./copying.js";
+import { followGuest } from "./drafting.js";
+import { byId, say } from "./element.js";
+import { ask, useKey } from "./events.js";
+import { brought } from "./keys.js";
+import { showOnly } from "./models.js";
+import { nameProposers } from "./proposers.js";
+import { inBrowser } from "./remembered.js";
+
+const [KEY, ID] = ["dsdp.guest.key", "dsdp.guest.id"];
+const SCAN = "Ask whoever runs this server for a new code, and scan it.";
+const name = byId("guest-name");
+// The first one that the server knows is taken. The ticket is spent only when it knows none.
+const keys = [brought.get("guest"), inBrowser.get(KEY)].filter(Boolean);
+let ticket = brought.get("ticket");
+let known = null; // the guest of the latest event
+
+const ownAddress = () => `${location.origin}/#guest=${keys[0]}`;
+const beGuest = () => document.body.classList.add("guest");
+if (keys.length || ticket) beGuest();
+if (keys.length) useKey(keys[0]);
+if (inBrowser.get(ID)) nameProposers(inBrowser.get(ID)); // an answer may be read on before the first event
+
+// Before the page asks for the cluster's events.
+export async function enter() {
+  if (keys.length || !ticket) return;
+  const { key } = await (await ask("/dsdp/guest/enter", { ticket, name: deviceName() })).json();
+  ticket = null;
+  keys.push(key);
+  useKey(key);
+  keepKey();
+}
+
+// Where the browser keeps nothing, the address does: the page can be loaded anew.
+function keepKey() {
+  if (!inBrowser.set(KEY, keys[0])) history.replaceState(null, "", ownAddress());
+}
+
+function deviceName() {
+  const agent = navigator.userAgent;
+  if (/Macintosh/.test(agent) && navigator.maxTouchPoints > 1) return "iPad"; // which says that it is a Mac
+  const kinds = [
+    [/iPhone/, "iPhone"],
+    [/iPad/, "iPad"],
+    [/Android.*Mobile/, "Android phone"],
+    [/Android/, "Android tablet"],
+    [/CrOS/, "Chromebook"],
+    [/Macintosh/, "Mac"],
+    [/Windows/, "Windows computer"],
+    [/Linux/, "Linux computer"],
+  ];
+  return kinds.find(([pattern]) => pattern.test(agent))?.[1] ?? "Browser";
+}
+
+export const isShutOut = (fault) => ["guest_key_needed", "bad_ticket", "too_many_guests"].includes(fault.code);
+
+// After such a refusal. Returns whether there is another way in; else the page says what to do.
+export function tryAnotherWay(fault) {
+  const unknown = fault.code === "guest_key_needed";
+  const had = unknown && keys.shift();
+  if (keys.length) useKey(keys[0]);
+  if (keys.length || (unknown && ticket)) return true;
+  const why = !unknown ? fault.message : had ? `This device is no longer a guest. ${SCAN}` : `This page is for guests. ${SCAN}`;
+  say("outside-why", why);
+  beGuest();
+  document.body.classList.add("outside");
+  followGuest(null);
+  return false;
+}
+
+export function showGuest(guest) {
+  if (guest.id !== known?.id) {
+    keepKey();
+    inBrowser.set(ID, guest.id);
+    nameProposers(guest.id);
+    byId("elsewhere").href = ownAddress();
+  }
+  if (guest.name !== known?.name && document.activeElement !== name) name.value = guest.name;
+  known = guest;
+  showOnly(guest.model);
+  byId("lost").hidden = true;
+  followGuest({ ...guest, key: keys[0] });
+}
+
+byId("rename").addEventListener("submit", async (event) => {
+  event.preventDefault();
+  try {
+    await ask("/dsdp/guest", { name: name.value.trim() });
+    say("rename-news", "The name is changed.");
+  } catch (fault) {
+    say("rename-news", fault.message);
+  }
+});
+byId("elsewhere").after(copyButton(ownAddress, "Copy the link"));
+byId("guest-plain").hidden = location.protocol !== "http:";
