@@ -83,6 +83,7 @@ class Room:
             said["target_ms"] = self._offering.token_ms(target)
         guest = self._book.guests.get(self._guest)
         said |= {"id": self._guest.hex(), "name": guest and guest.name}
+        said["linked"] = self._guest in self.service.node.guests.links
         return {"cluster": None, "offered": [], "up": None, "guest": said}
 
     async def _rename(self, http: Http) -> Response:

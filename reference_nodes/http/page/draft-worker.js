@@ -20,7 +20,7 @@ let stepMs = Infinity;
 let [look, lookMs] = [null, FIRST_LOOK_MS];
 
 onmessage = ({ data }) => {
-  if (data.digest) return begin(data).catch((fault) => postMessage({ state: "failed", fault: fault.message, memory: fault instanceof RangeError }));
+  if (data.digest) return begin(data).catch((fault) => postMessage({ state: "failed", fault: fault.message }));
   const back = data.wanted && !wish.wanted;
   wish = data;
   if (!dial) return;
@@ -82,7 +82,6 @@ async function fetched(digest, part, tell = () => {}) {
 
 const isSlow = () => wish.targetMs !== null && stepMs >= wish.targetMs / 2;
 
-// Only while there is no node: a step overwrites the KV cache.
 function measure() {
   stepMs = engine.stepMs();
   decide();

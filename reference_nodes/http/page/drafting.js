@@ -1,14 +1,13 @@
 // Whether this device drafts for its guest: asking first, keeping a worker at it, and saying how it goes.
 
+import { kinds } from "./draft-engine.js";
 import { forgetOthers } from "./draft-store.js";
 import { byId, say, size } from "./element.js";
 import { inBrowser } from "./remembered.js";
 
 const CHOICE = "dsdp.drafting"; // "off", or the digest of the model that may be fetched: another one is asked for anew
 const [FIRST_TRY_MS, LAST_TRY_MS] = [3000, 300_000];
-// A module whose one function makes a vector.
-const SIMD = [0, 97, 115, 109, 1, 0, 0, 0, 1, 5, 1, 96, 0, 1, 123, 3, 2, 1, 0, 10, 8, 1, 6, 0, 65, 0, 253, 15, 11];
-const able = Boolean(globalThis.WebAssembly?.validate(new Uint8Array(SIMD)));
+const able = kinds().length > 0;
 const toggle = byId("drafting");
 
 let guest = null; // as the server has it, with its key
@@ -30,12 +29,12 @@ export function followGuest(now) {
 }
 
 function steer() {
-  // A node that has just started is still preparing the model that this tab has.
-  const digest = guest && !guest.why && (guest.draft?.digest ?? work?.digest);
+  // A node that has just started offers no model yet: the one in this tab is kept meanwhile.
+  const digest = guest && (guest.draft?.digest ?? work?.digest);
   const allowed = able && digest && digest === choice;
   if (work && !(allowed && work.digest === digest)) end();
   if (allowed && !work) begin(digest);
-  work?.worker.postMessage({ wanted: !document.hidden && turn === "mine", targetMs: guest.target_ms });
+  work?.worker.postMessage({ wanted: guest.draft !== null && !document.hidden && turn === "mine", targetMs: guest.target_ms });
   if (guest) show();
 }
 
@@ -43,7 +42,7 @@ function begin(digest) {
   const worker = new Worker("/page/draft-worker.js", { type: "module" });
   work = { digest, worker, told: { state: "loading", bytes: 0 } };
   worker.onmessage = ({ data }) => heard(data);
-  worker.onerror = ({ message }) => heard({ state: "failed", fault: message ?? "its program did not load" });
+  worker.onerror = ({ message }) => heard({ state: "failed", fault: message ?? "The program that drafts did not load." });
   worker.postMessage({ key: guest.key, id: guest.id, digest });
 }
 
@@ -84,13 +83,13 @@ const ms = (time) => `${time.toFixed(time < 10 ? 1 : 0)} ms`;
 function words() {
   if (!able) return [CHATS, "This browser has no WebAssembly with SIMD here. Safari has it from 16.4, but may withhold it without https."];
   if (guest.why) return [CHATS, guest.why];
-  if (!work && !guest.draft) return [CHATS, "The server is preparing a draft model."];
+  if (!guest.draft) return [CHATS, "The server is preparing a draft model."];
   if (!work) return [CHATS, choice === "off" ? "Drafting is switched off." : ""];
-  const { state, bytes, stalled, stepMs, fault, memory } = work.told;
-  if (state === "failed") return [CHATS, `${memory ? "The browser has no memory for the draft model" : `It cannot draft: ${fault}`}. It will try again.`];
+  const { state, bytes, stalled, stepMs, fault } = work.told;
+  if (state === "failed") return [CHATS, `${fault.replace(/\.?$/, ".")} It will try again.`];
   if (state === "loading") {
-    const far = guest.draft ? `: ${Math.floor((100 * bytes) / guest.draft.bytes)} %` : "";
-    return [`Loading the draft model${far}`, stalled ? "It goes on when the connection is back." : "You can ask already."];
+    const percent = Math.floor((100 * bytes) / guest.draft.bytes);
+    return [`Loading the draft model: ${percent} %`, stalled ? "It goes on when the connection is back." : "You can ask already."];
   }
   if (state === "slow" && guest.target_ms !== null)
     return [CHATS, `It takes ${ms(stepMs)} for a token, and the server ${ms(guest.target_ms)}. Drafts help only below half of that.`];

@@ -13,12 +13,14 @@ export class Refused extends Error {
     this.code = error?.code;
     this.param = error?.param;
     this.status = status;
-    this.byProxy = !error && status >= 500;
   }
 }
 
+// A proxy whose server is away gives no code. A server that still counts connections which died gives 429.
+const isPassing = ({ status, code }) => status === 429 || (status >= 500 && !code);
+
 // Whether a request failed on its way, so that it is worth another try.
-export const isLost = (fault) => (fault instanceof Refused ? fault.byProxy : fault.name !== "AbortError");
+export const isLost = (fault) => (fault instanceof Refused ? isPassing(fault) : fault.name !== "AbortError");
 
 // Ends early when the signal aborts.
 export const pause = (ms, signal) =>
