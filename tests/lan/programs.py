@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from pathlib import Path
 
 import pytest
 
 from tests.lan.namespaces import run
+from tests.printed import BLOCK, ROOT
 
 
 def needs(*programs: str) -> pytest.MarkDecorator:
@@ -21,3 +23,14 @@ def certificate(folder: Path, name: str) -> tuple[Path, Path]:
     subject = ("-subj", "/CN=test", "-addext", f"subjectAltName={name}")
     run("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", *subject, "-out", str(made), "-keyout", str(key))
     return made, key
+
+
+def nginx_of_the_guide(folder: Path) -> tuple[str, Path]:
+    """The command that runs nginx as docs/rented-machine.md sets it up for llm.example.com, and its certificate."""
+    guide = (ROOT / "docs" / "rented-machine.md").read_text("utf-8")
+    (server,) = (block for language, block in BLOCK.findall(guide) if language == "nginx")
+    made, key = certificate(folder, "DNS:llm.example.com")
+    server = re.sub(r"\S+/privkey.pem", str(key), re.sub(r"\S+/fullchain.pem", str(made), server))
+    around = f"daemon off; master_process off; pid {folder}/nginx.pid; events {{}} http {{ access_log off; {server} }}"
+    (folder / "nginx.conf").write_text(around)
+    return f"exec nginx -e stderr -c {folder}/nginx.conf", made

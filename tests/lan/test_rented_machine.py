@@ -15,7 +15,7 @@ import pytest
 
 from tests.lan.internet import Internet, open_internet
 from tests.lan.lan import namespaces_fault
-from tests.lan.programs import certificate, needs
+from tests.lan.programs import needs, nginx_of_the_guide
 from tests.lan.terminals import DSDP, Streaming, Terminal
 from tests.live import TARGET, drafter
 from tests.printed import BLOCK, ROOT
@@ -62,12 +62,8 @@ def forwarded_port(internet: Internet) -> tuple[Section, Terminal]:
 
 def nginx(internet: Internet) -> tuple[Section, Terminal]:
     internet.forward("tcp", 443)
-    folder, (server,) = internet.folder, NGINX.files("nginx")
-    made, key = certificate(folder, "DNS:llm.example.com")
-    server = re.sub(r"\S+/privkey.pem", str(key), re.sub(r"\S+/fullchain.pem", str(made), server))
-    around = f"daemon off; master_process off; pid {folder}/nginx.pid; events {{}} http {{ access_log off; {server} }}"
-    (folder / "nginx.conf").write_text(around)
-    internet.shell("cloud", f"exec nginx -e stderr -c {folder}/nginx.conf", {})
+    line, made = nginx_of_the_guide(internet.folder)
+    internet.shell("cloud", line, {})
     internet.environment["laptop"]["SSL_CERT_FILE"] = str(made)
     return NGINX, internet.type("cloud", NGINX.line("cloud", "dsdp up"))
 

@@ -3,7 +3,7 @@
 // It is told { key, id, digest } once, and { wanted, targetMs } whenever they change. It tells what has changed of:
 //   state   "loading", "resting" (not wanted), "slow", "away" (it dials), "ready" or "failed"
 //   bytes   of the model that have come; stalled: the connection for them is lost; unkept: the browser does not keep them
-//   stepMs  the time for a draft token; fault: why it has failed; and the node's own figures
+//   stepMs  the time for a draft token; sessions: that it drafts for now; fault: why it has failed
 
 import { openEngine } from "./draft-engine.js";
 import { DraftNode } from "./draft-link.js";
@@ -14,8 +14,8 @@ const AGAIN_MS = 2000;
 const [FIRST_LOOK_MS, LAST_LOOK_MS] = [2000, 120_000]; // a device that is too slow is timed again, ever more rarely
 let wish = { wanted: false, targetMs: null };
 let engine = null;
-let dial = null; // makes a node, once the model is there
-let node = null; // while it drafts
+let node = null; // once the model is there
+let started = false;
 let stepMs = Infinity;
 let [look, lookMs] = [null, FIRST_LOOK_MS];
 
@@ -23,8 +23,8 @@ onmessage = ({ data }) => {
   if (data.digest) return begin(data).catch((fault) => postMessage({ state: "failed", fault: fault.message }));
   const back = data.wanted && !wish.wanted;
   wish = data;
-  if (!dial) return;
-  if (back && isSlow()) measure();
+  if (!node) return;
+  if (wish.wanted && isSlow() && (back || started)) measure(); // nobody stays away for an old measurement
   else decide();
 };
 
@@ -38,7 +38,7 @@ async function begin({ key, id, digest }) {
     await load(digest, number, tell);
   }
   const connect = () => new WebSocket(`${location.origin.replace("http", "ws")}/dsdp/link`, ["dsdp.guest.1", `key.${key}`]);
-  dial = () => new DraftNode({ model: engine, id, connect, tell: heard });
+  node = new DraftNode({ model: engine, id, connect, tell: heard });
   measure();
 }
 
@@ -80,26 +80,21 @@ async function fetched(digest, part, tell = () => {}) {
 
 // ---------------------------------------------------------------- whether it drafts (G-7)
 
-const isSlow = () => wish.targetMs !== null && stepMs >= wish.targetMs / 2;
+const isSlow = (ms = stepMs) => wish.targetMs !== null && ms >= wish.targetMs / 2;
 
 function measure() {
   stepMs = engine.stepMs();
+  postMessage({ stepMs });
   decide();
 }
 
 function decide() {
   const drafts = wish.wanted && !isSlow();
-  if (drafts && !node) {
-    postMessage({ state: "away", stepMs });
-    node = dial();
-    node.start();
-  }
-  if (!drafts) {
-    const leaving = node;
-    node = null;
-    leaving?.stop();
-    postMessage({ state: wish.wanted ? "slow" : "resting", stepMs });
-  }
+  const changed = drafts !== started;
+  started = drafts;
+  if (changed || !drafts) postMessage({ state: drafts ? "away" : wish.wanted ? "slow" : "resting" });
+  if (drafts) node.start();
+  else if (changed) node.stop();
   if (drafts || !wish.wanted) {
     clearTimeout(look);
     [look, lookMs] = [null, FIRST_LOOK_MS];
@@ -111,9 +106,9 @@ function lookAgain() {
   measure();
 }
 
-function heard(figures) {
-  if (!node) return;
-  stepMs = figures.stepMs || stepMs;
-  postMessage({ ...figures, stepMs });
-  decide();
+// A device that has grown hot shows it in an answer's steps. It is timed once that answer is over.
+function heard({ state, sessions, stepMs: lately }) {
+  if (!started) return;
+  postMessage({ state, sessions });
+  if (state === "ready" && !sessions && isSlow(lately)) setTimeout(measure);
 }

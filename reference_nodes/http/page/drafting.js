@@ -84,8 +84,8 @@ function words() {
   if (!able) return [CHATS, "This browser has no WebAssembly with SIMD here. Safari has it from 16.4, but may withhold it without https."];
   if (guest.why) return [CHATS, guest.why];
   if (!guest.draft) return [CHATS, "The server is preparing a draft model."];
-  if (!work) return [CHATS, choice === "off" ? "Drafting is switched off." : ""];
-  const { state, bytes, stalled, stepMs, fault } = work.told;
+  if (!work) return [choice === "off" ? CHATS : "Should this device draft?", ""];
+  const { state, bytes, stalled, stepMs, sessions, fault } = work.told;
   if (state === "failed") return [CHATS, `${fault.replace(/\.?$/, ".")} It will try again.`];
   if (state === "loading") {
     const percent = Math.floor((100 * bytes) / guest.draft.bytes);
@@ -93,7 +93,7 @@ function words() {
   }
   if (state === "slow" && guest.target_ms !== null)
     return [CHATS, `It takes ${ms(stepMs)} for a token, and the server ${ms(guest.target_ms)}. Drafts help only below half of that.`];
-  if (state === "ready") return ["This device drafts for you", ""];
+  if (state === "ready") return [sessions ? "This device is drafting …" : "This device drafts for you", ""];
   return turn === "other" ? ["Another tab drafts for you", ""] : ["This device is connecting …", ""];
 }
 

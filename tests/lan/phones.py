@@ -1,0 +1,114 @@
+"""A machine with `dsdp up` and its owner's browser, and beside it a phone that has nothing but a browser."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shlex
+import shutil
+import signal
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from dsdplab.bench.chromium import Browser, found
+from tests.guest_page import Person
+from tests.lan.beginners import Beginners
+from tests.lan.namespaces import open_namespaces, run
+from tests.lan.terminals import Terminal
+
+LOADED = 600.0
+"""Seconds within which a model is fetched and loaded."""
+
+
+class Home(Beginners):
+    """The machines "server" and "phone". Models come from the folder ``hub``."""
+
+    node: Terminal
+    owner: Person
+
+    def up(self, options: str = "") -> None:
+        """Start the node, and have its owner open the page that it prints."""
+        self.node = self.type("server", f"dsdp up {options}")
+        self.owner.open(self.node.shows(r"http://\S+/#key=\S+", LOADED))
+        self.owner.sees("computes the model", LOADED)
+
+    def code(self) -> str:
+        """A new one, read off the owner's screen."""
+        self.owner.browser.js("document.getElementById('phone').close()")
+        return self.owner.show_code(self.folder / "screen.png")
+
+    def alone(self, question: str, tokens: int = 40, **settings: Any) -> str:
+        """What the target says without drafts, on the owner's page."""
+        self.owner.browser.js("document.getElementById('phone').close()")
+        self.owner.ask(question, tokens, drafts=False, **settings)
+        text, _ = self.owner.answer()
+        self.owner.sees("written by the target alone")
+        return text
+
+    @contextlib.contextmanager
+    def browser(self, machine: str, *flags: str, preferences: Any = None) -> Iterator[Person]:
+        """A Chromium there, which has seen nothing yet."""
+        profile = Path(tempfile.mkdtemp(dir=self.folder))
+        (profile / "Default").mkdir()
+        (profile / "Default" / "Preferences").write_text(json.dumps(preferences or {}))
+        command = shlex.join([*self.command(machine), str(found())])
+        more = shlex.join([f"--user-data-dir={profile}", "--no-proxy-server", *flags])
+        (script := profile / "start").write_text(f'#!/bin/sh\nexec {command} "$@" {more}\n')
+        script.chmod(0o700)
+        with Browser(str(script)) as browser:
+            yield Person(browser)
+
+    # ------------------------------------------------------------ what befalls the phone
+
+    def received(self) -> int:
+        """Bytes that have come to it."""
+        (device,) = json.loads(run(*self.command("phone"), "ip", "-s", "-j", "link", "show", "eth0"))
+        return int(device["stats64"]["rx"]["bytes"])
+
+    @contextlib.contextmanager
+    def deaf_after(self, size: int) -> Iterator[None]:
+        """So many more bytes reach it, and then none."""
+        rules = f"table inet deaf {{ chain in {{ type filter hook input priority 0; quota over {size} bytes drop; }}; }}"
+        run(*self.command("phone"), "nft", "-f", "-", text=rules)
+        try:
+            yield
+        finally:
+            run(*self.command("phone"), "nft", "delete table inet deaf")
+
+    @contextlib.contextmanager
+    def off_the_wifi(self) -> Iterator[None]:
+        """It loses its address, and with that its connections."""
+        address = (f"{self.lan.ip('phone')}/24", "dev", "eth0")
+        run(*self.command("phone"), "ip", "address", "delete", *address)
+        try:
+            yield
+        finally:
+            run(*self.command("phone"), "ip", "address", "add", *address)
+
+    @contextlib.contextmanager
+    def locked(self) -> Iterator[None]:
+        """Its processes stand still, without a word to the page."""
+        self._signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self._signal(signal.SIGCONT)
+
+    def _signal(self, which: signal.Signals) -> None:
+        for pid in run("ip", "netns", "pids", self.lan.namespace("phone")).split():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(int(pid), which)
+
+
+@contextlib.contextmanager
+def open_home(folder: Path) -> Iterator[Home]:
+    with contextlib.ExitStack() as stack:
+        stack.callback(shutil.rmtree, folder, ignore_errors=True)  # pytest would keep the models for three runs
+        home = Home(stack.enter_context(open_namespaces(("server", "phone"), None)), folder, stack)
+        home.serve_hub(folder / "hub", stack)
+        home.owner = stack.enter_context(home.browser("server"))
+        home.owner.browser.size(1280, 800)
+        yield home
