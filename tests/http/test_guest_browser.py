@@ -1,0 +1,193 @@
+"""A guest's page in a headless Chromium, on a node in this process. tests/lan/test_phone.py has the whole scene."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from dsdplab.bench.chromium import Browser, found
+from dsdproto.registry import Role
+from reference_nodes.http import HttpOptions, HttpSide, serve_http, static
+from reference_nodes.http.guests import _reception
+from reference_nodes.http.guests._offering import Offering
+from reference_nodes.node import Node, open_node
+from tests.guest_page import DRAFTS, Person, write_model
+from tests.lan.programs import needs
+from tests.live import Brake, Town, in_trio
+
+pytestmark = [pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install"), needs("zbarimg")]
+
+KEPT = """(async () => {
+    const { openDatabase } = await import("/page/database.js");
+    const database = await openDatabase("dsdp-draft", 1);
+    const request = database.transaction("pieces").objectStore("pieces").getAllKeys();
+    await new Promise((done) => (request.onsuccess = done));
+    return request.result;
+})()"""
+
+
+class Asked:
+    """A person, asked from a worker thread: the node runs in the test's own."""
+
+    def __init__(self, person: Person) -> None:
+        self._person = person
+
+    def __getattr__(self, name: str) -> Any:
+        owner = self._person if hasattr(self._person, name) else self._person.browser
+        return lambda *words, **more: trio.to_thread.run_sync(partial(getattr(owner, name), *words, **more))
+
+
+@dataclass
+class Visit:
+    node: Node
+    side: HttpSide
+    person: Any
+    folder: Path
+
+    async def code(self) -> str:
+        """Off the owner's page, in the dark."""
+        await self.person.size(1200, 800)
+        await self.person.dark(True)
+        await self.person.open(self.side.page)
+        return str(await self.person.show_code(self.folder / "screen.png"))
+
+    async def scan(self) -> str:
+        address = await self.code()
+        await self.person.take_phone()
+        await self.person.open(address)
+        return address
+
+
+@pytest.fixture(scope="module")
+def chromium() -> Iterator[Browser]:
+    with Browser(str(found())) as browser:
+        yield browser
+
+
+@pytest.fixture
+def target_ms(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """What guests are told of the target's speed, which a test can change."""
+    told = [1000.0]
+    monkeypatch.setattr(Offering, "token_ms", lambda *_: told[0])
+    return told
+
+
+@asynccontextmanager
+async def visit(folder: Path, browser: Browser, tiny: bool = True) -> AsyncIterator[Visit]:
+    """Of a node that does not draft itself. ``tiny``: it has a model that a tab can draft with, else TM-1."""
+    model = str(write_model(folder / "model"))
+    models = {"target": model, "draft": model} if tiny else {}
+    async with open_node(Town.found(folder).config(Role.CLIENT, Role.LEADER, Role.VERIFIER, **models)) as node:
+        options = HttpOptions(port=0, public_url=f"http://{node.address}")
+        yield Visit(node, await node.nursery.start(serve_http, node, options), Asked(Person(browser)), folder)
+        await trio.to_thread.run_sync(browser.visit, "about:blank")
+
+
+@in_trio
+async def test_a_browser_reads_the_code_and_drafts(tmp_path: Path, chromium: Browser, target_ms: list[float]) -> None:
+    async with visit(tmp_path, chromium) as here:
+        phone = here.person
+        Brake(here.node)  # each verdict waits for the tab's drafts
+        await here.scan()
+        await phone.sees("a draft model of 1 MB")
+        assert "ticket" not in await phone.js("location.href")
+        assert not here.node.guests.links and await phone.js(KEPT) == []
+        await phone.click("Fetch and draft")
+        await phone.sees(DRAFTS)
+        await phone.ask("hello", 16, temperature=0.8, seed=5)
+        text, mine = await phone.answer()
+        assert mine and "% drafted by this device" in await phone.text()
+        await phone.ask("hello", 16, temperature=0.8, seed=5, drafts=False)
+        assert await phone.answer() == (text, "")
+        assert await phone.js("document.documentElement.scrollWidth <= innerWidth")
+        told = [event["params"]["entry"] for event in chromium.events if event["method"] == "Log.entryAdded"]
+        assert told == [] and await phone.thrown() == [], "it has asked for nothing that a guest is refused"
+
+
+@pytest.mark.slow
+@in_trio
+async def test_a_tab_stays_away_while_it_is_too_slow(
+    tmp_path: Path, chromium: Browser, target_ms: list[float], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its first three measurements come out at a minute, as if the device were busy with something else (G-7)."""
+    disturbed = b"""{
+        const real = Engine.prototype.stepMs;
+        let times = 0;
+        Engine.prototype.stepMs = function () { return ++times <= 3 ? 60000 : Math.max(real.call(this), 1); };
+    }"""
+    files = static.page_files()
+    monkeypatch.setitem(files, "draft-engine.js", files["draft-engine.js"] + disturbed)
+    async with visit(tmp_path, chromium) as here:
+        phone = here.person
+        await here.scan()
+        await phone.click("Fetch and draft")
+        await phone.sees("It takes 60000 ms for a token, and the server 1000 ms")
+        assert not here.node.guests.links
+        await phone.sees(DRAFTS)
+        target_ms[0] = 2.0
+        await phone.sees("and the server 2.0 ms")
+        while here.node.guests.links:
+            await trio.lowlevel.checkpoint()
+        target_ms[0] = 1000.0
+        await phone.sees(DRAFTS)
+
+
+@pytest.mark.slow
+@in_trio
+async def test_pieces_of_other_models_go_and_damaged_ones_are_replaced(
+    tmp_path: Path, chromium: Browser, target_ms: list[float]
+) -> None:
+    async with visit(tmp_path, chromium) as here:
+        phone, store = here.person, "import('/page/draft-store.js')"
+        await here.scan()
+        await phone.click("Fetch and draft")
+        await phone.sees(DRAFTS)
+        (piece,) = await phone.js(KEPT)
+        for digest in ("0", piece[0], "g"):
+            assert await phone.js(f"{store}.then(({{ keepPiece }}) => keepPiece('{digest}', 0, new Uint8Array(4)))")
+        await phone.open(f"http://{here.node.address}")
+        await phone.sees(DRAFTS)
+        assert await phone.js(KEPT) == [piece]
+        assert await phone.js(f"{store}.then(async ({{ findPiece }}) => (await findPiece(...{piece})).length)") > 4
+        # What was agreed to is one model, of one size.
+        await phone.js("localStorage.setItem('dsdp.drafting', '0')")
+        await phone.open(f"http://{here.node.address}")
+        await phone.sees("Fetch and draft")
+
+
+@pytest.mark.slow
+@in_trio
+async def test_without_a_draft_model_a_guest_chats(tmp_path: Path, chromium: Browser) -> None:
+    async with visit(tmp_path, chromium, tiny=False) as here:
+        await here.scan()
+        await here.person.sees("No draft model for this model")
+        assert "only chats" in (text := await here.person.text()) and "Fetch" not in text
+        await here.person.ask("Count.", 8)
+        assert (await here.person.answer())[0]
+
+
+@pytest.mark.slow
+@in_trio
+async def test_a_code_expires_and_needs_the_key(
+    tmp_path: Path, chromium: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with visit(tmp_path, chromium, tiny=False) as here:
+        await here.code()
+        monkeypatch.setattr(_reception, "VALID_SECONDS", 0)
+        await here.person.click("Close")
+        await here.person.click("Add a phone")
+        await here.person.sees("This code has expired")
+        monkeypatch.undo()
+        await here.person.click("New code")
+        await here.person.sees("Scan this")
+        await here.person.js("sessionStorage.clear()")
+        await here.person.open(here.side.address)
+        await here.person.click("Add a phone")
+        await here.person.sees("key and all")

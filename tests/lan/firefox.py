@@ -1,0 +1,64 @@
+"""A headless Firefox on a machine of a LAN, with as much of Chromium's driver as a :class:`Person` needs."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from dsdplab.bench.chromium import Browser
+from tests.lan.processes import HANG, LEASH
+
+RELAY = "until exec 3<>/dev/tcp/127.0.0.1/2828; do sleep 0.2; done 2>/dev/null; cat <&3 & exec cat >&3"
+"""To Marionette, which listens in the machine's namespace."""
+EVALUATE = "return window.eval(arguments[0])"
+
+
+class Firefox(contextlib.ExitStack):
+    """A context manager. ``command``: what runs a program on that machine."""
+
+    def __init__(self, command: Sequence[str], profile: Path) -> None:
+        super().__init__()
+        profile.mkdir()
+        (profile / "user.js").write_text('user_pref("network.proxy.type", 0);\n')
+        firefox = ["firefox-esr", "--headless", "--marionette", "--no-remote", "--profile", str(profile)]
+        quiet: dict[str, Any] = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+        self._start([*command, *firefox], env=os.environ | {"HOME": str(profile)}, **quiet)
+        relay = ["timeout", str(10 * HANG), "bash", "-c", RELAY]
+        self._relay = self._start([*command, *relay], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        self._next()
+        self.call("WebDriver:NewSession", timeouts={"script": None})
+
+    def _start(self, command: Sequence[str], **more: Any) -> Any:
+        process = self.enter_context(subprocess.Popen([*LEASH, *command], **more))
+        self.callback(process.terminate)
+        return process
+
+    def call(self, method: str, **parameters: Any) -> Any:
+        """Raises RuntimeError when it is refused."""
+        message = json.dumps([0, 1, method, parameters]).encode()
+        self._relay.stdin.write(b"%d:%b" % (len(message), message))
+        self._relay.stdin.flush()
+        _, _, error, result = self._next()
+        if error:
+            raise RuntimeError(f"{method}: {error}")
+        return result
+
+    def _next(self) -> Any:
+        length = b""
+        while (byte := self._relay.stdout.read(1)).isdigit():
+            length += byte
+        assert byte == b":", "Firefox has ended"
+        return json.loads(self._relay.stdout.read(int(length)))
+
+    def visit(self, address: str) -> None:
+        self.call("WebDriver:Navigate", url=address)
+
+    def js(self, expression: str) -> Any:
+        return self.call("WebDriver:ExecuteScript", script=EVALUATE, args=[expression])["value"]
+
+    until = Browser.until

@@ -1,0 +1,340 @@
+"""A phone scans the code on its owner's screen and drafts, whatever befalls it. Each has a network namespace.
+
+The target is a tiny random model with 300 MB of zeros to read for each token, so a tab is truly quicker.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from dsdplab.bench.chromium import found
+from dsdpmodels.files.hub_cache import HubName, snapshot
+from tests.guest_page import DRAFTS, Person, write_model
+from tests.lan.firefox import Firefox
+from tests.lan.lan import namespaces_fault
+from tests.lan.phones import Home, open_home
+from tests.lan.programs import needs, nginx_of_the_guide
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}"),
+    pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install"),
+    needs("zbarimg"),
+]
+
+LARGE, SMALL = 400_008, 40_000
+"""Widths of the MLPs. The first has no four-bit form, so the target is not its own draft model."""
+PIECE = 4 << 20
+"""The draft model has two of these, and a smaller one."""
+REAL = ("HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct")
+SAMPLED = {"temperature": 0.8, "seed": 7}
+LONG = 300
+"""Tokens of an answer in the middle of which something can happen."""
+WATCH = """window.drafted = 0;
+new MutationObserver(() => (drafted += document.getElementById("device-line").textContent.includes("is drafting")))
+    .observe(document.getElementById("device-line"), { childList: true })"""
+"""Counts the sessions that reach the tab."""
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Home]:
+    folder = tmp_path_factory.mktemp("home")
+    write_model(folder / "hub" / "acme" / "large", LARGE)
+    write_model(folder / "hub" / "acme" / "small", SMALL)
+    with open_home(folder) as home:
+        home.type("server", "dsdp pull acme/small").ends()
+        home.up("--model acme/large")
+        yield home
+
+
+@contextlib.contextmanager
+def scanned(home: Home, *flags: str, preferences: Any = None) -> Iterator[Person]:
+    """A new phone, which has opened a new code."""
+    with home.browser("phone", *flags, preferences=preferences) as phone:
+        phone.take_phone().open(home.code())
+        yield phone
+        assert phone.thrown() == []
+
+
+@contextlib.contextmanager
+def drafting(home: Home, *flags: str, preferences: Any = None) -> Iterator[Person]:
+    with scanned(home, *flags, preferences=preferences) as phone:
+        phone.click("Fetch and draft")
+        phone.sees(DRAFTS)
+        yield phone
+
+
+def drafts_the_targets_own_text(home: Home, phone: Person, question: str = "hello") -> None:
+    mine = ""
+    for settings in ({}, SAMPLED):
+        phone.ask(question, 60, **settings)
+        text, marked = phone.answer()
+        assert text == home.alone(question, 60, **settings)
+        mine += marked
+    print(f"this device proposed {mine!r}")
+    assert mine
+
+
+def linked(home: Home, count: int) -> None:
+    """Until the owner sees that so many guests draft."""
+    home.owner.browser.until(f"document.body.innerText.split('drafts for its own').length === {count + 1}")
+
+
+def in_mid_answer(phone: Person) -> None:
+    phone.ask("the road", LONG, **SAMPLED)
+    phone.browser.until("document.querySelector('.answer.open .text p')")
+
+
+@pytest.fixture(scope="module")
+def long_answer(home: Home) -> str:
+    return home.alone("the road", LONG, **SAMPLED)
+
+
+# ---------------------------------------------------------------- the scene
+
+
+def test_by_plain_http(home: Home) -> None:
+    address = home.code()
+    assert address.startswith("http://10.77.0.1:7171/#ticket=") and "plain http" in home.owner.text()
+    with home.browser("phone") as phone:
+        before = home.received()
+        phone.take_phone().open(address)
+        assert not phone.browser.js("isSecureContext")
+        home.owner.sees(" has come.")
+        phone.sees("a draft model of 10 MB")
+        phone.ask("hello", 8)
+        assert phone.answer()[0] and home.received() - before < PIECE / 4, "it chats, and has fetched nothing"
+        assert not any(word in phone.text() for word in ("Machines", "Add a", "tokens/s,"))
+        phone.click("Fetch and draft")
+        phone.sees(DRAFTS)
+        linked(home, 1)
+        drafts_the_targets_own_text(home, phone)
+
+        phone.browser.js(WATCH)
+        home.owner.ask("the owner's secret")
+        home.owner.answer()
+        with scanned(home) as other:
+            other.click("Only chat")
+            other.ask("another guest's secret")
+            other.answer()
+            other.open(address.partition("#")[0])
+            other.sees("only chats")
+            assert "Fetch and draft" not in other.text()
+        assert phone.browser.js("drafted") == 0
+        phone.ask("hello")
+        phone.answer()
+        assert phone.browser.js("drafted") > 0
+
+
+@needs("nginx", "openssl")
+def test_by_https_behind_nginx_after_a_restart(home: Home) -> None:
+    line, _ = nginx_of_the_guide(home.folder)
+    flags = ("--host-resolver-rules=MAP llm.example.com 10.77.0.1", "--ignore-certificate-errors")
+    with contextlib.closing(home.shell("server", line, {})):
+        home.node.interrupt()
+        home.up("--public-url https://llm.example.com")
+        try:
+            with drafting(home, *flags) as phone:
+                assert phone.browser.js("isSecureContext && location.origin") == "https://llm.example.com"
+                assert home.code().startswith("https://") and "plain http" not in home.owner.text()
+                drafts_the_targets_own_text(home, phone)
+                before = home.received()
+                home.node.interrupt()
+                phone.sees("does not answer")
+                home.up("--forget public-url")
+                phone.sees(DRAFTS)
+                phone.open("https://llm.example.com")
+                phone.sees(DRAFTS)
+                assert home.received() - before < PIECE / 4, "key and weights are still good"
+                phone.ask("hello", 8)
+                assert phone.answer()[0]
+        finally:
+            if home.node.over:
+                home.up("--forget public-url")
+
+
+@needs("firefox-esr")
+def test_in_firefox(home: Home) -> None:
+    with Firefox(home.command("phone"), home.folder / "firefox") as browser:
+        laptop = Person(browser)  # type: ignore[arg-type]
+        laptop.open(home.code())
+        laptop.click("Fetch and draft")
+        laptop.sees(DRAFTS)
+        assert not browser.js("isSecureContext")
+        home.owner.sees("Linux computer has come.")
+        drafts_the_targets_own_text(home, laptop)
+        before = home.received()
+        laptop.open(browser.js("location.origin"))
+        laptop.sees(DRAFTS)
+        assert home.received() - before < PIECE / 4
+
+
+@pytest.mark.skipif(not all(snapshot(HubName(name)) for name in REAL), reason=f"needs dsdp pull for each of {REAL}")
+def test_with_real_models(tmp_path_factory: pytest.TempPathFactory) -> None:
+    folder = tmp_path_factory.mktemp("real")
+    for name in REAL:
+        (folder / "hub" / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / "hub" / name).symlink_to(str(snapshot(HubName(name))))
+    with open_home(folder) as home:
+        home.up("--model smollm2-360m")
+        with drafting(home) as phone:
+            drafts_the_targets_own_text(home, phone, "Why is the sky blue?")
+
+
+# ---------------------------------------------------------------- who is a guest
+
+
+def test_a_guest_has_a_name_needs_no_second_code_and_is_put_out(home: Home) -> None:
+    with drafting(home) as phone:
+        unspent = home.code()
+        phone.open(unspent)
+        phone.click(DRAFTS)
+        phone.browser.until("document.getElementById('guest-name').value.startsWith('Android phone')")
+        phone.browser.js("document.getElementById('guest-name').value = '<img src=x> Ada'")
+        phone.click("Rename")
+        home.owner.sees("<img src=x> Ada")
+
+        before = home.received()
+        for count in (0, 1):
+            phone.click("Draft on this device")
+            linked(home, count)
+        assert home.received() - before < PIECE / 4
+
+        row = "[...document.querySelectorAll('#guests li')].find((row) => row.innerText.includes('Ada'))"
+        in_mid_answer(phone)
+        for _ in ("Put out", "Really put out"):
+            home.owner.browser.js(f"{row}.querySelector('button').click()")
+        phone.sees("no longer a guest")
+        home.owner.browser.until(f"!{row}")
+        phone.browser.visit(unspent)  # in the same tab, where only the fragment changes
+        phone.sees(DRAFTS)
+        assert home.received() - before < PIECE / 4
+    with home.browser("phone") as stranger:
+        stranger.open(unspent)
+        stranger.sees("used already")
+        stranger.open(unspent.partition("#")[0])
+        stranger.sees("This page is for guests")
+        assert "Send" not in stranger.text()
+
+
+def test_two_tabs_of_one_guest_take_turns(home: Home) -> None:
+    """The second one is the real browser of somebody who began in a scanner app."""
+    with drafting(home) as first:
+        with home.browser("phone") as second:
+            second.open(first.browser.js("document.getElementById('elsewhere').href"))
+            second.click("Fetch and draft")
+            first.sees("Another tab drafts")
+            second.ask("hello", 100)
+            second.answer()
+            second.sees(DRAFTS)
+            assert "Another tab drafts" in first.text()
+            first.browser.press("Tab")
+            second.sees("Another tab drafts")
+            first.sees(DRAFTS)
+            second.browser.press("Tab")
+            first.sees("Another tab drafts")
+        first.sees(DRAFTS)
+
+
+# ---------------------------------------------------------------- mishaps
+
+
+def test_a_hidden_tab_a_locked_screen_and_a_lost_wifi(home: Home, long_answer: str) -> None:
+    @contextlib.contextmanager
+    def hidden() -> Iterator[None]:
+        phone.hide(True)
+        yield
+        phone.hide(False)
+
+    with drafting(home) as phone:
+        for mishap in (hidden, home.locked, home.off_the_wifi):
+            linked(home, 1)
+            in_mid_answer(phone)
+            with mishap():
+                linked(home, 0)
+            assert phone.answer()[0] == long_answer, mishap
+            phone.sees(DRAFTS)
+        drafts_the_targets_own_text(home, phone)
+
+
+def test_a_network_that_falls_silent(home: Home, long_answer: str) -> None:
+    """No connection is told that it is dead."""
+    with drafting(home) as phone:
+        in_mid_answer(phone)
+        with home.deaf_after(0):
+            phone.sees("no connection: trying again")
+        assert phone.answer()[0] == long_answer
+        phone.sees(DRAFTS)
+
+
+@pytest.mark.parametrize("closed", [False, True], ids=["by itself", "at the next visit"])
+def test_a_download_goes_on(home: Home, closed: bool) -> None:
+    with scanned(home) as phone:
+        phone.sees("Fetch and draft")
+        origin = phone.browser.js("location.origin")
+        with home.deaf_after(PIECE * 3 // 2):
+            phone.click("Fetch and draft")
+            phone.browser.until("document.getElementById('loaded').value > 0.5")
+            with home.off_the_wifi():
+                phone.sees("It goes on when the connection is back")
+                if closed:
+                    phone.browser.visit("about:blank")
+            before = home.received()
+        if closed:
+            phone.open(origin)
+        phone.sees(DRAFTS)
+        assert home.received() - before < 2 * PIECE, "the first piece has not come again"
+
+
+def test_storage_that_is_refused(home: Home) -> None:
+    no_site_data = {"profile": {"default_content_setting_values": {"cookies": 2}}}
+    with drafting(home, preferences=no_site_data) as phone:
+        with pytest.raises(RuntimeError, match="SecurityError"):
+            phone.browser.js("localStorage")
+        phone.sees("does not keep the draft model")
+        drafts_the_targets_own_text(home, phone)
+        phone.open(phone.browser.js("location.href"))
+        phone.sees("Fetch and draft")
+
+
+def test_storage_that_is_full(home: Home) -> None:
+    fill = "for (let n = 1 << 22, i = 0; n; ) try { localStorage.setItem(i++, 'x'.repeat(n)); } catch { n >>= 1; }"
+    address = home.code()
+    origin = address.partition("/#")[0]
+    with home.browser("phone") as phone:
+        phone.open(f"{origin}/page/style.css")
+        phone.browser.js(fill)
+        phone.browser.call("Storage.overrideQuotaForOrigin", origin=origin, quotaSize=1)
+        phone.open(address)
+        phone.click("Fetch and draft")
+        phone.sees(DRAFTS)
+        phone.ask("hello", 8)
+        assert phone.answer()[0]
+        phone.sees("does not keep the draft model")
+        phone.sees("does not keep the chat: its storage is full")
+        assert "#guest=" in phone.browser.js("location.href") and phone.thrown() == []
+
+
+def test_memory_that_is_refused(home: Home) -> None:
+    """The page takes all the room that its process has for WebAssembly, and gives it back."""
+    take = "window.taken = []; try { for (;;) taken.push(new WebAssembly.Memory({ initial: 1 })); } catch {}"
+    with scanned(home) as phone:
+        phone.browser.js(take)
+        phone.click("Fetch and draft")
+        phone.sees("MB of memory that the draft model needs")
+        phone.ask("hello", 8)
+        assert phone.answer()[0]
+        phone.browser.js("taken = null")
+        phone.browser.call("HeapProfiler.collectGarbage")
+        phone.sees(DRAFTS)
+
+
+def test_a_browser_without_its_compiler(home: Home) -> None:
+    with scanned(home, "--js-flags=--jitless") as phone:
+        phone.sees("no WebAssembly with SIMD")
+        phone.ask("hello", 8)
+        assert phone.answer()[0] and "Fetch and draft" not in phone.text()
