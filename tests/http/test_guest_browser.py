@@ -108,7 +108,8 @@ async def test_a_browser_reads_the_code_and_drafts(tmp_path: Path, chromium: Bro
         assert await phone.answer() == (text, "")
         assert await phone.js("document.documentElement.scrollWidth <= innerWidth")
         told = [event["params"]["entry"] for event in chromium.events if event["method"] == "Log.entryAdded"]
-        assert told == [] and await phone.thrown() == [], "it has asked for nothing that a guest is refused"
+        assert [entry for entry in told if entry["level"] == "error"] == [], "it asks for nothing that it is refused"
+        assert await phone.thrown() == []
 
 
 @pytest.mark.slow

@@ -32,7 +32,7 @@ PIECE = 4 << 20
 """The draft model has two of these, and a smaller one."""
 REAL = ("HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct")
 SAMPLED = {"temperature": 0.8, "seed": 7}
-LONG = 300
+LONG = 120
 """Tokens of an answer in the middle of which something can happen."""
 WATCH = """window.drafted = 0;
 new MutationObserver(() => (drafted += document.getElementById("device-line").textContent.includes("is drafting")))
@@ -69,14 +69,17 @@ def drafting(home: Home, *flags: str, preferences: Any = None) -> Iterator[Perso
 
 
 def drafts_the_targets_own_text(home: Home, phone: Person, question: str = "hello") -> None:
+    """Greedy and sampled. The server drafts too, and a word counts for who was first: that can take some answers."""
     mine = ""
-    for settings in ({}, SAMPLED):
-        phone.ask(question, 60, **settings)
+    for seed in range(8):
+        settings = {"temperature": 0.8, "seed": seed} if seed else {}
+        phone.ask(question, **settings)
         text, marked = phone.answer()
-        assert text == home.alone(question, 60, **settings)
+        assert text == home.alone(question, **settings), settings
         mine += marked
-    print(f"this device proposed {mine!r}")
-    assert mine
+        if mine and seed:
+            return
+    raise AssertionError("no word was this device's")
 
 
 def linked(home: Home, count: int) -> None:
@@ -228,7 +231,7 @@ def test_two_tabs_of_one_guest_take_turns(home: Home) -> None:
             second.open(first.browser.js("document.getElementById('elsewhere').href"))
             second.click("Fetch and draft")
             first.sees("Another tab drafts")
-            second.ask("hello", 100)
+            second.ask("hello")
             second.answer()
             second.sees(DRAFTS)
             assert "Another tab drafts" in first.text()

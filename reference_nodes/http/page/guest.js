@@ -72,6 +72,7 @@ export function tryAnotherWay(fault) {
 
 export function showGuest(guest) {
   if (guest.id !== known?.id) {
+    [keys.length, ticket] = [1, null]; // who is put out later does not come back by another way
     keepKey();
     inBrowser.set(ID, guest.id);
     nameProposers(guest.id);
