@@ -19,6 +19,12 @@ from tests.lan.beginners import Beginners
 from tests.lan.namespaces import open_namespaces, run
 from tests.lan.terminals import Terminal
 
+START = """#!/bin/bash
+for word; do [[ $word = --user-data-dir=* ]] && profile=${{word#*=}}/Default; done
+mkdir "$profile" && echo {preferences} > "$profile/Preferences"
+exec {command} "$@"
+"""
+"""Stands in for Chromium's own command: it lays a user's settings into the profile that the driver has made."""
 LOADED = 600.0
 """Seconds within which a model is fetched and loaded."""
 
@@ -51,12 +57,9 @@ class Home(Beginners):
     @contextlib.contextmanager
     def browser(self, machine: str, *flags: str, preferences: Any = None) -> Iterator[Person]:
         """A Chromium there, which has seen nothing yet."""
-        profile = Path(tempfile.mkdtemp(dir=self.folder))
-        (profile / "Default").mkdir()
-        (profile / "Default" / "Preferences").write_text(json.dumps(preferences or {}))
-        command = shlex.join([*self.command(machine), str(found())])
-        more = shlex.join([f"--user-data-dir={profile}", "--no-proxy-server", *flags])
-        (script := profile / "start").write_text(f'#!/bin/sh\nexec {command} "$@" {more}\n')
+        command = shlex.join([*self.command(machine), str(found()), "--no-proxy-server", *flags])
+        script = Path(tempfile.mkdtemp(dir=self.folder)) / "start"
+        script.write_text(START.format(command=command, preferences=shlex.quote(json.dumps(preferences or {}))))
         script.chmod(0o700)
         with Browser(str(script)) as browser:
             yield Person(browser)

@@ -84,7 +84,7 @@ def drafts_the_targets_own_text(home: Home, phone: Person, question: str = "hell
 
 def linked(home: Home, count: int) -> None:
     """Until the owner sees that so many guests draft."""
-    home.owner.browser.until(f"document.body.innerText.split('drafts for its own').length === {count + 1}")
+    home.owner.browser.until(f"document.body.innerText.split('drafts now').length === {count + 1}")
 
 
 def in_mid_answer(phone: Person) -> None:

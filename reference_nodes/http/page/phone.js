@@ -67,7 +67,7 @@ export function showGuests(guests) {
       if (!first) welcome(name);
     }
     rows.get(id).name.textContent = name;
-    rows.get(id).doing.textContent = `${linked ? "drafts for its own questions" : "does not draft now"}, ${answers} answer${answers === 1 ? "" : "s"}`;
+    rows.get(id).doing.textContent = `${linked ? "drafts now" : "does not draft now"}, ${answers} answer${answers === 1 ? "" : "s"}`;
   }
   first = guests === null;
   byId("guests-part").hidden = !rows.size;
