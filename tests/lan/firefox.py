@@ -15,7 +15,6 @@ from tests.lan.processes import HANG, LEASH
 
 RELAY = "until exec 3<>/dev/tcp/127.0.0.1/2828; do sleep 0.2; done 2>/dev/null; cat <&3 & exec cat >&3"
 """To Marionette, which listens in the machine's namespace."""
-EVALUATE = "return window.eval(arguments[0])"
 
 
 class Firefox(contextlib.ExitStack):
@@ -31,7 +30,7 @@ class Firefox(contextlib.ExitStack):
         relay = ["timeout", str(10 * HANG), "bash", "-c", RELAY]
         self._relay = self._start([*command, *relay], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         self._next()
-        self.call("WebDriver:NewSession", timeouts={"script": None})
+        self.call("WebDriver:NewSession", timeouts={"script": 600_000})
 
     def _start(self, command: Sequence[str], **more: Any) -> Any:
         process = self.enter_context(subprocess.Popen([*LEASH, *command], **more))
@@ -59,6 +58,8 @@ class Firefox(contextlib.ExitStack):
         self.call("WebDriver:Navigate", url=address)
 
     def js(self, expression: str) -> Any:
-        return self.call("WebDriver:ExecuteScript", script=EVALUATE, args=[expression])["value"]
+        """The value of an expression. Statements, which only Chromium's driver evaluates, run and give None."""
+        script = expression if expression.startswith("for ") else f"return ({expression})"
+        return self.call("WebDriver:ExecuteScript", script=script)["value"]
 
     until = Browser.until

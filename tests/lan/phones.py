@@ -74,7 +74,8 @@ class Home(Beginners):
     @contextlib.contextmanager
     def deaf_after(self, size: int) -> Iterator[None]:
         """So many more bytes reach it, and then none."""
-        rules = f"table inet deaf {{ chain in {{ type filter hook input priority 0; quota over {size} bytes drop; }}; }}"
+        chain = f"chain in {{ type filter hook input priority 0; quota over {size} bytes drop; }}"
+        rules = f"table inet deaf {{ {chain}; }}"
         run(*self.command("phone"), "nft", "-f", "-", text=rules)
         try:
             yield

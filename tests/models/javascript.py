@@ -88,7 +88,8 @@ def in_firefox(folder: Path) -> Any:
     (folder / "index.html").write_text('<script>const worker = new Worker("main.js", { type: "module" });</script>')
     (folder / "main.js").write_text("""import { play } from "./engine_calls.js";
         const read = async (name) => new Uint8Array(await (await fetch(name)).arrayBuffer());
-        play(read).catch(String).then((report) => fetch("report", { method: "POST", body: JSON.stringify(report) }));""")
+        const send = (report) => fetch("report", { method: "POST", body: JSON.stringify(report) });
+        play(read).catch(String).then(send);""")
     (profile := folder / "profile").mkdir(exist_ok=True)
     (profile / "user.js").write_text("".join(f'user_pref("{key}", {json.dumps(to)});\n' for key, to in OFFLINE.items()))
     with ThreadingHTTPServer(("127.0.0.1", 0), partial(Handler, directory=str(folder))) as server:

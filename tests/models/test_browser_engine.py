@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from dsdpmodels.base import ModelError, TreeRequest
+from dsdpmodels.base import ExpandRequest, ModelError, TreeRequest
 from dsdpmodels.browser import KINDS, MOST_BYTES, Image, Unfit, _making, _modules, image_of
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.dense import FAMILIES, IN_GGUF
@@ -23,6 +23,7 @@ from dsdpmodels.loading import load_target
 from dsdpmodels.own._isa import with_short_scales
 from dsdpmodels.own.layers import EMBEDDING, HEAD
 from dsdpmodels.own.quantised import pack_blocks
+from reference_nodes.runtime.offers import load_drafter
 from tests import tiny_gguf
 from tests.backend_models import ODD, random_weights, write_model
 from tests.models.javascript import Call, in_firefox, in_jsc, in_node, lay_out, write_job
@@ -78,10 +79,10 @@ def gguf_of(path: Path, family: str, kind: str) -> str:
     return str(tiny_gguf.write_gguf(path / "tiny.gguf", family=family, layers=2, tensors=tensors | matrices, raw=raw))
 
 
-def native_logits(name: str, text: Sequence[int] = TEXT) -> np.ndarray:
+def native_logits(name: str, form: str = ":q4") -> np.ndarray:
     """[ENDS, vocabulary]."""
-    target = load_target(locate(f"{name}:q4"), cache_tokens=256, compute=Compute("own", threads=1))
-    (rows,) = target.score([TreeRequest("s", text[:1], text[1:], range(len(text) - 1))])
+    target = load_target(locate(name + form), cache_tokens=256, compute=Compute("own", threads=1))
+    (rows,) = target.score([TreeRequest("s", TEXT[:1], TEXT[1:], range(len(TEXT) - 1))])
     return np.stack([rows.row(end - 1) for end in ENDS])
 
 
@@ -102,9 +103,11 @@ def logits_in(results: Sequence[Any]) -> np.ndarray:
 
 
 def check_near(ours: np.ndarray, native: np.ndarray) -> None:
-    """Rows are rounded to eight bits, so the least difference grows to about 1 % of the logits' spread."""
+    """These models magnify any rounding. Four bits move their logits by a third of their spread, and a tab's short
+    scales by a tenth of that.
+    """
     assert ours.shape == native.shape
-    assert (np.abs(ours - native).mean(1) / native.std(1)).max() < 0.03, f"seed {SEED}"
+    assert np.abs(ours - native).mean() < 0.05 * native.std(), f"seed {SEED}"
 
 
 def played(tmp_path: Path, image: Image, calls: Sequence[Call], kind: str | None = None) -> list[Any]:
@@ -123,7 +126,7 @@ def case(name: str, write: Callable[..., str], *given: Any, slow: bool = False, 
 
 MODELS = [
     case("separate head, llama3 rope", folder_of, head=True, rope_parameters=LLAMA3, max_position_embeddings=100),
-    case("llama Q4_0", gguf_of, "llama", "Q4_0"),
+    case("llama Q4_0", gguf_of, "llama", "Q4_0", slow=True),
     case("linear rope", folder_of, rope_parameters={"rope_type": "linear", "factor": 4.0}, slow=True),
     *(case(family, folder_of, family, PADDED, slow=True) for family in FAMILIES),
     *(case(f"{family} {kind}", gguf_of, family, kind, slow=True) for family in IN_GGUF for kind in ("Q8_0", "F16")),
@@ -138,6 +141,12 @@ def test_both_modules_give_logits_near_the_native_ones(tmp_path: Path, write: Ca
     assert image.manifest["vocabulary"] == {"size": size, "digest": digest.hex()}
     for kind in KINDS:
         check_near(logits_in(played(tmp_path, image, reading(size), kind)), native)
+
+
+def test_short_scales_add_next_to_nothing_to_what_four_bits_lose(tmp_path: Path) -> None:
+    name = folder_of(tmp_path)
+    ours, whole = logits_in(played(tmp_path, image_of(name), reading(SIZE))), native_logits(name, "")
+    assert np.abs(ours - whole).mean() < 1.05 * np.abs(native_logits(name) - whole).mean(), f"seed {SEED}"
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -214,7 +223,7 @@ def test_damaged_pieces_and_wrong_calls_are_refused(tmp_path: Path) -> None:
             image.piece(number)
 
 
-def test_the_digest_names_weights_tables_vocabulary_and_kernels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_digest_names_weights_vocabulary_and_kernels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def digest(**changes: Any) -> str:
         return str(image_of(str(write_model(tmp_path / "tiny", SHAPE, **usual | changes))).manifest["digest"])
 
@@ -301,12 +310,13 @@ def test_a_browser_without_simd_is_told_so(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.model
-@pytest.mark.parametrize("name", ["smollm2", "smollm2-draft"])
-def test_smollm2_knows_the_capital_of_france(tmp_path: Path, name: str) -> None:
+@pytest.mark.parametrize("name", ["smollm2:q4", "smollm2-draft"])
+def test_real_models_choose_as_they_do_natively(tmp_path: Path, name: str) -> None:
     from dsdpmodels.files.tokens import Text
 
     words, image = Text(locate("smollm2").directory), image_of(name, "smollm2")
     text = words.encode("Paris is a city. The capital of France is")
+    ((native,),) = load_drafter(name, "smollm2").backend.expand([ExpandRequest("s", tuple(text))])
     for kind in KINDS:
         _, (best,) = played(tmp_path, image, [("forward", text, list(range(len(text)))), ("likeliest", 1, text)], kind)
-        assert [best["token"]] == words.encode(" Paris")
+        assert best["token"] == native.ids[native.logits.argmax()]
