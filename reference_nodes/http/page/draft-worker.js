@@ -19,7 +19,7 @@ let started = false;
 let stepMs = Infinity;
 let [look, lookMs] = [null, FIRST_LOOK_MS];
 
-onmessage = ({ data }) => {
+self.onmessage = ({ data }) => {
   if (data.digest) return begin(data).catch((fault) => postMessage({ state: "failed", fault: fault.message }));
   const back = data.wanted && !wish.wanted;
   wish = data;
@@ -73,7 +73,11 @@ async function fetched(digest, part, tell = () => {}) {
       continue;
     }
     const whole = new Uint8Array(length);
-    parts.reduce((at, bytes) => (whole.set(bytes, at), at + bytes.length), 0);
+    let at = 0;
+    for (const bytes of parts) {
+      whole.set(bytes, at);
+      at += bytes.length;
+    }
     return whole;
   }
 }

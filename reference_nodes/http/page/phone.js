@@ -83,7 +83,11 @@ function row(id) {
   const [name, doing] = [element("bdi"), element("small")];
   const putOut = () => ask(`/dsdp/guests/${id}`, undefined, undefined, "DELETE").catch((fault) => happened(fault.message, true));
   const sure = button("Really put out", putOut, "quiet fault");
-  const asking = button("Put out", () => (asking.replaceWith(sure), sure.focus()), "quiet");
+  const askAgain = () => {
+    asking.replaceWith(sure);
+    sure.focus();
+  };
+  const asking = button("Put out", askAgain, "quiet");
   const item = element("li", {}, element("span", {}, name, doing), asking);
   byId("guests").append(item);
   return { item, name, doing };
