@@ -74,8 +74,10 @@ def finish(cluster: Cluster, stream: Stream) -> None:
 # ---------------------------------------------------------------- nodes
 
 
+@pytest.mark.slow
 @everywhere
 def test_nothing_fails(cluster: Cluster) -> None:
+    """All other tests begin and end so. This one tells a fault of theirs from one that is always there."""
     stream = begin(cluster)
     finish(cluster, stream)
 
