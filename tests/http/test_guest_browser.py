@@ -176,6 +176,20 @@ async def test_without_a_draft_model_a_guest_chats(tmp_path: Path, chromium: Bro
 
 @pytest.mark.slow
 @in_trio
+async def test_a_paragraph_taller_than_the_screen_stays_in_sight(tmp_path: Path, chromium: Browser) -> None:
+    async with visit(tmp_path, chromium, tiny=False) as here:
+        await here.scan()
+        await here.person.ask("Count.", 2000)
+        await here.person.answer()
+        talk = "document.getElementById('talk')"
+        await here.person.until(f"{talk}.scrollTop > 0 && {talk}.scrollHeight - {talk}.scrollTop < innerHeight", 10)
+        # Each word of a slow model makes the paragraph anew.
+        anew = "const last = document.querySelector('.answer .text').lastChild; last.replaceWith(last.cloneNode(true))"
+        assert await here.person.js(f"(() => {{ {anew}; return {talk}.scrollTop; }})()") > 0
+
+
+@pytest.mark.slow
+@in_trio
 async def test_a_code_expires_and_needs_the_key(
     tmp_path: Path, chromium: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
