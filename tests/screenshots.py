@@ -61,7 +61,7 @@ def photograph_guest(path: str, side: HttpSide, directory: Path) -> None:
     key = {"Authorization": f"Bearer {side.page_key}"}
     with httpx.Client(base_url=side.address, headers=key, trust_env=False) as owner, Browser(path) as browser:
         phone = Person(browser)
-        browser.size(390, 620)
+        browser.size(390, 780)
         phone.open(owner.post("/dsdp/guests", json={}).json()["address"])
         phone.click("Fetch and draft")
         phone.sees(DRAFTS)

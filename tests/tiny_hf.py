@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from tiny_gguf import bfloat
+
+from tests.tiny_gguf import bfloat
 
 PIECES = ["▁", "▁the", "▁a", "th", "he", "▁t", "▁h", "▁hello", "ll", "llo", "el", *"ethalowrdcé!.,<|>/s"]
 PAIRS = (("t", "h"), ("h", "e"), ("▁", "t"), ("▁", "h"), ("▁", "a"), ("▁t", "he"), ("l", "l"))
