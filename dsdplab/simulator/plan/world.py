@@ -212,6 +212,15 @@ class PlanWorld(FaultyWorld):
         self._order = order = self._order + 1
         heappush(self._heap, (time, order, action, args))
 
+    def turn(self) -> int:
+        """A place among all that happens at the same time, for what may be made to happen later, with `at_turn`."""
+        self._order += 1
+        return self._order
+
+    def at_turn(self, time: float, turn: int, action: Callable[..., None], *args: Any) -> None:
+        """As `at` would have done when that turn was taken."""
+        heappush(self._heap, (time, turn, action, args))
+
     def _travel(self, line: Line, side: int, parcel: Any, late: float) -> None:
         road = line.roads[side]
         if road.blocks or isinstance(parcel, str):

@@ -112,8 +112,8 @@ class Leader:
             return
         seat.drafter.catch_up(now)
         coming = seat.coming
-        while coming and coming[0][0] <= now:
-            self._take(session, seat, *coming.popleft())
+        while coming and coming[0][1] <= now:
+            self._take(session, seat, *coming.popleft()[1:])
 
     def heard(self, session: Session) -> None:
         """Drafts have come that a session waits for."""
@@ -196,8 +196,8 @@ class Leader:
             return
         session.seat.drafter.watch()
         session.waits = True
-        for at, *_ in session.seat.coming:
-            self.world.at(at, self.heard, session)
+        for turn, at, *_ in session.seat.coming:
+            self.world.at_turn(at, turn, self.heard, session)
 
     @property
     def known_cost(self) -> CostModel:

@@ -45,14 +45,15 @@ class Seat:
     """accepted nodes per such round, smoothed"""
     spoke: bool = False
     """it proposed since the last ADVANCE"""
-    coming: deque[tuple[float, int, list[int], int]] = field(default_factory=deque)
-    """proposals that the leader has not taken yet: when they arrive, position, scores, where they are wrong"""
+    coming: deque[tuple[int, float, int, list[int], int]] = field(default_factory=deque)
+    """proposals that the leader has not taken yet: their turn, when they arrive, position, scores, where they are wrong"""
 
     def hears(self, at: float, position: int, scores: list[int], wrong: int) -> None:
         """A proposal will arrive. The leader takes it when it looks for drafts, or at once if it waits for them."""
-        self.coming.append((at, position, scores, wrong))
+        turn = self.leader.world.turn()  # Two that arrive at the same moment are heard in the order of the wire.
+        self.coming.append((turn, at, position, scores, wrong))
         if self.session.waits:
-            self.leader.world.at(at, self.leader.heard, self.session)
+            self.leader.world.at_turn(at, turn, self.leader.heard, self.session)
 
 
 @dataclass(slots=True, eq=False)
