@@ -46,7 +46,7 @@ class Seat:
     spoke: bool = False
     """it proposed since the last ADVANCE"""
     coming: deque[tuple[int, float, int, list[int], int]] = field(default_factory=deque)
-    """proposals that the leader has not taken yet: their turn, when they arrive, position, scores, where they are wrong"""
+    """proposals that the leader has yet to take: their turn, arrival, position, scores, where they are wrong"""
 
     def hears(self, at: float, position: int, scores: list[int], wrong: int) -> None:
         """A proposal will arrive. The leader takes it when it looks for drafts, or at once if it waits for them."""
