@@ -11,14 +11,15 @@ Every output element is computed by one chain of operations that mentions only i
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 
 from llvmlite import ir
 
+from ._attention import AHEAD as AHEAD  # Version 0.3.0 had it here.
+from ._attention import Attention
 from ._isa import InstructionSet, instruction_set
-from .jit import LANES, Emitter, Library, f32, f32p, f32x8, host_cpu, i16p, i32p, i64, i64p
+from .jit import LANES, Emitter, Library, f32p, host_cpu, i16p, i32p, i64, i64p
 from .matrix8 import Bytes
 from .matrix16 import Words, pack
 from .norms import before_rope, rmsnorm
@@ -70,96 +71,6 @@ def _rope(module: ir.Module, shape: Shape, short: bool) -> ir.Function:
     return e.finish()
 
 
-AHEAD = 24
-"""Positions between the key or value that attention has the processor load and the one that it computes with."""
-
-
-def _attention(module: ir.Module, shape: Shape, short: bool) -> ir.Function:
-    """One row's attention for a few query heads of one kv head, over the slots of the row's path in order.
-
-    The result overwrites the queries. Heads that share keys go together, so that each key is loaded once.
-    """
-    width, vectors = shape.head_dim, shape.head_dim // LANES
-    together = shape.together
-    cell = i16p if short else f32p
-    e = Emitter(module, "attention", [f32p, i32p, i64, cell, cell, f32p, i64])
-    load = e.load8_bf16 if short else e.load8
-    query, path, length, keys, values, scores, lds = e.fn.args
-    b, heads = e.b, range(together)
-    best = [e.var(e.const8(-math.inf)) for _ in heads]
-    total = [e.var(e.const8(0.0)) for _ in heads]
-    score_row = [e.at(scores, b.mul(lds, i64(h))) for h in heads]
-    full = b.and_(b.add(length, i64(LANES - 1)), i64(-LANES))
-
-    def fetch(rows: ir.Value, p: ir.Value, part: Sequence[int]) -> None:
-        """Of the position that the loop comes to soon: the slots of a path may lie anywhere."""
-        soon, last = b.add(p, i64(AHEAD)), b.sub(length, i64(1))
-        soon = b.select(b.icmp_signed("<", soon, last), soon, last)
-        row = e.at(rows, b.mul(b.sext(b.load(e.at(path, soon)), i64), i64(width)))
-        in_line = 64 // (2 if short else 4)
-        for line in sorted({j * LANES // in_line for j in part}):
-            e.prefetch(e.at(row, line * in_line))
-
-    def dots_at(p: ir.Value) -> list[ir.Value]:
-        """Each query times the key of a position, not yet summed."""
-        fetch(keys, p, range(vectors))
-        key = e.at(keys, b.mul(b.sext(b.load(e.at(path, p)), i64), i64(width)))
-        dots: list[ir.Value] = []
-        for j in range(vectors):
-            k = load(e.at(key, j * LANES))
-            for h in heads:
-                q = e.load8(e.at(query, h * width + j * LANES))
-                if j == 0:
-                    dots.append(b.fmul(q, k))
-                else:
-                    dots[h] = e.fma(q, k, dots[h])
-        return dots
-
-    def keep_best(h: int, score: ir.Value) -> None:
-        e.set(best[h], b.select(b.fcmp_ordered(">", score, e.get(best[h])), score, e.get(best[h])))
-
-    eights = b.and_(length, i64(-LANES))
-    waiting = e.entry.alloca(ir.ArrayType(f32x8, LANES * together))
-    unsummed = b.bitcast(waiting, f32p)
-    with e.loop(i64(0), eights, LANES) as p:
-        with e.loop(i64(0), i64(LANES)) as i:
-            for h, dots in enumerate(dots_at(b.add(p, i))):
-                e.store8(dots, e.at(unsummed, b.mul(i, i64(LANES)), h * LANES * LANES))
-        for h in heads:
-            eight = e.sums8([e.load8(e.at(unsummed, (h * LANES + i) * LANES)) for i in range(LANES)])
-            e.store8(eight, e.at(score_row[h], p))
-            keep_best(h, eight)
-    with e.loop(eights, length) as p:
-        for h, dots in enumerate(dots_at(p)):
-            score = e.sum8(dots)
-            b.store(score, e.at(score_row[h], p))
-            keep_best(h, e.splat(score))
-    for h in heads:
-        with e.loop(length, full) as p:
-            b.store(f32(-math.inf), e.at(score_row[h], p))
-        top = e.splat(e.max8(e.get(best[h])))
-        with e.loop(i64(0), full, LANES) as p:
-            weight = e.exp8(b.fsub(e.load8(e.at(score_row[h], p)), top))
-            e.store8(weight, e.at(score_row[h], p))
-            e.set(total[h], b.fadd(e.get(total[h]), weight))
-    norm = [e.splat(e.sum8(e.get(total[h]))) for h in heads]
-    at_once = max(1, (6 if e.wasm else 12) // together)  # accumulators that fit the registers
-    for first in range(0, vectors, at_once):
-        part = range(first, min(first + at_once, vectors))
-        acc = {(h, j): e.var(e.const8(0.0)) for h in heads for j in part}
-        with e.loop(i64(0), length) as p:
-            fetch(values, p, part)
-            value = e.at(values, b.mul(b.sext(b.load(e.at(path, p)), i64), i64(width)))
-            weights = [e.splat(b.load(e.at(score_row[h], p))) for h in heads]
-            for j in part:
-                v = load(e.at(value, j * LANES))
-                for h in heads:
-                    e.set(acc[h, j], e.fma(weights[h], v, e.get(acc[h, j])))
-        for (h, j), cell in acc.items():
-            e.store8(b.fdiv(e.get(cell), norm[h]), e.at(query, h * width + j * LANES))
-    return e.finish()
-
-
 def _silu(module: ir.Module, shape: Shape) -> ir.Function:
     """gate = gate / (1 + exp(-gate)) * up, written over the gate; a row is [gate | up]."""
     e = Emitter(module, "silu", [f32p, i64, i64])
@@ -186,7 +97,7 @@ kinds each matrix is, from 1."""
 
 FORWARD = [i64, i32p, i32p, i32p, i64, i64p, i64, f32p, f32p, f32p, f32p, f32p, f32p, f32p, i64, f32p, f32p]
 """rows, positions, slots, paths, their stride, table of layers, slots in the pool, final norm, cos, sin, x, normed,
-wide, scores (`Shape.together` rows for each thread), their stride, out, scratch"""
+wide, scores (`Shape.together` times `Shape.bundle` rows for each thread), their stride, out, scratch"""
 
 
 def _norm_rows(module: ir.Module, norm: ir.Function) -> ir.Function:
@@ -221,38 +132,18 @@ def _rope_rows(module: ir.Module, shape: Shape, short: bool) -> ir.Function:
     return e.finish()
 
 
-def _attend(module: ir.Module, shape: Shape, short: bool) -> ir.Function:
-    """Attention for some of (heads that go together, row).
-
-    All rows of one kv head come before the next: they share most of their keys, which stay in the near cache.
-    """
-    attention, cell, together = _attention(module, shape, short), i16p if short else f32p, shape.together
-    e = Part(module, "attend", [i64, f32p, i64, i32p, i32p, i64, cell, cell, i64, f32p, i64])
-    rows, wide, ldw, positions, paths, ldp, all_keys, all_values, pool, scores, lds = e.given
-    b = e.b
-    own = e.at(scores, b.mul(b.mul(e.worker, i64(together)), lds))
-    with e.loop(e.first, e.last) as unit:
-        head, r = b.mul(b.sdiv(unit, rows), i64(together)), b.srem(unit, rows)
-        plane = b.mul(b.sdiv(head, i64(shape.heads // shape.kv_heads)), b.mul(pool, i64(shape.head_dim)))
-        length = b.add(b.sext(b.load(e.at(positions, r)), i64), i64(1))
-        query = e.at(wide, b.mul(r, ldw), b.mul(head, i64(shape.head_dim)))
-        keys, values = e.at(all_keys, plane), e.at(all_values, plane)
-        b.call(attention, [query, e.at(paths, b.mul(r, ldp)), length, keys, values, own, lds])
-    return e.finish()
-
-
 def _forward(module: ir.Module, shape: Shape, gemms: Sequence[ir.Function], short: bool) -> None:
     """`team_forward`, which takes FORWARD and the address of a team or 0, and `forward`, which takes FORWARD."""
     norm, silu = (
         _norm_rows(module, rmsnorm(module, "rmsnorm", shape.hidden, shape.eps)),
         _silu_rows(module, _silu(module, shape)),
     )
-    rope, attend = _rope_rows(module, shape, short), _attend(module, shape, short)
+    rope = _rope_rows(module, shape, short)
     hidden, qkv_width, mlp_width = padded(shape.hidden), padded(shape.qkv), padded(2 * shape.intermediate)
     e = Emitter(module, "team_forward", [*FORWARD, i64p], public=True)
     rows, positions, slots, paths, ldp, table, pool, final, cos, sin, *buffers, team = e.fn.args
     x, normed, wide, scores, lds, out, scratch = buffers
-    b = e.b
+    b, attention = e.b, Attention(e, shape, short, [rows, positions, paths, ldp])
     with e.loop(i64(0), i64(shape.layers)) as layer:
         record = e.at(table, b.mul(layer, i64(len(LAYER_FIELDS))))
         kinds = {"qkv": i32p, "output": i32p, "gate_up": i32p, "down": i32p}
@@ -275,8 +166,7 @@ def _forward(module: ir.Module, shape: Shape, gemms: Sequence[ir.Function], shor
         given = [wide, i64(qkv_width), positions, slots, cos, sin, keys, values, pool]
         given += [at[name] for name in ("qkv_bias", "query_norm", "key_norm")]
         share(e, team, rope, given, rows, MANY)
-        given = [rows, wide, i64(qkv_width), positions, paths, ldp, keys, values, pool, scores, lds]
-        share(e, team, attend, given, b.mul(rows, i64(shape.heads // shape.together)))
+        attention.emit(team, wide, qkv_width, [keys, values, pool, scores, lds])
         product(wide, qkv_width, shape.heads * shape.head_dim, "output", x, hidden, 1)
         share(e, team, norm, [x, i64(hidden), at["post_norm"], normed, i64(hidden)], rows, MANY)
         product(normed, hidden, shape.hidden, "gate_up", wide, mlp_width, 0)

@@ -123,7 +123,8 @@ class Llama:
         self._forward = library.function("team_forward")
         self._products = {packing: library.function(f"team_gemm_i{packing.bits}") for packing in self.packings}
         self._cos, self._sin = rope_tables(self.config, self.max_context)
-        self._scores = aligned((self._shape.together * self._team.threads, self.max_context + 8), np.float32)
+        queries = self._shape.together * self._shape.bundle * self._team.threads
+        self._scores = aligned((queries, self.max_context + 8), np.float32)
 
     def _measured(self, team: Team) -> Team:
         """`team`, if it is worth its cores. Some virtual machines show a core's two threads as two cores: they

@@ -31,3 +31,8 @@ class Shape:
         """
         group = self.heads // self.kv_heads
         return group if group in (5, 7) else max(n for n in range(1, 5) if group % n == 0)
+
+    @property
+    def bundle(self) -> int:
+        """How many rows attention takes at a time. Where heads go together, rows that do so too gain no more."""
+        return 32 if self.together == 1 else 1

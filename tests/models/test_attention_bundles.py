@@ -1,0 +1,37 @@
+"""Rows that attend together get the bits that each gets alone."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from dsdpmodels.base import TreeRequest
+from dsdpmodels.compute import Compute
+from dsdpmodels.files.models_store import ModelFiles
+from dsdpmodels.loading import load_target
+from dsdpmodels.own._attention import OWN, SPAN
+from tests.backend_models import SMALL, write_model
+from tests.test_backend_identity import Alone, path_of, random_tree
+
+SEED = 3
+SHAPE = SMALL | {"layers": 2, "heads": 2, "kv_heads": 2, "head_dim": 128}
+"""No heads share keys, and a head has more vectors than fit the registers."""
+
+
+@pytest.mark.parametrize(("form", "threads"), [("q4", 2), pytest.param("", 1, marks=pytest.mark.slow)])
+def test_sessions_that_share_slots_and_part_anywhere(tmp_path: Path, form: str, threads: int) -> None:
+    files, rng = ModelFiles("llama", "random", write_model(tmp_path, SHAPE), form), np.random.default_rng(SEED)
+    target, alone = load_target(files, compute=Compute("own", threads=threads)), Alone(load_target(files))
+    text = rng.integers(0, 512, 5 * SPAN + 3).tolist()
+    target.prefill("all", text, len(text))
+    requests = []
+    for key, cut in enumerate((0, 1, SPAN, OWN - 1, OWN, OWN + 1, 2, len(text) - SPAN + 1, len(text) - 1)):
+        target.share(key, "all", len(text) - cut)
+        prefix = [*text[: len(text) - cut], *rng.integers(0, 512, rng.integers(1, 4)).tolist()]
+        requests.append(TreeRequest(key, prefix, *random_tree(rng, 512, 40 if key == 1 else 4)))
+    for request, rows in zip(requests, target.score(requests)):
+        for node in range(len(rows)):
+            path = path_of(list(request.prefix), list(request.tokens), list(request.parents), node)
+            assert rows.row(node).tobytes() == alone.logits(path).tobytes(), f"seed {SEED}, session {request.key}"
