@@ -7,14 +7,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsdproto.policy.batching import PREFILL_CHUNK
-from dsdproto.policy.pieces import LEAST, MOST_SECONDS, Pieces
+from dsdproto.policy.pieces import LEAST, MOST_ALONE, MOST_SECONDS, Pieces
 
 
-def read(pieces: Pieces, positions: int, forward: float, row: float) -> list[float]:
+def read(pieces: Pieces, positions: int, forward: float, row: float, others: bool = True) -> list[float]:
     """Seconds of each piece of a prefix, where a forward takes ``forward`` and a row besides."""
     took = []
     while positions > 0:
-        count = min(pieces.most(others=True), positions)
+        count = min(pieces.most(others), positions)
         took.append(forward + row * count)
         pieces.observe(count, took[-1])
         positions -= count
@@ -27,7 +27,15 @@ def read(pieces: Pieces, positions: int, forward: float, row: float) -> list[flo
 def test_the_size_follows_the_model(forward: float, row: float, size: int) -> None:
     pieces = Pieces()
     read(pieces, 2000, forward, row)
-    assert pieces.size == size == pieces.most(others=False)
+    assert pieces.size == size == pieces.most(others=True)
+
+
+@pytest.mark.parametrize(("forward", "row", "least"), [(0.14, 0.027, PREFILL_CHUNK), (0.4, 0.06, 32), (4, 0.5, LEAST)])
+def test_alone_a_verifier_reads_large_pieces(forward: float, row: float, least: int) -> None:
+    pieces = Pieces()
+    _, *later = read(pieces, 2000, forward, row, others=False)
+    assert pieces.most(others=False) >= least and pieces.most(others=True) == LEAST
+    assert max(later) <= 1.1 * max(MOST_ALONE, forward + LEAST * row)
 
 
 @given(st.floats(0.0, 0.1), st.floats(1e-4, 0.05), st.integers(200, 3000))
