@@ -186,3 +186,9 @@ def test_totals_keep_members_and_the_last_guests(monkeypatch: pytest.MonkeyPatch
     for name in "abc":
         home.join(name, TAB).ask(8, name)
     assert set(home.leader.totals.drafters) == set(map(madeup.node_id, (SERVER, "b", "c")))
+
+
+def test_the_time_for_a_long_prompt_is_not_taken_for_that_of_a_round() -> None:
+    """It would make rows look free, and waiting too. These models take no longer behind a long text."""
+    short, long = (Home(LARGE).join("native", NATIVE, guest=False).ask(40, times=4, prompt=size) for size in (8, 4000))
+    assert long < 1.1 * short

@@ -233,8 +233,11 @@ def take_verdict(
         if computed:
             cost.observe(verdict.rows, compute)
             cost.shared(own, verdict.rows, (verdict.queue_us or 0) / 1e6, compute)
-        extra = max(0.0, now - flight.since - compute)
-        session.overhead += OVERHEAD_GAIN * (extra - session.overhead)
+        # A verifier's first round has waited for the prefix. Taken for a round's overhead, that would make rows and
+        # waiting look free for dozens of rounds.
+        if seat.round > 1:
+            extra = max(0.0, now - flight.since - compute)
+            session.overhead += OVERHEAD_GAIN * (extra - session.overhead)
     _observe_round(session, subtree, path, verdict, now)
     observe_trials(session, subtree, path)
     block = _block(session, tokens, [subtree.nodes[number - 1] for number in path], verdict.logprobs)

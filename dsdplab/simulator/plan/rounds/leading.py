@@ -244,8 +244,9 @@ class Leader:
         session.accepted += path
         self._said += 1
         self.cost.shared(1 + nodes, rows, queue, seconds)
-        extra = now - session.asked_at - seconds
-        session.overhead += OVERHEAD_GAIN * ((extra if extra > 0.0 else 0.0) - session.overhead)
+        if session.rounds > 1:
+            extra = now - session.asked_at - seconds
+            session.overhead += OVERHEAD_GAIN * ((extra if extra > 0.0 else 0.0) - session.overhead)
         seat = session.seat
         if type(session.window) is not Adaptive:  # which learns nothing
             pace, lag = now - session.verified_at, None if seat is None else seat.lag.last
