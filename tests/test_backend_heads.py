@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import numpy as np
 import pytest
 
 from dsdpmodels.files.hf_files import bf16_bits, from_bf16
+from dsdpmodels.base import ExpandRequest
+from dsdpmodels.files.models_store import ModelFiles
+from dsdpmodels.loading import load_draft
 from dsdpmodels.own.heads import SAMPLED, Met, ShortHead, best_ids, common_ids
+from tests.backend_models import SMALL, write_model
 
 IDS = np.arange(0, 5000, 2, dtype=np.int32)
 MET = np.array([7, 4999, 12, 301], np.int32)  # 12 is listed
@@ -86,3 +92,14 @@ def test_best_ids_are_those_of_a_sort(size: int, shape: str) -> None:
         ids = best_ids(row, count)
         assert ids.dtype == np.int32 and len(ids) == count and (np.diff(ids) > 0).all()
         assert np.array_equal(np.sort(row[ids]), np.sort(row)[-count:])
+
+
+def test_a_draft_model_has_all_ids_unless_it_is_a_copy_of_its_target(tmp_path: Path) -> None:
+    shape = SMALL | {"layers": 1, "vocab": 5000}
+    small, large = (write_model(tmp_path / str(layers), shape | {"layers": layers}) for layers in (1, 2))
+    rare = []
+    for target in (small, large):
+        draft = load_draft(ModelFiles("llama", "draft", small, "q4"), ModelFiles("llama", "target", target))
+        ((found,),) = draft.expand([ExpandRequest("s", (1, 2, 3))])
+        rare.append(bool((found.ids >= len(common_ids(5000))).any()))
+    assert rare == [False, True]

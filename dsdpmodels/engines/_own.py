@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
 
-from dsdpmodels.base import DraftBackend, TargetBackend, UnsupportedModel
+from dsdpmodels.base import DraftBackend, ModelError, TargetBackend, UnsupportedModel
 from dsdpmodels.files._shipped_draft import read_shipped
 from dsdpmodels.files.converted import mark_of
 from dsdpmodels.files.gguf_blocks import FOUR_BITS
-from dsdpmodels.files.hf_files import function_digest, read_config
+from dsdpmodels.files.hf_files import LlamaConfig, function_digest, read_config
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.tokens import vocabulary
 from dsdpmodels.own.draft import LlamaDraft
@@ -65,9 +66,23 @@ def load_draft(request: LoadRequest) -> DraftBackend:
     size, rows = _size(source, opened), model.head_weight(opened.weights)
     if model.packings != (FOUR,):
         return LlamaDraft(files.name, model, WholeHead(Head(model, rows[:size], panels)), size)
-    ids = common_ids(size) if shortlist is None else shortlist
+    ids = _listed(size, opened.config, request.target) if shortlist is None else shortlist
     listed = rows[: len(ids)] if shortlist is None else rows[ids]  # the first ids are the common ones
     return LlamaDraft(files.name, model, ShortHead(Head(model, listed, panels), rows, ids), size)
+
+
+def _listed(size: int, config: LlamaConfig, target: ModelFiles | None) -> np.ndarray:
+    """The ids that a four-bit draft model can say: all, unless it is a copy of its target.
+
+    A short head saves a seventh of a draft token and cannot say one token in thirteen of everyday text. That is a draw
+    where the draft model is what a round waits for, and a loss beside any larger target.
+    """
+    with suppress(ModelError, UnsupportedModel):
+        if target is not None and target.path is not None:
+            its = read_config(target.path)
+            if (its.layers, its.hidden) == (config.layers, config.hidden):
+                return common_ids(size)
+    return np.arange(size, dtype=np.int32)
 
 
 def layers_of(files: ModelFiles) -> int:

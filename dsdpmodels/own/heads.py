@@ -1,8 +1,8 @@
 """From a drafter's hidden states to candidates: over every id, or over few ids in two steps.
 
 A four-bit copy of SmolLM2 spends a fifth of its bytes on a head over 49,152 ids, nearly all of them in vain. A list of
-a quarter of the ids, with those that its session has met already (names, numbers, rare words come back), holds what
-the target says next as often as not to matter: 99.3 % of answer tokens on GSM8K, 98.4 % on HumanEval.
+a quarter of the ids, with those that its session has met already (names, numbers, rare words come back), holds 99 %
+of what the target says on GSM8K and 98 % on HumanEval, but only 92 % in everyday chat. So the list may be all ids.
 """
 
 from __future__ import annotations
