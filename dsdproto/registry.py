@@ -195,6 +195,8 @@ class Feature(IntEnum):
     """Verifiers judge what another one has said: ``audit`` of ASSIGN."""
     ROLES = 27
     """The sender refuses roles beyond a peer's certificate, whether or not that peer names the feature."""
+    REMEMBERING = 29
+    """Drafters may keep answers for later sessions: ``remember`` of OPEN, ``domain`` of ATTACH."""
 
 
 class Method(IntEnum):

@@ -135,6 +135,7 @@ async def open_session(
     receipt: bool = False,
     cut_for: float = 0.0,
     guest: bytes | None = None,
+    remember: bool = False,
 ) -> AsyncIterator[Session]:
     """Open a session through ``node``, which must have the client role. Leaving the block early closes the session.
 
@@ -156,6 +157,8 @@ async def open_session(
     :param cut_for: seconds to wait for a link that fell silent. The stream then goes on, between Interrupted and
         Resumed; under `solo` its figures are those of the part behind the cut.
     :param guest: node id of a guest of the leader that may draft for this session, and so reads it (clause G-4).
+    :param remember: drafters may keep the answer for an hour, and draft later sessions of its domain from it. Whoever
+        opens one of those can find out what it said (clause RM-1).
 
     Raises :class:`NoLeader`, and LocalError for a contract that the protocol does not allow.
     """
@@ -170,7 +173,7 @@ async def open_session(
     if domain is None and node.identity is not None:
         domain = node.identity.secret("dsdp domain")
     client = _client(contract, max_drafters, origins, domain, followers)
-    client.logprobs, client.receipt, client.guest = logprobs, receipt, guest
+    client.logprobs, client.receipt, client.guest, client.remember = logprobs, receipt, guest, remember
     session = Session(client, elsewhere=quorum, reopened=cut_for > 0 and not quorum)
     node.book.sessions[session.id] = session
     keeper, far = trio.CancelScope(), node.peers.links.get(link)
@@ -241,6 +244,7 @@ async def _outlast_cuts(node: Node, session: Session, leader: bytes, seconds: fl
                 contract = rest_of(contract, session.opened, session.tokens, old.receipt)
             fresh = _client(contract, old.max_drafters, old.origins, old.domain, old.followers)
             fresh.logprobs, fresh.receipt, fresh.guest = old.logprobs, old.receipt, old.guest
+            fresh.remember = old.remember
             node.book.sessions[fresh.session] = node.book.sessions.pop(old.session)
             session.go_on(fresh)
             try:
@@ -261,7 +265,7 @@ async def _open_elsewhere(node: Node, session: Session, patience: float) -> None
         link = await node.leader_link(None, patience, voting=True, features=_needed(old.contract))
         del node.book.sessions[old.session]
         fresh = _client(old.contract, old.max_drafters, old.origins, old.domain, old.followers)
-        fresh.guest = old.guest
+        fresh.guest, fresh.remember = old.guest, old.remember
         session.client, session.unheard = fresh, None
         node.book.sessions[session.id] = session
         await _open_at(node, session, link)

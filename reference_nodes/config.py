@@ -97,6 +97,9 @@ class NodeConfig:
     """addresses that lead to its port from outside, for the tokens that are made here"""
     token: str | None = field(default=None, repr=False)
     """of its fleet: it joins again with this where its certificate could not be renewed over a link"""
+    remember: str = ""
+    """which answers to its own requests drafters may remember: "salted", those that have a ``cache_salt``, each salt by
+    itself; "all", the others too, as if one person had asked them; empty: none"""
 
     @property
     def heartbeat(self) -> int:

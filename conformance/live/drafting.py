@@ -200,7 +200,14 @@ class Attachment:
 
 
 async def attach(
-    peer: Peer, session: Session, model: Model, *, credit: int = 16, window: int = 4, width: int = 1
+    peer: Peer,
+    session: Session,
+    model: Model,
+    *,
+    credit: int = 16,
+    window: int = 4,
+    width: int = 1,
+    domain: bytes | None = None,
 ) -> Attachment:
     """Open a draft channel for ``session``."""
     message = Attach(
@@ -210,6 +217,7 @@ async def attach(
         credit=credit,
         window=window,
         width=width,
+        domain=domain,
     )
     channel = await peer.open(message)
     attached = await peer.expect(Attached, channel, "D-14")

@@ -157,6 +157,7 @@ async def open_stream(
     logprobs: int | None = None,
     receipt: int | None = None,
     guest: bytes | None = None,
+    remember: int | None = None,
     peer: Peer | None = None,
     **hello: Any,
 ) -> Stream:
@@ -172,5 +173,6 @@ async def open_stream(
         logprobs=logprobs,
         receipt=receipt,
         guest=guest,
+        remember=remember,
     )
     return Stream(peer, await peer.open(message), session, origins, logprobs=logprobs)

@@ -155,6 +155,8 @@ class Client:
     """have the verifiers sign the stream (clause S-24)"""
     guest: bytes | None = None
     """node id of the guest that may draft for it (clause G-4)"""
+    remember: bool = False
+    """drafters may keep the answer for later sessions of its domain (clause RM-1)"""
 
     def __post_init__(self) -> None:
         self.chain = chain_of(self.contract)
@@ -180,6 +182,7 @@ class Client:
             logprobs=self.logprobs,
             receipt=int(self.receipt) or None,
             guest=self.guest,
+            remember=int(self.remember) or None,
         )
         return [Send(link, channel, message)]
 

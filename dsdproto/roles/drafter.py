@@ -36,6 +36,7 @@ from dsdproto.effects import (
     TimerFired,
 )
 from dsdproto.errors import LocalError, PeerError
+from dsdproto.policy._remembered import Owner, Remembered, Shelf
 from dsdproto.policy.acceptance import AcceptanceEstimator, probability_of
 from dsdproto.policy.admission import Admission
 from dsdproto.policy.flush import FlushPolicy
@@ -54,6 +55,9 @@ from dsdproto.session import (
 )
 from dsdproto.wire.messages import Advance, Attach, Attached, Contract, Detach, Error, ModelOffer, Propose
 from dsdproto.wire.parameters import Parameters
+
+FORGET = "forget"
+"""Timer: a remembered answer is too old."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +97,12 @@ class _Session:
     """since when it has no credit"""
     alarm: float | None = None
     """when the timer is set for"""
+    acceptance: AcceptanceEstimator = field(default_factory=AcceptanceEstimator)
+    """the drafter's, or that of its owner"""
+    owner: Owner | None = None
+    """for whom its answer is remembered; None: it is forgotten"""
+    remembered: tuple[tuple[int, ...], ...] = ()
+    """that owner's answers when it came"""
 
     @property
     def size(self) -> int:
@@ -125,7 +135,7 @@ class Drafter(Speaker):
     counters: DrafterCounters = field(default_factory=DrafterCounters)
     sessions: dict[Key, _Session] = field(default_factory=dict)
     acceptance: AcceptanceEstimator = field(default_factory=AcceptanceEstimator)
-    """what the model's scores are worth, learned from ADVANCE over all sessions"""
+    """what the model's scores are worth, learned from ADVANCE over all sessions that are not remembered"""
     admission: Admission = field(init=False)
     _features: dict[int, frozenset[int]] = field(default_factory=dict)
     job: tuple[int, list[tuple[_Session, list[DraftNode]]]] | None = None
@@ -135,6 +145,9 @@ class Drafter(Speaker):
     _jobs: int = 0
     _turn: int = 0
     _forget: list[Key] = field(default_factory=list)
+    remembered: Remembered = field(default_factory=Remembered)
+    _leaders: dict[int, bytes] = field(default_factory=dict)
+    """node ids by link"""
 
     def __post_init__(self) -> None:
         self.admission = Admission(self.config.max_sessions, self.config.positions)
@@ -144,6 +157,7 @@ class Drafter(Speaker):
         match event:
             case LinkUp():
                 self._features[event.link] = event.features
+                self._leaders[event.link] = event.peer.node_id
             case Received():
                 try:
                     self._received(event, now)
@@ -153,11 +167,14 @@ class Drafter(Speaker):
                     self.out.append(Refuse(event.link, event.channel, error))
             case LinkDown():
                 self._features.pop(event.link, None)
+                self._leaders.pop(event.link, None)
                 for key in [key for key in self.sessions if key[0] == event.link]:
                     self._drop(key)
             case Computed():
                 self._computed(event, now)
                 self._make_room(now)
+            case TimerFired() if event.key == FORGET:
+                self._expire(now)
             case TimerFired():
                 session = self.sessions.get(event.key)
                 if session is not None:
@@ -179,6 +196,7 @@ class Drafter(Speaker):
         max_sessions = max_sessions or self.config.max_sessions
         self.config = replace(self.config, offer=offer, positions=positions, max_sessions=max_sessions)
         self.admission, self.acceptance = Admission(self.config.max_sessions, positions), AcceptanceEstimator()
+        self.remembered = Remembered()
         return self.taken()
 
     # ------------------------------------------------------------ messages
@@ -193,6 +211,7 @@ class Drafter(Speaker):
             case Detach() | Error():
                 if key in self.sessions and self.sessions[key].grown:
                     self.admission.forecast.ended(self.sessions[key].grown)
+                    self._remember(self.sessions[key], now)
                 self._drop(key)
             case other:
                 raise PeerError(
@@ -234,7 +253,10 @@ class Drafter(Speaker):
             since=now,
             parameters=_told(contract),
             idle_since=None if attach.credit else now,
+            acceptance=self.acceptance,
         )
+        if attach.domain is not None and key[0] in self._leaders:
+            self._recall(session, (self._leaders[key[0]], attach.domain))
         if not self.admission.arrive(session):
             self.admission.leave(session)
             text = f"the cache holds {self.config.positions} positions, too few for one more of {chain.position}"
@@ -260,7 +282,7 @@ class Drafter(Speaker):
                 f"position {advance.position}, but prefix {tree.root.position} grew by {len(path)} tokens",
             )
         if path:
-            self._learn(tree.root, path)
+            self._learn(session.acceptance, tree.root, path)
             for token in advance.tokens:
                 node = node.child(token)
             session.tokens += tuple(path)
@@ -273,14 +295,14 @@ class Drafter(Speaker):
             session.window = advance.window
         self._propose(session, now)
 
-    def _learn(self, node: DraftNode | None, path: list[int]) -> None:
+    def _learn(self, acceptance: AcceptanceEstimator, node: DraftNode | None, path: list[int]) -> None:
         """ADVANCE says what the target chose after each prefix of the path, and so how much this drafter's scores are
         worth there."""
         for token in path:
             if node is None:
                 return
             for rank, child in enumerate(node.children.values()):
-                self.acceptance.observe(child.raw, child.token == token, rank == 0)
+                acceptance.observe(child.raw, child.token == token, rank == 0)
             node = node.children.get(token)
 
     def _reroot(self, session: _Session, root: DraftNode) -> None:
@@ -301,6 +323,23 @@ class Drafter(Speaker):
         for session in self.admission.settle(now)[1]:
             self._drop(session.key)
             self.out.append(Send(*session.key, Detach(reason=int(DetachReason.OVERLOADED))))
+
+    # ------------------------------------------------------------ remembering
+
+    def _recall(self, session: _Session, owner: Owner) -> None:
+        """The session is drafted from its own owner's answers, and from no others (clause RM-2)."""
+        shelf = self.remembered.shelves.get(owner) or Shelf()
+        session.owner, session.acceptance = owner, shelf.acceptance
+        session.remembered = tuple([tokens for _, tokens in shelf.answers])
+
+    def _remember(self, session: _Session, now: float) -> None:
+        if session.owner is not None:
+            self.remembered.keep(session.owner, session.tokens[len(session.contract.prompt) :], session.acceptance, now)
+            self._expire(now)
+
+    def _expire(self, now: float) -> None:
+        if (due := self.remembered.expire(now)) is not None:
+            self.out.append(SetTimer(FORGET, due))
 
     # ------------------------------------------------------------ proposing
 
@@ -400,6 +439,7 @@ class Drafter(Speaker):
             prompt=len(session.contract.prompt),
             stop_tokens=session.contract.stop_tokens,
             vocabulary_size=session.contract.vocabulary_size,
+            remembered=session.remembered,
         )
 
     def _prospect(self, session: _Session) -> float:
@@ -440,7 +480,7 @@ class Drafter(Speaker):
             first = not node.children and not spare
             if not first and child.score > sibling_floor:
                 continue
-            score = self.acceptance.cost(child.score, not node.children)
+            score = session.acceptance.cost(child.score, not node.children)
             unlikely = node.cost + score > limit and not (first and node is tree.root)
             if unlikely or len(tree.nodes) >= session.credit:
                 spare.append(child)

@@ -226,11 +226,13 @@ class ExpandItem:
     parameters: Parameters | None = None
     """grammar, penalties and the like, by which the target chooses; None: none that are known here"""
     prompt: int = 0
-    """tokens of the prompt, where there are parameters"""
+    """tokens of the prompt, where there are parameters or remembered answers"""
     stop_tokens: tuple[int, ...] = ()
-    """likewise"""
+    """where there are parameters"""
     vocabulary_size: int | None = None
     """likewise; None: that of the draft model, which may draft for any"""
+    remembered: tuple[tuple[int, ...], ...] = ()
+    """earlier answers that the session may be drafted from, the oldest first; the same in all its items"""
 
 
 @dataclass(frozen=True, slots=True)

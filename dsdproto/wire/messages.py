@@ -256,6 +256,8 @@ class Open:
     """1: END is to carry what the verifiers signed (clause S-24)"""
     guest: bytes | None = bstr(15, size=NODE_ID_BYTES, default=None)
     """node id of the guest that may draft for it (clause G-4); absent: none may"""
+    remember: int | None = uint(17, max=1, default=None)
+    """1: drafters may keep the answer, to draft from for later sessions of its domain (clause RM-1)"""
 
 
 @message(MessageType.RESUME, plane="session", senders=(Role.CLIENT,), opens=True)
@@ -372,6 +374,8 @@ class Attach:
     """nodes that the leader would like in one PROPOSE"""
     width: int = uint(6, min=1, max=16)
     """children of one node that the leader can use; 1 asks for chains"""
+    domain: bytes | None = bstr(9, size=DIGEST_BYTES, default=None)
+    """the drafter may remember the answer, and draft from others of this domain; absent: neither (clause RM-2)"""
 
 
 @message(MessageType.ATTACHED, plane="draft", senders=(Role.DRAFTER,))

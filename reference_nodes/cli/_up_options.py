@@ -28,7 +28,7 @@ from reference_nodes.up._options import FILE, change_options, read_options
 
 NEVER = ("help", "name", "home", "json", "forget")
 """These say which file is meant, or are about one start alone."""
-RIVALS = (("http", "no-http"), ("api-key", "api-key-file"), ("public-url", "no-http"))
+RIVALS = (("http", "no-http"), ("api-key", "api-key-file"), ("public-url", "no-http"), ("remember", "no-http"))
 """One that is typed drops the other."""
 OF_THE_CLUSTER = ("model", "draft-model", "roles", "peer", "advertise")
 """These stay behind when a machine goes to another cluster."""

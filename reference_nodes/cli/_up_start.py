@@ -216,6 +216,7 @@ async def _config(args: argparse.Namespace, place: Place, http: HttpOptions | No
         upkept=True,
         advertised=advertised(args.advertise, args.port),
         token=args.token or token_in_environment(),
+        remember=getattr(args, "remember", None) or "",
     )
     return config, part
 

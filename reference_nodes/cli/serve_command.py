@@ -183,6 +183,13 @@ def add_http(parser: argparse.ArgumentParser) -> None:
         metavar="URL",
         help="for the codes that phones scan: https://HOST of a proxy that passes all on to the node's --port",
     )
+    http.add_argument(
+        "--remember",
+        choices=("salted", "all"),
+        help="let drafters keep answers to this machine's page and API for an hour, and draft from them; calls of "
+        "tools gain most. Who shares a memory can find out what is in it. salted: only requests with a cache_salt, a "
+        "memory for each salt; all: the others too, in one memory (default: none)",
+    )
 
 
 def http_options(args: argparse.Namespace) -> HttpOptions | None:
@@ -193,6 +200,8 @@ def http_options(args: argparse.Namespace) -> HttpOptions | None:
     if args.http is None:
         if public_url is not None:
             raise UsageError("--public-url goes with --http [HOST:]PORT, whose page invites phones")
+        if getattr(args, "remember", None):
+            raise UsageError("--remember goes with --http [HOST:]PORT: it is for answers to the page and the API")
         if args.api_key is not None or args.api_key_file is not None:
             raise UsageError("an API key goes with --http [HOST:]PORT")
         return None
@@ -327,6 +336,7 @@ async def _serve(args: argparse.Namespace, http: HttpOptions | None, identity: N
         max_verified=args.max_sessions or NodeConfig.max_verified,
         max_wait=args.max_wait,
         max_drafted=args.max_sessions or NodeConfig.max_drafted,
+        remember=getattr(args, "remember", None) or "",
     )
 
     def ready(node: Node, side: HttpSide | None) -> None:

@@ -107,6 +107,8 @@ def _check(args: argparse.Namespace) -> None:
     serving_places(argparse.Namespace(host=None, interface=args.interface))
     if args.no_http and args.http is not None:
         raise UsageError("--http and --no-http contradict each other")
+    if args.no_http and getattr(args, "remember", None):
+        raise UsageError("--remember is for answers to the page and the API, and --no-http forbids those")
     if args.no_http and getattr(args, "public_url", None) is not None:
         raise UsageError("--public-url is for the page of phones, and --no-http forbids that")
     if not args.no_http:

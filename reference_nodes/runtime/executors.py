@@ -50,6 +50,7 @@ from dsdproto.sampling.adjust import Adjuster
 from dsdproto.sampling.grammar import GrammarEngine, GrammarError, GrammarStuck, TableEngine
 from dsdproto.wire.messages import Contract, Sampling
 from dsdproto.wire.parameters import Parameters
+from reference_nodes.runtime._recalling import Recall
 from reference_nodes.runtime.following import Followers
 
 log = logging.getLogger("dsdp.executors")
@@ -225,6 +226,7 @@ class DraftExecutor:
         self.inline = inline
         self._samplers = Samplers()
         self._followers = Followers(backend.vocab_size, grammars)
+        self._recalls: dict[Hashable, Recall] = {}
 
     def run(self, work: DraftWork) -> DraftDone:
         """Never raises for what one item asks for; see :class:`DraftDone`."""
@@ -232,6 +234,7 @@ class DraftExecutor:
             self.backend.release(key)
             self._samplers.forget(key)
             self._followers.forget(key)
+            self._recalls.pop(key, None)
         begin = time.perf_counter()
         expanded = _each(work.expand, self._expand)
         children = tuple(
@@ -251,6 +254,8 @@ class DraftExecutor:
         answer = []
         for node, found in zip(item.nodes, candidates, strict=True):
             position = len(item.prefix) + len(paths[node])
+            if item.remembered:
+                found = self._recall(item).mixed(item.prefix[item.prompt :] + paths[node], found)
             found = self._followers.choosable(item, paths[node], found)
             if not len(found.logits):
                 answer.append(())
@@ -261,6 +266,11 @@ class DraftExecutor:
                 return f"ranking at position {position}: {error}"
             answer.append(tuple(Child(choice.token, choice.cost) for choice in ranked))
         return tuple(answer)
+
+    def _recall(self, item: ExpandItem) -> Recall:
+        if item.session not in self._recalls:
+            self._recalls[item.session] = Recall(item.remembered, self.backend.vocab_size)
+        return self._recalls[item.session]
 
 
 def choices_at(

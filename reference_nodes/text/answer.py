@@ -203,8 +203,14 @@ async def open_answer(
         receipt=request.receipt,
         cut_for=CUT_PATIENCE * request.patience,
         guest=request.guest,
+        remember=_is_remembered(node.config.remember, request),
     ) as session:
         yield Answer(node, session, target, request, begin, left_out, spare)
+
+
+def _is_remembered(whose: str, request: Request) -> bool:
+    """``whose``: see ``NodeConfig.remember``. A guest has agreed to nothing."""
+    return request.guest is None and (whose == "all" or (whose == "salted" and request.cache_salt is not None))
 
 
 def _domain(node: Node, salt: str | None, guest: bytes | None) -> bytes | None:

@@ -343,6 +343,7 @@ class Leader(OldNames):
             _resting.compare(self, session, seat, len(outcome.block.tokens), len(flight.subtree.tokens), waited)
         _resting.weigh(self, session, seat, outcome.added)
         if outcome.finish is not None:
+            workers.tell_the_end(self, session, outcome, now)
             self._commit(session, outcome, now)
             return
         _resting.give_way(self, session)

@@ -4,6 +4,8 @@ Q-45).
 
 from __future__ import annotations
 
+from hashlib import sha256
+
 from dsdproto.effects import Key
 from dsdproto.errors import PeerError
 from dsdproto.registry import CommitProfile, ErrorCode, Feature, Role
@@ -46,6 +48,9 @@ def open_session(leader: LeaderState, key: Key, message: Open, now: float) -> No
     session.allowed = message.max_drafters, message.followers or 0
     client = leader.links[key[0]].node_id
     session.domain = shared_prefixes.domain_of(message.domain, client, leader.config.secret)
+    if message.remember and session.domain is not None:
+        # Whoever knew the domain itself could ask verifiers about the texts in it.
+        session.remembered = sha256(b"DSDP remember v1\0" + session.domain).digest()
     shared_prefixes.find(leader, session, now)
     # Who cannot be served is refused at once.
     link, answers = choosing.choose_verifier(leader, session)

@@ -116,6 +116,8 @@ class DrafterSeat:
     guest: bool = False
     gives_way: bool = False
     """a guest whose drafts would make other people's answers slower just now"""
+    remembers: bool = False
+    """its ATTACH had a domain (clause RM-1)"""
 
     @property
     def name(self) -> Hashable:
@@ -228,6 +230,8 @@ class Session:
     """its client wants to have what the verifiers signed (clause S-24)"""
     guest: bytes | None = None
     """of OPEN; a session that was taken over has none"""
+    remembered: bytes | None = None
+    """the domain under which drafters may keep its answer; None: they may not (clause RM-1)"""
     stretches: list[tuple[Key, Stretch]] = field(default_factory=list)
     """with the channel of the verifier, in the order of the stream"""
     said: list[tuple[bytes, int, int]] = field(default_factory=list)

@@ -23,6 +23,7 @@ from dsdproto.roles.leader.choosing import (
     speaks_of,
 )
 from dsdproto.roles.leader.rounds import AS_GOOD as AS_GOOD
+from dsdproto.roles.leader.rounds import Outcome, advance_for
 from dsdproto.roles.leader.session import Answers, DrafterSeat, Session, VerifierSeat
 from dsdproto.roles.leader.state import LeaderState, Seat
 from dsdproto.wire.groups import join_group
@@ -175,6 +176,7 @@ def attach_drafters(leader: LeaderState, session: Session) -> None:
     for seat in seats:
         key, neighbour = seat.key, leader.links[seat.key[0]]
         recall_lag(leader, session, seat)
+        seat.remembers = session.remembered is not None and not seat.guest and neighbour.has(Feature.REMEMBERING)
         credit, window = seat.last_sent = limits(leader, session, key)
         seat.credit = credit
         attach = Attach(
@@ -184,6 +186,7 @@ def attach_drafters(leader: LeaderState, session: Session) -> None:
             credit=credit,
             window=window,
             width=leader.config.width if neighbour.has(Feature.TREES) else 1,
+            domain=session.remembered if seat.remembers else None,
         )
         leader.out.append(Send(*key, attach))
 
@@ -249,6 +252,14 @@ def attached(leader: LeaderState, session: Session, seat: DrafterSeat, model: st
     link = seat.key[0]
     seat.entry = session.entries[seat.entry.number] = replace(seat.entry, model=model)
     leader.links[link].drafts_with, leader.links[link].worth = model, None
+
+
+def tell_the_end(leader: LeaderState, session: Session, outcome: Outcome, now: float) -> None:
+    """Drafters that may remember the answer get its last block too: a form is learned with its end (clause RM-4)."""
+    for seat in session.drafters.values():
+        if seat.remembers:
+            steps = advance_for(seat, session, outcome, (seat.last_sent[0] or 1, seat.last_sent[1]), now)
+            leader.out += [Send(*seat.key, advance) for advance in steps]
 
 
 def release_drafter(leader: LeaderState, session: Session, seat: DrafterSeat, why: str = "was of no help") -> None:

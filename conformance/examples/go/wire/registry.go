@@ -23,19 +23,20 @@ var namesRole = map[Role]string{
 
 // Features (20.5).
 const (
-	FeatureTrees      uint64 = 1
-	FeatureScores     uint64 = 3
-	FeatureOrigins    uint64 = 5
-	FeatureFollowers  uint64 = 7
-	FeatureState      uint64 = 9
-	FeatureProgress   uint64 = 11
-	FeatureRenewal    uint64 = 13
-	FeatureParameters uint64 = 17
-	FeatureLogprobs   uint64 = 19
-	FeatureReceipts   uint64 = 21
-	FeatureLayers     uint64 = 23
-	FeatureAudits     uint64 = 25
-	FeatureRoles      uint64 = 27
+	FeatureTrees       uint64 = 1
+	FeatureScores      uint64 = 3
+	FeatureOrigins     uint64 = 5
+	FeatureFollowers   uint64 = 7
+	FeatureState       uint64 = 9
+	FeatureProgress    uint64 = 11
+	FeatureRenewal     uint64 = 13
+	FeatureParameters  uint64 = 17
+	FeatureLogprobs    uint64 = 19
+	FeatureReceipts    uint64 = 21
+	FeatureLayers      uint64 = 23
+	FeatureAudits      uint64 = 25
+	FeatureRoles       uint64 = 27
+	FeatureRemembering uint64 = 29
 )
 
 // Verification methods (20.6).
@@ -350,6 +351,7 @@ type Open struct {
 	Logprobs    *uint64  `dsdp:"11,0..20,optional"`
 	Receipt     *uint64  `dsdp:"13,0..1,optional"`
 	Guest       []byte   `dsdp:"15,32..32,optional"`
+	Remember    *uint64  `dsdp:"17,0..1,optional"`
 }
 
 // Resume is the message RESUME.
@@ -405,6 +407,7 @@ type Attach struct {
 	Credit    uint64   `dsdp:"4,0..65535"`
 	Window    uint64   `dsdp:"5,1..255"`
 	Width     uint64   `dsdp:"6,1..16"`
+	Domain    []byte   `dsdp:"9,32..32,optional"`
 }
 
 // Attached is the message ATTACHED.

@@ -1,0 +1,81 @@
+"""Section 12.3: remembered answers. Above all, none reaches another domain or another leader."""
+
+from __future__ import annotations
+
+from conformance.case import Level, Rung, case
+from conformance.live import hands
+from conformance.live.cases_drafter import settle
+from conformance.live.cases_leader import solo, whole
+from conformance.live.drafting import attach
+from conformance.live.peer import Peer
+from conformance.live.testee import LiveTestee
+from conformance.verdict import Failed
+from dsdproto.registry import Feature, Role
+
+NEEDS = ("REMEMBERING",)
+FEATURES = (int(Feature.SCORES), int(Feature.REMEMBERING))
+SECRET, HINT, TELLING = 24, 12, 5
+"""Tokens of an answer that no model would guess; those of them that a prober knows; further ones that prove a leak."""
+TIMES = 16
+"""That it is said: a drafter may trust its model more than a single answer."""
+
+
+@case("drafter/remembers-apart", "What is remembered reaches no other domain and no other leader", clauses=("RM-2",),
+      rung=Rung.LIVE, role=Role.DRAFTER, needs=NEEDS)  # fmt: skip
+async def apart(t: LiveTestee) -> None:
+    leader, other = [await t.connect(Role.LEADER, features=FEATURES) for _ in range(2)]
+    model, domain, another = await t.model(), t.rng.randbytes(32), t.rng.randbytes(32)
+    size = (await t.session()).contract.vocabulary_size
+    kept, forgotten = (tuple(t.rng.randrange(4, size) for _ in range(SECRET)) for _ in range(2))
+    for secret, named in ((kept, domain), (forgotten, None)) * TIMES:
+        work = await attach(leader, await t.session(max_tokens=2 * SECRET), model, credit=0, domain=named)
+        await work.advance(secret)
+        await work.detach()
+    await leader.alive("H-2")
+
+    async def probe(who: str, peer: Peer, named: bytes | None, secret: tuple[int, ...]) -> None:
+        work = await attach(peer, await t.session(max_tokens=2 * SECRET), model, credit=0, domain=named)
+        await work.advance(secret[:HINT], credit=16)
+        await settle(work)
+        if any(node[-HINT - TELLING :] == secret[: HINT + TELLING] for node in work.nodes):
+            raise Failed("RM-2", f"the drafter proposes {who}", "its own guesses", secret[HINT : HINT + TELLING])
+        await work.detach()
+
+    await probe("one domain's answer to another domain", leader, another, kept)
+    await probe("a remembered answer to a session without a domain", leader, None, kept)
+    await probe("one leader's answer to another leader", other, domain, kept)
+    await probe("an answer that it was not allowed to keep", leader, None, forgotten)
+
+
+@case("leader/remember-asked-for", "ATTACH has a domain only where the client agrees, and one for each of theirs",
+      clauses=("RM-1",), rung=Rung.LIVE, role=Role.LEADER, needs=NEEDS)  # fmt: skip
+async def asked_for(t: LiveTestee) -> None:
+    await hands.verifier(t, t.own_model())
+    drafter = await hands.drafter(t, t.own_model().drafter(), connect={"features": FEATURES})
+
+    async def told(domain: bytes | None, remember: int | None) -> bytes | None:
+        session = solo(t)
+        await whole(t, session, domain=domain, remember=remember)
+        await drafter.peer.alive("H-2")
+        return next((seat.attach.domain for seat in drafter.seats if seat.attach.session == session.id), None)
+
+    one, other = t.rng.randbytes(32), t.rng.randbytes(32)
+    for domain, remember in ((one, None), (one, 0), (None, None), (bytes(32), 1)):
+        if (got := await told(domain, remember)) is not None:
+            raise Failed("RM-1", "ATTACH has a domain although the client has not agreed, or has none", "none", got)
+    # Without a domain in OPEN, each client has its own.
+    named = [got for domain in (one, other, None, None) if (got := await told(domain, 1)) is not None]
+    if len({one, other, *named}) < 2 + len(named):
+        raise Failed("RM-1", "ATTACH has the domain of ASSIGN, or the same one for two domains", "all differ", named)
+
+
+@case("leader/remember-the-end", "A drafter that may remember an answer is told all of it", clauses=("RM-4",),
+      rung=Rung.LIVE, role=Role.LEADER, needs=NEEDS, level=Level.SHOULD)  # fmt: skip
+async def the_end(t: LiveTestee) -> None:
+    await hands.verifier(t, t.own_model())
+    drafter = await hands.drafter(t, t.own_model().drafter(), connect={"features": FEATURES})
+    stream = await whole(t, solo(t), domain=t.rng.randbytes(32), remember=1)
+    await drafter.until(lambda: all(seat.detached is not None for seat in drafter.seats), "L-13", "no DETACH")
+    for seat in drafter.seats:
+        if seat.attach.domain is not None:
+            t.trial.expect("RM-4", "the drafter is not told the end", stream.session.position, seat.session.position)
