@@ -6,19 +6,21 @@ import statistics
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
-from dsdplab.bench.alone import decode_alone
-from dsdplab.bench.llamacpp import MODES, Chosen, missing, open_llamacpp
-from dsdplab.bench.spread import by_class, over, spread
-from dsdplab.bench.stage import Machines, Nodes, Stage, Told
+from dsdplab.bench._read_once import ReadOnce
+from dsdplab.bench.alone import decode_side_by_side
+from dsdplab.bench.llamacpp import MODES, Chosen, context_for, missing, open_llamacpp
+from dsdplab.bench.spread import by_class, over, over_classes, spread
+from dsdplab.bench.stage import Machines, Nodes, Remembering, Stage, Told
 from dsdplab.simulator.plan.contracts import Asked
 from dsdplab.simulator.plan.live import Clock, LiveModels
 from dsdplab.simulator.plan.run import seldom_collected
 from dsdplab.simulator.plan.scenario import Live
 from dsdplab.simulator.plan.workload import Request
-from reference_nodes.cli.options import Prompt
+from dsdpmodels.base import shares_prefixes
+from reference_nodes.cli.options import Prompt, UsageError
 from reference_nodes.draft_models import size_of
 from reference_nodes.text.vocabulary import Vocabulary
 
@@ -32,9 +34,16 @@ NOTE = (
     "a target of N times the layers: the added ones cost what a layer costs and add nothing, so that the text is that "
     "of the plain model"
 )
+SIMULATED = "Forwards are measured. The network is simulated, and so is the time that nodes need around forwards."
 
 Progress = Callable[[str, int, int], None]
 """Takes a stage, how much of it is done, and of how much."""
+
+
+def is_large(model: str) -> bool:
+    """See :data:`LARGE`."""
+    size = size_of(model)
+    return size is not None and size.parameters >= LARGE
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,14 +65,17 @@ class Plan:
     """beside the plain target, where it is installed"""
     llamacpp_prompts: int = 12
     """that it is given, in each of its modes"""
+    temperature: float = 0.0
+    """above 0, the plain target also answers at this one, over the first round trip"""
+    earlier: tuple[Prompt, ...] | None = None
+    """not None: a drafter that remembers gets these, and then the calls of tools among the prompts, or else all"""
 
     @classmethod
     def usual(cls, model: str, drafters: tuple[str, ...]) -> Plan:
         """What takes some minutes."""
-        size = size_of(model)
-        if size is None or size.parameters < LARGE:
+        if not is_large(model):
             return cls(model, drafters)
-        return cls(model, drafters, layers_times=(1,), prompts=12, llamacpp_prompts=4)
+        return cls(model, drafters, layers_times=(1,), prompts=13, llamacpp_prompts=6)
 
     def prompts_for(self, times: int, there: int) -> int:
         """How many of the prompts a target of that cost is given: few where each takes most of a minute."""
@@ -83,14 +95,25 @@ class Cell:
     alone: list[Told] = field(default_factory=list)
     drafted: list[Told] = field(default_factory=list)
     same: list[bool] = field(default_factory=list)
+    temperature: float = 0.0
+
+    @property
+    def timed(self) -> list[int]:
+        """The prompts whose answers have a speed: one that came in a single piece has none. Raises UsageError."""
+        pairs = enumerate(zip(self.alone, self.drafted))
+        if found := [at for at, (one, other) in pairs if one.seconds_per_token and other.seconds_per_token]:
+            return found
+        raise UsageError("each answer came in one piece, and so has no speed; ask for longer ones")
 
     @property
     def speedups(self) -> list[float]:
-        return [one.seconds_per_token / other.seconds_per_token for one, other in zip(self.alone, self.drafted)]
+        return [self.alone[at].seconds_per_token / self.drafted[at].seconds_per_token for at in self.timed]
 
     def document(self) -> dict[str, Any]:
         """For ``--json``."""
-        speedups = self.speedups
+        speedups, kinds = self.speedups, [self.kinds[at] for at in self.timed]
+        alone, drafted = ([some[at] for at in self.timed] for some in (self.alone, self.drafted))
+        first = [1e3 * (told.figures["ttft_s"] or 0.0) for told in self.drafted]
 
         def mean(name: str) -> float | None:
             values = [value for told in self.drafted if (value := told.figures[name]) is not None]
@@ -99,14 +122,18 @@ class Cell:
         return {
             "layers_times": self.layers_times,
             "rtt_ms": self.rtt,
-            "prompts": len(speedups),
+            "temperature": self.temperature,
+            "prompts": len(self.drafted),
+            "speedup_over_classes": over_classes(by_class(kinds, speedups)),
             "speedup": spread(speedups) | {"least": round(min(speedups), 3)},
-            "speedup_by_class": by_class(self.kinds, speedups),
+            "speedup_by_class": by_class(kinds, speedups),
             "speedup_by_prompt": [round(value, 3) for value in speedups],
-            "alone_ms_per_token": spread([1e3 * told.seconds_per_token for told in self.alone]),
-            "drafted_ms_per_token": spread([1e3 * told.seconds_per_token for told in self.drafted]),
+            "alone_ms_per_token": spread([1e3 * told.seconds_per_token for told in alone]),
+            "drafted_ms_per_token": spread([1e3 * told.seconds_per_token for told in drafted]),
+            "ms_per_token_by_class": by_class(kinds, [1e3 * told.seconds_per_token for told in drafted]),
             **{name: mean(name) for name in ("tokens_per_round", "rows_per_forward", "acceptance", "bytes_per_token")},
-            "first_token_ms": spread([1e3 * (told.figures["ttft_s"] or 0.0) for told in self.drafted]),
+            "first_token_ms": spread(first),
+            "first_token_ms_by_class": by_class(self.kinds, first),
             "first_token_alone_ms": spread([1e3 * (told.figures["ttft_s"] or 0.0) for told in self.alone]),
             "same_text": sum(self.same),
         }
@@ -150,42 +177,83 @@ class Bench:
         self.vocabulary = Vocabulary(plan.model)
         self.kinds = [prompt.kind for prompt in prompts]
         self.ids = [self.vocabulary.encode(prompt) for prompt in prompts]
-        self.asked = Asked((self.vocabulary.size, self.vocabulary.digest), self.vocabulary.stop_tokens, self.ids)
+        self.ids += [self.vocabulary.encode(prompt) for prompt in plan.earlier or ()]
+        self.asked = self._asked(0.0)
         self.cells: list[Cell] = []
+        self.sampled: list[Cell] = []
+        self.remembering: dict[str, Any] | None = None
         self.baseline: Baseline | None = None
-        self._texts: dict[int, tuple[int, ...]] = {}
-        """what the plain target says, by prompt"""
+        self._texts: dict[tuple[int, float], tuple[int, ...]] = {}
+        """what the plain target says, by prompt and temperature"""
+
+    def _asked(self, temperature: float) -> Asked:
+        words = self.vocabulary
+        return Asked((words.size, words.digest), words.stop_tokens, self.ids, temperature=temperature)
 
     def measure(self, times: int) -> None:
         """All distances of one cost, in turn on each prompt. Raises ScenarioError, StageError."""
-        plan, models, stages = self.plan, LiveModels(self._clock), {}
-        for rtt in plan.rtts:
-            machines = Machines(plan.model, plan.drafters, times, rtt / 1e3, plan.nodes)
-            stages[rtt] = Stage(machines, models, self.asked)
-            stages[rtt].ask(0, WARM_UP_TOKENS, len(plan.drafters))
-        count = plan.prompts_for(times, len(self.ids))
-        few = min(ALONE_TOKENS if times < 20 else ALONE_TOKENS // 2, plan.max_tokens)
-        cells = {rtt: Cell(times, rtt, self.kinds[:count]) for rtt in plan.rtts}
+        plan, models = self.plan, self._models(times)
+        count = plan.prompts_for(times, len(self.kinds))
+        cells = [Cell(times, rtt, self.kinds[:count]) for rtt in plan.rtts]
+        if plan.temperature and times == 1:
+            cells.append(Cell(times, plan.rtts[0], self.kinds[:count], temperature=plan.temperature))
+        stages = []
+        for cell in cells:
+            machines = Machines(plan.model, plan.drafters, times, cell.rtt / 1e3, plan.nodes)
+            stages.append(Stage(machines, models, self._asked(cell.temperature)))
+            stages[-1].ask(0, WARM_UP_TOKENS, len(plan.drafters))
+        few = min(ALONE_TOKENS // 2 if times >= 20 or is_large(plan.model) else ALONE_TOKENS, plan.max_tokens)
         for prompt in range(count):
             self.progress(f"target x{times}", prompt, count)
-            whole = self._text(prompt, models)
-            alone = stages[plan.rtts[0]].ask(prompt, few, 0)
-            for rtt, cell in cells.items():
-                told = stages[rtt].ask(prompt, plan.max_tokens, len(plan.drafters))
+            alone = stages[0].ask(prompt, few, 0)
+            for stage, cell in zip(stages, cells):
                 cell.alone.append(alone)
-                cell.drafted.append(told)
-                cell.same.append(tuple(told.tokens) == whole and tuple(alone.tokens) == whole[: len(alone.tokens)])
+                cell.drafted.append(stage.ask(prompt, plan.max_tokens, len(plan.drafters)))
             if times == 1 and self.baseline is not None and prompt < self.plan.llamacpp_prompts:
                 self.baseline.ask(self.ids[prompt], plan.max_tokens)
         self.progress(f"target x{times}", count, count)
-        self.cells += cells.values()
+        self._compare(cells, models)
+        if times == 1 and plan.earlier is not None:
+            self.remembering = self._remember(cells[0], models)
+        self.cells += [cell for cell in cells if not cell.temperature]
+        self.sampled += [cell for cell in cells if cell.temperature]
 
-    def _text(self, prompt: int, models: LiveModels) -> tuple[int, ...]:
-        if prompt not in self._texts:
-            plain = models.target(Live(self.plan.model), "model").backend
-            contract = self.asked.of(Request(prompt, 0.0, 0, 1, self.plan.max_tokens), False)
-            self._texts[prompt] = decode_alone(plain, contract).tokens
-        return self._texts[prompt]
+    def _remember(self, without: Cell, models: LiveModels) -> dict[str, Any]:
+        """The memory begins empty and meets no question twice: with a known answer it would be a perfect drafter."""
+        plan, drafters = self.plan, len(self.plan.drafters)
+        machines = Machines(plan.model, plan.drafters, 1, without.rtt / 1e3, plan.nodes)
+        stage = Stage(machines, models, self.asked, Remembering)
+        earlier, tokens = range(len(self.kinds), len(self.ids)), 0
+        for prompt in earlier:
+            self.progress("earlier answers", prompt - earlier.start, len(earlier))
+            tokens += len(stage.ask(prompt, plan.max_tokens, drafters).tokens)
+        tools = [at for at, kind in enumerate(without.kinds) if kind == "tools"] or range(len(without.kinds))
+        asked = list({tuple(self.ids[at]): at for at in tools}.values())
+        cell = Cell(1, without.rtt, [without.kinds[at] for at in asked], [without.alone[at] for at in asked])
+        cell.drafted = [stage.ask(at, plan.max_tokens, drafters) for at in asked]
+        cell.same = [tuple(told.tokens) == self._texts[at, 0.0] for at, told in zip(asked, cell.drafted)]
+        return cell.document() | {"earlier_tokens": tokens}
+
+    def _models(self, times: int) -> LiveModels:
+        models = LiveModels(self._clock)
+        if times == 1 and shares_prefixes((target := models.target(Live(self.plan.model), "model")).backend):
+            once = ReadOnce(target.backend, self._clock)
+            models = LiveModels(once.clock)
+            models.seat(self.plan.model, replace(target, executor=once))
+        return models
+
+    def _compare(self, cells: Sequence[Cell], models: LiveModels) -> None:
+        """Hold all texts against what the plain target says without nodes."""
+        wanted = {(prompt, cell.temperature): None for cell in cells for prompt in range(len(cell.drafted))}
+        if missing := [key for key in wanted if key not in self._texts]:
+            plain, most = models.target(Live(self.plan.model), "model"), self.plan.max_tokens
+            contracts = [self._asked(heat).of(Request(prompt, 0.0, 0, 1, most), False) for prompt, heat in missing]
+            begin = [plain.executor.begin] if isinstance(plain.executor, ReadOnce) else []
+            self._texts |= zip(missing, decode_side_by_side(plain.backend, contracts, self.progress, *begin))
+        for cell in cells:
+            for prompt, (alone, told) in enumerate(zip(cell.alone, cell.drafted)):
+                begun = tuple(alone.tokens) == self._texts[prompt, 0.0][: len(alone.tokens)]
+                cell.same.append(begun and tuple(told.tokens) == self._texts[prompt, cell.temperature])
 
     def over_llamacpp(self) -> dict[str, float]:
         """By class of prompts, "all" for all: our tokens per second over those of llama.cpp's best mode."""
@@ -194,8 +262,9 @@ class Bench:
         cell = next(cell for cell in self.cells if cell.layers_times == 1)
         theirs = [[1 / each for each in pace] for pace in self.baseline.pace.values()]
         asked = len(theirs[0])
-        ours = [[1 / told.seconds_per_token for told in some[:asked]] for some in (cell.alone, cell.drafted)]
-        return over(cell.kinds, ours, theirs)
+        timed = [at for at in cell.timed if at < asked]
+        ours = [[1 / some[at].seconds_per_token for at in timed] for some in (cell.alone, cell.drafted)]
+        return over([cell.kinds[at] for at in timed], ours, [[rates[at] for at in timed] for rates in theirs])
 
 
 def bench_apart(
@@ -213,8 +282,9 @@ def bench_apart(
             left_out = missing()
             if not left_out:
                 progress("llama.cpp", 0, 1)
-                chosen = stack.enter_context(open_llamacpp(bench.vocabulary, plan.drafters, (1,), bench.ids[0]))
-                bench.baseline = Baseline(chosen)
+                context = context_for(bench.ids[: min(plan.llamacpp_prompts, len(prompts))], plan.max_tokens)
+                opened = open_llamacpp(bench.vocabulary, plan.drafters, (1,), bench.ids[0], context=context)
+                bench.baseline = Baseline(stack.enter_context(opened))
         for times in plan.layers_times:
             with seldom_collected():
                 bench.measure(times)
@@ -224,7 +294,15 @@ def bench_apart(
         for rtt in plan.rtts
     }
     first = [cell for cell in bench.cells if cell.rtt == plan.rtts[0]]
+    cells, sampled = ([cell.document() for cell in some] for some in (bench.cells, bench.sampled))
+    remembering = [bench.remembering] if bench.remembering else []
     return {
+        "headline": {
+            "speedup": cells[0]["speedup_over_classes"],
+            "chat": cells[0]["speedup_by_class"].get("chat"),
+            "first_token_ms": cells[0]["first_token_ms"]["median"],
+            "simulated": SIMULATED,
+        },
         "model": bench.vocabulary.name,
         "draft_models": list(plan.drafters),
         "max_tokens": plan.max_tokens,
@@ -234,9 +312,11 @@ def bench_apart(
         "speedup_apart_by_rtt": by_rtt,
         "over_llamacpp": bench.over_llamacpp(),
         "nodes_s": {"verifier": dict(plan.nodes.verifier), "drafter": dict(plan.nodes.drafter)},
-        "identical": all(all(cell.same) for cell in bench.cells),
+        "identical": all(cell["same_text"] == cell["prompts"] for cell in (*cells, *sampled, *remembering)),
         "processor_share": round(share, 3),
-        "cells": [cell.document() for cell in bench.cells],
+        "cells": cells,
+        "cells_sampled": sampled,
+        "cells_remembering": remembering,
         "llamacpp": None if bench.baseline is None else bench.baseline.document(bench.kinds),
         "missing": left_out,
     }

@@ -16,7 +16,7 @@ def apart_text(found: dict[str, Any]) -> str:
     head = ("target", "RTT", "speed-up (quartiles)", "least", "ms/token", "alone", "tokens/round", "rows", "accepted")
     rows = [
         (
-            f"x{cell['layers_times']}",
+            _target(cell),
             f"{cell['rtt_ms']:g} ms",
             spread_text(cell["speedup"]),
             f"{cell['speedup']['least']:g}",
@@ -26,10 +26,11 @@ def apart_text(found: dict[str, Any]) -> str:
             cell["rows_per_forward"],
             cell["acceptance"],
         )
-        for cell in found["cells"]
+        for cell in _cells(found)
     ]
     lines = [
         f"{found['model']}, {', '.join(found['draft_models'])}: decoding, each on one thread of a machine of its own",
+        headline(found),
         "",
         table(head, rows),
         "",
@@ -45,6 +46,24 @@ def apart_text(found: dict[str, Any]) -> str:
     return "\n".join(lines)
 
 
+def headline(found: dict[str, Any]) -> str:
+    """Of the first cost and round trip."""
+    line = found["headline"]
+    chat = "" if line["chat"] is None else f", chat {line['chat']:.2f}"
+    first = f"the first token after {line['first_token_ms'] / 1e3:.2g} s"
+    return f"{line['speedup']:.2f} times the target alone over all classes{chat}; {first}. {line['simulated']}"
+
+
+def _cells(found: dict[str, Any]) -> list[dict[str, Any]]:
+    return [*found["cells"], *found["cells_sampled"], *found["cells_remembering"]]
+
+
+def _target(cell: dict[str, Any]) -> str:
+    if "earlier_tokens" in cell:
+        return f"x1, remembering {cell['earlier_tokens']} tokens"
+    return f"x{cell['layers_times']}" + (f", T = {cell['temperature']:g}" if cell["temperature"] else "")
+
+
 def classes_lines(found: dict[str, Any]) -> list[str]:
     """Medians by class of prompts, where there are several."""
     classes = [kind for kind in found["cells"][0]["speedup_by_class"] if kind != "all"]
@@ -52,11 +71,14 @@ def classes_lines(found: dict[str, Any]) -> list[str]:
         return []
     rows = [
         (
-            f"x{cell['layers_times']}, {cell['rtt_ms']:g} ms",
+            f"{_target(cell)}, {cell['rtt_ms']:g} ms",
             *(cell["speedup_by_class"].get(kind, "-") for kind in classes),
         )
-        for cell in found["cells"]
+        for cell in _cells(found)
     ]
+    first = found["cells"][0]
+    rows.append(("ms/token, first line", *(first["ms_per_token_by_class"][kind] for kind in classes)))
+    rows.append(("first token, s", *(round(first["first_token_ms_by_class"][kind] / 1e3, 2) for kind in classes)))
     return ["", table(("speed-up", *classes), rows)]
 
 
@@ -77,8 +99,8 @@ def llamacpp_lines(found: dict[str, Any]) -> list[str]:
 def differing(found: dict[str, Any]) -> str:
     """What to say where a stream was not the target's own; empty where all were."""
     where = ", ".join(
-        f"x{cell['layers_times']} at {cell['rtt_ms']:g} ms: {cell['prompts'] - cell['same_text']} of {cell['prompts']}"
-        for cell in found["cells"]
+        f"{_target(cell)} at {cell['rtt_ms']:g} ms: {cell['prompts'] - cell['same_text']} of {cell['prompts']}"
+        for cell in _cells(found)
         if cell["same_text"] < cell["prompts"]
     )
     return f"NOT THE SAME TEXT as the target alone ({where}); the speeds above mean nothing" if where else ""

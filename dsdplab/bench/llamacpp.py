@@ -125,6 +125,11 @@ def missing() -> str:
     return ""
 
 
+def context_for(prompts: Sequence[Sequence[int]], max_tokens: int) -> int:
+    """Positions that hold each prompt with its answer, and as many drafts again."""
+    return max(CONTEXT, *(len(prompt) + 2 * max_tokens for prompt in prompts))
+
+
 @contextmanager
 def open_llamacpp(
     vocabulary: Vocabulary,

@@ -20,7 +20,7 @@ import trio
 from dsdplab.bench.alone import decode_alone
 from dsdplab.bench.cluster import contracts, open_bench, require_whole, shortened, stream
 from dsdplab.bench.hf_modes import PLAIN, HfModel
-from dsdplab.bench.llamacpp import Chosen, Engine, missing, open_llamacpp
+from dsdplab.bench.llamacpp import Chosen, Engine, context_for, missing, open_llamacpp
 from dsdplab.bench.spread import by_class, over, spread, spread_text
 from dsdpmodels.compute import ONE_THREAD
 from dsdpmodels.files.models_store import locate
@@ -96,7 +96,8 @@ async def bench_speed(args: argparse.Namespace, prompts: list[Prompt], logs: Pat
                 say("llama.cpp: looking for its fastest settings")
                 # As many processors as our own processes take.
                 threads = (1, min(1 + len(drafters), os.cpu_count() or 1))
-                opened = open_llamacpp(vocabulary, drafters, threads, asked[0].prompt)
+                context = context_for([contract.prompt for contract in asked], args.max_tokens)
+                opened = open_llamacpp(vocabulary, drafters, threads, asked[0].prompt, context=context)
                 chosen = await trio.to_thread.run_sync(stack.enter_context, opened)
         cluster = await stack.enter_async_context(open_bench(args.model, drafters, logs))
         ours = _dsdp_modes(cluster, drafters)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 
 def spread(values: Sequence[float], places: int = 3) -> dict[str, float]:
@@ -31,6 +31,12 @@ def by_class(kinds: Sequence[str], values: Sequence[float], places: int = 3) -> 
             own = [value for value, its in zip(values, kinds) if its == kind]
             found[kind] = round(statistics.median(own), places)
     return found
+
+
+def over_classes(medians: Mapping[str, float], places: int = 3) -> float:
+    """The geometric mean of what :func:`by_class` gives, so that classes count alike; without any, the median."""
+    classes = [value for kind, value in medians.items() if kind != "all"]
+    return round(statistics.geometric_mean(classes or [medians["all"]]), places)
 
 
 def over(kinds: Sequence[str], ours: Sequence[Sequence[float]], theirs: Sequence[Sequence[float]]) -> dict[str, float]:

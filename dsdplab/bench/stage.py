@@ -7,7 +7,7 @@ and what it took is what the clock of its machine moves by. Links have a given r
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import Any
 
 from dsdplab.profile.overhead import PairCosts
@@ -18,9 +18,15 @@ from dsdplab.simulator.plan.live import LiveModels
 from dsdplab.simulator.plan.loader import parse
 from dsdplab.simulator.plan.measure import Meter
 from dsdplab.simulator.plan.row import Row
-from dsdplab.simulator.plan.scenario import Scenario
+from dsdplab.simulator.plan.scenario import Group, Scenario
 from dsdplab.simulator.plan.workload import Request, Workload
+from dsdproto.effects import Effect
 from dsdproto.errors import DsdpError
+from dsdproto.node import NodeMachine
+from dsdproto.registry import Role
+from dsdproto.roles.client import Client, Clients
+from dsdproto.roles.drafter import DrafterConfig
+from dsdproto.roles.leader import LeaderConfig
 
 TARGET, CLIENT = "target", "client"
 HOUR = 3600.0
@@ -97,6 +103,32 @@ class _One(Workload):
         return None
 
 
+class AsNodes(Fleet):
+    """Its leaders have the settings of real nodes, which differ from a scenario's."""
+
+    def _leader_config(self) -> LeaderConfig:
+        return LeaderConfig()
+
+
+class _Agreeing(Clients):
+    def open(self, client: Client, link: int, channel: int) -> list[Effect]:
+        client.remember = True
+        return super().open(client, link, channel)
+
+
+class Remembering(AsNodes):
+    """Its clients let drafters remember their answers."""
+
+    def _role(self, role: Role, machine: NodeMachine, group: Group, name: str) -> Any:
+        return _Agreeing() if role is Role.CLIENT else super()._role(role, machine, group, name)
+
+
+def drafting_as_nodes() -> dict[str, int]:
+    """Keys of a scenario's ``drafting`` with which its drafters have the settings of real nodes."""
+    knobs = ("floor", "sibling_floor", "expansions", "width")
+    return {each.name: each.default for each in fields(DrafterConfig) if each.name in knobs}  # type: ignore[misc]
+
+
 class Stage:
     """Machines that stay up from one answer to the next, as nodes do: leaders learn what forwards cost.
 
@@ -105,7 +137,7 @@ class Stage:
     """
 
     def __init__(
-        self, machines: Machines | Scenario, models: LiveModels, prompts: Asked, fleet: type[Fleet] = Fleet
+        self, machines: Machines | Scenario, models: LiveModels, prompts: Asked, fleet: type[Fleet] = AsNodes
     ) -> None:
         scenario = scenario_of(machines) if isinstance(machines, Machines) else machines
         self._meter = Meter(scenario.slo)
@@ -167,6 +199,6 @@ def scenario_of(machines: Machines) -> Scenario:
         ],
         "link": [{"between": [name, TARGET], "rtt": machines.rtt} for name in (CLIENT, *names)],
         "workload": {"kind": "closed", "clients": 1},
-        "drafting": {"drafters": len(names)},
+        "drafting": {"drafters": len(names), **drafting_as_nodes()},
     }
     return parse(table)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,10 +15,12 @@ from reference_nodes.cli.runner import run_trio
 from reference_nodes.text.usual_prompts import questions
 
 PROMPTS = 10
+PROMPTS_TOGETHER = 12
+TEMPERATURE = 0.7
 TOKENS = 64
 DRAFTERS = "2"
 TOKENS_APART = 96
-APART_ONLY = ("rtt", "layers_times", "measure_nodes")
+APART_ONLY = ("rtt", "layers_times", "measure_nodes", "temperature", "remember")
 
 
 def add(kinds: Any) -> None:
@@ -40,6 +43,9 @@ def add(kinds: Any) -> None:
     speed.add_argument(
         "--transformers-threads", type=count(1, 1025), metavar="N", help="threads for transformers (default: 1)"
     )
+    speed.add_argument(
+        "--tuning", action="store_true", help="ask the half of the usual questions that is for tuning, not for figures"
+    )
     speed.add_argument("--no-llamacpp", action="store_true", help="leave llama.cpp out")
     apart = speed.add_argument_group("each node on a machine of its own")
     apart.add_argument("--apart", action="store_true", help="measure that, instead of all nodes on this machine")
@@ -53,7 +59,18 @@ def add(kinds: Any) -> None:
         help="costs of the target, in multiples of its layers; those that are added are computed in full and add "
         "nothing, so that its text stays the same (default: 1,5,20; of a large target 1)",
     )
-
+    apart.add_argument(
+        "--temperature",
+        type=heat,
+        metavar="T",
+        help=f"at which the questions are asked beside greedy; 0: greedy alone (default: {TEMPERATURE})",
+    )
+    apart.add_argument(
+        "--remember",
+        action="store_true",
+        help="also with a drafter that remembers: the calls of tools after a thousand tokens of other calls, or those "
+        "of --prompts one after the other",
+    )
     apart.add_argument(
         "--measure-nodes",
         action="store_true",
@@ -69,15 +86,16 @@ def add_questions(parser: argparse.ArgumentParser, drafters: str, tokens: int | 
     """
     usual = TOKENS if tokens is None else tokens
     apart = f"; with --apart {TOKENS_APART}" if tokens is None else ""
-    few = "; with --apart 24, 12 or 6, by cost" if tokens is None else ""
+    few = f"{PROMPTS_TOGETHER}; with --apart 20, 13, 12 or 6, by cost" if tokens is None else PROMPTS
+    which = "a mix of what people ask" if tokens is None else "questions of GSM8K and HumanEval"
     best = "; with --apart the best for a machine of its own" if tokens is None else ""
     parser.add_argument(
         "--prompts",
         type=Path,
         metavar="FILE.jsonl",
-        help='one {"prompt": "..."} a line, and a "class" if you like (default: questions of GSM8K and HumanEval)',
+        help=f'one {{"prompt": "..."}} a line, and a "class" if you like (default: {which})',
     )
-    parser.add_argument("--max-prompts", type=count(0), metavar="N", help=f"0: all (default: {PROMPTS}{few})")
+    parser.add_argument("--max-prompts", type=count(0), metavar="N", help=f"0: all (default: {few})")
     parser.add_argument(
         "--max-tokens", type=count(1), default=tokens, metavar="N", help=f"of each answer (default: {usual}{apart})"
     )
@@ -98,6 +116,30 @@ def multiples(text: str) -> tuple[int, ...]:
     return tuple(dict.fromkeys(parse(part.strip()) for part in text.split(",")))
 
 
+def heat(text: str) -> float:
+    """An argparse type: a temperature."""
+    if not 0.0 <= float(text) <= 2.0:
+        raise argparse.ArgumentTypeError(f"{text} is not between 0 and 2")
+    return float(text)
+
+
+def mix(args: argparse.Namespace, limit: int) -> list[Prompt]:
+    """Of the first ``limit`` questions of the mix, 0: all, those that the target has room for. Raises UsageError."""
+    from dsdplab.bench._mix import KEPT_OUT, TUNING
+    from dsdpmodels.files._context import own_context
+    from reference_nodes.cli.output import say
+    from reference_nodes.text.vocabulary import Vocabulary
+
+    vocabulary, prompts = Vocabulary(args.model), (TUNING if args.tuning else KEPT_OUT).prompts()[: limit or None]
+    room = (own_context(vocabulary.files.path) or math.inf) - (args.max_tokens or TOKENS_APART)
+    fit = [prompt for prompt in prompts if len(vocabulary.encode(prompt)) <= room]
+    if not fit:
+        raise UsageError(f"{args.model} has no room for a question and its answer; lower --max-tokens")
+    if len(fit) < len(prompts):
+        say(f"{len(prompts) - len(fit)} of the questions are left out: {args.model} has no room for them and an answer")
+    return fit
+
+
 def asked(args: argparse.Namespace, usual: int) -> list[Prompt]:
     """The prompts of ``--prompts`` or those that ship, ``usual`` of them where nothing else is said; 0: all."""
     limit = usual if args.max_prompts is None else args.max_prompts
@@ -113,8 +155,13 @@ def run(args: argparse.Namespace) -> int:
                 raise UsageError(f"--{name.replace('_', '-')} is for machines apart: add --apart, or leave it out")
     elif args.transformers_threads is not None:
         raise UsageError("--transformers-threads: transformers takes no part in --apart; leave it out")
-    prompts = asked(args, 0 if args.apart else PROMPTS)
+    if args.prompts and args.tuning:
+        raise UsageError("--tuning chooses among the usual questions, and --prompts names others; leave one out")
+    usual = 0 if args.apart else PROMPTS_TOGETHER
+    limit = usual if args.max_prompts is None else args.max_prompts
+    given = read_prompts(args.prompts, limit) if args.prompts else []
     ensure_model(args.model)
+    prompts = given or mix(args, limit)
     return _apart(args, prompts) if args.apart else _together(args, prompts)
 
 
@@ -132,6 +179,7 @@ def _together(args: argparse.Namespace, prompts: list[Prompt]) -> int:
 
 
 def _apart(args: argparse.Namespace, prompts: list[Prompt]) -> int:
+    from dsdplab.bench._mix import EARLIER, tool_request
     from dsdplab.bench.apart import Plan, bench_apart
     from dsdplab.bench.apart_text import apart_text, differing
     from dsdplab.bench.stage import Nodes
@@ -155,6 +203,8 @@ def _apart(args: argparse.Namespace, prompts: list[Prompt]) -> int:
         prompts=plan.prompts if args.max_prompts is None else args.max_prompts,
         nodes=nodes,
         llamacpp=not args.no_llamacpp,
+        temperature=TEMPERATURE if args.temperature is None else args.temperature,
+        earlier=tuple(map(tool_request, () if args.prompts else EARLIER)) if args.remember else None,
     )
     progress = Progress()
     try:

@@ -4,19 +4,25 @@ from __future__ import annotations
 
 import json
 from argparse import Namespace
+from dataclasses import replace
 from importlib import resources
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
 import trio
 
 from dsdplab.bench import llamacpp
-from dsdplab.bench.alone import decode_alone
+from dsdplab.bench._mix import EARLIER, KEPT_OUT, TUNING
+from dsdplab.bench._read_once import ReadOnce
+from dsdplab.bench.alone import decode_alone, decode_side_by_side
 from dsdplab.bench.apart import Plan, bench_apart
 from dsdplab.bench.apart_text import apart_text, differing
 from dsdplab.bench.speed import bench_speed, speed_text
 from dsdplab.bench.spread import by_class, over
+from dsdplab.bench.stage import Machines, scenario_of
+from dsdplab.simulator.plan.policies import drafting_floor
 from dsdpmodels.base import TreeRequest
 from dsdpmodels.files.gguf_export import TYPES, fits_four_bits, write_gguf
 from dsdpmodels.files.gguf_files import convert, write_safetensors
@@ -24,6 +30,9 @@ from dsdpmodels.files.hf_files import bf16_bits, from_bf16, parse_config, read_c
 from dsdpmodels.files.models_store import ModelError, ModelFiles
 from dsdpmodels.loading import load_target
 from dsdpmodels.own.idle_layers import with_idle_layers
+from dsdproto import madeup
+from dsdproto.roles.drafter import DrafterConfig
+from dsdproto.roles.work import PrefillItem, VerifyWork
 from reference_nodes.cli.main import main
 from reference_nodes.cli.options import Prompt, UsageError, read_prompts
 from reference_nodes.text.usual_prompts import questions
@@ -65,22 +74,65 @@ def test_figures_come_by_distance_and_class() -> None:
 
 
 def test_another_text_is_said_loudly(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    def another(backend: object, asked: object) -> object:
-        done = decode_alone(backend, asked)  # type: ignore[arg-type]
-        return type(done)((*done.tokens[:-1], done.tokens[-1] ^ 1), done.seconds)
+    def another(*given: Any) -> list[tuple[int, ...]]:
+        return [(*tokens[:-1], tokens[-1] ^ 1) for tokens in decode_side_by_side(*given)]
 
-    monkeypatch.setattr("dsdplab.bench.apart.decode_alone", another)
+    monkeypatch.setattr("dsdplab.bench.apart.decode_side_by_side", another)
     asked = ["--model", TARGET, "--drafters", drafter(1), "--max-prompts", "2", "--max-tokens", "12"]
     assert main(["bench", "speed", "--apart", "--layers-times", "1", *asked, "--json"]) == 1
     said = capsys.readouterr()
     assert json.loads(said.out)["identical"] is False
-    assert "NOT THE SAME TEXT as the target alone (x1 at 0.5 ms: 2 of 2)" in said.err
+    assert "NOT THE SAME TEXT as the target alone (x1 at 0.5 ms: 2 of 2, x1, T = 0.7 at 0.5 ms: 2 of 2)" in said.err
 
 
-@pytest.mark.parametrize("option", [["--rtt", "3"], ["--layers-times", "5"], ["--measure-nodes"]])
+@pytest.mark.parametrize("option", [["--rtt", "3"], ["--layers-times", "5"], ["--measure-nodes"], ["--remember"]])
 def test_what_is_for_machines_apart_is_refused_without(option: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "speed", "--model", TARGET, *option]) != 0
     assert f"{option[0]} is for machines apart" in capsys.readouterr().err
+
+
+def test_the_headline_counts_each_class_alike_and_texts_are_sampled_and_remembered_too() -> None:
+    asked = [*PROMPTS, Prompt("call", kind="tools"), Prompt("hello", kind="chat")]
+    more = {"rtts": (0.5,), "temperature": 0.7, "earlier": (Prompt("before"),)}
+    found = bench_apart(plan(**more), asked, quiet, clock=ticking())
+    (greedy,), (sampled,), (remembering,) = (found[key] for key in ("cells", "cells_sampled", "cells_remembering"))
+    classes = [greedy["speedup_by_class"][kind] for kind in ("words", "sums", "tools", "chat")]
+    assert found["headline"]["speedup"] == pytest.approx(np.prod(classes) ** 0.25, abs=0.001)
+    assert found["identical"] and found["headline"]["chat"] == classes[-1]
+    assert sampled["temperature"] == 0.7 and sampled["tokens_per_round"] != greedy["tokens_per_round"]
+    assert (remembering["prompts"], remembering["earlier_tokens"]) == (1, 40)
+    assert all(words in apart_text(found) for words in ("network is simulated", "T = 0.7", "remembering 40 tokens"))
+
+
+def test_answers_of_one_piece_have_no_speed() -> None:
+    with pytest.raises(UsageError, match="each answer came in one piece"):
+        bench_apart(plan(max_tokens=1), PROMPTS, quiet, clock=ticking())
+
+
+def test_its_drafters_have_the_settings_of_nodes() -> None:
+    scenario, usual = scenario_of(Machines(TARGET, (drafter(1),), 1, 0.001)), DrafterConfig(None)  # type: ignore[arg-type]
+    assert (drafting_floor(scenario), scenario.drafting.sibling_floor) == (usual.floor, usual.sibling_floor)
+
+
+def test_answers_side_by_side_are_those_alone_in_a_cache_that_holds_few(tmp_path: Path) -> None:
+    target = load_target(ModelFiles("llama", "random", write_model(tmp_path, SMALL, 5)), 70, 40)
+    asked = [madeup.contract((5,) * size, 12, (512, bytes(32)), temperature=0.9, seed=size) for size in (1, 9, 33, 4)]
+    asked[1] = replace(asked[1], stop_tokens=decode_alone(target, asked[1]).tokens[3:4])
+    assert decode_side_by_side(target, asked, quiet) == [decode_alone(target, each).tokens for each in asked]
+    assert target.counters.evictions == 0
+
+
+def test_a_long_prompt_is_computed_once_and_takes_its_time_each_time(tmp_path: Path) -> None:
+    target = load_target(ModelFiles("llama", "random", write_model(tmp_path, SMALL, 5)))
+    once, front = ReadOnce(target, lambda: float(target.counters.rows)), tuple(range(200))
+    for key, text, rows in (("a", front, 200), ("b", front, 200), ("c", (*front[:150], *front[:50]), 250)):
+        begin, done = once.clock(), []
+        while not done or done[-1] < len(text):
+            done.append(once.run(VerifyWork((), PrefillItem(key, text, 64), ())).prefilled)
+        assert (done, once.clock() - begin, target.counters.rows) == ([64, 128, 192, 200], 200, rows)
+        once.run(VerifyWork((), None, (key,)))
+    once.begin("d", (*front, 7))
+    assert target.cached("d", front) == 200
 
 
 def test_costly_targets_get_few_prompts() -> None:
@@ -130,6 +182,15 @@ def test_questions_ship_with_their_classes_and_licence() -> None:
     assert [prompt.text for prompt in questions(3)] == [prompt.text for prompt in asked[:3]]
     notice = resources.files("reference_nodes").joinpath("questions", "README.md").read_text("utf-8")
     assert "Copyright (c) 2021 OpenAI" in notice and "Permission is hereby granted" in notice
+
+
+@pytest.mark.model
+def test_the_halves_of_the_mix_are_alike_and_share_no_question() -> None:
+    tuning, kept = TUNING.prompts(), KEPT_OUT.prompts()
+    assert [prompt.kind for prompt in tuning] == [prompt.kind for prompt in kept]
+    assert len({prompt.kind for prompt in kept[:6]}) == 6 and kept[12].kind == "long"
+    assert len({*(prompt.text for prompt in (*tuning, *kept)), *EARLIER}) == 2 * len(kept) + len(EARLIER)
+    assert all(4096 < len(Vocabulary("smollm2").encode(half[12])) < 4300 for half in (tuning, kept))
 
 
 def test_a_class_that_is_no_text_is_refused(tmp_path: Path) -> None:

@@ -8,11 +8,10 @@ from typing import Any
 
 from dsdplab.bench._phone.recording import Recording
 from dsdplab.bench._phone.stand_ins import Engine, StandIns
-from dsdplab.bench.stage import HOUR, Nodes, Stage, Told
+from dsdplab.bench.stage import HOUR, AsNodes, Nodes, Stage, Told
 from dsdplab.profile.measure import Report
 from dsdplab.simulator.cluster import node_id
 from dsdplab.simulator.plan.contracts import Asked
-from dsdplab.simulator.plan.fleet import Fleet
 from dsdplab.simulator.plan.loader import parse
 from dsdplab.simulator.plan.scenario import Group, Scenario
 from dsdplab.simulator.plan.world import PlanNode
@@ -21,7 +20,6 @@ from dsdproto.node import NodeMachine
 from dsdproto.registry import Role
 from dsdproto.roles.client import Client, Clients
 from dsdproto.roles.drafter import Drafter, DrafterConfig
-from dsdproto.roles.leader import LeaderConfig
 
 TARGET, NATIVE, TAB, SERVER = "target", "native", "tab", "server"
 GUEST = node_id(f"{TAB}-0")
@@ -90,14 +88,11 @@ class _GuestsClients(Clients):
         return super().open(client, link, channel)
 
 
-class _WithGuest(Fleet):
-    """Leader and drafters have the settings of real nodes, which differ from a scenario's; the tab is a guest."""
+class _WithGuest(AsNodes):
+    """The tab is a guest."""
 
     def _node(self, name: str, machine: NodeMachine, **what: Any) -> PlanNode:
         return _Server(name, machine, **what)
-
-    def _leader_config(self) -> LeaderConfig:
-        return LeaderConfig()
 
     def _role(self, role: Role, machine: NodeMachine, group: Group, name: str) -> Any:
         if role is Role.CLIENT:

@@ -50,11 +50,12 @@ class Planned:
 
 
 class Asked:
-    """Real text, greedy.
+    """Real text.
 
     :param stop_tokens: ids that end an answer before its length does.
     :param prompts: ids of each, taken in turn; empty: as many ids of ``text`` as a request's prompt has tokens.
     :param text: ids of running text.
+    :param temperature: 0 is greedy. Each prompt has a seed of its own.
     """
 
     def __init__(
@@ -63,8 +64,9 @@ class Asked:
         stop_tokens: Sequence[int],
         prompts: Sequence[Sequence[int]] = (),
         text: Sequence[int] = (),
+        temperature: float = 0.0,
     ) -> None:
-        self.vocabulary = vocabulary
+        self.vocabulary, self._temperature = vocabulary, temperature
         self.lengths: Sequence[int] = [len(prompt) for prompt in prompts]
         self._stop, self._prompts, self._text = tuple(sorted(set(stop_tokens))), prompts, text
 
@@ -76,7 +78,8 @@ class Asked:
             # Each request begins elsewhere in the text: alike prompts would have alike answers.
             begin = request.number * STRIDE
             prompt = tuple(self._text[(begin + index) % len(self._text)] for index in range(request.prompt))
-        return _contract(prompt, request.output, self._stop, self.vocabulary, 0, quorum)
+        seed = 1 + request.number % max(len(self._prompts), 1) if self._temperature else 0
+        return _contract(prompt, request.output, self._stop, self.vocabulary, seed, quorum, self._temperature)
 
 
 STRIDE = 17
@@ -108,6 +111,9 @@ def _contract(
     vocabulary: tuple[int, bytes],
     seed: int,
     quorum: bool,
+    temperature: float = 0.0,
 ) -> Contract:
     profile = int(CommitProfile.QUORUM if quorum else CommitProfile.SOLO)
-    return contract(prompt, output, vocabulary, seed=seed, stop_tokens=stop_tokens, commit_profile=profile)
+    return contract(
+        prompt, output, vocabulary, temperature=temperature, seed=seed, stop_tokens=stop_tokens, commit_profile=profile
+    )
