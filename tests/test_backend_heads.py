@@ -7,8 +7,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dsdpmodels.files.hf_files import bf16_bits, from_bf16
 from dsdpmodels.base import ExpandRequest
+from dsdpmodels.files.hf_files import bf16_bits, from_bf16
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.loading import load_draft
 from dsdpmodels.own.heads import SAMPLED, Met, ShortHead, best_ids, common_ids

@@ -188,7 +188,16 @@ def test_totals_keep_members_and_the_last_guests(monkeypatch: pytest.MonkeyPatch
     assert set(home.leader.totals.drafters) == set(map(madeup.node_id, (SERVER, "b", "c")))
 
 
+def test_a_drafter_reads_a_prompt_that_comes_while_the_target_alone_is_timed() -> None:
+    home = Home(LARGE).join("native", NATIVE, guest=False)
+    while not any(team.pace.resting for team in home.leader.links[LOCAL_NEAR].teams.values()):
+        home.ask(8)
+    assert home.ask(40, prompt=4000) < 0.8 * LARGE.step
+
+
 def test_the_time_for_a_long_prompt_is_not_taken_for_that_of_a_round() -> None:
-    """It would make rows look free, and waiting too. These models take no longer behind a long text."""
-    short, long = (Home(LARGE).join("native", NATIVE, guest=False).ask(40, times=4, prompt=size) for size in (8, 4000))
-    assert long < 1.1 * short
+    """It would make rows look free, and waiting too."""
+    home = Home(LARGE).join("native", NATIVE, rtt=0.0, guest=False)
+    session = home.open(40, prompt=4000)
+    assert home.world.run(lambda: len(home.blocks[session]) == 2)
+    assert home.leader.sessions[session].overhead < LARGE.row

@@ -182,7 +182,9 @@ def limits(leader: LeaderState, session: Session, key: Key) -> tuple[int, int]:
     if team is None:
         return credit, window
     rests = drafter is not None and _rests(team, drafter) and _others_work(team, session)
-    return 0 if rests or team.pace.resting else credit, window
+    # A rest of a few rounds must not keep drafters from reading a prompt while the target does: that may take minutes.
+    all_rest = team.pace.resting and (team.pace.judged or session.rounds > 0)
+    return 0 if rests or all_rest else credit, window
 
 
 def _rests(team: Team, drafter: DrafterSeat) -> bool:
