@@ -35,6 +35,9 @@ class Worth:
     """rounds of the rest under way"""
     rest: int = LEAST_REST
     """length of the next one"""
+    surplus: float = 0.0
+    """tokens beyond the few that its last trial needed. A dozen rounds are few: one trial in seven of a drafter that
+    adds a quarter of a token a round goes wrong by chance"""
 
     def observe(self, added: int) -> bool:
         """A round in which it worked brought ``added`` tokens that only it had proposed; returns whether it is to rest
@@ -44,15 +47,16 @@ class Worth:
         self.added += added
         if self.rounds < TRIAL:
             return False
-        if self.added < LITTLE * self.rounds:
+        surplus = self.added - LITTLE * self.rounds
+        if surplus + self.surplus < 0.0:
             return True
-        self.rest = LEAST_REST
         self.begin()
+        self.rest, self.surplus = LEAST_REST, max(surplus, 0.0)
         return False
 
     def begin(self) -> None:
         """A trial begins: it works, or others come or go, so that what it added before says nothing."""
-        self.resting, self.rounds, self.added = False, 0, 0
+        self.resting, self.rounds, self.added, self.surplus = False, 0, 0, 0.0
 
     def sleep(self) -> None:
         """It rests from here on."""

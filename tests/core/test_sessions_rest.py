@@ -33,6 +33,16 @@ def of(cluster: Cluster, name: str, role: Role) -> Any:
     return cluster.world.nodes[name].machine.roles[role]
 
 
+def two_alike(number: int) -> Cluster:
+    """After a session."""
+    cluster = Cluster()
+    cluster.target()
+    for name in ("one", "two"):
+        cluster.drafter(name, 0.9, number=number)
+    ask(cluster)
+    return cluster
+
+
 def test_of_two_that_guess_alike_one_rests() -> None:
     single, cluster = Cluster(), Cluster()
     single.target()
@@ -40,8 +50,11 @@ def test_of_two_that_guess_alike_one_rests() -> None:
     cluster.target()
     drafters: list[Drafter] = [cluster.drafter("one", 0.9), cluster.drafter("two", 0.9)]
     assert ask(cluster) < 1.05 * ask(single)
-    few, many = sorted(sent(cluster, name, Propose) for name in ("one", "two"))
-    assert few < 0.7 * many
+    shares = []
+    for each in (cluster, *map(two_alike, (2, 3))):  # In a single session it is luck where the second trial falls.
+        few, many = sorted(sent(each, name, Propose) for name in ("one", "two"))
+        shares.append(few / many)
+    assert max(shares) < 0.7 and sum(shares) / len(shares) < 0.6
     # The first rest lasts for 48 rounds, to beyond position 250. Another trial follows it.
     early = [node for _, node, _, said in cluster.world.log if isinstance(said, Propose) and said.position < 250]
     few, many = sorted(early.count(name) for name in ("one", "two"))
@@ -57,7 +70,8 @@ def test_who_rests_takes_over_when_the_other_leaves() -> None:
     assert isinstance(leader, Leader)
     for name in ("one", "two"):
         cluster.drafter(name, 0.9)
-    ask(cluster)
+    for _ in range(2):  # The first session may end during a trial.
+        ask(cluster)
     (resting,) = [link for link, each in leader.links.items() if each.worth and each.worth.resting]
     names = {link: up.peer.node_id.rstrip(b"\0").decode() for link, up in of_links(cluster).items()}
     working = next(name for link, name in names.items() if name in ("one", "two") and link != resting)
@@ -79,6 +93,11 @@ def test_who_adds_something_works_on() -> None:
     cluster.drafter("two", 0.7, number=2)
     ask(cluster)
     assert not any(each.worth.resting for each in leader.links.values() if each.worth)
+
+
+def test_one_poor_trial_after_a_good_one_is_forgiven_and_two_are_not() -> None:
+    worth = Worth()
+    assert [any([worth.observe(added) for _ in range(TRIAL)]) for added in (1, 0, 0)] == [False, False, True]
 
 
 def test_rests_grow_with_trials_in_vain() -> None:
