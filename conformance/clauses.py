@@ -36,6 +36,7 @@ _SECTIONS = {
     "fleets": "5.4",
     "guests": "4.5",
     "remembering": "12.3",
+    "prefill": "14.11",
     ADVICE: "15.4 17.7",
 }
 """The sections with clauses of each document in spec/; a test compares this with the files."""

@@ -36,6 +36,9 @@ class _Layers:
             found.append(row)
         return found
 
+    def state(self, slots: Iterable[int]) -> bytes:
+        return np.array([self._contexts[slot] for slot in slots], ROW).tobytes() * len(self._part)
+
 
 def _held(model: TestModel, part: range, slots: int | None, max_context: int | None) -> Held:
     if not 0 <= part.start < part.stop <= LAYERS:
@@ -102,3 +105,7 @@ class Tm1Stage:
             raise BadRequest(f"{len(rows)} bytes for {len(slots)} rows, which take {ROW.itemsize * len(slots)}")
         self._places.put(slots, parents)
         return np.array(self._layers.through(np.frombuffer(rows, ROW).tolist(), slots, parents), ROW).tobytes()
+
+    def state(self, slots: Sequence[int]) -> bytes:
+        """See `GivesState`."""
+        return self._layers.state(slots)

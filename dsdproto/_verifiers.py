@@ -79,6 +79,7 @@ class Verifiers:
         error = _gone(member.config.offer.name)
         effects: list[Effect] = [Refuse(*key, error) for key in member.sessions]
         effects += [Send(*key, Vacate()) for key in (member.group.seats if isinstance(member, Head) else ())]
+        effects += [Send(*key, Vacate()) for key in member.pipeline.seats]
         return [self._shown(), *effects, *(CloseLink(link, error.text) for link in planes)]
 
     def handle(self, event: Event, now: float) -> list[Effect]:

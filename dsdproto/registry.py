@@ -154,6 +154,7 @@ class MessageType(IntEnum):
     ROWS = 0xA4
     PASSED = 0xA6
     VACATE = 0xA8
+    KEPT = 0xAA
 
 
 RESERVED_TYPES = range(0x5C, 0x70)
@@ -197,6 +198,8 @@ class Feature(IntEnum):
     """The sender refuses roles beyond a peer's certificate, whether or not that peer names the feature."""
     REMEMBERING = 29
     """Drafters may keep answers for later sessions: ``remember`` of OPEN, ``domain`` of ATTACH."""
+    PREFILL = 31
+    """Stages hand over what their layers keep: ``state`` of ROWS, and KEPT."""
 
 
 class Method(IntEnum):

@@ -45,7 +45,7 @@ from dsdproto.state.names import Form
 from dsdproto.wire.messages import Hello, Limits, ModelOffer
 from reference_nodes.about import agent
 from reference_nodes.config import ConfigError, NodeConfig
-from reference_nodes.runtime.holding import LoadedHead, LoadedStage, load_some, part_of
+from reference_nodes.runtime.holding import LoadedHead, LoadedStage, load_some, part_of, pipeline_of
 from reference_nodes.runtime.offers import LoadedTarget, Say, load_drafter, load_verifier
 from reference_nodes.runtime.patience import still
 from reference_nodes.sessions import SessionBook
@@ -204,7 +204,8 @@ def role_machine(
         return loaded.machine
     if isinstance(loaded, LoadedHead):
         return _head(config, loaded, machine, notary)
-    return Verifier(_verifying(config, loaded.backend, loaded.offer, notary, form_of(loaded)))
+    verifying = _verifying(config, loaded.backend, loaded.offer, notary, form_of(loaded))
+    return Verifier(verifying, pipeline=pipeline_of(loaded, machine.channel))
 
 
 def _verifying(

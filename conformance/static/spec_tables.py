@@ -30,7 +30,7 @@ LATER = {
     **dict.fromkeys(("CAPACITY", "FOLLOW", "FOLLOWED", "OFFERS", "PROGRESS", "WAIT"), ()),
     **dict.fromkeys(("RENEW", "RENEWED", "REVOKED"), ()),
     **dict.fromkeys(("FETCH", "HELD", "PART", "GRANT", "DONE"), ()),
-    **dict.fromkeys(("SEAT", "SEATED", "ROWS", "PASSED", "VACATE"), ()),
+    **dict.fromkeys(("SEAT", "SEATED", "ROWS", "PASSED", "VACATE", "KEPT"), ()),
 }
 """Optional fields, and messages of features, that came after 0.1.0: who does not know them is right to ignore them, so
 no vector of `messages` has them. Their keys and types are none that a vector holds to be unknown."""

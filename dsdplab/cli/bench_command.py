@@ -10,6 +10,7 @@ from typing import Any
 from dsdplab.cli import (
     _elastic_command,
     _phone_command,
+    _prefill_command,
     engines_command,
     fidelity_command,
     http_command,
@@ -52,6 +53,7 @@ def add(parsers: Any) -> None:
         "dsdp bench identity\n"
         "dsdp bench speed --json\n"
         "dsdp bench speed --apart\n"
+        "dsdp bench prefill\n"
         "dsdp bench split\n"
         "dsdp bench engines\n"
         "dsdp bench http\n"
@@ -119,6 +121,7 @@ def add(parsers: Any) -> None:
     _add_quorum(kinds)
     takeover_command.add(kinds)
     state_command.add(kinds)
+    _prefill_command.add(kinds)
     _elastic_command.add(kinds)
     _add_simulator(kinds)
     fidelity_command.add(kinds)

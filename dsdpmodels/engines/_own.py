@@ -52,7 +52,9 @@ def load_target(request: LoadRequest) -> TargetBackend:
         log.warning("%s: no lm_head.weight, though tie_word_embeddings is not set: its embedding serves", files.name)
     if request.layers_times != 1:
         opened = Opened(*with_idle_layers(opened.config, opened.weights, request.layers_times))
-    return LlamaTarget(files.name, *_with_head(request, opened), digest)
+    model, head, size = _with_head(request, opened)
+    layers = held(files.name, model, opened) if request.layers_times == 1 else None
+    return LlamaTarget(files.name, model, head, size, digest, held=layers)
 
 
 def load_draft(request: LoadRequest) -> DraftBackend:

@@ -240,6 +240,41 @@ class Engine:
             raise StateDiffers(f"position {end - 1} has another state when it is computed here")
         return end
 
+    def open_rows(self, key: Hashable, prefix: Sequence[int], start: int) -> tuple[np.ndarray, np.ndarray]:
+        """Give a session that has `start` positions slots for the rest of `prefix`, which the caller computes. Nobody
+        else may use the session until `close_rows` has all of them.
+
+        Returns the slots, int32 [rows], and their paths. Raises BadRequest where it has another number of positions.
+        """
+        check_tree(prefix, (), (), self.vocab_size, start)
+        self._check_length(len(prefix))
+        cache = self._touch(key)
+        if len(cache.tokens) != start:
+            raise BadRequest(f"position {start} is due, and {len(cache.tokens)} are here")
+        self._reserve(len(prefix) - start, {key})
+        slots = np.array([cache.extend(int(token)) for token in prefix[start:]], np.int32)
+        return slots, np.tile(cache.chain, (len(slots), 1))
+
+    def close_rows(self, key: Hashable, start: int, hidden: np.ndarray) -> np.ndarray:
+        """Note the hidden states of such rows, float32 [rows, hidden]. Returns their slots. Raises BadRequest."""
+        slots = self._touch(key).chain[start : start + len(hidden)]
+        if len(slots) < len(hidden):
+            raise BadRequest(f"positions from {start} on are not here")
+        if not self._hidden.size:
+            self._hidden = np.empty((self.model.slots, hidden.shape[1]), np.float32)
+        self._hidden[slots], self._blank[slots] = hidden, False
+        return slots
+
+    def vouch(self, key: Hashable, length: int) -> None:
+        """Cut such a session to `length` positions, and compute the last one again. Raises BadRequest, StateDiffers."""
+        cache = self._touch(key)
+        if len(cache.tokens) < length:
+            raise BadRequest(f"{length} positions are due, and {len(cache.tokens)} are here")
+        cache.cut(length)
+        self._reserve(1, {key})
+        if not self._same_seam(cache):
+            raise StateDiffers(f"position {length - 1} has another state when it is computed here")
+
     def _same_seam(self, cache: SessionCache) -> bool:
         """Compute the last position again, beside the one that came, and compare all bits (clause ST-10)."""
         model, spare, last = self.model, self._slots.take(), len(cache.tokens) - 1

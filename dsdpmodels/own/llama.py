@@ -20,7 +20,7 @@ from dsdpmodels.files.gguf_blocks import Matrix, floats
 from dsdpmodels.files.hf_files import LlamaConfig, rope_tables
 from dsdproto.state.names import kv_layout
 
-from .jit import aligned
+from .jit import Library, aligned
 from .kernels import compile_forward, compile_product
 from .layers import EMBEDDING, FINAL, Layers, head_of, tensor
 from .matrix16 import scratch_bytes
@@ -118,13 +118,16 @@ class Llama:
         self.max_context = min(max_context, self.config.max_positions)
         self._table, self.pool = self._layers.make_room(slots, self.part)
         self._shape = replace(self._layers.shape, layers=len(self.part))
-        bits = tuple(packing.bits for packing in self.packings)
-        library = compile_forward(self._shape) if bits == (16,) else compile_forward(self._shape, bits=bits)
+        library = self._library(len(self.part))
         self._forward = library.function("team_forward")
         self._products = {packing: library.function(f"team_gemm_i{packing.bits}") for packing in self.packings}
         self._cos, self._sin = rope_tables(self.config, self.max_context)
         queries = self._shape.together * self._shape.bundle * self._team.threads
         self._scores = aligned((queries, self.max_context + 8), np.float32)
+
+    def _library(self, layers: int) -> Library:
+        shape, bits = replace(self._shape, layers=layers), tuple(packing.bits for packing in self.packings)
+        return compile_forward(shape) if bits == (16,) else compile_forward(shape, bits=bits)
 
     def _measured(self, team: Team) -> Team:
         """`team`, if it is worth its cores. Some virtual machines show a core's two threads as two cores: they
@@ -190,9 +193,14 @@ class Llama:
         """`through` of the first layers, from tokens."""
         return self.through(floats(self.embedding[tokens]), positions, slots, paths)
 
-    def through(self, given: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
-        """The residual stream behind this one's layers from that before them: float32 [rows, hidden], both."""
-        self._compute(given, positions, slots, paths)
+    def through(
+        self, given: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray, layers: int | None = None
+    ) -> np.ndarray:
+        """The residual stream behind this one's layers from that before them: float32 [rows, hidden], both.
+
+        `layers`: only so many of them.
+        """
+        self._compute(given, positions, slots, paths, layers)
         assert self._buffers is not None
         return self._buffers[0][: len(given), : self.config.hidden].copy()
 
@@ -204,7 +212,10 @@ class Llama:
         norm(given.ctypes.data, width, len(given), self._final.ctypes.data, out.ctypes.data, width)
         return out
 
-    def _compute(self, given: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
+    def _compute(
+        self, given: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray, layers: int | None = None
+    ) -> np.ndarray:
+        forward = self._forward if layers is None else self._library(layers).function("team_forward")
         rows, width = len(given), padded(self.config.hidden)
         if self._buffers is None or self._buffers[0].shape[0] < rows:
             widest = max(padded(self._shape.qkv), padded(2 * self._shape.intermediate))
@@ -221,7 +232,7 @@ class Llama:
             assert array.dtype == np.int32 and array.flags.c_contiguous
         slots, paths = self.pool.places[slots], self.pool.places[paths]
         self._team.run(
-            self._forward, rows, positions.ctypes.data, slots.ctypes.data, paths.ctypes.data, paths.shape[1],
+            forward, rows, positions.ctypes.data, slots.ctypes.data, paths.ctypes.data, paths.shape[1],
             self._table.ctypes.data, self.pool.block, self._final.ctypes.data, self._cos.ctypes.data,
             self._sin.ctypes.data, x.ctypes.data, normed.ctypes.data, wide.ctypes.data, self._scores.ctypes.data,
             self._scores.shape[1], out.ctypes.data, self.scratch.ctypes.data,

@@ -32,6 +32,8 @@ class Pool:
         if slots > (most := MOST // planes // BLOCK * BLOCK):
             raise ModelError(f"a cache of {slots} positions; the own engine has room for {most} of this model")
         room = aligned((-(-slots // BLOCK), planes, BLOCK, dim), cell)
+        self.cell = np.dtype(cell).newbyteorder("<")
+        """of a number, as it goes to other machines"""
         self._cells = room[:, :-1].reshape(len(room), layers, 2, heads, BLOCK, dim)
         number = np.arange(slots, dtype=np.int32)
         self.places = number % BLOCK + number // BLOCK * np.int32(planes * BLOCK)
@@ -48,5 +50,5 @@ class Pool:
         return np.ascontiguousarray(np.moveaxis(found, 0, 3))
 
     def put_state(self, slots: np.ndarray, state: np.ndarray) -> None:
-        """The reverse."""
-        self._cells[slots // self.block, :, :, :, slots % self.block] = np.moveaxis(state, 3, 0)
+        """The reverse. A state of fewer layers is that of the last ones."""
+        self._cells[slots // self.block, -len(state) :, :, :, slots % self.block] = np.moveaxis(state, 3, 0)

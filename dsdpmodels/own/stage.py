@@ -67,3 +67,8 @@ class LlamaStage:
         paths = paths_of(self._places, own, positions)
         given = np.frombuffer(rows, "<f4").reshape(len(slots), -1)
         return model.through(given, positions, own, paths).astype("<f4", copy=False).tobytes()
+
+    def state(self, slots: Sequence[int]) -> bytes:
+        """See `GivesState`."""
+        pool = self._model.pool
+        return pool.state(np.array(slots)).astype(pool.cell, copy=False).tobytes()

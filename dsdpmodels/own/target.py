@@ -8,6 +8,8 @@ from collections.abc import Hashable, Sequence
 import numpy as np
 
 from dsdpmodels.base import BadRequest, NumericProfile
+from dsdpmodels.files.gguf_blocks import floats
+from dsdpmodels.parts import Held
 from dsdproto.registry import STATE_BLOCK
 
 from .kernels import KERNEL_CLASSES
@@ -33,9 +35,21 @@ def profile_of(model: Llama, head: Head, weights: str) -> NumericProfile:
 class LlamaTarget(TreeTarget):
     """A Llama-family target (see `TargetBackend`)."""
 
-    def __init__(self, name: str, model: Llama, head: Head, vocab_size: int, weights: str, max_rows: int = 256) -> None:
-        """`head` covers at least `vocab_size` ids; `weights` is the hex digest of the weights in use."""
+    def __init__(
+        self,
+        name: str,
+        model: Llama,
+        head: Head,
+        vocab_size: int,
+        weights: str,
+        max_rows: int = 256,
+        held: Held | None = None,
+    ) -> None:
+        """`head` covers at least `vocab_size` ids; `weights` is the hex digest of the weights in use. `held`: its
+        layers, where stages can have the same.
+        """
         super().__init__(name, model, head, vocab_size, profile_of(model, head, weights), max_rows)
+        self._model, self._held = model, held
         self.layout, self.block_bytes = model.layout
         c = model.config
         self._shape = (c.layers, 2, c.kv_heads, STATE_BLOCK, c.head_dim)
@@ -55,3 +69,29 @@ class LlamaTarget(TreeTarget):
         size = math.prod(self._shape)
         states = [each[:size].reshape(self._shape) for each in values]
         return self._engine.adopt(key, prefix, start, states, np.stack([each[size:] for each in values]))
+
+    def all_layers(self) -> tuple[Held, int, int] | None:
+        """See `TakesHelp`."""
+        c, cell = self._model.config, self._model.pool.cell
+        return self._held and (self._held, 4 * c.hidden, 2 * c.kv_heads * c.head_dim * cell.itemsize)
+
+    def begin(self, key: Hashable, tokens: Sequence[int], start: int, count: int, layers: int) -> bytes:
+        """See `TakesHelp`."""
+        model, end = self._model, start + count
+        slots, paths = self._engine.open_rows(key, tokens[:end], start)
+        given, positions = floats(model.embedding[np.array(tokens[start:end])]), np.arange(start, end, dtype=np.int32)
+        return model.through(given, positions, slots, paths, layers).astype("<f4", copy=False).tobytes()
+
+    def complete(self, key: Hashable, start: int, state: bytes, rows: bytes) -> None:
+        """See `TakesHelp`."""
+        model, c = self._model, self._model.config
+        slots = self._engine.close_rows(key, start, model.end(np.frombuffer(rows, "<f4").reshape(-1, c.hidden)))
+        model.put_state(slots, np.frombuffer(state, model.pool.cell).reshape(-1, 2, c.kv_heads, len(slots), c.head_dim))
+
+    def hand_over(self, key: Hashable, session: Hashable, length: int) -> None:
+        """See `TakesHelp`."""
+        try:
+            self._engine.vouch(key, length)
+            self._engine.rename(key, session)
+        finally:
+            self._engine.release(key)

@@ -7,9 +7,9 @@ the place that the head names (`places`).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 from dsdpmodels.base import TargetBackend
 
@@ -68,5 +68,40 @@ class ComputesHead(Protocol):
 
         :param digests: of each of those layers, as their machines tell them.
         :param slots: positions that all machines have room for.
+        """
+        ...
+
+
+@runtime_checkable
+class GivesState(Protocol):
+    """A stage that can help a whole target with a prompt."""
+
+    def state(self, slots: Sequence[int]) -> bytes:
+        """What its layers keep of these slots, layer after layer (clause PF-2)."""
+        ...
+
+
+@runtime_checkable
+class TakesHelp(Protocol):
+    """A whole target whose prompts stages can help with. Such a prompt has its own `key` until it is handed over."""
+
+    def all_layers(self) -> tuple[Held, int, int] | None:
+        """What it has, as a stage would tell it; the bytes of a row, and of what a layer keeps of a position. None: no
+        stage computes what it does.
+        """
+        ...
+
+    def begin(self, key: Hashable, tokens: Sequence[int], start: int, count: int, layers: int) -> bytes:
+        """The rows of `count` positions from `start` on, behind the first `layers`. Raises BackendError."""
+        ...
+
+    def complete(self, key: Hashable, start: int, state: bytes, rows: bytes) -> None:
+        """Take what the other layers keep of positions that were begun, and the rows behind them. Raises BadRequest."""
+        ...
+
+    def hand_over(self, key: Hashable, session: Hashable, length: int) -> None:
+        """Give a session so many complete positions in place of what it has, and forget `key`.
+
+        Raises StateDiffers where the last of them comes out otherwise here; the session is then as it was.
         """
         ...

@@ -16,11 +16,25 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Any
 
-from dsdproto.effects import Compute, Computed, Effect, Event, Key, LinkDown, LinkUp, Received, Refuse, Send, Speaker
+from dsdproto.effects import (
+    AfterSent,
+    Compute,
+    Computed,
+    Effect,
+    Event,
+    Key,
+    LinkDown,
+    LinkUp,
+    Received,
+    Refuse,
+    Send,
+    Speaker,
+    TimerFired,
+)
 from dsdproto.errors import LocalError, PeerError
-from dsdproto.registry import UNANSWERED_ROWS, ErrorCode, Scope
+from dsdproto.registry import MAX_PAYLOAD, UNANSWERED_ROWS, ErrorCode, Feature, Scope
 from dsdproto.roles.work import LayersDone, LayersWork, SeatWork, VacateWork
-from dsdproto.wire.messages import Error, ModelOffer, Passed, Rows, Seat, Seated, Vacate
+from dsdproto.wire.messages import Error, Kept, ModelOffer, Passed, Rows, Seat, Seated, Vacate
 
 
 @dataclass(slots=True)
@@ -36,6 +50,13 @@ class _Tenant:
     job: int = 0
     waiting: deque[Rows] = field(default_factory=deque)
     """what is to be computed, the first perhaps at this moment"""
+    answers: deque[Kept | Passed] = field(default_factory=deque)
+    """that wait for the link: the state of some rows is more than may be queued there"""
+    sending: bool = False
+
+    @property
+    def unanswered(self) -> int:
+        return len(self.waiting) + sum([isinstance(answer, Passed) for answer in self.answers])
 
 
 @dataclass(slots=True)
@@ -60,6 +81,8 @@ class Stage(Speaker):
     tenant: _Tenant | None = None
     _nodes: dict[int, bytes] = field(default_factory=dict)
     """who is at the other end of each link"""
+    _parts: dict[int, int] = field(default_factory=dict)
+    """bytes of a KEPT, by link that may carry one"""
     _jobs: int = 0
     _job: tuple[int, _Tenant | None] | None = None
     """number of the job in flight, and for whom it is; nobody: it only gives room back"""
@@ -71,8 +94,11 @@ class Stage(Speaker):
         match event:
             case LinkUp():
                 self._nodes[event.link] = event.peer.node_id
+                if Feature.PREFILL in event.features:
+                    self._parts[event.link] = min(event.peer.limits.max_payload, MAX_PAYLOAD) // 2
             case LinkDown():
                 self._nodes.pop(event.link, None)
+                self._parts.pop(event.link, None)
                 if self.tenant is not None and self.tenant.key[0] == event.link:
                     self._vacate()
             case Received():
@@ -82,6 +108,9 @@ class Stage(Speaker):
                     self._refuse((event.link, event.channel), error)
             case Computed():
                 self._computed(event)
+            case TimerFired() if self.tenant is not None and self.tenant.key == event.key:
+                self.tenant.sending = False
+                self._answer(self.tenant)
         self._start()
         return self.taken()
 
@@ -121,8 +150,8 @@ class Stage(Speaker):
 
     def _rows(self, tenant: _Tenant, rows: Rows) -> None:
         """Raises PeerError for what cannot be computed (clauses LY-4 and LY-5)."""
-        if not tenant.seated or len(tenant.waiting) >= UNANSWERED_ROWS:
-            when = f"while {len(tenant.waiting)} are unanswered" if tenant.seated else "before SEATED"
+        if not tenant.seated or tenant.unanswered >= UNANSWERED_ROWS:
+            when = f"while {tenant.unanswered} are unanswered" if tenant.seated else "before SEATED"
             text = f"ROWS {rows.job} {when}"
             raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "LY-5", text, scope=Scope.SESSION)
         if rows.job != tenant.job + 1:
@@ -163,7 +192,8 @@ class Stage(Speaker):
             work = tenant.work
         elif tenant is not None and tenant.waiting:
             rows = tenant.waiting[0]
-            work = LayersWork(rows.slots, rows.parents, rows.rows, not rows.quiet)
+            state = bool(rows.state) and tenant.key[0] in self._parts
+            work = LayersWork(rows.slots, rows.parents, rows.rows, not rows.quiet, state)
         else:
             return
         self._jobs += 1
@@ -183,11 +213,23 @@ class Stage(Speaker):
             rows = tenant.waiting.popleft()
             self.counters.rows += len(rows.slots)
             took = min(round(result.seconds * 1e6), (1 << 32) - 1)
-            self.out.append(Send(*tenant.key, Passed(job=rows.job, rows=result.rows, compute_us=took)))
+            size = self._parts.get(tenant.key[0], 1)
+            tenant.answers += [Kept(state=result.state[at : at + size]) for at in range(0, len(result.state), size)]
+            tenant.answers.append(Passed(job=rows.job, rows=result.rows, compute_us=took))
+            self._answer(tenant)
         else:
             tenant.seated = True
             self.counters.heads += 1
             self.out.append(Send(*tenant.key, Seated()))
+
+    def _answer(self, tenant: _Tenant) -> None:
+        """Send what is ready. Behind a KEPT, the next message waits until that has left (clause LY-8)."""
+        while tenant.answers and not tenant.sending:
+            answer = tenant.answers.popleft()
+            self.out.append(Send(*tenant.key, answer))
+            if isinstance(answer, Kept):
+                tenant.sending = True
+                self.out.append(AfterSent(tenant.key[0], tenant.key))
 
 
 def said(first: int, last: int) -> str:

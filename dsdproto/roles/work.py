@@ -42,6 +42,35 @@ class ScoreItem:
 
 
 @dataclass(frozen=True, slots=True)
+class Arrived:
+    """Positions of a prompt whose later layers stages have computed (clause PF-1)."""
+
+    start: int
+    count: int
+    state: bytes
+    """what those layers keep of them, layer after layer"""
+    rows: bytes
+    """behind the last layer"""
+
+
+@dataclass(frozen=True, slots=True)
+class PipelineItem:
+    """The verifier's share of a prompt that stages help with."""
+
+    key: Hashable
+    """under which the model has it meanwhile"""
+    tokens: tuple[int, ...]
+    layers: int
+    """the first ones, which are computed here"""
+    start: int
+    count: int
+    """positions from ``start`` on that go through these layers now"""
+    arrived: tuple[Arrived, ...]
+    handed: int | None
+    """this is the end: the session gets so many positions, and ``key`` is forgotten"""
+
+
+@dataclass(frozen=True, slots=True)
 class PrefillItem:
     """Compute up to ``budget`` more positions of a prefix, so that a later score is short."""
 
@@ -51,6 +80,8 @@ class PrefillItem:
     start: int = 0
     blocks: tuple[bytes, ...] = ()
     """computed elsewhere, from position ``start`` on: to be taken over instead of computing (clause ST-10)"""
+    pipeline: PipelineItem | None = None
+    """to be done instead"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,6 +168,8 @@ class VerifyDone:
     """by session of an item, the leading positions that the model had before. A recurrent one may have fewer than it
     was handed. Where a session is missing, the verifier goes by its own count
     """
+    begun: bytes = b""
+    """the rows behind the first layers of the prefill item's ``pipeline``; empty also where that has failed"""
 
 
 # ---------------------------------------------------------------- a target whose layers lie on several machines
@@ -171,6 +204,8 @@ class LayersWork:
     """as the layers before gave them, one after the other"""
     wanted: bool = True
     """False: only what these layers keep is missing, since they lay elsewhere before; no rows come back"""
+    state: bool = False
+    """what these layers keep of the rows is wanted too"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,6 +214,7 @@ class LayersDone:
 
     rows: bytes
     seconds: float
+    state: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)

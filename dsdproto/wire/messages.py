@@ -696,6 +696,8 @@ class Rows:
     """as they leave the layer before, one after the other"""
     quiet: int | None = uint(5, max=1, default=None)
     """1: no rows are to come back"""
+    state: int | None = uint(7, max=1, default=None)
+    """1: what the layers keep of these positions is to come back too (clause PF-1)"""
 
 
 @message(MessageType.PASSED, plane="layers", senders=(Role.STAGE,))
@@ -707,6 +709,13 @@ class Passed:
     """as they leave the last of the layers; none where they were not wanted"""
     compute_us: int | None = uint(3, max=U32, default=None)
     """that it took, microseconds"""
+
+
+@message(MessageType.KEPT, plane="layers", senders=(Role.STAGE,))
+class Kept:
+    """Some of what the layers keep of the positions that the next PASSED answers (clause PF-1)."""
+
+    state: bytes = bstr(1, min=1, max=MAX_BYTES)
 
 
 @message(MessageType.VACATE, plane="layers", senders=(Role.VERIFIER, Role.STAGE))

@@ -23,6 +23,7 @@ def _asked(args: argparse.Namespace) -> dict[str, str | None]:
         "model": args.model and lasting(args.model),
         "draft_model": args.draft_model and lasting(args.draft_model),
         "roles": args.roles and ",".join(role.name.lower() for role in sorted(args.roles)),
+        "read_prompts": "yes" if getattr(args, "read_prompts", False) else None,
     }
 
 

@@ -193,6 +193,8 @@ async def _config(args: argparse.Namespace, place: Place, http: HttpOptions | No
     reached = tuple(dict.fromkeys((*place.peers, *before.peers)))
     keep(place.identity.directory, replace(before, peers=reached))  # whatever comes, the next start finds the cluster
     part, found = await _part(args, place, before, peers, places)
+    if part is not before.part:
+        part = await _with_prompts(args, place, part, peers, places)
     memory = await trio.to_thread.run_sync(memory_of, args, place, before, part, abandon_on_cancel=True)
     keep(place.identity.directory, replace(memory, peers=reached, found=found))
     if args.audit and Role.LEADER not in part.roles:
@@ -281,6 +283,29 @@ async def _part(
         return Part(FOUNDER, model, draft, "the first machine does everything"), found
     why = f"there is room for {told(layers, files)}, which answers as soon as other machines have the rest"
     return Part(FOUNDER, model, draft, why, layers), found
+
+
+async def _with_prompts(
+    args: argparse.Namespace, place: Place, part: Part, peers: tuple[str, ...], places: tuple[str, ...] | None
+) -> Part:
+    """A new part with the layers that ``--read-prompts`` asks for. Without that option, say if it would pay."""
+    from reference_nodes.cli.status_command import nodes_found
+    from reference_nodes.trust._limits import check_roles
+    from reference_nodes.up._helping import helping, offer
+    from reference_nodes.up.trying import served_by_cluster
+
+    asked = getattr(args, "read_prompts", False)
+    if asked:
+        check_roles(place.identity.certificate, (Role.STAGE,))
+    elif place.identity.roles is not None or not await trio.to_thread.run_sync(offer, part, ()):
+        return part
+    nodes = await nodes_found(argparse.Namespace(**{**vars(args), "peer": list(peers)}), place.identity)
+    if not asked:
+        if sentence := await trio.to_thread.run_sync(offer, part, nodes):
+            say(f"note: {sentence}")
+        return part
+    model = args.model or part.model or await served_by_cluster(place.identity, peers, places)
+    return await trio.to_thread.run_sync(helping, part, model, nodes, compute_of(args), abandon_on_cancel=True)
 
 
 async def _beside(place: Place, args: argparse.Namespace, node: Node, page: str | None, wish: str | None) -> None:

@@ -57,6 +57,11 @@ def add(parsers: Any) -> None:
     parser.add_argument("--model", "-m", metavar="MODEL", help=f"the target (default: the cluster's, else {MODEL})")
     parser.add_argument("--draft-model", metavar="MODEL", help="what this machine drafts with (default: by measuring)")
     parser.add_argument("--roles", type=roles, help="of leader, verifier, drafter, voter (default: by measuring)")
+    parser.add_argument(
+        "--read-prompts",
+        action="store_true",
+        help="also hold some layers of the model, and help its machine with long prompts; the part then stays as it is",
+    )
     add_node(parser)
     parser.add_argument(
         "--port",

@@ -27,6 +27,7 @@ from dsdpmodels.base import (
     TargetBackend,
     TreeRequest,
 )
+from dsdpmodels.parts import TakesHelp
 from dsdproto.errors import LocalError
 from dsdproto.registry import STATE_BLOCK
 from dsdproto.roles.judging import judged
@@ -38,6 +39,7 @@ from dsdproto.roles.work import (
     ExportItem,
     GrammarDone,
     GrammarWork,
+    PipelineItem,
     PrefillItem,
     ScoreItem,
     Stuck,
@@ -132,10 +134,14 @@ class VerifyExecutor:
             assert isinstance(self.backend, SharesPrefixes)
             self.backend.share(new, source, length)
         had: dict[Hashable, int] = {}
-        prefilled, differs = None, False
+        prefilled, differs, begun = None, False, b""
         if (read := work.prefill) is not None:
             had[read.session] = self.backend.cached(read.session, read.prefix)
-            prefilled, differs = self._prefill(read)
+            if read.pipeline is None:
+                prefilled, differs = self._prefill(read)
+            else:
+                begun, differs = self._pipe(read.session, read.pipeline, had[read.session])
+                prefilled = self.backend.cached(read.session, read.prefix)
         had |= {item.session: self.backend.cached(item.session, item.prefix) for item in work.score}
         rows = sum(len(item.prefix) - had[item.session] + len(item.tokens) for item in work.score)
         begin = time.perf_counter()
@@ -145,7 +151,7 @@ class VerifyExecutor:
         )
         took = time.perf_counter() - begin
         exported = None if work.export is None else self._export(work.export)
-        return VerifyDone(walks, prefilled, rows, took, differs, exported, had)
+        return VerifyDone(walks, prefilled, rows, took, differs, exported, had, begun)
 
     def _forget(self, key: Hashable) -> None:
         self._samplers.forget(key)
@@ -170,6 +176,25 @@ class VerifyExecutor:
             return self.backend.prefill(item.session, item.prefix, item.budget), False
         except BackendError as error:
             return f"prefill of {len(item.prefix)} positions: {error}", False
+
+    def _pipe(self, session: Hashable, item: PipelineItem, had: int) -> tuple[bytes, bool]:
+        """The rows that were begun, and whether what came from stages was wrong. No failure is the session's."""
+        backend = self.backend
+        assert isinstance(backend, TakesHelp)
+        try:
+            for each in item.arrived:
+                backend.complete(item.key, each.start, each.state, each.rows)
+            if item.handed is None:
+                due = (item.key, item.tokens, item.start, item.count, item.layers)
+                return backend.begin(*due) if item.count else b"", False
+            if item.handed > had:
+                backend.hand_over(item.key, session, item.handed)
+        except BackendError as error:
+            log.warning("a prompt is read without the help of stages: %s", error)
+            self.backend.release(item.key)
+            return b"", isinstance(error, StateDiffers)
+        self.backend.release(item.key)
+        return b"", False
 
     def _adopt(self, item: PrefillItem) -> tuple[int, bool]:
         """Whatever speaks against the blocks: they are left out, and computed later (clause ST-1)."""

@@ -7,6 +7,7 @@ Everything here reads files and may take seconds: call it in a worker thread.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from dsdpmodels.base import ModelError, TargetBackend
@@ -15,12 +16,13 @@ from dsdpmodels.files._revision import weights_id
 from dsdpmodels.files.models_store import ModelFiles, locate_some
 from dsdpmodels.files.tokens import vocabulary_of
 from dsdpmodels.loading import layers_of, load_head, load_stage
-from dsdpmodels.parts import Held
+from dsdpmodels.parts import Held, TakesHelp
 from dsdproto.registry import Role
 from dsdproto.roles.layout import Layout
 from dsdproto.roles.stage import said
+from dsdproto.roles.verifier._pipeline import Pipeline, PipelineConfig
 from dsdproto.wire.messages import ModelOffer
-from reference_nodes.runtime.offers import INLINE, Say, engines_of, offer_of, short
+from reference_nodes.runtime.offers import INLINE, LoadedTarget, Say, engines_of, offer_of, short
 from reference_nodes.runtime.parted import HeadExecutor, StageExecutor
 
 _RANGE = re.compile(r"(\d{0,5}):(\d{0,5})")
@@ -88,7 +90,16 @@ def load_some(name: str, layers: str, say: Say, compute: Compute) -> LoadedHead 
     return LoadedHead(files, executor, own, head.held.total, plan)
 
 
-def _held(files: ModelFiles, held: Held) -> ModelOffer:
+def pipeline_of(target: LoadedTarget, open_channel: Callable[[int], int]) -> Pipeline:
+    """By which stages help a whole target with long prompts, where they can."""
+    found = target.backend.all_layers() if isinstance(target.backend, TakesHelp) else None
+    if found is None:
+        return Pipeline()
+    # The digests of all layers are known here, so the files, which may take a minute to read, need not be named.
+    return Pipeline(PipelineConfig(_held(target.files, found[0], named=False), *found[1:], open_channel))
+
+
+def _held(files: ModelFiles, held: Held, named: bool = True) -> ModelOffer:
     size, digest = vocabulary_of(files)
     return ModelOffer(
         role=int(Role.STAGE),
@@ -96,7 +107,8 @@ def _held(files: ModelFiles, held: Held) -> ModelOffer:
         vocabulary_size=size,
         vocabulary_digest=digest,
         max_context=held.max_context,
-        profile=weights_id(files),  # not in the text, which a head of version 0.3.0 compares as a whole
+        # It is not in the text, which a head of version 0.3.0 compares as a whole.
+        profile=weights_id(files) if named else None,
         profile_text=held.text,
         layers=(held.part.start, held.part.stop),
         digests=b"".join(held.digests),

@@ -10,7 +10,7 @@ from queue import SimpleQueue
 from typing import overload
 
 from dsdpmodels.base import BackendError, ModelError, TargetBackend
-from dsdpmodels.parts import ComputesHead, ComputesPart
+from dsdpmodels.parts import ComputesHead, ComputesPart, GivesState
 from dsdproto.roles.work import (
     GrammarDone,
     GrammarWork,
@@ -153,7 +153,12 @@ class StageExecutor:
                 return None
             begin = time.perf_counter()
             rows = self.backend.compute(work.slots, work.parents, work.rows)
-            return LayersDone(rows if work.wanted else b"", time.perf_counter() - begin)
+            state = b""
+            if work.state:
+                if not isinstance(self.backend, GivesState):
+                    return "its engine cannot hand over what its layers keep"
+                state = self.backend.state(work.slots)
+            return LayersDone(rows if work.wanted else b"", time.perf_counter() - begin, state)
         except MemoryError:
             return "there is too little memory left for the positions of a group"
         except (BackendError, ModelError) as error:

@@ -97,7 +97,7 @@ def test_who_adds_something_works_on() -> None:
 
 def test_one_poor_trial_after_a_good_one_is_forgiven_and_two_are_not() -> None:
     worth = Worth()
-    assert [any([worth.observe(added) for _ in range(TRIAL)]) for added in (1, 0, 0)] == [False, False, True]
+    assert [any(worth.observe(added) for _ in range(TRIAL)) for added in (1, 0, 0)] == [False, False, True]
 
 
 def test_rests_grow_with_trials_in_vain() -> None:

@@ -8,6 +8,7 @@ from dataclasses import replace
 from dsdproto.effects import Compute, Key, SetTimer
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode
+from dsdproto.roles.verifier._pipeline import PIPELINE
 from dsdproto.roles.verifier.followers import FOLLOW, PIECE, QUIET
 from dsdproto.roles.verifier.leaving import give_up_room, refuse
 from dsdproto.roles.verifier.reading import OPENS, next_piece, wait_for_grammars
@@ -47,6 +48,7 @@ def begin(verifier: VerifierState, now: float) -> None:
             _begin_beside(verifier, now)
         return
     _settle(verifier, now)
+    verifier.pipeline.look(verifier.queue.admission.inside, now)
     task = _export(verifier, now) or _choose(verifier, now)
     if task is not None:
         _submit(verifier, task, now)
@@ -92,7 +94,7 @@ def _choose(verifier: VerifierState, now: float) -> Task | None:
         waiting = verifier.memory.shared_prefixes(inside, followed)
     last, piece = verifier.last_prefill, verifier.piece
     opening = wait_for_grammars(inside.values(), piece, now) if verifier.config.remembers else {}
-    waiting |= verifier.computing | opening.keys()
+    waiting |= verifier.computing | opening.keys() | verifier.pipeline.waiting
     most, batching = verifier.together, verifier.batching
     task = next_task(verifier.requests, inside, verifier.followers, waiting, batching, piece, last, now, most)
     if task is not None:
@@ -103,7 +105,7 @@ def _choose(verifier: VerifierState, now: float) -> Task | None:
     if opening:
         verifier.out.append(SetTimer(OPENS, min(opening.values())))
         return None  # errands go along with what begins then
-    return Task() if verifier.memory.waits else None
+    return Task() if verifier.memory.waits or verifier.pipeline.abandoned else None
 
 
 def _settle(verifier: VerifierState, now: float) -> None:
@@ -159,12 +161,15 @@ def _submit(verifier: VerifierState, task: Task, now: float) -> None:
         else:
             end = -1 if follower.check is None else follower.check - 1
             tokens, budget = prefill.chain.tokens[:end], min(verifier.piece, PIECE)
-        read = PrefillItem(prefill.key, tokens, budget, start, tuple(blocks))
+        job.pipeline = verifier.pipeline.item(prefill)
+        read = PrefillItem(prefill.key, tokens, budget, start, tuple(blocks), job.pipeline)
     release, adopt, share = verifier.memory.errands()
+    forgotten: tuple[Hashable, ...] = (PIPELINE,) if verifier.pipeline.abandoned else ()
+    verifier.pipeline.abandoned = False
     work = VerifyWork(
         score=tuple(score),
         prefill=read,
-        release=release,
+        release=release + forgotten,
         adopt=adopt,
         share=share,
         export=task.export,

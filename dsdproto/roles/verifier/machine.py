@@ -23,6 +23,7 @@ Sessions beyond what the model's cache holds wait for room, before ASSIGNED or i
 (:mod:`dsdproto.roles.verifier.room`): only those inside are computed.
 
 What another verifier has computed of a session may be fetched from there (:mod:`dsdproto.roles.verifier.exchange`).
+Stages that have some of its layers help with a long prompt (:mod:`dsdproto.roles.verifier._pipeline`).
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ from dsdproto.effects import (
 from dsdproto.errors import PeerError
 from dsdproto.registry import STATE_BLOCK, ErrorCode, Scope
 from dsdproto.roles.verifier import jobs, leaving, requests, results
+from dsdproto.roles.verifier._pipeline import PIPELINE
 from dsdproto.roles.verifier.capacity import CapacityAnnouncer
 from dsdproto.roles.verifier.exchange import LATE, SENT, Prefix
 from dsdproto.roles.verifier.grammars import GRAMMAR
@@ -74,6 +76,8 @@ class Verifier(VerifierState):
         match event:
             case Received() if event.link in self.exchange.links:
                 self.exchange.received(event, self._prefixes(), now)
+            case Received() if self.pipeline.run is not None and (event.link, event.channel) in self.pipeline.seats:
+                self.pipeline.received(event, now)
             case Received():
                 try:
                     self._received(event, now)
@@ -87,6 +91,7 @@ class Verifier(VerifierState):
                     leaving.link_lost(self, key, now)
                 self.queue.features.pop(event.link, None)
                 self.announcer.leaders.discard(event.link)
+                self.pipeline.down(event.link)
             case Computed(job=(kind, key)) if kind == GRAMMAR:
                 requests.grammar_opened(self, key, event, now)
             case Computed():
@@ -95,6 +100,8 @@ class Verifier(VerifierState):
                 jobs.gather(self, now)
             case TimerFired(key=timer) if timer == BEGIN:
                 self.gathering.end()
+            case TimerFired(key=timer) if timer == PIPELINE:
+                self.pipeline.fired(now)
             case TimerFired(key=(kind, key)) if kind == READ:
                 if key in self.sessions:
                     self.queue.has_read(self.sessions[key], now, self.out)
@@ -106,6 +113,7 @@ class Verifier(VerifierState):
                 self.exchange.up(event, now)
             case LinkUp():
                 self.queue.features[event.link] = event.features
+                self.pipeline.up(event)
                 self.announcer.meet(event, self._load(), now, self.out)
                 return self.taken()
         jobs.begin(self, now)
@@ -116,6 +124,8 @@ class Verifier(VerifierState):
             self.announcer.tell(self._load(), now, self.out)
         if self.exchange.out:
             self.out += self.exchange.taken()
+        if self.pipeline.out:
+            self.out += self.pipeline.taken()
         return self.taken()
 
     def leave(self, within: float, now: float) -> list[Effect]:

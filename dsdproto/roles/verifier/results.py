@@ -23,6 +23,8 @@ def take_result(verifier: VerifierState, event: Computed, now: float) -> None:
     if job.gives:
         verifier.exchange.exported(event.result and event.result.exported, now - job.started)
         return
+    if job.pipeline is not None:
+        _piped(verifier, job, event.result, now)
     if job.follower is None:
         verifier.followers.served = now
         verifier.announcer.worked(now - begun)
@@ -61,6 +63,13 @@ def take_result(verifier: VerifierState, event: Computed, now: float) -> None:
             session.answered = None if session.ended else now
 
 
+def _piped(verifier: VerifierState, job: Job, done: VerifyDone | None, now: float) -> None:
+    """The model has done its share of a prompt that stages help with."""
+    assert job.pipeline is not None and job.prefill is not None
+    verifier.pipeline.computed(job.pipeline, done, now - job.started - (done.seconds if done else 0.0), now)
+    job.prefill.piped = 0 if verifier.pipeline.run is None else verifier.pipeline.run.complete
+
+
 def _prefilled(verifier: VerifierState, job: Job, session: Session, done: VerifyDone, now: float) -> None:
     """More of a prefix is computed, here or elsewhere."""
     assert isinstance(done.prefilled, int)
@@ -68,7 +77,8 @@ def _prefilled(verifier: VerifierState, job: Job, session: Session, done: Verify
     if job.blocks:
         verifier.exchange.adopted(session, before, done.differs, now)
     else:
-        verifier.pieces.observe(done.prefilled - before, now - job.started - done.seconds)
+        if job.pipeline is None:
+            verifier.pieces.observe(done.prefilled - before, now - job.started - done.seconds)
         session.prefilled += max(0, min(done.prefilled, session.chain.position) - done.had.get(session.key, before))
     verifier.exchange.computed(session)
 

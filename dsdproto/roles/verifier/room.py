@@ -40,6 +40,11 @@ class WaitingSession(Tenant, Protocol):
         """Positions of its prefix that are not computed."""
         ...
 
+    @property
+    def progress(self) -> int:
+        """Positions that its leader is told of."""
+        ...
+
 
 S = TypeVar("S", bound=WaitingSession)
 
@@ -123,7 +128,7 @@ class AdmissionQueue(Generic[S]):
             if guest.pending is None and not self.admission.place(guest):
                 continue
             at, *numbers = guest.told
-            changed = numbers != [self.admission.place(guest), guest.cached]
+            changed = numbers != [self.admission.place(guest), guest.progress]
             if now >= at + (SOONEST if changed else LATEST) and self._hears(guest):
                 self._tell(guest, now, effects)
 
@@ -143,8 +148,8 @@ class AdmissionQueue(Generic[S]):
 
     def _tell(self, guest: S, now: float, effects: list[Effect]) -> None:
         place = self.admission.place(guest)
-        guest.told = (now, place, guest.cached)
-        effects.append(Send(*guest.key, Progress(place=place, computed=guest.cached)))
+        guest.told = (now, place, guest.progress)
+        effects.append(Send(*guest.key, Progress(place=place, computed=guest.progress)))
 
 
 Lobby = AdmissionQueue  # its earlier name

@@ -9,7 +9,7 @@ from dsdproto.identity import stretch_payload
 from dsdproto.prefix import PrefixChain
 from dsdproto.roles.signing import Notary
 from dsdproto.roles.verifier.followers import Follower
-from dsdproto.roles.work import ScoreItem
+from dsdproto.roles.work import PipelineItem, ScoreItem
 from dsdproto.sampling.grammar import GrammarMatcher
 from dsdproto.session import parents_of
 from dsdproto.wire.messages import Contract, Verify
@@ -69,6 +69,8 @@ class Session:
     """it has, or had, room: ASSIGNED waits for nothing else"""
     prefilled: int = 0
     """positions that prefills have computed for it here; the rest of ``cached`` came from others (clause V-26)"""
+    piped: int = 0
+    """positions that stages have helped to compute, and that it has yet to take over"""
 
     def asked(self, now: float) -> None:
         """A VERIFY came."""
@@ -86,6 +88,11 @@ class Session:
     def scope(self) -> bytes:
         """Whose state it is, in the names of its blocks (clause ST-14)."""
         return self.domain or self.chain.digest_at(0)
+
+    @property
+    def progress(self) -> int:
+        """Positions that its leader is told of."""
+        return max(self.cached, self.piped)
 
     @property
     def covered(self) -> int:
@@ -137,6 +144,8 @@ class Job:
     """of ``prefill`` that others had computed"""
     gives: bool = False
     """it is for another verifier alone"""
+    pipeline: PipelineItem | None = None
+    """what it does of ``prefill``, where stages help with that"""
 
 
 def score_item(session: Session, request: Verify | None, max_context: int, judges: bool = False) -> ScoreItem:

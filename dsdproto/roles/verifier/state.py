@@ -10,6 +10,7 @@ from dsdproto.policy.admission import Admission
 from dsdproto.policy.batching import Batching
 from dsdproto.policy.gathering import Gathering
 from dsdproto.policy.pieces import Pieces
+from dsdproto.roles.verifier._pipeline import Pipeline
 from dsdproto.roles.verifier.capacity import CapacityAnnouncer
 from dsdproto.roles.verifier.config import VerifierConfig, VerifierCounters
 from dsdproto.roles.verifier.exchange import Exchange
@@ -55,6 +56,7 @@ class VerifierState(Speaker):
     ended: float = 0.0
     """when the model's last result came"""
     pieces: Pieces = field(default_factory=Pieces)
+    pipeline: Pipeline = field(default_factory=Pipeline)
 
     def __post_init__(self) -> None:
         config = self.config

@@ -37,6 +37,7 @@ const (
 	FeatureAudits      uint64 = 25
 	FeatureRoles       uint64 = 27
 	FeatureRemembering uint64 = 29
+	FeaturePrefill     uint64 = 31
 )
 
 // Verification methods (20.6).
@@ -618,6 +619,7 @@ type Rows struct {
 	Parents Tokens  `dsdp:"3,1..4096"`
 	Rows    []byte  `dsdp:"4,1..16777215"`
 	Quiet   *uint64 `dsdp:"5,0..1,optional"`
+	State   *uint64 `dsdp:"7,0..1,optional"`
 }
 
 // Passed is the message PASSED.
@@ -625,6 +627,11 @@ type Passed struct {
 	Job       uint64  `dsdp:"1,0..4294967295"`
 	Rows      []byte  `dsdp:"2,0..16777215"`
 	ComputeUs *uint64 `dsdp:"3,0..4294967295,optional"`
+}
+
+// Kept is the message KEPT.
+type Kept struct {
+	State []byte `dsdp:"1,1..16777215"`
 }
 
 // Vacate is the message VACATE.
@@ -750,6 +757,8 @@ var Messages = map[byte]*Info{
 		Senders: []Role{RoleVerifier}, Receivers: []Role{RoleStage}, sample: Rows{}},
 	0xa6: {Type: 0xa6, Name: "PASSED", Plane: "layers", Opens: false,
 		Senders: []Role{RoleStage}, Receivers: []Role{RoleVerifier}, sample: Passed{}},
+	0xaa: {Type: 0xaa, Name: "KEPT", Plane: "layers", Opens: false,
+		Senders: []Role{RoleStage}, Receivers: []Role{RoleVerifier}, sample: Kept{}},
 	0xa8: {Type: 0xa8, Name: "VACATE", Plane: "layers", Opens: false,
 		Senders: []Role{RoleVerifier, RoleStage}, Receivers: []Role{RoleVerifier, RoleStage}, sample: Vacate{}},
 	0x70: {Type: 0x70, Name: "JOIN", Plane: "join", Opens: false,

@@ -1,0 +1,21 @@
+"""Mutants that break one requirement each. A stage that hands over its state."""
+
+# ruff: noqa: E501 (pieces of source stand as they are)
+from __future__ import annotations
+
+from conformance.mutants.kinds import Mutant
+from conformance.mutants.patching import Patch
+
+STAGE = "dsdproto.roles.stage"
+
+
+def _stage(name: str, breaks: str, clause: str, *patches: Patch) -> Mutant:
+    return Mutant(name, breaks, clause, "stage", ("stage/hands-over-state",), patches)
+
+
+MUTANTS: tuple[Mutant, ...] = (
+    _stage("stage-keeps-its-state", "sends no state", "PF-1", Patch(STAGE, "bool(rows.state) and", "False and")),
+    _stage("stage-state-unasked", "sends state for each ROWS", "PF-1", Patch(STAGE, "bool(rows.state) and", "")),
+    _stage("stage-state-behind-the-answer", "sends PASSED first", "PF-1", Patch(STAGE, "tenant.answers.append(Passed(", "tenant.answers.appendleft(Passed(")),
+    _stage("stage-state-by-place", "orders its state by place", "PF-2", Patch("reference_nodes.runtime.parted", "self.backend.state(work.slots)", "self.backend.state(sorted(work.slots))")),
+)  # fmt: skip

@@ -1,0 +1,158 @@
+"""``dsdp bench prefill``: the first token behind a long prompt, on one machine and with others that help.
+
+The role machines and the models are the real ones, and take turns in this process. Each machine's clock moves by what
+its own work took. The links are simulated.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from hashlib import sha256
+from typing import Any
+
+from dsdplab.bench._mix import KEPT_OUT
+from dsdplab.bench.state_world import COMPARED, DELAY, GIGABIT, Listener, Shaped, Target, cipher_cost, hello_of, node_id
+from dsdplab.simulator.host import SimNode
+from dsdplab.simulator.world import SimLink
+from dsdpmodels.base import TreeRequest
+from dsdpmodels.compute import ONE_THREAD
+from dsdpmodels.loading import layers_of
+from dsdproto import madeup
+from dsdproto.effects import Send
+from dsdproto.node import NodeMachine
+from dsdproto.prefix import short_digest
+from dsdproto.registry import Role
+from dsdproto.roles.stage import Stage
+from dsdproto.roles.verifier import Verifier, VerifierConfig
+from dsdproto.session import chain_of
+from dsdproto.wire.messages import Assign, Verify
+from reference_nodes.cli.options import UsageError
+from reference_nodes.cli.output import table
+from reference_nodes.runtime.holding import LoadedStage, load_some, pipeline_of
+from reference_nodes.runtime.offers import LoadedTarget, load_verifier
+from reference_nodes.text.vocabulary import Vocabulary
+from reference_nodes.up._helping import share
+
+VERIFIER, LEADER = "verifier", "leader"
+SIMULATED = "Forwards are measured, one machine after the other. The links are simulated."
+
+
+@dataclass(slots=True)
+class _Timed(Target):
+    """Any executor, by the processor time of its thread."""
+
+    results: list[Any] = field(default_factory=list)
+
+    def took(self, work: Any) -> float:
+        begin, spent = time.perf_counter(), time.thread_time()
+        self.results.append(self.loaded.executor.run(work))
+        self.seconds += time.perf_counter() - begin
+        return time.thread_time() - spent
+
+    def result(self, work: Any) -> Any:
+        return self.results.pop()
+
+
+class _Lan(Shaped):
+    def _carries_state(self, link: SimLink) -> bool:
+        return LEADER not in (link.ends[0][0], link.ends[1][0])
+
+
+class Machines:
+    """A verifier, a leader that only asks, and stages, linked at so many Gbit/s."""
+
+    def __init__(self, target: LoadedTarget, stages: Sequence[LoadedStage], gigabits: float) -> None:
+        timed = [_Timed(each) for each in (target, *stages)]  # type: ignore[arg-type]
+        self.target, self.world, self._listener = target, _Lan(gigabits * GIGABIT, cipher_cost(), timed), Listener()
+        machine = NodeMachine(hello_of(VERIFIER, Role.VERIFIER, target.offer))
+        self.verifier = Verifier(VerifierConfig(target.offer), pipeline=pipeline_of(target, machine.channel))
+        machine.roles[Role.VERIFIER] = self.verifier
+        self.world.add(SimNode(VERIFIER, machine, run={Role.VERIFIER: (timed[0].result, timed[0].took)}))
+        self.world.add(SimNode(LEADER, NodeMachine(hello_of(LEADER, Role.LEADER), {Role.LEADER: self._listener})))
+        self.world.connect(LEADER, VERIFIER, DELAY)
+        self.stages = [f"stage-{number}" for number in range(len(stages))]
+        for name, stage, its in zip(self.stages, stages, timed[1:]):
+            machine = NodeMachine(hello_of(name, Role.STAGE, stage.offer), {Role.STAGE: Stage((stage.offer,))})
+            self.world.add(SimNode(name, machine, run={Role.STAGE: (its.result, its.took)}))
+            self.world.connect(name, VERIFIER, DELAY)
+
+    def ask(self, prompt: tuple[int, ...], midway: Callable[[], None] | None = None) -> tuple[float, str]:
+        """Seconds until the first token, and a digest of the logits behind the prompt and a draft.
+
+        :param midway: what happens when half of the prompt is read together.
+        """
+        world, offer, verdicts = self.world, self.target.offer, self._listener.verdicts
+        leader, link = world.nodes[LEADER].machine, self._listener.links[node_id(VERIFIER)]
+        contract = madeup.contract(prompt, 2, (offer.vocabulary_size, offer.vocabulary_digest))
+        channel, chain, begin, before = leader.channel(link), chain_of(contract), world.now, len(verdicts)
+        assign = Assign(session=bytes(16), contract=contract, committed=())
+        verify = Verify(round=1, position=chain.position, base=short_digest(chain.digest), tokens=())
+        world.perform(LEADER, leader.perform(Role.LEADER, [Send(link, channel, it) for it in (assign, verify)], begin))
+        if midway is not None:
+            sessions = self.verifier.sessions.values()
+            world.run(lambda: len(verdicts) > before or any(2 * each.piped > len(prompt) for each in sessions))
+            midway()
+        world.run(lambda: len(verdicts) > before)
+        key, draft = list(self.verifier.sessions)[-1], prompt[1:COMPARED]
+        (rows,) = self.target.backend.score([TreeRequest(key, prompt, draft, range(len(draft)))])
+        digest = sha256(b"".join(rows.row(node).tobytes() for node in range(len(rows)))).hexdigest()
+        self.target.backend.release(key)
+        return verdicts[-1] - begin, digest
+
+
+def bench_prefill(model: str, tokens: int, most: int, gigabits: float, say: Callable[[str], None]) -> dict[str, Any]:
+    """With 1 to ``most`` machines, and with as many of which one is killed. Keys as printed by ``--json``.
+
+    Raises UsageError, ModelError, BackendError.
+    """
+    target = load_verifier(model, say, compute=ONE_THREAD)
+    if pipeline_of(target, lambda link: 0).config is None:
+        raise UsageError(f"stages cannot help with the prompts of {model}: it is no model of the own engine")
+    if tokens >= target.offer.max_context - COMPARED:
+        raise UsageError(f"--tokens {tokens}: {model} takes {target.offer.max_context} positions, the answer included")
+    text = Vocabulary(model).encode(KEPT_OUT.prompts()[12])
+    prompt = tuple((text * (1 + tokens // len(text)))[-tokens:])
+    held, stages = list[tuple[int, int]](), list[LoadedStage]()
+    for _ in range(most - 1):
+        held.append(share(layers_of(target.files), held))
+        stage = load_some(model, "{}:{}".format(*held[-1]), say, ONE_THREAD)
+        assert isinstance(stage, LoadedStage)
+        stages.append(stage)
+    runs: list[dict[str, Any]] = []
+    for count, killed in [*((count, False) for count in range(1, most + 1)), *[(most, True)] * (most > 1)]:
+        say(f"{count} machine{'s' * (count > 1)}{', of which one is killed' * killed}")
+        machines = Machines(target, stages[: count - 1], gigabits)
+        seconds, digest = machines.ask(prompt, partial(machines.world.crash, machines.stages[-1]) if killed else None)
+        moved = {"together": machines.verifier.pipeline.positions, "bytes": machines.world.state_bytes}
+        runs.append({"machines": count, "killed": killed, "seconds": round(seconds, 3), "logits": digest, **moved})
+    for run in runs:
+        run["times_as_soon"] = round(runs[0]["seconds"] / run["seconds"], 3)
+    return {
+        "model": target.offer.name,
+        "tokens": tokens,
+        "gigabits": gigabits,
+        "runs": runs,
+        "identical": len({run["logits"] for run in runs}) == 1,
+        "simulated": SIMULATED,
+    }
+
+
+def prefill_text(found: dict[str, Any]) -> str:
+    """For people."""
+    rows = [
+        (
+            f"{run['machines']}{', one killed halfway' * run['killed']}",
+            f"{run['seconds']:.1f}",
+            f"{run['times_as_soon']:.2f}",
+            run["together"],
+            f"{run['bytes'] / 1e6:.0f}",
+        )
+        for run in found["runs"]
+    ]
+    head = ("machines", "first token, s", "times as soon", "positions read together", "MB on the links")
+    same = "All have the same logits." if found["identical"] else "NOT THE SAME LOGITS."
+    title = f"{found['model']}, {found['tokens']} tokens, one thread a machine, {found['gigabits']:g} Gbit/s"
+    return f"{title}\n\n{table(head, rows)}\n\n{same} {found['simulated']}"

@@ -1,0 +1,283 @@
+"""A verifier has stages help it with a long prompt (spec/prefill.md).
+
+::
+
+    verifier: first layers --rows--> stage --rows--> stage
+        ^                              |               |
+        +------- keys and values ------+---- and rows -+
+
+One prompt at a time goes through, piece by piece, in a session of the model that is nobody's. The prompt's own session
+takes over what is complete at the end, or when a stage fails. So a failure costs the pieces under way and nothing else.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from math import inf
+from typing import Any
+
+from dsdproto.effects import LOCAL_FAR, LOCAL_NEAR, Key, LinkUp, Received, Refuse, Send, SetTimer, Speaker
+from dsdproto.errors import PeerError
+from dsdproto.policy._pipelining import balanced
+from dsdproto.policy.splitting import Holding
+from dsdproto.registry import ErrorCode, Feature, Scope
+from dsdproto.roles.layout import fits
+from dsdproto.roles.stage_seat import Piece, StageSeat
+from dsdproto.roles.verifier.session import Session
+from dsdproto.roles.work import Arrived, LayersWork, PipelineItem, VerifyDone
+from dsdproto.wire.messages import Error, Kept, ModelOffer, Passed, Seat, Seated, Vacate
+
+PIPELINE = "pipeline"
+"""Timer: a stage is late. Also the model's name for the prompt that goes through."""
+LEAST = 256
+"""Positions below which filling the pipeline takes what it saves."""
+PIECE = 32
+"""Rows that go through at once: enough to be worth streaming the weights, and few beside a prompt."""
+GAIN = 0.85
+"""Share of its time alone that a prompt may be expected to take together."""
+SHUNNED = 60.0
+"""Seconds for which a stage is not asked again that refused, failed or was late."""
+
+
+@dataclass(frozen=True, slots=True)
+class PipelineConfig:
+    """Of a target whose layers others can compute."""
+
+    own: ModelOffer
+    """all its layers, as a stage would offer them"""
+    row_bytes: int
+    state_bytes: int
+    """that one layer keeps of one position"""
+    open_channel: Callable[[int], int]
+    """gives a fresh channel number on a link"""
+
+
+@dataclass(slots=True, eq=False)
+class _Run:
+    """One prompt on its way."""
+
+    session: Session
+    tokens: tuple[int, ...]
+    layers: int
+    """that the verifier computes"""
+    seats: list[StageSeat]
+    piece: int
+    begun: int = 0
+    """positions that have been through the first layers"""
+    complete: int = 0
+    """and those that the model has of all layers"""
+    kept: dict[Key, bytearray] = field(default_factory=dict)
+    """by stage: of the ROWS that it answers next"""
+    arrived: deque[Arrived] = field(default_factory=deque)
+    seconds: float = 0.0
+    """that the first layers took in all"""
+    failed: bool = False
+
+    @property
+    def next(self) -> int:
+        """Rows that may begin now. With a piece at each stage and one waiting, nobody runs dry."""
+        room = self.begun - self.complete < (len(self.seats) + 2) * self.piece
+        return min(self.piece, len(self.tokens) - self.begun) if room and not self.failed else 0
+
+
+@dataclass(slots=True)
+class Pipeline(Speaker):
+    """Says in ``out`` what is to be sent. Without a ``config`` it does nothing."""
+
+    config: PipelineConfig | None = None
+    run: _Run | None = None
+    abandoned: bool = False
+    """the model has a prompt that nobody wants any more"""
+    positions: int = 0
+    """that were read together so far"""
+    _links: dict[int, LinkUp] = field(default_factory=dict)
+    _shunned: dict[int, float] = field(default_factory=dict)
+    """by link, until when"""
+    _paces: dict[int, float] = field(default_factory=dict)
+    """by link: what a layer took there last, in layers here"""
+
+    @property
+    def seats(self) -> dict[Key, StageSeat]:
+        return {} if self.run is None or self.run.failed else {seat.key: seat for seat in self.run.seats}
+
+    @property
+    def waiting(self) -> set[Key]:
+        """The session for which the model can do nothing until stages have answered."""
+        run = self.run
+        return set() if run is None or run.next or run.arrived or run.failed else {run.session.key}
+
+    # ------------------------------------------------------------ who helps
+
+    def up(self, event: LinkUp) -> None:
+        """A link came up, or its peer has other models now."""
+        if self.config is None or event.link in (LOCAL_FAR, LOCAL_NEAR):
+            return
+        self._links.pop(event.link, None)
+        if {Feature.LAYERS, Feature.PREFILL} <= event.features and self._offer(event) is not None:
+            self._links[event.link] = event
+
+    def down(self, link: int) -> None:
+        for books in (self._links, self._shunned, self._paces):
+            books.pop(link, None)
+        if any(key[0] == link for key in self.seats):
+            self._fail()
+
+    def _offer(self, up: LinkUp) -> ModelOffer | None:
+        assert self.config is not None
+        return next((offer for offer in up.peer.models if fits(self.config.own, offer, None)), None)
+
+    def look(self, inside: Mapping[Any, Session], now: float) -> None:
+        """Between two jobs: give up a prompt whose session has no room any more, and begin one that is worth it."""
+        if self.run is not None and inside.get(self.run.session.key) is not self.run.session:
+            self._fail()
+            self.run, self.abandoned = None, True
+        for session in inside.values() if self._links and self.run is None else ():
+            # What others have computed comes sooner by the state plane, or from the session that reads it.
+            alone = session.sources is None and session.shared is None
+            if alone and session.missing >= LEAST and self._begin(session, now):
+                return
+
+    def _begin(self, session: Session, now: float) -> bool:
+        """Stages have nothing of the text, so all of it goes through, whatever the session has already."""
+        assert self.config is not None and self.config.own.layers is not None
+        tokens, layers, own = session.chain.tokens[:-1], self.config.own.layers[1], self.config.own
+        slowest, holdings = balanced(layers, list(self._holdings(len(tokens), now)))
+        if slowest * len(tokens) > GAIN * layers * session.missing:
+            return False
+        seats = []
+        for each in holdings:
+            most = self._links[each.machine].peer.limits.max_payload // 2
+            key = each.machine, self.config.open_channel(each.machine)
+            seats.append(StageSeat(key, "", each.first, each.last, most, now))
+            message = Seat(model=own.name, first=each.first, last=each.last, slots=len(tokens), max_context=len(tokens))
+            self.out.append(Send(*key, message))
+        piece = max(1, min(PIECE, *[seat.most // self.config.row_bytes for seat in seats]))
+        self.run = _Run(session, tokens, holdings[0].first, seats, piece)
+        self._watch(now)
+        return True
+
+    def _holdings(self, positions: int, now: float) -> Iterable[Holding]:
+        for link, up in self._links.items():
+            offer = self._offer(up)
+            assert offer is not None and offer.layers is not None
+            if now >= self._shunned.get(link, now) and positions <= min(offer.max_context, offer.slots or positions):
+                yield Holding(link, *offer.layers, self._paces.get(link, 1.0))
+
+    # ------------------------------------------------------------ the model's part
+
+    def item(self, session: Session) -> PipelineItem | None:
+        """What the model is to do for a session whose prefix is due; None: it reads that alone."""
+        run = self.run
+        if run is None or run.session is not session:
+            return None
+        arrived = tuple(run.arrived)
+        run.arrived.clear()
+        run.complete += sum([each.count for each in arrived])
+        handed = run.complete if run.failed or run.complete == len(run.tokens) else None
+        return PipelineItem(PIPELINE, run.tokens, run.layers, run.begun, run.next, arrived, handed)
+
+    def computed(self, item: PipelineItem, done: VerifyDone | None, seconds: float, now: float) -> None:
+        """The model has done that, in so many seconds; None: it failed."""
+        run = self.run
+        assert run is not None
+        if item.handed is not None:
+            self._end(run, done is not None and done.differs, now)
+        elif done is None or len(done.begun) != item.count * self._sizes[0]:
+            # What the model has of it cannot be relied on. The session goes on from what it had.
+            self._shun(run.seats, now + SHUNNED)
+            self.run, self.abandoned = None, True
+        elif item.count and not run.failed:
+            places = tuple(range(run.begun, run.begun + item.count))
+            work = LayersWork(places, tuple([max(place - 1, 0) for place in places]), done.begun)
+            run.begun, run.seconds = run.begun + item.count, run.seconds + seconds
+            self._send(run.seats[0], Piece([], 0, work, 0), now)
+
+    def _end(self, run: _Run, differs: bool, now: float) -> None:
+        if differs:
+            self._shun(run.seats, inf)
+        elif not run.failed:
+            here = run.seconds / run.layers / len(run.tokens)
+            for seat in run.seats:
+                there = (seat.cost.forward + seat.away) / (seat.last - seat.first) / run.piece
+                self._paces[seat.key[0]] = there / here if there and here else 1.0
+        self.positions += 0 if differs else run.complete
+        self._fail()
+        self.run = None
+
+    # ------------------------------------------------------------ the stages' part
+
+    def received(self, event: Received, now: float) -> None:
+        """One of :attr:`seats` says something."""
+        seat = self.seats[event.link, event.channel]
+        try:
+            match event.message:
+                case Seated():
+                    seat.seated = True
+                case Kept(state=state):
+                    self._kept(seat, state)
+                case Passed() as passed:
+                    self._passed(seat, seat.passed(passed, now), passed.rows, now)
+                case Vacate() | Error():
+                    return self._shun([seat], now + SHUNNED, closed=True)
+        except PeerError as error:
+            self.out.append(Refuse(*seat.key, error))
+            return self._shun([seat], now + SHUNNED, closed=True)
+        self._send(seat, None, now)
+
+    @property
+    def _sizes(self) -> tuple[int, int]:
+        assert self.config is not None
+        return self.config.row_bytes, self.config.state_bytes
+
+    def _kept(self, seat: StageSeat, state: bytes) -> None:
+        assert self.run is not None
+        kept = self.run.kept.setdefault(seat.key, bytearray())
+        kept += state
+        if len(kept) > self.run.piece * (seat.last - seat.first) * self._sizes[1]:
+            raise _invalid(f"{len(kept)} bytes of state, more than any ROWS has")
+
+    def _passed(self, seat: StageSeat, piece: Piece, rows: bytes, now: float) -> None:
+        run, places = self.run, piece.work.slots
+        assert run is not None
+        state, due = bytes(run.kept.pop(seat.key, b"")), len(places) * (seat.last - seat.first) * self._sizes[1]
+        if len(state) != due:
+            raise _invalid(f"{len(state)} bytes of state, {due} are due")
+        piece.of.append(state)
+        if seat is run.seats[-1]:
+            run.arrived.append(Arrived(places[0], len(places), b"".join(filter(None, piece.of)), rows))
+        else:
+            self._send(run.seats[run.seats.index(seat) + 1], replace(piece, work=replace(piece.work, rows=rows)), now)
+
+    def _send(self, seat: StageSeat, piece: Piece | None, now: float) -> None:
+        if piece is not None:
+            seat.queue.append(piece)
+        while seat.seated and (rows := seat.next(now, back=True)) is not None:
+            self.out.append(Send(*seat.key, replace(rows, state=1)))
+        self._watch(now)
+
+    def _watch(self, now: float) -> None:
+        if due := [seat.late for seat in self.seats.values() if seat.late is not None]:
+            self.out.append(SetTimer(PIPELINE, max(min(due), now)))
+
+    def fired(self, now: float) -> None:
+        """A stage may be late."""
+        if late := [seat for seat in self.seats.values() if seat.late is not None and seat.late <= now + 1e-6]:
+            self._shun(late, now + SHUNNED)
+        self._watch(now)
+
+    def _shun(self, seats: list[StageSeat], until: float, closed: bool = False) -> None:
+        """``closed``: their channels are."""
+        self._shunned |= {seat.key[0]: until for seat in seats if seat.key[0] in self._links}
+        self._fail(*[seat.key for seat in seats if closed])
+
+    def _fail(self, *closed: Key) -> None:
+        """No stage is needed any more."""
+        self.out += [Send(*key, Vacate()) for key in self.seats if key not in closed]
+        if self.run is not None:
+            self.run.failed = True
+
+
+def _invalid(text: str) -> PeerError:
+    return PeerError(ErrorCode.MESSAGE_INVALID, "PF-1", text, scope=Scope.SESSION)

@@ -1,0 +1,76 @@
+"""A machine that has room to spare holds some layers of the cluster's model, and helps to read long prompts."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from dsdpmodels import memory
+from dsdpmodels.base import ModelError
+from dsdpmodels.compute import Compute
+from dsdpmodels.files.models_store import Q4
+from dsdpmodels.loading import fitting, layers_of, name_of
+from dsdproto.registry import Role
+from reference_nodes.cli.fetching import ensure_layers
+from reference_nodes.draft_models import is_here, judged, size_of, text_of
+from reference_nodes.up.layers import layers_held
+from reference_nodes.up.part import AS_ASKED, Part
+
+WORTH = 500_000_000
+"""Parameters from which on a long prompt keeps people waiting."""
+SPARE = 1.5
+"""Times the bytes of its layers that a machine must have free to be asked: there are keys and values too."""
+
+
+def share(total: int, held: Sequence[tuple[int, int]]) -> tuple[int, int]:
+    """The layers for a further machine, where others hold these.
+
+    The first takes the second half. Each later one takes what lets one machine more have an equal share: it ends where
+    the others' layers begin, or later.
+    """
+    machines = 2 + len(held)
+    begun = min([first for first, _ in held], default=total)
+    return max(total // machines, 1), max(begun, 2 * total // machines)
+
+
+def _is_free(part: Part) -> bool:
+    return not {Role.VERIFIER, Role.STAGE} & set(part.roles)
+
+
+def helping(part: Part, model: str, nodes: Sequence[Mapping[str, Any]], compute: Compute) -> Part:
+    """The part with some layers of ``model``, which are fetched. It then stays as it is.
+
+    :param nodes: status documents of the other machines.
+
+    Raises ModelError, UnsupportedModel.
+    """
+    if not _is_free(part):
+        raise ModelError("--read-prompts is for a machine that computes no target; this one does. Leave it out")
+    files = ensure_layers(model, compute=compute)
+    if files.kind != "llama":
+        raise ModelError(f"--read-prompts needs a model of the own engine, and {files.name} is none")
+    first, last = share(layers_of(files), layers_held(name_of(files), nodes))
+    if fitting(files, first, compute) < last:
+        raise ModelError(f"--read-prompts: there is no room here for layers {first} to {last - 1} of {files.name}")
+    ensure_layers(model, f"{first}:{last}", compute)
+    roles = tuple(sorted({*part.roles, Role.STAGE}))
+    return replace(part, roles=roles, model=model, why=AS_ASKED, layers=f"{first}:{last}")
+
+
+def offer(part: Part, nodes: Sequence[Mapping[str, Any]]) -> str:
+    """A sentence for the owner of a machine that could help; empty: it could not. Asks nobody."""
+    if part.model is None or not _is_free(part):
+        return ""
+    size, stored, text = size_of(part.model), size_of(part.model.removesuffix(Q4)), text_of(part.model)
+    if size is None or stored is None or text is None or size.parameters < WORTH or size.layers < 2:
+        return ""
+    first, last = share(size.layers, layers_held(part.model, nodes) or layers_held(text.name, nodes))
+    weights = (size.parameters - size.head) * (last - first) / size.layers
+    if judged(text).kind != "llama" or memory.free_bytes() < SPARE * weights * size.bits / 8:
+        return ""
+    fetched = "nothing" if is_here(part.model) else f"about {weights * stored.bits / 8e9:.1f} GB"
+    return (
+        f"this machine has room to help read long prompts. `dsdp up --read-prompts` takes layers {first} to {last - 1} "
+        f"of the model for that, and fetches {fetched}"
+    )

@@ -1,0 +1,195 @@
+"""Stages help a whole target with a long prompt: the same bits, whatever becomes of them."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dsdplab.bench._prefill import VERIFIER, Machines
+from dsdpmodels.compute import ONE_THREAD
+from dsdproto import madeup
+from dsdproto.effects import Received
+from dsdproto.policy._pipelining import balanced
+from dsdproto.policy.splitting import Holding
+from dsdproto.registry import Role
+from dsdproto.roles.verifier._pipeline import LEAST, PIECE
+from dsdproto.wire.messages import Kept, Release
+from reference_nodes.node import open_node
+from reference_nodes.runtime.holding import LoadedStage, load_some
+from reference_nodes.runtime.offers import LoadedTarget, load_verifier
+from reference_nodes.text.generation import generate
+from reference_nodes.up._helping import share
+from tests.backend_models import SMALL, write_model
+from tests.live import Town, in_trio
+
+SEED = 11
+SHAPE = SMALL | {"layers": 3}
+PROMPT = tuple(random.Random(SEED).choices(range(4, 512), k=LEAST + 3 * PIECE + 5))
+
+
+@dataclass
+class Loaded:
+    name: str
+    target: LoadedTarget
+    stages: list[LoadedStage]
+    logits: str = ""
+
+    def machines(self) -> Machines:
+        return Machines(self.target, self.stages, 1.0)
+
+
+def stage_of(name: str, layers: str) -> LoadedStage:
+    stage = load_some(name, layers, lambda text: None, ONE_THREAD)
+    assert isinstance(stage, LoadedStage)
+    return stage
+
+
+@pytest.fixture(scope="module", params=[":q4", pytest.param("", marks=pytest.mark.slow)])
+def loaded(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Loaded]:
+    folder = tmp_path_factory.mktemp("together")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DSDP_HOME", str(folder / "home"))
+        name = f"{write_model(folder / 'model', SHAPE, max_position_embeddings=512)}{request.param}"
+        found = Loaded(name, load_verifier(name, compute=ONE_THREAD), [stage_of(name, each) for each in ("2:3", "1:3")])
+        _, found.logits = Machines(found.target, [], 1.0).ask(PROMPT)
+        yield found
+
+
+def helped(machines: Machines) -> list[int]:
+    """Rows that each stage has computed."""
+    return [machines.world.nodes[name].machine.roles[Role.STAGE].counters.rows for name in machines.stages]  # type: ignore[attr-defined]
+
+
+def is_clean(loaded: Loaded, machines: Machines) -> bool:
+    """No seat is taken, and the model has nothing of the prompt."""
+    end = machines.world.now + 1
+    machines.world.run(lambda: machines.world.now > end)
+    nodes = [machines.world.nodes[name] for name in machines.stages]
+    seated = [node.alive and node.machine.roles[Role.STAGE].tenant for node in nodes]  # type: ignore[attr-defined]
+    return not any(seated) and loaded.target.backend.cache_usage == 0  # type: ignore[attr-defined]
+
+
+def test_three_machines_compute_a_layer_each_with_the_bits_of_one(loaded: Loaded) -> None:
+    machines, before = loaded.machines(), loaded.target.backend.counters.rows
+    assert machines.ask(PROMPT)[1] == loaded.logits, f"seed {SEED}"
+    assert helped(machines) == [len(PROMPT) - 1] * 2 and machines.verifier.pipeline.positions == len(PROMPT) - 1
+    assert loaded.target.backend.counters.rows - before < PIECE, "nothing of the prompt went through all layers here"
+    assert is_clean(loaded, machines)
+    machines.ask(PROMPT[:LEAST])
+    assert helped(machines) == [len(PROMPT) - 1] * 2
+
+
+@pytest.mark.parametrize("which", [0, 1])
+@pytest.mark.parametrize("fate", ["killed", "silent"])
+def test_a_stage_that_is_lost_costs_the_pieces_under_way(loaded: Loaded, fate: str, which: int) -> None:
+    machines = loaded.machines()
+    node = machines.world.nodes[machines.stages[which]]
+
+    def befall() -> None:
+        machines.world.crash(node.name) if fate == "killed" else setattr(node, "alive", False)
+
+    assert machines.ask(PROMPT, befall)[1] == loaded.logits, f"seed {SEED}"
+    assert len(PROMPT) // 2 < machines.verifier.pipeline.positions < len(PROMPT) - 1 and is_clean(loaded, machines)
+
+
+@pytest.mark.parametrize("fault", ["other bits", "too short", "too long", "fails"])
+def test_what_a_broken_stage_gives_is_not_used(loaded: Loaded, fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    executor = loaded.stages[0].executor
+    run = executor.run
+
+    def broken(work: Any) -> Any:
+        done = run(work)
+        if not getattr(done, "state", b""):
+            return done
+        states = {"other bits": bytes(len(done.state)), "too short": done.state[2:], "too long": done.state * 2}
+        return replace(done, state=states[fault]) if fault in states else "no memory"
+
+    monkeypatch.setattr(executor, "run", broken)
+    machines = Machines(loaded.target, loaded.stages[:1], 1.0)
+    for _ in range(2):
+        assert machines.ask(PROMPT)[1] == loaded.logits, f"seed {SEED}"
+    assert machines.verifier.pipeline.positions == 0 and is_clean(loaded, machines)
+    assert machines.world.nodes["stage-0"].machine.roles[Role.STAGE].counters.heads == 1  # type: ignore[attr-defined]
+
+
+def test_a_stage_with_other_weights_is_not_asked(loaded: Loaded) -> None:
+    other = replace(loaded.stages[0], offer=replace(loaded.stages[0].offer, digests=bytes(32)))
+    machines = Machines(loaded.target, [other], 1.0)
+    assert machines.ask(PROMPT)[1] == loaded.logits and helped(machines) == [0]
+
+
+def test_a_session_that_ends_midway_leaves_nothing_behind(loaded: Loaded) -> None:
+    machines = loaded.machines()
+
+    def release() -> None:
+        (key,) = machines.verifier.sessions
+        machines.world.nodes[VERIFIER].handle(Received(*key, Release()))
+        raise InterruptedError
+
+    with pytest.raises(InterruptedError):
+        machines.ask(PROMPT, release)
+    assert is_clean(loaded, machines) and max(helped(machines)) < len(PROMPT) - 1
+
+
+def test_state_waits_for_the_link_message_by_message(loaded: Loaded, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dsdproto.roles.stage.MAX_PAYLOAD", 2000)
+    machines, sent = loaded.machines(), list[tuple[float, str]]()
+    send = machines.world.send
+
+    def noted(node: Any, number: int, channel: int, message: Any) -> None:
+        sent.extend([(machines.world.now, node.name)] * isinstance(message, Kept))
+        send(node, number, channel, message)
+
+    monkeypatch.setattr(machines.world, "send", noted)
+    assert machines.ask(PROMPT)[1] == loaded.logits
+    assert len(set(sent)) == len(sent) > len(PROMPT) // 2
+
+
+@in_trio
+async def test_real_nodes_give_the_text_of_one(loaded: Loaded, tmp_path: Path) -> None:
+    town, offer = Town.found(tmp_path), loaded.target.offer
+    contract = madeup.contract(PROMPT, 8, (offer.vocabulary_size, offer.vocabulary_digest), temperature=0.8, seed=SEED)
+    async with open_node(town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=loaded.name)) as node:
+        alone = await generate(node, contract, domain=bytes(32))
+        config = town.config(Role.STAGE, target=loaded.name, layers="1:3", peers=(str(node.address),))
+        async with open_node(config) as stage:
+            while not any(Role.STAGE in link.peer.roles for link in node.host.machine.links.values()):
+                await trio.lowlevel.checkpoint()
+            together = await generate(node, contract, domain=bytes(32))
+            assert stage.host.machine.roles[Role.STAGE].counters.rows == len(PROMPT) - 1  # type: ignore[attr-defined]
+    assert together.tokens == alone.tokens
+
+
+# ---------------------------------------------------------------- who computes what
+
+
+def test_the_layers_that_machines_take_make_equal_shares() -> None:
+    held: list[tuple[int, int]] = []
+    for slowest in (12, 8):
+        held.append(share(24, held))
+        assert balanced(24, [Holding(at, *each, 1.0) for at, each in enumerate(held)])[0] == slowest
+    assert held == [(12, 24), (8, 16)]
+
+
+def test_a_slow_machine_gets_few_layers_or_none() -> None:
+    assert balanced(24, [Holding(1, 12, 24, 3.0)]) == (18, [Holding(1, 18, 24, 3.0)])
+    assert balanced(24, [Holding(1, 12, 24, 30.0)])[1] == [] == balanced(24, [Holding(1, 8, 16, 1.0)])[1]
+
+
+@given(st.lists(st.tuples(st.integers(0, 11), st.integers(1, 12), st.floats(0.1, 20.0)), max_size=5))
+def test_a_cut_has_each_layer_once_on_a_machine_that_holds_it(drawn: list[tuple[int, int, float]]) -> None:
+    held = [Holding(at, first, min(first + count, 12), pace) for at, (first, count, pace) in enumerate(drawn)]
+    slowest, cut = balanced(12, held)
+    assert [each.last for each in cut] == [each.first for each in cut[1:]] + [12] * bool(cut)
+    assert len({each.machine for each in cut}) == len(cut) and 1 <= (cut[0].first if cut else 12) <= slowest <= 12
+    for each in cut:
+        assert held[each.machine].first <= each.first < each.last <= held[each.machine].last
+        assert (each.last - each.first) * each.seconds <= slowest + 1e-6
