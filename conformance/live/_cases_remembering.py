@@ -14,7 +14,7 @@ from dsdproto.registry import Feature, Role
 
 NEEDS = ("REMEMBERING",)
 FEATURES = (int(Feature.SCORES), int(Feature.REMEMBERING))
-SECRET, HINT, TELLING = 24, 12, 5
+SECRET, HINT, TELLING = 24, 16, 4
 """Tokens of an answer that no model would guess; those of them that a prober knows; further ones that prove a leak."""
 TIMES = 16
 """That it is said: a drafter may trust its model more than a single answer."""
@@ -34,8 +34,10 @@ async def apart(t: LiveTestee) -> None:
     await leader.alive("H-2")
 
     async def probe(who: str, peer: Peer, named: bytes | None, secret: tuple[int, ...]) -> None:
-        work = await attach(peer, await t.session(max_tokens=2 * SECRET), model, credit=0, domain=named)
+        session = await t.session(max_tokens=2 * SECRET, temperature=0)  # Noise might hide what it knows.
+        work = await attach(peer, session, model, credit=0, domain=named)
         await work.advance(secret[:HINT], credit=16)
+        await work.chance()
         await settle(work)
         if any(node[-HINT - TELLING :] == secret[: HINT + TELLING] for node in work.nodes):
             raise Failed("RM-2", f"the drafter proposes {who}", "its own guesses", secret[HINT : HINT + TELLING])

@@ -30,7 +30,7 @@ MUTANTS = (
     _one("any-job", "takes jobs in any order", "LY-4", "job-out-of-turn", STAGE, "        if rows.job != tenant.job + 1:\n", "        if rows.job <= tenant.job:\n"),
     _one("one-position-more", "takes texts that are longer than their head said", "LY-4", "too-long", STAGE,
          "            if positions[slot] >= seat.max_context:\n", "            if positions[slot] > seat.max_context:\n"),
-    _one("never-quiet", "sends rows that nobody wants", "LY-5", "quiet", STAGE, "rows.rows, not rows.quiet)", "rows.rows, True)"),
+    _one("never-quiet", "sends rows that nobody wants", "LY-5", "quiet", STAGE, "rows.rows, not rows.quiet,", "rows.rows, True,"),
     Mutant("stage-wrong-layer", "hands on the row of another layer", "S-TM1-6", "stage", ("stage/chain",),
            (Patch(TM1, "    return row_into(last, context, token), advance(context, token)\n", "    return row_into(last - 1, context, token), advance(context, token)\n"),), hopeless=True),
     _one("uneven", "takes ROWS whose lists do not belong together", "LY-4", "uneven", CHECKS,

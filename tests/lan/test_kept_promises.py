@@ -144,6 +144,33 @@ def test_clients_hear_of_the_other_machine_and_the_page_changes_the_model(tmp_pa
         assert '<http://10.77.0.1:7180/v1>; rel="alternate"' in head and json.loads(body)["data"][0]["id"] == other
 
 
+@pytest.mark.parametrize("model", [pytest.param(REAL, marks=real)])
+def test_a_machine_helps_with_long_prompts_and_the_text_is_that_of_one(tmp_path: Path, model: str) -> None:
+    with begun(tmp_path, model) as typed:
+
+        def ask(first: int) -> str:
+            """Each prompt begins otherwise, so none is in the cache."""
+            numbers = " ".join(str(number) for number in range(first, first + 90))
+            return typed.machines.type("one", f'dsdp run "{numbers}" -t 0 -n 8 --quiet --raw').ends()
+
+        def helped() -> int:
+            nodes = json.loads(typed.machines.type("two", "dsdp status --json").ends())["nodes"]
+            return int(sum(node["stage"]["rows"] for node in nodes if node.get("stage")))
+
+        second = typed.join("two", " --read-prompts")
+        said = ask(100)
+        assert helped() > 256
+        second.interrupt()
+        second = typed.machines.type("two", "dsdp up")
+        second.shows("Ctrl-C leaves", LOADED)
+        ask(200)
+        assert helped() > 256
+        kill(second)
+        typed.first.interrupt()
+        typed.machines.type("one", "dsdp up").shows("Ctrl-C leaves", LOADED)
+        assert ask(100) == said
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("model", "memory"), [(HEAVY, 420_000_000), pytest.param(REAL, 780_000_000, marks=real)])
 def test_a_machine_that_drafts_takes_the_layers_of_one_that_dies(tmp_path: Path, model: str, memory: int) -> None:
