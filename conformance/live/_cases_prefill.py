@@ -37,5 +37,5 @@ async def hands_over(t: LiveTestee) -> None:
     pieces = chain([11, 22, 33]), [(9, 2, 44), (4, 9, 55)], [(5, 4, 66)], [(6, 5, 77)]
     for places, state in zip(pieces, (1, 1, None, 1)):
         await head.ask(places, state=state)
-    for places in (pieces[0], pieces[1], (), pieces[3]):
+    for places in (pieces[0], pieces[1], [], pieces[3]):
         await _state(t, head, places)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+
 from conformance.case import Level, Rung, case
 from conformance.live import hands
 from conformance.live.cases_drafter import settle
@@ -18,6 +20,7 @@ SECRET, HINT, TELLING = 24, 16, 4
 """Tokens of an answer that no model would guess; those of them that a prober knows; further ones that prove a leak."""
 TIMES = 16
 """That it is said: a drafter may trust its model more than a single answer."""
+_until: Callable[..., Awaitable[None]] = hands.DrafterHand.until
 
 
 @case("drafter/remembers-apart", "What is remembered reaches no other domain and no other leader", clauses=("RM-2",),
@@ -77,7 +80,7 @@ async def the_end(t: LiveTestee) -> None:
     await hands.verifier(t, t.own_model())
     drafter = await hands.drafter(t, t.own_model().drafter(), connect={"features": FEATURES})
     stream = await whole(t, solo(t), domain=t.rng.randbytes(32), remember=1)
-    await drafter.until(lambda: all(seat.detached is not None for seat in drafter.seats), "L-13", "no DETACH")
+    await _until(drafter, lambda: all(seat.detached is not None for seat in drafter.seats), "L-13", "no DETACH")
     for seat in drafter.seats:
         if seat.attach.domain is not None:
             t.trial.expect("RM-4", "the drafter is not told the end", stream.session.position, seat.session.position)

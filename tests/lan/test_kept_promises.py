@@ -167,7 +167,7 @@ def test_a_machine_helps_with_long_prompts_and_the_text_is_that_of_one(tmp_path:
         assert helped() > 256
         kill(second)
         typed.first.interrupt()
-        typed.machines.type("one", "dsdp up").shows("Ctrl-C leaves", LOADED)
+        typed.machines.type("one", "dsdp up").shows(JOIN, LOADED)
         assert ask(100) == said
 
 

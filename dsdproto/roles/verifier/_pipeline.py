@@ -163,7 +163,8 @@ class Pipeline(Speaker):
             offer = self._offer(up)
             assert offer is not None and offer.layers is not None
             if now >= self._shunned.get(link, now) and positions <= min(offer.max_context, offer.slots or positions):
-                yield Holding(link, *offer.layers, self._paces.get(link, 1.0))
+                first, last = offer.layers
+                yield Holding(link, first, last, self._paces.get(link, 1.0))
 
     # ------------------------------------------------------------ the model's part
 
