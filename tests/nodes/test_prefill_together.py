@@ -13,7 +13,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dsdplab.bench._prefill import VERIFIER, Machines
+from dsdplab.bench._prefill import VERIFIER, Machines, bench_prefill, prefill_text
 from dsdpmodels.compute import ONE_THREAD
 from dsdproto import madeup
 from dsdproto.effects import Received
@@ -26,7 +26,9 @@ from reference_nodes.node import open_node
 from reference_nodes.runtime.holding import LoadedStage, load_some
 from reference_nodes.runtime.offers import LoadedTarget, load_verifier
 from reference_nodes.text.generation import generate
+from reference_nodes.up import _helping
 from reference_nodes.up._helping import share
+from reference_nodes.up.part import Part
 from tests.backend_models import SMALL, write_model
 from tests.live import Town, in_trio
 
@@ -193,3 +195,21 @@ def test_a_cut_has_each_layer_once_on_a_machine_that_holds_it(drawn: list[tuple[
     for each in cut:
         assert held[each.machine].first <= each.first < each.last <= held[each.machine].last
         assert (each.last - each.first) * each.seconds <= slowest + 1e-6
+
+
+def test_the_benchmark_reads_alone_together_and_with_a_loss(loaded: Loaded) -> None:
+    report = bench_prefill(loaded.name, len(PROMPT), 3, 1.0, print)
+    assert [(run["machines"], run["killed"]) for run in report["runs"]] == [(1, 0), (2, 0), (3, 0), (3, 1)]
+    alone, two, three, killed = (run["together"] for run in report["runs"])
+    assert report["identical"] and alone == 0 < killed and min(two, three) >= LEAST
+    assert "3, one killed halfway" in prefill_text(report)
+
+
+def test_a_machine_with_room_is_told_what_it_would_fetch(loaded: Loaded, monkeypatch: pytest.MonkeyPatch) -> None:
+    drafter = Part((Role.DRAFTER,), loaded.name, "ngram", "")
+    assert not _helping.offer(drafter, []), "a small model reads its prompts quickly enough"
+    monkeypatch.setattr(_helping, "WORTH", 0)
+    assert "--read-prompts` takes layers 1 to 2 of the model for that, and fetches nothing" in _helping.offer(drafter, [])
+    assert not _helping.offer(replace(drafter, roles=(Role.VERIFIER,)), [])
+    monkeypatch.setattr(_helping.memory, "free_bytes", lambda: 1000)
+    assert not _helping.offer(drafter, [])
