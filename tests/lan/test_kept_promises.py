@@ -165,10 +165,11 @@ def test_a_machine_helps_with_long_prompts_and_the_text_is_that_of_one(tmp_path:
         second.shows("Ctrl-C leaves", LOADED)
         ask(200)
         assert helped() > 256
-        kill(second)
+        second.interrupt()
+        typed.machines.type("two", "dsdp up --forget read-prompts").shows("Ctrl-C leaves", LOADED)
         typed.first.interrupt()
         typed.machines.type("one", "dsdp up").shows(JOIN, LOADED)
-        assert ask(100) == said
+        assert ask(100) == said and helped() == 0
 
 
 @pytest.mark.slow
