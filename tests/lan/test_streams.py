@@ -2,7 +2,7 @@
 
 Each fault strikes in the middle of a stream and stays until its effect was seen and the stream has gone on under it;
 then it ends, and the stream goes on to its end. Every token is compared with the target alone as it comes. Most
-scenarios run on the best network that there is, a few on each; the rest with ``-m slow``.
+scenarios run on the best network that there is; the others, and the other networks, with ``-m slow``.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ def test_nothing_fails(cluster: Cluster) -> None:
     finish(cluster, stream)
 
 
-@everywhere
+@mostly
 def test_the_leader_is_killed(cluster: Cluster) -> None:
     stream = begin(cluster)
     cluster.kill(LEADER)
@@ -200,7 +200,7 @@ def test_a_follower_is_unplugged(cluster: Cluster) -> None:
 # ---------------------------------------------------------------- partitions
 
 
-@everywhere
+@mostly
 @pytest.mark.parametrize("source, target", [(LEADER, FOLLOWER), (FOLLOWER, LEADER)])
 def test_one_way_between_leader_and_follower(cluster: Cluster, source: str, target: str) -> None:
     stream = begin(cluster)
