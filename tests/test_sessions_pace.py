@@ -64,6 +64,25 @@ def test_a_drafter_that_pays_works_on_after_one_rest() -> None:
     assert [credit for credit in credits if credit is not None] == [0, 48]
 
 
+def test_the_end_of_a_prompt_is_no_part_of_the_targets_pace() -> None:
+    """A session's first forward reads it. If that counted, any drafter would look good beside short answers."""
+    cluster = Cluster()
+    leader, executor = cluster.target(), VerifyExecutor(tm1_target("v=512,s=7"))
+    assert leader is not None
+
+    def seconds(work: VerifyWork) -> float:
+        return FORWARD * (30 if work.score and work.score[0].prefix == contract().prompt else 1)
+
+    def run(work: VerifyWork) -> VerifyDone:
+        return replace(executor.run(work), seconds=seconds(work))
+
+    cluster.world.nodes["target"].run[Role.VERIFIER] = run, seconds
+    for _ in range(3):
+        seconds_per_token(cluster, 8, drafters=0)
+    (alone,) = [link.pace.alone for link in leader.links.values() if link.pace is not None]
+    assert alone is not None and alone.value < 1.1 * FORWARD
+
+
 def test_who_joins_while_a_bad_drafter_rests_is_tried_at_once() -> None:
     cluster = Cluster()
     shared_machine(cluster, 2.0)

@@ -8,6 +8,8 @@ So drafters rest for a few rounds now and then, and the tokens per second of bot
        |                                     v
        +------ drafts were faster -------- RESTING (a few rounds; if it is faster so, many)
 
+A loss that a hard stretch of text may explain is not believed at once: the trial goes on, APPEALS times at most.
+
 One object serves one verifier with one set of drafters, over all sessions that have these: what one session showed
 spares the next the trial.
 """
@@ -16,11 +18,14 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from dataclasses import dataclass, replace
+from math import sqrt
 
 GAIN = 0.1
 """Weight of a new round in a pace."""
 TRIAL = 12
 """Rounds with drafts before they are judged."""
+APPEALS = 2
+"""Further trials before a long rest, for drafters that may only have been unlucky."""
 READY = 16
 """Rounds that drafters may take to read a prompt before their trial begins without drafts."""
 PROBE = 4
@@ -81,6 +86,8 @@ class Pace:
     """rounds within which drafters may still be reading the prompt; 0: they have begun"""
     met: frozenset[Hashable] = frozenset()
     """the drafters that had their trial"""
+    appeals: int = APPEALS
+    """that are left"""
 
     def for_other_drafters(self) -> Pace:
         """What holds of the verifier whoever drafts."""
@@ -101,9 +108,15 @@ class Pace:
         self.fresh = READY
 
     def observe(
-        self, tokens: int, drafts: int, seconds: float, drafters: frozenset[Hashable], forward: float, crowd: float
+        self,
+        tokens: int,
+        drafts: int,
+        seconds: float | None,
+        drafters: frozenset[Hashable],
+        forward: float,
+        crowd: float,
     ) -> None:
-        """A round brought ``tokens`` tokens ``seconds`` after the one before.
+        """A round brought ``tokens`` tokens ``seconds`` after the one before; None: it was not timed.
 
         :param drafts: nodes that were verified in it.
         :param drafters: names of those that are attached to its session.
@@ -122,12 +135,12 @@ class Pace:
             self._try()
         elif working:
             self.fresh = 0 if drafts else max(self.fresh - 1, 0)
-            if not self.fresh:
+            if not self.fresh and seconds is not None:
                 self.drafted = self.drafted or Mean()
                 self.drafted.add(seconds, tokens)
                 self._count()
         else:
-            if self.still > SETTLED:
+            if self.still > SETTLED and seconds is not None:
                 self.alone, self.age = self.alone or Mean(), 0
                 self.alone.add(seconds, tokens)
             if self.resting:  # else it is a session that wants no drafters
@@ -139,16 +152,31 @@ class Pace:
             return
         speedup = self.speedup
         if not self.resting:
-            if speedup is None or speedup * MARGIN < 1.0 or (self.age > STALE and speedup < CLEAR):
+            if speedup is None or (self.age > STALE and speedup < CLEAR):
                 self.resting, self.judged, self.left = True, False, PROBE
+            elif speedup * MARGIN >= 1.0:
+                self.left, self.rest, self.appeals = TRIAL, LEAST_REST, APPEALS
+            elif self._appeal(speedup):
+                self.left = TRIAL
             else:
-                self.left, self.rest = TRIAL, LEAST_REST
+                self.resting, self.judged, self.left = True, False, PROBE
         elif self.judged:
             self._try()
-        elif speedup is not None and speedup < 1.0:
+        elif speedup is not None and speedup < 1.0 and not self._appeal(speedup):
             self.judged, self.left, self.rest = True, self.rest, min(4 * self.rest, LONGEST_REST)
         else:
             self.resting, self.left, self.fresh = False, TRIAL, READY
+
+    def _appeal(self, speedup: float) -> bool:
+        """Take an appeal, if the loss lies within the standard error of a trial. The tokens of a round are about
+        geometric, so drafters that are never right have no such error.
+        """
+        assert self.drafted is not None
+        error = sqrt(max(1.0 - 1.0 / self.drafted.tokens, 0.0) / TRIAL)
+        if not self.appeals or speedup * (1.0 + error) < 1.0:
+            return False
+        self.appeals -= 1
+        return True
 
     def _try(self) -> None:
         """Drafters work, and are judged by what comes from here on."""

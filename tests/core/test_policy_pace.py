@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dsdproto.policy.pace import PROBE, SETTLED, TRIAL, Mean, Pace
+from dsdproto.policy.pace import APPEALS, PROBE, SETTLED, TRIAL, Mean, Pace
 
 DRAFTERS = frozenset({3})
 
@@ -52,6 +52,17 @@ def test_the_first_trial_of_a_drafter_that_harms_is_short() -> None:
     assert pace.resting
     seconds, tokens = machine.run(pace, 400)
     assert seconds / tokens < 1.06 * machine.alone
+
+
+def test_a_hard_stretch_of_text_does_not_send_a_good_drafter_away() -> None:
+    """In the hard text drafts lose a tenth, which is less than chance does to a trial. Elsewhere they gain a third."""
+    hard, pace = Machine(slowed=2.2, brings=2), Pace()
+    hard.run(pace, TRIAL + PROBE + TRIAL)
+    assert pace.speedup == pytest.approx(0.92, abs=0.02) and not pace.resting
+    Machine(slowed=2.2, brings=3).run(pace, 2 * TRIAL)
+    assert not pace.resting and pace.appeals == APPEALS
+    hard.run(pace, (3 + APPEALS) * TRIAL + PROBE)
+    assert pace.resting and pace.judged, "a loss that lasts is believed"
 
 
 def test_a_drafter_that_helps_beyond_doubt_rests_once() -> None:
@@ -117,6 +128,8 @@ def test_a_speed_up_is_at_most_what_rounds_bring() -> None:
     Machine(slowed=1.0, brings=1, alone=0.2).run(pace, TRIAL + PROBE + SETTLED)
     Machine(slowed=1.0, brings=2, alone=0.02).run(pace, 10 * TRIAL)
     assert pace.speedup == pytest.approx(2.0, rel=1e-3)
+
+
 def test_drafts_bring_no_more_than_a_round_has_tokens() -> None:
     """The target alone was measured while it read somebody's long prompt."""
     pace = Pace(drafted=Mean(0.03, 1.5, 20), alone=Mean(0.2, 1.0, 20))

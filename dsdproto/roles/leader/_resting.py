@@ -102,7 +102,9 @@ def compare(
         verifier.pace = pace
     if session.rounds == 1:
         pace.begin()
-    pace.observe(tokens, drafts, max(session.pace - waited, 0.0), _names(session), cost.curve(1)[1], cost.crowd)
+    # A verifier's first forward also reads the end of the prefix, so its time says nothing about either pace.
+    seconds = None if seat.round == 1 else max(session.pace - waited, 0.0)
+    pace.observe(tokens, drafts, seconds, _names(session), cost.curve(1)[1], cost.crowd)
 
 
 def time_forward(leader: LeaderState, session: Session, seat: VerifierSeat, verdict: Verdict) -> None:
