@@ -28,7 +28,7 @@ from reference_nodes.client import open_session
 from reference_nodes.draft_models import candidates, forecast, size_of, size_of_files, speedup, survey, usual
 from reference_nodes.draft_models import families as table
 from reference_nodes.draft_models import trial as trials
-from reference_nodes.draft_models.estimates import PAIRS
+from reference_nodes.draft_models.estimates import AGREEMENT
 from reference_nodes.draft_models.families import Family, Member, family_of
 from reference_nodes.draft_models.gains import MOST_DRAFTS, DraftCost
 from reference_nodes.draft_models.here import published
@@ -176,15 +176,25 @@ def test_a_machine_of_its_own_drafts_with_a_larger_model(monkeypatch: pytest.Mon
     assert usual(target, apart=True)[0] == "HuggingFaceTB/SmolLM2-360M-Instruct:q4"
 
 
+def test_a_small_target_is_not_drafted_by_its_own_copy_on_its_own_machine() -> None:
+    assert usual("smollm2-360m")[0] == "smollm2:q4"
+
+
+def test_a_target_in_four_bits_is_promised_less() -> None:
+    """Its further rows cost more. It is the same model by name, and once got the figure of sixteen bits for that."""
+    whole, four = (max(each.expected for each in candidates(f"smollm2-1.7b{kind}")) for kind in ("", ":q4"))
+    assert four < 0.75 * whole
+
+
 def test_the_guide_says_what_the_program_says() -> None:
     """docs/models.md has a table for people who look for a pair."""
     guide = (Path(__file__).parents[1] / "docs" / "models.md").read_text("utf-8")
-    rows = re.findall(r"^\| `(\S+)` \| `(\S+)` \| ([\d.]+), (measured|estimated) \|$", guide, re.MULTILINE)
+    rows = re.findall(r"^\| `(\S+)` \| `(\S+)` \| ([\d.]+) \| (counted|assumed) \|$", guide, re.MULTILINE)
     assert len(rows) == 12
     for target, name, gain, how in rows:
         first = max(candidates(target), key=lambda each: each.expected)
         assert (first.name, f"{first.expected:.1f}") == (name, gain)
-        assert how == ("measured" if (published(target), name) in PAIRS else "estimated")
+        assert (how == "counted") == ((published(target), name) in AGREEMENT)
 
 
 def test_a_round_bounds_the_speedup() -> None:

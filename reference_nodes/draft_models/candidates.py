@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass, replace
 
 from dsdpmodels.files.models_store import Q4, locate, meant
-from reference_nodes.draft_models.estimates import PAIRS, acceptance, estimate
+from reference_nodes.draft_models.estimates import AGREEMENT, acceptance, estimate
 from reference_nodes.draft_models.families import family_of
 from reference_nodes.draft_models.here import is_here, is_of_the_hub, judged, published, relatives, rows_of, text_of
 from reference_nodes.draft_models.sizes import FOUR_BITS, HALF, Size, size_of
@@ -61,7 +61,7 @@ def candidates(target: str, served: str = "") -> list[Candidate]:
             return
         candidate = Candidate(name, its, **more)
         right = acceptance(its, size, same_words=candidate.same_words, itself=itself)
-        found[name] = _reckoned(candidate, served or target, size, right)
+        found[name] = _reckoned(candidate, size, AGREEMENT.get((published(served or target), name), right))
 
     if not options and served in ("", target) and text is not None and judged(text).kind == "llama":
         add(target + Q4, size_of(target + Q4), fetched=is_here(target))
@@ -80,16 +80,16 @@ def candidates(target: str, served: str = "") -> list[Candidate]:
         add(ANY, size_of(ANY), fetched=is_here(ANY), same_words=False)
     ranked = sorted(found.values(), key=lambda each: (not each.same_words, -each.expected))
     right = acceptance(None, size, same_words=True)
-    return [*ranked, *(_reckoned(Candidate(name), served or target, size, right) for name in REPEATS)]
+    return [*ranked, *(_reckoned(Candidate(name), size, right) for name in REPEATS)]
 
 
-def _reckoned(candidate: Candidate, name: str, target: Size | None, right: float) -> Candidate:
-    """With what it is likely to bring to the target ``name``."""
+def _reckoned(candidate: Candidate, target: Size | None, right: float) -> Candidate:
+    """With what it is likely to bring, if it is right so often."""
     apart, together = (
         estimate(candidate.size, target, right, same_words=candidate.same_words, shared=shared)
         for shared in (False, True)
     )
-    return replace(candidate, expected=PAIRS.get((published(name), candidate.name), apart), shared=together)
+    return replace(candidate, expected=apart, shared=together)
 
 
 def _small(draft: Size, target: Size | None, itself: bool) -> bool:

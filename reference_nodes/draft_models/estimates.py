@@ -7,20 +7,28 @@ from math import log
 from reference_nodes.draft_models.gains import DraftCost, speedup
 from reference_nodes.draft_models.sizes import FOUR_BITS, HALF, WHOLE, Size
 
-# Shares of the target's tokens that the draft model proposed first, along greedy answers to questions that ship: 24 for
-# SmolLM2-1.7B-Instruct, 12 for the others; on one thread of a processor with AVX2.
-ITSELF = 0.96
-"""A model in four bits beside itself: smollm2 and smollm2:q4."""
-RELATED, AT, PER_E = 0.83, 0.08, 0.04
-"""Of one family: SmolLM2-1.7B with smollm2:q4, which has 0.08 times its parameters; it is 0.87 with SmolLM2-360M, so
-that much more for e times the parameters."""
-BY_TEXT, WRITING = 0.5, 4.0
-"""Of different families: distilgpt2 with smollm2:q4, and the other way round. What a drafter writes is longer than what
-is used of it, so that a token takes this many times as long."""
+# Shares of the target's tokens that the draft model proposed first, along greedy answers to the tuning half of the mix
+# of `dsdp bench speed`, without its long question. Each class counts alike. Chat alone is up to 0.17 lower.
+AGREEMENT = {
+    ("HuggingFaceTB/SmolLM2-1.7B-Instruct", "HuggingFaceTB/SmolLM2-360M-Instruct:q4"): 0.82,
+    ("HuggingFaceTB/SmolLM2-1.7B-Instruct", "smollm2:q4"): 0.74,
+    ("HuggingFaceTB/SmolLM2-360M-Instruct", "smollm2:q4"): 0.78,
+    ("HuggingFaceTB/SmolLM2-135M-Instruct", "smollm2:q4"): 0.93,
+}
+"""By target and draft model. Unlike a speed-up, it holds on every processor, and nearly for the target in four bits."""
+ITSELF = 0.93
+"""A model in four bits beside itself, as smollm2 is."""
+RELATED, AT, PER_E = 0.75, 0.08, 0.04
+"""Of one family: a line through the other pairs above. The first is for a draft model with 0.08 times its target's
+parameters, and the last is added for e times as many."""
+BY_TEXT, WRITING = 0.45, 4.0
+"""Of different families: distilgpt2 with smollm2:q4 and the other way round gave 0.5 on arithmetic and code, and
+relatives lose a tenth from there to the mix. What a drafter writes is longer than what is used of it, so that a token
+takes this many times as long."""
 TEXT_AT = 135e6
 """Parameters of that drafter. A larger one is taken to gain as much as a larger relative does."""
-REPEATS = 0.15
-"""``ngram``: it is right 0.45 of the time, but many guesses in a row or none; this is what that is worth."""
+REPEATS = 0.1
+"""``ngram``: it is right 0.2 of the time, but many guesses in a row or none; this is what that is worth."""
 BYTES_PER_SECOND, SLOW = 2e10, 5e9
 """With which the own engine and llama.cpp read weights, and PyTorch in float32."""
 LEAST_SECONDS = 0.0005
@@ -39,7 +47,7 @@ PAIRS = {
     ("HuggingFaceTB/SmolLM2-135M-Instruct", "smollm2:q4"): 2.5,
     ("distilbert/distilgpt2", "smollm2:q4"): 1.2,
 }
-"""Speed-up of a target by a draft model on a machine of its own, as `dsdp bench speed --apart` measured it."""
+"""Speed-ups on arithmetic and code, on an AMD EPYC. Version 0.3.0 chose by them; the name stays for who imports it."""
 
 
 def acceptance(draft: Size | None, target: Size | None, *, same_words: bool, itself: bool = False) -> float:

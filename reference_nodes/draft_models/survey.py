@@ -37,7 +37,9 @@ def usual(target: str, *, apart: bool = False, without: Container[str] = ()) -> 
     away = [each for each in heavy if not each.fetched and not each.gated]
     best = max(here, key=gain, default=None)
     if away and (best is None or max(map(gain, away)) >= FETCHING * gain(best)):
-        best = _smallest(away)
+        # On the target's machine a large one may bring clearly less, though it guesses best.
+        enough = max(map(gain, away)) / FETCHING
+        best = _smallest([each for each in away if gain(each) >= enough])
     light = [each.name for each in found if each.size is None]
     return [best.name, *light] if best else light
 
