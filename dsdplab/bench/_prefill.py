@@ -38,6 +38,11 @@ from reference_nodes.up._helping import share
 
 VERIFIER, LEADER = "verifier", "leader"
 SIMULATED = "Forwards are measured, one machine after the other. The links are simulated."
+DRIFT = 1.03
+DRIFTED = (
+    "\nnote: the same work took longer in the first run than in a later one, so 'times as soon' is too high there. "
+    "It cannot be more than the machines that were at work in the mean."
+)
 
 
 @dataclass(slots=True)
@@ -45,12 +50,16 @@ class _Timed(Target):
     """Any executor, by the processor time of its thread."""
 
     results: list[Any] = field(default_factory=list)
+    spent: float = 0.0
+    """seconds of the processor so far"""
 
     def took(self, work: Any) -> float:
         begin, spent = time.perf_counter(), time.thread_time()
         self.results.append(self.loaded.executor.run(work))
         self.seconds += time.perf_counter() - begin
-        return time.thread_time() - spent
+        took = time.thread_time() - spent
+        self.spent += took
+        return took
 
     def result(self, work: Any) -> Any:
         return self.results.pop()
@@ -65,7 +74,7 @@ class Machines:
     """A verifier, a leader that only asks, and stages, linked at so many Gbit/s."""
 
     def __init__(self, target: LoadedTarget, stages: Sequence[LoadedStage], gigabits: float) -> None:
-        timed = [_Timed(each) for each in (target, *stages)]  # type: ignore[arg-type]
+        self.timed = timed = [_Timed(each) for each in (target, *stages)]  # type: ignore[arg-type]
         self.target, self.world, self._listener = target, _Lan(gigabits * GIGABIT, cipher_cost(), timed), Listener()
         machine = NodeMachine(hello_of(VERIFIER, Role.VERIFIER, target.offer))
         self.verifier = Verifier(VerifierConfig(target.offer), pipeline=pipeline_of(target, machine.channel))
@@ -127,7 +136,9 @@ def bench_prefill(model: str, tokens: int, most: int, gigabits: float, say: Call
         machines = Machines(target, stages[: count - 1], gigabits)
         seconds, digest = machines.ask(prompt, partial(machines.world.crash, machines.stages[-1]) if killed else None)
         moved = {"together": machines.verifier.pipeline.positions, "bytes": machines.world.state_bytes}
-        runs.append({"machines": count, "killed": killed, "seconds": round(seconds, 3), "logits": digest, **moved})
+        spent = sum(each.spent for each in machines.timed)
+        times = {"seconds": round(seconds, 3), "at_work": round(spent / seconds, 3)}
+        runs.append({"machines": count, "killed": killed, **times, "logits": digest, **moved})
     for run in runs:
         run["times_as_soon"] = round(runs[0]["seconds"] / run["seconds"], 3)
     return {
@@ -147,12 +158,14 @@ def prefill_text(found: dict[str, Any]) -> str:
             f"{run['machines']}{', one killed halfway' * run['killed']}",
             f"{run['seconds']:.1f}",
             f"{run['times_as_soon']:.2f}",
+            f"{run['at_work']:.2f}",
             run["together"],
             f"{run['bytes'] / 1e6:.0f}",
         )
         for run in found["runs"]
     ]
-    head = ("machines", "first token, s", "times as soon", "positions read together", "MB on the links")
+    head = ("machines", "first token, s", "times as soon", "machines at work", "positions together", "MB on links")
     same = "All have the same logits." if found["identical"] else "NOT THE SAME LOGITS."
     title = f"{found['model']}, {found['tokens']} tokens, one thread a machine, {found['gigabits']:g} Gbit/s"
-    return f"{title}\n\n{table(head, rows)}\n\n{same} {found['simulated']}"
+    drifted = any(run["times_as_soon"] > DRIFT * run["at_work"] for run in found["runs"])
+    return f"{title}\n\n{table(head, rows)}\n\n{same} {found['simulated']}{DRIFTED * drifted}"

@@ -202,7 +202,11 @@ def test_the_benchmark_reads_alone_together_and_with_a_loss(loaded: Loaded) -> N
     assert [(run["machines"], run["killed"]) for run in report["runs"]] == [(1, 0), (2, 0), (3, 0), (3, 1)]
     alone, two, three, killed = (run["together"] for run in report["runs"])
     assert report["identical"] and alone == 0 < killed and min(two, three) >= LEAST
+    assert all(0 < run["at_work"] <= run["machines"] for run in report["runs"])
     assert "3, one killed halfway" in prefill_text(report)
+    for soon, noted in ((0.0, False), (3.2, True)):
+        runs = [run | {"times_as_soon": soon} for run in report["runs"]]
+        assert ("is too high" in prefill_text(report | {"runs": runs})) == noted
 
 
 def test_a_machine_with_room_is_told_what_it_would_fetch(loaded: Loaded, monkeypatch: pytest.MonkeyPatch) -> None:
