@@ -19,7 +19,8 @@ LONGEST = 16
 """Tokens of agreement beyond which a vote weighs no more."""
 HALF, DOUBT, LEAST = 16.0, 0.4, 1e-3
 """A token of probability p with votes v gets p (1 + v / HALF / p^DOUBT), and p is LEAST more for it. Chosen along the
-tuning half of `dsdp bench speed`: two points more of a tool call's tokens are right, and other text loses none."""
+tuning half of `dsdp bench speed`: one or two points more of a tool call's tokens are right, and other text loses
+next to none."""
 
 
 class Recall:
