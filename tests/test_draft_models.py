@@ -181,7 +181,7 @@ def test_a_small_target_is_not_drafted_by_its_own_copy_on_its_own_machine() -> N
 
 
 def test_a_target_in_four_bits_is_promised_less() -> None:
-    """Its further rows cost more. It is the same model by name, and once got the figure of sixteen bits for that."""
+    """Its further rows cost more. By its published name it is the same model, which must not decide."""
     whole, four = (max(each.expected for each in candidates(f"smollm2-1.7b{kind}")) for kind in ("", ":q4"))
     assert four < 0.75 * whole
 

@@ -9,15 +9,15 @@ from reference_nodes.draft_models.sizes import FOUR_BITS, HALF, WHOLE, Size
 
 # Shares of the target's tokens that the draft model proposed first, along greedy answers to the tuning half of the mix
 # of `dsdp bench speed`, without its long question. Each class counts alike. Chat alone is up to 0.17 lower.
+ITSELF = 0.93
+"""A model in four bits beside itself, as smollm2 is."""
 AGREEMENT = {
     ("HuggingFaceTB/SmolLM2-1.7B-Instruct", "HuggingFaceTB/SmolLM2-360M-Instruct:q4"): 0.82,
     ("HuggingFaceTB/SmolLM2-1.7B-Instruct", "smollm2:q4"): 0.74,
     ("HuggingFaceTB/SmolLM2-360M-Instruct", "smollm2:q4"): 0.78,
-    ("HuggingFaceTB/SmolLM2-135M-Instruct", "smollm2:q4"): 0.93,
+    ("HuggingFaceTB/SmolLM2-135M-Instruct", "smollm2:q4"): ITSELF,
 }
 """By target and draft model. Unlike a speed-up, it holds on every processor, and nearly for the target in four bits."""
-ITSELF = 0.93
-"""A model in four bits beside itself, as smollm2 is."""
 RELATED, AT, PER_E = 0.75, 0.08, 0.04
 """Of one family: a line through the other pairs above. The first is for a draft model with 0.08 times its target's
 parameters, and the last is added for e times as many."""
