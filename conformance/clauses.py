@@ -37,6 +37,7 @@ _SECTIONS = {
     "guests": "4.5",
     "remembering": "12.3",
     "prefill": "14.11",
+    "guesses": "14.12",
     ADVICE: "15.4 17.7",
 }
 """The sections with clauses of each document in spec/; a test compares this with the files."""

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import errno
 import hashlib
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Protocol, runtime_checkable
@@ -24,6 +24,7 @@ from typing import Any, Protocol, runtime_checkable
 import numpy as np
 
 from dsdproto.errors import DsdpError
+from dsdproto.registry import MAX_GUESSES as MAX_GUESSES
 
 
 class _Named(DsdpError):
@@ -271,6 +272,30 @@ class RemembersRows(Protocol):
 
     remembers: bool
     """`score` needs no forward for positions that `prefill` has read"""
+
+
+Choose = Callable[[np.ndarray, Sequence[int]], int | None]
+"""From logits, float32 [vocab_size], and the guesses before them, to the next guess; None: there are enough."""
+
+
+@runtime_checkable
+class Guesses(Protocol):
+    """A target that may have a draft head of its own. Nothing that the head does changes the target's logits."""
+
+    has_head: bool
+
+    def guess(self, key: Hashable, prefix: Sequence[int], count: int, choose: Choose) -> list[int]:
+        """Up to `count` tokens that are likely to follow `prefix`, one after the other.
+
+        `prefix` ends with the token that a walk has chosen: the last `score` of the session has computed all before it.
+        Else there may be no guesses.
+        """
+        ...
+
+
+def has_head(backend: object) -> bool:
+    """See :class:`Guesses`."""
+    return isinstance(backend, Guesses) and backend.has_head
 
 
 def capacity_of(backend: object) -> int | None:

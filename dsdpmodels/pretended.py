@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from dsdproto.testmodel import TestModel
 
-from .base import BadRequest, Rows, TreeRequest
+from .base import BadRequest, Choose, Rows, TreeRequest
 from .tm1 import Tm1Target, parse_options
 
 _FIGURES = re.compile(r"(\d{1,5}(?:\.\d+)?),(\d{1,5}(?:\.\d+)?),(\d{1,5}(?:\.\d+)?)")
@@ -74,6 +74,13 @@ class PretendedTarget(Tm1Target):
         scored = super().score(requests)
         self._last(begin, self.device.forward + self.device.row * (rows - 1))
         return scored
+
+    def guess(self, key: Hashable, prefix: Sequence[int], count: int, choose: Choose) -> list[int]:
+        """See `Guesses`. A guess takes as long as a further row."""
+        begin = self._clock()
+        guesses = super().guess(key, prefix, count, choose)
+        self._last(begin, self.device.row * len(guesses))
+        return guesses
 
     def _last(self, begin: float, milliseconds: float) -> None:
         """Until so long after ``begin``."""

@@ -7,6 +7,7 @@ from collections.abc import Hashable, Sequence
 import numpy as np
 
 from dsdproto.registry import STATE_BLOCK
+from dsdproto.sampling.parameters import Q16
 from dsdproto.state.names import TM1_LAYOUT
 from dsdproto.testmodel import CONTEXT_START, STATE_VALUES, ModelNameError, TestModel, advance, state_row
 
@@ -14,6 +15,7 @@ from .base import (
     BadRequest,
     CacheFull,
     Candidates,
+    Choose,
     Counters,
     ExpandRequest,
     NumericProfile,
@@ -109,7 +111,9 @@ class _Tm1Rows:
 
 
 class Tm1Target:
-    """TM-1 as a target (see `TargetBackend`); a row is -inf but for its few candidates."""
+    """TM-1 as a target (see `TargetBackend`); a row is -inf but for its few candidates. Where it is named as one of
+    its drafters, that one is its draft head.
+    """
 
     max_rows = 256
     layout, block_bytes = TM1_LAYOUT, STATE_BLOCK * ROW_BYTES
@@ -117,6 +121,7 @@ class Tm1Target:
     def __init__(self, model: TestModel, capacity: int | None = None, max_context: int | None = None) -> None:
         """`capacity`: positions that it agrees to hold, as if they cost anything; None: any number."""
         self._model, self._contexts = model.target, _Contexts()
+        self._head, self.has_head = model, model.agreement_q16 < Q16
         self.capacity, self.max_context = capacity, max_context or MAX_CONTEXT
         self.name, self.vocab_size = self._model.name, self._model.vocabulary
         self.profile = NumericProfile("none", "integers", f"tm-1 {self.name}")
@@ -171,6 +176,17 @@ class Tm1Target:
         rows = [_Tm1Rows(self._model, self._contexts.nodes(r.key, r.prefix, r.tokens, r.parents)) for r in requests]
         self._check_held()
         return rows
+
+    def guess(self, key: Hashable, prefix: Sequence[int], count: int, choose: Choose) -> list[int]:
+        """See `Guesses`. Nothing of the guesses is kept, nor of the token before them."""
+        known = self._contexts.cached(key, prefix)
+        context, guesses = self._contexts.of_positions(key, prefix[:known])[-1] if known else CONTEXT_START, list[int]()
+        for token in prefix[known:]:
+            context = advance(context, int(token))
+        while len(guesses) < count * self.has_head and (guess := choose(self._head.row(context), guesses)) is not None:
+            guesses.append(guess)
+            context = advance(context, guess)
+        return guesses
 
     @property
     def sessions(self) -> frozenset[Hashable]:
@@ -227,7 +243,7 @@ def parse_options(options: str) -> TestModel:
 
 
 def tm1_target(options: str = "", capacity: int | None = None, max_context: int | None = None) -> Tm1Target:
-    """From what stands behind "tm-1:"; drafter keys are ignored. Raises BadRequest for a bad name."""
+    """From what stands behind "tm-1:"; drafter keys name its draft head. Raises BadRequest for a bad name."""
     return Tm1Target(parse_options(options), capacity, max_context)
 
 

@@ -35,7 +35,7 @@ TRANSITIONS: dict[State, dict[type, State]] = {
 
 FEATURE_FIELDS: dict[type, tuple[tuple[str, Feature], ...]] = {
     m.Propose: (("parents", Feature.TREES), ("scores", Feature.SCORES)),
-    m.Verify: (("parents", Feature.TREES),),
+    m.Verify: (("parents", Feature.TREES), ("guesses", Feature.GUESSES)),
     m.Block: (("origins", Feature.ORIGINS), ("drafters", Feature.ORIGINS), ("logprobs", Feature.LOGPROBS)),
     m.Open: (
         ("contract.parameters", Feature.PARAMETERS),
@@ -60,6 +60,7 @@ FEATURE_FIELDS: dict[type, tuple[tuple[str, Feature], ...]] = {
         ("logprobs", Feature.LOGPROBS),
         ("signed_at", Feature.RECEIPTS),
         ("signature", Feature.RECEIPTS),
+        *((name, Feature.GUESSES) for name in ("guesses", "guess_scores", "guess_us")),
     ),
 }
 """By message: fields that need a feature, those of a record in it with a dot."""

@@ -46,6 +46,8 @@ MAX_BIASED = 1024
 """Tokens that one contract may bias."""
 MAX_VERDICT = MAX_NODES + 1
 """Tokens that one verdict adds, and so those of a BLOCK."""
+MAX_GUESSES = 15
+"""Tokens that a verifier's own draft head guesses behind one verdict."""
 MAX_FORCED = MAX_VERDICT - 1
 """Tokens that a verifier says behind its own, because a grammar leaves no other."""
 MAX_LIKELIEST = 20
@@ -200,6 +202,8 @@ class Feature(IntEnum):
     """Drafters may keep answers for later sessions: ``remember`` of OPEN, ``domain`` of ATTACH."""
     PREFILL = 31
     """Stages hand over what their layers keep: ``state`` of ROWS, and KEPT."""
+    GUESSES = 33
+    """A verifier's own draft head guesses what follows a verdict: ``guesses`` of VERIFY and of VERDICT."""
 
 
 class Method(IntEnum):

@@ -131,8 +131,9 @@ class Overview:
             yield f"{'computes' if stage['head'] else 'holds'} {_layers(stage['layers'])} of {stage['model'].text}"
         elif "stage" in machine.roles:
             yield "holds layers of a model"
-        if "drafter" in machine.roles:
-            yield self._drafts(machine, share)
+        heads = ["its draft head"] * any(offer["draft_head"] for offer in document["models"])
+        if "drafter" in machine.roles or heads:
+            yield self._drafts(machine, heads + _offered(document, "drafter"), share)
         if "voter" in machine.roles and machine.roles <= {"voter", "client"}:
             yield "keeps a copy of running answers"
         if doing := document["up"]["doing"].text:
@@ -140,8 +141,7 @@ class Overview:
         if document["leader"]["leaving"] or document["verifier"]["leaving"]:
             yield "is leaving"
 
-    def _drafts(self, machine: _Machine, share: str) -> str:
-        models = _offered(machine.document, "drafter")
+    def _drafts(self, machine: _Machine, models: list[str], share: str) -> str:
         told = f"drafts with {', '.join(models)}" if models else "drafts"
         told += f": {share} of the text" if share else ""
         said = [entry for each in self._documents for entry in each["leader"]["drafters"]]

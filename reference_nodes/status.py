@@ -64,6 +64,7 @@ def status_document(node: Node) -> dict[str, Any]:
                 "name": offer.name,
                 "max_context": offer.max_context,
                 "bit_identical": None if offer.profile_text is None else promises_bits(offer.profile_text),
+                **({"draft_head": True} if offer.guesses else {}),
             }
             for offer in node.hello.models
         ],

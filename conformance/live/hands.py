@@ -238,10 +238,11 @@ async def verifier(
     *,
     connect: dict[str, Any] | None = None,
     grammars: str | None = None,
+    guesses: int | None = None,
     **options: Any,
 ) -> VerifierHand:
-    """A verifier of ``model``, connected and at work. ``grammars``: the engines that it offers."""
-    offer = replace(model.offer(options.get("max_context", 4096)), grammars=grammars)
+    """A verifier of ``model``, connected and at work. ``grammars``, ``guesses``: as its offer has them."""
+    offer = replace(model.offer(options.get("max_context", 4096)), grammars=grammars, guesses=guesses)
     if options.get("profile") is not None:
         claimed = options["profile"]
         offer = replace(offer, profile=None if claimed == NO_PROFILE else claimed, profile_text="")

@@ -3,6 +3,7 @@
 # ruff: noqa: E501 (pieces of source stand as they are)
 from __future__ import annotations
 
+from conformance.mutants._guesses import WITH_HEAD
 from conformance.mutants.kinds import CHAOS, Odd
 from conformance.mutants.patching import Patch
 
@@ -34,6 +35,7 @@ ODD = (
     Odd("verifier-slow", "takes its time for every answer", ("V-7", "H-4"), "verifier",
         (Patch("reference_nodes.runtime.executors", '        """Never raises for what one item asks for; see :class:`VerifyDone`."""\n',
                "        time.sleep(0.01)\n"),)),
+    Odd("verifier-guessing", "has a draft head", ("GS-2",), "verifier", (WITH_HEAD,), cases=("verifier/guesses",)),
     Odd("verifier-byte-by-byte", "puts every byte into a TLS record of its own", ("F-4",), "verifier", (BYTE_BY_BYTE,)),
     Odd("verifier-private", "uses features, keys and message types of the private ranges besides", ("R-2", "R-1"), "verifier",
         (Patch(CONNECTION, "        self._put(*grease_frame(self._entropy))\n",

@@ -96,7 +96,7 @@ class ClientSeat(Seat):
                 raise Broken("S-18", told.by, f"number {entry.number} stands for another drafter than before")
         if not lead.leader.whole:
             return
-        seats = [seat for seat in lead.seats if isinstance(seat, DraftSeat)]
+        seats = [seat for seat in lead.seats if isinstance(seat, DraftSeat | VerifySeat)]
         for at, number in enumerate(block.origins or b"", block.position):
             if not number:
                 continue

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from conformance.referee.history import SLACK, Broken, Debt, Told
 from conformance.referee.leads import NO_PROFILE, Lead, Tokens, finish_of, prompt_of
 from conformance.referee.seats import Seat
+from dsdproto.prefix import PrefixChain, extend_digest, short_digest
 from dsdproto.registry import Role
 from dsdproto.wire.messages import (
     Assign,
@@ -41,6 +42,8 @@ class VerifySeat(Seat):
         """answers to ASSIGN and FOLLOW that are owed (clause V-15)"""
         self.told_at = told.at
         """when the verifier last said something"""
+        self.guessed: set[bytes] = set()
+        """short digests of the prefixes that its guesses end"""
         super().__init__(told, lead)
 
     def begin(self, told: Told) -> None:
@@ -203,7 +206,15 @@ class VerifySeat(Seat):
             if (wanted is None) != (got is None):
                 raise Broken(clause, told.by, "VERDICT has not what ASSIGN asked for, or more than that", wanted, got)
         self.finished = verdict.finish is not None
+        digest = self.prefix.digest
+        for guess in verdict.guesses or ():
+            digest = extend_digest(digest, guess)
+            self.guessed.add(short_digest(digest))
         lead.verdict(base, tokens, verdict.finish)
+
+    def proposed(self, prefix: PrefixChain, position: int) -> bool:
+        """Whether this verifier's draft head guessed the token at ``position`` of a prefix (clause GS-3)."""
+        return position < prefix.position and prefix.short_at(position + 1) in self.guessed
 
     def _said(self, verify: Verify, verdict: Verdict, told: Told) -> Tokens:
         if verdict.accepted > len(verify.tokens):

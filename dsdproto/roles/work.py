@@ -39,6 +39,8 @@ class ScoreItem:
     """the tokens were said by another verifier: only the walk is wanted, not what the grammar forces behind it"""
     logprobs: int | None = None
     """how likely was each token, and so many of the likeliest in its place? None: nobody asks"""
+    guesses: int = 0
+    """that are wanted of the target's own draft head, if it has one"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +146,10 @@ class Walked:
     """what follows because the grammar allows nothing else (clause V-22)"""
     logprobs: tuple[Logprob, ...] = ()
     """one for each of the tokens, where they are wanted"""
+    guesses: tuple[Child, ...] = ()
+    """a chain behind the tokens"""
+    guessing: float = 0.0
+    """seconds that it took"""
 
 
 class Stuck(str):

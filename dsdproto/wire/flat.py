@@ -19,6 +19,8 @@ from dsdproto.wire.tokens import TOKEN_BYTES, pack_tokens, unpack_tokens
 UINT, BYTES, OTHER = 0, 2, -1
 """Major types of CBOR; OTHER: a field that is not read here, so that it must be absent."""
 EMPTY_MAP = 0xA0
+LONG_KEY = 24
+"""Keys from this one on take two bytes, of which this is the first."""
 LONGER = {
     24: (Struct(">B").unpack_from, 1, 24),
     25: (Struct(">H").unpack_from, 2, 1 << 8),
@@ -72,8 +74,8 @@ def flat_fields(cls: type) -> tuple[FlatField, ...]:
 
 @cache
 def _plain_fields(cls: type) -> tuple[tuple[Any, ...], ...]:
-    """The same as plain tuples, which Python takes apart twice as fast as named ones."""
-    return tuple(tuple(field) for field in flat_fields(cls))
+    """The same behind the key's first byte, as plain tuples, which Python takes apart twice as fast as named ones."""
+    return tuple((min(field.key, LONG_KEY), *field) for field in flat_fields(cls))
 
 
 def read_flat(cls: type, payload: bytes) -> Any | None:
@@ -85,13 +87,15 @@ def read_flat(cls: type, payload: bytes) -> Any | None:
     at = 1
     try:
         left = payload[0] - EMPTY_MAP
-        for key, major, low, high, unpack, put, optional in fields:
-            if not left or payload[at] != key:
+        for first, key, major, low, high, unpack, put, optional in fields:
+            if not left or payload[at] != first or (first == LONG_KEY and payload[at + 1] != key):
                 if not optional:
                     return None
                 put(built, None)
                 continue
             left -= 1
+            if first == LONG_KEY:
+                at += 1
             head = payload[at + 1]
             at += 2
             if head >> 5 != major:
@@ -160,6 +164,8 @@ def write_flat(message: Any) -> bytes | None:
             else:
                 write, information = SHORTEST[number.bit_length()]
                 parts.append(write(key, major | information, number) + string)
+            if key >= LONG_KEY:
+                parts[-1] = LONG_KEY.to_bytes() + parts[-1]
         check = SPECS[cls].check
         if check is not None:
             check(message)

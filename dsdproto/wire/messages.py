@@ -17,6 +17,7 @@ from dsdproto.registry import (
     MAX_FOLLOWERS,
     MAX_FORCED,
     MAX_GROUP,
+    MAX_GUESSES,
     MAX_LAYERS,
     MAX_LIKELIEST,
     MAX_LOGPROBS,
@@ -70,6 +71,8 @@ class ModelOffer:
     """of each of these layers, in their order"""
     slots: int | None = uint(15, min=1, max=MAX_VOCABULARY, default=None)
     """positions that a stage has memory for; absent: any number"""
+    guesses: int | None = uint(17, min=1, max=MAX_GUESSES, default=None)
+    """the most that a verifier's own draft head gives in one VERDICT; absent: the target has none (clause GS-1)"""
 
 
 @record
@@ -465,6 +468,8 @@ class Verify:
     base: bytes = bstr(3, size=SHORT_DIGEST_BYTES)
     tokens: tuple[int, ...] = tokens(4, max_items=MAX_NODES)
     parents: bytes | None = bstr(6, max=MAX_NODES, default=None)
+    guesses: int | None = uint(7, min=1, max=MAX_GUESSES, default=None)
+    """that are wanted of the target's own draft head; absent: none (clause GS-1)"""
 
 
 @message(MessageType.VERDICT, plane="verify", senders=(Role.VERIFIER,))
@@ -497,6 +502,12 @@ class Verdict:
     """of all that it verified in a row (clause V-24)"""
     cached: int | None = uint(23, max=U32, default=None)
     """positions of the prompt that it did not compute for this session (clause V-26)"""
+    guesses: tuple[int, ...] | None = tokens(25, min_items=1, max_items=MAX_GUESSES, default=None)
+    """a chain of drafts below the new prefix (clause GS-2)"""
+    guess_scores: bytes | None = bstr(27, min=1, max=MAX_GUESSES, default=None)
+    """one byte a guess, as in PROPOSE"""
+    guess_us: int | None = uint(29, max=U32, default=None)
+    """microseconds that the guesses took, which are not in ``compute_us``"""
 
 
 @message(MessageType.RELEASE, plane="verify", senders=(Role.LEADER,))

@@ -10,14 +10,18 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable, Hashable, Sequence
+from dataclasses import replace
 from hashlib import sha256
 from typing import Any, Protocol, TypeVar, overload, runtime_checkable
+
+import numpy as np
 
 from dsdpmodels.base import (
     BackendError,
     Candidates,
     DraftBackend,
     ExpandRequest,
+    Guesses,
     KeepsPrefixes,
     MaskedRows,
     Rows,
@@ -150,6 +154,7 @@ class VerifyExecutor:
             answer if isinstance(answer, str) else self._walk(item, answer) for item, answer in zip(work.score, scored)
         )
         took = time.perf_counter() - begin
+        walks = tuple(map(self._with_guesses, work.score, walks))
         exported = None if work.export is None else self._export(work.export)
         return VerifyDone(walks, prefilled, rows, took, differs, exported, had, begun)
 
@@ -230,6 +235,36 @@ class VerifyExecutor:
         finally:
             if adjuster is not None:
                 adjuster.matcher = None  # It has a worker, which is to be free as soon as the session ends.
+
+    def _with_guesses(self, item: ScoreItem, walked: Walked | str) -> Walked | str:
+        """What the target's own draft head expects behind a walk. It chooses as the target will: by the session's
+        noise, grammar and penalties.
+        """
+        if not item.guesses or isinstance(walked, str) or walked.forced or walked.tokens[-1] in item.stop_tokens:
+            return walked
+        count = min(item.guesses, item.limit - len(walked.tokens))
+        if count < 1 or not isinstance(self.backend, Guesses):
+            return walked
+        begin, parameters, prefix, found = time.perf_counter(), item.parameters, item.prefix + walked.tokens, []
+        sampler = self._samplers.get(item.session, item.sampling, None if parameters is None else parameters.min_p)
+        adjuster = None if parameters is None else self._adjuster(item, parameters)
+
+        def choose(row: np.ndarray, before: Sequence[int]) -> int | None:
+            if adjuster is not None:
+                adjuster.begin((*prefix, *before))
+                row = adjuster.row(row)
+            (best,) = sampler.ranked(row, len(prefix) + len(before), 1)
+            found.append(Child(best.token, best.cost))
+            return None if best.token in item.stop_tokens else best.token
+
+        try:
+            self.backend.guess(item.session, prefix, count, choose)
+        except (LocalError, GrammarError, BackendError) as error:  # The verdict stands, whatever a head does.
+            log.debug("no more guesses behind position %d: %s", len(prefix), error)
+        finally:
+            if adjuster is not None:
+                adjuster.matcher = None
+        return replace(walked, guesses=tuple(found), guessing=time.perf_counter() - begin)
 
     def _adjuster(self, item: ScoreItem, parameters: Parameters) -> Adjuster:
         known = self._adjusters.get(item.session)

@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from dsdpmodels.base import DraftBackend, TargetBackend, capacity_of
+from dsdpmodels.base import DraftBackend, TargetBackend, capacity_of, has_head
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import ModelFiles, locate, locate_text
 from dsdpmodels.files.tokens import speaks_otherwise, vocabulary_of
 from dsdpmodels.grammar import grammar_engine
 from dsdpmodels.loading import load_draft, load_target
 from dsdpmodels.memory import ROOM
-from dsdproto.registry import Role
+from dsdproto.registry import MAX_GUESSES, Role
 from dsdproto.sampling.grammar import GrammarEngine
 from dsdproto.wire.messages import ModelOffer
 from reference_nodes.runtime.executors import DraftExecutor, VerifyExecutor
@@ -82,6 +82,7 @@ def offer_of(files: ModelFiles, backend: TargetBackend, grammars: Iterable[str])
         profile=backend.profile.digest if backend.profile.identical else None,
         profile_text=backend.profile.text,
         grammars="\n".join(grammars),
+        guesses=MAX_GUESSES if has_head(backend) else None,
     )
 
 

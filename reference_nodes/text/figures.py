@@ -159,12 +159,11 @@ def summary(generations: list[Generation]) -> dict[str, Any]:
 
 def drafter_list(generations: list[Generation]) -> list[dict[str, Any]]:
     """Each drafter that a token came from, with its share."""
-    found: dict[bytes, dict[str, Any]] = {}
+    found: dict[tuple[bytes, str], dict[str, Any]] = {}
     for item in generations:
         for number, entry in sorted(item.drafters.items()):
-            row = found.setdefault(
-                entry.node_id, {"node": short_node_id(entry.node_id), "model": entry.model, "committed": 0}
-            )
+            new = {"node": short_node_id(entry.node_id), "model": entry.model, "committed": 0}
+            row = found.setdefault((entry.node_id, entry.model), new)  # One node may have a drafter and a draft head.
             row["committed"] += item.by_drafter.get(number, 0)
     return sorted(found.values(), key=lambda row: (row["model"], row["node"]))
 

@@ -50,7 +50,8 @@ def test_what_is_written_is_what_the_strict_writer_writes(cls: type) -> None:
 
 def test_keys_and_sizes_of_maps_fit_into_their_heads() -> None:
     """Both take that for granted."""
-    assert all(0 < field.key < 24 for spec in SPECS.values() for field in spec.fields)
+    assert all(0 < field.key < 256 for spec in SPECS.values() for field in spec.fields)
+    assert all(len(spec.fields) < 24 for spec in SPECS.values())
 
 
 @settings(max_examples=300, deadline=None, derandomize=True)

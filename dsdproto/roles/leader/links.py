@@ -6,6 +6,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 
 from dsdproto.effects import LinkUp
+from dsdproto.policy._guessing import Guessing
 from dsdproto.policy._sharing import Sharing
 from dsdproto.policy._team import Team
 from dsdproto.policy.cost import CostModel
@@ -41,6 +42,8 @@ class Neighbour:
     """by target and names of the drafters, the one that worked last at the end"""
     sharing: Sharing = field(default_factory=Sharing)
     """what its drafter takes from the target ``model``"""
+    heads: dict[str, Guessing] = field(default_factory=dict)
+    """by target, what its own draft head is worth"""
 
     def cost_of(self, model: str) -> CostModel:
         """Turn ``cost`` and ``pace`` to one of its targets."""
@@ -50,6 +53,7 @@ class Neighbour:
             self.sharing = Sharing()
             offered = {offer.name for offer in self.up.peer.models}
             self.others = {name: known for name, known in self.others.items() if name in offered}
+            self.heads = {name: known for name, known in self.heads.items() if name in offered}
         self.model, self.cost = model, self.cost or CostModel()
         return self.cost
 

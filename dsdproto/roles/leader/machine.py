@@ -43,6 +43,7 @@ from dsdproto.effects import (
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode, Feature, Finish, Role
 from dsdproto.roles.leader import (
+    _guesses,
     _need,
     _resting,
     audits,
@@ -329,18 +330,24 @@ class Leader(OldNames):
             return
         self.out.append(CancelTimer(("drafts", session.id)))
         changing_over.catch_up(self, session, seat)
-        self.out.append(Send(*seat.key, ask(session, seat, plan.subtree, now)))
+        guesses = _guesses.wanted(verifier, session, seat)
+        self.out.append(Send(*seat.key, ask(session, seat, plan.subtree, now, guesses)))
 
     def _verdict(self, session: Session, seat: VerifierSeat, flight: InFlight, verdict: Verdict, now: float) -> None:
-        cost = self.links[seat.key[0]].cost_of(session.model)
+        sender = self.links[seat.key[0]]
+        cost = sender.cost_of(session.model)
         outcome = take_verdict(session, seat, flight, verdict, cost, now)
+        _guesses.take(sender, session, seat, outcome.block.tokens, verdict)
         audits.said(self, session, seat, len(outcome.block.tokens))
         if outcome.computed:
             _need.computed(self, session, seat, verdict, now)
             _resting.time_forward(self, session, seat, verdict)
-        if self.config.never_slower and outcome.computed:
+        # Drafters are compared with the target and its own head, so a session that forbids both tells nothing.
+        comparable = session.max_drafters or not _guesses.offered(sender, session)
+        if self.config.never_slower and outcome.computed and comparable:
             waited = (verdict.queue_us or 0) / 1e6
-            _resting.compare(self, session, seat, len(outcome.block.tokens), len(flight.subtree.tokens), waited)
+            drafts = sum([number not in session.heads.values() for number in flight.alone])
+            _resting.compare(self, session, seat, len(outcome.block.tokens), drafts, waited)
         _resting.weigh(self, session, seat, outcome.added)
         if outcome.finish is not None:
             workers.tell_the_end(self, session, outcome, now)

@@ -16,6 +16,7 @@ from dsdproto.policy.lag import GIVE_UP
 from dsdproto.policy.windows import Arrival, Outlook, Round
 from dsdproto.prefix import short_digest
 from dsdproto.registry import MAX_NODES, ErrorCode, Finish, Scope
+from dsdproto.roles.leader import _guesses
 from dsdproto.roles.leader.receipts import collect
 from dsdproto.roles.leader.session import BlockRecord, DrafterSeat, InFlight, Session, VerifierSeat
 from dsdproto.roles.verdict_check import check_verdict
@@ -90,11 +91,11 @@ def plan_round(
     """Choose the nodes that give the most tokens per second, and whether waiting for drafts gives more.
 
     :param trees: the verifier takes trees; otherwise one chain is chosen (clause V-5).
-    :param resting: drafters are not to work now: the target goes on alone.
+    :param resting: drafters are not to work now: the target goes on alone, or with its own draft head.
     :param shared: the verifier has other sessions. It would hold their forward back for this one, so the session's
         guest is not waited for.
     """
-    if resting:
+    if resting and not seat.guesses:
         return Plan(session.trie.best_subtree(0), None)
     contract, position = session.contract, session.chain.position
     room = min(len(contract.prompt) + contract.max_tokens, seat.max_context) - position
@@ -109,7 +110,7 @@ def plan_round(
         overhead=session.overhead,
         price=cost.price,
         crowd=cost.crowd,
-        arrivals=_arrivals(session, now, shared),
+        arrivals=[] if resting else _arrivals(session, now, shared),
         drafters=sum([drafter.lag.missed < GIVE_UP and not drafter.rests for drafter in session.drafters.values()]),
         room=room,
         elapsed=now - session.verified_at,
@@ -138,12 +139,12 @@ def _outrun(session: Session, seat: DrafterSeat) -> bool:
     )
 
 
-def ask(session: Session, seat: VerifierSeat, subtree: Subtree, now: float) -> Verify:
+def ask(session: Session, seat: VerifierSeat, subtree: Subtree, now: float, guesses: int = 0) -> Verify:
     """The VERIFY of the next round; the session counts as waiting for its verdict from now on."""
     seat.round += 1
     nodes = [session.trie.node(node_id) for node_id in subtree.nodes]
     alone = tuple([int(node.sources[0]) if node is not None and len(node.sources) == 1 else 0 for node in nodes])
-    session.in_flight = InFlight(subtree, now, alone)
+    session.in_flight = InFlight(subtree, now, alone, guesses)
     session.trie.pinned = frozenset(subtree.nodes)
     session.verified += len(subtree.tokens)
     return Verify(
@@ -152,6 +153,7 @@ def ask(session: Session, seat: VerifierSeat, subtree: Subtree, now: float) -> V
         base=short_digest(subtree.digest),
         tokens=subtree.tokens,
         parents=parents_field(subtree.parents),
+        guesses=guesses or None,
     )
 
 
@@ -213,6 +215,7 @@ def take_verdict(
     """Check a verdict, learn from it, extend the prefix and re-root the trie. Raises PeerError(VERDICT_INVALID)."""
     subtree = flight.subtree
     path, tokens = check_verdict(session.contract, session.chain, seat.max_context, seat.round, subtree, verdict)
+    _guesses.check(session, flight.guesses, verdict)
     unpack_logprobs(verdict.logprobs, session.logprobs, len(tokens), session.contract, ErrorCode.VERDICT_INVALID)
     collect(session, seat, verdict, session.chain.position + len(tokens))
     session.in_flight = None
@@ -236,7 +239,7 @@ def take_verdict(
         # A verifier's first round has waited for the prefix. Taken for a round's overhead, that would make rows and
         # waiting look free for dozens of rounds.
         if seat.round > 1:
-            extra = max(0.0, now - flight.since - compute)
+            extra = max(0.0, now - flight.since - compute - (verdict.guess_us or 0) / 1e6)
             session.overhead += OVERHEAD_GAIN * (extra - session.overhead)
     _observe_round(session, subtree, path, verdict, now)
     observe_trials(session, subtree, path)

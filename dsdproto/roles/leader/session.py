@@ -14,9 +14,11 @@ from dsdproto.policy.lag import LagEstimator
 from dsdproto.policy.windows import Adaptive, WindowPolicy
 from dsdproto.prefix import PrefixChain
 from dsdproto.registry import Finish
-from dsdproto.trie import DraftTrie, Subtree, Waste
+from dsdproto.trie import DraftTrie, Source, Subtree, Waste
 from dsdproto.wire.messages import Assigned, Block, Contract, DrafterEntry, Stats, Stretch
 
+MAX_DRAFTER_NUMBER = 255
+"""``origins`` has one byte a token."""
 EVERYTHING = 1 << 62
 """In :attr:`VerifierSeat.told`: every token of the session came from there."""
 
@@ -140,6 +142,16 @@ class DrafterSeat:
         return self.unsent
 
 
+@dataclass(frozen=True, slots=True)
+class Guess:
+    """A token of a verifier's own draft head."""
+
+    token: int
+    score: int
+    sources: list[Source]
+    """those of its node, to which drafters that propose it later are added"""
+
+
 @dataclass(slots=True)
 class VerifierSeat:
     """The verifier that a session is assigned to, or one that follows it."""
@@ -174,6 +186,8 @@ class VerifierSeat:
     """it followed the session until now, and has not answered a VERIFY since"""
     reads: bool = False
     """the session is to move there: it reads the text as it would any new session's, and is told nothing until then"""
+    guesses: tuple[Guess, ...] = ()
+    """of its last verdict"""
 
     def take(self, answer: Assigned) -> None:
         """It took the session, within these bounds."""
@@ -189,6 +203,8 @@ class InFlight:
     since: float
     alone: tuple[int, ...] = ()
     """for each node the number of the drafter that had proposed it, 0 where several had"""
+    guesses: int = 0
+    """that were asked for"""
 
 
 @dataclass(slots=True)
@@ -285,6 +301,8 @@ class Session:
     """tokens of the prompt that its first verifier did not compute for it (clause V-26)"""
     allowed: tuple[int, int] = (0, 0)
     """drafters and followers that its client allows, for later leaders; this one may use fewer (clause Q-45)"""
+    heads: dict[bytes, int] = field(default_factory=dict)
+    """by node id of a verifier, the number that its draft head has in ``entries``"""
 
     def forget_link(self, link: int) -> None:
         """A link is gone: its number says nothing about anybody any more."""

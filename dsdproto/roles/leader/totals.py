@@ -59,7 +59,8 @@ class Totals:
             self.waste[cause] += count
         for number, entry in session.entries.items():
             share = self.drafters.setdefault(entry.node_id, Share(entry.model, guest=entry.node_id == session.guest))
-            share.model = entry.model
+            if number not in session.heads.values():  # A node's draft head counts together with its drafter.
+                share.model = entry.model
             share.drafted += trie.drafted[number]
             share.accepted += trie.accepted[number]
         if session.guest is not None:

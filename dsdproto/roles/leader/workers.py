@@ -24,14 +24,11 @@ from dsdproto.roles.leader.choosing import (
 )
 from dsdproto.roles.leader.rounds import AS_GOOD as AS_GOOD
 from dsdproto.roles.leader.rounds import Outcome, advance_for
+from dsdproto.roles.leader.session import MAX_DRAFTER_NUMBER as MAX_DRAFTER_NUMBER
 from dsdproto.roles.leader.session import Answers, DrafterSeat, Session, VerifierSeat
 from dsdproto.roles.leader.state import LeaderState, Seat
 from dsdproto.wire.groups import join_group
 from dsdproto.wire.messages import Assigned, Attach, Detach, DrafterEntry, Error, Opened
-
-MAX_DRAFTER_NUMBER = 255
-"""``origins`` has one byte a token."""
-
 
 NEWS_EVERY = 5.0
 """Seconds within which a verifier that works says so (clause V-18): less patience would take it for lost."""

@@ -140,6 +140,9 @@ def _verdict(verifier: VerifierState, session: Session, walk: Walked, done: Veri
         signed_at=signed_at,
         signature=signature,
         cached=reused if reused > 0 else None,
+        guesses=tuple([guess.token for guess in walk.guesses]) or None,
+        guess_scores=bytes([guess.score for guess in walk.guesses]) or None,
+        guess_us=round(walk.guessing * 1e6) if walk.guesses else None,
     )
 
 

@@ -169,6 +169,7 @@ def score_item(session: Session, request: Verify | None, max_context: int, judge
         matcher=session.matcher,
         judges=judges,
         logprobs=None if judges else session.logprobs,
+        guesses=request.guesses or 0,
     )
 
 

@@ -38,6 +38,7 @@ const (
 	FeatureRoles       uint64 = 27
 	FeatureRemembering uint64 = 29
 	FeaturePrefill     uint64 = 31
+	FeatureGuesses     uint64 = 33
 )
 
 // Verification methods (20.6).
@@ -212,6 +213,7 @@ type ModelOffer struct {
 	Layers           []uint64 `dsdp:"11,0..2,0..65535,optional"`
 	Digests          []byte   `dsdp:"13,32..16384,optional"`
 	Slots            *uint64  `dsdp:"15,1..16777216,optional"`
+	Guesses          *uint64  `dsdp:"17,1..15,optional"`
 }
 
 // Parameters is the record of that name.
@@ -467,29 +469,33 @@ type Assigned struct {
 
 // Verify is the message VERIFY.
 type Verify struct {
-	Round    uint64 `dsdp:"1,0..4294967295"`
-	Position uint64 `dsdp:"2,0..4294967295"`
-	Base     []byte `dsdp:"3,16..16"`
-	Tokens   Tokens `dsdp:"4,0..255"`
-	Parents  []byte `dsdp:"6,0..255,optional"`
+	Round    uint64  `dsdp:"1,0..4294967295"`
+	Position uint64  `dsdp:"2,0..4294967295"`
+	Base     []byte  `dsdp:"3,16..16"`
+	Tokens   Tokens  `dsdp:"4,0..255"`
+	Parents  []byte  `dsdp:"6,0..255,optional"`
+	Guesses  *uint64 `dsdp:"7,1..15,optional"`
 }
 
 // Verdict is the message VERDICT.
 type Verdict struct {
-	Round     uint64  `dsdp:"1,0..4294967295"`
-	Accepted  uint64  `dsdp:"2,0..255"`
-	Token     *uint64 `dsdp:"3,0..16777215,optional"`
-	Digest    []byte  `dsdp:"4,16..16"`
-	Margin    uint64  `dsdp:"5,0..4294967295"`
-	Finish    *uint64 `dsdp:"6,0..65535,optional"`
-	ComputeUs *uint64 `dsdp:"7,0..4294967295,optional"`
-	Rows      *uint64 `dsdp:"9,0..4294967295,optional"`
-	QueueUs   *uint64 `dsdp:"11,0..4294967295,optional"`
-	Forced    Tokens  `dsdp:"15,1..255,optional"`
-	Logprobs  []byte  `dsdp:"17,3..31488,optional"`
-	SignedAt  *uint64 `dsdp:"19,0..18446744073709551615,optional"`
-	Signature []byte  `dsdp:"21,1..256,optional"`
-	Cached    *uint64 `dsdp:"23,0..4294967295,optional"`
+	Round       uint64  `dsdp:"1,0..4294967295"`
+	Accepted    uint64  `dsdp:"2,0..255"`
+	Token       *uint64 `dsdp:"3,0..16777215,optional"`
+	Digest      []byte  `dsdp:"4,16..16"`
+	Margin      uint64  `dsdp:"5,0..4294967295"`
+	Finish      *uint64 `dsdp:"6,0..65535,optional"`
+	ComputeUs   *uint64 `dsdp:"7,0..4294967295,optional"`
+	Rows        *uint64 `dsdp:"9,0..4294967295,optional"`
+	QueueUs     *uint64 `dsdp:"11,0..4294967295,optional"`
+	Forced      Tokens  `dsdp:"15,1..255,optional"`
+	Logprobs    []byte  `dsdp:"17,3..31488,optional"`
+	SignedAt    *uint64 `dsdp:"19,0..18446744073709551615,optional"`
+	Signature   []byte  `dsdp:"21,1..256,optional"`
+	Cached      *uint64 `dsdp:"23,0..4294967295,optional"`
+	Guesses     Tokens  `dsdp:"25,1..15,optional"`
+	GuessScores []byte  `dsdp:"27,1..15,optional"`
+	GuessUs     *uint64 `dsdp:"29,0..4294967295,optional"`
 }
 
 // Release is the message RELEASE.

@@ -1,0 +1,105 @@
+"""Section 14.12: guesses of a target's own draft head. The suite's head is a drafter of TM-1."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from conformance.case import Rung, case
+from conformance.live import hands
+from conformance.live.cases_leader import solo, whole
+from conformance.live.hands import VerifierHand
+from conformance.live.sessions import Session
+from conformance.live.streams import open_stream
+from conformance.live.testee import LiveTestee
+from conformance.live.verifying import assign
+from conformance.verdict import Failed
+from dsdproto.registry import MAX_GUESSES, ErrorCode, Feature, Role
+from dsdproto.wire.messages import Verdict, Verify
+
+NEEDS = ("GUESSES",)
+FEATURES = (1, 3, 5, int(Feature.GUESSES))
+OFFERED = 1
+
+
+async def _headed(t: LiveTestee, change: Callable[[Verdict, Session], Verdict] | None = None) -> VerifierHand:
+    """A verifier whose head guesses what it is asked for. ``change`` may then spoil a verdict."""
+    head = t.own_model().drafter()
+
+    async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict:
+        if request.guesses and right.finish is None:
+            parents = None if request.parents is None else tuple(request.parents)
+            prefix = session.tokens + session.walk(request.tokens, parents).tokens
+            guess = session.choose(prefix, head)["token"]
+            right = replace(right, guesses=(guess,), guess_scores=b"\4" if request.round % 2 else None)
+        return right if change is None else change(right, session)
+
+    return await hands.verifier(t, t.own_model(), guesses=OFFERED, twist=twist, connect={"features": FEATURES})
+
+
+@case("leader/guesses", "Guesses are asked for within the offer, and only verified ones enter the stream",
+      clauses=("GS-1", "GS-3"), rung=Rung.LIVE, role=Role.LEADER, needs=NEEDS)  # fmt: skip
+async def guesses(t: LiveTestee) -> None:
+    hand = await _headed(t)
+    await whole(t, solo(t), max_drafters=0)
+    if asked := [request.guesses for request in hand.requests if request.guesses]:
+        raise Failed("GS-1", "guesses are asked for in a session of the target alone", "none", asked)
+    stream = await whole(t, solo(t, max_tokens=48), origins=True)
+    if (most := max(request.guesses or 0 for request in hand.requests)) > OFFERED:
+        raise Failed("GS-1", "more guesses are asked for than the verifier offers", OFFERED, most)
+    for node in stream.known.values():
+        t.trial.expect("GS-3", "the node id of the draft head in `drafters`", hand.peer.identity.node_id, node)
+
+
+def _refused(name: str, title: str, change: Callable[[Verdict, Session], Verdict]) -> None:
+    @case(f"leader/guesses-{name}", title, clauses=("GS-2",), rung=Rung.LIVE, role=Role.LEADER, needs=NEEDS)
+    async def refused(t: LiveTestee) -> None:
+        hand = await _headed(t, change)
+        await open_stream(t, solo(t, max_tokens=4))
+        await hand.until(lambda: bool(hand.errors or hand.released), "GS-2", "the verdict is not refused")
+        codes = [error.code for error in hand.errors]
+        t.trial.expect("GS-2", "the leader's answer to the verdict", [int(ErrorCode.VERDICT_INVALID)], codes)
+
+
+_refused(
+    "too-many",
+    "More guesses than were asked for are refused",
+    lambda verdict, _: verdict if verdict.finish else replace(verdict, guesses=(4,) * (OFFERED + 1), guess_scores=None),
+)
+_refused(
+    "behind-the-end",
+    "Guesses behind the end of the stream are refused",
+    lambda verdict, _: replace(verdict, guesses=(4,)) if verdict.finish else verdict,
+)
+_refused(
+    "outside",
+    "A guess outside the vocabulary is refused",
+    lambda verdict, session: replace(verdict, guesses=(session.model.v,)),
+)
+_refused(
+    "scores",
+    "Scores that do not match the guesses are refused",
+    lambda verdict, _: replace(verdict, guess_scores=bytes(OFFERED + 1)),
+)
+
+
+@case("verifier/guesses", "A verifier gives no more guesses than are asked for, and the same verdicts",
+      clauses=("GS-2", "GS-3"), rung=Rung.LIVE, role=Role.VERIFIER, needs=NEEDS)  # fmt: skip
+async def verdicts(t: LiveTestee) -> None:
+    peer = await t.connect(Role.LEADER, features=FEATURES)
+    work = await assign(peer, await t.session(max_tokens=24))
+    assert peer.their is not None
+    offers = [offer for offer in peer.their.models if (offer.role, offer.name) == (Role.VERIFIER, work.answer.model)]
+    offered, guessed = max([offer.guesses or 0 for offer in offers], default=0), tuple[int, ...]()
+    while True:
+        asked = min(offered, (MAX_GUESSES, 0, 1, 3)[work.round % 4])
+        await peer.send(replace(work.request(guessed), guesses=asked or None), work.channel)
+        verdict = await work.judge(guessed)
+        guessed, most = verdict.guesses or (), asked if verdict.finish is None else 0
+        if len(guessed) > most or max(guessed, default=0) >= work.session.model.v:
+            raise Failed("GS-2", "too many guesses, or one outside the vocabulary", f"at most {most}", guessed)
+        if verdict.guess_scores is not None:
+            t.trial.expect("GS-2", "bytes of `guess_scores`", len(guessed), len(verdict.guess_scores))
+        if verdict.finish is not None:
+            return
+        guessed = guessed[: min(work.answer.max_nodes, work.session.max_context - work.session.position)]

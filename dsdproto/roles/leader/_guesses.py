@@ -1,0 +1,74 @@
+"""A verifier's own draft head as one more source of a session's trie (spec/guesses.md)."""
+
+from __future__ import annotations
+
+from dsdproto.errors import PeerError
+from dsdproto.policy._guessing import Guessing
+from dsdproto.policy.acceptance import UNSCORED
+from dsdproto.registry import ErrorCode, Feature, Role
+from dsdproto.roles.leader.links import Neighbour
+from dsdproto.roles.leader.session import MAX_DRAFTER_NUMBER, Guess, Session, VerifierSeat
+from dsdproto.session import check_token_ids
+from dsdproto.wire.messages import DrafterEntry, Verdict
+
+HEAD = "draft head"
+"""What stands in the place of a drafter's model."""
+
+
+def offered(verifier: Neighbour, session: Session) -> int:
+    """The most guesses that the verifier gives for the session's target."""
+    if not verifier.has(Feature.GUESSES):
+        return 0
+    return next((offer.guesses or 0 for offer in verifier.offers(Role.VERIFIER) if offer.name == session.model), 0)
+
+
+def wanted(verifier: Neighbour, session: Session, seat: VerifierSeat) -> int:
+    """How many to ask for with the VERIFY that is about to go."""
+    most = min(offered(verifier, session), seat.max_nodes)
+    if not most or not session.max_drafters or not _number(verifier, session):
+        return 0
+    cost, policy = verifier.cost_of(session.model), verifier.heads.setdefault(session.model, Guessing())
+    return policy.count(cost.curve(1 + most), session.overhead, cost.price)
+
+
+def _number(verifier: Neighbour, session: Session) -> int:
+    """Of the head among the session's drafters; 0: none is left for it (clause S-18)."""
+    number = len(session.entries) + 1
+    if verifier.node_id not in session.heads and number <= MAX_DRAFTER_NUMBER:
+        session.entries[number] = DrafterEntry(number=number, node_id=verifier.node_id, model=HEAD)
+        session.heads[verifier.node_id] = number
+    return session.heads.get(verifier.node_id, 0)
+
+
+def check(session: Session, asked: int, verdict: Verdict) -> None:
+    """Raises PeerError(VERDICT_INVALID) for guesses that break clause GS-2."""
+    guesses, scores = verdict.guesses or (), verdict.guess_scores
+    most = asked if verdict.finish is None else 0
+    if len(guesses) > most:
+        raise PeerError(ErrorCode.VERDICT_INVALID, "GS-2", f"{len(guesses)} guesses, where {most} may come")
+    if scores is not None and len(scores) != len(guesses):
+        raise PeerError(ErrorCode.VERDICT_INVALID, "GS-2", f"{len(scores)} scores for {len(guesses)} guesses")
+    check_token_ids(guesses, session.contract, "VERDICT.guesses", "GS-2", ErrorCode.VERDICT_INVALID)
+
+
+def take(verifier: Neighbour, session: Session, seat: VerifierSeat, tokens: tuple[int, ...], verdict: Verdict) -> None:
+    """Learn from the ``tokens`` of a verdict that has just re-rooted the trie, and graft its guesses."""
+    earlier, seat.guesses = seat.guesses, ()
+    policy = verifier.heads.get(session.model)
+    if policy is None:
+        return
+    # The target's own token tells as much as a verified guess does, so the head is judged even if none was sent.
+    for depth, (guess, token) in enumerate(zip(earlier, tokens)):
+        policy.observe(depth, guess.score, guess.token == token, alone=len(guess.sources) == 1)
+        if guess.token != token:
+            break
+    if not verdict.guesses:
+        return
+    # A verifier's first guesses wait until its head has read the prefix.
+    if seat.round > 1 or verdict.guess_us is None:
+        policy.timed((verdict.guess_us or 0) / 1e6, len(verdict.guesses))
+    scores = verdict.guess_scores or bytes([UNSCORED]) * len(verdict.guesses)
+    costs, trie = [policy.acceptance.cost(score, True) for score in scores], session.trie
+    grafted = trie.graft(trie.position, trie.digest, verdict.guesses, None, session.heads[verifier.node_id], costs)
+    nodes = [None if number is None else trie.node(number) for number in grafted.nodes]
+    seat.guesses = tuple(Guess(node.token, score, node.sources) for node, score in zip(nodes, scores) if node)
