@@ -110,7 +110,8 @@ def _by_need(files: ModelFiles, compute: Compute) -> Choice:
     if files.kind == "llama" and compute.device in PROCESSOR:
         if files.options:
             return Choice(OWN, "you chose its four-bit form, which the own engine makes")
-        return Choice(OWN, "the model is of the Llama type, which the own engine verifies fastest on a processor")
+        family = "the Llama type, which" if files.dense else "a family that"
+        return Choice(OWN, f"the model is of {family} the own engine verifies fastest on a processor")
     able = gpu_engines(files)
     if files.refusal:
         reason = files.refusal.rpartition("config.json: ")[2].partition(". Supported")[0]  # every start prints it

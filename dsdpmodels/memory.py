@@ -76,6 +76,19 @@ def cache_tokens(bytes_each: int, max_context: int, free: int | None = None) -> 
     return max(2 * ROOM, min(fitting, MOST_CONTEXTS * (max_context + ROOM)))
 
 
+def cache_and_sessions(
+    bytes_each: int, session_bytes: int, max_context: int, positions: int | None, free: int
+) -> tuple[int, int]:
+    """:func:`cache_tokens` for a model whose sessions take so many bytes whatever their length, and for how many
+    sessions there is room. They get half of what one whole text leaves.
+
+    :param positions: of the cache, where somebody has chosen them.
+    """
+    spare = int(free * SHARE) - (positions or max_context + ROOM) * bytes_each
+    sessions = min(max(1, spare // 2 // max(1, session_bytes)), MOST_CONTEXTS)
+    return positions or cache_tokens(bytes_each, max_context, free - int(sessions * session_bytes / SHARE)), sessions
+
+
 @contextmanager
 def context_asked_for(asked: bool) -> Iterator[None]:
     """Around the loading of a target, whichever engine calls :func:`cache_tokens` for it. If `asked`, the cache gets

@@ -75,7 +75,9 @@ def obtain(
 
             def judge(files: ModelFiles) -> None:
                 served_by(files, compute)
-                check_room([] if in_part else [replace(found, files=files)])  # now with its recurrent state
+                if not in_part:  # now with its recurrent state, and with a header's word where the hub had none
+                    own = not found.weights and files.kind == "llama"
+                    check_room([wanted(files, name, option, compute) if own else replace(found, files=files)])
 
             judge_download(name, judge)(hub, wanted_files, listing)
 
@@ -132,8 +134,8 @@ def obtain_layers(
     say: Say = silent,
     compute: Compute = DEFAULT,
 ) -> ModelFiles:
-    """The files behind a name, for whoever computes some layers of a target. Where it is a safetensors model of the hub
-    that is not here, no more is fetched than its headers and the tensors of these layers.
+    """The files behind a name, for whoever computes some layers of a target. Where it is a model of the hub that is not
+    here, no more is fetched than its headers and the tensors of these layers.
 
     :param part: chooses the layers, from files of which the headers may be all that is there; None: none yet.
 
@@ -147,7 +149,7 @@ def obtain_layers(
         def look(hub: HubName, wanted_files: Sequence[str], listing: Listing) -> None:
             _check_engine(listed(hub, wanted_files, listing, name, compute=compute).files, listing, name)
 
-        if hub is None or hub.file or hub_layers.begin(hub, progress, look) is None:
+        if hub is None or hub_layers.begin(hub, progress, look) is None:
             files = obtain(name, progress, say, compute=compute, in_part=True)
         else:
             files = locate_some(name)

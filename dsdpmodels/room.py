@@ -12,9 +12,10 @@ from .base import ModelError
 from .choice import LLAMA_CPP, OWN, TORCH, Choice, choose
 from .compute import Compute
 from .engines import engine_for
+from .files._stacks import STACK_ARCHITECTURES
 from .files.converted import mark_of
 from .files.dense import ARCHITECTURES
-from .files.gguf_blocks import FLOATS, FOUR_BITS
+from .files.gguf_blocks import FLOATS, FOUR_BITS, held_bits
 from .files.hf_weights import contents
 from .files.hub_cache import HubName
 from .files.hub_listing import Listing
@@ -60,7 +61,14 @@ class Wanted:
         engine = self.engine()
         if engine == OWN:
             four_bits = self.files.options == "q4" or self.files.kind == "draft"
-            return own_bytes(self.weights, four_bits, beside=not self.in_part)
+            if self.files.dense or self.files.kind != "llama":
+                return own_bytes(self.weights, four_bits, beside=not self.in_part)
+            whole = self.files.path is not None and not self.in_part
+            state = engine_for(self.files, OWN).state_bytes(self.files)[1] if whole else 0
+            if self.files.gguf is None or four_bits:
+                return state + own_bytes(self.weights, four_bits, beside=not self.in_part)
+            # The embedding stays in the file, and so leaves room for what else there is.
+            return state + int(sum(count * held_bits(kind) for kind, count in self.weights.items())) // 8
         held = _torch_bytes(self) if engine == TORCH else 0
         if self.files.path is None or not (held or self.mapped()):  # a hub's listing does not tell the state
             return held
@@ -100,7 +108,7 @@ def listed(
 ) -> Wanted:
     """The same for a model that is still on the hub."""
     gguf = files[-1].endswith(".gguf")
-    own = listing.architecture in ARCHITECTURES
+    own = listing.architecture in (*ARCHITECTURES, *STACK_ARCHITECTURES)
     found = ModelFiles(
         "llama" if own else "gguf" if gguf else "hf",
         str(name),
@@ -179,6 +187,8 @@ def _smaller(models: Sequence[Wanted], sizes: Sequence[int]) -> Iterator[tuple[s
     """What to type instead, and the memory that it takes: what changes least first."""
     total = sum(sizes)
     for model, size in sorted(zip(models, sizes), key=lambda each: -each[1]):
+        if model.files.gguf and not model.files.dense and model.engine() == OWN:
+            yield "`--engine llama.cpp` reads what memory does not hold from the disk, slowly", total - size
         if model.files.kind == "llama" and not model.files.options:
             less = total - size + replace(model, files=replace(model.files, options="q4")).bytes()
             yield f"`{model.option} {model.typed}{Q4}` needs {size_text(less)}", less

@@ -18,13 +18,15 @@ from tiny_hf import write_folder
 from dsdpmodels import shelf
 from dsdpmodels.base import ModelError
 from dsdpmodels.compute import Compute
-from dsdpmodels.files import hub_layers
+from dsdpmodels.files import _gguf_layers, hub_layers
+from dsdpmodels.files.gguf_reader import read_gguf
 from dsdpmodels.files.hf_weights import INDEX, open_weights
 from dsdpmodels.files.models_store import ModelFiles, locate, locate_some, locate_text, pull
 from dsdpmodels.files.safetensors_files import read_tensors
 from dsdpmodels.loading import load_head, load_stage
 from dsdpmodels.obtaining import obtain_layers
 from reference_nodes.up.layers import whole_or_first
+from tests.models.popular_gguf import popular_gguf
 
 SMALL = Compute(cache_tokens=64)
 
@@ -141,12 +143,30 @@ def test_whole_files_are_used_where_they_are(hub: Hub) -> None:
     assert not shelf.stored()
 
 
-def test_gguf_files_are_fetched_whole(hub: Hub) -> None:
+@pytest.mark.parametrize("name", ["qwen3.6-35b-a3b", "llama-3.1-8b"])
+def test_layers_of_a_gguf_file_are_fetched_alone(hub: Hub, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    monkeypatch.setattr(_gguf_layers, "SIZES", (1000, 16_000))
+    (hub.folder / "acme" / "some-GGUF").mkdir()
+    path = popular_gguf(hub.folder / "acme" / "some-GGUF", name)
+    tensors, whole = read_gguf(path)[1], locate(str(path))
+    files = obtain_layers("acme/some-GGUF:Q4_K", lambda files: only(1))
+    own = sum(tensor.data.nbytes for each, tensor in tensors.items() if each.startswith(("blk.1.", "rope_freqs")))
+    assert hub.sent[path.name] == 16_000 + own and files.name == f"acme/some-GGUF:{path.name}"
+    assert load_stage(files, only(1), SMALL).held.digests == load_stage(whole, only(1), SMALL).held.digests
+    with pytest.raises(ModelError, match="not all tensors of these layers are here"):
+        load_head(files, 1, SMALL)
+    assert obtain_layers("acme/some-GGUF", lambda files: only(0)) == locate_some(files.name) == files
+    assert load_head(files, 1, SMALL).held.digests == load_head(whole, 1, SMALL).held.digests
+    assert hub.sent[path.name] < 0.7 * path.stat().st_size
+    assert [model.in_part for model in shelf.stored()].count(True) == 1
+
+
+def test_gguf_files_of_floats_are_fetched_whole(hub: Hub) -> None:
     (hub.folder / "acme" / "tiny-GGUF").mkdir()
     path = write_gguf(hub.folder / "acme" / "tiny-GGUF" / "tiny-Q8_0.gguf", seed=1)
     for name in ("acme/tiny-GGUF", "acme/tiny-GGUF:Q8_0"):
         assert obtain_layers(name, lambda files: only(1)).gguf is not None
-    assert hub.sent[path.name] == 2 * path.stat().st_size, "first as its own header: it is so small"
+    assert hub.sent[path.name] == 2 * path.stat().st_size + _gguf_layers.SIZES[0], "also as its header: it is so small"
 
 
 def test_the_shelf_knows_them(hub: Hub) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from dsdpmodels.base import UnsupportedModel
+from dsdpmodels.files._stack_names import DRAFT_HEAD
 from dsdpmodels.files.gguf_export import interleaved
 from dsdpmodels.llamacpp.quantise import quantise
 
@@ -38,16 +39,30 @@ FAMILIES = {
     "qwen2": Family("qwen2"),
     "qwen3": Family("qwen3"),
     "qwen3_moe": Family("qwen3moe"),
+    "qwen3_5_text": Family("qwen35", norms_plus=1),
+    "qwen3_5_moe_text": Family("qwen35moe", norms_plus=1),
     "gemma2": Family("gemma2", norms_plus=1),
     "gemma3_text": Family("gemma3", norms_plus=1),
     "phi3": Family("phi3"),
     "gpt_oss": Family("gpt-oss", paired=True),
 }
 """By `model_type`."""
+OF_HEAD = {"fc": "eh_proj", "pre_fc_norm_embedding": "enorm", "pre_fc_norm_hidden": "hnorm", "norm": "shared_head_norm"}
+"""What a draft head has beside its layer, by the names of folders and of files."""
+EXACT = (".bias", "mlp.gate.weight", "mlp.router.weight", "conv1d.weight", "shared_expert_gate.weight")
+"""Matrices that stay in float32."""
+NONE = {"tokenizer.ggml.model": "none"}
 
 
-def write_gguf_of(model: Any, path: Path, kind: str = "F32") -> None:
-    """Write a `PreTrainedModel` without a tokenizer, its matrices as `kind`, as ggml names it.
+def write_gguf_of(
+    model: Any,
+    path: Path,
+    kind: str = "F32",
+    head: Mapping[str, Any] | None = None,
+    tokenizer: Mapping[str, Any] = NONE,
+) -> None:
+    """Write a `PreTrainedModel`, its matrices as `kind`, as ggml names it. `head`: the tensors of a draft head, by the
+    names of a folder; `tokenizer`: its keys.
 
     Raises UnsupportedModel for a family that is not in `FAMILIES`; ValueError where sizes don't fit the kind.
     """
@@ -58,16 +73,18 @@ def write_gguf_of(model: Any, path: Path, kind: str = "F32") -> None:
         raise UnsupportedModel(f"{config.model_type}: known are {', '.join(FAMILIES)}")
     family = FAMILIES[config.model_type]
     writer = GGUFWriter(path, family.architecture)
-    _add_config(writer, config)
+    _add_config(writer, config, config.num_hidden_layers + bool(head))
+    add: dict[type, Any] = {list: writer.add_array, str: writer.add_string, int: writer.add_uint32}
+    for key, value in tokenizer.items():
+        add[type(value)](key, value)
     number = {name: arch for arch, name in MODEL_ARCH_NAMES.items()}[family.architecture]
-    names = get_tensor_name_map(MODEL_ARCH(number), config.num_hidden_layers)
+    names = get_tensor_name_map(MODEL_ARCH(number), config.num_hidden_layers + 1)
     matrices = GGMLQuantizationType[kind]
-    for name, value in _tensors(model, family):
-        known = names.get_name(name, try_suffixes=(".weight", ".bias"))
+    for name, value in _tensors(config, {**model.state_dict(), **(head or {})}, family):
+        known = name if name.startswith("blk.") else names.get_name(name, try_suffixes=(".weight", ".bias"))
         if known is None:
             raise UnsupportedModel(f"a tensor {name!r} has no place in a GGUF file of {family.architecture}")
-        small = value.ndim == 1 or name.endswith((".bias", "mlp.gate.weight", "mlp.router.weight"))  # stay in float32
-        if small or kind == "F32":
+        if value.ndim == 1 or name.endswith(EXACT) or kind == "F32":
             writer.add_tensor(known, value)
         else:
             writer.add_tensor(known, quantise(value, matrices), raw_dtype=matrices)
@@ -77,10 +94,16 @@ def write_gguf_of(model: Any, path: Path, kind: str = "F32") -> None:
     writer.close()
 
 
-def _tensors(model: Any, family: Family) -> Iterator[tuple[str, np.ndarray]]:
-    config = model.config
-    for name, tensor in model.state_dict().items():
-        value = np.ascontiguousarray(tensor.float().numpy())
+def _tensors(config: Any, tensors: Mapping[str, Any], family: Family) -> Iterator[tuple[str, np.ndarray]]:
+    for name, tensor in tensors.items():
+        value = np.ascontiguousarray(tensor.detach().float().numpy())
+        if ".linear_attn." in name:
+            yield _of_delta(name, value, config)
+            continue
+        if name.startswith(DRAFT_HEAD):
+            part, behind = name.removeprefix(DRAFT_HEAD), config.num_hidden_layers
+            own = OF_HEAD.get(part.removesuffix(".weight"))
+            name = f"blk.{behind}.nextn.{own}.weight" if own else part.replace("layers.0.", f"model.layers.{behind}.")
         if name == "lm_head.weight" and config.tie_word_embeddings:
             continue
         if name.endswith("norm.weight"):
@@ -91,6 +114,19 @@ def _tensors(model: Any, family: Family) -> Iterator[tuple[str, np.ndarray]]:
             yield from _experts(name, value, family.paired)
         else:
             yield name if name.endswith((".weight", ".bias")) else f"{name}.weight", value
+
+
+def _of_delta(name: str, value: np.ndarray, c: Any) -> tuple[str, np.ndarray]:
+    """A tensor of Gated DeltaNet. In a file the value heads take the key heads in turn."""
+    heads, part = c.linear_num_value_heads, name.removesuffix(".weight").rpartition(".")[2]
+    size = 1 if part in ("in_proj_a", "in_proj_b", "A_log", "dt_bias") else c.linear_value_head_dim
+    order = np.arange(heads * size).reshape(c.linear_num_key_heads, -1, size).swapaxes(0, 1).ravel()
+    if part == "out_proj":
+        value = value[:, order]
+    elif part != "norm":
+        value = np.concatenate([value[: -len(order)], value[-len(order) :][order]])
+    value = -np.exp(value) if part == "A_log" else value.squeeze()
+    return name.replace("dt_bias", "dt_proj.bias"), np.ascontiguousarray(value)
 
 
 def _experts(name: str, value: np.ndarray, paired: bool) -> Iterator[tuple[str, np.ndarray]]:
@@ -107,17 +143,16 @@ def _experts(name: str, value: np.ndarray, paired: bool) -> Iterator[tuple[str, 
         yield f"{stem.removesuffix('gate_up_proj')}{part}.{kind}", np.ascontiguousarray(half)
 
 
-def _add_config(writer: GGUFWriter, c: Any) -> None:
+def _add_config(writer: GGUFWriter, c: Any, blocks: int) -> None:
     size = getattr(c, "head_dim", None) or c.hidden_size // c.num_attention_heads
     ropes = c.rope_parameters
     full = ropes.get("full_attention", ropes)
     if full["rope_type"] != "default":
         raise UnsupportedModel(f"a rope of type {full['rope_type']!r} is not written to GGUF files")
-    writer.add_tokenizer_model("none")
     writer.add_vocab_size(c.vocab_size)
     writer.add_context_length(c.max_position_embeddings)
     writer.add_embedding_length(c.hidden_size)
-    writer.add_block_count(c.num_hidden_layers)
+    writer.add_block_count(blocks)
     writer.add_feed_forward_length(c.intermediate_size)
     writer.add_head_count(c.num_attention_heads)
     writer.add_head_count_kv(c.num_key_value_heads)
@@ -137,9 +172,19 @@ def _add_config(writer: GGUFWriter, c: Any) -> None:
         ("final_logit_softcapping", writer.add_final_logit_softcapping),
         ("num_experts_per_tok", writer.add_expert_used_count),
         ("moe_intermediate_size", writer.add_expert_feed_forward_length),
+        ("shared_expert_intermediate_size", writer.add_expert_shared_feed_forward_length),
+        ("linear_conv_kernel_dim", writer.add_ssm_conv_kernel),
+        ("linear_key_head_dim", writer.add_ssm_state_size),
+        ("linear_num_key_heads", writer.add_ssm_group_count),
+        ("linear_num_value_heads", writer.add_ssm_time_step_rank),
     ):
         if getattr(c, key, None) is not None:
             add(getattr(c, key))
+    if hasattr(c, "linear_value_head_dim"):
+        writer.add_ssm_inner_size(c.linear_num_value_heads * c.linear_value_head_dim)
+        writer.add_full_attention_interval(c.layer_types.index("full_attention") + 1)
+        writer.add_rope_dimension_sections([*full["mrope_section"], 0])
+        writer.add_nextn_predict_layers(blocks - c.num_hidden_layers)
     if c.model_type == "gpt_oss":
         writer.add_expert_feed_forward_length(c.intermediate_size)
     if experts := getattr(c, "num_local_experts", None) or getattr(c, "num_experts", None):

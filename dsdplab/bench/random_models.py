@@ -24,6 +24,13 @@ HEADS = {"head_dim": 64}
 WINDOW = {"sliding_window": 32}
 EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 256, "norm_topk_prob": True}
 PLAIN_ROPE = {"rope_parameters": {"rope_type": "default", "rope_theta": 10000.0}}
+HYBRID = HEADS | {
+    "num_hidden_layers": 4, "layer_types": ["linear_attention", "full_attention"] * 2, "linear_num_key_heads": 2,
+    "linear_num_value_heads": 4, "linear_key_head_dim": 64, "linear_value_head_dim": 64,
+    "rope_parameters": {
+        "rope_type": "default", "rope_theta": 1e7, "partial_rotary_factor": 0.25, "mrope_section": [3, 3, 2],
+    },
+}  # fmt: skip
 FAMILIES: dict[str, dict[str, Any]] = {
     "llama": {},
     "mistral": {"sliding_window": None},  # as since its second version
@@ -35,6 +42,8 @@ FAMILIES: dict[str, dict[str, Any]] = {
     "phi3": {},
     "qwen3_moe": HEADS | EXPERTS,
     "mixtral": {"num_local_experts": 4},
+    "qwen3_5_text": HYBRID,
+    "qwen3_5_moe_text": HYBRID | EXPERTS | {"shared_expert_intermediate_size": 256},
     "gpt_oss": HEADS | WINDOW | PLAIN_ROPE | {"num_local_experts": 4, "num_experts_per_tok": 2},
 }
 """What each has beside `SHAPE`, by `model_type`."""
@@ -50,8 +59,10 @@ def random_model(family: str, seed: int = 1, **changes: Any) -> Any:
     torch.manual_seed(seed)
     config = AutoConfig.for_model(family, **SHAPE | FAMILIES.get(family, {}) | changes)
     model = AutoModelForCausalLM.from_config(config).float().eval()
-    for weight in model.parameters():
-        if weight.ndim == 1:  # norms come as ones and biases as zeros: nobody would miss them
+    for name, weight in model.named_parameters():
+        if name.endswith("A_log"):  # heads that remember for hundreds of positions, as trained ones do
+            weight.data = torch.linspace(-6, 0, len(weight))
+        elif weight.ndim == 1:  # norms come as ones and biases as zeros: nobody would miss them
             weight.data += 0.1 * torch.randn_like(weight)
         weight.data = weight.data.bfloat16().float()
     return model

@@ -36,6 +36,8 @@ FORMAT = 1
 def make(files: ModelFiles, target: ModelFiles | None) -> Image:
     """See `image_of`. Raises Unfit and UnsupportedModel."""
     c = read_config(files.directory)
+    if c.stack:
+        raise Unfit(f"A browser computes no experts and no recurrent layers, and {files.name} has some.")
     _layout(files.name, c, tied=True)  # the least that it may take
     weights, shortlist = _open(files, target)
     layout = _layout(files.name, c, tied=HEAD not in weights)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dsdpmodels import llamacpp
 from dsdpmodels.base import DraftBackend, TargetBackend
 from dsdpmodels.files.converted import header_of
+from dsdpmodels.files.gguf_export import unwritten
 from dsdpmodels.files.hf_files import read_config
 from dsdpmodels.files.models_store import ModelFiles
 
@@ -18,8 +19,8 @@ JOINED = (
 
 def refusal(files: ModelFiles) -> str:
     if files.gguf is None or files.options:
-        rope = read_config(files.directory).rope["rope_type"]
-        return "" if rope == "default" else f"its rope of type {rope!r} is not written to a GGUF file. {ON_THE_HUB}"
+        why = unwritten(read_config(files.directory))
+        return why and f"{why}. {ON_THE_HUB}"
     keys, tensors = header_of(files.gguf)
     return llamacpp.refusal(keys) or (JOINED if any(name.startswith("v.") for name in tensors) else "")
 

@@ -11,10 +11,11 @@ import numpy as np
 from dsdpmodels.base import DraftBackend, ModelError, TargetBackend, UnsupportedModel
 from dsdpmodels.files._shipped_draft import read_shipped
 from dsdpmodels.files.converted import mark_of
-from dsdpmodels.files.gguf_blocks import FOUR_BITS
+from dsdpmodels.files.gguf_blocks import FOUR_BITS, held_bits
 from dsdpmodels.files.hf_files import LlamaConfig, function_digest, read_config
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.tokens import vocabulary
+from dsdpmodels.own._blocks import open_draft_head, session_size
 from dsdpmodels.own.draft import LlamaDraft
 from dsdpmodels.own.heads import ShortHead, WholeHead, common_ids
 from dsdpmodels.own.idle_layers import with_idle_layers
@@ -41,8 +42,9 @@ def state_bytes(files: ModelFiles) -> tuple[int, int]:
     if files.kind == "draft":  # its config.json is not a whole model's
         return 0, 0
     config, kinds = read_config(files.directory), mark_of(files.directory).get("contents", ())
-    four_bits = files.options or any(kind in FOUR_BITS for kind in kinds)
-    return cell_bytes(config, range(config.layers), 2 if four_bits else 4), 0
+    four_bits = files.options or any(held_bits(kind) < 8 if config.stack else kind in FOUR_BITS for kind in kinds)
+    layers = range(config.layers)
+    return cell_bytes(config, layers, 2 if four_bits else 4), session_size(config, layers)
 
 
 def load_target(request: LoadRequest) -> TargetBackend:
@@ -50,11 +52,14 @@ def load_target(request: LoadRequest) -> TargetBackend:
     digest = function_digest(opened.config, opened.weights, opened.digest)
     if "lm_head.weight" not in opened.weights and not opened.config.tied:
         log.warning("%s: no lm_head.weight, though tie_word_embeddings is not set: its embedding serves", files.name)
+    if request.layers_times != 1 and opened.config.stack:
+        raise ModelError(f"{files.name}: only the layers of a Llama are multiplied")
     if request.layers_times != 1:
         opened = Opened(*with_idle_layers(opened.config, opened.weights, request.layers_times))
     model, head, size = _with_head(request, opened)
     layers = held(files.name, model, opened) if request.layers_times == 1 else None
-    return LlamaTarget(files.name, model, head, size, digest, held=layers)
+    draft_head = open_draft_head(files.name, model, opened.draft_head)
+    return LlamaTarget(files.name, model, head, size, digest, held=layers, draft_head=draft_head)
 
 
 def load_draft(request: LoadRequest) -> DraftBackend:

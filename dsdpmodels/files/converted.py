@@ -25,7 +25,7 @@ from .scratch import scratch
 
 FORMAT = 3  # of a folder made from a GGUF file; raise it when the conversion changes
 PULLED = (1, 2, FORMAT)  # formats in which a pulled model is as it would be made today
-JUDGED = 2
+JUDGED = 3
 """Of what the own engine takes; raise it when it takes more, for files that it refused before."""
 MARK = "dsdp-model.json"
 WEIGHTS = "model.safetensors"

@@ -2,7 +2,8 @@
 
 The products know two forms, of 32 weights each with d and m in half precision: d * q + m with q in four bits, and d * q
 with q in eight. Q4_0, Q4_1, Q8_0 and `WHOLE` have them. Q4_K has the first, but for its scales' last bits. Any other
-quantised matrix is given eight bits, which loses as little as bfloat16 does.
+quantised matrix is given eight bits, which loses as little as bfloat16 does. The families of `_stacks` keep the other
+K-quants of three bits and more too.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import numpy as np
 
 from dsdpmodels.base import UnsupportedModel
 
+from ._k_quants import K_QUANTS
 from .dense import FAMILIES
 from .gguf_config import hf_name
 from .layer_names import wanted
@@ -86,6 +88,13 @@ class Blocks:
         q = np.concatenate((packed & 15, packed >> 4), axis=-2).reshape(*groups, BLOCK)
         return q, self._finite(_rounded(step).reshape(groups)), self._finite(_rounded(-low).reshape(groups))
 
+    def k_quant(self) -> tuple[np.ndarray, np.ndarray]:
+        """For `K_QUANTS`: q, uint8 [rows, width / 32, 32], and its scales, float16 [rows, width / 32, 2]."""
+        kind, rows = K_QUANTS[self.kind], self.shape[0]
+        with np.errstate(invalid="ignore"):  # what is no number is refused
+            q, scales = kind.unpack(self._in_blocks(SUPER_BLOCK, kind.size).reshape(-1, kind.size))
+        return q.reshape(rows, -1, BLOCK), self._finite(_rounded(scales)).reshape(rows, -1, 2)
+
     def eight_bits(self) -> tuple[np.ndarray, np.ndarray]:
         """Weights d * q: q int8 [rows, width / 32, 32], d float16 [rows, width / 32]. Others than Q8_0 and `WHOLE` are
         rounded.
@@ -131,6 +140,13 @@ def _rounded(scales: np.ndarray) -> np.ndarray:
 
 Matrix = np.ndarray | Blocks | Rounded
 """[N, K]: bfloat16 bits (uint16), float32, a GGUF file's blocks, or floats that become bfloat16 bits"""
+
+
+def held_bits(kind: str) -> float:
+    """What the own engine takes for a weight of this type in the families of `_stacks`, scales included."""
+    if kind in K_QUANTS:
+        return K_QUANTS[kind].bits + 1
+    return 5 if kind in FOUR_BITS else 16 if kind in FLOATS else 8.5
 
 
 def leave(matrix: Matrix) -> None:
@@ -179,12 +195,12 @@ def read_blocks(file: GgufFile, part: range | None = None) -> dict[str, Matrix] 
             quantised |= matrix.quantised
         for projection, heads in (("q_proj", "num_attention_heads"), ("k_proj", "num_key_value_heads")):
             if name.endswith(f"{projection}.weight") and FAMILIES[file.family].interleaved:
-                matrix = matrix[_halved(shape[0], file.config[heads])]
+                matrix = matrix[halved(shape[0], file.config[heads])]
         tensors[name] = matrix
     return tensors if quantised else None
 
 
-def _halved(rows: int, heads: int) -> np.ndarray:
+def halved(rows: int, heads: int) -> np.ndarray:
     """The order of rows that Hugging Face has: the two halves that rope rotates together apart, not interleaved."""
     return np.arange(rows).reshape(heads, -1, 2).swapaxes(1, 2).reshape(-1)
 

@@ -10,6 +10,8 @@ import numpy as np
 
 from dsdpmodels.base import UnsupportedModel
 
+from ._stack_keys import KEYS, stack_fields, stack_type
+from ._stacks import STACKS
 from .dense import FAMILIES, IN_GGUF
 
 TENSORS = {
@@ -51,7 +53,7 @@ CHAT = "Name a model that writes text, such as an instruct model"
 def config_of(
     fields: Mapping[str, Any], tensors: Collection[str], divisors: np.ndarray | None = None
 ) -> dict[str, Any]:
-    """config.json for any architecture; of those in `IN_GGUF` it is what `hf_files.read_config` takes.
+    """config.json for any architecture; of those in `IN_GGUF` or `STACKS` it is what `hf_files.read_config` takes.
 
     `fields`: the file's keys; `tensors`: names; `divisors`: float32 [head_dim / 2], the tensor `DIVISORS`. Raises
     UnsupportedModel for a file that lacks a key.
@@ -67,6 +69,10 @@ def config_of(
         "eos_token_id": ends_of(fields),
         "pad_token_id": fields.get("tokenizer.ggml.padding_token_id"),
     }
+    if stack_type(fields):
+        found = stack_fields(fields)
+        rope = _rope(get, found.get("head_dim", 0), divisors)
+        return common | found | {"rope_parameters": rope, "tie_word_embeddings": "output.weight" not in tensors}
     if family not in IN_GGUF:
         sizes = {"num_hidden_layers": "block_count", "hidden_size": "embedding_length"}
         return common | {name: get(key, None) for name, key in sizes.items()}
@@ -162,14 +168,16 @@ def other_purpose(fields: Mapping[str, Any]) -> str:
 
 def refusal(fields: Mapping[str, Any], tensors: Collection[str]) -> str:
     """What the own engine would have to leave out of this model; empty: nothing."""
-    family = fields["general.architecture"]
-    if family not in IN_GGUF:
-        return f"architecture is {family!r}; supported are {', '.join(IN_GGUF)}"
+    family, stacked = fields["general.architecture"], stack_type(fields)
+    if family not in IN_GGUF and not stacked:
+        converted = [name for name, each in STACKS.items() if each.converted]
+        return f"architecture is {family!r}; supported are {', '.join([*IN_GGUF, *converted])}"
+    known = READ | IDLE | (KEYS if stacked else set())
     for key, value in fields.items():
         name = key.removeprefix(f"{family}.")
-        if name != key and name not in READ and name not in IDLE and not _neutral(name, value, fields):
+        if name != key and name not in known and not _neutral(name, value, fields):
             return f"{key} is {_short(value)}"
-    for name in tensors:
+    for name in () if stacked else tensors:  # those of a stack depend on its configuration
         if hf_name(name, family) is None and (name != DIVISORS or family != "llama"):
             return f"it has a tensor {name!r}"
     if isinstance(fields.get(f"{family}.attention.head_count_kv"), list):

@@ -34,8 +34,8 @@ def write_gguf(
     """
     from gguf import GGMLQuantizationType, GGUFWriter, quants
 
-    if config.rope["rope_type"] != "default":
-        raise UnsupportedModel(f"a rope of type {config.rope['rope_type']!r} is not written to GGUF files")
+    if why := unwritten(config):
+        raise UnsupportedModel(why)
     number = GGMLQuantizationType[kind]
     writer, family = GGUFWriter(path, config.family), FAMILIES[config.family]
     _add_config(writer, config)
@@ -57,6 +57,14 @@ def write_gguf(
     writer.write_kv_data_to_file()
     writer.write_tensors_to_file()
     writer.close()
+
+
+def unwritten(config: LlamaConfig) -> str:
+    """Why :func:`write_gguf` refuses such a model; empty: it does not."""
+    if config.stack:
+        return "experts and recurrent layers are not written to GGUF files"
+    rope = config.rope["rope_type"]
+    return "" if rope == "default" else f"a rope of type {rope!r} is not written to GGUF files"
 
 
 def fits_four_bits(weights: Mapping[str, np.ndarray]) -> bool:

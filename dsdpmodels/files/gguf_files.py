@@ -13,7 +13,12 @@ import numpy as np
 
 from dsdpmodels.base import UnsupportedModel, unreadable
 
+from ._stack_keys import stack_type
+from ._stack_names import TOP as STACK_TOP
+from ._stack_names import from_gguf, has_place
+from ._stacks import STACKS, stack_of
 from .dense import FAMILIES, IN_GGUF
+from .gguf_blocks import held_bits
 from .gguf_config import DIVISORS, TENSORS, TOP, config_of, hf_name, other_purpose, refusal
 from .gguf_reader import Tensor, parts_of, read_gguf
 from .gguf_tokenizer import CONTROL, USER_DEFINED, write_tokenizer
@@ -26,6 +31,8 @@ Progress = Callable[[str, int, int], None]
 
 INTEGERS = ("I8", "I16", "I32", "I64")
 """Types of tensors that count something; matrices and norms are of other types."""
+MOST_GROWTH = 1.15
+"""Times its bytes in the file that a stack may take in the own engine. Any other is left to llama.cpp."""
 
 
 class GgufFile:
@@ -85,7 +92,29 @@ class GgufFile:
     @property
     def refusal(self) -> str:
         """Why the own engine cannot compute this model; empty: it can."""
-        return refusal(self.fields, self.tensors) or next(self._packed_unknown(), "")
+        return refusal(self.fields, self.tensors) or next(self._packed_unknown(), "") or self._stack_refusal()
+
+    def _stack_refusal(self) -> str:
+        if not stack_type(self.fields):
+            return ""
+        family = STACKS[stack_type(self.fields)]
+        raw = {**family.usual, **self.config}
+        try:
+            stack = stack_of(family, raw, raw["head_dim"], raw["partial_rotary_factor"])
+        except (UnsupportedModel, KeyError, TypeError, ValueError, ArithmeticError):
+            return ""  # Whoever reads the configuration says what is wrong with it.
+        for name in self.tensors:
+            if not has_place(stack, from_gguf(name, len(stack.layers))):
+                return f"it has a tensor {name!r}"
+        held = Counter[str]()
+        embedding, _, output = STACK_TOP
+        for name, tensor in self.tensors.items():
+            if name != embedding or output not in self.tensors:  # An embedding that is no head stays in the file.
+                held[tensor.tensor_type.name] += int(tensor.n_elements * held_bits(tensor.tensor_type.name)) // 8
+        growth = held.total() / max(1, sum(tensor.data.nbytes for tensor in self.tensors.values()))
+        if growth > MOST_GROWTH:
+            return f"with its {held.most_common(1)[0][0]} weights it would take {growth:.2f} times the file's memory"
+        return ""
 
     @property
     def contents(self) -> Counter[str]:

@@ -63,6 +63,8 @@ class Tensor:
     """as the file has it: the length of a row comes first"""
     data: np.ndarray
     """floats and integers as such; blocks as bytes, a row in each row"""
+    offset: int = 0
+    """of its first byte in the file"""
 
     @property
     def n_elements(self) -> int:
@@ -168,4 +170,4 @@ def _mapped(file: np.ndarray, name: str, number: int, shape: tuple[int, ...], of
     if end > len(file):
         raise ValueError(f"tensor {name} lies outside the file (truncated download?)")
     data = file[offset:end].reshape(*rows, width)
-    return Tensor(name, kind, shape, data.view(PLAIN[kind.name]) if kind.name in PLAIN else data)
+    return Tensor(name, kind, shape, data.view(PLAIN[kind.name]) if kind.name in PLAIN else data, offset)

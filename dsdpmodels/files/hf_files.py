@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,8 @@ import numpy as np
 
 from dsdpmodels.base import UnsupportedModel
 
+from ._stack_names import from_folder, has_place
+from ._stacks import Stack, StackFamily, stack_family, stack_of, text_fields
 from .dense import ARCHITECTURES, FAMILIES, IN_GGUF, family_of, visible
 from .gguf_blocks import Matrix, pieces
 from .hf_weights import foreign_tensor, read_weights
@@ -27,7 +29,7 @@ __all__ = [
 
 SUPPORTED = (
     f"a Llama-family model (architectures [{'] or ['.join(ARCHITECTURES)}]): silu, no biases but Qwen 2.5's, "
-    "rope default, linear or llama3"
+    "rope default, linear or llama3; and Qwen 3.5 or later, Qwen3-MoE and Mixtral"
 )
 ROPES = {
     "default": (),
@@ -54,6 +56,7 @@ class LlamaConfig:
     rope: Mapping[str, Any]  # rope_type, rope_theta and the type's own parameters
     biases: bool = False  # queries, keys and values get one added
     head_norms: bool = False  # each head of queries and keys is normed
+    stack: Stack | None = field(default=None, repr=False)  # None: every layer is a Llama's
 
     @property
     def family(self) -> str:
@@ -78,25 +81,32 @@ def parse_config(raw: Mapping[str, Any], where: str) -> LlamaConfig:
     def refuse(what: str) -> UnsupportedModel:
         return UnsupportedModel(f"{where}: {what}. Supported is {SUPPORTED}")
 
-    family = family_of(raw)
+    family = family_of(raw) or stack_family(raw)
     if family is None:
         raise refuse(f"architectures is {raw.get('architectures') or []}, model_type is {raw.get('model_type')!r}")
-    raw = {**family.usual, **raw}
+    stacked = family if isinstance(family, StackFamily) else None
+    raw = {**family.usual, **(text_fields(raw) if stacked else raw)}
     if raw.get("hidden_act", "silu") not in ("silu", "swish"):
         raise refuse(f"hidden_act is {raw['hidden_act']!r}")
     for flag in ("attention_bias", "mlp_bias", "quantization_config"):
         if raw.get(flag):
             raise refuse(f"{flag} is set")
     try:
-        rope = _rope(raw)
+        rope, turned = _rope(raw)
         heads = int(raw["num_attention_heads"])
+        head_dim = int(raw.get("head_dim") or int(raw["hidden_size"]) // heads)
+        stack = stacked and stack_of(stacked, raw, head_dim, turned)
+        if turned != 1 and not stack:
+            raise UnsupportedModel("partial_rotary_factor is set")
+        if stack and stack.experts:
+            raw = {"intermediate_size": stack.experts.inner, **raw}
         config = LlamaConfig(
             vocab_rows=int(raw["vocab_size"]),
             layers=int(raw["num_hidden_layers"]),
             hidden=int(raw["hidden_size"]),
             heads=heads,
             kv_heads=int(raw.get("num_key_value_heads") or heads),
-            head_dim=int(raw.get("head_dim") or int(raw["hidden_size"]) // heads),
+            head_dim=head_dim,
             intermediate=int(raw["intermediate_size"]),
             eps=float(raw.get("rms_norm_eps", 1e-6)),
             max_positions=visible(family, raw, int(raw.get("max_position_embeddings", 2048))),
@@ -104,6 +114,7 @@ def parse_config(raw: Mapping[str, Any], where: str) -> LlamaConfig:
             rope=rope,
             biases=family.biases,
             head_norms=family.head_norms,
+            stack=stack,
         )
     except UnsupportedModel as error:
         raise refuse(str(error)) from error
@@ -119,8 +130,10 @@ def parse_config(raw: Mapping[str, Any], where: str) -> LlamaConfig:
     return config
 
 
-def _rope(raw: Mapping[str, Any]) -> dict[str, Any]:
-    """The rope's type and what it reads, found where transformers finds it: rope_scaling hides rope_parameters."""
+def _rope(raw: Mapping[str, Any]) -> tuple[dict[str, Any], float]:
+    """The rope's type with what it reads, and the share of a head that it turns. They are found where transformers
+    finds them: rope_scaling hides rope_parameters.
+    """
     section = dict(raw.get("rope_scaling") or raw.get("rope_parameters") or {})
     kind = section.get("rope_type", section.get("type", "default"))
     if kind not in ROPES:
@@ -129,32 +142,34 @@ def _rope(raw: Mapping[str, Any]) -> dict[str, Any]:
     hidden = (raw.get("rope_parameters") or {}).get("rope_theta", theta)
     if theta != hidden:
         raise UnsupportedModel(f"rope_scaling hides the rope_theta {hidden} of rope_parameters; write one section")
-    if float(section.get("partial_rotary_factor", raw.get("partial_rotary_factor")) or 1) != 1:
-        raise UnsupportedModel("partial_rotary_factor is set")
+    turned = float(section.get("partial_rotary_factor", raw.get("partial_rotary_factor")) or 1)
     if kind == "llama3":
         length = section.get("original_max_position_embeddings", raw.get("max_position_embeddings", 2048))
         section["original_max_position_embeddings"] = raw.get("original_max_position_embeddings", length)
     found = {name: section[name] for name in ROPES[kind]}
-    return {"rope_type": kind, "rope_theta": float(10000.0 if theta is None else theta), **found}
+    return {"rope_type": kind, "rope_theta": float(10000.0 if theta is None else theta), **found}, turned
 
 
 def rope_tables(config: LlamaConfig, positions: int) -> tuple[np.ndarray, np.ndarray]:
-    """(cos, sin), each float32 [positions, head_dim / 2]."""
-    return tables(config.rope, config.head_dim, positions)
+    """(cos, sin), each float32 [positions, half of the numbers that rope turns in a head]."""
+    return tables(config.rope, config.stack.rotated if config.stack else config.head_dim, positions)
 
 
 def refusal(directory: Path) -> str:
     """Why the own engine cannot compute the model in `directory`; empty: it can."""
     try:
-        more = FAMILIES[read_config(directory).family].tensors
+        config = read_config(directory)
     except UnsupportedModel as error:
         return str(error)
-    return foreign_tensor(directory, more.values())
+    if stack := config.stack:
+        return foreign_tensor(directory, takes=lambda name: has_place(stack, from_folder(name)))
+    return foreign_tensor(directory, FAMILIES[config.family].tensors.values())
 
 
 def own_architecture(directory: Path) -> str:
     """As config.json names it, of a model that the own engine computes; empty: it does not."""
-    family = family_of(read_json(directory / "config.json"))
+    raw = read_json(directory / "config.json")
+    family = family_of(raw) or stack_family(raw)
     return "" if family is None else family.architecture
 
 
@@ -184,7 +199,7 @@ LARGE = 100_000_000
 FIRST = LlamaConfig(49152, 30, 576, 9, 3, 64, 1536, 1e-5, 8192, True, {"rope_type": "default", "rope_theta": 100000.0})
 """SmolLM2-135M, whose function went by the name of its weights alone before others had to be told apart."""
 
-LATER = ("biases", "head_norms")
+LATER = ("biases", "head_norms", "stack")
 """Fields that earlier versions did not have: where they say nothing, a function keeps the name that it had there."""
 
 

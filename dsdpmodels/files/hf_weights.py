@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import re
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
 import numpy as np
@@ -83,15 +83,16 @@ def check_folder(directory: Path, own: bool) -> None:
         )
 
 
-def foreign_tensor(directory: Path, more: Collection[str] = ()) -> str:
+def foreign_tensor(directory: Path, more: Collection[str] = (), takes: Callable[[str], bool] | None = None) -> str:
     """A tensor that the own engine would leave out, as the end of a sentence; empty: there is none.
 
-    `more`: tensors of a layer that it takes beside those of a Llama.
+    `more`: tensors of a layer that it takes beside those of a Llama. `takes` judges names in the place of both.
     """
 
     def known(name: str) -> bool:
         part = LAYER.fullmatch(name)
-        return bool(OWN.fullmatch(name) or IDLE.fullmatch(name)) or (part is not None and part[2] in more)
+        taken = takes(name) if takes else OWN.fullmatch(name) or (part is not None and part[2] in more)
+        return bool(taken or IDLE.fullmatch(name))
 
     for path, names in weight_files(directory).items():
         for name, (kind, _) in tensor_types(path).items():
@@ -121,9 +122,11 @@ def read_weights(directory: Path) -> dict[str, np.ndarray]:
     return {name: np.asarray(value) for name, value in open_weights(directory).items()}
 
 
-def open_weights(directory: Path, part: range | None = None) -> dict[str, np.ndarray | Rounded]:
+def open_weights(
+    directory: Path, part: range | None = None, exact_vectors: bool = False
+) -> dict[str, np.ndarray | Rounded]:
     """`read_weights` without reading them: tensors stay in their files until somebody asks for rows. `part`: of these
-    layers that is going to happen (None: all).
+    layers that is going to happen (None: all). `exact_vectors`: vectors of float32 are not rounded.
     """
     files = weight_files(directory)
     if not files and add_weights(directory):
@@ -140,7 +143,7 @@ def open_weights(directory: Path, part: range | None = None) -> dict[str, np.nda
             if name not in found:
                 raise UnsupportedModel(f"{path}: has no tensor {name}, which {INDEX} places there")
             value = found[name]
-            if value.dtype.kind == "f":
+            if value.dtype.kind == "f" and not (exact_vectors and value.ndim == 1 and value.dtype == np.float32):
                 if str(value.dtype) not in rounded and wanted(name, part) and _loses(value):
                     rounded.add(str(value.dtype))
                 weights[name] = Rounded(value)

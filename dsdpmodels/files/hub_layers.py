@@ -9,22 +9,23 @@ from __future__ import annotations
 import hashlib
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from dsdpmodels.base import ModelError
+from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.disk import home
 from dsdproto.policy.splitting import gaps
 from dsdproto.roles.stage import said
 from dsdpsystem._files import extend
 
+from ._gguf_layers import NeededWhole, beginnings
 from ._hub_requests import Remote
 from .converted import FORMAT, mark_of, place, set_mark
 from .gguf_files import Progress
 from .hf_weights import weight_files
 from .hub import Bytes, Look, explained, unseen
-from .hub_cache import BRANCH, HubName
+from .hub_cache import BRANCH, HubName, parse_name, pick_gguf
 from .hub_listing import Listing, chosen
 from .layer_names import wanted
 from .safetensors_files import tensor_places
@@ -41,7 +42,18 @@ Span = tuple[int, int]
 def folder_of(name: HubName) -> Path | None:
     """The folder with some of a model's layers, or with its headers alone; None: there is none."""
     folder = _folder(name)
-    return folder if mark_of(folder).get("part_of") == str(name) else None
+    if mark_of(folder).get("part_of") == str(name):
+        return folder
+    # That of a .gguf file goes by the file's name, for which people write its quantisation, or nothing.
+    marks = {other: mark_of(other) for other in folder.parent.glob("part-*")}
+    files = {
+        mark["first"]: other
+        for other, mark in marks.items()
+        if "first" in mark and mark["part_of"].startswith(f"{name.repository}:")
+    }
+    with suppress(UnsupportedModel):
+        return files[pick_gguf(name, files)]
+    return None
 
 
 def holes(folder: Path) -> int:
@@ -52,7 +64,7 @@ def holes(folder: Path) -> int:
 
 def begin(name: HubName, progress: Progress, look: Look = unseen) -> Path | None:
     """A folder with all of a model but its weights, of which it has the headers; the hub is asked for it once. None:
-    the model is in .gguf files.
+    the model is in .gguf files that are of use only as a whole.
 
     `look` as of `hub.fetch`. Raises ModelError and UnsupportedModel.
     """
@@ -65,7 +77,7 @@ def begin(name: HubName, progress: Progress, look: Look = unseen) -> Path | None
         listing, files = chosen(name)
         look(name, files, listing)
         if files[-1].endswith(".gguf"):
-            return None
+            return _begin_gguf(HubName(name.repository, Path(files[-1]).name), listing, files, progress)
 
         def fill(work: Path) -> dict[str, Any]:
             held = _beginnings(name, listing, files, work, progress)
@@ -75,21 +87,40 @@ def begin(name: HubName, progress: Progress, look: Look = unseen) -> Path | None
     return target
 
 
+def _begin_gguf(name: HubName, listing: Listing, files: Sequence[str], progress: Progress) -> Path | None:
+    def fill(work: Path) -> dict[str, Any]:
+        remotes = {file: Remote(name, file, listing.commit, listing.sizes[file]).of_that_commit() for file in files}
+        return {"format": FORMAT, "part_of": str(name), "commit": listing.commit} | beginnings(remotes, work, progress)
+
+    try:
+        if mark_of(_folder(name)).get("part_of") != str(name):  # Else it was begun under another spelling.
+            place(_folder(name), fill)
+    except NeededWhole:
+        return None
+    return _folder(name)
+
+
 def missing(folder: Path, part: range) -> dict[str, list[Span]]:
     """Bytes that these layers need and that are not there yet, by file; none in a folder with a whole model.
 
     Raises UnsupportedModel.
     """
-    held = mark_of(folder).get("held", {})
-    found = {}
+    held, found = mark_of(folder).get("held", {}), {}
+    for file, spans in _needed(folder, held, part):
+        there = _joined((low, high) for low, high in held[file]["ranges"])
+        found[file] = [gap for low, high in _joined(spans) if low < high for gap in gaps(low, high, there)]
+    return {file: spans for file, spans in found.items() if spans}
+
+
+def _needed(folder: Path, held: Mapping[str, Any], part: range) -> Iterator[tuple[str, list[Span]]]:
+    """Each file of weights, with the places of these layers' tensors. Those of a .gguf file are in the mark."""
+    for file, entry in held.items():
+        if "layers" in entry:
+            yield file, [(low, high) for layer in part for low, high in entry["layers"].get(str(layer), ())]
     for path, names in weight_files(folder).items() if held else ():
         places = tensor_places(path)
         mine = [name for name in (places if names is None else names) if name in places and wanted(name, part)]
-        spans = _joined(places[name] for name in mine)
-        file = path.relative_to(folder).as_posix()
-        there = [(low, high) for low, high in held[file]["ranges"]]
-        found[file] = [gap for low, high in spans if low < high for gap in gaps(low, high, there)]
-    return {file: spans for file, spans in found.items() if spans}
+        yield path.relative_to(folder).as_posix(), [places[name] for name in mine]
 
 
 def complete(folder: Path, part: range, progress: Progress, say: Say = silent) -> None:
@@ -99,7 +130,8 @@ def complete(folder: Path, part: range, progress: Progress, say: Say = silent) -
     """
     if not missing(folder, part):
         return
-    name = HubName(mark_of(folder)["part_of"])
+    name = parse_name(mark_of(folder)["part_of"])
+    assert name is not None
     with _alone(folder), explained(name, folder):
         if lacking := missing(folder, part):  # others may have fetched it meanwhile
             bar = Bytes(progress, sum(map(_total, lacking.values())))

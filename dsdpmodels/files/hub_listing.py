@@ -14,6 +14,7 @@ from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.disk import from_json
 
 from ._hub_requests import PAGE, PLAIN_NAME, Remote, WrongAnswer, patiently
+from ._k_quants import K_QUANTS
 from .dense import FAMILIES, IN_GGUF
 from .gguf_reader import parts_of
 from .hf_weights import INDEX, PART, WHOLE
@@ -52,7 +53,8 @@ class Listing:
         if kind is None or not self.gguf_elements:
             return {}
         named = kind[1].upper()
-        return {"F16" if "F" in named else "Q4_0" if named.endswith("Q4") else "Q8_0": self.gguf_elements}
+        usual = f"{named}_K" if f"{named}_K" in K_QUANTS else "Q8_0"
+        return {"F16" if "F" in named else "Q4_0" if named.endswith("Q4") else usual: self.gguf_elements}
 
 
 def chosen(name: HubName, text_only: bool = False) -> tuple[Listing, list[str]]:

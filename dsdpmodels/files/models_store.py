@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.disk import home
 
+from ._stacks import STACK_ARCHITECTURES
 from .converted import FORMAT, build, is_pulled, mark_of, open_gguf
 from .gguf_files import Progress
 from .gguf_reader import is_gguf
@@ -55,6 +56,11 @@ class ModelFiles:
     """of a target of kind "tm-1": milliseconds that it takes, as `dsdpmodels.pretended` reads them"""
     architecture: str = field(default="", compare=False)
     """of a model of kind "llama", as config.json names it; empty: nobody has looked"""
+
+    @property
+    def dense(self) -> bool:
+        """Whether it is of kind "llama", and has neither experts nor recurrent layers."""
+        return self.kind == "llama" and self.architecture not in STACK_ARCHITECTURES
 
     @property
     def directory(self) -> Path:
@@ -214,7 +220,10 @@ def locate_layers(name: str) -> ModelFiles | None:
     folder = None if hub is None else folder_of(hub)
     if folder is None:
         return None
-    files = _files(folder, str(hub))
+    if first := (mark := mark_of(folder)).get("first"):
+        files = judged(ModelFiles("gguf", mark["part_of"], folder, gguf=folder / first))
+    else:
+        files = _files(folder, str(hub))
     return replace(files, name=files.name + Q4, options="q4") if name.endswith(Q4) else files
 
 

@@ -77,6 +77,11 @@ class Engine:
         session = self._sessions.get(key)
         return 0 if session is None else session.matching(prefix)
 
+    def context_of(self, key: Hashable) -> Context | None:
+        """That holds a session now."""
+        session = self._sessions.get(key)
+        return None if session is None else session.context
+
     def release(self, key: Hashable) -> None:
         """Forget a session."""
         self._sessions.drop(key)

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import struct
 from pathlib import Path
 
 from dsdpmodels import memory
 from dsdpmodels.base import Counters, DraftBackend, NumericProfile, TargetBackend, UnsupportedModel
 from dsdpmodels.compute import Compute
 from dsdpmodels.cores import usable_processors, usual_threads
-from dsdpmodels.files.converted import mark_of, sha256_of
+from dsdpmodels.files.converted import header_of, mark_of, sha256_of
+from dsdpmodels.files.gguf_reader import parts_of
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.scratch import Say, silent
 from dsdpmodels.files.tokens import vocabulary
 from dsdpmodels.probe import Probed
 
 from ._chains import ChainEngine
+from ._draft_head import has_heads, use_head
 from ._footprint import SPARE, plan
 from ._offload import layers_fitting
 from ._probe import Found, probe
@@ -80,7 +83,9 @@ def open_target(
 
     Raises LibraryError, UnsupportedModel, BackendError.
     """
-    model, threads = _model(gguf, compute), thread_count(compute)
+    head = _has_head(gguf) and has_heads(load_library())
+    model, threads = _model(gguf, compute, head=head), thread_count(compute)
+    head = head and use_head(model, name)  # before the probe, which is to see what the target will do
     on_processor = model.offloaded < model.layers  # some of them at least
     weights = sha256 or sha256_of(gguf)
     hardware = processor_features(model.library) if on_processor else model.device.name
@@ -104,7 +109,16 @@ def open_target(
         identical=floor is not None,
     )
     kind = ChainTarget if isinstance(engine, ChainEngine) else LlamaCppTarget
-    return kind(name, engine, engine.vocab_size, engine.max_context, forward.most, profile)
+    return kind(name, engine, engine.vocab_size, engine.max_context, forward.most, profile, head)
+
+
+def _has_head(gguf: Path) -> bool:
+    """Whether the file has the tensors of one. Some keep the key that counts its layers, and leave these out."""
+    try:
+        tensors = [name for part in parts_of(gguf) for name in header_of(part)[1]]
+    except (OSError, ValueError, struct.error):
+        return False  # llama.cpp says what is wrong with it.
+    return any(".nextn.eh_proj." in name for name in tensors)
 
 
 def _probed(model: Model, threads: int, name: str) -> tuple[int, Found]:
@@ -131,14 +145,14 @@ def thread_count(compute: Compute) -> int:
     return min(compute.threads or usual_threads(), len(usable_processors()))
 
 
-def _model(gguf: Path, compute: Compute, fast: bool = False) -> Model:
+def _model(gguf: Path, compute: Compute, fast: bool = False, head: bool = False) -> Model:
     library = load_library()
     device, layers = choose_device(library, compute.device), None
     if device.handle is not None:
         layers = layers_fitting(gguf, free_bytes_of(library, device), compute)
         if layers == 0:  # a device that was asked for is used, or says why it cannot be
             device, layers = (PROCESSOR, None) if compute.device == "auto" else (device, 1)
-    return Model(library, gguf, device, fast, layers)
+    return Model(library, gguf, device, fast, layers, head)
 
 
 def _free_bytes(model: Model, times: int) -> int:

@@ -39,10 +39,17 @@ class Model:
     """The weights of one file. Closed when nothing refers to it any more, contexts included."""
 
     def __init__(
-        self, library: ctypes.CDLL, path: Path, device: Device, fast: bool = False, layers: int | None = None
+        self,
+        library: ctypes.CDLL,
+        path: Path,
+        device: Device,
+        fast: bool = False,
+        layers: int | None = None,
+        head: bool = False,
     ) -> None:
         """`fast` rearranges weights on the processor; what a row gives then depends on how many are computed with it.
-        `layers`: those that go to a GPU, of which the output head is one; None: all.
+        `layers`: those that go to a GPU, of which the output head is one; None: all. `head`: load the file's draft
+        head too.
 
         Raises UnsupportedModel for what llama.cpp can't load, or what does not write text.
         """
@@ -52,7 +59,9 @@ class Model:
         params.devices = ctypes.cast(chosen, ctypes.c_void_p)
         params.n_gpu_layers = 0 if device.handle is None else _EVERY if layers is None else layers
         params.split_mode = SPLIT_NONE if device.handle is not None else params.split_mode
-        params.use_extra_bufts = fast
+        params.use_extra_bufts, params.load_mtp = fast, head
+        self.contexts: type[Context] = Context
+        """what `open` makes"""
         complaint()
         self._handle = library.llama_model_load_from_file(str(path).encode(), params)
         if not self._handle:
@@ -117,11 +126,14 @@ class Model:
 
     def open(self, positions: int, threads: int, rows: int, bulk: int = 0, snapshots: int | None = None) -> Context:
         """A context with an empty cache; its arguments are those of `Context`."""
-        return Context(self, self._handle, positions, threads, rows, bulk, snapshots)
+        return self.contexts(self, self._handle, positions, threads, rows, bulk, snapshots)
 
 
 class Context:
     """A key/value cache of a model, and the buffers of a forward. Closed when nothing refers to it any more."""
+
+    of_head = False
+    """it computes the model's draft head, and not its layers"""
 
     def __init__(
         self,
@@ -139,11 +151,12 @@ class Context:
 
         Raises BackendError where memory does not suffice.
         """
-        self.model, self.positions, self._handle = model, positions, None
+        self.model, self.positions, self.threads, self._handle = model, positions, threads, None
         library = self._library = model.library
         params = library.llama_context_default_params()
         trees = self._trees = snapshots is None and not model.recurrent  # each sequence would take a whole state
         params.n_ctx, params.n_seq_max, params.kv_unified = positions, MAX_SEQUENCES if trees else 1, True
+        params.ctx_type = int(self.of_head)
         params.n_rs_seq = (snapshots or 0) if model.recurrent else 0
         params.n_batch = params.n_ubatch = max(rows, bulk, 0 if trees or not model.window else SLACK)
         self.window_cells = model.window + params.n_ubatch
@@ -165,19 +178,27 @@ class Context:
         self._memory = library.llama_get_memory(self._handle)
         self.snapshots: int = library.llama_n_rs_seq(self._handle) if hasattr(library, "llama_n_rs_seq") else 0
         """0 for architectures and builds that have none, whatever was asked for"""
+        self._opened(handle)
+
+    def _opened(self, handle: int | None) -> None:
+        """For subclasses; `handle` is the model's."""
 
     def __del__(self) -> None:
         if self._handle:
             self._library.llama_free(self._handle)
             self._handle = None
 
-    def decode(self, rows: Sequence[Row]) -> None:
-        """Compute rows. Raises BackendError; the cache is then in no known state."""
+    def decode(self, rows: Sequence[Row], hidden: np.ndarray | None = None) -> None:
+        """Compute rows; those of a draft head with `hidden`, float32 [rows, width].
+
+        Raises BackendError; the cache is then in no known state.
+        """
         count = len(rows)
         sequences = [(INT * len(row.sequences))(*row.sequences) for row in rows]
         batch = Batch(
             n_tokens=count,
             token=(INT * count)(*(row.token for row in rows)),
+            embd=None if hidden is None else hidden.ctypes.data,
             pos=(INT * count)(*(row.position for row in rows)),
             n_seq_id=(INT * count)(*map(len, sequences)),
             seq_id=(ctypes.POINTER(INT) * count)(*(ctypes.cast(ids, ctypes.POINTER(INT)) for ids in sequences)),

@@ -6,9 +6,10 @@ from collections.abc import Hashable, Mapping, Sequence
 
 import numpy as np
 
-from dsdpmodels.base import NumericProfile, Rows, TreeRequest
+from dsdpmodels.base import Choose, NumericProfile, Rows, TreeRequest
 
 from ._chains import ChainEngine
+from ._draft_head import HeadedContext
 from .engine import Engine
 
 
@@ -30,8 +31,16 @@ class LlamaCppTarget:
     """A GGUF file as a target (see `TargetBackend`)."""
 
     def __init__(
-        self, name: str, engine: Engine, vocab_size: int, max_context: int, max_rows: int, profile: NumericProfile
+        self,
+        name: str,
+        engine: Engine,
+        vocab_size: int,
+        max_context: int,
+        max_rows: int,
+        profile: NumericProfile,
+        has_head: bool = False,
     ) -> None:
+        self.has_head = has_head
         self.name, self.vocab_size, self.max_context, self.max_rows = name, vocab_size, max_context, max_rows
         self.profile, self.counters, self._engine = profile, engine.counters, engine
 
@@ -51,11 +60,24 @@ class LlamaCppTarget:
 
     def prefill(self, key: Hashable, prefix: Sequence[int], budget: int) -> int:
         """Compute at most `budget` more positions of `prefix`; returns how many are now computed."""
-        return self._engine.prefill(key, prefix, budget)
+        computed = self._engine.prefill(key, prefix, budget)
+        if isinstance(context := self._engine.context_of(key), HeadedContext):
+            context.read(prefix[:computed])
+        return computed
+
+    def guess(self, key: Hashable, prefix: Sequence[int], count: int, choose: Choose) -> list[int]:
+        """See `Guesses`."""
+        if not isinstance(context := self._engine.context_of(key), HeadedContext):
+            return []
+        count = min(count, self.max_context - len(prefix))
+        return context.guess(prefix, count, lambda logits, before: choose(logits[: self.vocab_size], before))
 
     def score(self, requests: Sequence[TreeRequest]) -> list[Rows]:
         """Score all nodes of all requests, a forward for each session."""
         found = self._engine.logits(requests, [range(len(request.tokens) + 1) for request in requests])
+        for request in requests:
+            if isinstance(context := self._engine.context_of(request.key), HeadedContext) and context.behind:
+                context.read(request.prefix)
         return [TreeRows(logits, self.vocab_size) for logits in found]
 
     def rename(self, key: Hashable, new: Hashable) -> None:

@@ -42,6 +42,16 @@ class Advice(NamedTuple):
     parts: np.ndarray
     """whether other texts are likely to part from this one at the row's position"""
 
+    @staticmethod
+    def behind(rows: np.ndarray, advice: Advice | None) -> np.ndarray:
+        """Rows for a pipeline stage, with the advice in two more columns: float32 [rows, width + 2]."""
+        return np.column_stack([rows, *(advice or np.zeros((2, len(rows))))]).astype(np.float32)
+
+    @classmethod
+    def told(cls, columns: np.ndarray, slots: int) -> Advice:
+        """From those two columns, whatever another machine has written there."""
+        return cls(np.nan_to_num(columns[:, 0]).clip(0, slots).astype(np.int64), columns[:, 1] == 1)
+
 
 @dataclass(slots=True)
 class Mark:

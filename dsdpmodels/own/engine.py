@@ -65,13 +65,17 @@ class Engine:
     others may begin and end meanwhile: for other sessions, and those in such a call are not released or renamed.
     """
 
-    def __init__(self, model: ComputesRows, vocab_size: int, max_rows: int) -> None:
+    def __init__(self, model: ComputesRows, vocab_size: int, max_rows: int, every_row: bool = False) -> None:
+        """`every_row`: the hidden states of a prompt are wanted too, even where that takes longer."""
+        self._takes = model if isinstance(model, TakesRows) and not every_row else None
         self.model, self.vocab_size, self.max_rows = model, vocab_size, max_rows
         self.counters = Counters()
         self._slots = Slots(model.slots)
         self._trail = model.trail if isinstance(model, Recurs) else None
         self._hidden = np.empty((model.slots, 0), np.float32)  # in the form of the first rows that come
         self._blank = np.zeros(model.slots, bool)  # slots without a hidden state: computed elsewhere
+        self.unread = np.zeros(model.slots, bool)
+        """slots that were computed since a draft head last read them"""
         self._sessions: dict[Hashable, SessionCache] = {}  # least recently used first
         self._computing: dict[Hashable, Collection[Node]] = {}  # sessions in a forward, and which drafts that needs
 
@@ -101,6 +105,15 @@ class Engine:
         if cache is None:
             return 0
         return cache.match(prefix) if self._trail is None else self._trail.reach(cache.path(prefix))
+
+    def path(self, key: Hashable, prefix: Sequence[int]) -> np.ndarray:
+        """int32: the slots of the leading positions of `prefix` that are computed."""
+        cache = self._sessions.get(key)
+        return np.empty(0, np.int32) if cache is None else cache.path(prefix)
+
+    def hidden_in(self, slots: np.ndarray) -> np.ndarray:
+        """float32 [len(slots), hidden], a copy, of slots whose hidden states were wanted."""
+        return self._hidden[slots]
 
     def release(self, key: Hashable) -> None:
         """Forget a session."""
@@ -137,7 +150,7 @@ class Engine:
             self._reserve(count, {key})
             plan = _Plan()
             self._extend(cache, prefix[have : have + count], plan)
-            cache.borrowed |= isinstance(self.model, TakesRows)
+            cache.borrowed |= self._takes is not None
             self._run(plan, {key: ()}, wanted=False)
         return have + count
 
@@ -403,13 +416,14 @@ class Engine:
             tokens = np.array(plan.tokens[part])
             if self._trail is not None:
                 self._trail.advice = plan.advice(part)
-            if not wanted and isinstance(self.model, TakesRows):
-                self.model.take(tokens, positions, slots, paths)
+            if not wanted and self._takes is not None:
+                self._takes.take(tokens, positions, slots, paths)
                 self._blank[slots] = True
             else:
                 hidden = self.model.forward(tokens, positions, slots, paths)
                 if not self._hidden.size:
                     self._hidden = np.empty((self.model.slots, hidden.shape[1]), hidden.dtype)
                 self._hidden[slots], self._blank[slots] = hidden, False
+            self.unread[slots] = True
             self.counters.forwards += 1
             self.counters.rows += len(positions)

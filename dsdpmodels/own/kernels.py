@@ -11,7 +11,7 @@ Every output element is computed by one chain of operations that mentions only i
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
 
 from llvmlite import ir
@@ -19,72 +19,20 @@ from llvmlite import ir
 from ._attention import AHEAD as AHEAD  # Version 0.3.0 had it here.
 from ._attention import Attention
 from ._isa import InstructionSet, instruction_set
-from .jit import LANES, Emitter, Library, f32p, host_cpu, i16p, i32p, i64, i64p
+from ._planes import PLANES, Planes
+from ._steps import norm_rows, rope_rows, silu_rows
+from .jit import Emitter, Library, f32p, host_cpu, i16p, i32p, i64, i64p
 from .matrix8 import Bytes
 from .matrix16 import Words, pack
-from .norms import before_rope, rmsnorm
+from .norms import rmsnorm
 from .panels import GROUP, MANY, padded, product
 from .quantised import Nibbles
 from .shape import Shape
-from .team import Part, share
+from .team import share
 
 KERNEL_CLASS = "dsdp-llama-i16-192-8lane-1"
-KERNEL_CLASSES = {16: KERNEL_CLASS, 8: "dsdp-llama-i8-32-8lane-1", 4: "dsdp-llama-i4-32-8lane-1"}
+KERNEL_CLASSES = {16: KERNEL_CLASS} | {bits: f"dsdp-llama-i{bits}-32-8lane-1" for bits in (8, 4, *PLANES)}
 """By the weights' bits. A class names one function: another order, rounding or quantisation is another class."""
-
-
-def _rope(module: ir.Module, shape: Shape, short: bool) -> ir.Function:
-    """Rotate and scale queries in place, rotate keys into their slot (halves convention), copy values into it.
-
-    With `short`, slots hold bfloat16.
-    """
-    width, half, queries = shape.head_dim, shape.head_dim // 2, shape.heads * shape.head_dim
-    cell = i16p if short else f32p
-    e = Emitter(module, "rope", [f32p, f32p, f32p, cell, cell, i64])
-    store = e.store8_bf16 if short else e.store8
-    qkv, cos, sin, key, value, slots = e.fn.args
-    b = e.b
-    plane = b.mul(slots, i64(width))  # elements between one kv head's slots and the next one's
-
-    def rotate(source: ir.Value) -> Iterator[tuple[ir.Value, ir.Value]]:
-        """Vectors and their places in a head."""
-        with e.loop(i64(0), i64(half), LANES) as i:
-            c, s = e.load8(e.at(cos, i)), e.load8(e.at(sin, i))
-            low, high = e.load8(e.at(source, i)), e.load8(e.at(source, i, half))
-            for offset, turned in (
-                (0, b.fsub(b.fmul(low, c), b.fmul(high, s))),
-                (half, b.fadd(b.fmul(high, c), b.fmul(low, s))),
-            ):
-                yield turned, b.add(i, i64(offset))
-
-    with e.loop(i64(0), i64(shape.heads)) as h:
-        head = e.at(qkv, b.mul(h, i64(width)))
-        for turned, place in rotate(head):
-            e.store8(b.fmul(turned, e.const8(width**-0.5)), e.at(head, place))
-    with e.loop(i64(0), i64(shape.kv_heads)) as h:
-        source, target = e.at(qkv, queries, b.mul(h, i64(width))), b.mul(h, plane)
-        for turned, place in rotate(source):
-            store(turned, e.at(key, target, place))
-        values = e.at(source, shape.kv_heads * width)
-        with e.loop(i64(0), i64(width), LANES) as i:
-            store(e.load8(e.at(values, i)), e.at(value, target, i))
-    return e.finish()
-
-
-def _silu(module: ir.Module, shape: Shape) -> ir.Function:
-    """gate = gate / (1 + exp(-gate)) * up, written over the gate; a row is [gate | up]."""
-    e = Emitter(module, "silu", [f32p, i64, i64])
-    x, ldx, rows = e.fn.args
-    b = e.b
-    with e.loop(i64(0), rows) as r:
-        row = e.at(x, b.mul(r, ldx))
-        with e.loop(i64(0), i64(shape.intermediate), LANES) as i:
-            gate, up = e.load8(e.at(row, i)), e.load8(e.at(row, i, shape.intermediate))
-            one = e.const8(1.0)
-            e.store8(b.fmul(b.fdiv(gate, b.fadd(one, e.exp8(b.fneg(gate)))), up), e.at(row, i))
-    return e.finish()
-
-
 MATRICES = ("qkv", "output", "gate_up", "down")
 LAYER_FIELDS = (
     "input_norm", "qkv", "output", "post_norm", "gate_up", "down", "keys", "values",
@@ -100,45 +48,10 @@ FORWARD = [i64, i32p, i32p, i32p, i64, i64p, i64, f32p, f32p, f32p, f32p, f32p, 
 wide, scores (`Shape.together` times `Shape.bundle` rows for each thread), their stride, out, scratch"""
 
 
-def _norm_rows(module: ir.Module, norm: ir.Function) -> ir.Function:
-    e = Part(module, "norm_rows", [f32p, i64, f32p, f32p, i64])
-    x, ldx, weight, out, ldo = e.given
-    b = e.b
-    rows = b.sub(e.last, e.first)
-    b.call(norm, [e.at(x, b.mul(e.first, ldx)), ldx, rows, weight, e.at(out, b.mul(e.first, ldo)), ldo])
-    return e.finish()
-
-
-def _silu_rows(module: ir.Module, silu: ir.Function) -> ir.Function:
-    e = Part(module, "silu_rows", [f32p, i64])
-    x, ldx = e.given
-    e.b.call(silu, [e.at(x, e.b.mul(e.first, ldx)), ldx, e.b.sub(e.last, e.first)])
-    return e.finish()
-
-
-def _rope_rows(module: ir.Module, shape: Shape, short: bool) -> ir.Function:
-    """Queries, keys and values of some rows."""
-    prepare, rope, cell = before_rope(module, shape), _rope(module, shape, short), i16p if short else f32p
-    e = Part(module, "rope_rows", [f32p, i64, i32p, i32p, f32p, f32p, cell, cell, i64, f32p, f32p, f32p])
-    wide, ldw, positions, slots, cos, sin, keys, values, pool, *prepared = e.given
-    b = e.b
-    with e.loop(e.first, e.last) as r:
-        slot = b.mul(b.sext(b.load(e.at(slots, r)), i64), i64(shape.head_dim))
-        angle = b.mul(b.sext(b.load(e.at(positions, r)), i64), i64(shape.head_dim // 2))
-        row = e.at(wide, b.mul(r, ldw))
-        if prepare is not None:
-            b.call(prepare, [row, *prepared])
-        b.call(rope, [row, e.at(cos, angle), e.at(sin, angle), e.at(keys, slot), e.at(values, slot), pool])
-    return e.finish()
-
-
 def _forward(module: ir.Module, shape: Shape, gemms: Sequence[ir.Function], short: bool) -> None:
     """`team_forward`, which takes FORWARD and the address of a team or 0, and `forward`, which takes FORWARD."""
-    norm, silu = (
-        _norm_rows(module, rmsnorm(module, "rmsnorm", shape.hidden, shape.eps)),
-        _silu_rows(module, _silu(module, shape)),
-    )
-    rope = _rope_rows(module, shape, short)
+    norm = norm_rows(module, rmsnorm(module, "rmsnorm", shape.hidden, shape.eps))
+    silu, rope = silu_rows(module, shape.intermediate), rope_rows(module, shape, short)
     hidden, qkv_width, mlp_width = padded(shape.hidden), padded(shape.qkv), padded(2 * shape.intermediate)
     e = Emitter(module, "team_forward", [*FORWARD, i64p], public=True)
     rows, positions, slots, paths, ldp, table, pool, final, cos, sin, *buffers, team = e.fn.args
@@ -187,6 +100,8 @@ def _product(module: ir.Module, bits: int, cpu: str | None, features: str | None
     isa, one_stream = instruction_set(cpu, features), (host_cpu() if cpu is None else cpu) in ONE_STREAM
     if bits == 16:
         return product(module, Words(one_stream=one_stream, isa=isa))
+    if bits in PLANES:
+        return product(module, Planes(bits, isa))
     return product(module, Nibbles(isa=isa) if bits == 4 else Bytes(isa=isa))
 
 
@@ -213,9 +128,9 @@ def emit_four_bits(module: ir.Module, shape: Shape, isa: InstructionSet) -> None
     _forward(module, shape, [product(module, Nibbles(isa=isa))], short=True)
 
 
-@lru_cache(maxsize=8)
+@lru_cache(maxsize=16)
 def compile_product(bits: int, cpu: str | None = None, features: str | None = None) -> Library:
-    """Compile `gemm` alone, for a head whose weights have other bits than the layers'."""
+    """Compile `gemm` alone: for a head whose weights have other bits than the layers', and for `_blocks`."""
     module = ir.Module("dsdp_product")
     _product(module, bits, cpu, features)
     return Library(module, cpu, features)

@@ -42,9 +42,9 @@ class Head:
     def __init__(self, model: Llama, weight: Matrix, panels: np.ndarray | None = None) -> None:
         """`weight`: [ids, hidden]; `panels`: the same packed already, others may follow."""
         self.size, self._columns = weight.shape[0], padded(weight.shape[0])
-        self.packing = FOUR if model.q4 else packing_of([weight])
+        self.packing = model.packing_of(weight)
         self._packed = self.packing.pack([weight], aligned) if panels is None else panels
-        self._product, self._hidden, self._scratch = model.product, model.config.hidden, model.scratch.ctypes.data
+        self._product, self._hidden, self._scratch = model.product, weight.shape[1], model.scratch.ctypes.data
 
     def logits(self, hidden: np.ndarray) -> np.ndarray:
         """float32 [rows, hidden] -> float32 [rows, size]; a row's bits don't depend on the others."""
@@ -76,6 +76,9 @@ class Head:
 class Llama:
     """One model's weights, its key/value pool and its compiled forward. Not safe for concurrent calls."""
 
+    more_kernels: tuple[str, ...] = ()
+    """classes of kernels that its bits depend on, beside those of its packings"""
+
     def __init__(
         self,
         config: LlamaConfig,
@@ -101,14 +104,20 @@ class Llama:
         self._held = range(c.layers) if part is None else part
         first = self._held.start == 0
         self._final = floats(tensor(weights, FINAL, c.hidden)) if first else np.zeros(c.hidden, np.float32)
-        self._layers = Layers(c, weights, q4, place, self._held)
-        self.packings = self._layers.packings
-        self.scratch = aligned((scratch_bytes(max(c.hidden, c.intermediate, c.heads * c.head_dim)),), np.uint8)
+        self.width = c.hidden
+        """numbers of a row between pipeline stages"""
+        self._load(weights, place)
         self._team = Team(usual_threads() if threads is None else threads)
         self._buffers: tuple[np.ndarray, np.ndarray, np.ndarray] | None = None
         self.make_room(slots, max_context)
         if threads is None and self._team.threads > 1:
             self._team = self._measured(self._team)
+
+    def _load(self, weights: Mapping[str, Matrix], place: Place | None) -> None:
+        c = self.config
+        self._layers = Layers(c, weights, self.q4, place, self._held)
+        self.packings = self._layers.packings
+        self.scratch = aligned((scratch_bytes(max(c.hidden, c.intermediate, c.heads * c.head_dim)),), np.uint8)
 
     def make_room(self, slots: int, max_context: int, part: range | None = None) -> None:
         """Hold so many positions from now on, on paths of such a length; what was held is gone. `part`: of the layers
@@ -156,6 +165,25 @@ class Llama:
         """At work in a forward."""
         return self._team.threads
 
+    @property
+    def team(self) -> Team:
+        """Those threads."""
+        return self._team
+
+    @property
+    def short(self) -> bool:
+        """Whether the KV cache holds bfloat16."""
+        return self.packings[0].bits < 8
+
+    @property
+    def recurs(self) -> bool:
+        """Whether some layers have a recurrent state. Keys and values alone then say nothing of a text."""
+        return self.config.stack is not None and self.config.stack.delta is not None
+
+    def packing_of(self, weight: Matrix) -> Packing:
+        """In which it holds an output head."""
+        return FOUR if self.q4 else packing_of([weight])
+
     def product(self, packing: Packing, *arguments: int) -> None:
         """A matrix product; `arguments` as in `panels.PRODUCT`."""
         if packing not in self._products:
@@ -168,9 +196,9 @@ class Llama:
 
     @property
     def layout(self) -> tuple[str, int]:
-        """Of its state, and the bytes of a block (clause ST-15); empty where keys and values are no float32."""
+        """Of its state, and the bytes of a block (clause ST-15); empty where that is not keys and values in float32."""
         c = self.config
-        return kv_layout(c.layers, c.kv_heads, c.head_dim, c.hidden) if self._layers.cell is np.float32 else ("", 0)
+        return ("", 0) if self.short or self.recurs else kv_layout(c.layers, c.kv_heads, c.head_dim, c.hidden)
 
     def state(self, slots: np.ndarray) -> np.ndarray:
         """Keys and values in some slots: float32 [layers, 2, heads, len(slots), dim], a copy."""

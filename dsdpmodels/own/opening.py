@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
+from itertools import chain
 from pathlib import Path
 
 import numpy as np
@@ -12,6 +13,8 @@ import numpy as np
 from dsdpmodels import memory
 from dsdpmodels.base import ModelError
 from dsdpmodels.compute import Compute
+from dsdpmodels.files._stack_files import stack_in_folder, stack_in_gguf
+from dsdpmodels.files._stack_names import DRAFT_HEAD
 from dsdpmodels.files.gguf_blocks import Matrix, read_blocks
 from dsdpmodels.files.gguf_reader import parts_of
 from dsdpmodels.files.hf_files import LlamaConfig, known_digest, read_config
@@ -21,11 +24,13 @@ from dsdpmodels.files.layer_digests import joined, layer_digests
 from dsdpmodels.files.models_store import Q4, ModelFiles, home
 from dsdpmodels.files.scratch import Say, silent
 
+from ._blocks import StackModel, planned, session_size
+from ._trail import Trail
 from .kept import Form, made_earlier
-from .layers import of_part, plan
+from .layers import head_of, of_part, plan
 from .llama import Llama
-from .packing import SIXTEEN
-from .portion import USEFUL, budget, cache_tokens, cell_bytes, layers_within, number_bytes, places, size_of
+from .packing import FOUR, SIXTEEN, closest_packing
+from .portion import USEFUL, Matrices, budget, cache_tokens, cell_bytes, layers_within, number_bytes, places, size_of
 
 READ = "weights-layers.json"
 """In the folder of models: digests of weights that were read before."""
@@ -46,6 +51,8 @@ class Opened:
     """that the weights are in; none: the tensors are not those of one model's files"""
     part: range | None = None
     """layers whose tensors are to be read; None: all"""
+    draft_head: Mapping[str, Matrix] = field(default_factory=dict)
+    """the tensors of the model's own one. They are no `weights`, since no logit depends on them"""
 
     def seen(self, store: str) -> Seen | None:
         """What a file in the folder of models says of them."""
@@ -74,11 +81,30 @@ def open_model(files: ModelFiles, part: range | None = None) -> Opened:
     config = read_config(files.path)
     if part is not None and not 0 <= part.start < part.stop <= config.layers:
         raise ModelError(f"{files.name} has layers 0 to {config.layers}, not {part.start} to {part.stop}")
+    if files.gguf is not None and config.stack:
+        return _with_draft_head(config, stack_in_gguf(GgufFile(files.gguf), config, part), parts_of(files.gguf), part)
     if files.gguf is not None and (blocks := read_blocks(GgufFile(files.gguf), part)) is not None:
         return Opened(config, blocks, parts_of(files.gguf), part)
-    weights = open_weights(files.path, part)
+    weights = stack_in_folder(files.path, part) if config.stack else open_weights(files.path, part)
     index = [path for path in [files.path / INDEX] if path.is_file()]  # which says what of the files counts
-    return Opened(config, weights, [*weight_files(files.path), *index], part)
+    return _with_draft_head(config, weights, [*weight_files(files.path), *index], part)
+
+
+def _with_draft_head(
+    c: LlamaConfig, tensors: Mapping[str, Matrix], files: Sequence[Path], part: range | None
+) -> Opened:
+    head = {name: tensor for name, tensor in tensors.items() if name.startswith(DRAFT_HEAD)}
+    return Opened(c, {name: tensor for name, tensor in tensors.items() if name not in head}, files, part, head)
+
+
+def _by_layer(c: LlamaConfig, weights: Mapping[str, Matrix], q4: bool) -> tuple[list[Matrices], Matrices]:
+    """The packed matrices of each layer, and the output head. Reads nothing. Raises UnsupportedModel."""
+    if c.stack is None:
+        matrices = plan(c, weights, q4)
+        return [of_part(matrices, range(layer, layer + 1)) for layer in range(c.layers)], matrices[-1:]
+    head = [head_of(c, weights)]
+    layers = [[each for block in blocks for each in block.matrices.values()] for blocks in planned(c, weights, q4)]
+    return [*layers], [(FOUR if q4 else closest_packing(head), head)]
 
 
 def build(
@@ -93,19 +119,22 @@ def build(
     `room`: positions of the cache (None: as many as memory allows), and of the longest path. Raises UnsupportedModel.
     """
     c, q4 = opened.config, files.options == "q4" or files.kind == "draft"
-    matrices, context = plan(c, opened.weights, q4), min(room[1], c.max_positions)
+    (layers, head), context = _by_layer(c, opened.weights, q4), min(room[1], c.max_positions)
     part = range(c.layers) if opened.part is None else opened.part
-    number = number_bytes(matrices)
-    matrices = of_part(matrices, part) + (matrices[-1:] if part.start == 0 else [])
-    size = size_of(matrices)
+    number = number_bytes([*chain(*layers), *head])
+    matrices = [*chain(*layers[part.start : part.stop]), *(head if part.start == 0 else [])]
+    size, sessions = size_of(matrices), 0
     if len(part) < c.layers:
         slots = places(room[0], part) if room[0] else cache_tokens(c, part, number, size, context)
     else:  # what the weights are about to take is not free
-        slots = room[0] or memory.cache_tokens(cell_bytes(c, part, number), context, max(0, memory.free_bytes() - size))
+        each, free = (cell_bytes(c, part, number), session_size(c, part)), max(0, memory.free_bytes() - size)
+        slots, sessions = memory.cache_and_sessions(*each, context, room[0], free)
     kept = None
     if opened.files and size >= WORTH_KEEPING and any(packing is not SIXTEEN for packing, _ in matrices):
         kept = _form(files, opened, part, q4).open(matrices, say)
-    model = Llama(c, opened.weights, slots, context, q4, compute.threads, kept, part)
+    model = (StackModel if c.stack else Llama)(c, opened.weights, slots, context, q4, compute.threads, kept, part)
+    if isinstance(model, StackModel) and model.recurs and sessions:
+        model.trail = Trail(sessions)
     return model, None if kept is None else kept.head
 
 
@@ -116,13 +145,15 @@ def fitting(files: ModelFiles, first: int, compute: Compute = DEFAULT) -> int:
     Reads the files' headers. Raises UnsupportedModel.
     """
     opened = open_model(files, range(first, first + 1))
-    c, matrices = opened.config, plan(opened.config, opened.weights, files.options == "q4")
-    sizes = [size_of(of_part(matrices, range(layer, layer + 1))) for layer in range(first, c.layers)]
+    c, (layers, head) = opened.config, _by_layer(opened.config, opened.weights, files.options == "q4")
     positions = compute.cache_tokens or min(compute.max_context or USEFUL, c.max_positions) + memory.ROOM
-    beside = cell_bytes(c, range(0))
-    each = cell_bytes(c, range(1), number_bytes(matrices)) - beside
-    room = budget() - (0 if first else size_of(matrices[-1:]))
-    return first + layers_within(room, sizes, places(positions, range(first, c.layers)), each, beside)
+    positions = places(positions, range(first, c.layers))
+    number, beside = number_bytes([*chain(*layers), *head]), cell_bytes(c, range(0))
+    sizes = [
+        size_of(layers[one.start]) + session_size(c, one) + positions * (cell_bytes(c, one, number) - beside)
+        for one in (range(layer, layer + 1) for layer in range(first, c.layers))
+    ]
+    return first + layers_within(budget() - (0 if first else size_of(head)), sizes, positions, 0, beside)
 
 
 def _form(files: ModelFiles, opened: Opened, part: range, q4: bool) -> Form:

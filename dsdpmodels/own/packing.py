@@ -1,17 +1,20 @@
-"""How a model's matrices are held for its products: in sixteen, eight or four bits a weight."""
+"""How a model's matrices are held for its products: in sixteen, eight or four bits a weight, or as K-quants are."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Protocol
 
 import numpy as np
 
 from dsdpmodels.base import UnsupportedModel
+from dsdpmodels.files._k_quants import K_QUANTS
 from dsdpmodels.files.gguf_blocks import FOUR_BITS, Blocks, Matrix
 
 from . import matrix8, matrix16, quantised
+from ._planes import PLANES, pack_planes, planes_bytes
 from .jit import Allocate, Arena
 from .panels import padded
 from .quantised import BLOCK
@@ -19,7 +22,7 @@ from .quantised import BLOCK
 
 @dataclass(frozen=True)
 class Packing:
-    """One of `SIXTEEN`, `EIGHT` and `FOUR`."""
+    """One of `SIXTEEN`, `EIGHT` and `FOUR`, or of those for K-quants."""
 
     bits: int
     """of a weight"""
@@ -42,6 +45,7 @@ def _four(parts: Sequence[Matrix], allocate: Allocate) -> np.ndarray:
 SIXTEEN = Packing(16, matrix16.packed_bytes, matrix16.pack_together, 8)
 EIGHT = Packing(8, matrix8.q8_bytes, matrix8.pack_together)
 FOUR = Packing(4, quantised.q4_bytes, _four)
+_IN_PLANES = {bits: Packing(bits, partial(planes_bytes, bits), partial(pack_planes, bits)) for bits in PLANES}
 
 
 class Place(Protocol):
@@ -68,6 +72,12 @@ def packing_of(parts: Sequence[Matrix]) -> Packing:
     if not all(isinstance(part, Blocks) and part.quantised for part in parts):
         return SIXTEEN
     return FOUR if all(isinstance(part, Blocks) and part.kind in FOUR_BITS for part in parts) else EIGHT
+
+
+def closest_packing(parts: Sequence[Matrix]) -> Packing:
+    """`packing_of` for parts of one tensor, but K-quants keep their bits. A Llama's get eight, as in every release."""
+    kind = K_QUANTS.get(parts[0].kind) if isinstance(parts[0], Blocks) else None
+    return packing_of(parts) if kind is None else _IN_PLANES[kind.bits]
 
 
 def is_matrix(value: Matrix) -> bool:

@@ -9,6 +9,7 @@ from dsdpmodels.files.layer_digests import joined
 from dsdpmodels.parts import Held
 from dsdpmodels.parts.split import Ask, SplitModel
 
+from ._blocks import open_draft_head
 from .kernels import KERNEL_CLASSES
 from .llama import Head, Llama
 from .opening import Opened
@@ -21,7 +22,7 @@ MAX_ROWS = 256
 def held(name: str, model: Llama, opened: Opened) -> Held:
     """What a machine with this model tells of it."""
     c, bits = model.config, [packing.bits for packing in model.packings]
-    kernels = " ".join(KERNEL_CLASSES[kind] for kind in bits)
+    kernels = " ".join([*(KERNEL_CLASSES[kind] for kind in bits), *model.more_kernels])
     text = f"config={function_digest(c, {}, 'none')}\nlayers={bits}\nkernels={kernels}\n"
     digests = tuple(bytes.fromhex(opened.digests[str(layer)]) for layer in model.part)
     return Held(name, model.part, c.layers, digests, text, model.slots, model.max_context)
@@ -34,6 +35,7 @@ class LlamaHead:
         """`head` covers at least `vocab_size` ids."""
         self._name, self._model, self._head, self._size, self._opened = name, model, head, vocab_size, opened
         self.held = held(name, model, opened)
+        self._draft_head = open_draft_head(name, model, opened.draft_head)
 
     def target(self, digests: Sequence[bytes], parts: int, slots: int, max_context: int, ask: Ask) -> TreeTarget:
         """See `ComputesHead`. Raises ModelError."""
@@ -42,5 +44,7 @@ class LlamaHead:
         weights = function_digest(c, {}, joined({**self._opened.digests, **others}, range(c.layers)))
         if (slots, max_context) != (model.slots, model.max_context):
             model.make_room(slots, max_context)
-        split = SplitModel(model, parts, ask)
-        return TreeTarget(self._name, split, self._head, self._size, profile_of(model, self._head, weights), MAX_ROWS)
+            if self._draft_head is not None:
+                self._draft_head.make_room()
+        split, profile = SplitModel(model, parts, ask), profile_of(model, self._head, weights)
+        return TreeTarget(self._name, split, self._head, self._size, profile, MAX_ROWS, self._draft_head)

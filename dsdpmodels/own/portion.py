@@ -11,7 +11,8 @@ from dsdpmodels.files.gguf_blocks import Matrix
 from dsdpmodels.files.hf_files import LlamaConfig
 from dsdproto.policy.splitting import offered
 
-from .packing import FOUR, Packing
+from ._blocks import attending, session_size
+from .packing import Packing
 
 FILLED = 0.8
 """Of the memory that this process may have: a draft model and the program itself need the rest."""
@@ -56,7 +57,9 @@ def cache_tokens(c: LlamaConfig, part: range, number: int, size: int, context: i
 
     :param number: as of :func:`cell_bytes`. :param size: bytes of the weights. :param context: positions of a text.
     """
-    usual = memory.cache_tokens(cell_bytes(c, part), context, max(0, memory.free_bytes() - size))
+    states = session_size(c, part)  # A part has them for one session, and for one more with each further context.
+    size, each = size + states, cell_bytes(c, part) + -(-states // context)
+    usual = memory.cache_tokens(each, context, max(0, memory.free_bytes() - size))
     return max(usual, min(places(context + memory.ROOM, part), (budget() - size) // cell_bytes(c, part, number)))
 
 
@@ -70,12 +73,12 @@ def cell_bytes(c: LlamaConfig, part: range, number: int = 4) -> int:
     of a key's numbers.
     """
     rows = 1 if len(part) == c.layers else 2
-    return 2 * len(part) * c.kv_heads * c.head_dim * number + 4 * rows * c.hidden
+    return 2 * attending(c, part) * c.kv_heads * c.head_dim * number + 4 * rows * c.hidden
 
 
 def number_bytes(matrices: Matrices) -> int:
     """Of a key's number, in a model with these matrices."""
-    return 2 if any(packing is FOUR for packing, _ in matrices[:-1]) else 4
+    return 2 if any(packing.bits < 8 for packing, _ in matrices[:-1]) else 4
 
 
 def size_of(matrices: Matrices) -> int:

@@ -9,8 +9,9 @@ from typing import Protocol, runtime_checkable
 
 import numpy as np
 
-from dsdpmodels.base import NumericProfile, Rows, TreeRequest
+from dsdpmodels.base import Choose, NumericProfile, Rows, TreeRequest
 
+from ._guessing import ComputesGuesses, Guessing
 from .engine import Engine, Tree
 from .rows import ComputesRows, TakesRows
 
@@ -84,13 +85,16 @@ class TreeTarget:
         vocab_size: int,
         profile: NumericProfile,
         max_rows: int,
+        draft_head: ComputesGuesses | None = None,
     ) -> None:
-        """`head` covers at least `vocab_size` ids."""
+        """`head` covers at least `vocab_size` ids; `draft_head`: the model's own."""
         self.name, self.vocab_size, self.max_context, self.max_rows = name, vocab_size, model.max_context, max_rows
         self.profile = profile
         self._picks = head if isinstance(head, ComputesSome) else None
-        self.remembers = not isinstance(model, TakesRows)
-        self._engine, self._head = Engine(model, vocab_size, max_rows), head
+        self.has_head = draft_head is not None
+        self.remembers = self.has_head or not isinstance(model, TakesRows)
+        self._engine, self._head = Engine(model, vocab_size, max_rows, self.has_head), head
+        self._guessing = draft_head and Guessing(self._engine, draft_head, self.head_logits)
         self.counters = self._engine.counters
         self.max_sessions = self._engine.max_sessions
         """whose recurrent states it holds at one time; None: the model has no such states"""
@@ -116,7 +120,14 @@ class TreeTarget:
 
     def prefill(self, key: Hashable, prefix: Sequence[int], budget: int) -> int:
         """Compute at most `budget` more positions of `prefix`; returns how many are now computed."""
-        return self._engine.prefill(key, prefix, budget)
+        computed = self._engine.prefill(key, prefix, budget)
+        if self._guessing:
+            self._guessing.read(key, prefix)
+        return computed
+
+    def guess(self, key: Hashable, prefix: Sequence[int], count: int, choose: Choose) -> list[int]:
+        """See `Guesses`."""
+        return self._guessing.guess(key, prefix, count, choose) if self._guessing else []
 
     def score(self, requests: Sequence[TreeRequest]) -> list[Rows]:
         """One forward for all requests; the head runs when rows are read."""

@@ -18,6 +18,12 @@ class Shape:
     eps: float
     biases: bool = False
     head_norms: bool = False
+    unturned: int = 0
+    """last numbers of a head that rope leaves as they are"""
+
+    @property
+    def turned(self) -> int:
+        return self.head_dim - self.unturned
 
     @property
     def qkv(self) -> int:

@@ -60,7 +60,7 @@ class LlamaStage:
 
     def compute(self, slots: Sequence[int], parents: Sequence[int], rows: bytes) -> bytes:
         """See `ComputesPart`."""
-        model, size = self._model, 4 * self._model.config.hidden * len(slots)
+        model, size = self._model, 4 * self._model.width * len(slots)
         if len(rows) != size:
             raise BadRequest(f"{len(rows)} bytes for {len(slots)} rows, which take {size}")
         positions, own = self._places.put(slots, parents), np.array(slots, np.int32)
@@ -70,5 +70,7 @@ class LlamaStage:
 
     def state(self, slots: Sequence[int]) -> bytes:
         """See `GivesState`."""
+        if self._model.recurs:
+            raise BadRequest("these layers have recurrent states, which do not leave this machine")
         pool = self._model.pool
         return pool.state(np.array(slots)).astype(pool.cell, copy=False).tobytes()

@@ -12,24 +12,27 @@ from dsdpmodels.files.gguf_blocks import floats
 from dsdpmodels.parts import Held
 from dsdproto.registry import STATE_BLOCK
 
+from ._guessing import ComputesGuesses
 from .kernels import KERNEL_CLASSES
 from .llama import Head, Llama
 from .scoring import HEAD_ROWS, LazyRows, TreeTarget
 
 __all__ = ["HEAD_ROWS", "LazyRows", "LlamaTarget"]
 
-VALUES = {4: "4-bit weights, i8 values", 8: "8-bit weights, i16 values", 16: "16-bit weights, i14 values"}
+VALUES = {bits: f"{bits}-bit weights, i8 values" for bits in range(3, 7)}
+VALUES |= {8: "8-bit weights, i16 values", 16: "16-bit weights, i14 values"}
 BFLOAT16 = "bf16 weights as i16, i14 values, f32 sums and cache"
 
 
 def profile_of(model: Llama, head: Head, weights: str) -> NumericProfile:
     """The function that model and head compute; `weights` is the hex digest of what was read."""
     bits = [packing.bits for packing in model.packings]
+    kernels = " ".join([*(KERNEL_CLASSES[kind] for kind in sorted({*bits, head.packing.bits})), *model.more_kernels])
     if bits == [16] and head.packing.bits == 16:
-        return NumericProfile(weights, BFLOAT16, KERNEL_CLASSES[16])
-    layers, cache = " or ".join(VALUES[kind] for kind in bits), "bf16" if 4 in bits else "f32"
+        return NumericProfile(weights, BFLOAT16, kernels)
+    layers, cache = " or ".join(VALUES[kind] for kind in bits), "bf16" if model.short else "f32"
     dtype = f"layers: {layers}; head: {VALUES[head.packing.bits]}; f32 sums, {cache} cache"
-    return NumericProfile(weights, dtype, " ".join(KERNEL_CLASSES[kind] for kind in sorted({*bits, head.packing.bits})))
+    return NumericProfile(weights, dtype, kernels)
 
 
 class LlamaTarget(TreeTarget):
@@ -44,11 +47,12 @@ class LlamaTarget(TreeTarget):
         weights: str,
         max_rows: int = 256,
         held: Held | None = None,
+        draft_head: ComputesGuesses | None = None,
     ) -> None:
         """`head` covers at least `vocab_size` ids; `weights` is the hex digest of the weights in use. `held`: its
-        layers, where stages can have the same.
+        layers, where stages can have the same. `draft_head`: the model's own.
         """
-        super().__init__(name, model, head, vocab_size, profile_of(model, head, weights), max_rows)
+        super().__init__(name, model, head, vocab_size, profile_of(model, head, weights), max_rows, draft_head)
         self._model, self._held = model, held
         self.layout, self.block_bytes = model.layout
         c = model.config
@@ -72,8 +76,10 @@ class LlamaTarget(TreeTarget):
 
     def all_layers(self) -> tuple[Held, int, int] | None:
         """See `TakesHelp`."""
+        if self._held is None or self._model.recurs:
+            return None
         c, cell = self._model.config, self._model.pool.cell
-        return self._held and (self._held, 4 * c.hidden, 2 * c.kv_heads * c.head_dim * cell.itemsize)
+        return self._held, 4 * c.hidden, 2 * c.kv_heads * c.head_dim * cell.itemsize
 
     def begin(self, key: Hashable, tokens: Sequence[int], start: int, count: int, layers: int) -> bytes:
         """See `TakesHelp`."""

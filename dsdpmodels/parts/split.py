@@ -48,6 +48,8 @@ class SplitModel:
         """`parts`: how many others there are; `ask`: brings the rows of one, and may take long."""
         self.slots, self.max_context = ends.slots, ends.max_context
         self._ends, self._ask = ends, ask
+        self.trail = getattr(ends, "trail", None)
+        """of the head's recurrent layers, which those of the stages go along with"""
         self._sent: list[np.ndarray | None] = [None] * parts
         """by part: the last row that went to each slot"""
         self._there = np.zeros((parts, ends.slots), bool)

@@ -141,19 +141,16 @@ class PartModel(PathModel):
 
     def begin(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """See `ComputesEnds`."""
-        advice = self.trail and self.trail.advice
+        advice = None if self.trail is None else self.trail.advice
         self.forward(tokens, positions, slots, paths)
         left = self._numpy(self._left[0, : len(tokens)])
-        if self.trail is None:
-            return left
-        return np.column_stack([left, *(advice or np.zeros((2, len(left))))]).astype(np.float32)
+        return left if self.trail is None else Advice.behind(left, advice)
 
     def through(self, given: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """Rows behind these layers from those before them, float32 [rows, width] both."""
         rows, told = np.split(given, [self._plain], axis=1)
         if self.trail is not None:
-            committed = np.nan_to_num(told[:, 0]).clip(0, self.slots).astype(np.int64)
-            self.trail.advice = Advice(committed, told[:, 1] == 1)
+            self.trail.advice = Advice.told(told, self.slots)
         return np.column_stack([self._along(self._through, rows, positions, slots, paths), told])
 
     def _through(self, route: Route, given: np.ndarray, *places: np.ndarray) -> np.ndarray:
@@ -232,14 +229,6 @@ def digests_of(whole: Any, part: range) -> tuple[tuple[bytes, ...], bytes]:
     return tuple([tensors_digest(tensors_of(layers[number])) for number in part]), tensors_digest(others)
 
 
-class _Split(SplitModel):
-    """With the head's own trail, which those of the stages go along with."""
-
-    def __init__(self, ends: PartModel, parts: int, ask: Ask) -> None:
-        super().__init__(ends, parts, ask)
-        self.trail = ends.trail
-
-
 class TorchHead:
     """See `ComputesHead`."""
 
@@ -259,7 +248,7 @@ class TorchHead:
         weights = hashlib.sha256(b"".join([bytes.fromhex(self._profile.weights), *self.held.digests, *digests]))
         kernels = f"{self._profile.kernels}, layers on {parts + 1} machines, group {secrets.token_hex(8)}"
         profile = replace(self._profile, weights=weights.hexdigest(), kernels=kernels, identical=False)
-        split = _Split(model, parts, ask)
+        split = SplitModel(model, parts, ask)
         return TreeTarget(self.held.name, split, model, model.vocab_size, profile, self._rows)
 
 

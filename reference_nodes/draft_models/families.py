@@ -66,7 +66,7 @@ FAMILIES = (
     _family(r"qwen-?3(?![.\d])", (151936,), _QWEN3),
     _family(
         r"qwen-?3\.[5-8]", (248320,),
-        Member("Qwen/Qwen3.5-0.8B", 873_438_784, gguf="unsloth/Qwen3.5-0.8B-GGUF:Q4_K_M"),
+        Member("Qwen/Qwen3.5-0.8B:q4", 873_438_784, gguf="unsloth/Qwen3.5-0.8B-GGUF:Q4_K_M"),
     ),
     _family(r"gemma-?3(?!n)", (262144, 262208), _GEMMA3),
     _family(

@@ -9,7 +9,8 @@ from typing import Any
 from dsdpmodels import memory
 from dsdpmodels.base import ModelError
 from dsdpmodels.compute import Compute
-from dsdpmodels.files.models_store import Q4
+from dsdpmodels.files.hf_files import read_config
+from dsdpmodels.files.models_store import Q4, ModelFiles
 from dsdpmodels.loading import fitting, layers_of, name_of
 from dsdproto.registry import Role
 from reference_nodes.cli.fetching import ensure_layers
@@ -38,6 +39,14 @@ def _is_free(part: Part) -> bool:
     return not {Role.VERIFIER, Role.STAGE} & set(part.roles)
 
 
+def _unfit(files: ModelFiles) -> str:
+    """Why no machine can help with this model's prompts; empty: it can."""
+    if files.kind != "llama":
+        return f"{files.name} is none"
+    stack = None if files.dense else read_config(files.directory).stack
+    return f"{files.name} has some" if stack and stack.delta else ""
+
+
 def helping(part: Part, model: str, nodes: Sequence[Mapping[str, Any]], compute: Compute) -> Part:
     """The part with some layers of ``model``, which are fetched. It then stays as it is.
 
@@ -48,8 +57,8 @@ def helping(part: Part, model: str, nodes: Sequence[Mapping[str, Any]], compute:
     if not _is_free(part):
         raise ModelError("--read-prompts is for a machine that computes no target; this one does. Leave it out")
     files = ensure_layers(model, compute=compute)
-    if files.kind != "llama":
-        raise ModelError(f"--read-prompts needs a model of the own engine, and {files.name} is none")
+    if why := _unfit(files):
+        raise ModelError(f"--read-prompts needs a model of the own engine without recurrent layers, and {why}")
     first, last = share(layers_of(files), layers_held(name_of(files), nodes))
     if fitting(files, first, compute) < last:
         raise ModelError(f"--read-prompts: there is no room here for layers {first} to {last - 1} of {files.name}")
@@ -67,7 +76,7 @@ def offer(part: Part, nodes: Sequence[Mapping[str, Any]]) -> str:
         return ""
     first, last = share(size.layers, layers_held(part.model, nodes) or layers_held(text.name, nodes))
     weights = (size.parameters - size.head) * (last - first) / size.layers
-    if judged(text).kind != "llama" or memory.free_bytes() < SPARE * weights * size.bits / 8:
+    if _unfit(judged(text)) or memory.free_bytes() < SPARE * weights * size.bits / 8:
         return ""
     fetched = "nothing" if is_here(part.model) else f"about {weights * stored.bits / 8e9:.1f} GB"
     return (

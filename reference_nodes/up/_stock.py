@@ -105,7 +105,7 @@ def _headers(model: str) -> ModelFiles:
         return locate_some(model)
     except CANNOT:
         hub = parse_name(model.removesuffix(Q4))
-        if hub is None or hub.file or judged(locate_text(model)).refusal:
+        if hub is None or judged(locate_text(model)).refusal:
             raise
         hub_layers.begin(hub, quiet)
         return locate_some(model)

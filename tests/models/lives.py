@@ -33,9 +33,15 @@ def read(target: Any, key: str, text: Sequence[int], piece: int) -> None:
 
 
 def live(
-    targets: Sequence[Any], alone: Any, rows: int, seed: int, longest: int = 200, meanwhile: Callable[[], None] = tuple
+    targets: Sequence[Any],
+    alone: Any,
+    rows: int,
+    seed: int,
+    longest: int = 200,
+    meanwhile: Callable[[], None] = tuple,
+    sessions: str = "abc",
 ) -> int:
-    """Three sessions get chains and trees, jump back, begin from one another, and are followed and taken over by the
+    """The `sessions` get chains and trees, jump back, begin from one another, and are followed and taken over by the
     other `targets`, until so many rows are compared. Returns their number; none differs.
     """
     rng, plain, compared = np.random.default_rng(seed), Plain(alone), 0
@@ -43,7 +49,7 @@ def live(
     def words(count: int) -> list[int]:
         return rng.integers(0, alone.vocab_size, count).tolist()
 
-    texts = {key: words(rng.integers(1, longest // 2)) for key in "abc"}
+    texts = {key: words(rng.integers(1, longest // 2)) for key in sessions}
     where = 0
     while compared < rows:
         key, other = rng.permutation(list(texts))[:2].tolist()

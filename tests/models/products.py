@@ -6,17 +6,31 @@ from collections.abc import Callable
 
 import numpy as np
 
+from dsdpmodels.files._k_quants import K_QUANTS
+from dsdpmodels.files.gguf_blocks import Blocks
 from dsdpmodels.files.safetensors_files import bf16_bits
 from dsdpmodels.own import matrix8, matrix16, quantised
+from dsdpmodels.own._planes import PLANES, pack_planes
+from dsdpmodels.own.jit import aligned
 
 HEIGHTS = (*range(1, 14), 17, 35)
 """Each height of a tile, several tiles, and more rows than a chunk."""
-COLUMNS = 128
+COLUMNS, K_DEPTH = 128, 2304
+
+
+def k_quant(bits: int, rng: np.random.Generator, rows: int = COLUMNS) -> Blocks:
+    """Random bytes with finite scales. All q of the first row are the largest, and those of the second the least."""
+    name, kind = next(each for each in K_QUANTS.items() if each[1].bits == bits)
+    data = rng.integers(0, 256, (rows, K_DEPTH // 256, kind.size), np.uint8)
+    data[0], data[1, :, :96] = 255, 0
+    halves = data[..., :4] if bits == 5 else data[..., -2:]
+    halves[:] = rng.normal(0, 1e-3, (*halves.shape[:2], halves.shape[2] // 2)).astype(np.float16).view(np.uint8)
+    return Blocks(name, data.reshape(rows, -1), K_DEPTH)
 
 
 def operands(bits: int, seed: int = 0) -> tuple[np.ndarray, np.ndarray]:
     """float32 [35, depth] and packed weights. The depth passes a strip, and in sixteen bits ends within a block."""
-    rng, depth = np.random.default_rng(seed), 392 if bits == 16 else 2080
+    rng, depth = np.random.default_rng(seed), 392 if bits == 16 else K_DEPTH if bits in PLANES else 2080
     x = rng.standard_normal((max(HEIGHTS), depth), np.float32)
     x[0], x[2], x[3, ::2] = 1, -1, 0
     sizes = 10.0 ** rng.integers(-7, 1, (COLUMNS, 1))
@@ -25,6 +39,8 @@ def operands(bits: int, seed: int = 0) -> tuple[np.ndarray, np.ndarray]:
         weights = rng.standard_normal((COLUMNS, depth), np.float32)
         weights[0], weights[9] = 1.9921875, -1.9921875
         return x, matrix16.pack(bf16_bits(weights))
+    if bits in PLANES:
+        return x, pack_planes(bits, [k_quant(bits, rng)], aligned)
     least, most = (0, 15) if bits == 4 else (-128, 127)
     q = rng.integers(least, most + 1, (COLUMNS, depth // 32, 32))
     q[0], q[9] = least, most

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import platform
+from functools import partial
 
+import numpy as np
 import pytest
 from llvmlite import ir
 
 from dsdpmodels.own._isa import X86, _x86
-from dsdpmodels.own.jit import Emitter, Library, host_features, i32
+from dsdpmodels.own._planes import PLANES, Planes, pack_planes
+from dsdpmodels.own.jit import Emitter, Library, aligned, host_features, i32
 from dsdpmodels.own.kernels import compile_product
 from dsdpmodels.own.matrix8 import Bytes
 from dsdpmodels.own.matrix16 import Words
 from dsdpmodels.own.panels import product
 from dsdpmodels.own.products import i8
 from dsdpmodels.own.quantised import Nibbles
-from tests.models.products import HEIGHTS, multiplied, operands
+from tests.models.products import COLUMNS, HEIGHTS, k_quant, multiplied, operands
 
 HERE = _x86.x86(host_features())
 pytestmark = pytest.mark.skipif(not HERE.avx2, reason=f"needs AVX2, which this {platform.machine()} lacks")
@@ -37,20 +40,33 @@ def spelled_out(e: Emitter, sums: ir.Value, weights: ir.Value, values: ir.Value)
     [
         (4, False),
         pytest.param(4, True, id="4-VNNI", marks=() if HERE.vnni else pytest.mark.slow),
+        (6, False),
+        *(pytest.param(*each, marks=pytest.mark.slow) for each in [(3, False), (5, False), (6, True)]),
         (8, False),
         (16, False),
         pytest.param(16, True, id="16-one stream", marks=pytest.mark.slow),
     ],
 )
 def test_the_bits_are_the_same(monkeypatch: pytest.MonkeyPatch, bits: int, option: bool, avx512: bool) -> None:
-    vnni = bits == 4 and option
+    vnni = bits < 8 and option
     if avx512 and not HERE.avx512 and not vnni:
         pytest.skip("this processor has no AVX-512")
     if vnni and not (HERE.vnni and avx512 <= HERE.avx512):
         monkeypatch.setattr(_x86, "_dot", spelled_out)
     isa, module = X86(True, True, True, avx512, vnni), ir.Module("tiles")
-    product(module, Words(one_stream=option, isa=isa) if bits == 16 else {4: Nibbles, 8: Bytes}[bits](isa=isa))
+    kind = {4: Nibbles, 8: Bytes, 16: partial(Words, one_stream=option)}.get(bits, partial(Planes, bits))
+    product(module, kind(isa=isa))
     gemm, (x, packed) = Library(module).function("gemm"), operands(bits)
     expected = multiplied(compile_product(bits, "", "").function("gemm"), x, packed)
     for rows in HEIGHTS:
         assert multiplied(gemm, x[:rows], packed).tobytes() == expected[:rows].tobytes(), f"{rows} rows"
+
+
+@pytest.mark.parametrize("bits", PLANES)
+def test_k_quants_are_what_the_package_gguf_reads(bits: int) -> None:
+    """Also where the rows fill no panel. What is left is the rounding of a row to bytes."""
+    weights, x = k_quant(bits, np.random.default_rng(bits), COLUMNS - 3), operands(bits)[0]
+    packed, plain = pack_planes(bits, [weights[:64], weights[64:]], aligned), weights.floats()
+    found = multiplied(compile_product(bits).function("gemm"), x, packed)
+    wanted, sizes = x @ plain.T, np.linalg.norm(x, axis=1)[:, None] * np.linalg.norm(plain, axis=1)
+    assert (np.abs(found[:, :-3] - wanted) <= 1e-3 * sizes).all() and not found[:, -3:].any()

@@ -12,7 +12,7 @@ from tests.models.products import HEIGHTS, multiplied, operands
 from tests.platforms.instructions import Product
 
 pytestmark = pytest.mark.platforms
-MOST = {4: 0.2, 8: 0.35, 16: 0.35}
+MOST = {3: 0.35, 4: 0.2, 5: 0.35, 6: 0.35, 8: 0.35, 16: 0.35}
 """Instructions for each multiply-add, with four rows."""
 
 
@@ -26,7 +26,7 @@ def test_arm(tmp_path: Path, cpu: str, dots: str, bits: int) -> None:
     expected = multiplied(compile_product(bits).function("gemm"), x, packed)
     for rows, found in zip(HEIGHTS, product.of(x, packed, HEIGHTS), strict=True):
         assert found.tobytes() == expected[:rows].tobytes(), f"{rows} rows"
-    useful = {4: {"sdot", "smmla"}, 8: {"sdot", "sudot"}, 16: set()}[bits]
+    useful = {4: {"sdot", "smmla"}, 8: {"sdot", "sudot"}, 16: set()}.get(bits, {"sdot"})
     assert set(re.findall(r"\b(sdot|smmla|sudot)\b", product.assembly)) == useful.intersection(dots.split())
     if dots:
         assert product.cost(4)[0] <= MOST[bits]

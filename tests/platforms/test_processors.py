@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
 
+from tests.models.popular_gguf import popular_gguf
+from tests.models.stacks import FAMILIES, Tiny
 from tests.platforms import guests
 from tests.platforms.guests import ARM, OLD_X86
 
@@ -16,6 +19,16 @@ pytestmark = pytest.mark.platforms
 def test_the_demo_on_arm() -> None:
     """A row takes the emulator a third of a second, so the text is short."""
     guests.check_demo(ARM, "--raw", "--prompt", "The sun is", "--max-tokens", "8", "--threads", "1")
+
+
+def test_blocks_on_arm_have_this_machines_bits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """10,000 rows: of each family with blocks, and of each packing."""
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+    models = [Tiny(family, tmp_path / family, {}).folder.path for family in FAMILIES]
+    models += [popular_gguf(tmp_path, "qwen3.6-35b-a3b", kind) for kind in ("Q3_K", "Q4_K", "Q5_K", "Q6_K")]
+    asked = "-m", "tests.platforms.rows", "1250", *map(str, models)
+    there, here = (guests.run(python, *asked).splitlines()[-1].split() for python in (ARM, sys.executable))
+    assert there == here and len(set(here)) == len(models)
 
 
 def test_the_core_on_arm() -> None:

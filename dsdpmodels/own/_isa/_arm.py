@@ -107,6 +107,14 @@ class DotProduct(Neon):
 
         return sums
 
+    def small_sums(self, e: Emitter, weights: Sequence[ir.Value], row: ir.Value, largest: int) -> ir.Value:
+        found = [ZERO, ZERO]
+        for side in SIDES:
+            for step, q in enumerate(weights):
+                columns = e.lanes(range(4 * side, 4 * side + 4), q)
+                found[side] = _dot(e, "sdot", found[side], columns, _word(e, row, step))
+        return e.join(found)
+
 
 class MatrixMultiply(DotProduct):
     """i8mm: `smmla` multiplies two rows by two columns, eight k deep."""

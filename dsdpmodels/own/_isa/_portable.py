@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import reduce
 from typing import Protocol
 
 from llvmlite import ir
@@ -85,6 +86,14 @@ class InstructionSet:
                 for q, cell in zip(weights, cells):
                     e.set(cell, b.add(e.get(cell), products.of_bytes(q, value)))
         return lambda row, panel: e.floats(products.added(e.get(sums[row][panel])))
+
+    def small_sums(self, e: Emitter, weights: Sequence[ir.Value], row: ir.Value, largest: int) -> ir.Value:
+        """i32x8: four vectors of weights, bytes from 0 to `largest`, times the four words of bytes at `row`."""
+        b, products = e.b, self._products(e)
+        pairs = [products.of_bytes(q, e.splat(b.load(e.at(row, at)))) for at, q in enumerate(weights)]
+        fitting = 32767 // (2 * 127 * largest)  # so many of them add up within sixteen bits
+        sums = [products.added(reduce(b.add, pairs[at : at + fitting])) for at in range(0, len(pairs), fitting)]
+        return reduce(b.add, sums)
 
     def assembled(self, rows: int, panels: int) -> Callable[[Emitter, Places, Places, ir.Value], None] | None:
         """What takes the place of a whole four-bit block of such a tile, floats too: (e, panels, rows, its totals)."""

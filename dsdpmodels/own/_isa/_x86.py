@@ -6,7 +6,7 @@ k, as `vpdpwssd` is, which LLVM chooses by itself.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 from llvmlite import ir
@@ -63,6 +63,14 @@ class X86(InstructionSet):
             return e.floats(whole if self.vnni else self._products(e).of_wide_words(whole, i16x32([1] * 32)))
 
         return found
+
+    def small_sums(self, e: Emitter, weights: Sequence[ir.Value], row: ir.Value, largest: int) -> ir.Value:
+        if not self.vnni:
+            return InstructionSet.small_sums(self, e, weights, row, largest)
+        sums = ir.Constant(weights[0].type, None)
+        for at, q in enumerate(weights):
+            sums = _dot(e, sums, q, e.splat(e.b.load(e.at(row, at))))
+        return sums
 
     def assembled(self, rows: int, panels: int) -> Callable[[Emitter, Places, Places, ir.Value], None] | None:
         plain = self.avx2 and self.f16c and self.fma and not (self.avx512 or self.vnni)

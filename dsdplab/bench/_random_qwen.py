@@ -1,0 +1,182 @@
+"""Qwen 3.5 of any widths as a GGUF file with random weights: how long a forward takes does not depend on what it says.
+
+Its text is known all the same. Its layers add next to nothing, and the output head leads from each token to the next
+one of a long cycle. A *hard* token's embedding has two halves: the first is another token's, and only the second leads
+on rightly. A draft head sees the first half alone, so behind hard tokens it is wrong, and as sure as ever.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from dsdpmodels.files.spelling import BYTES
+
+if TYPE_CHECKING:
+    from gguf import GGUFWriter
+
+HEAD, DELTA_HEAD, TAPS, INTERVAL, CHOSEN = 256, 128, 4, 4, 8
+"""As all models of the family have them."""
+KIND = "Q4_0"
+"""What llama.cpp computes fastest on a processor. The own engine takes as long for any type of four bits."""
+HARD = 0.25
+"""The share of hard tokens."""
+QUIET = 0.01
+"""What layers add is scaled by this."""
+DRAWN = 256
+"""Rows of a matrix that are drawn; it repeats them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Widths:
+    layers: int
+    hidden: int
+    heads: int
+    kv_heads: int
+    key_heads: int
+    value_heads: int
+    inner: int
+    """of the MLP, or of each expert"""
+    vocabulary: int
+    experts: int = 0
+
+
+REAL = {
+    "qwen3.8-27b": Widths(4, 5120, 24, 4, 16, 48, 17408, 248320 // 16),
+    "qwen3.6-35b-a3b": Widths(4, 2048, 16, 2, 16, 32, 512, 248320 // 10, experts=256),
+}
+"""The real widths with four layers. The vocabulary is cut as much, so that the output head keeps its share."""
+
+
+def write_qwen(path: Path, w: Widths, head: bool = False, drafter: bool = False) -> Path:
+    """The file. `head`: with a draft head. `drafter`: it is wrong about other tokens than a head, and as many.
+
+    Files of one vocabulary have the same cycle. Raises LibraryError without llama.cpp, which rounds the weights.
+    """
+    from gguf import GGUFWriter
+
+    writer = GGUFWriter(path, "qwen35moe" if w.experts else "qwen35")
+    _add_keys(writer, w, head)
+    tensors = _Tensors(writer)
+    embedding, output = _ends(w, drafter)
+    tensors.exactly("token_embd", embedding)
+    tensors.exactly("output", output)
+    tensors.vector("output_norm.weight", w.hidden)
+    for layer in range(w.layers + head):
+        at = f"blk.{layer}."
+        (_add_delta if layer < w.layers and (layer + 1) % INTERVAL else _add_attention)(tensors, at, w)
+        _add_mlp(tensors, at, w)
+        for norm in ("attn_norm", "post_attention_norm"):
+            tensors.vector(f"{at}{norm}.weight", w.hidden)
+    if head:
+        for norm in ("enorm", "hnorm", "shared_head_norm"):
+            tensors.vector(f"blk.{w.layers}.nextn.{norm}.weight", w.hidden)
+        first_half = np.eye(w.hidden, 2 * w.hidden, dtype=np.float32) * (np.arange(w.hidden) < w.hidden // 2)[:, None]
+        tensors.exactly(f"blk.{w.layers}.nextn.eh_proj", first_half)
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_tensors_to_file()
+    writer.close()
+    return path
+
+
+def _ends(w: Widths, drafter: bool) -> tuple[np.ndarray, np.ndarray]:
+    """Embedding and output head, float32 [vocabulary, hidden]. The cycle leaves out bytes and the last token."""
+    cycle = np.random.default_rng(0).permutation(np.arange(len(BYTES), w.vocabulary - 1))
+    rng, half = np.random.default_rng(1 + drafter), w.hidden // 2
+    embedding, output = np.zeros((2, w.vocabulary, w.hidden), np.float32)
+    embedding[:, :half] = rng.choice(np.array([-1, 1], np.float32), (w.vocabulary, half))
+    is_hard = rng.random(len(cycle)) < HARD
+    hard, following = cycle[is_hard], np.roll(cycle, -1)
+    output[following[~is_hard]] = embedding[cycle[~is_hard]]
+    if not drafter:
+        embedding[hard, half:] = embedding[hard, :half]
+        output[following[is_hard], half:] = 2 * embedding[hard, half:]
+    embedding[hard, :half] = embedding[rng.choice(cycle[~is_hard], len(hard)), :half]
+    return embedding, output * np.float32(32 / w.hidden)
+
+
+class _Tensors:
+    def __init__(self, writer: GGUFWriter) -> None:
+        from gguf import GGMLQuantizationType
+
+        self._writer, self._kind, self._rng = writer, GGMLQuantizationType[KIND], np.random.default_rng(3)
+        self._made: dict[tuple[tuple[int, ...], float], np.ndarray] = {}
+
+    def _rounded(self, value: np.ndarray) -> np.ndarray:
+        from dsdpmodels.llamacpp.quantise import quantise
+
+        return quantise(value, self._kind)
+
+    def exactly(self, name: str, value: np.ndarray) -> None:
+        self._writer.add_tensor(f"{name}.weight", self._rounded(value), raw_dtype=self._kind)
+
+    def matrix(self, name: str, *shape: int, scale: float = 1.0) -> None:
+        if (shape, scale) not in self._made:
+            some = self._rounded(self._rng.normal(0, scale / shape[-1] ** 0.5, (DRAWN, shape[-1])))
+            self._made[shape, scale] = np.resize(some, (*shape[:-1], some.shape[1]))
+        self._writer.add_tensor(f"{name}.weight", self._made[shape, scale], raw_dtype=self._kind)
+
+    def vector(self, name: str, *shape: int, mean: float = 1.0, spread: float = 0.0) -> None:
+        """In float32, which small matrices are too."""
+        self._writer.add_tensor(name, self._rng.normal(mean, spread, shape).astype(np.float32))
+
+
+def _add_delta(tensors: _Tensors, at: str, w: Widths) -> None:
+    values = DELTA_HEAD * w.value_heads
+    channels = 2 * DELTA_HEAD * w.key_heads + values
+    gates = dict.fromkeys(("ssm_alpha", "ssm_beta"), w.value_heads)
+    for name, rows in {"attn_qkv": channels, "attn_gate": values, **gates}.items():
+        tensors.matrix(at + name, rows, w.hidden)
+    tensors.matrix(at + "ssm_out", w.hidden, values, scale=QUIET)
+    tensors.vector(at + "ssm_conv1d.weight", channels, TAPS, mean=0.0, spread=0.5)
+    tensors.vector(at + "ssm_dt.bias", w.value_heads, mean=0.0)
+    tensors.vector(at + "ssm_a", w.value_heads, mean=-0.3)
+    tensors.vector(at + "ssm_norm.weight", DELTA_HEAD)
+
+
+def _add_attention(tensors: _Tensors, at: str, w: Widths) -> None:
+    for name, heads in (("q", 2 * w.heads), ("k", w.kv_heads), ("v", w.kv_heads)):
+        tensors.matrix(f"{at}attn_{name}", HEAD * heads, w.hidden)
+    tensors.matrix(at + "attn_output", w.hidden, HEAD * w.heads, scale=QUIET)
+    for name in "qk":
+        tensors.vector(f"{at}attn_{name}_norm.weight", HEAD)
+
+
+def _add_mlp(tensors: _Tensors, at: str, w: Widths) -> None:
+    for ending, count in ({"_shexp": (), "_exps": (w.experts,)} if w.experts else {"": ()}).items():
+        tensors.matrix(f"{at}ffn_gate{ending}", *count, w.inner, w.hidden)
+        tensors.matrix(f"{at}ffn_up{ending}", *count, w.inner, w.hidden)
+        tensors.matrix(f"{at}ffn_down{ending}", *count, w.hidden, w.inner, scale=QUIET)
+    if w.experts:
+        tensors.vector(at + "ffn_gate_inp.weight", w.experts, w.hidden, mean=0.0, spread=w.hidden**-0.5)
+        tensors.vector(at + "ffn_gate_inp_shexp.weight", w.hidden, mean=0.0, spread=w.hidden**-0.5)
+
+
+def _add_keys(writer: GGUFWriter, w: Widths, head: bool) -> None:
+    keys = {
+        "block_count": w.layers + head, "context_length": 4096, "embedding_length": w.hidden,
+        "feed_forward_length": w.inner, "attention.head_count": w.heads, "attention.head_count_kv": w.kv_heads,
+        "attention.key_length": HEAD, "attention.value_length": HEAD, "rope.dimension_count": HEAD // 4,
+        "ssm.conv_kernel": TAPS, "ssm.state_size": DELTA_HEAD, "ssm.group_count": w.key_heads,
+        "ssm.time_step_rank": w.value_heads, "ssm.inner_size": DELTA_HEAD * w.value_heads,
+        "full_attention_interval": INTERVAL, "nextn_predict_layers": int(head),
+    }  # fmt: skip
+    if w.experts:
+        keys |= {"expert_count": w.experts, "expert_used_count": min(CHOSEN, w.experts // 2)}
+        keys |= {"expert_feed_forward_length": w.inner, "expert_shared_feed_forward_length": w.inner}
+    for key, value in keys.items():
+        writer.add_uint32(f"{writer.arch}.{key}", value)
+    writer.add_layer_norm_rms_eps(1e-6)
+    writer.add_rope_freq_base(1e7)
+    writer.add_rope_dimension_sections([11, 11, 10, 0])
+    words = [f"t{number}" for number in range(w.vocabulary - len(BYTES) - 1)]
+    writer.add_tokenizer_model("gpt2")
+    writer.add_tokenizer_pre("qwen35")
+    writer.add_token_list([*BYTES, *words, "<|im_end|>"])
+    writer.add_token_types([1] * (w.vocabulary - 1) + [3])
+    writer.add_token_merges(["t 0"])
+    writer.add_eos_token_id(w.vocabulary - 1)

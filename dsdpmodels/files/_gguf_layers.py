@@ -1,0 +1,79 @@
+"""Where the layers of a GGUF file on the hub lie, for those who fetch only some: see `hub_layers`."""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from dsdpmodels.base import UnsupportedModel
+from dsdpsystem._files import extend
+
+from ._hub_requests import Remote
+from ._stack_keys import stack_type
+from .gguf_blocks import FLOATS
+from .gguf_config import DIVISORS
+from .gguf_files import GgufFile, Progress, describe
+from .gguf_reader import read_gguf
+from .hub import HEADS, Bytes
+
+SIZES = (1 << 17, *HEADS)
+"""Bytes from the beginning of a file in which its header is looked for. Later parts have no vocabulary in theirs."""
+_LAYER = re.compile(r"blk\.(\d+)\.")
+
+
+class NeededWhole(Exception):
+    """Another engine computes the model, or its weights are converted first. Both read all of the file."""
+
+
+def beginnings(remotes: Mapping[str, Remote], work: Path, progress: Progress) -> dict[str, Any]:
+    """Put the headers of a model's files, of which the first comes last, into a folder, with its configuration and its
+    tokenizer. Returns what the folder's mark says of them.
+
+    Raises NeededWhole, UnsupportedModel, and as `Remote`.
+    """
+    held: dict[str, dict[str, Any]] = {}
+    for file, remote in remotes.items():
+        (work / file).parent.mkdir(parents=True, exist_ok=True)
+        held[file] = {"etag": remote.etag, "ranges": _fetch_header(remote, work / file, progress), "layers": {}}
+    first = list(remotes)[-1]
+    model = GgufFile(work / first)
+    kinds = {tensor.tensor_type.name for name, tensor in model.tensors.items() if _LAYER.match(name)}
+    if model.refusal or (kinds <= set(FLOATS) and not stack_type(model.fields)):
+        raise NeededWhole
+    describe(model, work)
+    for file, entry in held.items():
+        for name, tensor in read_gguf(work / file)[1].items():
+            # What is no layer goes with the first, and so does a draft head, which is numbered behind the last.
+            number = int(found[1]) if (found := _LAYER.match(name)) else 0
+            layer = str(number if number < model.config["num_hidden_layers"] else 0)
+            entry["layers"].setdefault(layer, []).append((tensor.offset, tensor.offset + tensor.data.nbytes))
+    return {"held": held, "first": first, "contents": dict(model.contents.most_common())}
+
+
+def _fetch_header(remote: Remote, path: Path, progress: Progress) -> list[tuple[int, int]]:
+    """Make a file as long as the hub's, with its header and the one tensor that belongs to the configuration. Returns
+    which bytes are there.
+    """
+    size = remote.known_size()
+    with path.open("w+b") as out:
+        extend(out, size)
+        out.seek(0)
+        for count in SIZES:
+            remote.read(out, min(size, count), Bytes(progress, min(size, count)).show)
+            out.flush()
+            with suppress(ValueError, struct.error, OverflowError, MemoryError, RecursionError):
+                _, tensors, begin = read_gguf(path)
+                if begin <= out.tell():
+                    break
+        else:
+            raise UnsupportedModel(f"{path.name}: no GGUF header ends within its first {count} bytes")
+        there = [(0, out.tell())]
+        if (tensor := tensors.get(DIVISORS)) is not None:
+            out.seek(tensor.offset)
+            remote.read(out, tensor.offset + tensor.data.nbytes, lambda place: None)
+            there.append((tensor.offset, out.tell()))
+    return there

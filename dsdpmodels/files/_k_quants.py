@@ -1,0 +1,57 @@
+"""The whole numbers and scales in ggml's super-blocks of 256 weights with three, five and six bits."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import numpy as np
+
+Unpacked = tuple[np.ndarray, np.ndarray]
+"""Of super-blocks, uint8 [n, size]: q, uint8 [n, 8, 32], and two scales for each 32 of them, float32 [n, 8, 2]."""
+
+
+@dataclass(frozen=True, slots=True)
+class KQuant:
+    """One type of tensor."""
+
+    bits: int
+    size: int
+    """bytes of a super-block"""
+    zero: int
+    """A weight is d * (q - zero), and the scales are the d of each 16. With 0 it is d * q + m, and they are d and m."""
+    unpack: Callable[[np.ndarray], Unpacked]
+
+
+def _fields(data: np.ndarray, bits: int, run: int) -> np.ndarray:
+    """Bytes [n, runs * run] as fields of so many bits, [n, fields]: a run's lowest first, then its next."""
+    shifts = np.arange(0, 8, bits, dtype=np.uint8)[:, None]
+    found: np.ndarray = (data.reshape(len(data), -1, 1, run) >> shifts) & np.uint8((1 << bits) - 1)
+    return found.reshape(len(data), -1)
+
+
+def _half(blocks: np.ndarray, at: int) -> np.ndarray:
+    return blocks[:, at : at + 2].copy().view(np.float16).astype(np.float32)
+
+
+def _three(blocks: np.ndarray) -> Unpacked:
+    q = _fields(blocks[:, 32:96], 2, 32) | _fields(blocks[:, :32], 1, 32) << 2
+    scales = (_fields(blocks[:, 96:104], 4, 8) | _fields(blocks[:, 104:108], 2, 4) << 4).view(np.int8) - 32
+    return q.reshape(-1, 8, 32), (_half(blocks, 108) * scales).reshape(-1, 8, 2)
+
+
+def _five(blocks: np.ndarray) -> Unpacked:
+    from gguf.quants import Q4_K
+
+    steps, lows = Q4_K.get_scale_min(blocks[:, 4:16])
+    q = _fields(blocks[:, 48:], 4, 32) | _fields(blocks[:, 16:48], 1, 32) << 4
+    return q.reshape(-1, 8, 32), np.stack([_half(blocks, 0) * steps, -_half(blocks, 2) * lows], axis=-1)
+
+
+def _six(blocks: np.ndarray) -> Unpacked:
+    q = _fields(blocks[:, :128], 4, 64) | _fields(blocks[:, 128:192], 2, 32) << 4
+    return q.reshape(-1, 8, 32), (_half(blocks, 208) * blocks[:, 192:208].view(np.int8)).reshape(-1, 8, 2)
+
+
+K_QUANTS = {"Q3_K": KQuant(3, 110, 4, _three), "Q5_K": KQuant(5, 176, 0, _five), "Q6_K": KQuant(6, 210, 32, _six)}
+"""By ggml's names."""

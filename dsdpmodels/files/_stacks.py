@@ -1,0 +1,184 @@
+"""Families whose layers are no Llama's: which kinds of blocks they stack, and of what sizes.
+
+A layer has two blocks: a *mixer*, which looks at other positions, and an MLP.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from dsdpmodels.base import UnsupportedModel
+
+from .dense import FULL, Family
+
+ATTENTION, DELTA, DENSE, EXPERTS = "attention", "delta", "dense", "experts"
+MIXERS = {FULL: ATTENTION, "linear_attention": DELTA}
+"""By the names in `layer_types`."""
+MOST_LAYERS = 1024
+EXPERT_ROWS = 64
+"""The matrices of an expert have a multiple of so many rows, so that all experts are packed as one matrix."""
+
+
+@dataclass(frozen=True)
+class Delta:
+    """The sizes of a Gated DeltaNet (Yang, Kautz and Hatamizadeh, 2024)."""
+
+    key_heads: int
+    value_heads: int
+    key_dim: int
+    value_dim: int
+    taps: int
+    """positions that its convolution sees"""
+    tiled: bool
+    """value heads take the key heads in turn, as in GGUF files; else neighbours share one"""
+
+
+@dataclass(frozen=True)
+class Experts:
+    """The sizes of a mixture of experts."""
+
+    count: int
+    chosen: int
+    inner: int
+    shared: int
+    """width of the expert that every row takes; 0: there is none"""
+    normalised: bool
+    """the weights of the chosen experts add up to 1"""
+
+
+@dataclass(frozen=True)
+class Stack:
+    """What a configuration says beyond the sizes of a Llama."""
+
+    layers: tuple[tuple[str, str], ...]
+    """the kinds of each layer's two blocks"""
+    rotated: int
+    """leading numbers of an attention head that rope turns"""
+    gated: bool
+    """each query has a gate for what its head finds"""
+    centred: bool
+    """the files have the weights of norms less 1"""
+    delta: Delta | None
+    experts: Experts | None
+
+
+@dataclass(frozen=True)
+class StackFamily(Family):
+    """A family's row in the table."""
+
+    hybrid: bool = False
+    """it has Gated DeltaNet between layers of gated attention with partial rope"""
+    mixture: bool = False
+    converted: bool = False
+    """its tensors are as llama.cpp's converter leaves them: see `Stack.centred` and `Delta.tiled`"""
+
+
+_HYBRID = {
+    "head_dim": 256, "max_position_embeddings": 32768, "partial_rotary_factor": 0.25, "full_attention_interval": 4,
+    "linear_conv_kernel_dim": 4, "linear_key_head_dim": 128, "linear_value_head_dim": 128, "linear_num_key_heads": 16,
+    "linear_num_value_heads": 32, "num_key_value_heads": 4,
+}  # fmt: skip
+_QWEN35 = StackFamily("Qwen3_5ForCausalLM", _HYBRID, head_norms=True, hybrid=True)
+_QWEN35_MOE = replace(
+    _QWEN35,
+    architecture="Qwen3_5MoeForCausalLM",
+    usual=_HYBRID | {"num_key_value_heads": 2, "num_experts_per_tok": 8, "shared_expert_intermediate_size": 512},
+    mixture=True,
+)
+_QWEN3_MOE = StackFamily(
+    "Qwen3MoeForCausalLM",
+    {"num_key_value_heads": 4, "max_position_embeddings": 32768, "num_experts_per_tok": 8, "norm_topk_prob": False},
+    head_norms=True,
+    mixture=True,
+)
+STACKS = {
+    "qwen3_5": replace(_QWEN35, architecture="Qwen3_5ForConditionalGeneration"),
+    "qwen3_5_text": _QWEN35,
+    "qwen3_5_moe": replace(_QWEN35_MOE, architecture="Qwen3_5MoeForConditionalGeneration"),
+    "qwen3_5_moe_text": _QWEN35_MOE,
+    "qwen3_moe": _QWEN3_MOE,
+    "mixtral": StackFamily(
+        "MixtralForCausalLM",
+        {
+            "num_key_value_heads": 8, "max_position_embeddings": 131072, "rms_norm_eps": 1e-5, "rope_theta": 1e6,
+            "num_experts_per_tok": 2,
+        },
+        "always",
+        interleaved=True,
+        mixture=True,
+    ),
+    "qwen35": replace(_QWEN35, converted=True),
+    "qwen35moe": replace(_QWEN35_MOE, converted=True),
+    "qwen3moe": replace(_QWEN3_MOE, converted=True),
+}  # fmt: skip
+"""By `model_type`, which for a GGUF file is its architecture."""
+STACK_ARCHITECTURES = tuple(dict.fromkeys(family.architecture for family in STACKS.values()))
+
+
+def stack_family(config: Mapping[str, Any]) -> StackFamily | None:
+    """The row for a config.json; None: it has none."""
+    family = STACKS.get(str(config.get("model_type")))
+    return family if family and (config.get("architectures") or []) in ([], [family.architecture]) else None
+
+
+def text_fields(config: Mapping[str, Any]) -> Mapping[str, Any]:
+    """The fields of a config.json with those of its text part among them."""
+    inner = config.get("text_config")
+    return {**config, **inner} if isinstance(inner, Mapping) else config
+
+
+def stack_of(family: StackFamily, raw: Mapping[str, Any], head_dim: int, rotated_share: float) -> Stack:
+    """From such fields, with the family's usual ones among them.
+
+    Raises UnsupportedModel, and KeyError, TypeError, ValueError or ArithmeticError for a malformed field.
+    """
+    count, rotated = int(raw["num_hidden_layers"]), int(head_dim * rotated_share)
+    if not 0 < count <= MOST_LAYERS:
+        raise UnsupportedModel(f"num_hidden_layers is {count}")
+    if raw.get("use_sliding_window"):
+        raise UnsupportedModel("use_sliding_window is set")
+    if rotated % 16 or not 0 < rotated <= head_dim or (rotated < head_dim and not family.hybrid):
+        raise UnsupportedModel(f"rope turns {rotated} of a head's {head_dim} numbers")
+    mixers = _mixers(raw, count) if family.hybrid else [ATTENTION] * count
+    plain, step = raw.get("mlp_only_layers") or (), int(raw.get("decoder_sparse_step", 1))
+    mlps = [EXPERTS if family.mixture and at not in plain and (at + 1) % step == 0 else DENSE for at in range(count)]
+    return Stack(
+        layers=tuple(zip(mixers, mlps, strict=True)),
+        rotated=rotated,
+        gated=family.hybrid,
+        centred=family.hybrid and not family.converted,
+        delta=_delta(raw, family.converted) if DELTA in mixers else None,
+        experts=_experts(raw, family) if family.mixture else None,
+    )
+
+
+def _mixers(raw: Mapping[str, Any], count: int) -> list[str]:
+    if not raw.get("layer_types"):
+        return [DELTA if (at + 1) % int(raw["full_attention_interval"]) else ATTENTION for at in range(count)]
+    if unknown := set(raw["layer_types"]) - MIXERS.keys():
+        raise UnsupportedModel(f"layer_types has {min(unknown)!r}")
+    return [MIXERS[name] for name in raw["layer_types"]]
+
+
+def _delta(raw: Mapping[str, Any], tiled: bool) -> Delta:
+    names = ("num_key_heads", "num_value_heads", "key_head_dim", "value_head_dim", "conv_kernel_dim")
+    key_heads, value_heads, key_dim, value_dim, taps = sizes = [int(raw[f"linear_{name}"]) for name in names]
+    if min(sizes) < 1 or key_dim % 8 or value_dim % 8 or value_heads % key_heads:
+        heads = f"{key_heads} key heads of {key_dim} and {value_heads} value heads of {value_dim}"
+        raise UnsupportedModel(f"its linear attention has {heads}, which the kernels do not divide")
+    return Delta(key_heads, value_heads, key_dim, value_dim, taps, tiled)
+
+
+def _experts(raw: Mapping[str, Any], family: StackFamily) -> Experts:
+    count, chosen = int(raw.get("num_experts") or raw["num_local_experts"]), int(raw["num_experts_per_tok"])
+    inner = int(raw.get("moe_intermediate_size") or raw["intermediate_size"])
+    shared = int(raw["shared_expert_intermediate_size"]) if family.hybrid else 0
+    if not 0 < chosen <= count:
+        raise UnsupportedModel(f"a token takes {chosen} of {count} experts")
+    if inner < 1 or inner % EXPERT_ROWS or int(raw["hidden_size"]) % EXPERT_ROWS or shared % 8:
+        raise UnsupportedModel(f"its experts of {raw['hidden_size']} by {inner} are no multiples of {EXPERT_ROWS}")
+    # Of these families, transformers asks for the field only where it is among the usual ones.
+    normalised = "norm_topk_prob" not in family.usual or bool(raw["norm_topk_prob"])
+    return Experts(count, chosen, inner, shared, normalised)

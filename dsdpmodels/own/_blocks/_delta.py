@@ -1,0 +1,240 @@
+"""Gated DeltaNet as a block (Yang, Kautz and Hatamizadeh, 2024), one position at a time.
+
+A head's state is a matrix S [key_dim, value_dim]. A step makes it decay * S + k (v - decay * S^T k) * rate, and finds
+S^T q in it. The columns of S never meet. So a *strip* of them goes through all steps of a forward while it lies in the
+nearest cache: a state is read from memory once, and written only where it becomes a mark. No sum runs across lanes,
+and the bits are the same for any number of threads.
+
+The steps of a forward come as a table (see `_states`). The tape has a row as the products left it, and the convolution
+reads the rows before it there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from decimal import Context, Decimal
+
+import numpy as np
+from llvmlite import ir
+
+from dsdpmodels.files._stacks import Delta
+from dsdpmodels.files.gguf_blocks import Matrix
+from dsdpmodels.files.hf_files import LlamaConfig
+from dsdpmodels.own._steps import sigmoid, silu
+from dsdpmodels.own.jit import LANES, Emitter, f32, f32p, i64, i64p
+from dsdpmodels.own.norms import rmsnorm
+from dsdpmodels.own.panels import GROUP, MANY, padded
+from dsdpmodels.own.team import Part, share
+
+from ._kind import Kernel, Kind, Memory, Size
+from ._states import AFTER, BEFORE, ROW, TAPED, Sizes, States
+from ._tensors import Tensors
+
+STRIPS = (32, 24, 16, 8)
+"""Columns of a strip: the first that divides a head. With 128 rows it has 16 kB."""
+UNIT_EPS = 1e-6
+"""Under the root where queries and keys get the length 1."""
+FORGOTTEN = 1e-20
+"""A smaller decay is taken for 0. It would make denormal numbers, for which some processors take a hundred times as
+long."""
+_DIGITS = Context(prec=30, traps=[])
+
+
+@dataclass(frozen=True)
+class GatedDelta(Kind):
+    """A row of `wide` is [queries | keys | values | a | b | z]. A *prepared* step is [q | k | v | decay | rate]."""
+
+    delta: Delta
+    exact = ("a", "b")
+
+    @classmethod
+    def of(cls, c: LlamaConfig, short: bool) -> GatedDelta:
+        assert c.stack is not None and c.stack.delta is not None
+        return cls(c.hidden, c.eps, c.stack.delta)
+
+    @property
+    def _keys(self) -> int:
+        return self.delta.key_heads * self.delta.key_dim
+
+    @property
+    def _values(self) -> int:
+        return self.delta.value_heads * self.delta.value_dim
+
+    @property
+    def _channels(self) -> int:
+        return 2 * self._keys + self._values
+
+    @property
+    def _gates(self) -> int:
+        """Floats for one number of each value head."""
+        return -(-self.delta.value_heads // LANES) * LANES
+
+    @property
+    def _strip(self) -> int:
+        return next(columns for columns in STRIPS if self.delta.value_dim % columns == 0)
+
+    @property
+    def sizes(self) -> Sizes:
+        d = self.delta
+        return Sizes(self._values // self._strip, d.key_dim * self._strip, self._channels + 2 * self._gates, d.taps)
+
+    @property
+    def _columns(self) -> dict[str, tuple[int, int]]:
+        """Where each product's columns begin in a row, and how many it has."""
+        heads, channels = self.delta.value_heads, self._channels
+        gates = {"a": (channels, heads), "b": (channels + self._gates, heads)}
+        return {"qkv": (0, channels), **gates, "z": (self.sizes.taped, self._values)}
+
+    @property
+    def width(self) -> int:
+        return padded(self.sizes.taped + self._values) + GROUP
+
+    def matrices(self, tensors: Tensors) -> Mapping[str, Sequence[Matrix]]:
+        found = {
+            name: tensors.matrix(f"linear_attn.in_proj_{name}.weight", count, self.hidden)
+            for name, (_, count) in self._columns.items()
+        }
+        return found | {"out": tensors.matrix("linear_attn.out_proj.weight", self.hidden, self._values)}
+
+    def vectors(self, tensors: Tensors) -> Mapping[str, np.ndarray]:
+        d, filled = self.delta, (0, self._gates - self.delta.value_heads)
+        if "linear_attn.A" in tensors:
+            slopes = tensors.numbers("linear_attn.A", d.value_heads)
+        else:  # numpy's exp has other last bits on other processors
+            logs = tensors.numbers("linear_attn.A_log", d.value_heads).tolist()
+            slopes = np.array([-float(_DIGITS.exp(Decimal(log))) for log in logs], np.float32)
+        return {
+            "taps": np.ascontiguousarray(tensors.numbers("linear_attn.conv1d.weight", self._channels, d.taps).T),
+            "slopes": np.pad(slopes, filled),
+            "biases": np.pad(tensors.numbers("linear_attn.dt_bias", d.value_heads), filled),
+            "head norm": tensors.numbers("linear_attn.norm.weight", d.value_dim),
+        }
+
+    def memory(self, size: Size) -> Memory:
+        return States(self.sizes, size)
+
+    def emit(self, e: Kernel) -> None:
+        for name, (first, count) in self._columns.items():
+            e.product(e.matrix(name), (count, self.hidden), e.normed, (e.at(e.wide, first), self.width))
+        count, given = e.common("steps"), [e.common("table"), e.own("number", i64), e.wide, e.common("prepared")]
+        share(e, e.team, self._record(e.module), given, count, MANY)
+        share(e, e.team, self._prepare(e.module), [*given, e.own("taps"), e.own("slopes"), e.own("biases")], count)
+        share(e, e.team, self._scan(e.module), [*given, count], i64(self.sizes.strips))
+        e.for_rows(self._finish(e.module), [e.wide, e.own("head norm")])
+        e.product(e.matrix("out"), (self.hidden, self._values), (e.wide, self.width), e.x, add=True)
+
+    def _word(self, e: Part, step: ir.Value, word: int) -> ir.Value:
+        """Of the table, which these parts are given first."""
+        return e.b.load(e.at(e.given[0], e.b.mul(step, i64(TAPED + self.delta.taps)), word))
+
+    def _taped(self, e: Part, step: ir.Value, tap: int) -> ir.Value:
+        """A row on the tape, of the block whose number these parts are given second. The last tap is the step's own."""
+        return e.at(e.b.inttoptr(self._word(e, step, TAPED + tap), f32p), e.b.mul(e.given[1], i64(self.sizes.taped)))
+
+    def _record(self, module: ir.Module) -> ir.Function:
+        """Put the rows of some steps on the tape."""
+        e = Part(module, "record", [i64p, i64, f32p])
+        b = e.b
+        with e.loop(e.first, e.last) as step:
+            row, taped = self._word(e, step, ROW), self._taped(e, step, self.delta.taps - 1)
+            with b.if_then(b.icmp_signed(">=", row, i64(0))), e.loop(i64(0), i64(self.sizes.taped), LANES) as i:
+                e.store8(e.load8(e.at(e.given[2], b.mul(row, i64(self.width)), i)), e.at(taped, i))
+        return e.finish()
+
+    def _prepare(self, module: ir.Module) -> ir.Function:
+        """Convolution, lengths and gates of some steps."""
+        e, d = Part(module, "prepare", [i64p, i64, f32p, f32p, f32p, f32p, f32p]), self.delta
+        b, (prepared, taps, slopes, biases) = e.b, e.given[3:]
+        with e.loop(e.first, e.last) as step:
+            out = e.at(prepared, b.mul(step, i64(self.sizes.taped)))
+            window = [self._taped(e, step, tap) for tap in range(d.taps)]
+            with e.loop(i64(0), i64(self._channels), LANES) as i:
+                total = e.const8(0.0)
+                for tap, row in enumerate(window):
+                    total = e.fma(e.load8(e.at(taps, i, tap * self._channels)), e.load8(e.at(row, i)), total)
+                e.store8(silu(e, total), e.at(out, i))
+            for first, length in ((0, d.key_dim**-0.5), (self._keys, 1.0)):
+                with e.loop(i64(first), i64(first + self._keys), d.key_dim) as head:
+                    _give_length(e, e.at(out, head), d.key_dim, length)
+            with e.loop(i64(0), i64(self._gates), LANES) as i:
+                for_decay, for_rate = (e.load8(e.at(window[-1], i, self._columns[name][0])) for name in "ab")
+                time = _softplus(e, b.fadd(for_decay, e.load8(e.at(biases, i))))
+                decay = e.exp8(b.fmul(e.load8(e.at(slopes, i)), time))
+                decay = b.select(b.fcmp_ordered("<", decay, e.const8(FORGOTTEN)), e.const8(0.0), decay)
+                e.store8(decay, e.at(out, i, self._channels))
+                e.store8(sigmoid(e, for_rate), e.at(out, i, self._channels + self._gates))
+        return e.finish()
+
+    def _scan(self, module: ir.Module) -> ir.Function:
+        """Some strips through all steps. What a row finds is written over the beginning of the row."""
+        e, d = Part(module, "scan", [i64p, i64, f32p, f32p, i64]), self.delta
+        b, (_, number, wide, prepared, steps) = e.b, e.given
+        lanes = range(0, self._strip, LANES)
+        with e.loop(e.first, e.last) as strip, e.loop(i64(0), steps) as step:
+            column, of_all = b.mul(strip, i64(self._strip)), b.add(b.mul(number, i64(self.sizes.strips)), strip)
+            head = b.sdiv(column, i64(d.value_dim))
+            key_head = b.srem(head, i64(d.key_heads)) if d.tiled else b.sdiv(head, i64(d.value_heads // d.key_heads))
+            before, after = (self._state(e, step, place, of_all) for place in (BEFORE, AFTER))
+            given = e.at(prepared, b.mul(step, i64(self.sizes.taped)))
+            query = e.at(given, b.mul(key_head, i64(d.key_dim)))
+            decay, rate = (e.splat(b.load(e.at(given, head, self._channels + at))) for at in (0, self._gates))
+            known, found = ([e.var(e.const8(0.0)) for _ in lanes] for _ in range(2))
+            with e.loop(i64(0), i64(d.key_dim)) as k:
+                key, line = e.splat(b.load(e.at(query, k, self._keys))), b.mul(k, i64(self._strip))
+                for cell, at in zip(known, lanes):
+                    e.set(cell, e.fma(key, e.load8(e.at(before, line, at)), e.get(cell)))
+            values = [e.load8(e.at(given, column, 2 * self._keys + at)) for at in lanes]
+            news = [b.fmul(b.fsub(value, b.fmul(decay, e.get(cell))), rate) for value, cell in zip(values, known)]
+            with e.loop(i64(0), i64(d.key_dim)) as k:
+                asked, key = (e.splat(b.load(e.at(query, k, at))) for at in (0, self._keys))
+                line = b.mul(k, i64(self._strip))
+                for cell, new, at in zip(found, news, lanes):
+                    state = e.fma(key, new, b.fmul(decay, e.load8(e.at(before, line, at))))
+                    e.store8(state, e.at(after, line, at))
+                    e.set(cell, e.fma(asked, state, e.get(cell)))
+            row = self._word(e, step, ROW)
+            with b.if_then(b.icmp_signed(">=", row, i64(0))):
+                for cell, at in zip(found, lanes):
+                    e.store8(e.get(cell), e.at(wide, b.mul(row, i64(self.width)), column, at))
+        return e.finish()
+
+    def _state(self, e: Part, step: ir.Value, place: int, strip: ir.Value) -> ir.Value:
+        first, by_strip, by_thread = (self._word(e, step, place + word) for word in range(3))
+        return e.at(e.b.inttoptr(first, f32p), e.b.mul(strip, by_strip), e.b.mul(e.worker, by_thread))
+
+    def _finish(self, module: ir.Module) -> ir.Function:
+        """Norm what each head has found for some rows, and gate it."""
+        norm, size = rmsnorm(module, "head_norm", self.delta.value_dim, self.eps), i64(self.delta.value_dim)
+        e = Part(module, "finish", [f32p, f32p])
+        with e.loop(e.first, e.last) as r:
+            row = e.at(e.given[0], e.b.mul(r, i64(self.width)))
+            e.b.call(norm, [row, size, i64(self.delta.value_heads), e.given[1], row, size])
+            with e.loop(i64(0), i64(self._values), LANES) as i:
+                gate = silu(e, e.load8(e.at(row, i, self.sizes.taped)))
+                e.store8(e.b.fmul(e.load8(e.at(row, i)), gate), e.at(row, i))
+        return e.finish()
+
+
+def _give_length(e: Emitter, vector: ir.Value, size: int, length: float) -> None:
+    b, squares = e.b, e.var(e.const8(0.0))
+    with e.loop(i64(0), i64(size), LANES) as i:
+        value = e.load8(e.at(vector, i))
+        e.set(squares, e.fma(value, value, e.get(squares)))
+    scale = e.splat(b.fdiv(f32(length), e.unary("llvm.sqrt", b.fadd(e.sum8(e.get(squares)), f32(UNIT_EPS)))))
+    with e.loop(i64(0), i64(size), LANES) as i:
+        e.store8(b.fmul(e.load8(e.at(vector, i)), scale), e.at(vector, i))
+
+
+def _softplus(e: Emitter, x: ir.Value) -> ir.Value:
+    """log(1 + exp(x)) of each lane, as max(x, 0) + 2 atanh(t / (2 + t)) with t = exp(-|x|).
+
+    That argument is at most 1/3, so eight terms of the series are exact in float32.
+    """
+    b = e.b
+    t = e.exp8(b.fneg(e.unary("llvm.fabs", x)))
+    s = b.fdiv(t, b.fadd(e.const8(2.0), t))
+    square, series = b.fmul(s, s), e.const8(0.0)
+    for power in range(15, 0, -2):
+        series = e.fma(series, square, e.const8(2 / power))
+    return e.fma(series, s, b.select(b.fcmp_ordered(">", x, e.const8(0.0)), x, e.const8(0.0)))

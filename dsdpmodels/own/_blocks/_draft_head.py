@@ -1,0 +1,72 @@
+"""The draft head that a model brings along (multi-token prediction, as in DeepSeek-V3): one more layer of attention.
+
+Its row at position p takes token p and the target's hidden state of position p - 1, and guesses token p + 1.
+That is a function of the path again, so its keys and values lie in the slots that the target's do.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+
+import numpy as np
+
+from dsdpmodels.base import MAX_GUESSES, UnsupportedModel
+from dsdpmodels.files._stack_names import DRAFT_HEAD
+from dsdpmodels.files._stacks import ATTENTION
+from dsdpmodels.files.gguf_blocks import Matrix, floats
+from dsdpmodels.own._trail import Route
+from dsdpmodels.own.llama import Head, Llama
+from dsdpmodels.own.packing import InMemory
+
+from ._kind import Rows
+from ._stack import Block, Forward, plan_layer
+from ._tensors import Tensors
+
+log = logging.getLogger("dsdp.models")
+
+
+class DraftHead:
+    """See `_guessing.ComputesGuesses`."""
+
+    def __init__(self, model: Llama, weights: Mapping[str, Matrix]) -> None:
+        """`weights`: those of the head. Raises UnsupportedModel."""
+        c = model.config
+        assert c.stack is not None
+        around, layer = (Tensors(weights, DRAFT_HEAD + name, c.stack.centred) for name in ("", "layers.0."))
+        self._model = model
+        self._norms = [around.norm(f"pre_fc_norm_{name}.weight", c.hidden) for name in ("embedding", "hidden")]
+        self._final = around.norm("norm.weight", c.hidden)
+        self._merge = Head(model, around.matrix("fc.weight", c.hidden, 2 * c.hidden)[0])
+        blocks = plan_layer(c, layer, (ATTENTION, c.stack.layers[-1][1]), model.q4)
+        place = InMemory(sum(packing.size_of(parts) for block in blocks for packing, parts in block.matrices.values()))
+        self._blocks = [Block(c, block, model.short, place) for block in blocks]
+        self.make_room()
+
+    def make_room(self) -> None:
+        """As much as the model has now. Raises ModelError."""
+        model = self._model
+        self._forward = Forward(self._blocks, model.slots + MAX_GUESSES, model.max_context, model.threads)
+
+    def forward(
+        self, tokens: np.ndarray, before: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray
+    ) -> np.ndarray:
+        """See `_guessing.ComputesGuesses`."""
+        halves = map(self._normed, (floats(self._model.embedding[tokens]), before), self._norms)
+        rows = self._merge.logits(np.concatenate([*halves], axis=1))
+        return self._normed(self._forward(self._model.team, rows, Rows(Route(), positions, slots, paths)), self._final)
+
+    def _normed(self, rows: np.ndarray, weight: np.ndarray) -> np.ndarray:
+        found: np.ndarray = rows / np.sqrt(np.square(rows).mean(1, keepdims=True) + self._model.config.eps) * weight
+        return found
+
+
+def open_draft_head(name: str, model: Llama, weights: Mapping[str, Matrix]) -> DraftHead | None:
+    """Of the model called `name`, from its tensors that begin with `DRAFT_HEAD`. None: it has none that is of use."""
+    if not weights:
+        return None
+    try:
+        return DraftHead(model, weights)
+    except UnsupportedModel as error:
+        log.warning("%s: its draft head is left out, which changes no text: %s", name, error)
+        return None

@@ -1,0 +1,90 @@
+"""Where recurrent states lie during a forward: a `Route` of the trail as the table of steps that a kernel follows."""
+
+from __future__ import annotations
+
+import weakref
+from collections import deque
+from typing import NamedTuple
+
+import numpy as np
+
+from dsdpmodels.own.jit import aligned
+
+from ._kind import Memory, Rows, Size, Words
+
+BEFORE, AFTER, ROW, TAPED = 0, 3, 6, 7
+"""The words of a step: two `Place`s, its row or -1, and from `TAPED` on the addresses of its window."""
+ALL = "all blocks"
+"""Marks and tape have one entry, where they could have one for each layer."""
+
+
+class Sizes(NamedTuple):
+    """Of one block, in floats."""
+
+    strips: int
+    """of a state, each of which goes through the steps by itself"""
+    strip: int
+    taped: int
+    """a row on the tape"""
+    taps: int
+    """rows of a step's window, which ends with its own"""
+
+
+class Place(NamedTuple):
+    """Of a state. A mark has all strips. On the way only one of them is there at a time, for each thread."""
+
+    address: int
+    by_strip: int
+    by_thread: int
+
+
+Window = tuple[np.ndarray, ...]
+
+
+class States(Memory):
+    """The states of all blocks of a recurrent kind. What it keeps is in the marks and on the tape of the trail."""
+
+    def __init__(self, sizes: Sizes, size: Size) -> None:
+        self._sizes, self._blocks, self._threads = sizes, size.blocks, size.threads
+        self._zeros = np.zeros(max(sizes.strip, size.blocks * sizes.taped), np.float32)
+        self._empty: tuple[Place, Window] = Place(self._zeros.ctypes.data, 0, 0), (self._zeros,) * (sizes.taps - 1)
+        # Each round gives up a mark and makes one. New memory for it would have to be cleared by the system first.
+        self._spare: deque[np.ndarray] = deque(maxlen=1)
+        self._on_the_way = self._prepared = np.empty(0, np.float32)
+
+    def of_block(self, number: int) -> Words:
+        return {"number": number}
+
+    def of_forward(self, rows: Rows) -> Words:
+        route, sizes = rows.route, self._sizes
+        if len(self._prepared) < len(route.steps):
+            self._prepared = aligned((len(route.steps), sizes.taped), np.float32)
+            self._on_the_way = aligned((len(route.steps), self._threads, sizes.strip), np.float32)
+        first, each = self._on_the_way.ctypes.data, self._on_the_way.strides[0]
+        free = [Place(first + number * each, 0, sizes.strip) for number in reversed(range(len(route.steps)))]
+        known = {slot: (self._place(mark.states[ALL][0]), mark.states[ALL][1]) for slot, mark in route.starts.items()}
+        last_child, table = {step.parent: step.slot for step in route.steps}, []
+        for slot, parent, row, taken in route.steps:
+            if row is not None:
+                taken[ALL] = np.empty((self._blocks, sizes.taped), np.float32)
+            # A state is missing only where a head builds on slots that it has overwritten. No row is right then.
+            before, window = known.get(parent, self._empty)
+            window = (*window, taken[ALL])
+            if last_child[parent] == slot and before.by_thread:
+                free.append(before)  # so a chain stays in one place
+            if slot in route.marks:
+                route.marks[slot].states[ALL] = (state := self._new_mark()), window[1:]
+            after = self._place(state) if slot in route.marks else free.pop() if slot in last_child else free[-1]
+            known[slot] = after, window[1:]
+            table.append([*before, *after, -1 if row is None else row, *(each.ctypes.data for each in window)])
+        return {"table": np.array(table, np.int64), "steps": len(table), "prepared": self._prepared}
+
+    def _place(self, state: np.ndarray) -> Place:
+        return Place(state.ctypes.data, self._sizes.strip, 0)
+
+    def _new_mark(self) -> np.ndarray:
+        shape = self._blocks, self._sizes.strips, self._sizes.strip
+        room = self._spare.pop() if self._spare else aligned(shape, np.float32)
+        state = room.view()
+        weakref.finalize(state, self._spare.append, room).atexit = False
+        return state

@@ -1,0 +1,68 @@
+"""Guesses of a target's own draft head: which rows the head has yet to read, and how one guess leads to the next."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Sequence
+from typing import Protocol
+
+import numpy as np
+
+from dsdpmodels.base import MAX_GUESSES, Choose
+
+from .engine import Engine
+
+
+class ComputesGuesses(Protocol):
+    """A draft head with `MAX_GUESSES` slots more than its target."""
+
+    def forward(
+        self, tokens: np.ndarray, before: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray
+    ) -> np.ndarray:
+        """As `ComputesRows.forward`. `before`, float32 [rows, hidden]: the hidden state of the position before each."""
+        ...
+
+
+class Guessing:
+    """A draft head beside the engine of its target."""
+
+    def __init__(self, engine: Engine, head: ComputesGuesses, logits: Callable[[np.ndarray], np.ndarray]) -> None:
+        """`logits`: the target's output head."""
+        self._engine, self._head, self._logits = engine, head, logits
+
+    def read(self, key: Hashable, prefix: Sequence[int]) -> None:
+        """Have the head read what the target has computed of a text, so that its first guess does not take long."""
+        path = self._engine.path(key, prefix)
+        self._compute(prefix, path, self._unread(path))
+
+    def guess(self, key: Hashable, prefix: Sequence[int], count: int, choose: Choose) -> list[int]:
+        """See `Guesses`."""
+        engine, known = self._engine, len(prefix) - 1
+        count, computed = min(count, MAX_GUESSES, engine.model.max_context - len(prefix)), engine.path(key, prefix[:-1])
+        if count < 1 or not 0 < len(computed) == known:
+            return []
+        # The target has no slots yet for the last token and for guesses. The head has some of its own for them.
+        path = np.concatenate([computed, engine.capacity + np.arange(count, dtype=np.int32)])
+        hidden, guesses = self._compute(prefix, path, np.append(self._unread(computed), known)), list[int]()
+        while (token := choose(self._logits(hidden)[0], guesses)) is not None:
+            guesses.append(token)
+            if len(guesses) == count:
+                break
+            at = np.array([known + len(guesses)], np.int32)
+            hidden = self._head.forward(np.array([token]), hidden, at, path[at], path[None])
+        return guesses
+
+    def _unread(self, path: np.ndarray) -> np.ndarray:
+        """The positions of a path that the head has not read. They count as read from now on."""
+        positions = np.flatnonzero(self._engine.unread[path])
+        self._engine.unread[path[positions]] = False
+        return positions
+
+    def _compute(self, text: Sequence[int], path: np.ndarray, positions: np.ndarray) -> np.ndarray:
+        """The head's rows at some positions, from the target's hidden states. Returns the last one's: [1, hidden]."""
+        found = np.empty(0, np.float32)
+        for start in range(0, len(positions), self._engine.max_rows):
+            at = positions[start : start + self._engine.max_rows].astype(np.int32)
+            before = self._engine.hidden_in(path[np.maximum(at - 1, 0)]) * (at > 0)[:, None]
+            tokens = np.array([text[position] for position in at.tolist()])
+            found = self._head.forward(tokens, before, at, path[at], np.tile(path[: at[-1] + 1], (len(at), 1)))
+        return found[-1:]

@@ -1,0 +1,152 @@
+"""Weights of three, five and six bits, as the K-quants of GGUF files have them, in one bit more than that.
+
+Rows are rounded to bytes as for four bits (see `quantised`), and a block's products are exact sums of integers too.
+
+Layout of 8 columns x 32 k: two half-precision scales of each column (see `KQuant`), then the *planes* of q, its low
+bits first. A plane of w bits takes w vectors of eight 32-bit words, a column per lane. Byte b of a word holds the
+fields of k = 4j + b for 8 / w values of j, so that a shift and a mask give the factors of four k.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+from llvmlite import ir
+
+from dsdpmodels.files._k_quants import K_QUANTS
+from dsdpmodels.files.gguf_blocks import Blocks, Matrix
+
+from ._isa import InstructionSet
+from .jit import LANES, Allocate, Emitter, f32p, i32, i32p, i32x8, i64
+from .panels import TILE, Kind, keep_sums, padded, sums_before
+from .products import i8
+from .quantised import BLOCK, RECORD, Nibbles
+from .rounding import part_by_part
+
+PLANES = {3: (2, 1), 5: (4, 1), 6: (4, 2)}
+"""The bits of each plane, by those of a weight."""
+STEPS = BLOCK // 4
+"""Words of a rounded row's block. Each meets one vector of weights."""
+EACH_BYTE = 0x01010101
+
+
+def _fields(bits: int, step: int) -> Iterator[tuple[int, int, int, int]]:
+    """For each plane: the vector that holds a step's field, its place in a byte, its place in q, and its mask."""
+    below = 0
+    for width in PLANES[bits]:
+        yield 1 + below + step * width // 8, step * width % 8, below, EACH_BYTE * ((1 << width) - 1)
+        below += width
+
+
+def planes_bytes(bits: int, n: int, k: int) -> int:
+    """The size of a packed matrix [N, K]."""
+    return 4 * (bits + 1) * padded(n) * k // BLOCK
+
+
+def pack_planes(bits: int, weights: Sequence[Matrix], allocate: Allocate) -> np.ndarray:
+    """Pack K-quants of so many bits that lie one below the other: uint32 [padded(N) / 8, K / 32, bits + 1, 8].
+
+    N of all but the last are multiples of 8. Raises UnsupportedModel for a scale that is no number.
+    """
+    n, blocks = sum(weight.shape[0] for weight in weights), weights[0].shape[1] // BLOCK
+    packed = allocate((padded(n) // LANES, blocks, bits + 1, LANES), np.uint32)
+    packed[n // LANES :] = 0
+
+    def pack_rows(first: int, rows: Matrix) -> None:
+        assert isinstance(rows, Blocks)
+        q, scales = (np.pad(each, ((0, -len(each) % LANES), (0, 0), (0, 0))) for each in rows.k_quant())
+        panels = packed[first // LANES :][: len(q) // LANES]
+        words = np.ascontiguousarray(q.view(np.uint32).reshape(-1, LANES, blocks, STEPS).transpose(3, 0, 2, 1))
+        planes = np.zeros((bits + 1, *words.shape[1:]), np.uint32)
+        for step, word in enumerate(words):
+            for vector, shift, below, mask in _fields(bits, step):
+                planes[vector] |= (word >> below & mask) << shift
+        panels[:] = planes.transpose(1, 2, 0, 3)
+        by_scale = scales.reshape(-1, LANES, blocks, 2).transpose(0, 2, 3, 1)
+        panels[:, :, 0].view(np.float16)[:] = by_scale.reshape(-1, blocks, 2 * LANES)
+
+    part_by_part(weights, pack_rows)
+    return packed
+
+
+class Planes(Kind):
+    """Weights of `bits`, values of eight. Behind a row's block as `Nibbles` has it lie two more words: what the zero of
+    the weights takes from the sum of each 16 products.
+    """
+
+    block, record = BLOCK, RECORD + 2
+    streams, strip = 1, 2048
+
+    def __init__(self, bits: int, isa: InstructionSet) -> None:
+        self.name, self.tallest = f"i{bits}", isa.tallest(bits)
+        self._bits, self._isa = bits, isa
+        self._zero = next(kind.zero for kind in K_QUANTS.values() if kind.bits == bits)
+        self._words = (bits + 1) * LANES
+
+    def place(self, b: ir.IRBuilder, k: ir.Value) -> ir.Value:
+        return b.mul(b.sdiv(k, i64(BLOCK)), i64(self._words))
+
+    def panel(self, b: ir.IRBuilder, depth: ir.Value) -> ir.Value:
+        return self.place(b, depth)
+
+    def rounding(self, module: ir.Module) -> ir.Function:
+        to_bytes = Nibbles(isa=self._isa).rounding(module)
+        e = Emitter(module, f"round_row_{self.name}", [f32p, i64, i32p, i64])
+        _, depth, out, stride = e.fn.args
+        b = e.b
+        b.call(to_bytes, e.fn.args)
+        with e.loop(i64(0), b.sdiv(depth, i64(BLOCK))) as block:
+            record = e.at(out, b.mul(block, stride))
+            for half in (0, 1):
+                values = b.sext(e.load8(e.at(record, half * STEPS // 2), ir.VectorType(i8, 16)), ir.VectorType(i32, 16))
+                total = e.call("llvm.vector.reduce.add.v16i32", i32, values)
+                b.store(b.mul(total, i32(-self._zero)), e.at(record, RECORD + half))
+        return e.finish()
+
+    def tile(self, module: ir.Module, rows: int, together: int) -> ir.Function:
+        e = Emitter(module, f"tile_{self.name}_{rows}x{together}", TILE)
+        x, stride, depth, w, first, last, ahead, pace, sums = e.fn.args
+        b, panel = e.b, self.panel(e.b, depth)
+        totals = sums_before(e, sums, first, rows * together)
+        values = e.var(e.at(x, b.mul(b.sdiv(first, i64(BLOCK)), stride)))
+        weights, fetched = e.var(e.at(w, self.place(b, first))), e.var(ahead)
+        with e.loop(first, last, BLOCK):
+            record, block, fetching = e.get(values), e.get(weights), e.get(fetched)
+            records = [e.at(record, r * self.record) for r in range(rows)]
+            for p in range(together):
+                self._block(e, e.at(block, b.mul(panel, i64(p))), records, totals[p::together])
+                for line in range(0, self._words, 2 * LANES):
+                    e.prefetch(e.at(fetching, b.mul(panel, i64(p)), line))
+            e.set(fetched, e.at(fetching, b.sdiv(b.mul(pace, i64(self._bits + 1)), i64(2))))
+            e.set(values, e.at(record, stride))
+            e.set(weights, e.at(block, self._words))
+        keep_sums(e, totals, sums)
+        return e.finish()
+
+    def _block(self, e: Emitter, panel: ir.Value, rows: Sequence[ir.Value], totals: Sequence[ir.Value]) -> None:
+        """Add one panel's products of a block to each row's total, 16 k at a time."""
+        b, isa, largest = e.b, self._isa, (1 << self._bits) - 1
+        scales = [isa.halves(e, e.at(panel, at)) for at in (0, LANES // 2)]
+        for half, first in enumerate((0, STEPS // 2)):
+            q = [self._weights(e, panel, step) for step in range(first, first + STEPS // 2)]
+            for row, total in zip(rows, totals):
+                scale, sum_of_row = (e.splat(b.load(b.bitcast(e.at(row, STEPS + at), f32p))) for at in (0, 1))
+                whole = isa.small_sums(e, q, e.at(row, first), largest)
+                if self._zero:
+                    whole = b.add(whole, e.splat(b.load(e.at(row, RECORD + half))))
+                e.set(total, e.fma(e.floats(whole), b.fmul(scales[half if self._zero else 0], scale), e.get(total)))
+                if half and not self._zero:
+                    e.set(total, e.fma(scales[1], sum_of_row, e.get(total)))
+
+    def _weights(self, e: Emitter, panel: ir.Value, step: int) -> ir.Value:
+        """i32x8: four neighbouring q of each column, a byte each."""
+        b, fields = e.b, []
+        for vector, shift, below, mask in _fields(self._bits, step):
+            word = e.load8(e.at(panel, vector * LANES), i32x8)
+            word = (b.lshr if shift > below else b.shl)(word, i32x8([abs(shift - below)] * LANES))
+            fields.append(b.and_(word, i32x8([mask << below] * LANES)))
+        return b.or_(*fields)
+
+    def scales(self, e: Emitter, panels: Sequence[ir.Value], depth: ir.Value) -> list[ir.Value]:
+        return []

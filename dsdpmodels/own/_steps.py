@@ -1,0 +1,111 @@
+"""What a forward does to its rows between two products, each as work that a team can share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from llvmlite import ir
+
+from .jit import LANES, Emitter, f32p, i16p, i32p, i64
+from .norms import before_rope
+from .shape import Shape
+from .team import Part
+
+
+def _rope(module: ir.Module, shape: Shape, short: bool) -> ir.Function:
+    """Rotate and scale queries in place, rotate keys into their slot (halves convention), copy values into it.
+
+    With `short`, slots hold bfloat16.
+    """
+    width, half, queries = shape.head_dim, shape.turned // 2, shape.heads * shape.head_dim
+    cell = i16p if short else f32p
+    e = Emitter(module, "rope", [f32p, f32p, f32p, cell, cell, i64])
+    store = e.store8_bf16 if short else e.store8
+    qkv, cos, sin, key, value, slots = e.fn.args
+    b = e.b
+    plane = b.mul(slots, i64(width))  # elements between one kv head's slots and the next one's
+
+    def rotate(source: ir.Value) -> Iterator[tuple[ir.Value, ir.Value]]:
+        """Vectors and their places in a head."""
+        with e.loop(i64(0), i64(half), LANES) as i:
+            c, s = e.load8(e.at(cos, i)), e.load8(e.at(sin, i))
+            low, high = e.load8(e.at(source, i)), e.load8(e.at(source, i, half))
+            for offset, turned in (
+                (0, b.fsub(b.fmul(low, c), b.fmul(high, s))),
+                (half, b.fadd(b.fmul(high, c), b.fmul(low, s))),
+            ):
+                yield turned, b.add(i, i64(offset))
+        if shape.turned < width:
+            with e.loop(i64(shape.turned), i64(width), LANES) as i:
+                yield e.load8(e.at(source, i)), i
+
+    with e.loop(i64(0), i64(shape.heads)) as h:
+        head = e.at(qkv, b.mul(h, i64(width)))
+        for turned, place in rotate(head):
+            e.store8(b.fmul(turned, e.const8(width**-0.5)), e.at(head, place))
+    with e.loop(i64(0), i64(shape.kv_heads)) as h:
+        source, target = e.at(qkv, queries, b.mul(h, i64(width))), b.mul(h, plane)
+        for turned, place in rotate(source):
+            store(turned, e.at(key, target, place))
+        values = e.at(source, shape.kv_heads * width)
+        with e.loop(i64(0), i64(width), LANES) as i:
+            store(e.load8(e.at(values, i)), e.at(value, target, i))
+    return e.finish()
+
+
+def silu(e: Emitter, x: ir.Value) -> ir.Value:
+    """x / (1 + exp(-x)) of each lane."""
+    return e.b.fdiv(x, e.b.fadd(e.const8(1.0), e.exp8(e.b.fneg(x))))
+
+
+def sigmoid(e: Emitter, x: ir.Value) -> ir.Value:
+    """1 / (1 + exp(-x)) of each lane."""
+    return e.b.fdiv(e.const8(1.0), e.b.fadd(e.const8(1.0), e.exp8(e.b.fneg(x))))
+
+
+def _silu(module: ir.Module, inner: int) -> ir.Function:
+    """gate = gate / (1 + exp(-gate)) * up, written over the gate; a row is [gate | up]."""
+    e = Emitter(module, module.get_unique_name("silu"), [f32p, i64, i64])
+    x, ldx, rows = e.fn.args
+    b = e.b
+    with e.loop(i64(0), rows) as r:
+        row = e.at(x, b.mul(r, ldx))
+        with e.loop(i64(0), i64(inner), LANES) as i:
+            gate, up = e.load8(e.at(row, i)), e.load8(e.at(row, i, inner))
+            e.store8(b.fmul(silu(e, gate), up), e.at(row, i))
+    return e.finish()
+
+
+def norm_rows(module: ir.Module, norm: ir.Function) -> ir.Function:
+    """A function of `norms.rmsnorm`, for some rows."""
+    e = Part(module, "norm_rows", [f32p, i64, f32p, f32p, i64])
+    x, ldx, weight, out, ldo = e.given
+    b = e.b
+    rows = b.sub(e.last, e.first)
+    b.call(norm, [e.at(x, b.mul(e.first, ldx)), ldx, rows, weight, e.at(out, b.mul(e.first, ldo)), ldo])
+    return e.finish()
+
+
+def silu_rows(module: ir.Module, inner: int) -> ir.Function:
+    """The activation of an MLP of this width, for some rows."""
+    activation = _silu(module, inner)
+    e = Part(module, module.get_unique_name("silu_rows"), [f32p, i64])
+    x, ldx = e.given
+    e.b.call(activation, [e.at(x, e.b.mul(e.first, ldx)), ldx, e.b.sub(e.last, e.first)])
+    return e.finish()
+
+
+def rope_rows(module: ir.Module, shape: Shape, short: bool) -> ir.Function:
+    """Queries, keys and values of some rows."""
+    prepare, rope, cell = before_rope(module, shape), _rope(module, shape, short), i16p if short else f32p
+    e = Part(module, "rope_rows", [f32p, i64, i32p, i32p, f32p, f32p, cell, cell, i64, f32p, f32p, f32p])
+    wide, ldw, positions, slots, cos, sin, keys, values, pool, *prepared = e.given
+    b = e.b
+    with e.loop(e.first, e.last) as r:
+        slot = b.mul(b.sext(b.load(e.at(slots, r)), i64), i64(shape.head_dim))
+        angle = b.mul(b.sext(b.load(e.at(positions, r)), i64), i64(shape.turned // 2))
+        row = e.at(wide, b.mul(r, ldw))
+        if prepare is not None:
+            b.call(prepare, [row, *prepared])
+        b.call(rope, [row, e.at(cos, angle), e.at(sin, angle), e.at(keys, slot), e.at(values, slot), pool])
+    return e.finish()

@@ -1,0 +1,109 @@
+"""Tiny random models of the families with blocks, as folders and GGUF files, with what transformers makes of them."""
+
+from __future__ import annotations
+
+import copy
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from safetensors.torch import load_file, save_file
+
+from dsdplab.bench.hf_gguf import write_gguf_of
+from dsdplab.bench.random_models import VOCABULARY, random_model, write_folder
+from dsdpmodels.base import TreeRequest
+from dsdpmodels.compute import Compute
+from dsdpmodels.files.models_store import ModelFiles, locate
+from dsdpmodels.loading import load_target
+from tests.models.popular_gguf import _tokenizer
+
+DENSE, MIXTURE = "qwen3_5_text", "qwen3_5_moe_text"
+FAMILIES = (DENSE, MIXTURE, "qwen3_moe", "mixtral")
+NORMS = ("pre_fc_norm_embedding", "pre_fc_norm_hidden", "norm")
+TEXT = np.random.default_rng(5).integers(0, VOCABULARY, 75).tolist()
+
+
+@dataclass
+class Tiny:
+    """One model. Those of Qwen 3.5 have a draft head."""
+
+    family: str
+    root: Path
+    changes: dict[str, Any]
+
+    @cached_property
+    def model(self) -> Any:
+        return random_model(self.family, **self.changes)
+
+    @cached_property
+    def head(self) -> dict[str, torch.Tensor]:
+        """By the names that Qwen's folders have. Its layer is the last one of another such model."""
+        if self.family not in (DENSE, MIXTURE):
+            return {}
+        width, seeded = self.model.config.hidden_size, torch.Generator().manual_seed(2)
+        shapes = {"fc": (width, 2 * width)} | dict.fromkeys(NORMS, (width,))
+        found = {f"{name}.weight": 0.08 * torch.randn(shape, generator=seeded) for name, shape in shapes.items()}
+        found |= {f"layers.0.{name}": value for name, value in self._head_layer.state_dict().items()}
+        return {f"mtp.{name}": value.bfloat16().float() for name, value in found.items()}
+
+    @cached_property
+    def _head_layer(self) -> Any:
+        return random_model(self.family, seed=2, **self.changes).model.layers[-1]
+
+    @cached_property
+    def folder(self) -> ModelFiles:
+        write_folder(self.model, self.root / "folder")
+        weights = self.root / "folder" / "model.safetensors"
+        save_file({name: value.clone() for name, value in (load_file(weights) | self.head).items()}, weights)
+        return locate(str(self.root / "folder"))
+
+    def gguf(self, kind: str = "F32") -> ModelFiles:
+        path = self.root / f"{kind}.gguf"
+        if not path.exists():
+            write_gguf_of(self.model, path, kind, self.head, _tokenizer("qwen2"))
+        return locate(str(path))
+
+    @cached_property
+    @torch.inference_mode()
+    def logits(self) -> np.ndarray:
+        """Of transformers, behind each position of `TEXT`."""
+        return self.model(input_ids=torch.tensor([TEXT]), use_cache=False).logits[0].numpy()
+
+    @torch.inference_mode()
+    def guessed(self, text: list[int], guesses: list[int], shift: int = 1) -> np.ndarray:
+        """The head's logits behind a text and some guesses, from the modules of transformers."""
+        inner, norms = self.model.model, {}
+        for name in NORMS:
+            norms[name] = copy.deepcopy(inner.norm)
+            norms[name].weight.data = self.head[f"mtp.{name}.weight"]
+        before = inner(input_ids=torch.tensor([text]), use_cache=False).last_hidden_state.roll(shift, 1)
+        before[:, :shift] = 0
+        for count in range(len(guesses) + 1):
+            ids = torch.tensor([text + guesses[:count]])
+            halves = norms["pre_fc_norm_embedding"](inner.embed_tokens(ids)), norms["pre_fc_norm_hidden"](before)
+            rows, length = torch.cat(halves, -1) @ self.head["mtp.fc.weight"].T, ids.shape[1]
+            turned = inner.rotary_emb(rows, torch.arange(length).expand(3, 1, -1))
+            mask = torch.full((length, length), -torch.inf).triu(1)[None, None]
+            own = norms["norm"](self._head_layer(rows, position_embeddings=turned, attention_mask=mask))[:, -1:]
+            before = torch.cat([before, own], 1)
+        return self.model.lm_head(own)[0, 0].numpy()
+
+
+def target_of(files: ModelFiles, threads: int = 1, engine: str = "own") -> Any:
+    return load_target(files, compute=Compute(engine, "cpu", threads, cache_tokens=2048, max_context=600))
+
+
+def logits_of(target: Any, text: list[int] = TEXT) -> np.ndarray:
+    """Behind each position of a text."""
+    (rows,) = target.score([TreeRequest("all", text[:1], text[1:], range(len(text) - 1))])
+    found = np.stack([rows.row(node) for node in range(len(text))])
+    target.release("all")
+    return found
+
+
+def off(found: np.ndarray, wanted: np.ndarray) -> float:
+    """The error of most rows. In a few of a mixture's, two experts are so close that rounding takes the other one."""
+    return float(np.quantile(np.linalg.norm(found - wanted, axis=-1) / np.linalg.norm(wanted, axis=-1), 0.8))

@@ -1,0 +1,223 @@
+"""Qwen 3.5 and mixtures of experts in the own engine: against transformers, and bit for bit against themselves."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from gguf import GGMLQuantizationType as Q
+from gguf import dequantize, quantize
+
+from dsdpmodels import memory
+from dsdpmodels.base import ExpandRequest, TreeRequest, UnsupportedModel, state_form
+from dsdpmodels.compute import Compute
+from dsdpmodels.engines import OWN, engine_for
+from dsdpmodels.files.gguf_files import GgufFile
+from dsdpmodels.files.hf_files import parse_config
+from dsdpmodels.files.models_store import home, locate
+from dsdpmodels.loading import load_draft, load_target
+from dsdpmodels.own import opening
+from tests.models import popular_folders
+from tests.models.lives import live, read
+from tests.models.popular_gguf import popular_gguf
+from tests.models.stacks import DENSE, FAMILIES, MIXTURE, TEXT, Tiny, logits_of, off, target_of
+from tests.test_split_model import Group
+
+Tinies = Callable[..., Tiny]
+SLOW = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def tiny(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tinies]:
+    made: dict[str, Tiny] = {}
+
+    def get(family: str, **changes: Any) -> Tiny:
+        return made.setdefault(f"{family}{changes}", Tiny(family, tmp_path_factory.mktemp(family), changes))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DSDP_HOME", str(tmp_path_factory.mktemp("home")))
+        yield get
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_logits_are_those_of_transformers(tiny: Tinies, family: str) -> None:
+    for files in (tiny(family).folder, tiny(family).gguf()):
+        assert files.kind == "llama" and off(logits_of(target_of(files)), tiny(family).logits) < 3e-3
+
+
+@SLOW
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"norm_topk_prob": False, "num_experts": 70, "num_experts_per_tok": 5, "moe_intermediate_size": 64},
+        {"num_hidden_layers": 4, "mlp_only_layers": [3], "decoder_sparse_step": 2},
+    ],
+)
+def test_what_else_a_mixture_may_say(tiny: Tinies, changes: dict[str, Any]) -> None:
+    assert off(logits_of(target_of(tiny("qwen3_moe", **changes).folder, 2)), tiny("qwen3_moe", **changes).logits) < 3e-3
+
+
+@pytest.mark.parametrize("name", ["qwen3.8-27b", pytest.param("qwen3.6-35b-a3b", marks=SLOW)])
+def test_folders_as_they_are_published(tiny: Tinies, tmp_path: Path, name: str) -> None:
+    """With a part for pictures, and with sizes that fill no vector."""
+    folder = popular_folders.write(name, tmp_path, **({"moe_intermediate_size": 64} if "a3b" in name else {}))
+    wanted = popular_folders.by_transformers(name, folder)(input_ids=popular_folders.torch.tensor([TEXT])).logits
+    assert off(logits_of(target_of(locate(str(folder)))), wanted[0].detach().numpy()) < 3e-3
+
+
+@pytest.mark.parametrize(
+    ("kind", "bits"),
+    [("Q6_K", 6), *(pytest.param(*each, marks=SLOW) for each in [("Q3_K", 3), ("Q4_K", 4), ("Q5_K", 5), ("Q8_0", 8)])],
+)
+def test_quantised_files_say_what_llama_cpp_says(tiny: Tinies, tmp_path: Path, kind: str, bits: int) -> None:
+    files = locate(str(popular_gguf(tmp_path, "qwen3.6-35b-a3b", kind)))
+    own = target_of(files)
+    assert f"layers: {bits}-bit weights" in own.profile.dtype and f"head: {bits}-bit" in own.profile.dtype
+    assert off(logits_of(own, TEXT[:24]), logits_of(target_of(files, engine="llama.cpp"), TEXT[:24])) < 0.15
+
+
+def test_four_bits_are_what_q4_1_makes_and_are_kept(tiny: Tinies, tmp_path: Path, monkeypatch: Any) -> None:
+    files, rounded = replace(tiny(MIXTURE).folder, options="q4"), Tiny(MIXTURE, tmp_path, {})
+    for name, weight in rounded.model.named_parameters():
+        if weight.ndim > 1 and not any(word in name for word in ("embed", "gate.", "conv", "proj_a", "proj_b")):
+            weight.data.numpy()[:] = dequantize(quantize(weight.data.numpy(), Q.Q4_1), Q.Q4_1)
+    found = logits_of(target_of(files))
+    monkeypatch.setattr(opening, "WORTH_KEEPING", 0)
+    assert off(found, rounded.logits) < 0.2 and np.array_equal(logits_of(target_of(files)), found)
+    assert any((home() / "models").glob("packed-*-q4"))
+
+
+def test_it_drafts(tiny: Tinies) -> None:
+    draft = load_draft(tiny(DENSE).folder, None, 900, 600, Compute(threads=1))
+    for length in (40, 71, 68):
+        (found,) = draft.expand([ExpandRequest("s", TEXT[:length], TEXT[length:][:4], range(4), range(5))])
+        assert off(np.stack([row.logits for row in found]), tiny(DENSE).logits[length - 1 :][:5]) < 3e-3
+
+
+def in_parts(files: Any, seed: int) -> tuple[Any, Callable[[], None]]:
+    """A target of four layers in three parts, and what now and then loses a stage."""
+    group = Group(files, [1, 3], 4, compute=Compute(threads=1, cache_tokens=4096, max_context=600))
+    rng = np.random.default_rng(seed)
+
+    def lose() -> None:
+        group.lost = {int(rng.integers(len(group.stages)))} if rng.random() < 0.2 else set()
+
+    return group.target, lose
+
+
+@pytest.mark.parametrize(
+    ("family", "rows"),
+    [(MIXTURE, 150), *(pytest.param(family, 10_000, marks=pytest.mark.campaign) for family in FAMILIES)],
+)
+def test_rows_are_those_of_the_target_alone(tiny: Tinies, family: str, rows: int) -> None:
+    """Two threads, and three parts that lose a stage, follow each other and take over."""
+    files = tiny(family, **({} if family in (DENSE, MIXTURE) else {"num_hidden_layers": 4})).folder
+    (parted, lose), alone = in_parts(files, rows), target_of(files)
+    assert parted.profile == alone.profile and alone.profile.identical
+    live([target_of(files, threads=2), parted], alone, rows, seed=rows, longest=100, meanwhile=lose, sessions="abcd")
+
+
+def test_only_keys_and_values_leave_a_machine(tiny: Tinies) -> None:
+    hybrid, (one, other) = target_of(tiny(DENSE).folder), (target_of(tiny("mixtral").folder) for _ in range(2))
+    assert state_form(hybrid) is None and hybrid.all_layers() is None and one.all_layers() is not None
+    read(one, "s", TEXT, 64)
+    assert other.adopt("s", TEXT, 0, [one.export("s", TEXT, 0)]) == 64
+    assert np.array_equal(*(each.score([TreeRequest("s", TEXT)])[0].row(0) for each in (one, other)))
+
+
+def test_states_keep_within_what_memory_holds(tiny: Tinies, monkeypatch: pytest.MonkeyPatch) -> None:
+    files = tiny(DENSE).folder
+    position, session = engine_for(files, OWN).state_bytes(files)
+    monkeypatch.setattr(memory, "free_bytes", lambda: int(30 * session / memory.SHARE))
+    target: Any = load_target(files, compute=Compute(threads=1, max_context=600))
+    assert 10 <= target.max_sessions <= 15
+    assert target.capacity * position + target.max_sessions * session <= 30 * session
+    trail = target._engine.model.trail
+    for key in range(20):
+        read(target, str(key), [key, *TEXT], 64)
+    arrays = [row for taken in trail.tape.values() for row in taken.values()]
+    for mark in trail.marks.values():
+        arrays += [each for state, window in mark.states.values() for each in (state, *window)]
+    held = {id(each): each.nbytes for each in arrays}
+    assert 0.4 < sum(held.values()) / (target.max_sessions * session) <= 1
+
+
+@pytest.mark.parametrize(
+    ("changes", "why"),
+    [
+        ({"layer_types": ["sliding_attention"] * 4}, "layer_types has 'sliding_attention'"),
+        ({"layer_types": ["full_attention"]}, "malformed"),
+        ({"rope_parameters": {"rope_type": "yarn"}}, "rope_type is 'yarn'"),
+        ({"head_dim": 32}, "rope turns 8 of"),
+        ({"linear_num_value_heads": 3}, "2 key heads"),
+        ({"linear_num_key_heads": 0}, "0 key heads"),
+        ({"num_experts_per_tok": 5}, "5 of 4 experts"),
+        ({"moe_intermediate_size": 96}, "no multiples of 64"),
+        ({"num_hidden_layers": 10**9}, "num_hidden_layers"),
+        ({"quantization_config": {"quant_method": "fp8"}}, "quantization_config"),
+        ({"architectures": ["Qwen3_5ForSequenceClassification"]}, "architectures"),
+    ],
+)
+def test_other_configurations_are_left_to_other_engines(tiny: Tinies, changes: dict[str, Any], why: str) -> None:
+    with pytest.raises(UnsupportedModel, match=why):
+        parse_config(json.loads((tiny(MIXTURE).folder.directory / "config.json").read_text()) | changes, "here")
+
+
+def test_so_are_other_tensors_and_types_that_would_grow(tiny: Tinies, tmp_path: Path) -> None:
+    folder = shutil.copytree(tiny(DENSE).folder.directory, tmp_path / "folder")
+    config = json.loads((folder / "config.json").read_text())
+    (folder / "config.json").write_text(json.dumps(config | {"layer_types": ["linear_attention"] * 4}))
+    assert "it has a tensor 'model.layers.1.self_attn" in locate(str(folder)).refusal
+    assert "IQ4_XS weights it would take 1." in locate(str(popular_gguf(tmp_path, "qwen3.8-27b", "IQ4_XS"))).refusal
+    file = GgufFile(popular_gguf(tmp_path, "qwen3.8-27b"))
+    assert file.refusal == ""
+    file.tensors["blk.1.attn_qkv.weight"] = file.tensors["blk.0.attn_qkv.weight"]
+    assert file.refusal == "it has a tensor 'blk.1.attn_qkv.weight'"
+    file.fields["qwen35.attention.indexer.head_count"] = 4
+    assert "indexer" in file.refusal
+
+
+def guesses_of(target: Any, key: str, text: list[int], count: int = 3) -> tuple[list[int], np.ndarray]:
+    """As a verifier asks for them behind a verdict whose own token ends the text; and their logits."""
+    target.score([TreeRequest(key, text[:-3], [text[-3], 7, text[-2], 8], [0, 1, 1, 3])])[0].row(3)
+    rows: list[np.ndarray] = []
+    guesses = target.guess(key, text, count, lambda row, before: rows.append(row) or int(row.argmax()))
+    return guesses, np.stack(rows)
+
+
+@pytest.mark.parametrize(
+    ("family", "form"),
+    [
+        (MIXTURE, "folder"), (DENSE, "llama.cpp"), (MIXTURE, "parts"),
+        *(pytest.param(DENSE, form, marks=SLOW) for form in ("folder", "own")),
+        *(pytest.param(MIXTURE, form, marks=SLOW) for form in ("own", "llama.cpp")),
+    ],
+)  # fmt: skip
+def test_the_draft_head_is_that_of_transformers_modules(tiny: Tinies, family: str, form: str) -> None:
+    """No text would show a mistake in it. Also behind rounds, and in a session that begins with another's prompt."""
+    made = tiny(family)
+    target = {
+        "folder": lambda: target_of(made.folder), "parts": lambda: in_parts(made.folder, 0)[0],
+    }.get(form, lambda: target_of(made.gguf(), engine=form))()  # fmt: skip
+    read(target, "s", TEXT[:40], 16)
+    for key, length in (("s", 45), ("s", 48), ("other", 60), ("s", 52)):
+        if key == "other":
+            target.share(key, "s", 47)
+        guesses, found = guesses_of(target, key, TEXT[:length])
+        wanted = np.stack([made.guessed(TEXT[:length], guesses[:count]) for count in range(3)])
+        assert target.has_head and off(found, wanted) < 0.01, (key, length)
+    assert off(found[0], made.guessed(TEXT[:length], [], shift=0)) > 0.3
+    assert target.guess("nobody", TEXT, 3, pytest.fail) == target.guess("s", TEXT, 3, pytest.fail) == []
+
+
+def test_a_head_is_in_no_profile_and_a_broken_one_is_left_out(tiny: Tinies, tmp_path: Path, caplog: Any) -> None:
+    made = Tiny(DENSE, tmp_path, {})
+    made.head = {name: value for name, value in tiny(DENSE).head.items() if "q_norm" not in name}
+    broken, whole = target_of(made.folder), target_of(tiny(DENSE).folder)
+    assert not broken.has_head and "draft head is left out" in caplog.text and broken.profile == whole.profile
