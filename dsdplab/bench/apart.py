@@ -278,7 +278,7 @@ def bench_apart(
     begin, spent = time.perf_counter(), time.process_time()
     left_out = ""
     with ExitStack() as stack:
-        if plan.llamacpp and 1 in plan.layers_times and bench.vocabulary.files.kind == "llama":
+        if plan.llamacpp and 1 in plan.layers_times and bench.vocabulary.files.dense:
             left_out = missing()
             if not left_out:
                 progress("llama.cpp", 0, 1)

@@ -5,16 +5,20 @@ from __future__ import annotations
 import tempfile
 import time
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from dsdplab.bench import _one_file
+from dsdplab.bench._own_home import own_home
+from dsdplab.bench._random_qwen import REAL, write_qwen
 from dsdplab.bench.contenders import FOUR, LLAMA4, OWN4, SIXTEEN, opened, random_ids, together
 from dsdplab.bench.random_llama import SIZES, write_random
 from dsdplab.bench.spread import spread, spread_text
 from dsdplab.profile.measure import machine
 from dsdpmodels.cores import physical_cores
-from dsdpmodels.files.models_store import ModelFiles
+from dsdpmodels.files.models_store import ModelFiles, locate
 from dsdpmodels.files.tokens import vocabulary_of
 from reference_nodes.cli.fetching import ensure_model
 from reference_nodes.cli.options import UsageError
@@ -22,6 +26,9 @@ from reference_nodes.cli.output import Progress, table
 
 ROWS = (1, 4, 8, 16)
 CONTEXT = 256
+PROMPT, PROMPT_EVERY = 128, 3
+"""Where both engines read one file: the rows of a prompt, with which every third round begins its text anew."""
+RATIOS = {"plain": 1, "rows4": 4, "rows8": 8, "prompt": PROMPT}
 
 
 @dataclass(slots=True)
@@ -36,7 +43,7 @@ class Timings:
 
     def over(self, rows: int) -> dict[str, float] | None:
         """How many times as long as the own four bits llama.cpp's take: median and quartiles over the rounds."""
-        if not {OWN4, LLAMA4} <= self.seconds.keys():
+        if not {OWN4, LLAMA4} <= self.seconds.keys() or rows not in self.seconds[OWN4]:
             return None
         pairs = zip(self.seconds[LLAMA4][rows], self.seconds[OWN4][rows])
         return spread([theirs / ours for theirs, ours in pairs])
@@ -57,8 +64,8 @@ def bench_engines(
 ) -> dict[str, Any]:
     """The whole benchmark. Keys as printed by ``--json``.
 
-    :param models: names of :data:`~dsdplab.bench.random_llama.SIZES`, or Llama-type models as `locate` takes
-        them.
+    :param models: names of :data:`~dsdplab.bench.random_llama.SIZES` or of the Qwens in real widths, or models of
+        the own engine as `locate` takes them.
     :param threads: numbers to measure with; none: one, and as many as there are cores.
 
     Raises ModelError, UnsupportedModel, UsageError.
@@ -66,7 +73,10 @@ def bench_engines(
     counts = tuple(threads) or tuple(dict.fromkeys((1, physical_cores())))
     found = {}
     for name in models:
-        with tempfile.TemporaryDirectory(prefix="dsdp-engines-") as scratch:
+        with (
+            tempfile.TemporaryDirectory(prefix="dsdp-engines-") as scratch,
+            own_home(Path(scratch)) if name in REAL else nullcontext(),
+        ):
             found[Path(name).name] = _model(name, Path(scratch), rounds, counts, groups)
     return {
         "machine": machine(max(counts)),
@@ -81,23 +91,32 @@ def bench_engines(
 def _model(
     name: str, scratch: Path, rounds: int, counts: Sequence[int], groups: Sequence[Sequence[str]]
 ) -> dict[str, Any]:
-    made = name in SIZES
-    files = ModelFiles("llama", name, write_random(scratch / name, SIZES[name])) if made else ensure_model(name)
+    if name in REAL:
+        files = locate(str(write_qwen(scratch / f"{name}.gguf", REAL[name])))
+    else:
+        made = name in SIZES
+        files = ModelFiles("llama", name, write_random(scratch / name, SIZES[name])) if made else ensure_model(name)
     if files.kind != "llama" or files.options:
         why = files.refusal or "it has no weights of that type"
         raise UsageError(f"{name}: engines are compared on Llama-type models, which all of them compute; {why}")
+    one_file = not files.dense
+    if one_file and files.gguf is None:
+        raise UsageError(f"{name}: engines are compared on a GGUF file of this family; name one")
     size, _ = vocabulary_of(files)
     assert files.path is not None
     weights = sum(file.stat().st_size for file in files.path.glob("*.safetensors"))
     left_out: dict[str, str] = {}
     timed = [Timings(threads) for threads in counts]
     for timings in timed:
-        for names in together(groups, weights):
+        if one_file:
+            _measure_one_file(timings, files, size, rounds)
+        for names in () if one_file else together(groups, weights):
             _measure(timings, names, files, scratch, size, rounds, left_out)
-    ratios = {rows: {str(timings.threads): timings.over(rows) for timings in timed} for rows in (1, 8)}
+    ratios = {rows: {str(timings.threads): timings.over(rows) for timings in timed} for rows in RATIOS.values()}
     return {
         "threads": {str(timings.threads): timings.document() for timings in timed},
-        "ratios": {"plain": ratios[1], "rows8": ratios[8]},
+        "ratios": {name: ratios[rows] for name, rows in RATIOS.items()},
+        "context": PROMPT if one_file else CONTEXT,
         "plain_over_llamacpp": _least(ratios[1]),
         "rows8_over_llamacpp": _least(ratios[8]),
         "left_out": left_out,
@@ -129,6 +148,7 @@ def _measure(
             for seed, rows in enumerate(ROWS, 1 + turn * len(ROWS)):
                 ids = random_ids(vocabulary, rows, seed)
                 for contender in contenders[turn % 2 :] + contenders[: turn % 2]:
+                    _settle(timings.threads)
                     begin = clock()
                     contender.forward(ids)
                     if turn:
@@ -137,17 +157,44 @@ def _measure(
     progress.finish()
 
 
+def _measure_one_file(timings: Timings, files: ModelFiles, vocabulary: int, rounds: int) -> None:
+    """`_measure` for the own engine and llama.cpp on a file as it is."""
+    clock = time.thread_time if timings.threads == 1 else time.perf_counter
+    progress, both = Progress(), [make(files, timings.threads) for make in (_one_file.own, _one_file.llama_cpp)]
+    for turn in range(rounds + 1):
+        progress(f"{files.name}, threads: {timings.threads}", turn, rounds + 1)
+        for rows in (PROMPT,) * (turn % PROMPT_EVERY == 1) + ROWS:
+            ids = random_ids(vocabulary, rows, turn * PROMPT + rows)
+            for each in both[turn % 2 :] + both[: turn % 2]:
+                _settle(timings.threads)
+                begin = clock()
+                (each.read if rows == PROMPT else each.forward)(ids)
+                if turn:
+                    timings.add(each.name, rows, clock() - begin)
+    progress.finish()
+
+
+def _settle(threads: int) -> None:
+    """Wait until the threads of the last engine sleep: they spin for a while, and would take a core from the next."""
+    for _ in range(100 if threads > 1 else 0):
+        before = time.process_time()
+        time.sleep(0.01)
+        if time.process_time() - before < 0.002:
+            return
+
+
 def engines_text(found: dict[str, Any]) -> str:
     """For people."""
-    lines = [f"{found['machine']['cpu']}; median ms of a forward behind {found['context']} positions, logits included"]
+    lines = [f"{found['machine']['cpu']}; median ms of a forward, logits included"]
     for name, model in found["models"].items():
         for threads, engines in model["threads"].items():
-            cells = [(engine, *(by_rows[str(rows)]["median"] for rows in ROWS)) for engine, by_rows in engines.items()]
-            head = (f"{name}, threads: {threads}", *(f"{rows} rows" if rows > 1 else "1 row" for rows in ROWS))
-            lines += ["", table(head, cells)]
-            for what, rows in (("plain decoding", "plain"), ("8 rows", "rows8")):
-                ratio = model["ratios"][rows][threads]
-                if ratio is not None:
+            sizes = list(next(iter(engines.values()), ()))
+            sizes.sort(key=int)
+            cells = [(engine, *(by_rows[rows]["median"] for rows in sizes)) for engine, by_rows in engines.items()]
+            title = f"{name} behind {model['context']} positions, threads: {threads}"
+            lines += ["", table((title, *("1 row" if rows == "1" else f"{rows} rows" for rows in sizes)), cells)]
+            for what, key in zip(("plain decoding", "4 rows", "8 rows", "a prompt"), RATIOS):
+                if (ratio := model["ratios"][key][threads]) is not None:
                     lines.append(
                         f"{what}: own engine in 4 bits {spread_text(ratio)} times as fast as llama.cpp in its own"
                     )

@@ -55,7 +55,7 @@ class HfModel:
 
         if draft.kind == "draft":
             return draft_as_transformers(draft, files, self._torch.bfloat16)
-        if draft.kind == "llama":
+        if draft.dense:
             return self._load(draft)
         self.missing = f"transformers cannot load {draft.name}"
         return None

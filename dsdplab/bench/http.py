@@ -67,7 +67,7 @@ async def bench_http(args: argparse.Namespace, prompts: list[Prompt], logs: Path
     drafters = draft_names(args.drafters, args.model)
     check_models(args.model, drafters)
     vocabulary = Vocabulary(args.model)
-    note = missing() if vocabulary.files.kind == "llama" else "llama.cpp has no such model and was left out"
+    note = missing() if vocabulary.files.dense else "llama.cpp has no such model and was left out"
     async with AsyncExitStack() as stack:
         cluster = await stack.enter_async_context(
             open_local(

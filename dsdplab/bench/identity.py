@@ -97,7 +97,7 @@ async def bench_identity(args: argparse.Namespace, prompts: list[Prompt], logs: 
     vocabulary = Vocabulary(args.model)
     with tempfile.TemporaryDirectory(prefix="dsdp-bench-") as scratch:
         drafters = draft_names(args.drafters, args.model)
-        if vocabulary.files.kind == "llama" and args.drafters == "3":
+        if vocabulary.files.dense and args.drafters == "3":
             # Two ways of guessing well, and one of guessing badly.
             assert vocabulary.files.path is not None
             drafters[2] = str(write_truncated(vocabulary.files.path, Path(scratch) / "truncated"))
@@ -108,7 +108,7 @@ async def bench_identity(args: argparse.Namespace, prompts: list[Prompt], logs: 
             tallies = await _streams(cluster, asked, wanted, settings(len(drafters)))
             require_whole(cluster)
     beside: dict[str, Any] = {"not_run": "--no-transformers"}
-    if vocabulary.files.kind != "llama":
+    if not vocabulary.files.dense:
         beside = {"not_run": f"{args.model} is not for transformers"}
     elif not args.no_transformers:
         beside = await trio.to_thread.run_sync(

@@ -27,6 +27,8 @@ T = TypeVar("T")
 
 PLAIN, NGRAM, DRAFT = "llama.cpp", "llama.cpp n-gram", "llama.cpp draft"
 MODES = (PLAIN, NGRAM, DRAFT)
+HEAD = "llama.cpp with the head"
+"""One more, for a file that has a draft head."""
 INSTALL = f"llama.cpp is not installed and was left out: {install_command('bench')}"
 CONTEXT = 4096
 TRIALS, TRIAL_TOKENS = 4, 24
@@ -57,7 +59,7 @@ class Engine:
         draft: Path | None = None,
         context: int = CONTEXT,
     ) -> None:
-        """``name``: one of :data:`MODES`. Raises BackendError where llama.cpp does not take the model."""
+        """``name``: one of :data:`MODES`, or :data:`HEAD`. Raises BackendError where llama.cpp refuses the model."""
         import xllamacpp
 
         self.name, self._vocabulary = name, vocabulary
@@ -70,9 +72,12 @@ class Engine:
         kinds = xllamacpp.common_speculative_type
         if name == NGRAM:
             given.speculative.types = [kinds.COMMON_SPECULATIVE_TYPE_NGRAM_SIMPLE]
+        if name == HEAD:
+            given.speculative.types = [kinds.COMMON_SPECULATIVE_TYPE_DRAFT_MTP]
         if name == DRAFT:
             given.speculative.types = [kinds.COMMON_SPECULATIVE_TYPE_DRAFT_SIMPLE]
             given.speculative.draft.mparams.path = str(draft)
+        if name in (DRAFT, HEAD):
             workers += [given.speculative.draft.cpuparams, given.speculative.draft.cpuparams_batch]
         for each in workers:
             each.n_threads = threads

@@ -83,14 +83,14 @@ async def bench_speed(args: argparse.Namespace, prompts: list[Prompt], logs: Pat
     notes: list[str] = []
     hf: HfModel | None = None
     backend = await trio.to_thread.run_sync(partial(load_target, locate(args.model), compute=ONE_THREAD))
-    if vocabulary.files.kind == "llama" and not args.no_transformers:
+    if vocabulary.files.dense and not args.no_transformers:
         hf = await trio.to_thread.run_sync(
             HfModel, vocabulary.files, drafters[0] if drafters else None, args.transformers_threads
         )
         notes.append(hf.missing)
     async with AsyncExitStack() as stack:
         chosen: Chosen | None = None
-        if vocabulary.files.kind == "llama" and not getattr(args, "no_llamacpp", False):
+        if vocabulary.files.dense and not getattr(args, "no_llamacpp", False):
             notes.append(missing())
             if not notes[-1]:
                 say("llama.cpp: looking for its fastest settings")

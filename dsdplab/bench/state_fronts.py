@@ -83,7 +83,7 @@ def llamacpp_seconds(vocabulary: Vocabulary, questions: Sequence[Contract], runs
     """Seconds to the first token of llama.cpp with the same weights, with and without the beginning in its cache; None:
     it is not installed, or the model has no weights. Raises ModelError, BackendError.
     """
-    if vocabulary.files.kind != "llama" or missing():
+    if not vocabulary.files.dense or missing():
         return None
     first, second = [contract.prompt for contract in questions]
     read, cached = [], []

@@ -9,6 +9,7 @@ from typing import Any
 
 from dsdplab.cli import (
     _elastic_command,
+    _head_command,
     _phone_command,
     _prefill_command,
     engines_command,
@@ -93,6 +94,7 @@ def add(parsers: Any) -> None:
     speed_command.add(kinds)
     split_command.add(kinds)
     engines_command.add(kinds)
+    _head_command.add(kinds)
     models_bench_command.add(kinds)
     http_command.add(kinds)
     structured_command.add(kinds)

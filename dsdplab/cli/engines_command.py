@@ -19,10 +19,12 @@ def add(kinds: Any) -> None:
         "how long a forward of 1, 4, 8 and 16 rows takes in each engine",
         "Time forwards of one session in the own engine, llama.cpp and PyTorch, in turn, on the same weights: in four "
         "bits (llama.cpp as it is fastest, promising nothing), then in sixteen. Models are random ones of 135 and 640 "
-        "million parameters, made on the spot, or those that you name. It takes some five minutes and 6 GB of memory.",
+        "million parameters, made on the spot, or those that you name. It takes some five minutes and 6 GB of memory. "
+        "Qwen 3.5 and mixtures of experts are compared on one GGUF file, in the own engine and llama.cpp.",
         "dsdp bench engines\n"
         "dsdp bench engines --models smollm2 --rounds 15 --json\n"
-        "dsdp bench engines --models 640m --threads 1,4 --four-bits",
+        "dsdp bench engines --models 640m --threads 1,4 --four-bits\n"
+        "dsdp bench engines --models qwen3.8-27b,qwen3.6-35b-a3b",
     )
     parser.add_argument(
         "--models",
@@ -30,7 +32,8 @@ def add(kinds: Any) -> None:
         type=names,
         default=names(SIZES),
         metavar="MODEL,...",
-        help=f"135m, 640m, or Llama-type models as --model takes them elsewhere (default: {SIZES})",
+        help="random ones (135m, 640m; qwen3.8-27b and qwen3.6-35b-a3b with four layers), or models of the own engine "
+        f"as --model takes them elsewhere (default: {SIZES})",
     )
     parser.add_argument(
         "--rounds", type=count(2), default=9, metavar="N", help="timings of each (default: %(default)s)"

@@ -62,7 +62,7 @@ def bench_phone(plan: Plan, chromium: str, progress: Report) -> dict[str, Any]:
     tokens = min(LIVE_TOKENS, plan.max_tokens)
     live = [contracts(vocabulary, plan.prompts[:1], tokens, heat, SEED)[0] for heat in (0.0, TEMPERATURE)]
     # As its own drafter a model has the short head that a tab has.
-    drafted_for = plan.draft_model if locate(plan.draft_model).kind == "llama" else plan.model
+    drafted_for = plan.draft_model if locate(plan.draft_model).dense else plan.model
     native = Native(load_drafter(_in_four_bits(plan.draft_model), drafted_for, compute=ONE_THREAD).backend)
     with open_tab(chromium, image) as tab:
         times = time_steps(tab, native, [token for contract in asked for token in contract.prompt], progress)

@@ -1,0 +1,145 @@
+"""``dsdp bench head``: what a model's own draft head brings, beside llama.cpp's server with the same file."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from dsdplab.bench import _mix, llamacpp
+from dsdplab.bench._own_home import own_home
+from dsdplab.bench._random_qwen import Widths, write_qwen
+from dsdplab.bench.cluster import contracts, open_bench, require_whole, shortened, stream
+from dsdplab.bench.spread import spread, spread_text
+from dsdplab.profile.measure import machine
+from dsdproto.wire.messages import Contract
+from reference_nodes.cli.fetching import ensure_model
+from reference_nodes.cli.local import LocalCluster
+from reference_nodes.cli.options import Prompt, UsageError
+from reference_nodes.cli.output import Progress, table
+from reference_nodes.text.vocabulary import Vocabulary
+
+MADE = Widths(64, 1280, 6, 1, 4, 12, 4352, 248320 // 4)
+"""Qwen3.8-27B with all its layers and a quarter of each width, so that a guess costs the same share of a forward."""
+DRAFTER = replace(MADE, layers=4, hidden=256, heads=1, key_heads=1, value_heads=1, inner=256)
+"""So small that it takes next to nothing from the target, like one on another machine."""
+ALONE, HEAD, BOTH = "DSDP alone", "DSDP with the head", "DSDP with the head and a drafter"
+WARM_UP = 24
+"""Tokens, in which the leader also learns what the head is worth."""
+
+Answer = Callable[[Contract], Awaitable[tuple[float, Sequence[int], int]]]
+"""Tokens a second behind the first one; the tokens; the rounds, or 0."""
+
+
+async def bench_head(
+    model: str | None, drafter: str | None, threads: int, rounds: int, tokens: int, logs: Path
+) -> dict[str, Any]:
+    """The whole benchmark. Keys as printed by ``--json``.
+
+    :param model: a GGUF file; None: one that is made on the spot, and a drafter for it.
+
+    Raises UsageError, ModelError, BackendError.
+    """
+    async with AsyncExitStack() as stack:
+        made = model is None
+        if model is None:
+            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dsdp-head-")))
+            stack.enter_context(own_home(folder))
+            model = str(write_qwen(folder / "random-qwen.gguf", MADE, head=True))
+            drafter = drafter or str(write_qwen(folder / "random-drafter.gguf", DRAFTER, drafter=True))
+        gguf = ensure_model(model).gguf
+        if gguf is None:
+            raise UsageError(f"{model} is no GGUF file, which llama.cpp needs: name one, as in ORG/NAME-GGUF:Q4_K_M")
+        vocabulary, modes, clusters = Vocabulary(model), dict[str, Answer](), []
+        # Whatever takes long comes before the nodes, which would miss this process's heartbeats.
+        asked = _questions(vocabulary, made, rounds + 1, tokens)
+        servers = [llamacpp.Engine(name, gguf, threads, vocabulary) for name in (llamacpp.PLAIN, llamacpp.HEAD)]
+        for name, drafters in {HEAD: [], **({BOTH: [drafter]} if drafter else {})}.items():
+            (logs / name).mkdir()
+            opening = open_bench(model, drafters, logs / name, target_options=("--threads", str(threads)))
+            clusters.append(await stack.enter_async_context(opening))
+            modes[name] = partial(_ours, clusters[-1], 1)
+        theirs = {server.name: partial(_theirs, server) for server in servers}
+        found = await _in_turn({ALONE: partial(_ours, clusters[0], 0), **modes, **theirs}, asked)
+        for cluster in clusters:
+            require_whole(cluster)
+    rates = {name: [rate for rate, _, _ in answers] for name, answers in found.items()}
+    texts = {tuple(said for _, said, _ in found[name]) for name in (ALONE, HEAD, BOTH) if name in found}
+
+    def over(one: str, other: str) -> dict[str, float] | None:
+        return spread([a / b for a, b in zip(rates[one], rates[other])]) if one in rates else None
+
+    return {
+        "machine": machine(threads),
+        "model": vocabulary.name,
+        "random": made,
+        "tokens_per_s": {name: spread(each) for name, each in rates.items()},
+        "tokens_a_round": {
+            name: round(sum(len(said) for _, said, _ in answers) / count, 2)
+            for name, answers in found.items()
+            if (count := sum(count for _, _, count in answers))
+        },
+        "identical": len(texts) == 1,
+        "over_llamacpp_with_head": over(HEAD, llamacpp.HEAD),
+        "over_llamacpp_without": over(HEAD, llamacpp.PLAIN),
+        "head_adds": over(HEAD, ALONE),
+        "drafter_adds": over(BOTH, HEAD),
+    }
+
+
+def _questions(vocabulary: Vocabulary, made: bool, count: int, tokens: int) -> list[Contract]:
+    """For a real model the short ones of the mix. A random one begins at other places of its cycle."""
+    if made:
+        (usual,) = contracts(vocabulary, [Prompt("t0", raw=True)], tokens, 0.0, 0)
+        return [replace(usual, prompt=(*usual.prompt, 300 + number)) for number in range(count)]
+    asked = contracts(vocabulary, _mix.KEPT_OUT.prompts(), tokens, 0.0, 0)
+    return [each for each in asked if len(each.prompt) + 2 * tokens < llamacpp.CONTEXT // 2][:count]
+
+
+async def _in_turn(
+    modes: dict[str, Answer], asked: Sequence[Contract]
+) -> dict[str, list[tuple[float, Sequence[int], int]]]:
+    progress, names = Progress(), list(modes)
+    found: dict[str, list[tuple[float, Sequence[int], int]]] = {name: [] for name in names}
+    for name in names:
+        await modes[name](shortened(asked[0], WARM_UP))
+    for number, contract in enumerate(asked[1:]):
+        for name in names[number % len(names) :] + names[: number % len(names)]:
+            progress(name, number, len(asked) - 1)
+            found[name].append(await modes[name](contract))
+    progress.finish()
+    return found
+
+
+async def _ours(cluster: LocalCluster, drafters: int, contract: Contract) -> tuple[float, Sequence[int], int]:
+    done = await stream(cluster, contract, drafters)
+    assert done.stats is not None
+    return (len(done.tokens) - 1) / (done.seconds - done.first), tuple(done.tokens), done.stats.rounds
+
+
+async def _theirs(engine: llamacpp.Engine, contract: Contract) -> tuple[float, Sequence[int], int]:
+    done = await trio.to_thread.run_sync(engine.answer, contract.prompt, contract.max_tokens)
+    return 1 / done.seconds_per_token, done.tokens, 0
+
+
+def head_text(found: dict[str, Any]) -> str:
+    """For people."""
+    rows = [
+        (name, spread_text(rate), found["tokens_a_round"].get(name, "")) for name, rate in found["tokens_per_s"].items()
+    ]
+    weights = "random weights, and a head that is right three times in four" if found["random"] else found["model"]
+    lines = [f"{found['machine']['cpu']}; {weights}", "", table(("", "tokens a second", "tokens a round"), rows), ""]
+    for key, text in (
+        ("over_llamacpp_with_head", "with the head, over llama.cpp with it"),
+        ("over_llamacpp_without", "with the head, over llama.cpp without it"),
+        ("head_adds", "with the head, over DSDP alone"),
+        ("drafter_adds", "with a drafter too, over the head alone"),
+    ):
+        lines += [f"{text}: {spread_text(found[key])}"] if found[key] else []
+    return "\n".join([*lines, f"DSDP's texts are {'identical' if found['identical'] else 'NOT IDENTICAL'}."])

@@ -1,0 +1,43 @@
+"""``dsdp bench head``: a model's own draft head, beside llama.cpp's server."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from reference_nodes.cli.options import add_command, add_json, count
+
+
+def add(kinds: Any) -> None:
+    parser = add_command(
+        kinds,
+        "head",
+        run,
+        "what a model's own draft head brings, beside llama.cpp's server",
+        "Decode with a GGUF file that has a draft head (multi-token prediction), in turn: alone, with the head, with a "
+        "drafter too, and in llama.cpp's server without and with the head. Without --model the weights are random, and "
+        "the head is right three times in four by construction. That takes some five minutes and 8 GB of memory.",
+        "dsdp bench head\ndsdp bench head --model my-model.gguf --draft-model ngram --json",
+    )
+    parser.add_argument("--model", "-m", metavar="MODEL", help="a GGUF file (default: one with random weights)")
+    parser.add_argument("--draft-model", metavar="MODEL", help="beside the head (default: none for a --model)")
+    parser.add_argument("--threads", type=count(1, 1 << 12), metavar="N", help="of each target (default: all cores)")
+    parser.add_argument("--rounds", type=count(1, 10), default=5, metavar="N", help="answers of each (default: 5)")
+    parser.add_argument("--max-tokens", "-n", type=count(8, 512), default=64, metavar="N", help="(default: 64)")
+    add_json(parser)
+
+
+def run(args: argparse.Namespace) -> int:
+    import trio
+
+    from dsdplab.bench._head import bench_head, head_text
+    from dsdpmodels.cores import usual_threads
+
+    with tempfile.TemporaryDirectory(prefix="dsdp-logs-") as logs:
+        sizes = args.threads or usual_threads(), args.rounds, args.max_tokens
+        found = trio.run(bench_head, args.model, args.draft_model, *sizes, Path(logs))
+    print(json.dumps(found) if args.json else head_text(found))
+    return 0 if found["identical"] else 1
