@@ -47,11 +47,11 @@ lint: $(VENV)/.tests ## ruff over everything, Biome over the page's JavaScript, 
 	$(BIN)/mypy $$(find dsdp dsdproto dsdpsystem dsdpmodels reference_nodes dsdplab conformance -name '*.py' | grep -vxFf .ci/untyped)
 
 vllm: $(VLLM)/.made ## vLLM's CPU build in an environment of its own (2.5 GB), and drafts for it
-	$(VLLM)/bin/python -m pytest -n 0 -m vllm tests/test_vllm_engine.py $(ARGS)
-	PYTHONPATH=$(VLLM)/next $(VLLM)/bin/python -m pytest -n 0 -m '' tests/test_vllm_plugin.py tests/test_vllm_release.py
+	$(VLLM)/bin/python -m pytest -n 0 -m vllm tests/nodes/test_vllm_engine.py $(ARGS)
+	PYTHONPATH=$(VLLM)/next $(VLLM)/bin/python -m pytest -n 0 -m '' tests/nodes/test_vllm_plugin.py tests/nodes/test_vllm_release.py
 
 programs: $(PROGRAMS)/.made ## other people's clients and agents, in an environment of their own, against a node
-	$(PROGRAMS)/bin/python -m pytest -n 0 -m programs tests/test_programs.py tests/http/test_agents.py $(ARGS)
+	$(PROGRAMS)/bin/python -m pytest -n 0 -m programs tests/http/test_programs.py tests/http/test_agents.py $(ARGS)
 
 platforms: $(VENV)/.tests ## ARM, old x86, Windows, newer Pythons and GPUs under emulators, in half an hour (as root; ARGS="-k arm")
 	for each in arm64 windows pythons vulkan actionlint; do tests/platforms/setup/$$each.sh || exit; done
@@ -70,7 +70,7 @@ bench-identity: $(VENV)/.tests ## every stream against the target alone
 	@$(BIN)/dsdp bench identity $(ARGS)
 
 screenshots: $(VENV)/.tests ## the pictures of the page in docs/
-	$(BIN)/python -m tests.screenshots docs
+	$(BIN)/python -m tests.support.screenshots docs
 
 clean: ## remove what was made here; pulled models stay
 	rm -rf $(VENV) $(VLLM) $(PROGRAMS) .platforms build dist *.egg-info .pytest_cache .hypothesis .mypy_cache .ruff_cache

@@ -26,7 +26,7 @@ os.environ["DSDP_NO_GPU"] = "1"  # tests expect the CPU's engines and bits, on a
 
 MODEL = "smollm2"
 
-LONG = ("test_suite_live_nodes.py", "test_suite_node.py", "lan/", "test_demo.py", "test_engines_end_to_end.py")
+LONG = ("test_suite_live_nodes.py", "test_suite_node.py", "lan/", "test_demo.py", "nodes/test_engines_end_to_end.py")
 """Files whose tests take minutes together. They begin first, so that no process is left alone with one at the end."""
 
 

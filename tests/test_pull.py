@@ -12,7 +12,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 from backend_models import SMALL, random_weights, write_model
-from hub_server import Hub, allow_only, serving
 from huggingface_hub import constants
 from platformdirs import user_data_dir
 
@@ -23,6 +22,7 @@ from dsdpmodels.files.hub_cache import HubName
 from dsdpmodels.files.models_store import ModelError, ModelFiles, locate, progress_style, pull
 from dsdpmodels.files.tokens import Text, vocabulary, vocabulary_of
 from dsdpmodels.loading import load_target
+from tests.support.hub_server import Hub, allow_only, serving
 
 TEMPLATE = (
     "{% for m in messages %}<|s|>{{ m['content'] }}<|e|>{% endfor %}{% if add_generation_prompt %}<|s|>{% endif %}"

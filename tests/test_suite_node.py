@@ -8,8 +8,9 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from foreign_testees import ROOT, all_but, run_suite
 from live_testees import all_cases, some_cases
+
+from tests.support.foreign_testees import ROOT, all_but, run_suite
 
 EXAMPLE = ROOT / "conformance" / "examples" / "node"
 

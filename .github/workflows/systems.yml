@@ -40,6 +40,6 @@ jobs:
       - name: Install the tests
         run: python -m pip install -e ".[test-core]"
       - name: The core, and what differs between systems
-        run: python -m pytest -n auto --dist loadfile tests/core tests/test_systems.py
+        run: python -m pytest -n auto --dist loadfile tests/core tests/project/test_systems.py
       - name: The four rungs of the conformance suite
         run: dsdp-conformance run --patience 3 --exec "python -m conformance.examples.python --nodes reference_nodes.door"

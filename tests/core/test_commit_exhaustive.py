@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 from cluster import Cluster, contract
-from exhaustive import meet, places
 
 from dsdproto.effects import LOCAL_FAR, LOCAL_NEAR, LinkDown, LinkUp, TimerFired
 from dsdproto.invariants import check_node
@@ -44,6 +43,7 @@ from dsdproto.wire.messages import (
     Verify,
     Vote,
 )
+from tests.support.exhaustive import meet, places
 
 TERMS = contract(max_tokens=12, commit=CommitProfile.QUORUM)
 NODES = ("ada", "bob", "cid")

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from wire_samples import instances, sample
 
 from dsdproto.errors import LocalError, PeerError
 from dsdproto.wire import cbor
@@ -16,6 +15,7 @@ from dsdproto.wire import messages as m
 from dsdproto.wire.codec import decode_payload, encode_payload
 from dsdproto.wire.flat import read_flat, write_flat
 from dsdproto.wire.schema import MESSAGES, SPECS, to_item
+from tests.wire_samples import instances, sample
 
 HOT = (m.Propose, m.Advance, m.Verify, m.Verdict, m.Block)
 PROPOSE = encode_payload(m.Propose(position=300, base=bytes(16), tokens=(1, 2)))

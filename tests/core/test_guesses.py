@@ -6,7 +6,6 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from cluster import TARGET, Cluster, contract, hello, offer
 
 from dsdplab.simulator.world import SimNode
 from dsdpmodels.base import BackendError
@@ -20,6 +19,7 @@ from dsdproto.roles.work import ScoreItem, VerifyWork, Walked
 from dsdproto.wire.messages import Contract
 from dsdproto.wire.parameters import Parameters
 from reference_nodes.runtime.executors import VerifyExecutor
+from tests.cluster import TARGET, Cluster, contract, hello, offer
 
 LONG = contract(max_tokens=300, temperature=0.8)
 DENSE, MIXTURE = (0.1, 0.06), (0.3, 0.19)

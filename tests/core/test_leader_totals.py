@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from cluster import Cluster, contract
-
 from dsdproto.roles.leader import Leader
+from tests.cluster import Cluster, contract
 
 
 def books(leader: Leader) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from importlib import import_module
 
 import pytest
-from cluster import Cluster, contract, offer
 
 from dsdproto.effects import LOCAL_NEAR, Effect, Send
 from dsdproto.policy.pace import Pace
@@ -14,6 +13,7 @@ from dsdproto.policy.shared_prefixes import SharedPrefixes
 from dsdproto.registry import Role
 from dsdproto.roles.verifier import Verifier, VerifierConfig
 from dsdproto.wire.messages import Attach, Detach, Release
+from tests.cluster import Cluster, contract, offer
 
 leader_seats = import_module("dsdproto.roles.leader_seats")
 leader_workers = import_module("dsdproto.roles.leader_workers")

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from test_parameters import OPENED, Asked
-
 from dsdproto.effects import Compute, Computed, SetTimer, TimerFired
 from dsdproto.roles.verifier.reading import OPENS, OPENS_WITHIN
 from dsdproto.roles.work import GrammarDone, PrefillItem, VerifyDone, VerifyWork
 from dsdproto.wire.messages import Assigned
+from tests.core.test_parameters import OPENED, Asked
 
 PROMPT = (5, 6, 7)
 """of the contract that `Asked` brings"""

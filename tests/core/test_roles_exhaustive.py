@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 from cluster import Cluster, contract, offer
-from exhaustive import meet
 
 from dsdproto.effects import Computed, LinkDown, LinkUp, Refuse, TimerFired
 from dsdproto.errors import LocalError
@@ -45,6 +44,7 @@ from dsdproto.wire.messages import (
     Verdict,
     Verify,
 )
+from tests.support.exhaustive import meet
 
 TERMS = contract(max_tokens=12)
 SAMPLES: list[Any] = [

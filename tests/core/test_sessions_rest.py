@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from cluster import Cluster, contract
-
 from dsdproto.policy.worth import LEAST_REST, LONGEST_REST, TRIAL, Worth
 from dsdproto.registry import Role
 from dsdproto.roles.drafter import Drafter
 from dsdproto.roles.leader import Leader
 from dsdproto.wire.messages import Advance, Propose
+from tests.cluster import Cluster, contract
 
 LONG = contract(max_tokens=400)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from cluster import contract, hello, offer
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -14,6 +13,7 @@ from dsdproto.roles.verifier.cache import KEPT_SECONDS
 from dsdproto.roles.work import VerifyDone, VerifyWork, Walked
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import Assign, Assigned, Release, Verify
+from tests.cluster import contract, hello, offer
 
 
 class Bench:

@@ -5,8 +5,6 @@ from __future__ import annotations
 import pickle
 from collections.abc import Collection
 
-from cluster import contract
-
 from dsdproto.effects import Key
 from dsdproto.policy.admission import Admission
 from dsdproto.policy.batching import Fifo
@@ -15,6 +13,7 @@ from dsdproto.roles.verifier.session import Session
 from dsdproto.roles.verifier.turns import Task, next_task
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import Verify
+from tests.cluster import contract
 
 PROMPT = tuple(range(100))
 

@@ -9,7 +9,7 @@ from dsdpmodels.engines import LoadRequest
 from dsdpmodels.files._context import own_context
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.tokens import Text, vocabulary
-from tests.families import Scripted
+from tests.support.families import Scripted
 
 TOOLS = {"Read": ("file_path", "{}"), "read": ("filePath", "{}"), "exec_command": ("cmd", "cat {}")}
 """Of Claude Code, opencode and Codex: the parameter, and its value."""

@@ -20,7 +20,7 @@ from dsdpmodels.files.safetensors_files import bf16_bits, write_safetensors
 from tests.lan.lan import namespaces_fault
 from tests.lan.namespaces import open_namespaces, run
 from tests.lan.terminals import Machines
-from tests.tiny_hf import config_json, random_tensors
+from tests.support.tiny_hf import config_json, random_tensors
 
 pytestmark = [
     pytest.mark.programs,

@@ -32,7 +32,7 @@ from reference_nodes.text.constraint import parameters_of
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.http.bodies import BODIES, Place, changed, places
-from tests.http_side import ROOM, living, write_caller
+from tests.support.http_side import ROOM, living, write_caller
 
 TEMPLATE = (
     "{% if tools %}{{ tools | tojson }} <tool_call>\n{% endif %}"

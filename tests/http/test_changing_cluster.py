@@ -8,10 +8,6 @@ from typing import Any
 
 import pytest
 import trio
-from http_side import Kept
-from live import TARGET, Town, in_trio
-from parrot import write_parrot
-from test_http_programs import CHAT, HELLO, ask, served
 
 from dsdpmodels import shelf
 from dsdpmodels.files.hub_cache import SHORT
@@ -19,6 +15,10 @@ from dsdpmodels.files.models_store import PULLABLE
 from reference_nodes.http import answering, choosing, serving
 from reference_nodes.leaving import leave
 from reference_nodes.text.catalogue import Catalogue, Target
+from tests.http.test_http_programs import CHAT, HELLO, ask, served
+from tests.live import TARGET, Town, in_trio
+from tests.support.http_side import Kept
+from tests.support.parrot import write_parrot
 
 OTHER = "other"
 

@@ -18,9 +18,9 @@ from reference_nodes.http import HttpOptions, HttpSide, serve_http, static
 from reference_nodes.http.guests import _reception
 from reference_nodes.http.guests._offering import Offering
 from reference_nodes.node import Node, open_node
-from tests.guest_page import DRAFTS, Person, write_model
 from tests.lan.programs import needs
 from tests.live import Brake, Town, in_trio
+from tests.support.guest_page import DRAFTS, Person, write_model
 
 pytestmark = [pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install"), needs("zbarimg")]
 

@@ -39,7 +39,7 @@ from reference_nodes.network.transport import Opened, WireCount
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
 from tests.live import Brake, Stranger, Town, in_trio, vocabulary
-from tests.tiny_hf import write_folder, write_tokenizer
+from tests.support.tiny_hf import write_folder, write_tokenizer
 
 PUBLIC = "https://chat.example"
 ROLES = (Role.CLIENT, Role.LEADER, Role.VERIFIER)

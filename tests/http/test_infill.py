@@ -16,7 +16,7 @@ from reference_nodes.text._infill import FAMILIES, infill_prompt
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.request import Infill
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.families import Actor, Family, acting, write_family
+from tests.support.families import Actor, Family, acting, write_family
 
 CODER = Family("", "", special="<|fim_prefix|> <|fim_suffix|> <|fim_middle|> <|file_sep|> <|fim_pad|>")
 BEFORE, BEHIND = "def add(a, b):\n    ", "\n\nprint(add(1, 2))"

@@ -21,8 +21,8 @@ from starlette.requests import Request as Http
 from reference_nodes.http import HttpSide
 from reference_nodes.http.chat import _apart, api, growing
 from reference_nodes.http.chat.growing import Growing, as_json
-from tests.http_side import ROOM, living, write_caller
 from tests.live import in_trio
+from tests.support.http_side import ROOM, living, write_caller
 
 BITS = (
     "[", "![", "![a](", "[a](<", "[a](b (", "[a]: b\n", "[a][", "*a ", "*a _", "**a*", "中*", "~~a ", "`a``", "<a",

@@ -25,7 +25,7 @@ from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.thoughts import stream_of
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.http_side import ROOM, living, write_caller
+from tests.support.http_side import ROOM, living, write_caller
 
 HELLO = {"role": "user", "content": "hello"}
 SYSTEM = {"role": "system", "content": "be kind"}

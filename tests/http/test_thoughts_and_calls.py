@@ -17,8 +17,8 @@ import openai
 import pytest
 
 from reference_nodes.http import answering
-from tests.families import DONE, FAMILIES, STRANGE, Actor, Family, acting
-from tests.said import QUESTION, sample
+from tests.support.families import DONE, FAMILIES, STRANGE, Actor, Family, acting
+from tests.support.said import QUESTION, sample
 
 Read = tuple[str, str, list[tuple[str, Any]]]
 """Thought, text, calls."""

@@ -20,7 +20,7 @@ from reference_nodes.cli.options import Prompt
 from reference_nodes.errors import UsageError
 from tests.backend_models import SMALL, write_model
 from tests.lab.test_live_devices import ticking
-from tests.tiny_hf import write_folder
+from tests.support.tiny_hf import write_folder
 
 STAGE = """
 import socket, sys

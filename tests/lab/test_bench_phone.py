@@ -24,7 +24,7 @@ from dsdproto.madeup import contract
 from dsdproto.roles.leader import LeaderConfig, workers
 from reference_nodes.cli.main import main
 from reference_nodes.runtime.offers import load_verifier
-from tests.tiny_hf import tokenizer_json, write_folder, write_tokenizer
+from tests.support.tiny_hf import tokenizer_json, write_folder, write_tokenizer
 
 NO_BROWSER = pytest.mark.skipif(chromium.found() is None, reason="there is no Chromium: see .ci/install")
 PROMPT, TOKENS, FORWARD = 20, 24, 0.2

@@ -6,9 +6,9 @@ import argparse
 from pathlib import Path
 
 import trio
-from tiny_hf import write_folder
 
 from dsdplab.bench.receipts import bench_receipts, receipts_text
+from tests.support.tiny_hf import write_folder
 
 
 def test_each_change_is_found(tmp_path: Path) -> None:

@@ -7,8 +7,6 @@ from typing import Any
 
 import pytest
 import trio
-from cluster import contract
-from test_sessions_following import Town, _timed, prompt
 from trio.testing import MockClock
 
 from dsdplab.bench import takeover
@@ -22,6 +20,8 @@ from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.testmodel import TestModel
 from reference_nodes.runtime.offers import load_verifier
+from tests.cluster import contract
+from tests.core.test_sessions_following import Town, _timed, prompt
 
 DEVICE = "14,2,2.5"
 

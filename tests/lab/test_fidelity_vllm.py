@@ -10,7 +10,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from vllm_stand_ins import Engine32, config, params, stand_ins, write_tokenizer
 
 from dsdplab.bench.fidelity import LIVE_FILE, fidelity_text, predict_all
 from dsdplab.bench.fidelity_cells import Cell, Request, Run, save_live
@@ -23,6 +22,7 @@ from dsdplab.profile.grid import Grid
 from dsdplab.profile.overhead import PairCosts
 from dsdplab.profile.record import ABSENT, StreamRecord, write_records
 from reference_nodes.cli.main import main
+from tests.support.vllm_stand_ins import Engine32, config, params, stand_ins, write_tokenizer
 
 FORWARD, DRAFT, PROMPT = 0.030, 0.004, 0.1
 """Seconds of a step of vLLM, with drafts or without, of a draft token, and by which a prompt makes a step longer."""

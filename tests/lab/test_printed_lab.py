@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from tests.lab.stand_ins import write_family
-from tests.printed import ROOT, Printed
-from tests.test_printed_commands import LAB, PRINTED, runner_of
+from tests.project.test_printed_commands import LAB, PRINTED, runner_of
+from tests.support.printed import ROOT, Printed
 
 pytestmark = [pytest.mark.slow, pytest.mark.model]
 

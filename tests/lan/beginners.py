@@ -50,7 +50,8 @@ class Beginners(Machines):
 
     def serve_hub(self, folder: Path, stack: contextlib.ExitStack) -> None:
         for machine in self.lan.machines:
-            command = [*LEASH, *self.lan.command(machine), sys.executable, "-m", "tests.hub_server", str(folder)]
+            serving = sys.executable, "-m", "tests.support.hub_server", str(folder)
+            command = [*LEASH, *self.lan.command(machine), *serving]
             hub = stack.enter_context(
                 subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
             )

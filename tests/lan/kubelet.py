@@ -24,7 +24,7 @@ from tests.lan.processes import HANG
 from tests.lan.sandbox import Sandbox
 from tests.lan.terminals import Machines, Terminal
 from tests.lan.test_deploy import of_container
-from tests.manifests import (
+from tests.support.manifests import (
     KUSTOMIZATION,
     SERVICES,
     WORKLOADS,

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from dsdplab.bench.chromium import Browser, found
-from tests.guest_page import Person
 from tests.lan.beginners import Beginners
 from tests.lan.namespaces import open_namespaces, run
 from tests.lan.terminals import Terminal
+from tests.support.guest_page import Person
 
 START = """#!/bin/bash
 for word; do [[ $word = --user-data-dir=* ]] && profile=${{word#*=}}/Default; done

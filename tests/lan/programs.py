@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.lan.namespaces import run
-from tests.printed import BLOCK, ROOT
+from tests.support.printed import BLOCK, ROOT
 
 
 def needs(*programs: str) -> pytest.MarkDecorator:

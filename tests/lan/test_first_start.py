@@ -14,13 +14,13 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
-from parrot import make_heavy, write_parrot
 
 from dsdpmodels.files.hub_cache import HubName, snapshot
 from tests.lan.beginners import Beginners
 from tests.lan.lan import namespaces_fault
 from tests.lan.namespaces import open_namespaces
 from tests.lan.terminals import DSDP
+from tests.support.parrot import make_heavy, write_parrot
 
 pytestmark = pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}")
 

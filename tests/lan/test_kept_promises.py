@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from parrot import make_heavy, write_parrot
 
 from dsdpmodels.files.hub_cache import HubName, snapshot
 from tests.lan.beginners import Beginners
@@ -24,6 +23,7 @@ from tests.lan.lan import namespaces_fault
 from tests.lan.namespaces import open_namespaces, run
 from tests.lan.terminals import DSDP, Streaming, Terminal
 from tests.live import TARGET
+from tests.support.parrot import make_heavy, write_parrot
 
 pytestmark = pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}")
 

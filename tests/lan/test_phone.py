@@ -13,11 +13,11 @@ import pytest
 
 from dsdplab.bench.chromium import found
 from dsdpmodels.files.hub_cache import HubName, snapshot
-from tests.guest_page import DRAFTS, Person, write_model
 from tests.lan.firefox import Firefox
 from tests.lan.lan import namespaces_fault
 from tests.lan.phones import Home, open_home
 from tests.lan.programs import needs, nginx_of_the_guide
+from tests.support.guest_page import DRAFTS, Person, write_model
 
 pytestmark = [
     pytest.mark.slow,

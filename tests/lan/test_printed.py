@@ -23,7 +23,7 @@ from tests.lan.namespaces import run
 from tests.lan.terminals import Machines, Terminal
 from tests.lan.typist import Forked
 from tests.live import TARGET, drafter
-from tests.test_printed_commands import PRINTED, TYPED, parts, runner_of, words_of
+from tests.project.test_printed_commands import PRINTED, TYPED, parts, runner_of, words_of
 
 pytestmark = [
     pytest.mark.slow,

@@ -18,7 +18,7 @@ from tests.lan.lan import namespaces_fault
 from tests.lan.programs import needs, nginx_of_the_guide
 from tests.lan.terminals import DSDP, Streaming, Terminal
 from tests.live import TARGET, drafter
-from tests.printed import BLOCK, ROOT
+from tests.support.printed import BLOCK, ROOT
 
 pytestmark = [
     pytest.mark.slow,

@@ -13,13 +13,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from parrot import make_heavy, write_parrot
 
 from dsdpmodels.files.hub_cache import HubName, snapshot
 from tests.lan.beginners import Beginners
 from tests.lan.lan import namespaces_fault
 from tests.lan.namespaces import open_namespaces
 from tests.lan.terminals import Terminal
+from tests.support.parrot import make_heavy, write_parrot
 
 pytestmark = [
     pytest.mark.slow,

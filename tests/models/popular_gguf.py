@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from dsdpmodels.llamacpp.quantise import quantise
-from tests.tiny_gguf import byte_letters
+from tests.support.tiny_gguf import byte_letters
 
 WORDS = 512
 

@@ -27,7 +27,7 @@ from tests.models import popular_folders
 from tests.models.lives import live, read
 from tests.models.popular_gguf import popular_gguf
 from tests.models.stacks import DENSE, FAMILIES, MIXTURE, TEXT, Tiny, logits_of, off, target_of
-from tests.test_split_model import Group
+from tests.models.test_split_model import Group
 
 Tinies = Callable[..., Tiny]
 SLOW = pytest.mark.slow

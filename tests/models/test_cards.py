@@ -19,7 +19,7 @@ from dsdpsystem import _cards
 from dsdpsystem._cards import Gpu, found_gpus
 from reference_nodes.cli._computing import engine_rows, gpu_findings
 from reference_nodes.cli.models_command import explained, text_of
-from tests.tiny_hf import write_folder
+from tests.support.tiny_hf import write_folder
 
 RTX = "NVIDIA GeForce RTX 4070, 12282"
 PCI = """\

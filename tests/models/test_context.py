@@ -28,8 +28,8 @@ from reference_nodes.text.answer import prompt_of
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.tiny_gguf import write_gguf
-from tests.tiny_hf import write_folder
+from tests.support.tiny_gguf import write_gguf
+from tests.support.tiny_hf import write_folder
 
 MB = 1 << 20
 HANG = 120.0

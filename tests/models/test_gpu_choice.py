@@ -33,8 +33,8 @@ from dsdproto.registry import Role
 from reference_nodes.cli._computing import promise_text
 from reference_nodes.draft_models.sizes import Size
 from reference_nodes.up import trial
-from tests.tiny_gguf import write_gguf
-from tests.tiny_hf import write_folder
+from tests.support.tiny_gguf import write_gguf
+from tests.support.tiny_hf import write_folder
 
 pytest.importorskip("xllamacpp")
 AUTO, GB = Compute(), 10**9

@@ -24,9 +24,9 @@ from dsdpmodels.files.hub_listing import listing_of
 from dsdpmodels.files.models_store import ModelFiles, locate, locate_text, pull
 from dsdpmodels.files.safetensors_files import tensor_places
 from dsdpmodels.obtaining import obtain_layers
-from tests.hub_server import COMMIT, SIGNATURE, Answer, Handler, Hub, allow_only, serving
-from tests.tiny_gguf import write_gguf
-from tests.tiny_hf import write_folder
+from tests.support.hub_server import COMMIT, SIGNATURE, Answer, Handler, Hub, allow_only, serving
+from tests.support.tiny_gguf import write_gguf
+from tests.support.tiny_hf import write_folder
 
 NAME = "acme/tiny"
 

@@ -29,9 +29,9 @@ from dsdpmodels.files.hf_weights import INDEX, WHOLE
 from dsdpmodels.files.hub_cache import HubName
 from dsdpmodels.files.models_store import locate, locate_text, pull, quiet
 from dsdpmodels.obtaining import obtain_layers
-from tests.hub_server import COMMIT, SIGNATURE, Answer, Handler, Hub, allow_only, serving
-from tests.tiny_gguf import write_gguf
-from tests.tiny_hf import random_tensors, write_folder
+from tests.support.hub_server import COMMIT, SIGNATURE, Answer, Handler, Hub, allow_only, serving
+from tests.support.tiny_gguf import write_gguf
+from tests.support.tiny_hf import random_tensors, write_folder
 
 SEED = 1
 SECOND = "2" * 40

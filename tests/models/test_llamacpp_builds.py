@@ -14,7 +14,7 @@ import pytest
 from dsdpmodels.compute import PINNED, Compute
 from dsdpmodels.llamacpp import _builds, library, open_target, refusal, structs
 from dsdpmodels.llamacpp.structs import CONTEXT_LAYOUTS, MODEL_LAYOUTS, fits
-from tests.tiny_gguf import write_gguf
+from tests.support.tiny_gguf import write_gguf
 
 pytest.importorskip("xllamacpp")
 

@@ -20,7 +20,7 @@ from dsdpmodels.llamacpp.devices import PROCESSOR
 from dsdpmodels.llamacpp.library import load_library
 from dsdpmodels.llamacpp.model import Model
 from tests.models.popular_gguf import LAYOUTS, popular_gguf
-from tests.tiny_gguf import write_gguf
+from tests.support.tiny_gguf import write_gguf
 
 pytest.importorskip("xllamacpp")
 GB = 10**9

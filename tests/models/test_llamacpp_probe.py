@@ -16,7 +16,7 @@ from dsdpmodels.llamacpp.library import load_library
 from dsdpmodels.llamacpp.model import Context, Model, Row
 from dsdpmodels.llamacpp.target import LlamaCppTarget
 from tests.models.popular_gguf import popular_gguf
-from tests.tiny_gguf import write_gguf
+from tests.support.tiny_gguf import write_gguf
 
 pytest.importorskip("xllamacpp")
 

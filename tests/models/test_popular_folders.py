@@ -36,7 +36,7 @@ from dsdpmodels.pytorch import (
 from dsdpmodels.pytorch.check import settle_chains
 from tests.models.lives import live, read
 from tests.models.popular_folders import HYBRIDS, KINDS, WHOLE_ONLY, by_transformers, config_of, write
-from tests.test_split_model import Group
+from tests.models.test_split_model import Group
 
 ONE = Compute(threads=1, engine=TORCH, cache_tokens=9000, max_context=600)
 Folders = Callable[[str], Path]

@@ -27,7 +27,7 @@ from dsdpmodels.files.tokens import Text, vocabulary_of
 from dsdpmodels.loading import load_stage, load_target
 from dsdpmodels.obtaining import obtain_layers
 from dsdpmodels.own import kept, opening
-from tests.hub_server import Hub, allow_only, serving
+from tests.support.hub_server import Hub, allow_only, serving
 
 SAMPLES = Path(__file__).parents[1] / "released" / "models"
 SOURCE = SAMPLES / "hub" / "acme" / "tiny"

@@ -18,10 +18,10 @@ from dsdpmodels.files.hub_cache import HubName, cached_names, pick_gguf
 from dsdpmodels.files.models_store import ModelError, locate
 from dsdpmodels.room import NoRoom, check_room, wanted
 from reference_nodes.cli.main import main
-from tests.families import FAMILIES, STRANGE, Family, write_family
-from tests.hub_server import Hub, allow_only, serving
-from tests.tiny_gguf import HEAD, write_gguf
-from tests.tiny_hf import write_folder
+from tests.support.families import FAMILIES, STRANGE, Family, write_family
+from tests.support.hub_server import Hub, allow_only, serving
+from tests.support.tiny_gguf import HEAD, write_gguf
+from tests.support.tiny_hf import write_folder
 
 pytest.importorskip("xllamacpp")
 

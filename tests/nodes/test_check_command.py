@@ -23,7 +23,7 @@ from reference_nodes.node import open_node
 from reference_nodes.receipts import BadReceipt, Receipt, check_signatures, receipt_of
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.live import Town
-from tests.parrot import write_parrot
+from tests.support.parrot import write_parrot
 
 PIECES = ("Hello", " there", "\nthe same: \x1b[2J")
 SEEDS = (0, 2**53 - 1, 2**53 + 1, 2**63 + 1025, 2**64 - 1)

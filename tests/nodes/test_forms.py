@@ -27,9 +27,9 @@ from reference_nodes.text.parsing import CALLS, Kind
 from reference_nodes.text.pieces import Pieces, pieces_of
 from reference_nodes.text.request import Request
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.families import DONE, FAMILIES, STRANGE, Cutter, Family, write_family
 from tests.nodes.test_schemas_kept import random_schema, random_string
-from tests.said import QUESTION, Sample, sample
+from tests.support.families import DONE, FAMILIES, STRANGE, Cutter, Family, write_family
+from tests.support.said import QUESTION, Sample, sample
 
 Read = tuple[str, str, list[tuple[str, Any]]]
 """Thought, text, calls."""

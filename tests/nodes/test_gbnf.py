@@ -14,8 +14,8 @@ from dsdpmodels.grammar._matcher import build
 from dsdproto.registry import GrammarKind
 from reference_nodes.text._gbnf import GbnfError
 from reference_nodes.text._lark import as_lark
-from tests.llama_tokens import LlamaTokens
-from tests.tiny_gguf import write_gguf
+from tests.support.llama_tokens import LlamaTokens
+from tests.support.tiny_gguf import write_gguf
 
 END = 257
 """Of the tiny vocabulary, in which every other token here is the byte of its number."""

@@ -8,14 +8,14 @@ import shlex
 from pathlib import Path
 
 import pytest
-from live import Town, in_trio
-from test_http_programs import ask, served
 
 from dsdproto.registry import Role
 from reference_nodes.cli.main import make_parser
 from reference_nodes.http import parse_place
 from reference_nodes.leaving import LEAVE_SECONDS
-from tests.manifests import (
+from tests.http.test_http_programs import ask, served
+from tests.live import Town, in_trio
+from tests.support.manifests import (
     CONFIG_MAPS,
     FOLDER,
     KUSTOMIZATION,

@@ -22,7 +22,7 @@ from reference_nodes.runtime import offers
 from reference_nodes.status import status_document
 from reference_nodes.text.figures import Generation
 from tests.live import TARGET, Town, in_trio
-from tests.releases import unpack
+from tests.support.releases import unpack
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from reference_nodes.up.found import Draft, Found
 from reference_nodes.up.memory import FILE, recall
 from reference_nodes.up.part import Part
 from tests.live import HANG, TARGET, Town, alone, contract, in_trio
-from tests.releases import unpack
+from tests.support.releases import unpack
 
 SAMPLES = Path(__file__).parents[1] / "released"
 RECEIPT = SAMPLES / "receipt-0.3.0.json"

@@ -21,10 +21,10 @@ from dsdproto.roles.layout import fits
 from dsdproto.wire.messages import ModelOffer
 from reference_nodes.runtime.holding import LoadedHead, load_some, part_of
 from tests import cluster
-from tests.hub_server import Hub, allow_only, serving
 from tests.live import Town
-from tests.releases import ROOT, unpack
-from tests.tiny_hf import write_folder
+from tests.support.hub_server import Hub, allow_only, serving
+from tests.support.releases import ROOT, unpack
+from tests.support.tiny_hf import write_folder
 
 NAME = "acme/tiny"
 

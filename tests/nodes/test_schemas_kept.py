@@ -23,7 +23,7 @@ from reference_nodes.text._patterns import Unkept, translated
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.exact import COUNTS
 from reference_nodes.text.shapes import schema_text
-from tests.test_grammars import Tongue, is_right, takes, tongue
+from tests.models.test_grammars import Tongue, is_right, takes, tongue
 
 __all__ = ["tongue"]
 

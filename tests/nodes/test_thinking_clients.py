@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 import trio
-from live import Town, in_trio
 
 import dsdp
 from dsdproto.registry import Role
 from reference_nodes.cli.output import Painter, WholeAnswer
 from reference_nodes.node import open_node
-from tests.families import DONE, FAMILIES, Actor
+from tests.live import Town, in_trio
+from tests.support.families import DONE, FAMILIES, Actor
 
 TOOL = {"name": "f", "parameters": {"type": "object", "properties": {"n": {"type": "integer"}}}}
 THOUGHT, CALL = "<|channel>thought\nHm.\n<channel|>", "<|tool_call>call:f{n:1}<tool_call|>"

@@ -20,7 +20,7 @@ from dsdpmodels.llamacpp import library, loading, open_target
 from dsdpmodels.llamacpp._offload import BUFFERS, layers_fitting
 from reference_nodes.up.trial import forward_here
 from tests.platforms.place import PLATFORMS
-from tests.tiny_gguf import write_gguf
+from tests.support.tiny_gguf import write_gguf
 
 pytestmark = pytest.mark.platforms
 BUILD = PLATFORMS / "llama"

@@ -1,0 +1,69 @@
+"""A verifier gives sessions that it has just answered the time to come back, as far as that pays."""
+
+from __future__ import annotations
+
+import pytest
+
+from dsdplab.simulator.world import ALL_FEATURES
+from dsdproto.effects import Compute, Computed, Effect, LinkUp, Received, Send, SetTimer, TimerFired
+from dsdproto.policy.gathering import SLACK, patience
+from dsdproto.registry import Role
+from dsdproto.roles.verifier import BEGIN, Verifier, VerifierConfig
+from dsdproto.roles.work import VerifyDone, Walked
+from dsdproto.session import chain_of
+from dsdproto.wire.messages import Assign, Verdict, Verify
+from tests.cluster import contract, hello, offer
+from tests.core.test_sessions_following import Town, prompt
+
+
+@pytest.mark.parametrize(
+    ("returns", "present", "forward", "wait", "count"),
+    [
+        ((), 3, 0.02, 0.0, 0),
+        ((0.001,) * 6, 0, 0.02, 0.001, 6),
+        ((0.001,) * 6, 6, 0.02, 0.001, 6),  # two halves become one
+        ((0.001, 0.012), 0, 0.02, 0.001, 1),  # one loses more by waiting than the other by missing the forward
+        ((0.001, 0.004), 0, 0.02, 0.004, 2),
+        ((0.001, 0.004), 7, 0.02, 0.001, 1),  # too many would wait for the second
+        ((0.04,), 0, 0.02, 0.0, 0),  # it is back after the next forward anyway
+        ((0.001,), 0, 0.0, 0.0, 0),  # forwards take no time
+    ],
+)
+def test_patience(returns: tuple[float, ...], present: int, forward: float, wait: float, count: int) -> None:
+    assert patience(returns, present, forward) == (pytest.approx(SLACK * wait), count)
+
+
+def test_sessions_whose_leader_is_a_link_away_share_their_forwards() -> None:
+    """Without waiting they fall into two halves that take turns: twice as many forwards, half full."""
+    town = Town("one")
+    terms = [contract(prompt(40 + i), max_tokens=200) for i in range(8)]
+    sessions = [town.open(each, leader="leader", drafters=0) for each in terms]
+    town.finish(*sessions)
+    for session, each in zip(sessions, terms):
+        town.check(session, each)
+    counters = town.verifier("one").counters
+    assert counters.verdicts / counters.forwards > 7
+
+
+def test_a_request_waits_while_others_prompts_are_read_before_its_forward() -> None:
+    """`queue_us` lasts until the forward begins; leaders find out by it where much is read."""
+    verifier = Verifier(VerifierConfig(offer(Role.VERIFIER, "m")))
+    verifier.handle(LinkUp(1, hello("leader", [Role.LEADER], []), ALL_FEATURES, False), 0.0)
+    short, long = contract((7,)), contract(prompt(500))
+    verifier.handle(Received(1, 1, Assign(session=bytes(16), contract=short, committed=())), 0.0)
+    effects = verifier.handle(Received(1, 3, Assign(session=b"2" * 16, contract=long, committed=())), 0.0)
+    (job,) = [effect for effect in effects if isinstance(effect, Compute)]
+    ask = Verify(round=1, position=1, base=chain_of(short).short, tokens=())
+    verifier.handle(Received(1, 1, ask), 0.25)
+    effects = verifier.handle(Computed(job.job, VerifyDone((), 64, 0, 0.0)), 0.5)
+    effects += verifier.handle(_begin(effects), 0.5)
+    (job,) = [effect for effect in effects if isinstance(effect, Compute)]
+    assert job.work.score and job.work.prefill
+    effects = verifier.handle(Computed(job.job, VerifyDone((Walked(0, (5,), 0),), 128, 1, 0.125)), 1.5)
+    (verdict,) = [each.message for each in effects if isinstance(each, Send) and isinstance(each.message, Verdict)]
+    assert (verdict.queue_us, verdict.compute_us) == (1_125_000, 125_000)
+
+
+def _begin(effects: list[Effect]) -> TimerFired:
+    (timer,) = [effect for effect in effects if isinstance(effect, SetTimer) and effect.key == BEGIN]
+    return TimerFired(timer.key)

@@ -1,0 +1,118 @@
+"""Whole sessions that ask how likely each token was: the same numbers on every way to the stream."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import numpy as np
+import pytest
+
+from dsdproto.registry import CommitProfile, ErrorCode, Feature
+from dsdproto.roles.client import Failed
+from dsdproto.sampling.adjust import parameters_from_floats
+from dsdproto.sampling.logprobs import logprob_of
+from dsdproto.testmodel import TestModel, context_of
+from dsdproto.wire.logprobs import Logprob
+from dsdproto.wire.messages import Assign, Contract, Verdict
+from tests import cluster as made
+from tests.cluster import TARGET, Cluster, alone, contract
+from tests.core.test_sessions_parameters import LINES, apart, asking, constrained, said
+
+OLD = frozenset(int(feature) for feature in Feature) - {Feature.LOGPROBS}
+
+
+def by_the_row(terms: Contract, count: int) -> list[Logprob]:
+    """What the target alone says, one row at a time."""
+    model, text = TestModel.parse(f"tm-1:{TARGET}"), list(terms.prompt)
+    found = []
+    for token in alone(terms):
+        found.append(logprob_of(model.row(context_of(text)), token, count))
+        text.append(token)
+    return found
+
+
+def test_costs_are_those_of_a_log_softmax() -> None:
+    rng = np.random.default_rng(5)
+    for scale in (0.1, 1, 8):
+        row = rng.normal(0, scale, 50_000).astype(np.float32)
+        exact = row.astype(np.float64) - float(row.max())
+        exact = np.maximum(exact, -64 * math.log(2)) - math.log(np.exp(exact).sum())
+        order = np.argsort(-row, kind="stable")
+        for token in (int(order[0]), int(order[500]), int(order[-1])):
+            cost, likeliest = logprob_of(row, token, 20)
+            assert -cost * math.log(2) / 4096 == pytest.approx(exact[token], abs=1e-4)
+            assert [one for one, _ in likeliest] == order[:20].tolist()
+            assert [-cost * math.log(2) / 4096 for _, cost in likeliest] == pytest.approx(exact[order[:20]], abs=1e-4)
+
+
+def test_what_is_masked_out_ranks_last() -> None:
+    row = np.array([-np.inf, 1, 1, -np.inf], np.float32)
+    assert logprob_of(row, 3, 4) == (65 << 12, ((1, 4096), (2, 4096), (0, 65 << 12), (3, 65 << 12)))
+    assert logprob_of(row, 1, 0) == (4096, ())
+
+
+@pytest.mark.parametrize("agreements", [(), (0.9, 0.5)])
+@pytest.mark.parametrize("count", [0, 3, 20])
+def test_each_token_has_its_own_whoever_drafted(agreements: tuple[float, ...], count: int) -> None:
+    cluster = Cluster()
+    cluster.target()
+    for number, agreement in enumerate(agreements, start=1):
+        cluster.drafter(f"drafter{number}", agreement, number=number)
+    penalties = parameters_from_floats(presence=2.0, bias={9: 5}, min_p=0.05)
+    for terms in (contract(max_tokens=40, temperature=1.2), asking(penalties, max_tokens=40, temperature=0.7)):
+        session = cluster.open(terms, logprobs=count)
+        cluster.finish(session)
+        cluster.check(session, terms)
+        assert cluster.logprobs[session] == by_the_row(terms, count)
+
+
+def test_a_verifier_that_takes_over_goes_on_with_them() -> None:
+    cluster = Cluster()
+    apart(cluster, "one", "two")
+    terms = contract(max_tokens=60, temperature=1.0)
+    session = cluster.open(terms, leader="leader", logprobs=2, followers=1)
+    cluster.finish(until=lambda: len(cluster.streams[session]) > 20)
+    cluster.world.crash(said(cluster, Verdict)[-1][0])
+    cluster.finish(session)
+    cluster.check(session, terms)
+    assert len({name for name, _ in said(cluster, Verdict)}) == 2
+    assert cluster.logprobs[session] == by_the_row(terms, 2)
+
+
+def test_no_text_is_forced_where_each_token_needs_a_row(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With eight tokens, of which four end the stream, this grammar leaves no choice again and again."""
+    eight = "v=8,s=7"
+    monkeypatch.setattr(made, "VOCABULARY", 8)
+    monkeypatch.setattr(made, "TARGET", eight)
+    cluster = Cluster()
+    apart(cluster, "target", options=eight)
+    terms = asking(constrained(LINES), stop=(0, 1, 2, 3), max_tokens=20, temperature=1.0, prompt=(4, 5))
+    session = cluster.open(terms, leader="leader", logprobs=20)
+    cluster.finish(session)
+    assert tuple(cluster.streams[session]) == alone(terms, eight)
+    assert {verdict.forced for _, verdict in said(cluster, Verdict)} == {None}
+    found = cluster.logprobs[session]
+    assert [len(each.likeliest) for each in found] == [8] * 20, "a vocabulary of eight has no twenty tokens"
+    assert all((token, each.cost) in each.likeliest for token, each in zip(cluster.streams[session], found))
+
+
+@pytest.mark.parametrize(
+    "features, terms, code, words",
+    [
+        (OLD, {}, ErrorCode.PARAMETERS_UNSUPPORTED, "does not know"),
+        (OLD | {19}, {"commit": CommitProfile.QUORUM}, ErrorCode.COMMIT_PROFILE_UNSUPPORTED, "solo"),
+    ],
+)
+def test_who_cannot_have_them_is_told(
+    features: frozenset[int], terms: dict[str, Any], code: ErrorCode, words: str
+) -> None:
+    cluster = Cluster()
+    cluster.leader_node()
+    cluster.target("old", leads=False)
+    cluster.world.connect("leader", "old", 0.001, features)
+    session = cluster.open(contract(**terms), leader="leader", logprobs=0)
+    cluster.finish(session)
+    end = cluster.ends[session]
+    assert isinstance(end, Failed) and end.code == code and words in end.text
+    assert not said(cluster, Assign)

@@ -1,0 +1,231 @@
+"""Whole sessions with a grammar and penalties: every way gives the stream of the target alone. Who cannot apply them is
+not asked."""
+
+from __future__ import annotations
+
+from itertools import combinations, pairwise
+from typing import Any
+
+import pytest
+
+from dsdproto.registry import CommitProfile, ErrorCode, Feature, Finish, GrammarKind, Role
+from dsdproto.roles.client import Completed, Failed
+from dsdproto.roles.verifier import Verifier
+from dsdproto.roles.work import GrammarWork
+from dsdproto.sampling.adjust import parameters_from_floats
+from dsdproto.sampling.grammar import GrammarStuck, TableMatcher
+from dsdproto.trie import Waste
+from dsdproto.wire.messages import Assign, Assigned, Attach, Contract, Verdict
+from dsdproto.wire.parameters import Parameters, encode_parameters
+from tests import cluster as made
+from tests.cluster import Cluster, alone, contract
+
+WORDS = bytes([0b00111, 0, 1, 0, 0, 0b11010, 0, 0, 0, 2, 0b10000, 0, 0, 0, 0])
+"""Tokens 0 and 2 mod 4 until one that is 1 mod 4; then another such, or one that is 3 mod 4, or the end."""
+LINES = bytes([0b00011, 1, 1, 0, 0, 0b00100, 0, 0, 2, 0, 0b01000, 0, 0, 0, 3, 0b10001, 0, 0, 0, 0])
+"""One that is 0 or 1 mod 4, then one that is 2, then one that is 3; then one that is 0 and so on, or the end."""
+OLD = frozenset(int(feature) for feature in Feature) - {Feature.PARAMETERS}
+
+
+def asking(parameters: Parameters, stop: tuple[int, ...] = (0,), **more: Any) -> Contract:
+    return contract(parameters=encode_parameters(parameters), stop=stop, **more)
+
+
+def constrained(table: bytes = WORDS, engine: str = "table/1") -> Parameters:
+    return Parameters(engine=engine, kind=GrammarKind.TABLE, grammar=table)
+
+
+def said(cluster: Cluster, kind: type) -> list[tuple[str, Any]]:
+    return [(name, message) for _, name, what, message in cluster.world.log if what == kind.__name__]
+
+
+@pytest.mark.parametrize("temperature", [0.0, 1.5])
+@pytest.mark.parametrize("agreements", [(), (0.8,), (0.9, 0.5)])
+@pytest.mark.parametrize("seed", range(3))
+def test_a_grammar_gives_the_stream_of_the_target_alone(
+    temperature: float, agreements: tuple[float, ...], seed: int
+) -> None:
+    cluster = Cluster()
+    cluster.target()
+    for number, agreement in enumerate(agreements, start=1):
+        cluster.drafter(f"drafter{number}", agreement, number=number)
+    terms = asking(constrained(), temperature=temperature, seed=seed, max_tokens=40, prompt=(3, 1, seed + 4))
+    session = cluster.open(terms)
+    cluster.finish(session)
+    end = cluster.check(session, terms)
+    assert end.finish in (Finish.STOP_TOKEN, Finish.LENGTH)
+    cluster.world.run()
+    verifier = cluster.world.nodes["target"].machine.roles[Role.VERIFIER]
+    assert isinstance(verifier, Verifier) and verifier.counters.prefills == 1, "read for nobody"
+
+
+def test_penalties() -> None:
+    cluster = Cluster()
+    cluster.target()
+    cluster.drafter("drafter", 0.9)
+    asked = parameters_from_floats(frequency=0.5, presence=2.0, repetition=1.3, bias={8: -50, 9: 3.5}, min_p=0.05)
+    for temperature in (0.0, 1.0):
+        terms = asking(asked, temperature=temperature, max_tokens=80)
+        session = cluster.open(terms)
+        cluster.finish(session)
+        cluster.check(session, terms)
+        assert alone(terms) != alone(contract(temperature=temperature, max_tokens=80, stop=(0,)))
+
+
+PENALTIES = parameters_from_floats(frequency=0.5, presence=2.0, repetition=1.3, bias={8: -50, 9: 3.5}, min_p=0.05)
+
+
+@pytest.mark.parametrize("temperature", [0.0, 1.0])
+@pytest.mark.parametrize("asked", [constrained(LINES), PENALTIES], ids=["grammar", "penalties"])
+def test_drafters_know_what_the_target_can_choose(asked: Parameters, temperature: float) -> None:
+    """One that agrees with the target has all its guesses taken."""
+    cluster = Cluster()
+    cluster.target()
+    cluster.drafter("drafter", 1.0, width=1)
+    terms = asking(asked, temperature=temperature, max_tokens=60, prompt=(4, 5), stop=(511,))
+    session = cluster.open(terms)
+    cluster.finish(session)
+    end = cluster.check(session, terms)
+    assert end.stats is not None
+    waste = dict(zip(Waste, end.stats.waste))
+    assert end.stats.accepted > 30 and not waste[Waste.WRONG], waste
+
+
+def apart(cluster: Cluster, *verifiers: str, options: str = made.TARGET) -> None:
+    """A leader and verifiers on nodes of their own: what they say to each other is in the log."""
+    cluster.leader_node()
+    for name in verifiers:
+        cluster.target(name, leads=False, options=options)
+        cluster.world.connect("leader", name, 0.001)
+
+
+@pytest.fixture
+def eight(monkeypatch: pytest.MonkeyPatch) -> str:
+    """A target with eight tokens. Where the first four end the stream, each remainder modulo 4 has one legal token."""
+    monkeypatch.setattr(made, "VOCABULARY", 8)
+    monkeypatch.setattr(made, "TARGET", "v=8,s=7")
+    return made.TARGET
+
+
+@pytest.mark.parametrize("drafted", [False, True])
+def test_the_verifier_says_what_the_grammar_leaves_no_choice_about(drafted: bool, eight: str) -> None:
+    cluster = Cluster()
+    apart(cluster, "target", options=eight)
+    if drafted:
+        cluster.drafter("drafter", 0.9, leader="leader")
+    terms = asking(constrained(LINES), stop=(0, 1, 2, 3), max_tokens=50, temperature=1.0, prompt=(4, 5))
+    session = cluster.open(terms, leader="leader")
+    cluster.finish(session)
+    end = cluster.ends[session]
+    assert isinstance(end, Completed) and tuple(cluster.streams[session]) == alone(terms, eight)
+    verdicts = [verdict for _, verdict in said(cluster, Verdict)]
+    assert len(cluster.streams[session]) == 50 and (6, 7) in [verdict.forced for verdict in verdicts]
+    assert end.stats is not None and end.stats.rounds <= 26
+    # Forced text costs no forward of its own: it is computed with the next one.
+    assert all(after.rows > len(before.forced or ()) for before, after in pairwise(verdicts))
+
+
+def test_long_forced_text_ends_where_the_verdict_is_full(eight: str) -> None:
+    """A grammar that allows one token for ever."""
+    cluster = Cluster()
+    apart(cluster, "target", options=eight)
+    terms = asking(constrained(bytes([0b00001, 0, 0, 0, 0])), max_tokens=600, prompt=(4, 5))
+    session = cluster.open(terms, leader="leader")
+    cluster.finish(session)
+    assert cluster.streams[session] == [4] * 600
+    assert [len(verdict.forced) for _, verdict in said(cluster, Verdict)] == [255, 255, 87]
+    end = cluster.ends[session]
+    assert isinstance(end, Completed) and end.finish is Finish.LENGTH
+
+
+@pytest.mark.parametrize(
+    "asked, stop, code, words",
+    [
+        (constrained(b"\x00" * 5), (0,), ErrorCode.GRAMMAR_INVALID, "state 0 begins with 0"),
+        (constrained(engine="llguidance/0"), (0,), ErrorCode.PARAMETERS_UNSUPPORTED, "has table/1"),
+        (constrained(), (), ErrorCode.CONTRACT_INVALID, "no stop token"),
+        (Parameters(bias_tokens=(512,), bias_values=(0,)), (0,), ErrorCode.CONTRACT_INVALID, "vocabulary has 512"),
+    ],
+)
+def test_the_client_is_told_what_is_wrong_by_the_first_who_knows(
+    asked: Parameters, stop: tuple[int, ...], code: ErrorCode, words: str
+) -> None:
+    cluster = Cluster()
+    apart(cluster, "one", "two")
+    session = cluster.open(asking(asked, stop), leader="leader")
+    cluster.finish(session)
+    end = cluster.ends[session]
+    assert isinstance(end, Failed) and end.code == code and words in end.text
+    assert len(said(cluster, Assign)) == (code is ErrorCode.GRAMMAR_INVALID)
+
+
+def test_a_key_that_no_verifier_knows_is_refused() -> None:
+    cluster = Cluster()
+    apart(cluster, "one", "two")
+    session = cluster.open(contract(parameters=b"\xa1\x0b\x01"), leader="leader")
+    cluster.finish(session)
+    end = cluster.ends[session]
+    assert isinstance(end, Failed) and end.code == ErrorCode.PARAMETERS_UNSUPPORTED and "key 11" in end.text
+    assert len(said(cluster, Assign)) == 2
+
+
+def test_peers_of_earlier_versions_are_left_out() -> None:
+    cluster = Cluster()
+    cluster.leader_node()
+    for name, features in (("old", OLD), ("new", OLD | {Feature.PARAMETERS})):
+        cluster.target(name, leads=False)
+        cluster.world.connect("leader", name, 0.001, features)
+        cluster.drafter(f"{name}-drafter", 0.9, leader=name)  # which does not lead
+        cluster.world.connect("leader", f"{name}-drafter", 0.001, features)
+    session = cluster.open(asking(constrained()), leader="leader", followers=2)
+    cluster.finish(session)
+    cluster.check(session, asking(constrained()))
+    for kind in (Assign, Attach):
+        assert len(said(cluster, kind)) == 1
+    assert {name for name, _ in said(cluster, Verdict)} == {"new"}
+
+
+def test_opening_a_grammar_delays_that_session_alone() -> None:
+    cluster = Cluster()
+    apart(cluster, "target")
+    node = cluster.world.nodes["target"]
+    run, took = node.run[Role.VERIFIER]
+    node.run[Role.VERIFIER] = run, lambda work: 5.0 if isinstance(work, GrammarWork) else took(work)
+    plain, slow = contract(max_tokens=60), asking(constrained(), max_tokens=20, prompt=tuple(range(4, 200)))
+    sessions = [cluster.open(terms, leader="leader", drafters=0) for terms in (plain, slow)]
+    cluster.finish(sessions[0])
+    assert cluster.world.now < 60 * 2 * made.FORWARD and not cluster.streams[sessions[1]]
+    cluster.finish(sessions[1])
+    for session, terms in zip(sessions, (plain, slow)):
+        cluster.check(session, terms)
+    # The prompt was read meanwhile.
+    assert cluster.world.now < 5.1 + 20 * 1.2 * made.FORWARD
+    assert [message.computed for _, message in said(cluster, Assigned) if message.computed] == [195]
+
+
+@pytest.mark.parametrize("commit", [CommitProfile.SOLO, CommitProfile.QUORUM])
+def test_a_grammar_that_gets_stuck_ends_its_session_at_once(
+    commit: CommitProfile, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No other verifier is asked, and no voter takes the session over: each would get stuck in the same place."""
+    allowed, stuck = TableMatcher.allowed, []
+
+    def up_to_five(matcher: TableMatcher, stream: Any) -> Any:
+        if len(stream) < 5:
+            return allowed(matcher, stream)
+        stuck.append(stream)
+        raise GrammarStuck("too many states")
+
+    monkeypatch.setattr(TableMatcher, "allowed", up_to_five)
+    cluster = Cluster()
+    for name in "abc":
+        cluster.target(name, votes=True)
+    for one, other in combinations("abc", 2):
+        cluster.world.connect(one, other, cluster.delay)
+    session = cluster.open(asking(constrained(bytes([0b01111, 0, 0, 0, 0])), commit=commit), leader="a")
+    cluster.finish(session)
+    end = cluster.ends[session]
+    assert isinstance(end, Failed) and (end.code, end.text) == (ErrorCode.GRAMMAR_INVALID, "too many states")
+    assert cluster.world.now < 1
+    cluster.world.run(lambda: cluster.world.now > 30)
+    assert len(stuck) == 1

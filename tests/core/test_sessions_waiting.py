@@ -1,0 +1,370 @@
+"""Verifiers that are full, slow, or read long prompts: everybody is served, and knows what it waits for."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dsdplab.simulator.world import ALL_FEATURES, SimNode
+from dsdpmodels.tm1 import tm1_target
+from dsdproto.effects import Computed, Received, Refuse
+from dsdproto.registry import ErrorCode, Role
+from dsdproto.roles.client import Failed, SessionItem, Waiting
+from dsdproto.roles.leader import LeaderConfig
+from dsdproto.roles.leader.shared_prefixes import domain_of
+from dsdproto.roles.verifier import Verifier
+from dsdproto.roles.verifier.cache import KEPT_SECONDS, PrefixCache, common
+from dsdproto.wire.messages import Assign, Verify
+from reference_nodes.runtime.executors import VerifyExecutor
+from tests.cluster import TARGET, Cluster, contract
+
+OLD = frozenset({1, 3, 5})
+"""Features of a node that was built before PROGRESS."""
+
+
+class Town(Cluster):
+    """Keeps what clients are told while they wait."""
+
+    def __init__(self, **more: Any) -> None:
+        super().__init__(**more)
+        self.news: dict[bytes, list[Waiting]] = {}
+
+    def _deliver(self, item: Any) -> None:
+        if isinstance(item, SessionItem) and isinstance(item.item, Waiting):
+            self.news.setdefault(item.session, []).append(item.item)
+        else:
+            super()._deliver(item)
+
+    def slow_down(self, name: str, seconds: float) -> list[int]:
+        """Let a verifier take so long for each position; gives the positions that it held after each job."""
+        held: list[int] = []
+        target = tm1_target(TARGET)
+        executor = VerifyExecutor(target)
+        took = [0.0]
+
+        def run(work: Any) -> Any:
+            before = {key: len(tokens) for key, (tokens, _) in target._contexts._known.items()}
+            before |= {new: before[old] for old, new in work.adopt} | {new: length for _, new, length in work.share}
+            done = executor.run(work)
+            after = target._contexts._known
+            held.append(sum(len(tokens) for tokens, _ in after.values()))
+            fresh = sum(len(tokens) - before.get(key, 0) for key, (tokens, _) in after.items())
+            took[0] = seconds * max(1, fresh) if work.score or work.prefill else 0.0
+            return done
+
+        self.world.nodes[name].run[Role.VERIFIER] = (run, lambda work: took[0])
+        return held
+
+
+def prompt(length: int, salt: int = 0) -> tuple[int, ...]:
+    return tuple((i * 7 + salt) % 500 for i in range(length))
+
+
+def test_sessions_beyond_the_cache_wait_their_turn_and_hear_their_place() -> None:
+    town = Town()
+    town.target(positions=1000, max_waiting=16, max_nodes=15)
+    held = town.slow_down("target", 0.001)
+    terms = [contract(prompt(200, i), max_tokens=100) for i in range(8)]
+    sessions = [town.open(each) for each in terms]
+    town.finish(*sessions)
+    for session, each in zip(sessions, terms):
+        town.check(session, each)
+    assert max(held) <= 1000
+    assert [session in town.news and town.news[session][0].place for session in sessions[3:]] == [1, 2, 3, 4, 5]
+    places = [item.place for item in town.news[sessions[-1]]]
+    assert places == sorted(places, reverse=True) and places[0] == 5
+    # Each prefix was computed once: nobody was displaced by another.
+    verifier = town.world.nodes["target"].machine.roles[Role.VERIFIER]
+    assert isinstance(verifier, Verifier)
+    assert verifier.counters.prefills <= 8 * (200 // 64 + 1)
+
+
+def test_who_waits_goes_to_another_verifier_that_has_room() -> None:
+    town = Town()
+    town.leader_node()
+    for name in ("one", "two"):
+        town.target(name, leads=False, max_sessions=2, max_waiting=8)
+        town.slow_down(name, 0.01)
+    town.world.connect("leader", "one", 0.001)
+    terms = [contract(prompt(5, i), max_tokens=60) for i in range(4)]
+    sessions = [town.open(each, leader="leader") for each in terms]
+    town.finish(until=lambda: len(town.streams[sessions[0]]) > 10)
+    assert not town.streams[sessions[2]] and not town.streams[sessions[3]]
+    ages: list[int | None] = []
+    town.world.connect("leader", "two", 0.001).intercept = lambda sender, channel, message: (
+        ages.append(message.age_ms) if isinstance(message, Assign) else None,
+        [(0.0, message)],
+    )[1]
+    town.finish(until=lambda: len(town.streams[sessions[3]]) > 5)
+    assert len(town.streams[sessions[0]]) < 60, "it moved while the first verifier was full"
+    assert len(ages) == 1 and ages[0] and ages[0] > 100, "they keep their place in line"
+    town.finish(*sessions)
+    for session, each in zip(sessions, terms):
+        town.check(session, each)
+
+
+def test_streams_that_grow_beyond_what_was_expected_wait_again_and_come_out_right() -> None:
+    """Short streams taught the verifier to expect short ones; then six long ones come, and three of them fit."""
+    town = Town()
+    town.target(positions=1000, max_waiting=16, max_nodes=15)
+    held = town.slow_down("target", 0.001)
+    short = [town.open(contract(prompt(20, i), max_tokens=5)) for i in range(4)]
+    town.finish(*short)
+    terms = [contract(prompt(80, i), max_tokens=250) for i in range(6)]
+    sessions = [town.open(each) for each in terms]
+    town.finish(until=lambda: all(len(town.streams[session]) > 5 for session in sessions))
+    town.finish(*sessions)
+    for session, each in zip(sessions, terms):
+        town.check(session, each)
+    assert max(held) <= 1000
+    ends = [town.news.get(session, []) for session in sessions]
+    assert not ends[0] and ends[-1], "the first goes on, the last gives way"
+
+
+@pytest.mark.parametrize("features", [ALL_FEATURES, OLD], ids=["new", "old"])
+def test_a_prompt_that_fills_the_context_is_answered_on_a_machine_ten_times_slower(features: frozenset[int]) -> None:
+    """0.1 s for each of 4,000 positions are 400 s; a verifier may say nothing for 60 s."""
+    town = Town()
+    town.leader_node()
+    town.target("one", leads=False)
+    town.slow_down("one", 0.1)
+    town.world.connect("leader", "one", 0.001, features=features)
+    terms = contract(prompt(4000), max_tokens=5)
+    session = town.open(terms, leader="leader")
+    town.finish(session)
+    town.check(session, terms)
+    assert town.world.now > 390
+    if features is ALL_FEATURES:
+        read = [item.computed for item in town.news[session]]
+        assert read == sorted(read) and len(read) > 30 and town.news[session][0].of == 4000
+
+
+def test_a_leader_of_an_earlier_version_is_refused_rather_than_left_in_silence() -> None:
+    town = Town()
+    town.leader_node()
+    town.target("one", leads=False, max_sessions=1, max_waiting=8)
+    town.world.connect("leader", "one", 0.001, features=OLD)
+    terms = contract(max_tokens=60)
+    first, second = town.open(terms, leader="leader"), town.open(terms, leader="leader")
+    town.finish(first, second)
+    town.check(first, terms)
+    refused = town.ends[second]
+    assert isinstance(refused, Failed) and refused.code == ErrorCode.OVERLOADED
+
+
+def test_a_session_that_waits_for_room_may_not_ask_yet() -> None:
+    town = Town()
+    town.target(max_sessions=1, max_waiting=8)
+    town.open(contract(max_tokens=600))
+    second = town.open(contract(max_tokens=60))
+    town.finish(until=lambda: second in town.news)
+    verifier = town.world.nodes["target"].machine.roles[Role.VERIFIER]
+    assert isinstance(verifier, Verifier)
+    (waiting,) = (each for each in verifier.sessions.values() if not each.assigned)
+    early = Verify(round=1, position=waiting.chain.position, base=waiting.chain.digest[:16], tokens=())
+    (refusal,) = (each for each in verifier.handle(Received(*waiting.key, early), 0.0) if isinstance(each, Refuse))
+    assert (refusal.error.code, refusal.error.clause) == (ErrorCode.MESSAGE_UNEXPECTED, "V-1")
+
+
+def test_an_error_names_the_true_cause() -> None:
+    town = Town(leader=LeaderConfig(answer_patience=5.0))
+    town.leader_node()
+    town.target("one", leads=False)
+    town.world.connect("leader", "one", 0.001)
+    terms = contract(max_tokens=60)
+    session = town.open(terms, leader="leader")
+    town.finish(until=lambda: len(town.streams[session]) > 10)
+    compute, _ = town.world.nodes["one"].run[Role.VERIFIER]
+    town.world.nodes["one"].run[Role.VERIFIER] = (compute, lambda work: 1e6)
+    town.finish(session)
+    failed = town.ends[session]
+    assert isinstance(failed, Failed) and "no answer within 5 s" in failed.text
+
+
+def test_of_a_crowd_most_are_refused_at_once_each_with_a_time_of_its_own() -> None:
+    town = Town()
+    town.target(max_sessions=4, max_waiting=8)
+    terms = contract(max_tokens=40)
+    first = [town.open(terms) for _ in range(4)]
+    town.finish(*first)
+    before = town.world.now
+    crowd = [town.open(terms) for _ in range(200)]
+    town.finish(until=lambda: len(town.ends) >= 4 + 188)
+    assert town.world.now < before + 0.1
+    times = [end.retry for end in town.ends.values() if isinstance(end, Failed)]
+    assert len(times) == 188 and all(times) and times == sorted(times) and times[-1] > 10 * times[0]
+    town.finish(*crowd)
+    assert sum(not isinstance(town.ends[session], Failed) for session in crowd) == 12
+
+
+def test_who_waited_too_long_is_refused() -> None:
+    town = Town()
+    town.target(max_sessions=1, max_waiting=8, max_wait=3.0)
+    long, short = contract(max_tokens=400), contract(max_tokens=5)
+    first, second = town.open(long), town.open(short)
+    town.finish(first, second)
+    town.check(first, long)
+    refused = town.ends[second]
+    assert isinstance(refused, Failed) and refused.code == ErrorCode.OVERLOADED and refused.retry
+
+
+def test_a_leader_that_is_full_says_when_to_come_back() -> None:
+    town = Town(leader=LeaderConfig(max_sessions=2))
+    town.target()
+    terms = contract(max_tokens=20)
+    sessions = [town.open(dataclasses.replace(terms)) for _ in range(4)]
+    town.finish(*sessions)
+    failures = [town.ends[session] for session in sessions[2:]]
+    assert all(isinstance(failed, Failed) and failed.retry is not None and failed.retry > 0 for failed in failures)
+
+
+def test_a_drafter_takes_no_more_than_its_cache_holds_and_lets_the_latest_go() -> None:
+    town = Town()
+    town.target()
+    drafter = town.drafter("drafter", 0.9, positions=600)
+    short = [town.open(contract(prompt(20, i), max_tokens=8)) for i in range(4)]
+    town.finish(*short)
+    terms = [contract(prompt(60, i), max_tokens=300) for i in range(4)]
+    sessions = [town.open(each) for each in terms]
+    seen: list[tuple[int, int]] = []
+    town.world.observe = lambda node, event: seen.append(
+        (len(drafter.sessions), sum(each.size for each in drafter.sessions.values()))
+    )
+    town.finish(*sessions)
+    for session, each in zip(sessions, terms):
+        town.check(session, each)
+    numbers, sizes = zip(*seen)
+    assert max(numbers) >= 2 and 500 < max(sizes) <= 600 + 64, "what one ADVANCE adds is noticed at the next forward"
+    stats = [town.ends[session].stats for session in sessions]
+    assert stats[0].rounds < stats[-1].rounds, "the first keeps its drafter to the end"
+
+
+def test_the_next_question_of_a_chat_goes_on_from_the_last() -> None:
+    """A prompt that begins with all that was said before is read from there on; another client's is not."""
+    town = Town()
+    town.target(keeps=True, positions=4000, max_waiting=8)
+    town.slow_down("target", 0.01)
+    verifier = town.world.nodes["target"].machine.roles[Role.VERIFIER]
+    assert isinstance(verifier, Verifier)
+    terms = contract(prompt(600), max_tokens=50)
+    first = town.open(terms)
+    town.finish(first)
+    said = prompt(600) + tuple(town.streams[first])
+    begun = town.world.now
+    again = contract((*said, 7, 8, 9), max_tokens=20)
+    second = town.open(again)
+    town.finish(second)
+    town.check(second, again)
+    assert verifier.memory.reused == len(said) - 1 and town.world.now - begun < 2.0
+    # Kept for ten minutes, and only where nobody needs the room.
+    town.finish(until=lambda: not verifier.memory.cache.kept)
+    assert 590 < town.world.now - begun < 620
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_an_answer_that_is_broken_off_leaves_what_was_read(fails: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Somebody stops a long answer, mostly in the middle of a forward, and asks something else."""
+    town = Town()
+    town.target(keeps=True, positions=4000, max_waiting=8)
+    town.slow_down("target", 0.01)
+    node, asker = town.world.nodes["target"], town.world.nodes["client"]
+    verifier = node.machine.roles[Role.VERIFIER]
+    assert isinstance(verifier, Verifier)
+    first = town.open(contract(prompt(600), max_tokens=500))
+    run, took = node.run[Role.VERIFIER]
+    computing: list[bool] = []
+
+    def compute(at: SimNode, job: int, result: Any, took: float) -> None:
+        done = Computed(job, error="no memory for this forward") if fails and computing else Computed(job, result)
+        town.world.at(town.world.now + took, at.later, at.life, done)
+
+    def computed(work: Any) -> Any:
+        if len(town.streams[first]) > 30 and not computing:
+            computing.append(True)
+        return run(work)
+
+    node.run[Role.VERIFIER] = (computed, took)
+    monkeypatch.setattr(town.world, "compute", compute)
+    town.finish(until=lambda: bool(computing))
+    close = town.clients.close(first)
+    town.world.perform("client", asker.machine.perform(Role.CLIENT, close, town.world.now))
+    town.finish(until=lambda: not verifier.sessions and verifier.job is None)
+    if fails:
+        assert not verifier.memory.cache.kept, "nobody knows what the model still has"
+        return
+    said = prompt(600) + tuple(town.streams[first])
+    again = contract((*said, 7, 8, 9), max_tokens=20)
+    begun = town.world.now
+    second = town.open(again)
+    town.finish(second)
+    town.check(second, again)
+    assert verifier.memory.reused >= len(said) - 8 and town.world.now - begun < 2.0
+
+
+def test_what_sessions_begin_with_together_is_read_once() -> None:
+    """Eight questions under one system prompt of 600 tokens, at the same time."""
+    town = Town()
+    town.target(keeps=True, shares=True, positions=9000, max_waiting=8)
+    town.slow_down("target", 0.01)
+    verifier = town.world.nodes["target"].machine.roles[Role.VERIFIER]
+    assert isinstance(verifier, Verifier)
+    terms = [contract((*prompt(600), *prompt(20 + i, 3 * i + 1)), max_tokens=10) for i in range(8)]
+    sessions = [town.open(each) for each in terms]
+    town.finish(*sessions)
+    for session, each in zip(sessions, terms):
+        town.check(session, each)
+    assert verifier.memory.reused == 7 * 600 and verifier.counters.prefills < 2 * 600 // 64
+
+
+def test_a_short_beginning_is_shared_and_the_chat_that_had_it_goes_on() -> None:
+    """Most chats begin with the same system prompt of some thirty tokens."""
+    town = Town()
+    town.target(keeps=True, shares=True, positions=9000, max_waiting=8)
+    verifier = town.world.nodes["target"].machine.roles[Role.VERIFIER]
+    assert isinstance(verifier, Verifier)
+    system, reused = prompt(30), 0
+
+    def ask(text: tuple[int, ...], known: int) -> tuple[int, ...]:
+        nonlocal reused
+        terms = contract(text, max_tokens=9)
+        session = town.open(terms)
+        town.finish(session)
+        town.check(session, terms)
+        reused += known
+        assert verifier.memory.reused == reused
+        return (*text, *town.streams[session])
+
+    ask((*system, 5), 0)
+    chat = ask((*system, *prompt(100, 7)), 30)
+    ask((*system, 8, 9), 30)
+    ask((*chat, 4), len(chat) - 1)
+    assert [len(left.tokens) for left in verifier.memory.cache.kept] == [39, len(chat) + 9], "one short one is enough"
+
+
+def test_no_domain_no_memory() -> None:
+    one = domain_of(None, b"a" * 32, b"secret")
+    assert one == domain_of(None, b"a" * 32, b"secret") != domain_of(None, b"b" * 32, b"secret")
+    assert one != domain_of(None, b"a" * 32, b"another"), "who knows the client alone can name its domain"
+    assert domain_of(bytes(32), b"a" * 32, b"") is None and domain_of(b"x" * 32, b"a" * 32, b"") == b"x" * 32
+
+
+@given(st.lists(st.integers(0, 2), max_size=60), st.lists(st.integers(0, 2), max_size=60), st.integers(0, 60))
+def test_common_prefix(one: list[int], other: list[int], shared: int) -> None:
+    other = one[:shared] + other
+    expected = next((i for i, (a, b) in enumerate(zip(one, other)) if a != b), min(len(one), len(other)))
+    assert common(tuple(one), tuple(other)) == expected
+
+
+def test_room_is_for_those_who_run() -> None:
+    cache = PrefixCache()
+    for number in range(3):
+        assert cache.keep((1, number), b"d", tuple(range(100)), float(number))
+    assert not cache.keep((1, 9), b"d", tuple(range(10)), 0.0), "too short to be worth it"
+    assert cache.shrink(250, 3.0) == [(1, 0)]
+    assert cache.take(b"e", tuple(range(100))) is None and cache.take(b"d", tuple(range(1, 100))) is None
+    assert cache.take(b"d", tuple(range(90))) == ((1, 1), 90)
+    assert cache.shrink(None, 2.0 + KEPT_SECONDS) == [(1, 2)]

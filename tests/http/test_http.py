@@ -1,0 +1,509 @@
+"""The HTTP side of real nodes, used with OpenAI's own client, with curl, and by clients that misbehave."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import urllib.request
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import openai
+import pytest
+import trio
+import trio.testing
+from prometheus_client.parser import text_string_to_metric_families
+
+from dsdproto.registry import Role
+from dsdproto.roles.leader import Leader, LeaderConfig
+from dsdproto.sampling import SamplingParameters
+from reference_nodes.cli.main import main
+from reference_nodes.cli.options import Prompt
+from reference_nodes.client import make_contract
+from reference_nodes.config import ConfigError
+from reference_nodes.http import HttpOptions, HttpSide, exchange, serve_http, server, serving
+from reference_nodes.node import Node, open_node
+from reference_nodes.text.vocabulary import Vocabulary
+from tests.live import TARGET, Brake, Guest, Town, alone, drafter, in_trio
+from tests.test_quorum_nodes import three
+
+AT_ONCE = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
+ROOT = Path(__file__).resolve().parents[2]
+MESSAGES: Any = [{"role": "system", "content": "Count."}, {"role": "user", "content": "From one."}]
+
+
+pytestmark = pytest.mark.filterwarnings("ignore:deprecated")  # what OpenAI thinks of /v1/completions
+
+
+@pytest.fixture(scope="module")
+def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
+    return Town.found(Path(tmp_path_factory.mktemp("town")))
+
+
+async def side_of(node: Node, **options: Any) -> HttpSide:
+    return await node.nursery.start(serve_http, node, HttpOptions(port=0, **options))
+
+
+@asynccontextmanager
+async def served(town: Town, **options: Any) -> AsyncIterator[tuple[Node, HttpSide]]:
+    """A node that does all by itself."""
+    async with open_node(town.config(*AT_ONCE)) as node:
+        yield node, await side_of(node, **options)
+
+
+def client_of(side: HttpSide, key: str = "none") -> openai.AsyncOpenAI:
+    return openai.AsyncOpenAI(base_url=side.api, api_key=key, max_retries=0, timeout=60)
+
+
+def said(max_tokens: int, temperature: float = 0.0, seed: int = 0, messages: Any = MESSAGES) -> str:
+    """What the target alone says; TM-1's text is the ids of its tokens."""
+    vocabulary = Vocabulary(TARGET)
+    contract = make_contract(
+        (vocabulary.size, vocabulary.digest),
+        vocabulary.encode_chat(messages),
+        max_tokens=max_tokens,
+        sampling=SamplingParameters.from_floats(temperature),
+        seed=seed,
+        stop_tokens=vocabulary.stop_tokens,
+    )
+    return " ".join(map(str, alone(contract)))
+
+
+@in_trio
+async def test_a_chat_says_what_the_target_alone_says(town: Town) -> None:
+    async with served(town) as (_, side), client_of(side) as client:
+        answer = await client.chat.completions.create(
+            model=TARGET, messages=MESSAGES, max_tokens=30, temperature=0.8, seed=5
+        )
+        assert answer.choices[0].message.content == said(30, 0.8, 5)
+        assert answer.choices[0].finish_reason == "length"
+        assert answer.usage is not None and answer.usage.completion_tokens == 30
+        assert answer.usage.total_tokens == answer.usage.prompt_tokens + 30
+        assert answer.model_extra is not None and answer.model_extra["timings"]["predicted_n"] == 30
+
+
+@in_trio
+async def test_the_blocking_client_reads_a_stream(town: Town) -> None:
+    def read() -> list[Any]:
+        with openai.OpenAI(base_url=side.api, api_key="none", max_retries=0, timeout=60) as client:
+            return list(
+                client.chat.completions.create(
+                    model=TARGET, messages=MESSAGES, max_completion_tokens=30, temperature=0, stream=True,
+                    stream_options={"include_usage": True},
+                )
+            )  # fmt: skip
+
+    async with served(town) as (_, side):
+        *chunks, last = await trio.to_thread.run_sync(read)
+    assert "".join(chunk.choices[0].delta.content or "" for chunk in chunks) == said(30)
+    assert [chunk.choices[0].finish_reason for chunk in chunks] == [None] * (len(chunks) - 1) + ["length"]
+    assert last.choices == [] and last.usage.completion_tokens == 30 and len(chunks) > 3
+
+
+@in_trio
+async def test_drafts_are_used_and_counted_unless_a_request_wants_none(town: Town) -> None:
+    async with served(town) as (node, side), client_of(side) as client:
+        Brake(node)
+        config = town.config(Role.DRAFTER, draft=drafter(1), host=None, peers=(str(node.address),))
+        async with open_node(config):
+            await node.wait_for(Role.DRAFTER)
+            ask = partial(
+                client.chat.completions.create, model=TARGET, messages=MESSAGES, max_tokens=40, temperature=0.0
+            )
+            drafted, plain = await ask(), await ask(extra_body={"speculative": {"enabled": False}})
+    assert drafted.choices[0].message.content == plain.choices[0].message.content == said(40)
+    details = [answer.usage.completion_tokens_details for answer in (drafted, plain)]
+    assert details[0].accepted_prediction_tokens >= 10 and details[0].rejected_prediction_tokens > 0
+    assert (details[1].accepted_prediction_tokens, details[1].rejected_prediction_tokens) == (0, 0)
+
+
+@in_trio
+async def test_salted_requests_share_with_those_of_the_same_salt_alone(town: Town) -> None:
+    long: Any = [{"role": "user", "content": " ".join(map(str, range(100, 200)))}]
+    async with served(town) as (node, side), client_of(side) as client:
+        verifier = node.host.machine.roles[Role.VERIFIER]
+        reused = []
+        for salt in (None, None, "a", "a", "b", None):
+            before = verifier.memory.reused
+            body = {} if salt is None else {"cache_salt": salt}
+            await client.chat.completions.create(model=TARGET, messages=long, max_tokens=2, extra_body=body)
+            reused.append(verifier.memory.reused - before > 64)
+    assert reused == [False, True, False, True, False, True]
+
+
+@in_trio
+async def test_a_stop_string_ends_text_and_session_wherever_tokens_begin(town: Town) -> None:
+    whole = said(40)
+    words = whole.split()
+    # The end of one token, the space, and the beginning of another.
+    stop = f"{words[20][-1]} {words[21][0]}"
+    async with served(town) as (node, side), client_of(side) as client:
+        for stream in (False, True):
+            answer: Any = await client.chat.completions.create(
+                model=TARGET, messages=MESSAGES, temperature=0, stop=[stop], stream=stream
+            )
+            if stream:
+                text = "".join([chunk.choices[0].delta.content or "" async for chunk in answer])
+            else:
+                text = answer.choices[0].message.content
+                assert answer.choices[0].finish_reason == "stop"
+                # Counted up to the token that completed the stop string, whatever else its block held.
+                ends = len(text) + len(stop)
+                assert answer.usage.completion_tokens == len(whole[:ends].split())
+            assert text == whole[: whole.index(stop)]
+            leader = node.host.machine.roles[Role.LEADER]
+            assert isinstance(leader, Leader) and not leader.sessions
+
+
+@in_trio
+async def test_a_plain_completion_goes_on_from_text_or_ids(town: Town) -> None:
+    vocabulary = Vocabulary(TARGET)
+    ids = vocabulary.encode(Prompt("one two", raw=True))
+    contract = make_contract(
+        (vocabulary.size, vocabulary.digest), ids, max_tokens=9, stop_tokens=vocabulary.stop_tokens
+    )
+    expected = " ".join(map(str, alone(contract)))
+    async with served(town) as (_, side), client_of(side) as client:
+        ask = partial(client.completions.create, model=TARGET, max_tokens=9, temperature=0)
+        for prompt in ("one two", ids):
+            answer = await ask(prompt=prompt)
+            assert answer.choices[0].text == expected
+            stream = await ask(prompt=prompt, stream=True)
+            assert "".join([chunk.choices[0].text async for chunk in stream]) == expected
+        with pytest.raises(openai.BadRequestError, match="is no token of"):
+            await ask(prompt=[vocabulary.size])
+        with pytest.raises(openai.BadRequestError, match="prompt is empty"):
+            await ask(prompt="")
+
+
+@in_trio
+async def test_who_hangs_up_frees_the_session(town: Town) -> None:
+    async with served(town) as (node, side), client_of(side) as client:
+        brake = Brake(node)
+        for stream in (True, False):
+            brake.stop(30)
+            async with trio.open_nursery() as nursery:
+
+                async def ask(stream: bool = stream) -> None:
+                    answer: Any = await client.chat.completions.create(
+                        model=TARGET, messages=MESSAGES, temperature=0, max_tokens=5000, stream=stream
+                    )
+                    async for _ in answer:
+                        pass
+
+                nursery.start_soon(ask)
+                await brake.stopped()
+                assert len(brake.leader.sessions) == 1
+                nursery.cancel_scope.cancel()
+            while brake.leader.sessions:
+                await trio.testing.wait_all_tasks_blocked()
+            brake.go()
+
+
+@in_trio
+async def test_many_at_once_do_not_mix(town: Town) -> None:
+    async with served(town) as (_, side), client_of(side) as client:
+        found: dict[int, str | None] = {}
+
+        async def ask(number: int) -> None:
+            messages: Any = [{"role": "user", "content": f"question {number}"}]
+            answer = await client.chat.completions.create(model=TARGET, messages=messages, max_tokens=30, temperature=0)
+            found[number] = answer.choices[0].message.content
+
+        async with trio.open_nursery() as nursery:
+            for number in range(12):
+                nursery.start_soon(ask, number)
+        expected = {n: said(30, messages=[{"role": "user", "content": f"question {n}"}]) for n in range(12)}
+        assert found == expected
+
+
+@in_trio
+async def test_a_quorum_answer_goes_on_when_its_leader_leaves(tmp_path: Path) -> None:
+    async with three(tmp_path) as here:
+        brakes = [Brake(node, wait_for_drafts=False) for node in here.nodes]
+        side = await side_of(here.client)
+        async with client_of(side) as client:
+            for brake in brakes:
+                brake.stop(40)
+            stream = await client.chat.completions.create(
+                model=TARGET,
+                messages=MESSAGES,
+                temperature=0,
+                max_tokens=60,
+                stream=True,
+                extra_body={"commit": "quorum"},
+            )
+            await first_of(*(brake.stopped for brake in brakes))
+            (leading,) = (number for number, brake in enumerate(brakes) if brake.leader.sessions)
+            await here.guests[leading].leave()
+            for brake in brakes:
+                brake.go()
+            assert "".join([chunk.choices[0].delta.content or "" async for chunk in stream]) == said(60)
+
+
+async def first_of(*waits: Callable[[], Awaitable[None]]) -> None:
+    """Until one of them is over."""
+    async with trio.open_nursery() as nursery:
+
+        async def wait(until: Callable[[], Awaitable[None]]) -> None:
+            await until()
+            nursery.cancel_scope.cancel()
+
+        for until in waits:
+            nursery.start_soon(wait, until)
+
+
+@in_trio
+async def test_refusals_reach_the_client_as_its_own_errors(town: Town) -> None:
+    async with served(town, api_key="key") as (node, side), client_of(side, "key") as client:
+        ask = partial(client.chat.completions.create, model=TARGET, messages=MESSAGES)
+        with pytest.raises(openai.BadRequestError, match="presence_penalty") as bad:
+            await ask(presence_penalty=3.0)
+        assert bad.value.param == "presence_penalty"
+        with pytest.raises(openai.NotFoundError, match="there are: 'tm-1"):
+            await ask(model="gpt-5")
+        async with client_of(side, "other") as stranger:
+            with pytest.raises(openai.AuthenticationError, match="API key is wrong"):
+                await stranger.models.list()
+        assert [model.id for model in (await client.models.list()).data] == [TARGET]
+        assert (await client.models.retrieve(TARGET)).id == TARGET
+        assert not node.book.sessions
+
+
+@in_trio
+async def test_a_lost_cluster_is_told_before_and_in_the_middle_of_a_stream(town: Town) -> None:
+    async with trio.open_nursery() as nursery:
+        leader = await Guest.arrive(nursery, town.config(Role.LEADER, Role.VERIFIER))
+        config = town.config(Role.CLIENT, host=None, peers=(str(leader.node.address),))
+        async with open_node(config) as node, client_of(await side_of(node)) as client:
+            await node.wait_for(Role.LEADER)
+            brake = Brake(leader.node)
+            brake.stop(40)
+            ask = partial(client.chat.completions.create, messages=MESSAGES, max_tokens=900, temperature=0)
+            stream = await ask(model=TARGET, stream=True)
+            await brake.stopped()
+            nursery.start_soon(leader.leave)
+            with pytest.raises(openai.APIError, match="could not answer"):
+                async for _ in stream:
+                    pass
+            brake.go()
+            with pytest.raises(openai.InternalServerError, match="No verifier is connected now") as away:
+                await ask(model=TARGET)
+            assert (away.value.status_code, away.value.response.headers["retry-after"]) == (503, "5")
+
+
+@pytest.mark.skipif(shutil.which("curl") is None, reason="there is no curl")
+@in_trio
+async def test_curl(town: Town, tmp_path: Path) -> None:
+    body = tmp_path / "chat.json"
+    body.write_text(json.dumps({"messages": MESSAGES, "max_tokens": 5, "temperature": 0, "stream": True}), "utf-16")
+    async with served(town) as (_, side):
+        run = partial(trio.run_process, capture_stdout=True)
+        done = await run(["curl", "-sN", "--noproxy", "*", f"{side.api}/chat/completions", "--data-binary", f"@{body}"])
+        lines = done.stdout.decode().split("\n\n")
+        assert lines[-2:] == ["data: [DONE]", ""]
+        chunks = [json.loads(line.removeprefix("data: "))["choices"][0] for line in lines[:-2]]
+        assert "".join(chunk["delta"].get("content", "") for chunk in chunks) == said(5)
+        done = await run(["curl", "-s", "--noproxy", "*", f"{side.address}/health"])
+        assert json.loads(done.stdout) == {"status": "ok"}
+
+
+def fetch(url: str) -> str:
+    with urllib.request.urlopen(url) as response:
+        return response.read().decode()
+
+
+@in_trio
+async def test_the_metrics_are_what_prometheus_reads_and_add_up(town: Town) -> None:
+    async with served(town) as (node, side), client_of(side) as client:
+        Brake(node)
+        config = town.config(Role.DRAFTER, draft=drafter(1), host=None, peers=(str(node.address),))
+        async with open_node(config):
+            await node.wait_for(Role.DRAFTER)
+            answer = await client.chat.completions.create(model=TARGET, messages=MESSAGES, max_tokens=40, temperature=0)
+            with pytest.raises(openai.BadRequestError):
+                await client.chat.completions.create(model=TARGET, messages=[])
+            text = await trio.to_thread.run_sync(fetch, f"{side.address}/metrics")
+    families = {family.name: family for family in text_string_to_metric_families(text)}
+
+    def value(name: str, **labels: str) -> float:
+        samples = [sample for family in families.values() for sample in family.samples if sample.name == name]
+        return sum(sample.value for sample in samples if labels.items() <= sample.labels.items())
+
+    usage = answer.usage
+    assert usage is not None and usage.completion_tokens_details is not None
+    accepted = usage.completion_tokens_details.accepted_prediction_tokens
+    assert (
+        value("dsdp_spec_decode_num_accepted_tokens_total") == accepted == value("dsdp_drafter_accepted_tokens_total")
+    )
+    assert value("dsdp_spec_decode_num_accepted_tokens_per_pos_total") == accepted
+    drafted, wasted = value("dsdp_spec_decode_num_draft_tokens_total"), value("dsdp_wasted_draft_tokens_total")
+    assert drafted == accepted + wasted and value("dsdp_spec_decode_num_drafts_total") > 0
+    assert value("dsdp_generation_tokens_total", model_name=TARGET) == 40 == value("dsdp_committed_tokens_total")
+    assert value("dsdp_request_success_total", finished_reason="length") == 1
+    assert value("dsdp_request_refused_total", code="invalid_value") == 1
+    assert value("dsdp_time_to_first_token_seconds_count") == value("dsdp_e2e_request_latency_seconds_count") == 1
+    assert min(value("dsdp_wire_bytes_total", direction=way) for way in ("received", "sent")) > 1000
+    assert (value("dsdp_verifiers_needed"), value("dsdp_drafters_needed")) == (0.01, 0)
+    assert 300 < value("dsdp_certificate_days_left") < 400
+    # Whatever the dashboard asks for is there, but for what nothing has happened to yet.
+    asked = set(re.findall(r"dsdp_\w+", (ROOT / "docs/grafana.json").read_text("utf-8")))
+    samples = {re.sub("_bucket$", "", sample.name) for family in families.values() for sample in family.samples}
+    unseen = {"dsdp_kv_cache_usage_perc", "dsdp_estimated_speedup", "dsdp_request_abandoned_total"}
+    assert {re.sub("_bucket$", "", name) for name in asked} <= samples | unseen | set(families)
+
+
+@pytest.mark.slow
+def test_the_benchmark_compares_the_same_text(capsys: pytest.CaptureFixture[str]) -> None:
+    small = ["--max-tokens", "8", "--pairs", "1", "--chats", "2", "--repeat", "1", "--drafters", "0"]
+    assert main(["bench", "http", "--model", TARGET, "--json", *small]) == 0
+    report = json.loads(capsys.readouterr().out)
+    assert report["same_text"] == report["prompts"] == 3
+    assert {"http_overhead_ms", "http_overhead_share"} <= set(report)
+    (load,) = report["load"]
+    assert (load["server"], load["chats"], load["requests"]) == ("DSDP", 2, 2)
+
+
+@in_trio
+async def test_a_full_cluster_asks_to_come_again(town: Town) -> None:
+    async with open_node(town.config(*AT_ONCE, leader=LeaderConfig(max_sessions=1))) as node:
+        side = await side_of(node)
+        brake = Brake(node)
+        brake.stop(30)
+        async with client_of(side) as client:
+            ask = partial(client.chat.completions.create, model=TARGET, messages=MESSAGES, temperature=0, max_tokens=40)
+            async with await ask(stream=True) as stream:
+                await brake.stopped()
+                with pytest.raises(
+                    openai.InternalServerError, match="1 sessions, which is this leader's limit"
+                ) as full:
+                    await ask()
+                assert full.value.status_code == 503 and full.value.response.headers["retry-after"] == "1"
+                brake.go()
+                assert "".join([chunk.choices[0].delta.content or "" async for chunk in stream]) == said(40)
+
+
+# ---------------------------------------------------------------- who is slow, or says too much
+
+
+async def dial(side: HttpSide) -> trio.SocketStream:
+    return await trio.open_tcp_stream("127.0.0.1", int(side.address.rpartition(":")[2]))
+
+
+async def rest_of(stream: trio.SocketStream) -> bytes:
+    return b"".join([part async for part in stream])
+
+
+HEAD = b"POST /v1/completions HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100\r\n\r\n{"
+
+
+@in_trio
+async def test_a_client_that_stops_in_mid_sentence_holds_nobody_up(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(exchange, "BODY_SECONDS", 0.2)
+    async with served(town) as (_, side), await dial(side) as halting, client_of(side) as client:
+        await halting.send_all(HEAD)
+        assert (await client.completions.create(model=TARGET, prompt="x", max_tokens=3)).usage is not None
+        assert b" 408 " in await halting.receive_some()
+
+
+@in_trio
+async def test_a_client_that_asks_nothing_is_hung_up_on(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "IDLE_SECONDS", 0.2)
+    async with served(town) as (_, side), await dial(side) as silent:
+        await silent.send_all(HEAD[:20])
+        assert await rest_of(silent) == b""
+
+
+@in_trio
+async def test_who_finds_all_connections_taken_is_told_to_come_again(
+    town: Town, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "MAX_CONNECTIONS", 1)
+    async with served(town) as (_, side), await dial(side):
+        assert (await rest_of(await dial(side))).startswith(b"HTTP/1.1 503 ")
+
+
+@in_trio
+async def test_a_client_that_reads_nothing_does_not_keep_the_node_from_ending(
+    town: Town, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def narrow(host: str, port: int) -> list[trio.SocketListener]:
+        listeners = await server.open_listeners(host, port)
+        listeners[0].socket.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_SNDBUF, 4096)
+        return listeners
+
+    monkeypatch.setattr(serving, "open_listeners", narrow)
+    monkeypatch.setattr(server, "SEND_SECONDS", 1e6)
+    body = json.dumps({"messages": MESSAGES, "max_tokens": 200, "stream": True, "model": TARGET}).encode()
+    head = f"POST /v1/chat/completions HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n"
+    with trio.socket.socket() as sending:
+        sending.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_RCVBUF, 4096)
+        async with served(town) as (node, side):
+            brake = Brake(node, wait_for_drafts=False)
+            await sending.connect(("127.0.0.1", int(side.address.rpartition(":")[2])))
+            await sending.send(head.encode() + body)
+            await brake.until(lambda: bool(brake.leader.finished))
+            await trio.testing.wait_all_tasks_blocked()
+
+
+@in_trio
+async def test_a_body_has_a_limit(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(exchange, "MAX_BODY", 1000)
+    async with served(town) as (_, side):
+        for length in (b"Content-Length: 1001", b"Transfer-Encoding: chunked", b"Content-Length: " + b"9" * 19):
+            stream = await dial(side)
+            await stream.send_all(b"POST /v1/completions HTTP/1.1\r\nHost: localhost\r\n" + length + b"\r\n\r\n")
+            if b"chunked" in length:
+                await stream.send_all(b"3e9\r\n" + bytes(1001) + b"\r\n")
+            data = b""
+            while b"limit here" not in data:
+                part = await stream.receive_some()
+                assert part, data
+                data += part
+            assert data.startswith(b"HTTP/1.1 413 ")
+            await stream.aclose()
+
+
+@in_trio
+async def test_where_it_cannot_listen_it_says_so(town: Town) -> None:
+    async with served(town) as (node, side):
+        port = int(side.address.rpartition(":")[2])
+        with pytest.raises(ConfigError, match=r"cannot serve HTTP at 127.0.0.1 port \d+"):
+            await serve_http(node, HttpOptions(port=port))
+    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as node:
+        with pytest.raises(ConfigError, match="client role"):
+            await serve_http(node, HttpOptions(port=0))
+
+
+@in_trio
+async def test_the_command_prints_where_it_is(town: Town) -> None:
+    name = town.identity().name
+    command = [
+        sys.executable,
+        "-m",
+        "reference_nodes.cli.main",
+        "serve",
+        "--roles",
+        "leader,verifier",
+        "--model",
+        TARGET,
+    ]
+    command += ["--http", "0", "--home", str(town.home), "--name", name, "--no-mdns", "--json", "--until-eof"]
+    environment = os.environ | {"DSDP_API_KEY": "from-outside"}
+    async with trio.open_nursery() as nursery:
+        process = await nursery.start(
+            partial(trio.run_process, command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment)
+        )
+        ready = json.loads(await process.stdout.receive_some(1 << 16))
+        async with openai.AsyncOpenAI(base_url=ready["api"], api_key="from-outside", max_retries=0) as client:
+            answer = await client.chat.completions.create(model=TARGET, messages=MESSAGES, max_tokens=9, temperature=0)
+        assert answer.choices[0].message.content == said(9)
+        assert ready["page"].startswith(ready["api"].removesuffix("v1") + "#key=") and "client" in ready["roles"]
+        await process.stdin.aclose()

@@ -1,0 +1,183 @@
+"""What all APIs have in common: clusters lost in mid-answer, long silences, addresses as programs put them together."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import AsyncIterator
+from functools import partial
+from pathlib import Path
+from typing import Any, cast
+
+import anthropic
+import ollama
+import openai
+import pytest
+import trio
+
+from dsdproto.registry import Role
+from reference_nodes.http import answering
+from reference_nodes.http.messages import Messages
+from reference_nodes.http.ollama import Ollama
+from reference_nodes.http.responses import Responses
+from reference_nodes.node import open_node
+from reference_nodes.text.answer import Answer, Item
+from tests.http.test_http import AT_ONCE, said, side_of
+from tests.http.test_http_programs import ask
+from tests.live import TARGET, Brake, Guest, Town, in_trio
+from tests.support.parrot import write_parrot
+
+HELLO: Any = [{"role": "user", "content": "hello"}]
+
+
+@pytest.fixture(scope="module")
+def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
+    return Town.found(Path(tmp_path_factory.mktemp("town")))
+
+
+@in_trio
+async def test_each_client_hears_of_a_cluster_that_is_lost_in_mid_answer(town: Town) -> None:
+    async with trio.open_nursery() as nursery:
+        leader = await Guest.arrive(nursery, town.config(Role.LEADER, Role.VERIFIER))
+        config = town.config(Role.CLIENT, host=None, peers=(str(leader.node.address),))
+        async with open_node(config) as node:
+            side = await side_of(node)
+            await node.wait_for(Role.LEADER)
+            brake = Brake(leader.node)
+            brake.stop(40)
+            heard: list[Exception] = []
+
+            async def listen(error: type[Exception], create: Any, task_status: Any) -> None:
+                stream = await create(model=TARGET, stream=True)
+                with pytest.raises(error, match="could not answer") as found:
+                    async for _ in stream:
+                        task_status.started()
+                        break
+                    async for _ in stream:
+                        pass
+                heard.append(found.value)
+
+            async with (
+                openai.AsyncOpenAI(base_url=side.api, api_key="none", max_retries=0) as second,
+                anthropic.AsyncAnthropic(base_url=side.address, api_key="none", max_retries=0) as third,
+                trio.open_nursery() as listeners,
+            ):
+                first = partial(ollama.AsyncClient(host=side.address).chat, options={"num_predict": 900})
+                for error, create in (
+                    # The first one is held at its fortieth token, and the others before they have any.
+                    (ollama.ResponseError, partial(first, messages=HELLO)),
+                    (openai.APIError, partial(second.responses.create, input="hello", max_output_tokens=900)),
+                    (anthropic.APIError, partial(third.messages.create, messages=HELLO, max_tokens=900)),
+                ):
+                    await listeners.start(listen, error, create)
+                listeners.start_soon(leader.leave)
+            assert len(heard) == 3
+            brake.go()
+
+
+async def silence() -> AsyncIterator[Item]:
+    yield await trio.sleep_forever()
+
+
+@in_trio
+async def test_a_long_silence_is_filled_with_what_clients_skip(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+    silent = itertools.cycle([True, False])
+    monkeypatch.setattr(Answer, "__aiter__", lambda answer: silence() if next(silent) else answer)
+    monkeypatch.setattr(answering, "QUIET_SECONDS", 0.001)
+    expected = said(9, messages=HELLO)
+    async with (
+        open_node(town.config(*AT_ONCE)) as node,
+        openai.AsyncOpenAI(base_url=(side := await side_of(node)).api, api_key="none") as first,
+        anthropic.AsyncAnthropic(base_url=side.address, api_key="none") as second,
+    ):
+        asked: Any = {"input": "hello", "max_output_tokens": 9, "temperature": 0, "instructions": "Be brief."}
+        async with first.responses.stream(model=TARGET, **asked) as events:
+            found = [event async for event in events]
+        briefly = said(9, messages=[{"role": "system", "content": "Be brief."}, *HELLO])
+        assert "".join(event.delta for event in found if event.type == "response.output_text.delta") == briefly
+        assert [event.type for event in found].count("response.in_progress") > 3
+        repeating = [event.type for event in found if "Be brief." in event.to_json(warnings=False)]
+        assert repeating == ["response.created", "response.in_progress", "response.incomplete"]
+        cold: Any = {"extra_body": {"temperature": 0}}
+        async with second.messages.stream(model=TARGET, messages=HELLO, max_tokens=9, **cold) as stream:
+            assert await stream.get_final_text() == expected
+        third = ollama.AsyncClient(host=side.address)
+        options = {"temperature": 0, "num_predict": 9}
+        parts = [part async for part in await third.chat(TARGET, HELLO, stream=True, options=options)]
+        assert "".join(part.message.content or "" for part in parts) == expected
+        raw = (await ask(side, "POST", "/v1/messages", {"messages": HELLO, "max_tokens": 9, "stream": True}))[2]
+        assert raw.count('event: ping\ndata: {"type":"ping"}\n\n') > 3
+
+
+@in_trio
+async def test_addresses_as_programs_put_them_together(town: Town) -> None:
+    async with open_node(town.config(*AT_ONCE)) as node:
+        side = await side_of(node, api_key="k")
+        key = {"X_Api_Key": "k"}
+        body = {"messages": HELLO, "max_tokens": 3}
+        for path in ("/v1/messages?beta=true", "/v1/v1/messages", "/v1/messages/"):
+            assert (await ask(side, "POST", path, body, **key))[2]["type"] == "message"
+        assert (await ask(side, "GET", "/v1/api/tags", **key))[2]["models"][0]["model"] == TARGET
+        assert (await ask(side, "HEAD", "/"))[0] == 200
+        status, headers, answer = await ask(side, "POST", "/v1/messages", body, Origin="http://localhost:3000")
+        assert (status, answer["error"]["type"]) == (401, "authentication_error")
+        assert headers["access-control-allow-origin"] == "*"
+        for path, error in (("/api/tags", "This server needs"), ("/api/pull", "is not served here")):
+            assert error in (await ask(side, "GET", path))[2]["error"]
+        cold = {"input": "hello", "max_output_tokens": 3, "temperature": 0}
+        _, _, answer = await ask(side, "POST", "/responses", cold, **key)
+        assert answer["output"][0]["content"][0]["text"] == said(3, messages=HELLO)
+
+
+THOUGHT = ["<think>", "Say ", "rain.", "</think>", "\n\n\n", "It ", "rains."]
+
+
+@in_trio
+async def test_thoughts_come_apart_from_the_text(town: Town, tmp_path: Path) -> None:
+    """They go back with the conversation, for templates that want them."""
+    shown = "{% for m in messages %}{{ m.reasoning_content }}</think>{{ m.content }}{% endfor %}{{ '\n' }}"
+    model = write_parrot(tmp_path / "thinker", THOUGHT, shown)
+    asked: Any = {"model": "thinker"}
+    async with (
+        open_node(town.config(*AT_ONCE, target=str(model))) as node,
+        openai.AsyncOpenAI(base_url=(side := await side_of(node)).api, api_key="none") as first,
+        anthropic.AsyncAnthropic(base_url=side.address, api_key="none") as second,
+    ):
+        async with first.responses.stream(input="hello", temperature=0, **asked) as events:
+            found = [event async for event in events]
+            streamed = await events.get_final_response()
+        whole = await first.responses.create(input="hello", temperature=0, **asked)
+        for response in (streamed, whole):
+            assert [item.type for item in response.output] == ["reasoning", "message"]
+            assert response.output_text == "It rains."
+            assert response.output[0].to_dict()["content"] == [{"type": "reasoning_text", "text": "Say rain."}]
+        assert "".join(event.delta for event in found if event.type == "response.reasoning_text.delta") == "Say rain."
+
+        cold: Any = {"messages": HELLO, "max_tokens": 99, "extra_body": {"temperature": 0}, **asked}
+        async with second.messages.stream(**cold) as stream:
+            blocks = (await stream.get_final_message()).content
+        for content in (blocks, (await second.messages.create(**cold)).content):
+            thought, text = cast(list[Any], content)
+            assert thought.type == "thinking" and thought.thinking == "Say rain."
+            assert text.type == "text" and text.text == "It rains."
+
+        third = ollama.AsyncClient(host=side.address)
+        answer = (await third.chat("thinker", HELLO, options={"temperature": 0})).message
+        assert (answer.thinking, answer.content) == ("Say rain.", "It rains.")
+        parts = [part async for part in await third.chat("thinker", HELLO, stream=True, options={"temperature": 0})]
+        assert "".join(part.message.thinking or "" for part in parts) == "Say rain."
+        assert "".join(part.message.content or "" for part in parts) == "It rains."
+        chat = await first.chat.completions.create(messages=HELLO, temperature=0, **asked)
+        message: Any = chat.choices[0].message
+        assert (message.reasoning_content, message.content) == ("Say rain.", "It rains.")
+        within = {"extra_body": {"reasoning_format": "none"}}
+        chat = await first.chat.completions.create(messages=HELLO, temperature=0, **within, **asked)
+        assert chat.choices[0].message.content == "<think>\nSay rain.</think>\n\nIt rains."
+
+    back = {"role": "user", "content": "again"}
+    for api, body in (
+        (Responses(), {"input": [*(item.to_dict() for item in whole.output), back]}),
+        (Messages(), {"messages": [{"role": "assistant", "content": [b.to_dict() for b in blocks]}, back]}),
+        (Ollama(), {"messages": [answer.model_dump(), back]}),
+    ):
+        said_before = api.read(body).messages[0]
+        assert (said_before["reasoning_content"], said_before["content"]) == ("Say rain.", "It rains.")

@@ -1,0 +1,378 @@
+"""The page's chat in a headless Chromium, with a model that always says the same."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from dsdplab.bench.chromium import Browser, found
+from reference_nodes.http import HttpSide
+from reference_nodes.http.chat.growing import units_of
+from tests.support.http_side import ROOM, living, write_caller
+
+pytestmark = pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install")
+
+PIECES = [
+    "Two **ways**:\n\n", "1. `sorted` ", "gives a *new* list\n", "2. `sort` does not\n\n",
+    "```python\n", "def top(items):\n", "    return sorted(items)  # new\n", "```\n\n",
+    "| way | new |\n", "|---|--:|\n", "| `sorted` | yes |\n\n",
+    "See [the guide](https://docs.python.org/3/) ", "<script>alert(1)</script> ", "![a cat](https://example.org/c.png)",
+]  # fmt: skip
+RELEASED = Path(__file__).parents[1] / "released"
+ENDED = "document.querySelector('#now > li.answer:last-child:not(.open)')"
+
+
+@pytest.fixture(scope="module")
+def side(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
+    home = tmp_path_factory.mktemp("chat")
+    with living(home / "town", str(write_caller(home / "parrot", PIECES))) as side:
+        yield side
+
+
+@pytest.fixture(scope="module")
+def chromium() -> Iterator[Browser]:
+    path = found()
+    assert path is not None
+    with Browser(path) as browser:
+        yield browser
+
+
+@pytest.fixture
+def page(side: HttpSide, chromium: Browser) -> Iterator[Browser]:
+    """The page as somebody finds it who has never been here."""
+    chromium.size(1280, 800)
+    chromium.visit("about:blank")
+    chromium.call("Storage.clearDataForOrigin", origin=side.address, storageTypes="all")
+    chromium.visit(side.page)
+    chromium.until("document.getElementById('model').textContent && document.getElementById('chats').open")
+    chromium.js("document.getElementById('settings').open = true")
+    yield chromium
+    told = [event["params"]["entry"] for event in chromium.events if event["method"] == "Log.entryAdded"]
+    # The page itself shows a refusal.
+    told = [entry for entry in told if not re.search("/dsdp/(chat|text)", entry.get("url", ""))]
+    assert [entry["text"] for entry in told if entry["level"] in ("warning", "error")] == []
+    assert [event for event in chromium.events if event["method"] == "Runtime.exceptionThrown"] == []
+
+
+def ask(page: Browser, text: str = "How do I sort?") -> None:
+    page.type("#question", text)
+    page.press("Enter")
+    page.until(ENDED)
+
+
+def click(page: Browser, within: str, text: str) -> None:
+    """The first button there with that text."""
+    buttons = f"[...document.querySelectorAll({f'{within} button'!r})]"
+    page.js(f"{buttons}.find((button) => button.textContent === {text!r}).click()")
+
+
+def texts(page: Browser, selector: str) -> list[str]:
+    return page.js(f"[...document.querySelectorAll({selector!r})].map((item) => item.textContent)")
+
+
+def test_an_answer_is_read_as_markdown(page: Browser) -> None:
+    ask(page)
+    assert texts(page, ".text ol > li") == ["sorted gives a new list", "sort does not"]
+    assert texts(page, ".text :is(th, td)") == ["way", "new", "sorted", "yes"]
+    assert texts(page, ".code-keyword") == ["def", "return"] and texts(page, ".code-comment") == ["# new"]
+    page.js("navigator.clipboard.writeText = async (text) => { window.copied = text; }")
+    page.js("document.querySelector('.code button').click()")
+    assert page.js("window.copied") == "def top(items):\n    return sorted(items)  # new\n"
+    # Links say where they lead; nothing loads by itself, nothing of it is HTML.
+    assert texts(page, ".text a") == ["the guide (docs.python.org)", "a cat (example.org)"]
+    assert page.js("document.querySelectorAll('#talk :is(img, script)').length") == 0
+    assert "<script>alert(1)</script>" in texts(page, ".text")[0]
+    # Who wrote it is in sight, and the colours can go.
+    assert texts(page, "footer .share") == ["written by the target alone"]
+    assert page.js("document.getElementById('talk').matches('.colours')")
+    page.js("document.getElementById('colours').click()")
+    assert not page.js("document.getElementById('talk').matches('.colours')")
+
+
+def built(page: Browser, units: object) -> str:
+    """The HTML that the page makes of these."""
+    return page.js(f"""(async () => {{
+        const written = new (await import("/page/written.js")).Written((_, text) => text);
+        written.show(0, {json.dumps(units)});
+        return written.element.innerHTML;
+    }})()""")
+
+
+def test_a_link_shows_its_host_and_nothing_breaks_an_answer(page: Browser) -> None:
+    for text, shown, links in (
+        ("[your server](http://localhost:PORT/docs) next", "your server (http://localhost:PORT/docs) next", 0),
+        ("<http://[host]/> [a](https://) [b](/docs 'c')", "http://[host]/ a (https://) b (/docs c)", 0),
+        ("[https://mybank.example/a](https://k.example/a)", "https://mybank.example/a (k.example)", 1),
+        ("[bank.example/k.example](https://k.example)", "bank.example/k.example (k.example)", 1),
+        ("<https://bank.example@k.example>", "https://bank.example@k.example (k.example)", 1),
+        ("[bаnk.example](https://bаnk.example)", "bаnk.example (xn--bnk-6cd.example)", 1),
+        ("[mya@b.example](mailto:a@b.example)", "mya@b.example (a@b.example)", 1),
+        ("<https://K.example/a> <a@b.example>", "https://K.example/a a@b.example", 2),
+        ("1. a\n   ```py f.py\n   b\n   ```", "apy f.pyCopyb\n", 0),
+    ):
+        made = built(page, units_of(text))
+        assert (re.sub("<.*?>", "", made), made.count("<a ")) == (shown, links)
+    assert '<span title="x^2"><math' in built(page, units_of("$x^2$"))
+    broken = [[0, None, ["p", "a ", ["em", {"no name": ""}, "b", [3, "c"]], " d"]], [1, None, ["p", "e"]]]
+    assert built(page, broken) == "<p>a bc d</p><p>e</p>"
+
+
+def test_a_chat_and_settings_survive_a_reload(page: Browser, side: HttpSide) -> None:
+    page.js("document.getElementById('temperature').select()")
+    page.type("#temperature", "0.5")
+    page.type("#system", "Be brief.")
+    sampler = {"top_k": 5, "top_p": 0.95, "min_p": 0.05, "seed": 0}
+    sampler |= {"repeat_penalty": 1.01, "frequency_penalty": 0.1, "presence_penalty": -0.1}
+    for name, value in sampler.items():
+        page.type(f"#{name}", str(value))
+    page.js(NOTE_SENT)
+    page.type("#longest", "1e")  # which the browser reads as an empty field
+    page.type("#question", "How do I sort?")
+    page.press("Enter")
+    page.until("document.activeElement.id === 'longest'")
+    page.js("document.getElementById('longest').value = ''")
+    ask(page, "")
+    assert sampler.items() <= page.js("sent").items() and texts(page, ".answer .fault") == []
+    shown = texts(page, ".text")
+    page.visit(side.address)
+    page.until("document.querySelector('.answer .code-keyword')")
+    assert texts(page, ".text") == shown and texts(page, ".question > p") == ["How do I sort?"]
+    assert page.js("[document.getElementById('temperature').value, document.getElementById('system').value]") == [
+        "0.5",
+        "Be brief.",
+    ]
+    assert page.js("document.getElementById('min_p').value") == "0.05"
+    # The list beside it: a search, a name, a new chat, and back.
+    page.js("document.getElementById('new-chat').click()")
+    assert texts(page, ".text") == []
+    page.type("#search", "GUIDE")
+    assert texts(page, "#chat-list .name span") == ["How do I sort?"]
+    assert "the guide" in texts(page, "#chat-list small")[0]
+    click(page, "#chat-list", "Rename")
+    page.until("document.activeElement.matches('#chat-list input')")
+    page.js("document.activeElement.select()")
+    page.type("#chat-list input", "Sorting")
+    page.press("Enter")
+    page.until("document.querySelector('#chat-list .name span')?.textContent === 'Sorting'")
+    page.js("document.querySelector('#chat-list .name').click()")
+    page.until("document.querySelector('.answer')")
+    click(page, "#chat-list", "Delete")
+    assert texts(page, "#chat-list .name span") == ["Sorting"]
+    click(page, "#chat-list", "Really delete")
+    page.until("!document.querySelector('#chat-list .name')")
+    assert texts(page, ".text") == []
+
+
+def test_a_question_and_an_answer_have_branches(page: Browser) -> None:
+    ask(page)
+    click(page, ".answer", "Try again")
+    page.until(ENDED)
+    assert texts(page, ".answer .actions span") == ["‹2 of 2›"]
+    page.js("document.querySelector('.answer .actions [aria-label=\"The version before\"]').click()")
+    assert texts(page, ".answer .actions span") == ["‹1 of 2›"]
+    assert page.js("document.querySelectorAll('#talk .question, #talk .answer').length") == 2
+    click(page, ".question", "Edit")
+    page.js("document.querySelector('.editing textarea').select()")
+    page.type(".editing textarea", "And a tuple?")
+    page.press("Enter")
+    page.until(ENDED)
+    assert texts(page, ".question > p") == ["And a tuple?"]
+    page.js("document.querySelector('.question [aria-label=\"The version before\"]').click()")
+    assert texts(page, ".question > p") == ["How do I sort?"] and len(texts(page, ".text")) == 1
+
+
+def test_a_cut_answer_goes_on(page: Browser) -> None:
+    page.type("#longest", "6")
+    ask(page)
+    assert texts(page, ".code-keyword") == ["def"] and "cut at its longest" in texts(page, ".answer footer")[0]
+    page.js("document.getElementById('longest').value = ''")
+    click(page, ".answer", "Go on")
+    page.until(ENDED)
+    assert texts(page, ".code-keyword") == ["def", "return"] and len(texts(page, ".text")) == 1
+    assert texts(page, ".text a") == ["the guide (docs.python.org)", "a cat (example.org)"]
+
+
+def test_a_chat_that_has_outgrown_the_context_goes_on(page: Browser, side: HttpSide) -> None:
+    def used() -> int:
+        return int(texts(page, "#full-text")[0].removesuffix(f" of {ROOM:,} tokens").replace(",", ""))
+
+    half = "~" * (ROOM // 2)  # a token each
+    ask(page, f"One {half}")
+    assert ROOM / 2 < used() < ROOM / 2 + 50
+    # What is too long by itself is not sent again, and can be edited.
+    ask(page, 2 * half)
+    assert texts(page, ".offer button") == ["Edit the question"] and "not sent with later" in texts(page, ".offer")[0]
+    ask(page, "Never mind.")
+    assert texts(page, "#now .fault") == [] and ROOM / 2 + 30 < used() < ROOM / 2 + 100
+    click(page, ".offer", "Edit the question")
+    assert page.js("document.querySelector('.editing textarea').value") == 2 * half
+    ask(page, f"Two {half}")
+    assert texts(page, ".left-out") == []
+    click(page, "#now .offer", "Leave out old turns")
+    page.until(f"{ENDED}?.querySelector('.note')")
+    assert "the first 2 messages" in texts(page, ".note")[0] and ROOM / 2 + 30 < used() < ROOM / 2 + 100
+    # It is kept, and the chat is not asked again.
+    page.visit(side.address)
+    page.until("document.querySelector('.left-out')")
+    assert texts(page, ".left-out > p") == [f"One {half}"] and len(texts(page, ".left-out")) == 2
+    ask(page, f"Three {half}")
+    assert [text[:3] for text in texts(page, ".left-out > p")] == ["One", "Nev", "Two"]
+    # Another try at the refused question keeps what was said behind it.
+    click(page, ".answer:has(.offer)", "Try again")
+    page.until(ENDED)
+    page.js("document.querySelector('#now [aria-label=\"The version before\"]').click()")
+    assert len(texts(page, ".question")) == 5
+
+
+def give(page: Browser, how: str, files: dict[str, str]) -> None:
+    """Attach files by "drop", "paste" or "change". ``files``: by name, what their bytes are in JavaScript."""
+    page.js(f"""(() => {{
+        const given = new DataTransfer(), how = {how!r};
+        {"".join(f"given.items.add(new File([{data}], {name!r}));" for name, data in files.items())}
+        if (how === "change") document.getElementById("attach-files").files = given.files;
+        const kind = {{ drop: DragEvent, paste: ClipboardEvent, change: Event }}[how];
+        const event = new kind(how, {{ dataTransfer: given, clipboardData: given, bubbles: true }});
+        document.getElementById(how === "change" ? "attach-files" : "question").dispatchEvent(event);
+    }})()""")
+
+
+def bring(page: Browser, text: str) -> None:
+    """Import a file."""
+    page.js(f"""(() => {{
+        const files = new DataTransfer();
+        files.items.add(new File([{json.dumps(text)}], "chats.json"));
+        const field = document.getElementById("file");
+        field.files = files.files;
+        field.dispatchEvent(new Event("change"));
+    }})()""")
+
+
+NOTE_SENT = """window.plain = fetch;
+    window.fetch = (path, how) => (path === "/dsdp/chat" && (window.sent = JSON.parse(how.body)), plain(path, how))"""
+"""Keeps the latest question in ``window.sent``."""
+
+
+def test_chats_move_to_another_browser_with_their_files(page: Browser, side: HttpSide) -> None:
+    page.js(NOTE_SENT)
+    give(page, "drop", {"<b>.md": repr("```\r\n<img src=x>\r\n"), "a.png": "new Uint8Array([137, 80, 0, 0])"})
+    page.until("document.querySelector('#attach-news p')")
+    assert texts(page, "#attach-news p")[0].startswith("a.png is not attached. It is no text file")
+    give(page, "paste", {"wide.txt": "new Uint8Array([255, 254, 252, 0])", "long.txt": "'a'.repeat(2e6)"})
+    page.until("document.querySelector('#attach-news p')?.textContent.includes('2 MB together')")
+    give(page, "change", {"wrong.txt": "'no'"})
+    page.until("document.querySelectorAll('#attached .file').length === 3")
+    page.js("document.querySelector('[aria-label=\"Remove wrong.txt\"]').click()")
+    ask(page)
+    sent = "File <b>.md:\n````\n```\n<img src=x>\n````\n\nFile wide.txt:\n```\nü\n```\n\nHow do I sort?"
+    assert page.js("sent.messages") == [{"role": "user", "content": sent}] and texts(page, "#attached .file") == []
+    # What the server does not even read is not sent again either, and its file can be taken away.
+    give(page, "drop", {"commas.csv": "','.repeat(3e5)"})
+    ask(page, "And this?")
+    page.until("document.querySelector('.offer')?.textContent.includes('not sent with later')")
+    click(page, ".offer", "Edit the question")
+    click(page, ".editing", "Remove")
+    click(page, ".editing", "Send")
+    page.until(f"{ENDED}?.querySelector('.code')")
+    assert [message["content"] for message in page.js("sent.messages")[::2]] == [sent, "And this?"]
+    page.js("URL.createObjectURL = (blob) => { window.written = blob.text(); return 'blob:none'; }")
+    page.js("HTMLAnchorElement.prototype.click = () => {}")
+    page.js("document.getElementById('export').click()")
+    page.until("window.written")
+    written = page.js("window.written")
+    assert json.loads(written)["chats"][0]["title"] == "How do I sort?"
+    page.js("indexedDB.deleteDatabase('dsdp'); sessionStorage.clear()")
+    page.visit(side.address)
+    assert texts(page, "#chat-list .name") == []
+    bring(page, written)
+    page.until("document.getElementById('chats-news').textContent === '1 of 1 chats are new here.'")
+    assert texts(page, "#chat-list .name span") == ["How do I sort?"]
+    page.js("document.querySelector('#chat-list .name').click()")
+    page.until("document.querySelector('.question .file')")
+    page.js("document.querySelector('.question .file summary').click()")
+    page.until("document.querySelector('.file pre')")
+    assert texts(page, ".question .file :is(bdi, pre)") == ["<b>.md", "```\n<img src=x>\n", "wide.txt"]
+    for text, why in (
+        (written.replace('"role"', '"rolle"'), "chat 1 is damaged"),
+        ("[]", "no chats of this page"),
+        (written.replace('"name"', '"named"'), "chat 1 is damaged"),
+    ):
+        bring(page, text)
+        page.until(f"document.getElementById('chats-news').textContent.includes({why!r})")
+
+
+PUT = """(async ({ localStorage: items, indexedDB: database }) => {
+    Object.assign(localStorage, items);
+    await new Promise((done) => (indexedDB.deleteDatabase("dsdp").onsuccess = done));
+    if (!database) return;
+    const request = indexedDB.open(database.name, database.version);
+    request.onupgradeneeded = () => {
+        for (const [name, { keyPath, records }] of Object.entries(database.stores)) {
+            const store = request.result.createObjectStore(name, { keyPath });
+            records.forEach((record) => store.put(record));
+        }
+    };
+    await new Promise((done) => (request.onsuccess = done));
+    request.result.close();
+})"""
+"""Makes a browser's storage what a sample says."""
+
+
+def opens_whole(page: Browser, chats: list[Any]) -> None:
+    """Each of these chats is shown, and afterwards still has all its messages and who proposed their words."""
+    page.until(f"document.querySelectorAll('#chat-list .name').length === {len(chats)}")
+    for chat in chats:
+        names = "[...document.querySelectorAll('#chat-list .name span')]"
+        page.js(f"{names}.find((name) => name.textContent === {json.dumps(chat['title'])}).click()")
+        page.until(f"document.querySelector('.question > p')?.textContent === {json.dumps(chat['title'])} && {ENDED}")
+        runs = chat["messages"][-1]["runs"]
+        if any("**" in text for text, _ in runs):
+            page.until("document.querySelector('#now .text strong')")
+        assert set(re.findall(r"\w{3,}", " ".join(text for text, _ in runs))) <= set(
+            re.findall(r"\w{3,}", " ".join(texts(page, "#now .text :is(p, li)")))
+        )
+        assert bool(texts(page, "#now .text [class^=who-]")) == any(who for _, who in runs)
+        kept = page.js(f"import('/page/store.js').then(({{ find }}) => find({json.dumps(chat['id'])}))")
+        assert len(kept["messages"]) == len(chat["messages"])
+        for now, then in zip(kept["messages"], chat["messages"]):
+            assert {**then, "answer": None}.items() <= {**now, "answer": None}.items()
+
+
+def test_what_released_pages_stored_opens_whole(page: Browser, side: HttpSide) -> None:
+    """The samples were written by those versions. In the second, an answer was running that no node has any more."""
+    old, stored, exported = (
+        (RELEASED / f"page-{name}.json").read_text("utf-8") for name in ("0.2.0", "0.3.0", "export-0.3.0")
+    )
+    chats = json.loads(exported)["chats"]
+
+    def put(sample: str) -> None:
+        page.visit(f"{side.address}/page/icon.svg")  # where no script of the page is at work
+        page.js(f"{PUT}({sample})")
+        page.visit(side.address)
+
+    put(old)
+    opens_whole(page, json.loads(json.loads(old)["localStorage"]["dsdp.chats"]))
+    put(stored)
+    opens_whole(page, chats)
+    assert page.js("document.getElementById('system').value") == "Be brief."
+    put("{}")
+    bring(page, exported)
+    opens_whole(page, chats)
+
+
+def test_what_went_wrong_is_said_and_can_be_tried_again(page: Browser) -> None:
+    page.js("""window.kept = window.fetch;
+        window.fetch = async (path, ...more) => path !== "/dsdp/chat" ? kept(path, ...more)
+          : Response.json({ error: { message: "No verifier is connected now." } }, { status: 503 })""")
+    ask(page)
+    assert texts(page, ".answer .fault") == ["No verifier is connected now."]
+    page.js("window.fetch = window.kept")
+    click(page, ".answer", "Try again")
+    page.until("document.querySelector('.code-keyword')")
+    page.until(ENDED)
+    assert texts(page, ".code-keyword") == ["def", "return"]
+    assert len(texts(page, ".answer .actions button")) == 2  # no branch: there was no other answer

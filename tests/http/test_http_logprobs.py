@@ -1,0 +1,152 @@
+"""How likely each token was, asked for with OpenAI's own client and held against the target's own rows."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import openai
+import pytest
+
+from dsdpmodels.base import TreeRequest
+from dsdpmodels.loading import load_target
+from reference_nodes.http.refusals import ApiError
+from reference_nodes.http.requests import read_chat, read_completion
+from reference_nodes.text.pieces import Pieces
+from reference_nodes.text.vocabulary import Vocabulary
+from tests.support.http_side import living
+from tests.support.tiny_hf import write_folder
+
+pytestmark = pytest.mark.filterwarnings("ignore:deprecated")  # what OpenAI thinks of /v1/completions
+MESSAGES: Any = [{"role": "user", "content": "Say anything."}]
+COMMON: Any = {"model": "", "temperature": 1.3, "seed": 5, "max_tokens": 24}
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Random weights: what it says is any text, and half letters."""
+    return write_folder(tmp_path_factory.mktemp("model"))
+
+
+@pytest.fixture(scope="module")
+def client(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[openai.OpenAI]:
+    with living(tmp_path_factory.mktemp("home"), str(model)) as side:
+        yield openai.OpenAI(base_url=side.api, api_key="none", max_retries=0, timeout=60)
+
+
+def log_softmax(row: np.ndarray) -> np.ndarray:
+    wide = row.astype(np.float64) - float(row.max())
+    return wide - math.log(np.exp(wide).sum())
+
+
+def test_they_are_those_of_the_targets_rows(client: openai.OpenAI, model: Path) -> None:
+    name = client.models.list().data[0].id
+    ask: Any = {**COMMON, "model": name, "messages": MESSAGES, "logprobs": True, "top_logprobs": 5}
+    choice = client.chat.completions.create(**ask).choices[0]
+    assert choice.logprobs is not None and choice.logprobs.content
+    vocabulary = Vocabulary(str(model))
+    target = load_target(vocabulary.files)
+    spelled = [vocabulary.bytes_of(token) for token in range(vocabulary.size)]
+    text = vocabulary.encode_chat(MESSAGES)
+    for said in choice.logprobs.content:
+        exact = log_softmax(target.score([TreeRequest("s", text)])[0].row(0))
+        order = np.argsort(-exact, kind="stable")[:5]
+        assert said.bytes is not None and said.token == bytes(said.bytes).decode(errors="replace")
+        text.append(spelled.index(bytes(said.bytes)))
+        assert said.logprob == pytest.approx(exact[text[-1]], abs=2e-4)
+        assert [one.logprob for one in said.top_logprobs] == pytest.approx(exact[order], abs=2e-4)
+        assert [bytes(one.bytes or ()) for one in said.top_logprobs] == [spelled[token] for token in order]
+    assert len(choice.logprobs.content) > 15
+
+    streamed: list[Any] = []
+    words = []
+    for chunk in client.chat.completions.create(**ask, stream=True):
+        (part,) = chunk.choices
+        if part.delta.content:
+            assert part.logprobs is not None
+            words.append(part.delta.content)
+        streamed += (part.logprobs and part.logprobs.content) or []
+    assert streamed == choice.logprobs.content and "".join(words) == choice.message.content
+
+
+def test_completions_have_them_too(client: openai.OpenAI) -> None:
+    name = client.models.list().data[0].id
+    ask: Any = {**COMMON, "model": name, "prompt": "Say anything."}
+    choice = client.completions.create(**ask, logprobs=2).choices[0]
+    found = choice.logprobs
+    assert found is not None and found.tokens and found.token_logprobs and found.top_logprobs and found.text_offset
+    assert len(found.tokens) == len(found.token_logprobs) == len(found.top_logprobs) == len(found.text_offset)
+    for token, logprob, top in zip(found.tokens, found.token_logprobs, found.top_logprobs):
+        assert top[token] == logprob and 2 <= len(top) <= 3
+    for (token, begin), (_, end) in pairwise(zip(found.tokens, found.text_offset)):
+        assert token.startswith("bytes:") or choice.text[begin:end] in ("", token) or "\ufffd" in choice.text[begin:end]
+    bare = client.completions.create(**ask, logprobs=0).choices[0].logprobs
+    assert bare is not None and bare.token_logprobs == found.token_logprobs and bare.top_logprobs is None
+    assert client.completions.create(**ask).choices[0].logprobs is None
+    both = client.completions.create(**ask, logprobs=2, n=2).choices
+    assert both[0].logprobs == found != both[1].logprobs
+
+
+def test_who_keeps_text_keeps_no_logprobs(client: openai.OpenAI) -> None:
+    ask: Any = {**COMMON, "model": client.models.list().data[0].id, "messages": MESSAGES, "logprobs": True}
+    with pytest.raises(openai.BadRequestError) as caught:
+        client.chat.completions.create(**ask, extra_body={"commit": "quorum"})
+    assert caught.value.param == "logprobs"
+
+
+@pytest.mark.parametrize(
+    ("fields", "count"),
+    [
+        ({}, None),
+        ({"logprobs": False, "top_logprobs": 0}, None),
+        ({"logprobs": True}, 0),
+        ({"logprobs": True, "top_logprobs": 20}, 20),
+        ({"n_probs": 3}, 3),
+        ({"n_probs": 0}, None),
+    ],
+)
+def test_how_chats_ask(fields: dict[str, Any], count: int | None) -> None:
+    assert read_chat({"messages": MESSAGES, **fields}, logprobs=True).logprobs == count
+
+
+@pytest.mark.parametrize(
+    ("fields", "param"),
+    [
+        ({"top_logprobs": 2}, "top_logprobs"),
+        ({"logprobs": True, "top_logprobs": 21}, "top_logprobs"),
+        ({"logprobs": True, "top_logprobs": -1}, "top_logprobs"),
+        ({"logprobs": True, "top_logprobs": 2, "n_probs": 3}, "n_probs"),
+        ({"n_probs": 21}, "n_probs"),
+        ({"logprobs": 5}, "logprobs"),
+    ],
+)
+def test_what_makes_no_sense_is_named(fields: dict[str, Any], param: str) -> None:
+    with pytest.raises(ApiError) as caught:
+        read_chat({"messages": MESSAGES, **fields}, logprobs=True)
+    assert (caught.value.status, caught.value.param) == (400, param)
+
+
+def test_how_completions_ask() -> None:
+    for value, count in ((None, None), (False, None), (0, 0), (5, 5)):
+        assert read_completion({"prompt": "x", "logprobs": value}, logprobs=True).logprobs == count
+    for wrong in (True, 21, -1):
+        with pytest.raises(ApiError, match="logprobs"):
+            read_completion({"prompt": "x", "logprobs": wrong}, logprobs=True)
+
+
+def test_a_stop_string_has_no_place_in_the_text() -> None:
+    class Letters:
+        def push(self, ids: Any) -> str:
+            return "".join("" if token == 9 else "ab-"[token] for token in ids)
+
+        def finish(self) -> str:
+            return ""
+
+    pieces = Pieces(Letters(), ["--"])
+    assert [text for text, _ in pieces.push([0, 9, 2])] == ["a"] and pieces.places == [0]
+    assert [text for text, _ in pieces.push([1])] == ["-", "b"] and pieces.places == [0, 1, 1, 2]
+    assert pieces.push([2, 2, 0]) == pieces.finish() == [] and len(pieces.places) == 4

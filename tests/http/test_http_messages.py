@@ -1,0 +1,292 @@
+"""Anthropic's Messages with Anthropic's own client, and what Claude Code sends besides."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import anthropic
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from reference_nodes.http import HttpSide
+from reference_nodes.http.messages import Messages
+from reference_nodes.http.refusals import ApiError
+from tests.support.http_side import JSON, PIECES, ROOM, living, write_caller
+
+HELLO: Any = {"role": "user", "content": "hello"}
+WEATHER: Any = {
+    "name": "weather",
+    "description": "of a city",
+    "input_schema": {"type": "object", "properties": {"city": {"type": "string"}}},
+}
+ASKED: Any = {"model": "parrot", "max_tokens": 99, "messages": [HELLO], "extra_body": {"temperature": 0}}
+BILLING = {"type": "text", "text": "x-anthropic-billing-header: cc_version=2.1.3; cch=a1b2c;"}
+
+
+@pytest.fixture(scope="module")
+def side(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
+    home = tmp_path_factory.mktemp("messages")
+    with living(home / "town", str(write_caller(home / "parrot", PIECES)), api_key="k") as side:
+        yield side
+
+
+@pytest.fixture(scope="module")
+def client(side: HttpSide) -> Iterator[anthropic.Anthropic]:
+    with anthropic.Anthropic(base_url=side.address, api_key="k", max_retries=0, timeout=60) as client:
+        yield client
+
+
+def create(client: anthropic.Anthropic, **more: Any) -> anthropic.types.Message:
+    return client.messages.create(**ASKED | more)
+
+
+def test_a_whole_answer(client: anthropic.Anthropic) -> None:
+    answer = create(client)
+    assert [block.to_dict() for block in answer.content] == [{"type": "text", "text": "".join(PIECES)}]
+    assert (answer.stop_reason, answer.model, answer.role) == ("end_turn", "parrot", "assistant")
+    assert answer.usage.output_tokens == len(PIECES) + 1
+    assert create(client, max_tokens=2).stop_reason == "max_tokens"
+    cut = create(client, stop_sequences=["!", "k no"])
+    assert (cut.stop_reason, cut.stop_sequence, cut.content[0].to_dict()["text"]) == ("stop_sequence", "k no", "I loo")
+
+
+def test_a_call_and_its_result(client: anthropic.Anthropic) -> None:
+    answer = create(client, tools=[WEATHER], tool_choice={"type": "auto"})
+    said, use = answer.content
+    assert said.type == "text" and said.text == "I look now."
+    assert use.type == "tool_use" and (use.name, use.input) == ("weather", {"city": "Oslo"})
+    assert answer.stop_reason == "tool_use"
+    result: Any = {"type": "tool_result", "tool_use_id": use.id, "content": [{"type": "text", "text": "rain"}]}
+    talk: Any = [HELLO, {"role": "assistant", "content": answer.content}, {"role": "user", "content": [result]}]
+    assert create(client, messages=talk, tools=[WEATHER]).stop_reason == "tool_use"
+
+
+def test_tools_that_run_by_themselves(client: anthropic.Anthropic) -> None:
+    """The client would leave the conversation to the server, and send it whole once it hears that nothing is kept."""
+    asked = []
+
+    @anthropic.beta_tool
+    def weather(city: str) -> str:
+        """Of a city."""
+        asked.append(city)
+        return "rain"
+
+    runner = client.beta.messages.tool_runner(**ASKED, tools=[weather], max_iterations=2)
+    first, second = [answer.usage.input_tokens for answer in runner]
+    assert asked[0] == "Oslo" and second > first
+
+
+def test_a_stream(client: anthropic.Anthropic) -> None:
+    with client.messages.stream(**ASKED, tools=[WEATHER]) as stream:
+        kinds = [event.type for event in stream]
+        answer = stream.get_final_message()
+    assert [block.type for block in answer.content] == ["text", "tool_use"]
+    assert answer.content[1].to_dict()["input"] == {"city": "Oslo"} and answer.stop_reason == "tool_use"
+    assert kinds[0] == "message_start" and kinds[-1] == "message_stop" and kinds.count("text") > 1
+    assert answer.usage.input_tokens > 0 and answer.usage.output_tokens == len(PIECES) + 1
+    with client.messages.stream(**ASKED | {"max_tokens": 2}) as stream:
+        assert "".join(stream.text_stream) == "I look" and stream.get_final_message().stop_reason == "max_tokens"
+
+
+def test_tokens_are_counted_as_they_are_read(client: anthropic.Anthropic) -> None:
+    asked: Any = {"model": "parrot", "messages": [HELLO], "system": "Be brief.", "tools": [WEATHER]}
+    counted = client.messages.count_tokens(**asked).input_tokens
+    assert (
+        counted
+        == create(client, **asked).usage.input_tokens
+        > client.messages.count_tokens(model="parrot", messages=[HELLO]).input_tokens
+    )
+
+
+def test_models_are_listed(client: anthropic.Anthropic) -> None:
+    (model,) = client.models.list()
+    assert (model.id, model.type, model.max_input_tokens) == ("parrot", "model", ROOM)
+    assert client.models.retrieve("parrot").created_at == model.created_at
+
+
+def test_refusals_are_anthropics(side: HttpSide, client: anthropic.Anthropic) -> None:
+    image = {"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": ""}}
+    for error, text, fields in (
+        (anthropic.BadRequestError, "`messages[0].content[1].type` is 'image'",
+         {"messages": [{"role": "user", "content": [{"type": "text", "text": "x"}, image]}]}),
+        (anthropic.BadRequestError, "`stop_sequences` has 17 strings", {"stop_sequences": [*map(str, range(17))]}),
+        (anthropic.BadRequestError, f"prompt is too long: .* holds {ROOM}",
+         {"messages": [{"role": "user", "content": "the é" * 9999}]}),
+        (anthropic.NotFoundError, "there are: 'parrot'", {"model": "claude-x"}),
+    ):  # fmt: skip
+        with pytest.raises(error, match=text.replace("[", r"\[")) as found:
+            create(client, **fields)
+        body: Any = found.value.body
+        assert body["type"] == "error" and found.value.type in ("invalid_request_error", "not_found_error")
+    with (
+        anthropic.Anthropic(base_url=side.address, api_key="x", max_retries=0) as stranger,
+        pytest.raises(anthropic.AuthenticationError, match="API key is wrong"),
+    ):
+        create(stranger)
+    with pytest.raises(anthropic.APIStatusError, match="takes POST, not GET") as found:
+        client.get("/v1/messages", cast_to=object)
+    assert found.value.type == "invalid_request_error"
+
+
+# ---------------------------------------------------------------- from body to request
+
+
+def read(**fields: Any) -> Any:
+    return Messages().read({"messages": [HELLO], "max_tokens": 9, **fields})
+
+
+def refusal(**fields: Any) -> ApiError:
+    with pytest.raises(ApiError) as found:
+        read(**fields)
+    return found.value
+
+
+def test_a_conversation_of_claude_code() -> None:
+    once = {"cache_control": {"type": "ephemeral"}}
+    talk = [
+        {"role": "user", "content": [{"type": "text", "text": "a"}, {"type": "text", "text": "b", **once}]},
+        {"role": "assistant", "content": [
+            {"type": "thinking", "thinking": "hm", "signature": "x"},
+            {"type": "text", "text": "c"},
+            {"type": "tool_use", "id": "1", "name": "weather", "input": {"city": "Oslo"}},
+            {"type": "tool_use", "id": "2", "name": "weather", "input": {}},
+        ]},
+        {"role": "user", "content": [
+            {"type": "tool_result", "tool_use_id": "1", 
+             "content": [{"type": "text", "text": "rain"}, {"type": "image"}]},
+            {"type": "tool_result", "tool_use_id": "2", "is_error": True, **once},
+            {"type": "text", "text": "d"},
+        ]},
+    ]  # fmt: skip
+    found = read(
+        messages=talk,
+        system=[
+            BILLING,
+            {"type": "text", "text": "You are Claude Code.", **once},
+            {"type": "text", "text": "Be brief."},
+        ],
+        tools=[WEATHER | once, {"type": "web_search_20250305", "name": "web_search"}],
+        tool_choice={"type": "auto", "disable_parallel_tool_use": True},
+        thinking={"type": "adaptive", "display": "omitted"},
+        metadata={"user_id": "x"},
+        context_management={"edits": []},
+        output_config={"effort": "high"},
+        max_tokens=32000,
+        speed="fast",
+        top_k=5,
+    )
+    function = {"type": "function", "function": {"name": "weather", "arguments": {"city": "Oslo"}}}
+    assert list(found.messages) == [
+        {"role": "system", "content": "You are Claude Code.\nBe brief."},
+        {"role": "user", "content": "a\nb"},
+        {"role": "assistant", "content": "c", "reasoning_content": "hm", "tool_calls": [
+            {"id": "1", **function},
+            {"id": "2", "type": "function", "function": {"name": "weather", "arguments": {}}},
+        ]},
+        {"role": "tool", "tool_call_id": "1", "name": "weather", "content": "rain\n[image]"},
+        {"role": "tool", "tool_call_id": "2", "name": "weather", "content": "Error:"},
+        {"role": "user", "content": "d"},
+    ]  # fmt: skip
+    assert [tool["function"]["name"] for tool in found.tools] == ["weather"] and found.one_call
+    assert found.tools[0]["function"]["parameters"] == WEATHER["input_schema"]
+    assert (found.max_tokens, found.sampling.top_k, found.variables["reasoning_effort"]) == (32000, 5, "high")
+    assert found.ignored == ("messages[2].content[0]:image", "tools[1]:web_search_20250305")
+
+
+def test_speakers_take_turns() -> None:
+    """As Anthropic has it, and as many templates demand. What the system says later is marked in the user's turn."""
+    call = {"type": "tool_use", "id": "1", "name": "weather", "input": {}}
+    talk: Any = [
+        HELLO,
+        {"role": "user", "content": [{"type": "text", "text": "again"}]},
+        {"role": "system", "content": "It is late."},
+        {"role": "assistant", "content": "a"},
+        {"role": "assistant", "content": [call]},
+        {"role": "user", "content": [{"type": "tool_result", "tool_use_id": "1", "content": "rain"}]},
+    ]
+    found = read(messages=talk).messages
+    assert [(message["role"], message["content"]) for message in found] == [
+        ("user", "hello\nagain\n<system-reminder>\nIt is late.\n</system-reminder>"),
+        ("assistant", "a"),
+        ("tool", "rain"),
+    ]  # fmt: skip
+    assert found[1]["tool_calls"][0]["id"] == "1"
+
+
+def test_deferred_tools_are_shown_once_the_model_has_found_them() -> None:
+    tools = [WEATHER | {"name": name, "defer_loading": name != "search"} for name in ("rocket", "boat", "search")]
+    assert [tool["function"]["name"] for tool in read(tools=tools).tools] == ["search"]
+    result = {"type": "tool_result", "tool_use_id": "1", "content": [{"type": "tool_reference", "tool_name": "boat"}]}
+    found = read(tools=tools, messages=[HELLO, {"role": "user", "content": [result]}])
+    assert [tool["function"]["name"] for tool in found.tools] == ["search", "boat"]
+    assert found.messages[1]["content"] == "Loaded: boat"
+
+
+@pytest.mark.parametrize(
+    ("fields", "param"),
+    [
+        ({"messages": None}, "messages"),
+        ({"messages": []}, "messages"),
+        ({"messages": [HELLO, {"role": "assistant", "content": "The best answer is ("}]}, "messages[1]"),
+        ({"messages": [{"role": "robot", "content": "x"}]}, "messages[0].role"),
+        ({"system": "x", "messages": [{"role": "user", "content": 5}]}, "messages[0].content"),
+        ({"system": [{"type": "image"}]}, "system[0].type"),
+        ({"system": 5}, "system"),
+        ({"tools": [WEATHER | {"input_schema": 5}]}, "tools[0].input_schema"),
+        ({"tools": [{"type": "bash_1", "name": "bash"}, WEATHER | {"name": "two words"}]}, "tools[1].name"),
+        ({"tools": [WEATHER], "tool_choice": {"type": "some"}}, "tool_choice.type"),
+        ({"stop_sequences": 5}, "stop_sequences"),
+        ({"temperature": -1}, "temperature"),
+        ({"max_tokens": -5}, "max_tokens"),
+        ({"warmth": 0.5}, "warmth"),
+        ({"thread": {"type": "create"}}, "thread"),
+        ({"stop": ["x"], "stop_sequences": ["y"]}, "stop"),
+    ],
+)
+def test_a_refusal_names_the_field_as_it_was_written(fields: dict[str, Any], param: str) -> None:
+    error = refusal(**fields)
+    assert error.param == param and param in error.text
+
+
+def test_whatever_the_client_can_send_is_known() -> None:
+    """What is left out is named, and nothing is mistaken for a typo: a field of the next version shows up here."""
+    known = anthropic.types.beta.message_create_params.MessageCreateParamsBase.__annotations__.keys() - {"thread"}
+    samples = {"server_timeout_minutes": 5, "max_tokens": 5, "messages": [HELLO], "stop_sequences": ["x"], "tools": []}
+    objects = ("output_config", "tool_choice", "thinking")
+    for name in known:
+        value = {} if name in objects else samples.get(name, "x")
+        assert set(read(**{name: value}).ignored) <= {name}
+
+
+KINDS = ("text", "tool_use", "tool_result", "thinking", "image")
+BLOCK: Any = st.fixed_dictionaries(
+    {},
+    optional={
+        "type": st.sampled_from(KINDS) | JSON,
+        **dict.fromkeys(("text", "id", "name", "input", "content"), JSON),
+    },
+)
+TALK = st.lists(
+    st.fixed_dictionaries(
+        {"role": st.sampled_from(["user", "assistant", "system"]), "content": st.lists(BLOCK, max_size=3) | JSON}
+    ),
+    max_size=3,
+)
+BODY = st.fixed_dictionaries(
+    {"messages": TALK | JSON},
+    optional=dict.fromkeys(("system", "tools", "tool_choice", "output_config", "thinking", "stop_sequences"), JSON),
+)
+
+
+@settings(deadline=None, max_examples=150)
+@given(BODY | JSON)
+@example({"messages": [{"role": "user", "content": []}]})
+@example({"messages": [{"role": "system", "content": []}]})
+def test_any_json_gives_a_request_or_a_typed_error(body: Any) -> None:
+    try:
+        assert Messages().read(body).messages
+    except ApiError as error:
+        assert json.dumps(Messages().refusal(error))

@@ -1,0 +1,383 @@
+"""The page in a headless Chromium, on real nodes: a chat, machines that come and go, a narrow window."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+import trio.testing
+from huggingface_hub import constants
+
+from dsdplab.bench.chromium import Browser, found
+from dsdproto.registry import Role
+from dsdproto.roles.client import Waiting
+from reference_nodes.http import HttpOptions, serve_http
+from reference_nodes.http import live as live_side
+from reference_nodes.joining.join import join
+from reference_nodes.node import open_node
+from tests.http.test_http import AT_ONCE, first_of, said, served, side_of
+from tests.live import TARGET, Brake, Guest, Town, drafter, in_trio
+from tests.support.families import DONE, FAMILIES, acting
+from tests.support.http_side import Kept
+from tests.support.hub_server import allow_only, serving
+from tests.support.tiny_hf import write_folder
+from tests.test_quorum_nodes import three
+
+pytestmark = pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install")
+
+ASK = [{"role": "user", "content": "Count."}]
+LAST = "document.querySelector('#now > li:last-child .text p')"
+ENDED = "document.querySelector('.answer:not(.open)')"
+ROWS = "[...document.querySelectorAll('#models li')].map((row) => row.textContent)"
+TEXT = "document.getElementById('%s').textContent"
+KEPT = """(async () => {
+    const { all } = await import("/page/store.js");
+    return (await all()).some(({ messages }) => messages.at(-1).answer);
+})()"""
+"""Whether the page knows by which name it can read the running answer again."""
+
+
+@pytest.fixture(scope="module")
+def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
+    return Town.found(Path(tmp_path_factory.mktemp("town")))
+
+
+@pytest.fixture(scope="module")
+def chromium() -> Iterator[Browser]:
+    path = found()
+    assert path is not None
+    with Browser(path) as browser:
+        yield browser
+
+
+class Page:
+    """The browser, asked from a worker thread: the nodes run in the test's own."""
+
+    def __init__(self, browser: Browser) -> None:
+        self._browser = browser
+
+    def __getattr__(self, name: str) -> Any:
+        return partial(trio.to_thread.run_sync, getattr(self._browser, name))
+
+    async def open(self, address: str, width: int = 1200, height: int = 800, mobile: bool = False) -> None:
+        await self.size(width, height, mobile)
+        await self.visit("about:blank")  # a fragment alone would not load it again
+        await self.visit(address)
+        await self.until("document.querySelector('#nodes li')")
+
+    async def load_anew(self, address: str) -> None:
+        """Once the browser has written what it was given to keep: a reading of its database waits for that."""
+        await self.js("import('/page/store.js').then(({ all }) => all()).then(() => true)")
+        await self.visit(address)
+
+    async def ask(self, text: str, tokens: int = 60) -> None:
+        await self.js(f"document.getElementById('longest').value = {tokens}")
+        await self.type("#question", text)
+        await self.press("Enter")
+
+    def complaints(self) -> list[str]:
+        """What the browser has to say: exceptions, refused content, missing files."""
+        told = [event["params"] for event in self._browser.events if event["method"] == "Log.entryAdded"]
+        entries = [item["entry"]["text"] for item in told if item["entry"]["level"] in ("warning", "error")]
+        return entries + [str(e) for e in self._browser.events if e["method"] == "Runtime.exceptionThrown"]
+
+
+@in_trio
+async def test_a_chat_in_colours_goes_on_when_a_drafter_dies(town: Town, chromium: Browser) -> None:
+    page = Page(chromium)
+    async with served(town) as (node, side), trio.open_nursery() as nursery:
+        brake = Brake(node)
+        config = town.config(Role.DRAFTER, draft=drafter(1), host=None, peers=(str(node.address),))
+        guest = await Guest.arrive(nursery, config)
+        await node.wait_for(Role.DRAFTER)
+        await page.open(side.page)
+        await page.until("document.querySelectorAll('#nodes li').length === 2")
+        assert "key" not in await page.js("location.href")
+        brake.stop(40)
+        await page.ask("Count.")
+        await brake.stopped()
+        await page.until("document.querySelector('.answer.open .who-1')")
+        await guest.leave()
+        await page.until("document.getElementById('events').textContent.includes('is gone')")
+        brake.go()
+        await page.until(ENDED)
+        assert await page.js(f"{LAST}.textContent") == said(60, messages=ASK)
+        assert "% drafted by " in await page.js("document.querySelector('.answer footer').textContent")
+        # It is kept, colours and all, and can go on.
+        await page.load_anew(side.address)
+        await page.until("document.querySelector('.answer .who-1')")
+        assert await page.js(f"{LAST}.textContent") == said(60, messages=ASK)
+        assert await page.js("document.querySelectorAll('.answer .who-1').length") > 0
+        await page.ask("More.", 20)
+        await page.until("document.querySelectorAll('.answer:not(.open)').length === 2")
+        told = [*ASK, {"role": "assistant", "content": said(60, messages=ASK)}, {"role": "user", "content": "More."}]
+        assert await page.js(f"{LAST}.textContent") == said(20, messages=told)
+        assert page.complaints() == []
+
+
+@in_trio
+async def test_thoughts_are_folded_kept_and_gone_on_from(tmp_path: Path, chromium: Browser) -> None:
+    page, fold = Page(chromium), "document.querySelector('details.thought')"
+    seen = f"[{fold}.open, {fold}.lastChild.textContent, document.querySelector('.answer .text').textContent]"
+    go_on = "[...document.querySelectorAll('.answer button')].find((each) => each.textContent === 'Go on').click()"
+    with acting(tmp_path, FAMILIES["gpt-oss"]) as actor:
+        await page.open(actor.side.page)
+        first, second = (
+            "<|channel|>analysis<|message|><b>One",
+            " two.<|end|><|start|>assistant<|channel|>final<|message|>Y",
+        )
+        await page.ask("Think.", len(actor.will_say(first)))
+        await page.until(ENDED)
+        assert await page.js(seen) == [False, "<b>One", ""]
+        for said_before, more in ((first, second), (first + second, f"es.{DONE}")):
+            await page.js(f"document.getElementById('longest').value = {len(actor.will_say(more))}")
+            await page.js(go_on)
+            await page.until(ENDED)
+            assert actor.vocabulary.whole(actor.target.prompt).endswith(f"assistant:{said_before}")
+        await page.load_anew(actor.side.address)
+        await page.until(ENDED)
+        assert await page.js(seen) == [False, "<b>One two.", "Yes."]
+        assert page.complaints() == []
+
+
+@pytest.mark.slow
+@in_trio
+async def test_a_takeover_is_shown_as_it_happens(tmp_path: Path, chromium: Browser) -> None:
+    page = Page(chromium)
+    async with three(tmp_path) as here:
+        brakes = [Brake(node, wait_for_drafts=False) for node in here.nodes]
+        await page.open((await side_of(here.client)).page)
+        for brake in brakes:
+            brake.stop(40)
+        await page.js("document.getElementById('quorum').checked = true")
+        await page.ask("Count.")
+        await first_of(*(brake.stopped for brake in brakes))
+        (leading,) = (number for number, brake in enumerate(brakes) if brake.leader.sessions)
+        await here.guests[leading].leave()
+        await page.until("document.querySelector('.note')")
+        for brake in brakes:
+            brake.go()
+        await page.until(ENDED)
+        notes = await page.js("[...document.querySelectorAll('.note')].map((note) => note.textContent)")
+        assert "A machine was lost" in notes[0] and notes[-1] == "It goes on."
+        assert await page.js(f"{LAST}.textContent") == said(60, messages=ASK)
+
+
+@in_trio
+async def test_an_answer_goes_on_while_the_page_is_loaded_anew(town: Town, chromium: Browser) -> None:
+    page = Page(chromium)
+    async with served(town) as (node, side):
+        brake = Brake(node, wait_for_drafts=False)
+        brake.stop(30)
+        await page.open(side.page)
+        await page.ask("Count.")
+        await brake.stopped()
+        await page.until("document.querySelector('.answer.open .text p')")
+        await page.load_anew(side.address)
+        await page.until("document.querySelector('.answer.open .text p')")
+        (before,) = brake.leader.sessions
+        brake.go()
+        await page.until(ENDED)
+        assert await page.js(f"{LAST}.textContent") == said(60, messages=ASK)
+        # Somebody looks at another chat meanwhile, and comes back.
+        brake.stop(30)
+        await page.ask("More.", 50)
+        await brake.stopped()
+        while not await page.js(KEPT):
+            continue
+        assert before not in brake.leader.sessions
+        await page.js("document.getElementById('new-chat').click()")
+        await page.js("document.getElementById('open-chats').click()")
+        await page.js("document.querySelector('#chat-list .name').click()")
+        await page.until("document.querySelector('.answer.open')")
+        brake.go()
+        await page.until("document.querySelectorAll('.answer:not(.open)').length === 2")
+        told = [*ASK, {"role": "assistant", "content": said(60, messages=ASK)}, {"role": "user", "content": "More."}]
+        assert await page.js(f"{LAST}.textContent") == said(50, messages=told)
+        # What the server does not keep any more can be asked for anew.
+        gone = await page.js(
+            "(async () => (await fetch('/dsdp/chat/x')).status + (await (await fetch('/dsdp/chat/x')).text()))()"
+        )
+        assert gone.startswith("404") and "nobody has read it for 10 minutes" in gone
+
+
+@in_trio
+async def test_text_stays_text_and_an_answer_can_be_stopped(town: Town, chromium: Browser) -> None:
+    page = Page(chromium)
+    async with served(town) as (node, side):
+        brake = Brake(node)
+        brake.stop(60)
+        await page.open(side.page)
+        question = '<img src=x onerror=alert(1)> & "so on"'
+        await page.ask(question, 4000)
+        await page.until("document.querySelector('.answer.open .text p')")
+        assert await page.js("document.querySelector('.question p').textContent") == question
+        assert await page.js("document.querySelectorAll('#talk img').length") == 0
+        await brake.stopped()
+        (session,) = node.book.sessions.values()
+        session.push(Waiting(place=3, computed=0, of=0))
+        await page.until("document.querySelector('.answer footer').textContent === 'waiting, 2 before you'")
+        await page.press("Escape")
+        await page.until(ENDED)
+        while brake.leader.sessions:
+            await trio.testing.wait_all_tasks_blocked()
+        brake.go()
+        assert page.complaints() == []
+
+
+@in_trio
+async def test_a_machine_is_let_in(town: Town, tmp_path: Path, chromium: Browser) -> None:
+    page = Page(chromium)
+    async with served(town, home=town.home) as (_, side):
+        await page.open(side.page)
+        await page.js("document.getElementById('invite').click()")
+        await page.until("!document.getElementById('command').hidden")
+        command = await page.js("document.getElementById('command').textContent")
+        assert command.startswith("dsdp join ")
+        identity = await join(command.split()[-1], tmp_path, "laptop")
+        assert identity.cluster_id == town.cluster.cluster_id
+        await page.until("document.getElementById('invitation-text').textContent === 'laptop has joined.'")
+
+
+@in_trio
+async def test_a_model_is_fetched_and_chosen_and_a_lost_page_names_others(
+    town: Town, tmp_path: Path, chromium: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    page, news = Page(chromium), "document.getElementById('fetch-news').textContent"
+    write_folder(tmp_path / "hub" / "acme" / "tiny")
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
+    with serving(tmp_path / "hub") as hub:
+        allow_only(monkeypatch, hub.url)
+        async with served(town, home=town.home) as (node, side):
+            await page.open(side.page)
+            await page.until("document.getElementById('model').textContent")
+            await page.js("document.getElementById('model').click()")
+            await page.until("!document.getElementById('fetch').hidden")
+            assert await page.js(ROWS) == [f"{TARGET}answers you"]
+            await page.js("document.querySelector('#suggested button:last-child').click()")
+            assert await page.js("document.getElementById('fetch-name').value") == "smollm2-1.7b"
+            for name, told in (("tiny", "no model 'tiny' to pull"), ("acme/tiny", "acme/tiny is on this machine now")):
+                await page.js("document.getElementById('fetch-name').value = ''")
+                await page.type("#fetch-name", name)
+                await page.press("Enter")
+                await page.until(f"{news}.startsWith({json.dumps(told)})")
+            await page.until("document.getElementById('models-text').textContent.includes('acme/tiny')")
+            refused = "(async () => (await fetch('/dsdp/models', {method: 'POST', body: '{}'})).status)()"
+            assert await page.js(refused) == 403
+            assert (await page.js(ROWS))[1].endswith("Copy")
+            # Under `dsdp up` it is used, or made the cluster's model, with a click.
+            apis = {"two": "http://192.0.2.2:7180/v1", "three": "http://127.0.0.1:7180/v1", "four": None}
+            node.upkeep = kept = Kept(TARGET, ["acme/tiny"], dict(apis))
+            await page.until(f"{ROWS}[1].includes('loads when asked')")
+            assert await page.js(TEXT % "quorum-text") == "Try to go on if a machine dies"
+            assert await page.js(TEXT % "quorum-needs") == "No other machine has the model."
+            asked = "import('/page/settings.js').then(({ settings }) => settings().model)"
+            assert await page.js(asked) == TARGET
+            await page.js("document.querySelector('#models li:last-child button').click()")
+            assert (await page.js(asked), kept.model) == ("acme/tiny", TARGET)
+            kept.trouble, kept.safe = "<b>The disk is full.", True
+            await page.js("document.querySelector('#models li:last-child button:last-child').click()")
+            await page.until(f"{TEXT % 'doing'} === 'This machine is loading acme/tiny …'")
+            assert [await page.js(TEXT % name) for name in ("trouble", "quorum-text")] == [
+                kept.trouble,
+                "Go on if a machine dies",
+            ]
+            kept.model = TARGET  # as another machine wishes it; the page has no choice of its own any more
+            await page.until(f"{TEXT % 'model'} === {json.dumps(TARGET)}")
+            assert await page.js(asked) == TARGET
+    await page.until("!document.getElementById('lost').hidden")
+    places = await page.js("[...document.querySelectorAll('#lost li')].map((item) => item.innerHTML)")
+    assert places == [
+        '<a href="http://192.0.2.2:7180/">two</a> at http://192.0.2.2:7180/',
+        "on three itself, at http://127.0.0.1:7180/",
+    ]
+
+
+@pytest.mark.slow
+@in_trio
+async def test_a_page_that_is_open_takes_up_a_newer_one(
+    town: Town, chromium: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    page = Page(chromium)
+    async with served(town) as (_, side):
+        port = int(side.address.rpartition(":")[2].rstrip("/"))
+        await page.open(side.address)
+        await page.js("window.older = true")
+    monkeypatch.setattr(live_side, "page_version", lambda: "newer")
+    async with open_node(town.config(*AT_ONCE)) as node:
+        await node.nursery.start(serve_http, node, HttpOptions(port=port))
+        while True:
+            with suppress(RuntimeError):  # the browser's, of a page that is just being left
+                if await page.js("!window.older && document.querySelector('#nodes li') !== null"):
+                    break
+
+
+@in_trio
+async def test_without_the_key_in_the_address_nobody_is_let_in(town: Town, chromium: Browser) -> None:
+    page = Page(chromium)
+    async with served(town, home=town.home) as (_, side):
+        await page.open(side.address)
+        await page.js("document.getElementById('invite').click()")
+        await page.until("document.getElementById('invitation-text').textContent.includes('key and all')")
+    async with served(town, api_key="secret") as (_, side):
+        await page.size(1200, 800)
+        await page.visit(side.address)
+        await page.until("document.getElementById('locked').open")
+        await page.type("#key", "secret")
+        await page.press("Enter")
+        await page.until("document.querySelector('#nodes li')")
+
+
+CONTRAST = """(() => {
+  const canvas = document.createElement("canvas").getContext("2d", { willReadFrequently: true });
+  const light = (colour) => {
+    canvas.fillStyle = colour;
+    canvas.fillRect(0, 0, 1, 1);
+    const [r, g, b] = [...canvas.getImageData(0, 0, 1, 1).data].map((value) => value / 255)
+      .map((value) => (value <= 0.04045 ? value / 12.92 : ((value + 0.055) / 1.055) ** 2.4));
+    return 0.2126 * r + 0.7152 * g + 0.0722 * b;
+  };
+  const style = getComputedStyle(document.documentElement);
+  const found = {};
+  for (const paper of ["--paper", "--panel"])
+    for (const ink of ["--ink", "--soft", "--alarm", ...[1, 2, 3, 4, 5, 6].map((number) => `--who-${number}`)]) {
+      const [a, b] = [paper, ink].map((name) => light(style.getPropertyValue(name)) + 0.05);
+      found[`${ink} on ${paper}`] = Math.max(a, b) / Math.min(a, b);
+    }
+  return found;
+})()"""
+
+
+@in_trio
+async def test_it_can_be_used_on_a_phone_in_the_dark_and_without_a_mouse(town: Town, chromium: Browser) -> None:
+    page = Page(chromium)
+    async with served(town) as (_, side):
+        await page.open(side.page, 320, 640, True)
+        await page.ask("Count. " * 30)
+        await page.until(ENDED)
+        await page.js("document.getElementById('settings').open = true")
+        assert await page.js("document.documentElement.scrollWidth <= innerWidth")
+        assert await page.js("document.querySelector('#question').getBoundingClientRect().bottom <= innerHeight")
+        assert not await page.js("document.getElementById('cluster').open")
+        small = "[...document.querySelectorAll('button')].filter((b) => b.offsetHeight && b.offsetHeight < 38).length"
+        assert await page.js(small) == 0
+        # What a screen reader says of each thing that can be used.
+        tree = (await page.call("Accessibility.getFullAXTree"))["nodes"]
+        usable = [
+            item
+            for item in tree
+            if item.get("role", {}).get("value") in ("button", "textbox", "checkbox", "spinbutton")
+        ]
+        assert len(usable) >= 4 and all(item["name"]["value"] for item in usable)
+        for dark in (False, True):
+            await page.dark(dark)
+            weak = {what: ratio for what, ratio in (await page.js(CONTRAST)).items() if ratio < 4.5}
+            assert weak == {}
+        await page.dark(False)

@@ -1,0 +1,253 @@
+"""What people's programs send, byte by byte, to a node whose model has a place for tools, and to one without."""
+
+from __future__ import annotations
+
+import http.client
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from dsdproto.registry import Role
+from reference_nodes.http import HttpSide, health
+from reference_nodes.http.requests import read_chat
+from reference_nodes.node import Node, open_node
+from tests.http.test_http import AT_ONCE, side_of
+from tests.live import TARGET, Guest, Town, in_trio
+from tests.support.parrot import write_parrot
+
+PROGRAMS = [json.loads(line) for line in (Path(__file__).parent / "programs.jsonl").read_text("utf-8").splitlines()]
+"""`demands`: the field that says what the answer looks like."""
+HELLO = {"role": "user", "content": "hello"}
+CHAT = "/v1/chat/completions"
+
+
+@pytest.fixture(scope="module")
+def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
+    return Town.found(Path(tmp_path_factory.mktemp("town")))
+
+
+@asynccontextmanager
+async def served(town: Town, target: str = TARGET, **options: Any) -> AsyncIterator[tuple[Node, HttpSide]]:
+    async with open_node(town.config(*AT_ONCE, target=target)) as node:
+        yield node, await side_of(node, **options)
+
+
+async def ask(side: HttpSide, method: str, path: str, body: Any = None, **headers: str) -> tuple[int, Any, Any]:
+    """(status, headers, JSON or text)."""
+
+    def talk() -> tuple[int, Any, Any]:
+        connection = http.client.HTTPConnection(side.address.removeprefix("http://"), timeout=60)
+        data = json.dumps(body).encode() if isinstance(body, dict) else body
+        connection.request(method, path, data, {name.replace("_", "-"): value for name, value in headers.items()})
+        response = connection.getresponse()
+        text = response.read().decode()
+        connection.close()
+        return response.status, response.headers, json.loads(text) if text.startswith("{") else text
+
+    return await trio.to_thread.run_sync(talk)
+
+
+@pytest.mark.parametrize("tools", ["", "{% if tools %}{{ tools | length }}{% endif %}{# tool_calls #}"])
+@in_trio
+async def test_programs_get_their_answer(town: Town, tmp_path: Path, tools: str) -> None:
+    show = "{% for m in messages %}{{ m.role }}: {{ m.content }}{% endfor %}{{ '\n' }}"
+    model = write_parrot(tmp_path / "smollm2", ["Hi", " there."], tools + show)
+    config = json.loads((model / "config.json").read_text())
+    (model / "config.json").write_text(json.dumps(config | {"max_position_embeddings": 4096}))
+    async with served(town, str(model)) as (_, side):
+        for program in PROGRAMS:
+            body = program["body"].replace('"model"', '"temperature":0,"model"', "temperature" not in program["body"])
+            status, headers, answer = await ask(side, "POST", program["path"], body.encode())
+            assert status == 200, (program["program"], answer)
+            if "demands" in program:
+                assert headers["dsdp-ignored"] is None, program["program"]
+                continue
+            if program["path"] == CHAT:
+                assert "Hi" in (answer if isinstance(answer, str) else json.dumps(answer)), program["program"]
+            left_out = "tools" if '"tools"' in program["body"] and not tools else None
+            assert headers["dsdp-ignored"] == left_out, program["program"]
+
+
+# ---------------------------------------------------------------- addresses
+
+
+@in_trio
+async def test_addresses_as_programs_put_them_together(town: Town) -> None:
+    async with served(town) as (_, side):
+        for path in ("/v1/models", "/models", "//v1/models/", "/v1//models"):
+            assert (await ask(side, "GET", path))[2]["data"][0]["id"] == TARGET, path
+        body = {"messages": [HELLO], "max_tokens": 2}
+        assert (await ask(side, "POST", "/chat/completions", body))[0] == 200
+        for method, path, status, text in (
+            ("POST", "/v1/embeddings", 404, "there are: /v1/chat/completions, /v1/completions, /v1/models, /health"),
+            ("GET", CHAT, 405, "takes POST, not GET"),
+            ("GET", "/v2", 404, "GET /v2 is not served here"),
+        ):
+            found, _, answer = await ask(side, method, path)
+            assert found == status and text in answer["error"]["message"]
+
+
+@in_trio
+async def test_web_pages_with_a_key(town: Town) -> None:
+    page = {"Origin": "http://localhost:3000", "Sec_Fetch_Site": "cross-site"}
+    asks = {"Access_Control_Request_Method": "POST", "Access_Control_Request_Headers": "authorization,content-type"}
+    async with served(town, api_key="k") as (node, side):
+        local = {"Access_Control_Request_Private_Network": "true"}
+        status, headers, _ = await ask(side, "OPTIONS", CHAT, **page, **asks, **local)
+        assert status == 200 and headers["access-control-allow-origin"] == "*"
+        assert "POST" in headers["access-control-allow-methods"]
+        assert headers["access-control-allow-headers"] == "authorization,content-type"
+        assert headers["access-control-allow-private-network"] == "true"
+        for key, right in (("Bearer k", 200), ("Bearer x", 401)):
+            status, headers, _ = await ask(side, "GET", "/v1/models", Authorization=key, **page)
+            assert (status, headers["access-control-allow-origin"]) == (right, "*")
+        for name in ("X_Api_Key", "Api_Key"):
+            assert (await ask(side, "GET", "/v1/models", **{name: "k"}))[0] == 200
+        open_side = await side_of(node)
+        status, headers, answer = await ask(open_side, "GET", "/v1/models", **page)
+        assert (status, headers["access-control-allow-origin"]) == (403, None) and "API key" in str(answer)
+        assert (await ask(open_side, "OPTIONS", CHAT, **page, **asks))[1]["access-control-allow-origin"] is None
+
+
+# ---------------------------------------------------------------- bad input, and much of it
+
+
+@in_trio
+async def test_bad_input_is_no_bug_of_the_server(town: Town) -> None:
+    deep = {"function": {"name": "f", "arguments": "[" * 5000}}
+    async with served(town) as (_, side):
+        called = [HELLO, {"role": "assistant", "tool_calls": [deep]}, HELLO]
+        assert (await ask(side, "POST", CHAT, {"messages": called, "max_tokens": 2}))[0] == 200
+        assert (await ask(side, "GET", "/v1/models", Origin="http://["))[0] == 403
+        for name in ("\ud83d", "x" * 100_000, "é\n"):
+            status, headers, answer = await ask(side, "POST", CHAT, {"messages": [HELLO], "max_tokens": 2, name: "x"})
+            assert status == 200 and headers["dsdp-ignored"], answer
+            status, _, answer = await ask(side, "POST", CHAT, {"messages": [HELLO], name: 1})
+            assert status == 400 and len(str(answer)) < 5000
+        for body in (b'{"prompt": [' + b"1," * 300_000 + b"1]}", b"{}" + b" " * (4 << 20)):
+            assert (await ask(side, "POST", "/v1/completions", body))[0] == 413
+
+
+@in_trio
+async def test_a_prompt_far_too_long_is_refused(town: Town, tmp_path: Path) -> None:
+    model = write_parrot(tmp_path / "smollm2", ["Hi", " there."])
+    async with served(town, str(model)) as (_, side):
+        for path, body in (
+            (CHAT, {"messages": [{"role": "user", "content": "the é" * 100_000}]}),
+            ("/v1/completions", {"prompt": "the é" * 100_000}),
+            (CHAT, {"messages": [HELLO] * 250, "tools": [{"name": "f"}] * 10}),
+        ):
+            status, _, answer = await ask(side, "POST", path, body)
+            assert (status, answer["error"]["code"]) == (400, "context_length_exceeded")
+            assert "has over 256 tokens" in answer["error"]["message"]
+
+
+# ---------------------------------------------------------------- a target that restarts
+
+
+async def parted(node: Node, role: Role) -> None:
+    """Until no peer with that role is connected."""
+    while node.links_to(role):
+        await node.peers.wait_for_change()
+
+
+@in_trio
+async def test_a_gateway_whose_target_restarts_asks_to_come_again(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One gateway knows the model from the cluster alone, the other one from its own files."""
+    monkeypatch.setattr(health, "GOOD_SECONDS", 0.0)
+    body = {"model": TARGET, "messages": [HELLO], "max_tokens": 2}
+    async with trio.open_nursery() as nursery:
+        leader = await Guest.arrive(nursery, town.config(Role.LEADER, Role.VERIFIER))
+        there = {"host": None, "peers": (str(leader.node.address),)}
+        async with (
+            open_node(town.config(Role.CLIENT, **there)) as plain,
+            open_node(town.config(Role.CLIENT, Role.DRAFTER, draft="ngram", draft_for=TARGET, **there)) as named,
+        ):
+            sides = [await side_of(node) for node in (plain, named)]
+            for node, side in zip((plain, named), sides):
+                await node.wait_for(Role.LEADER)
+                assert (await ask(side, "GET", "/health"))[0] == 200
+            await leader.leave()
+            for node in (plain, named):
+                await parted(node, Role.LEADER)
+            for side in sides:
+                status, headers, answer = await ask(side, "GET", "/health")
+                assert (status, headers["retry-after"]) == (503, "5")
+            status, headers, answer = await ask(sides[0], "POST", CHAT, body)
+            assert (status, headers["retry-after"], answer["error"]["code"]) == (503, "5", "model_unavailable")
+
+
+@in_trio
+async def test_a_target_that_was_there_may_come_back(town: Town) -> None:
+    other = "tm-1:v=512,s=8"
+    async with trio.open_nursery() as nursery, served(town) as (node, side):
+        guest = await Guest.arrive(nursery, town.config(Role.VERIFIER, target=other, peers=(str(node.address),)))
+        await node.wait_for(Role.VERIFIER)
+        await guest.leave()
+        await parted(node, Role.VERIFIER)
+        for name, right in ((other, 503), ("gpt-5", 404)):
+            status, _, answer = await ask(side, "POST", CHAT, {"model": name, "messages": [HELLO]})
+            assert status == right and TARGET in answer["error"]["message"], answer
+
+
+# ---------------------------------------------------------------- histories
+
+
+@pytest.mark.parametrize(
+    ("messages", "read"),
+    [
+        ([{"role": "developer", "content": "x", "name": "ana"}], [{"role": "system", "name": "ana", "content": "x"}]),
+        (
+            [{"role": "assistant", "content": "b", "reasoning": "c", "refusal": None, "annotations": []}],
+            [{"role": "assistant", "reasoning_content": "c", "content": "b"}],
+        ),
+        ([{"role": "assistant", "content": None, "refusal": "No."}], [{"role": "assistant", "content": "No."}]),
+        ([{"role": "assistant"}], [{"role": "assistant", "content": ""}]),
+        (
+            [{"role": "user", "content": [{"type": "text", "text": "a", "cache_control": {}}, "b", {"text": "c"}]}],
+            [{"role": "user", "content": "a\nb\nc"}],
+        ),
+        (
+            [{"role": "assistant", "content": [{"type": "thinking"}, {"type": "refusal", "refusal": "y"}]}],
+            [{"role": "assistant", "content": "y"}],
+        ),
+        # As calls were before there were several of them.
+        (
+            [{"role": "assistant", "content": None, "function_call": {"name": "f", "arguments": "{}"}},
+             {"role": "function", "name": "f", "content": "1"}],
+            [{"role": "assistant", "tool_calls": [{"type": "function", "function": {"name": "f", "arguments": {}}}],
+              "content": ""}, {"role": "tool", "name": "f", "content": "1"}],
+        ),
+    ],
+)  # fmt: skip
+def test_what_other_servers_wrote_is_read(messages: Any, read: Any) -> None:
+    assert list(read_chat({"messages": messages}).messages) == read
+
+
+@pytest.mark.parametrize(
+    ("arguments", "read"),
+    [
+        ('{"x": null}', {"x": None}), ("", {}), (None, {}), ({"x": 1}, {"x": 1}), ('{"x": "y', '{"x": "y'),
+        ("Oslo", "Oslo"), ('"Oslo"', "Oslo"), ("[1]", [1]), ("[" * 5000, "[" * 5000), ("[" * 99 + "]" * 99,) * 2,
+        ("9" * 5000,) * 2,
+    ],
+)  # fmt: skip
+def test_arguments_are_read_or_stay_text(arguments: Any, read: Any) -> None:
+    call = {"id": "1", "type": "function", "function": {"name": "f", "arguments": arguments}}
+    found = read_chat({"messages": [{"role": "assistant", "tool_calls": [call]}]}).messages[0]["tool_calls"]
+    assert found == [{"id": "1", "type": "function", "function": {"name": "f", "arguments": read}}]
+
+
+def test_results_are_matched_to_calls() -> None:
+    calls = [{"id": name, "function": {"name": name}} for name in "ab"]
+    results: list[dict[str, str]] = [{}, {"tool_call_id": "b"}]
+    talk = [{"role": "assistant", "tool_calls": calls}, *({"role": "tool", "content": "", **more} for more in results)]
+    found = read_chat({"messages": [*talk, {"role": "tool", "content": ""}]}).messages
+    assert [(message.get("tool_call_id"), message.get("name")) for message in found[1:]] == [
+        ("a", "a"), ("b", "b"), (None, None),
+    ]  # fmt: skip

@@ -1,0 +1,159 @@
+"""Tools in requests, and calls in what a model writes."""
+
+from __future__ import annotations
+
+import json
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from reference_nodes.http.refusals import ApiError
+from reference_nodes.http.requests import read_chat
+from reference_nodes.http.tools import Call, CallReader
+from reference_nodes.node import open_node
+from tests.http.test_http import AT_ONCE, client_of, side_of
+from tests.live import Town, in_trio
+from tests.support.parrot import write_parrot
+
+HELLO = {"role": "user", "content": "hello"}
+WEATHER: Any = {"type": "function", "function": {"name": "weather", "parameters": {"type": "object"}}}
+WANTED = '{"name": "weather", "arguments": {"city": "Oslo"}}'
+OSLO = Call("weather", '{"city": "Oslo"}')
+
+
+def read(*pieces: str) -> tuple[str, list[Call]]:
+    reader = CallReader([WEATHER])
+    return "".join([*map(reader.push, pieces), reader.finish()]), reader.calls
+
+
+@pytest.mark.parametrize(
+    ("answer", "text", "calls"),
+    [
+        (f"<tool_call>\n{WANTED}\n</tool_call>", "", [OSLO]),
+        (f"I look.\n<tool_call>{WANTED}</tool_call>\n<tool_call>{WANTED}</tool_call>", "I look.\n", [OSLO, OSLO]),
+        (f"I look. <tool_call>{WANTED}", "I look. ", [OSLO]),
+        (f"\n{WANTED} ", "", [OSLO]),
+        (f"[{WANTED}, {WANTED}]", "", [OSLO, OSLO]),
+        ('{"name": "weather", "parameters": {"city": "Oslo"}}', "", [OSLO]),
+        ('{"name": "rocket", "arguments": {}}', '{"name": "rocket", "arguments": {}}', []),
+        ('{"name": ["weather"]}', '{"name": ["weather"]}', []),
+        ("<tool_call>no JSON</tool_call>", "<tool_call>no JSON</tool_call>", []),
+        ('{"a": 1} is an object', '{"a": 1} is an object', []),
+        ("a < b, <tool", "a < b, <tool", []),
+        ("", "", []),
+    ],
+)
+def test_calls_are_told_from_text(answer: str, text: str, calls: list[Call]) -> None:
+    assert read(answer) == (text, calls)
+    assert read(*answer) == (text, calls)
+
+
+def test_a_client_that_takes_one_call_gets_the_first() -> None:
+    for answer in (
+        f"<tool_call>{WANTED}</tool_call>" * 2,
+        f"[{WANTED}, {WANTED}]",
+        f"<tool_call>{WANTED}</tool_call>" * 2 + ".",
+    ):
+        reader = CallReader([WEATHER], one=True)
+        assert reader.push(answer) + reader.finish() in ("", ".") and reader.calls == [OSLO]
+    asked = {"messages": [HELLO], "tools": [WEATHER]}
+    assert read_chat(asked | {"parallel_tool_calls": False}).one_call and not read_chat(asked).one_call
+
+
+PARTS = st.sampled_from(["<tool_call>", "</tool_call>", WANTED, "\n", "{", "[", "]", "text ", "<", "é"])
+
+
+@settings(deadline=None, max_examples=80)
+@given(st.lists(PARTS, max_size=7), st.data())
+def test_the_pieces_make_no_difference(parts: list[str], data: st.DataObject) -> None:
+    text = "".join(parts)
+    cuts = sorted(data.draw(st.lists(st.integers(0, len(text)), max_size=5)))
+    assert read(*(text[a:b] for a, b in zip([0, *cuts], [*cuts, len(text)]))) == read(text)
+
+
+@settings(deadline=None, max_examples=60)
+@given(st.text(max_size=40))
+def test_text_without_a_call_is_left_as_it_is(text: str) -> None:
+    assert read(*text) == (text, [])
+
+
+def test_a_conversation_with_tools_is_read_as_templates_want_it() -> None:
+    called = {"id": "1", "type": "function", "function": {"name": "weather", "arguments": '{"city": "Oslo"}'}}
+    found = read_chat(
+        {
+            "messages": [
+                HELLO,
+                {"role": "assistant", "content": None, "tool_calls": [called]},
+                {"role": "tool", "tool_call_id": "1", "content": "rain"},
+            ],
+            "tools": [WEATHER],
+            "tool_choice": "auto",
+        }
+    )
+    assert found.messages[1]["tool_calls"][0]["function"] == {"name": "weather", "arguments": {"city": "Oslo"}}
+    assert found.messages[2] == {"role": "tool", "tool_call_id": "1", "name": "weather", "content": "rain"}
+    assert [tool["function"]["name"] for tool in found.tools] == ["weather"]
+    assert read_chat({"messages": [HELLO], "tools": [WEATHER], "tool_choice": "none"}).tools == ()
+
+
+@pytest.mark.parametrize(
+    ("fields", "param"),
+    [
+        ({"tools": "weather"}, "tools"),
+        ({"tools": [{"type": "function", "function": {"name": "two words"}}]}, "tools[0].function.name"),
+        ({"tools": [WEATHER], "tool_choice": "sometimes"}, "tool_choice"),
+        ({"tool_choice": "required"}, "tool_choice"),
+        ({"tools": [WEATHER], "tool_choice": {"type": "function", "function": {"name": "time"}}}, "tool_choice"),
+        ({"messages": [{"role": "assistant", "tool_calls": "f()"}]}, "messages[0].tool_calls"),
+    ],
+)
+def test_a_refusal_names_the_field(fields: dict[str, Any], param: str) -> None:
+    with pytest.raises(ApiError) as caught:
+        read_chat({"messages": [HELLO], **fields})
+    assert caught.value.param == param and json.dumps(caught.value.document)
+
+
+@in_trio
+async def test_a_model_calls_a_tool(tmp_path: Path) -> None:
+    pieces = [
+        "I ",
+        "look",
+        " now.",
+        "<tool_call>",
+        '{"name": "weather", ',
+        '"arguments": {"city": "Oslo"}}',
+        "</tool_call>",
+    ]
+    model = write_parrot(tmp_path / "parrot", pieces)
+    plain = write_parrot(tmp_path / "plain", ["Grüße, ", "日本", "!!"], "{{ messages[0].content + '\n' }}")
+    town = Town.found(tmp_path / "town")
+    for target in (model, plain):
+        async with (
+            open_node(town.config(*AT_ONCE, target=str(target))) as node,
+            client_of(await side_of(node)) as client,
+        ):
+            ask: Any = partial(client.chat.completions.create, model=target.name, messages=[HELLO], temperature=0)
+            if target is plain:
+                assert (await ask()).choices[0].message.content == "Grüße, 日本!!"
+                assert (await ask(stop="ße, 日")).choices[0].message.content == "Grü"
+                answer = await client.chat.completions.with_raw_response.create(
+                    model=target.name, messages=[HELLO], temperature=0, tools=[WEATHER]
+                )
+                assert answer.parse().choices[0].message.content == "Grüße, 日本!!"
+                assert answer.headers["dsdp-ignored"] == "tools"
+                continue
+            choice = (await ask(tools=[WEATHER])).choices[0]
+            assert (choice.message.content, choice.finish_reason) == ("I look now.", "tool_calls")
+            (call,) = choice.message.tool_calls
+            assert (call.function.name, json.loads(call.function.arguments)) == ("weather", {"city": "Oslo"})
+            # Without tools in the request the same text is text.
+            assert (await ask()).choices[0].message.content == "".join(pieces)
+            chunks = [chunk.choices[0] async for chunk in await ask(tools=[WEATHER], stream=True)]
+            assert "".join(chunk.delta.content or "" for chunk in chunks) == "I look now."
+            first, *rest = (call.function for chunk in chunks for call in chunk.delta.tool_calls or ())
+            assert (first.name, "".join(each.arguments for each in rest)) == ("weather", OSLO.arguments)
+            assert chunks[-1].finish_reason == "tool_calls"

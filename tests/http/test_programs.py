@@ -1,0 +1,213 @@
+"""Other people's clients and agents, used as their own guides show it, against a node with a real model.
+
+`make programs` installs them into an environment of their own. Each is asked for what only a server can promise that
+holds answers to a schema: the model is far too small to get any of this right by itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from pydantic import BaseModel, Field
+
+from tests.support.http_side import living
+
+pytestmark = [pytest.mark.programs, pytest.mark.model]
+
+MODEL = "smollm2"
+WHO = "Ann Berg is 34 years old. Who is it?"
+ASKED: Any = [{"role": "user", "content": WHO}]
+COLD: Any = {"temperature": 0.0}
+"""The same answer each time."""
+
+
+class Person(BaseModel):
+    """Somebody who is spoken of."""
+
+    name: str = Field(max_length=20)
+    age: int = Field(ge=0, le=120)
+
+
+ANN = Person(name="Ann Berg", age=34)
+
+
+def weather(city: str) -> str:
+    """The weather of a city.
+
+    Args:
+        city: Which one.
+    """
+    return f"It rains in {city}."
+
+
+TOOL: Any = {
+    "type": "function",
+    "function": {"name": "person", "description": "Somebody", "parameters": Person.model_json_schema()},
+}
+
+
+@pytest.fixture(scope="module")
+def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"  # else it asks the internet what models cost
+    with living(tmp_path_factory.mktemp("programs"), MODEL) as side:
+        yield side.address
+
+
+def test_openai(address: str) -> None:
+    import openai
+
+    client = openai.OpenAI(base_url=f"{address}/v1", api_key="none")
+    chat: Any = {"model": MODEL, "messages": ASKED, **COLD}
+    parsed = client.chat.completions.parse(**chat, response_format=Person).choices[0].message.parsed
+    assert parsed == ANN
+    with client.chat.completions.stream(**chat, response_format=Person) as stream:
+        assert stream.get_final_completion().choices[0].message.parsed == ANN
+    tools = [openai.pydantic_function_tool(Person)]
+    answer = client.chat.completions.parse(**chat, tools=tools, tool_choice="required").choices[0].message
+    assert isinstance((answer.tool_calls or [])[0].function.parsed_arguments, Person)
+
+
+def test_openai_responses(address: str) -> None:
+    import openai
+
+    client = openai.OpenAI(base_url=f"{address}/v1", api_key="none")
+    asked: Any = {"model": MODEL, "input": WHO, **COLD}
+    assert client.responses.parse(**asked, text_format=Person).output_parsed == ANN
+    with client.responses.stream(**asked, text_format=Person) as stream:
+        assert stream.get_final_response().output_parsed == ANN
+    tools = [openai.pydantic_function_tool(Person)]
+    (call,) = client.responses.parse(**asked, tools=tools, tool_choice="required").output
+    assert call.type == "function_call" and isinstance(call.parsed_arguments, Person)
+
+
+def test_anthropic(address: str) -> None:
+    import anthropic
+
+    client = anthropic.Anthropic(base_url=address, api_key="none")
+    asked: Any = {"model": MODEL, "max_tokens": 200, "messages": ASKED, "extra_body": COLD}
+    assert client.messages.parse(**asked, output_format=Person).parsed_output == ANN
+    with client.messages.stream(**asked, output_format=Person) as stream:
+        assert stream.get_final_message().parsed_output == ANN
+    tool: Any = {"name": "person", "description": "Somebody", "input_schema": Person.model_json_schema()}
+    (block,) = client.messages.create(**asked, tools=[tool], tool_choice={"type": "any"}).content
+    assert block.type == "tool_use" and Person.model_validate(block.input)
+    runner = client.beta.messages.tool_runner(
+        **asked, tools=[anthropic.beta_tool(weather)], tool_choice={"type": "any"}, max_iterations=2
+    )
+    assert [answer.stop_reason for answer in runner] == ["tool_use", "tool_use"]
+
+
+def test_ollama(address: str) -> None:
+    import ollama
+
+    client, form = ollama.Client(host=address), Person.model_json_schema()
+    asked: Any = {"model": MODEL, "messages": ASKED, "options": COLD, "format": form}
+    assert Person.model_validate_json(client.chat(**asked).message.content or "") == ANN
+    pieces = [piece.message.content or "" for piece in client.chat(**asked, stream=True)]
+    assert Person.model_validate_json("".join(pieces)) == ANN
+
+
+def test_langchain(address: str) -> None:
+    from langchain.agents import create_agent
+    from langchain.agents.structured_output import ProviderStrategy, ToolStrategy
+    from langchain_anthropic import ChatAnthropic
+    from langchain_ollama import ChatOllama
+    from langchain_openai import ChatOpenAI
+
+    by_openai = ChatOpenAI(model=MODEL, base_url=f"{address}/v1", api_key="none", **COLD)
+    models = [
+        by_openai,
+        ChatOpenAI(model=MODEL, base_url=f"{address}/v1", api_key="none", use_responses_api=True, **COLD),
+        ChatAnthropic(model=MODEL, base_url=address, api_key="none", max_tokens=200, **COLD),
+        ChatOllama(model=MODEL, base_url=address, **COLD),
+    ]
+    for model in models:
+        asking = model.with_structured_output(Person)
+        assert isinstance(asking.invoke(WHO), Person)
+        assert isinstance([*asking.stream(WHO)][-1], Person)
+    assert isinstance(by_openai.with_structured_output(Person, method="function_calling").invoke(WHO), Person)
+    for form in (ProviderStrategy(Person), ToolStrategy(Person)):
+        agent = create_agent(by_openai, tools=[], response_format=form)
+        assert isinstance(agent.invoke({"messages": ASKED})["structured_response"], Person)
+
+
+def test_pydantic_ai(address: str) -> None:
+    from pydantic_ai import Agent, NativeOutput
+    from pydantic_ai.models.anthropic import AnthropicModel
+    from pydantic_ai.models.openai import OpenAIChatModel, OpenAIResponsesModel
+    from pydantic_ai.providers.anthropic import AnthropicProvider
+    from pydantic_ai.providers.openai import OpenAIProvider
+
+    provider = OpenAIProvider(base_url=f"{address}/v1", api_key="none")
+    chat = OpenAIChatModel(MODEL, provider=provider)
+    ways: list[tuple[Any, Any]] = [
+        (chat, Person),
+        (chat, NativeOutput(Person)),
+        (OpenAIResponsesModel(MODEL, provider=provider), Person),
+        (AnthropicModel(MODEL, provider=AnthropicProvider(base_url=address, api_key="none")), Person),
+    ]
+
+    async def ask(model: Any, form: Any) -> None:
+        agent = Agent(model, output_type=form, model_settings={**COLD, "max_tokens": 200})
+        assert isinstance((await agent.run(WHO)).output, Person)
+        async with agent.run_stream(WHO) as stream:
+            assert isinstance([part async for part in stream.stream_output()][-1], Person)
+
+    async def all_ways() -> None:
+        for model, form in ways:
+            await ask(model, form)
+
+    asyncio.run(all_ways())
+
+
+def test_instructor(address: str) -> None:
+    import anthropic
+    import instructor
+    import openai
+
+    client = openai.OpenAI(base_url=f"{address}/v1", api_key="none")
+    asked: Any = {"model": MODEL, "messages": ASKED, "response_model": Person, "max_retries": 1, **COLD}
+    for mode in (instructor.Mode.TOOLS, instructor.Mode.JSON_SCHEMA):
+        assert isinstance(instructor.from_openai(client, mode=mode).chat.completions.create(**asked), Person)
+    by_schema = instructor.from_openai(client, mode=instructor.Mode.JSON_SCHEMA)
+    parts = [*by_schema.chat.completions.create_partial(**asked)]
+    assert len(parts) > 1 and parts[-1].age is not None
+    other = instructor.from_anthropic(anthropic.Anthropic(base_url=address, api_key="none"))
+    del asked["temperature"]
+    assert isinstance(other.messages.create(**asked, max_tokens=200), Person)
+
+
+def test_smolagents(address: str) -> None:
+    """Agents go on by themselves: what counts is that no step fails for what the server said."""
+    from smolagents import AgentGenerationError, CodeAgent, LiteLLMModel, OpenAIServerModel, ToolCallingAgent, tool
+
+    settings: Any = {"api_key": "none", "max_tokens": 100, **COLD}
+    model = OpenAIServerModel(MODEL, api_base=f"{address}/v1", **settings)
+    by_litellm = LiteLLMModel(f"openai/{MODEL}", api_base=f"{address}/v1", **settings)
+    agents = [
+        ToolCallingAgent(tools=[tool(weather)], model=model, verbosity_level=0),
+        ToolCallingAgent(tools=[tool(weather)], model=by_litellm, verbosity_level=0),
+        CodeAgent(tools=[tool(weather)], model=model, verbosity_level=0, use_structured_outputs_internally=True),
+    ]
+    for agent in agents:
+        agent.run("What is the weather in Oslo?", max_steps=2)
+        errors = [getattr(step, "error", None) for step in agent.memory.steps]
+        assert not any(isinstance(error, AgentGenerationError) for error in errors), errors
+
+
+def test_litellm(address: str) -> None:
+    import litellm
+
+    ways = {"openai": f"{address}/v1", "hosted_vllm": f"{address}/v1", "anthropic": address, "ollama_chat": address}
+    for kind, base in ways.items():
+        asked: Any = {"model": f"{kind}/{MODEL}", "api_base": base, "api_key": "none", "max_tokens": 200, **COLD}
+        answer = litellm.completion(**asked, messages=ASKED, response_format=Person)
+        assert Person.model_validate_json(answer.choices[0].message.content), kind
+        if kind != "ollama_chat":  # Ollama's API has no way to demand a call
+            answer = litellm.completion(**asked, messages=ASKED, tools=[TOOL], tool_choice="required")
+            (call,) = answer.choices[0].message.tool_calls
+            assert Person.model_validate_json(call.function.arguments), kind

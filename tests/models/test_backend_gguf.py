@@ -1,0 +1,226 @@
+"""A GGUF file in its own precision: its blocks are computed with as they lie there."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from dsdpmodels.base import ExpandRequest, TargetBackend, TreeRequest, UnsupportedModel
+from dsdpmodels.files.gguf_blocks import Blocks, floats, read_blocks
+from dsdpmodels.files.gguf_files import GgufFile
+from dsdpmodels.files.hf_files import read_config, rope_tables
+from dsdpmodels.files.models_store import ModelFiles, locate
+from dsdpmodels.loading import load_draft, load_target
+from dsdpmodels.own.jit import aligned
+from dsdpmodels.own.kernels import compile_product
+from dsdpmodels.own.matrix16 import scratch_bytes
+from dsdpmodels.own.packing import packing_of
+from dsdpmodels.own.panels import GROUP, padded
+from tests.support.tiny_gguf import llama_tensors, write_gguf
+from tests.test_backend_identity import campaign
+
+KINDS = ("Q4_0", "Q4_1", "Q8_0", "Q5_0", "Q4_K", "Q6_K")
+
+
+def quantised(value: np.ndarray, kind: str) -> np.ndarray:
+    """A file's bytes of a matrix; of kinds that `gguf` only reads, those of some other one of about its size."""
+    from gguf import GGML_QUANT_SIZES, GGMLQuantizationType, quants
+
+    if kind.endswith("_K"):
+        width, size = GGML_QUANT_SIZES[GGMLQuantizationType[kind]]
+        rng = np.random.default_rng(value.size)
+        data = rng.integers(0, 256, (len(value), value.shape[1] // width, size), np.uint8)
+        scale = np.array([np.abs(value).max() / (2000 if kind == "Q6_K" else 600)], np.float16).view(np.uint8)
+        if kind == "Q6_K":
+            data[..., -2:] = scale
+        else:
+            data[..., :2] = data[..., 2:4] = scale
+        return data.reshape(len(value), -1)
+    return quants.quantize(np.ascontiguousarray(value, np.float32), GGMLQuantizationType[kind])
+
+
+ROUNDED = {"Q4_K": 500, "Q6_K": 250}
+"""Kinds that are not taken as they are: the largest weight over the largest error."""
+
+
+def write(path: Path, kind: str, **others: str) -> Path:
+    """A tiny model whose matrices are of a kind, but for some; the embedding, `token_embd`, is its head too."""
+    from gguf import GGMLQuantizationType
+
+    matrices = {name: value for name, value in llama_tensors(layers=2).items() if value.ndim == 2}
+    kinds = {name: others.get(name.split(".")[-2], kind) for name in matrices}
+    return write_gguf(
+        path,
+        layers=2,
+        tensors={name: quantised(value, kinds[name]) for name, value in matrices.items()},
+        raw={name: GGMLQuantizationType[kinds[name]] for name in matrices},
+    )
+
+
+@pytest.fixture(autouse=True)
+def data_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+
+
+def product(x: np.ndarray, weight: Blocks, features: str | None = None) -> np.ndarray:
+    packing, columns = packing_of([weight]), padded(weight.shape[0])
+    packed, out = packing.pack([weight], aligned), np.empty((len(x), columns), np.float32)
+    gemm = compile_product(packing.bits, None if features is None else "", features).function("gemm")
+    scratch = np.empty(scratch_bytes(x.shape[1]), np.uint8)
+    gemm(
+        x.ctypes.data, x.shape[1], len(x), packed.ctypes.data, x.shape[1], columns // GROUP, out.ctypes.data, columns,
+        0, scratch.ctypes.data,
+    )  # fmt: skip
+    return out[:, : weight.shape[0]]
+
+
+@settings(max_examples=30, deadline=None)
+@given(
+    kind=st.sampled_from(KINDS),
+    rows=st.integers(1, 40),
+    columns=st.integers(1, 130),
+    blocks=st.integers(1, 9),
+    scale=st.sampled_from((1e-3, 1.0, 300.0)),
+    seed=st.integers(0, 2**32 - 1),
+)
+def test_products_use_the_weights_of_the_file(
+    kind: str, rows: int, columns: int, blocks: int, scale: float, seed: int
+) -> None:
+    """Sixteen-bit values times eight-bit weights are near exact: weights rounded to bfloat16 would be off by more."""
+    rng = np.random.default_rng(seed)
+    width = 256 if kind.endswith("_K") else 32 * blocks
+    x = rng.standard_normal((rows, width)).astype(np.float32)
+    weight = Blocks(kind, quantised(scale * rng.standard_normal((columns, width)), kind), width)
+    exact = floats(weight).astype(np.float64)
+    size, sizes = np.abs(x).astype(np.float64), np.abs(exact)
+    allowed = 1e-4 * size @ sizes.T + 1e-6 * scale
+    if kind.startswith("Q4"):
+        allowed += size.max(1, keepdims=True) * sizes.sum(1) / 250  # values have eight bits
+    if kind in ROUNDED:
+        allowed += size.sum(1, keepdims=True) * sizes.max(1) / ROUNDED[kind]
+    found = product(x, weight)
+    assert (np.abs(found - x @ exact.T) <= allowed).all()
+    some = int(rng.integers(0, rows))
+    assert np.array_equal(product(x[some : some + 1], weight)[0], found[some])  # whatever the number of rows
+
+
+@pytest.mark.parametrize("kind", ["Q4_0", "Q4_1", "Q8_0"])
+def test_the_code_generation_does_not_matter(kind: str) -> None:
+    rng, width = np.random.default_rng(0), 2112  # more than all tiles take before the next k
+    x = rng.standard_normal((13, width)).astype(np.float32)
+    data = quantised(rng.standard_normal((70, width)) * np.geomspace(1e-6, 100, 70)[:, None], kind)
+    weight = Blocks(kind, data, width)  # scales from the smallest, denormal ones on
+    plain = product(x, weight, features="")
+    for rows in range(1, 14):  # tiles of every height
+        assert np.array_equal(product(x[:rows], weight), plain[:rows]), rows
+
+
+def test_the_largest_numbers_do_not_overflow() -> None:
+    x = np.ones((3, 64), np.float32)
+    x[1] = -1
+    data = np.full((8, 2, 34), 0x80, np.uint8)  # every weight is -128
+    data[..., :2] = np.array([1.0], np.float16).view(np.uint8)
+    assert product(x, Blocks("Q8_0", data.reshape(8, -1), 64)).tolist() == [[-8192] * 8, [8192] * 8, [-8192] * 8]
+
+
+TOKENS = [int(token) for token in np.random.default_rng(1).integers(0, 256, 30)]
+
+
+def logits(target: TargetBackend) -> np.ndarray:
+    rows = target.score([TreeRequest("s", TOKENS[:1], TOKENS[1:], range(len(TOKENS) - 1))])[0]
+    return np.stack([rows.row(node) for node in range(len(TOKENS))])
+
+
+def exactly(files: ModelFiles) -> np.ndarray:
+    """The same logits in float64, from the file's weights."""
+    assert files.path is not None and files.gguf is not None
+    c, tensors = read_config(files.path), read_blocks(GgufFile(files.gguf))
+    assert tensors is not None
+    w = {name.removeprefix("model."): floats(value).astype(np.float64) for name, value in tensors.items()}
+    cos, sin = (table[:, None].astype(np.float64) for table in rope_tables(c, len(TOKENS)))
+
+    def norm(x: np.ndarray, name: str) -> np.ndarray:
+        return x / np.sqrt((x**2).mean(1, keepdims=True) + c.eps) * w[f"{name}.weight"]
+
+    def turned(x: np.ndarray) -> np.ndarray:
+        low, high = np.split(x, 2, axis=-1)
+        return np.concatenate((low * cos - high * sin, high * cos + low * sin), axis=-1)
+
+    def heads(x: np.ndarray, name: str) -> np.ndarray:
+        return (x @ w[f"{name}.weight"].T).reshape(len(x), -1, c.head_dim)
+
+    x = w["embed_tokens.weight"][TOKENS]
+    for layer in (f"layers.{number}" for number in range(c.layers)):
+        y = norm(x, f"{layer}.input_layernorm")
+        q, k, v = (heads(y, f"{layer}.self_attn.{name}_proj") for name in "qkv")
+        k, v = (np.repeat(part, c.heads // c.kv_heads, axis=1) for part in (turned(k), v))
+        scores = np.einsum("qhd,khd->hqk", turned(q), k) / np.sqrt(c.head_dim)
+        weights = np.exp(scores + np.triu(np.full(scores.shape[1:], -np.inf), 1))
+        mixed = np.einsum("hqk,khd->qhd", weights / weights.sum(2, keepdims=True), v).reshape(len(x), -1)
+        x = x + mixed @ w[f"{layer}.self_attn.o_proj.weight"].T
+        y = norm(x, f"{layer}.post_attention_layernorm")
+        gate, up = (y @ w[f"{layer}.mlp.{name}_proj.weight"].T for name in ("gate", "up"))
+        x = x + (gate / (1 + np.exp(-gate)) * up) @ w[f"{layer}.mlp.down_proj.weight"].T
+    return norm(x, "norm") @ w["embed_tokens.weight"].T
+
+
+@pytest.mark.parametrize(
+    ("kind", "others", "layers", "head"),
+    [
+        ("Q4_0", {}, "4", "4"),
+        ("Q4_1", {"token_embd": "Q8_0"}, "4", "8"),
+        ("Q8_0", {}, "8", "8"),
+        ("Q8_0", {"token_embd": "F16"}, "8", "16"),
+        ("Q4_0", {"ffn_down": "Q8_0", "attn_v": "Q5_0", "attn_output": "F16"}, "4, 8, 16", "4"),
+    ],
+    ids=lambda value: "+".join(value.values()) if isinstance(value, dict) else value,
+)
+def test_a_file_is_served_in_its_own_precision(
+    tmp_path: Path, kind: str, others: dict[str, str], layers: str, head: str
+) -> None:
+    files = locate(str(write(tmp_path / "tiny.gguf", kind, **others)))
+    assert files.path is not None
+    target = load_target(files)
+    weights, of_head, _ = target.profile.dtype.split("; ")
+    assert re.findall(r"(\d+)-bit", weights) == layers.split(", ") and f"head: {head}-bit" in of_head
+    assert not (files.path / "model.safetensors").exists()  # nothing was blown up
+    rounded = load_target(ModelFiles("llama", "tiny", files.path))  # the same weights as bfloat16
+    assert rounded.profile.digest != target.profile.digest
+    exact = exactly(files)
+    error, rounding = (np.abs(logits(model) - exact).mean() / exact.std() for model in (target, rounded))
+    assert error < 0.05 if "4" in layers else error < 0.1 * rounding < 0.01
+
+
+def test_a_file_of_floats_is_served_as_bfloat16(tmp_path: Path) -> None:
+    files = locate(str(write(tmp_path / "tiny.gguf", "F16", token_embd="Q8_0")))
+    assert load_target(files).profile.dtype.startswith("bf16 weights")
+
+
+@pytest.mark.parametrize("others", [{}, {"ffn_down": "Q8_0"}], ids=["four bits", "four and eight"])
+def test_every_row_equals_decoding_alone(tmp_path: Path, others: dict[str, str]) -> None:
+    files = locate(str(write(tmp_path / "tiny.gguf", "Q4_0", **others)))
+    assert campaign(load_target(files, cache_tokens=180), load_target(files), seed=1, rounds=8, longest=90) > 50
+
+
+def test_a_file_drafts_too(tmp_path: Path) -> None:
+    path = write(tmp_path / "tiny.gguf", "Q8_0")
+    for name in (str(path), f"{path}:q4"):
+        candidates = load_draft(locate(name)).expand([ExpandRequest("s", [1, 2, 3])])[0][0]
+        assert len(candidates.logits) > 200
+
+
+def test_idle_layers_of_blocks_add_nothing(tmp_path: Path) -> None:
+    files = locate(str(write(tmp_path / "tiny.gguf", "Q4_0")))
+    assert np.array_equal(logits(load_target(files, layers_times=3)), logits(load_target(files)))
+
+
+def test_a_damaged_scale_is_refused(tmp_path: Path) -> None:
+    data = quantised(np.ones((8, 64)), "Q4_0")
+    data[3, :2] = np.array([np.inf], np.float16).view(np.uint8)
+    with pytest.raises(UnsupportedModel, match="damaged"):
+        Blocks("Q4_0", data, 64).four_bits()

@@ -1,0 +1,145 @@
+"""State that leaves one target and is adopted by another: the same logits, bit for bit, or none of it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from dsdpmodels.base import BadRequest, StateBackend, StateDiffers, TreeRequest, state_form
+from dsdpmodels.files.models_store import ModelFiles
+from dsdpmodels.loading import load_target
+from dsdpmodels.tm1 import tm1_target
+from tests.backend_models import ODD, SMALL, write_model
+
+B = 64
+Make = Callable[[], StateBackend]
+
+
+@pytest.fixture(scope="module", params=["tm-1", "small", "odd"])
+def make(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Make:
+    """Makes equal targets: the test model, and two of the own engine, with and without shared keys."""
+    if request.param == "tm-1":
+        return lambda: tm1_target("v=256,s=3")
+    path = write_model(tmp_path_factory.mktemp("model"), {"small": SMALL, "odd": ODD}[request.param])
+    files = ModelFiles("llama", "model", path)
+    return lambda: load_target(files, cache_tokens=1024)  # type: ignore[return-value]
+
+
+def text(count: int, seed: int = 5) -> list[int]:
+    return [int(token) for token in np.random.default_rng(seed).integers(4, 250, count)]
+
+
+def logits(target: StateBackend, prefix: list[int], draft: tuple[int, ...] = (), key: str = "s") -> np.ndarray:
+    rows = target.score([TreeRequest(key, prefix, draft, range(len(draft)))])[0]  # type: ignore[attr-defined]
+    return np.stack([rows.row(node) for node in range(len(draft) + 1)])
+
+
+def blocks_of(target: StateBackend, prefix: list[int], count: int) -> list[bytes]:
+    target.prefill("source", prefix, len(prefix))  # type: ignore[attr-defined]
+    return [target.export("source", prefix, B * number) for number in range(count)]
+
+
+@pytest.mark.parametrize("computed", [0, 64, 100, 128])
+def test_logits_after_adopting_have_the_bits_of_computed_ones(make: Make, computed: int) -> None:
+    prefix, alone = text(330), make()
+    blocks = blocks_of(alone, prefix, 5)
+    other = make()
+    if computed:
+        other.prefill("s", prefix, computed)  # type: ignore[attr-defined]
+    start = computed // B
+    assert other.adopt("s", prefix, B * start, blocks[start:]) == 320
+    assert other.cached("s", prefix) == 320  # type: ignore[attr-defined]
+    draft = (9, 8, 7)
+    assert np.array_equal(logits(other, prefix, draft), logits(alone, prefix, draft))
+    assert [other.export("s", prefix, B * number) for number in range(5)] == blocks
+
+
+@pytest.mark.parametrize("length", [320, 319, 257, 256, 70, 1])
+def test_every_adopted_position_can_be_answered_from(make: Make, length: int) -> None:
+    """Also after a rollback into a block, where nobody has computed a hidden state yet."""
+    prefix, alone = text(320), make()
+    other = make()
+    other.adopt("s", prefix, 0, blocks_of(alone, prefix, 5))
+    known = tuple(prefix[length : length + 3])  # drafts that the cache seems to hold already
+    assert np.array_equal(logits(other, prefix[:length], known), logits(alone, prefix[:length], known, "new"))
+    assert np.array_equal(logits(other, prefix), logits(alone, prefix, (), "newer"))
+
+
+def test_adopted_state_is_shared_and_renamed_as_any(make: Make) -> None:
+    prefix, alone = text(200), make()
+    other = make()
+    other.adopt("s", prefix, 0, blocks_of(alone, prefix, 3))
+    other.share("t", "s", 150)  # type: ignore[attr-defined]
+    other.rename("s", "u")  # type: ignore[attr-defined]
+    turned = [*prefix[:150], 3, 4]
+    assert np.array_equal(logits(other, prefix[:150], (), "t"), logits(alone, prefix[:150], (), "a"))
+    assert np.array_equal(logits(other, turned, (), "t"), logits(alone, turned, (), "b"))
+    assert np.array_equal(logits(other, prefix, (), "u"), logits(alone, prefix, (), "c"))
+
+
+def test_state_of_another_text_is_refused_at_the_seam(make: Make) -> None:
+    """Right digests prove transport; the last position, computed again, shows whose state it is (ST-10)."""
+    prefix, other = text(300), make()
+    wrong = blocks_of(make(), [*prefix[:255], (prefix[255] + 1) % 200], 4)
+    other.prefill("s", prefix, 70)  # type: ignore[attr-defined]
+    with pytest.raises(StateDiffers, match="position 255 "):
+        other.adopt("s", prefix, B, wrong[1:])
+    assert other.cached("s", prefix) == 70  # type: ignore[attr-defined]
+    assert np.array_equal(logits(other, prefix), logits(make(), prefix))
+
+
+def test_a_block_of_zeros_and_swapped_blocks_are_refused(make: Make) -> None:
+    prefix = text(260)
+    good = blocks_of(make(), prefix, 4)
+    for wrong in ([*good[:3], bytes(len(good[3]))], [good[1], good[0], good[3], good[2]]):
+        other = make()
+        with pytest.raises(StateDiffers):
+            other.adopt("s", prefix, 0, wrong)
+        assert other.cached("s", prefix) == 0  # type: ignore[attr-defined]
+
+
+def test_what_cannot_be_given_or_taken(make: Make) -> None:
+    prefix, target = text(200), make()
+    good = blocks_of(target, prefix, 3)
+    for key, of, start in (("nobody", prefix, 0), ("source", [1, *prefix[1:]], 0), ("source", [*prefix, *prefix], 192)):
+        with pytest.raises(BadRequest, match="not computed"):
+            target.export(key, of, start)
+    for start, blocks in ((B, good[1:]), (0, [good[0][:-1]]), (0, [*good, good[0]])):
+        with pytest.raises(BadRequest):
+            target.adopt("s", prefix, start, blocks)
+    assert target.adopt("source", prefix, 0, good[:1]) == 200, "what is computed already stays"
+
+
+def test_a_block_of_another_text_among_good_ones_is_refused(tmp_path: Path) -> None:
+    """The last position attends to all before it. (That of the test model sees its neighbour alone.)"""
+    files, prefix = ModelFiles("llama", "model", write_model(tmp_path, ODD)), text(256)
+    target = load_target(files, cache_tokens=1024)
+    good = blocks_of(target, prefix, 4)  # type: ignore[arg-type]
+    other = blocks_of(target, text(256, 6), 4)  # type: ignore[arg-type]
+    with pytest.raises(StateDiffers):
+        target.adopt("s", prefix, 0, [good[0], other[1], *good[2:]])  # type: ignore[attr-defined]
+
+
+def test_slots_come_back(tmp_path: Path) -> None:
+    files = ModelFiles("llama", "model", write_model(tmp_path, SMALL))
+    target, prefix = load_target(files, cache_tokens=1024), text(200)
+    good = blocks_of(target, prefix, 3)  # type: ignore[arg-type]
+    target.release("source")
+    target.adopt("s", prefix, 0, good)  # type: ignore[attr-defined]
+    assert target.free_slots == 1024 - 192  # type: ignore[attr-defined]
+    with pytest.raises(StateDiffers):
+        target.adopt("t", prefix, 0, good[:1] * 3)  # type: ignore[attr-defined]
+    target.release("s")
+    assert target.free_slots == 1024  # type: ignore[attr-defined]
+
+
+def test_a_cache_of_other_elements_stays_at_home(tmp_path: Path) -> None:
+    files = ModelFiles("llama", "model", write_model(tmp_path, SMALL))
+    layout, size = state_form(load_target(files, cache_tokens=256)) or ("", 0)
+    assert layout == "layout=kv-1\nelement=f32le\nlayers=4\nheads=2\ndim=32\nhidden=128\n"
+    assert size == 4 * (64 * 4 * 2 * 2 * 32 + 128)
+    assert state_form(load_target(replace(files, options="q4"), cache_tokens=256)) is None

@@ -1,0 +1,112 @@
+"""Several threads at one forward: the same bits for any number, whoever comes late."""
+
+from __future__ import annotations
+
+import gc
+import threading
+from collections.abc import Callable
+
+import numpy as np
+import pytest
+from llvmlite import ir
+
+from dsdpmodels.files.hf_files import parse_config
+from dsdpmodels.own import llama
+from dsdpmodels.own.jit import Emitter, Library, i64, i64p
+from dsdpmodels.own.llama import Head, Llama
+from dsdpmodels.own.team import Part, Team, share
+from tests.backend_models import ODD, SMALL, config_of, random_weights
+
+
+def logits(shape: dict[str, int], q4: bool, threads: int, rows: int) -> np.ndarray:
+    """Of a chunk of a prompt, and then of some rows after it."""
+    weights = random_weights(shape, 1)
+    model = Llama(parse_config(config_of(shape), "config"), weights, 128, 128, q4, threads)
+    head = Head(model, model.head_weight(weights))
+    tokens, out = np.random.default_rng(rows).integers(0, shape["vocab"], 40 + rows), []
+    for first, last in ((0, 40), (40, 40 + rows)):
+        slots = np.arange(first, last, dtype=np.int32)
+        paths = np.tile(np.arange(last, dtype=np.int32), (last - first, 1))
+        out.append(head.logits(model.forward(tokens[first:last], slots, slots, paths)))
+    return np.concatenate(out)
+
+
+@pytest.mark.parametrize("q4", [False, True], ids=["sixteen-bit", "four-bit"])
+@pytest.mark.parametrize("rows", [1, 5])
+def test_the_bits_are_the_same_for_any_number_of_threads(q4: bool, rows: int) -> None:
+    shape = SMALL if q4 else ODD
+    alone = logits(shape, q4, 1, rows)
+    for threads in (2, 3, 7):
+        assert np.array_equal(logits(shape, q4, threads, rows).view(np.uint32), alone.view(np.uint32)), threads
+
+
+@pytest.mark.parametrize(("speeds", "kept"), [((1.0, 0.6), 3), ((1.0, 0.8), 1)], ids=["cores", "threads of a core"])
+def test_threads_that_bring_little_are_not_used_unasked(
+    monkeypatch: pytest.MonkeyPatch, speeds: tuple[float, float], kept: int
+) -> None:
+    """On a clock that runs at one speed for the caller alone and at another for three threads."""
+    clock = [0.0]
+
+    class Timed(Team):
+        def run(self, function: Callable[..., None], *arguments: int) -> None:
+            clock[0] += speeds[self.threads > 1]
+            super().run(function, *arguments)
+
+    monkeypatch.setattr(llama, "Team", Timed)
+    monkeypatch.setattr(llama, "usual_threads", lambda: 3)
+    monkeypatch.setattr(llama.time, "perf_counter", lambda: clock[0])
+    parsed = parse_config(config_of(SMALL), "config")
+    assert Llama(parsed, random_weights(SMALL, 1), 64, 64, threads=None).threads == kept
+    assert Llama(parsed, random_weights(SMALL, 1), 64, 64, threads=2).threads == 2
+
+
+def test_threads_are_used_where_they_help_with_prompts_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a clock by which a product waits for memory as long as for eight rows, however many threads share them."""
+    clock = [0.0]
+
+    def product(model: Llama, packing: object, x: int, stride: int, rows: int, *more: int) -> None:
+        clock[0] += max(8.0, rows / model.threads)
+
+    monkeypatch.setattr(Llama, "product", product)
+    monkeypatch.setattr(llama, "usual_threads", lambda: 2)
+    monkeypatch.setattr(llama.time, "perf_counter", lambda: clock[0])
+    assert Llama(parse_config(config_of(SMALL), "config"), random_weights(SMALL, 1), 64, 64, threads=None).threads == 2
+
+
+def counting() -> Library:
+    """`count(counts, times, length, team)`: add 1 to each of `length` counts, `times` times one after the other."""
+    module = ir.Module("counting")
+    e = Part(module, "add_one", [i64p])
+    with e.loop(e.first, e.last) as i:
+        cell = e.at(e.given[0], i)
+        e.b.store(e.b.add(e.b.load(cell), i64(1)), cell)
+    add_one = e.finish()
+    e = Emitter(module, "count", [i64p, i64, i64, i64p], public=True)
+    counts, times, length, team = e.fn.args
+    with e.loop(i64(0), times):
+        share(e, team, add_one, [counts], length)
+    e.finish()
+    return Library(module)
+
+
+@pytest.mark.parametrize("threads", [1, 2, 5])
+def test_every_part_is_done_once_and_before_the_next_step(threads: int) -> None:
+    """Were a part done twice, left out, or begun before its turn, some count would be another: nothing guards them."""
+    team, count = Team(threads), counting().function("count")
+    for length in (1, 2, 3, 19, 400):
+        counts = np.zeros(length, np.int64)
+        for _ in range(5):
+            team.run(count, counts.ctypes.data, 200, length)
+        assert (counts == 1000).all()
+
+
+def test_a_team_ends_with_its_model() -> None:
+    before = set(threading.enumerate())
+    team = Team(3)
+    members = set(threading.enumerate()) - before
+    assert len(members) == 2
+    del team
+    gc.collect()
+    for member in members:
+        member.join(60)
+        assert not member.is_alive()

@@ -1,0 +1,266 @@
+"""Tokenizers of GGUF files: the ids are those of llama.cpp, and of transformers' own conversion."""
+
+from __future__ import annotations
+
+import json
+import random
+import re
+import shutil
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from dsdpmodels.base import UnsupportedModel
+from dsdpmodels.files.gguf_export import write_gguf as write_real_gguf
+from dsdpmodels.files.hf_files import FIRST
+from dsdpmodels.files.models_store import locate, locate_text
+from dsdpmodels.files.splitters import SPLITTERS, splitter_of
+from dsdpmodels.files.tokens import Text, vocabulary
+from tests.support.llama_tokens import LlamaTokens
+from tests.support.tiny_gguf import byte_letters, llama_tensors, write_gguf
+
+SAMPLES = (
+    "The 1234567 cats' tails aren't 3.14 cm long; they'RE longer, I'd say: 12% more!",
+    "  two  spaces\tand a tab\n\n\nthree lines \r\n   indented(x)=[y_1+2];  // done",
+    "naïve café, Ünïcode ÀÉÎ, mixedCase HTTPServer iPhone15 ABCdef",
+    "日本語のテキストと漢字 中文字符123，한국어 텍스트。",
+    "🚲🏽 emoji 👩‍👩‍👧 and ∑ maths ≤ signs — dashes… “quotes” a/b/c\n/x",
+    "x=10000000; print(f'{x:,}')  \n\n  \n end  ",
+    " ",
+)
+MARKS = "हिन्दी पाठ ไทย"
+"""Letters with marks of their own. llama.cpp's patterns that look for capitals leave these out, unlike the models'."""
+CASED = {"tekken", "gpt-4o", "llama4", "kanana2", "minimax-m2", "talkie"}
+UNCASED = {"cohere2moe", "tiny_aya", "kimi-k2"}
+"""The same, and llama.cpp does not cut before capitals at all."""
+NEWER = {"inkling2": "gpt-4o", "pixtral": "tekken"}
+"""Those that the pinned llama.cpp lacks or has wrong, and whose patterns later builds give them."""
+WORDS = "a e st The 's 'LL 'm 1 23 456 ٣ ½ . , ! / ( _ $ — € 🚲 字 中文 の テ 한 я ก é"
+PIECES = (*WORDS.split(), " ", " ", " ", "  ", "\n", "\n", "\r\n", "\t", "\u00a0")
+
+
+@pytest.fixture(autouse=True)
+def data_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+
+
+def random_texts(seed: int, count: int, splitter: str = "") -> tuple[str, ...]:
+    """Without what llama.cpp cuts otherwise than the model's own pattern does."""
+    rng = random.Random(seed)
+    joiner = "" if splitter == "afmoe" else "\u200d"
+    pieces = PIECES if splitter in CASED | UNCASED else (*PIECES, "É", "\u0301", "ि", joiner)
+    texts = ["".join(rng.choices(pieces, k=rng.randint(1, 24))) for _ in range(count)]
+    if splitter in CASED | UNCASED:  # it knows no small letters beyond ASCII
+        texts = [re.sub(r"(?<=\w)The" if splitter in UNCASED else "(?<=[^ -~])The", "the", text) for text in texts]
+    if splitter in UNCASED:
+        texts = [text.replace("'LL", "'ll") for text in texts]
+    if splitter in ("afmoe", "cohere2moe"):  # it leaves a number's first digits with the text before them
+        texts = [re.sub(r"(?<=\s)\s+(?=[\d½])", "", text) for text in texts]
+    return tuple(texts)
+
+
+@cache
+def learned(byte_level: bool, pairs: bool = False) -> tuple[list[str], list[str]]:
+    """(tokens, merges) that don't care for words, so that each cut before them shows. `pairs`: of `PIECES`."""
+    from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, trainers
+
+    tokenizer = Tokenizer(models.BPE())
+    if byte_level:
+        tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
+    else:
+        tokenizer.normalizer = normalizers.Replace(" ", "▁")
+    trainer = trainers.BpeTrainer(vocab_size=1500 if pairs else 900, show_progress=False, initial_alphabet=[])
+    texts = random_texts(0, 2000) if pairs else [*SAMPLES, MARKS, *(f"{text} {text}" for text in SAMPLES)]
+    tokenizer.train_from_iterator(texts, trainer)
+    merges = [" ".join(pair) for pair in json.loads(tokenizer.to_str())["model"]["merges"]]
+    return ["".join(merge.split(" ")) for merge in merges], merges
+
+
+def byte_level_file(path: Path, splitter: str, pairs: bool = False, **fields: Any) -> Path:
+    made, merges = learned(True, pairs)
+    tokens = [*byte_letters(), "<|end|>", "<think>", *made, "xyzzy", "[PAD900]"]  # no merges lead to the last word
+    kinds = [1] * 256 + [3, 4] + [1] * len(made) + [1, 5]
+    more = {
+        "tokenizer.ggml.tokens": tokens, "tokenizer.ggml.token_type": kinds, "tokenizer.ggml.merges": merges,
+        "tokenizer.ggml.pre": splitter, "tokenizer.ggml.bos_token_id": 256, "tokenizer.ggml.eos_token_id": 256,
+        "llama.vocab_size": len(tokens), **fields,
+    }  # fmt: skip
+    return write_gguf(path, fields=more, tensors=llama_tensors(rows=len(tokens)))
+
+
+def sentence_piece_file(path: Path, family: str = "llama", **fields: Any) -> Path:
+    """Byte tokens, a score for each token in the order in which they were learned."""
+    made, _ = learned(False)
+    letters = sorted({letter for token in made for letter in token})
+    tokens = ["<unk>", "<s>", "</s>", *(f"<0x{byte:02X}>" for byte in range(256)), "<turn>", *made, *letters]
+    kinds = [2, 3, 3, *[6] * 256, 3, *[1] * (len(made) + len(letters))]
+    more = {
+        "tokenizer.ggml.model": "llama", "tokenizer.ggml.pre": "default", "tokenizer.ggml.tokens": tokens,
+        "tokenizer.ggml.token_type": kinds, "tokenizer.ggml.merges": None,
+        "tokenizer.ggml.scores": [0.0] * 260 + [float(-i) for i in range(len(tokens) - 260)],
+        "tokenizer.ggml.bos_token_id": 1, "tokenizer.ggml.eos_token_id": 2, f"{family}.vocab_size": len(tokens),
+        **fields,
+    }  # fmt: skip
+    return write_gguf(path, family=family, fields=more, tensors=llama_tensors(rows=len(tokens)))
+
+
+def text_of(path: Path) -> Text:
+    directory = locate(str(path)).path
+    assert directory is not None
+    return Text(directory)
+
+
+def compare(path: Path, samples: tuple[str, ...] = SAMPLES) -> None:
+    ours, theirs = text_of(path), LlamaTokens(path)
+    for sample in (*samples, "the <think>cat<turn> <|end|>x", "xyzzy"):
+        for begin in (False, True):
+            assert ours.encode(sample, begin) == theirs.encode(sample, begin), sample
+    for sample in samples:
+        assert ours.decode(ours.encode(sample)).lstrip(" ") == sample.lstrip(" ")
+    theirs.close()
+
+
+@pytest.mark.parametrize("splitter", sorted(SPLITTERS.keys() - NEWER.keys() - UNCASED))
+def test_words_are_cut_as_llama_cpp_cuts_them(tmp_path: Path, splitter: str) -> None:
+    compare(byte_level_file(tmp_path / "m.gguf", splitter), SAMPLES if splitter in CASED else (*SAMPLES, MARKS))
+
+
+@pytest.mark.parametrize("count", [15, pytest.param(2000, marks=pytest.mark.campaign)])
+@pytest.mark.parametrize(
+    "splitter", ["laguna", "afmoe", "cohere2moe", "kimi-k2", "exaone-moe", "k2-horizon", "qwen35"]
+)
+def test_random_text_is_cut_as_llama_cpp_cuts_it(tmp_path: Path, splitter: str, count: int) -> None:
+    compare(byte_level_file(tmp_path / "m.gguf", splitter, pairs=True), random_texts(1, count, splitter))
+
+
+def test_what_the_pinned_llama_cpp_cannot_say() -> None:
+    from tokenizers import Regex, pre_tokenizers
+
+    assert all(SPLITTERS[name] == SPLITTERS[other] for name, other in NEWER.items())
+    (kimi,) = SPLITTERS["kimi-k2"]
+    words = pre_tokenizers.Split(Regex(kimi), "isolated").pre_tokenize_str("mixedCase中文a हिन्दी")
+    assert [word for word, _ in words] == ["mixed", "Case", "中文", "a", " हिन्दी"]
+
+
+@pytest.mark.parametrize(
+    "fields", [{}, {"tokenizer.ggml.add_space_prefix": False}, {"tokenizer.ggml.add_bos_token": False}]
+)
+def test_sentence_piece_as_in_llama_cpp(tmp_path: Path, fields: dict[str, Any]) -> None:
+    compare(sentence_piece_file(tmp_path / "m.gguf", **fields))
+
+
+@pytest.mark.parametrize(
+    "marks",
+    [
+        ["<|return|>", "<|call|>", "<|start|>", "<|endoftext|>"],  # gpt-oss: "<|end|>" ends its reasoning
+        ["<|calls|>", "<|flush|>", "<|im_end|>"],
+        ["<|return|>"],
+        ["<turn|>", "<|tool_response>", "<eos>", "</s>"],  # Gemma 4
+        ["<end_of_utterance>", "</s>", "<|user|>"],
+        ["[e~[", "<｜end▁of▁sentence｜>", "[EOS]", "<|eom_id|>"],
+    ],
+    ids=" ".join,
+)
+def test_answers_end_where_llama_cpp_ends_them(tmp_path: Path, marks: list[str]) -> None:
+    made, merges = learned(True)
+    tokens = [*byte_letters(), "<|end|>", "<|begin|>", *marks, *made]
+    kinds = [1] * 256 + [3] * (2 + len(marks)) + [1] * len(made)
+    more = {
+        "tokenizer.ggml.tokens": tokens, "tokenizer.ggml.token_type": kinds, "tokenizer.ggml.bos_token_id": 257,
+        "tokenizer.ggml.eos_token_id": 258, "tokenizer.ggml.merges": merges, "llama.vocab_size": len(tokens),
+    }  # fmt: skip
+    path = write_gguf(tmp_path / "m.gguf", fields=more, tensors=llama_tensors(rows=len(tokens)))
+    theirs = LlamaTokens(path)
+    assert text_of(path).eos_ids == tuple(theirs.ends())
+    theirs.close()
+
+
+def test_the_newer_gemmas_have_merges(tmp_path: Path) -> None:
+    fields: dict[str, Any] = {"tokenizer.ggml.model": "gemma4", "tokenizer.ggml.merges": learned(False)[1]}
+    lines = tuple(sample for sample in SAMPLES if "\n" not in sample)  # none of their tokens goes beyond a line
+    compare(sentence_piece_file(tmp_path / "m.gguf", **fields), lines)
+    wrong = {"tokenizer.ggml.add_bos_token": False}  # as the first files of Gemma 4 have it
+    compare(sentence_piece_file(tmp_path / "first.gguf", **fields, **wrong), lines)
+
+
+def theirs(path: Path) -> Any:
+    transformers = pytest.importorskip("transformers")
+    return transformers.AutoTokenizer.from_pretrained(path.parent, gguf_file=path.name)
+
+
+@pytest.mark.parametrize("splitter", ["llama-bpe", "qwen2", "tekken", "gpt-4o", "gpt-2"])
+def test_byte_level_as_transformers_converts_it(tmp_path: Path, splitter: str) -> None:
+    path = byte_level_file(tmp_path / "m.gguf", splitter)
+    ours, reference = text_of(path), theirs(path)
+    for sample in (*SAMPLES, MARKS, "a<think>b<|end|>c"):
+        assert ours.encode(sample, begin=False) == reference.encode(sample, add_special_tokens=False), sample
+
+
+@pytest.mark.parametrize("family", ["llama", "gemma3"])
+def test_sentence_piece_as_transformers_converts_it(tmp_path: Path, family: str) -> None:
+    path = sentence_piece_file(tmp_path / "m.gguf", family)
+    ours, reference = text_of(path), theirs(path)
+    for sample in (*SAMPLES, MARKS):
+        sample = sample.lstrip(" ")  # a first space more or less is where llama.cpp and transformers differ
+        assert ours.encode(sample, begin=False) == reference.encode(sample, add_special_tokens=False), sample
+
+
+def test_the_name_of_a_splitter_is_found_again(tmp_path: Path) -> None:
+    directory = locate(str(byte_level_file(tmp_path / "m.gguf", "deepseek-v3"))).path
+    assert directory is not None
+    raw = json.loads((directory / "tokenizer.json").read_text("utf-8"))
+    assert splitter_of(raw["pre_tokenizer"]) == "deepseek-v3"
+    for patterns in SPLITTERS.values():
+        steps: list[Any] = [{"type": "Split", "pattern": {"Regex": pattern}} for pattern in patterns]
+        steps.append({"type": "ByteLevel", "use_regex": False})
+        assert SPLITTERS[splitter_of({"type": "Sequence", "pretokenizers": steps})] == patterns
+    digits = {"type": "Digits", "individual_digits": True}
+    assert (
+        splitter_of({"type": "Sequence", "pretokenizers": [digits, {"type": "ByteLevel"}]}) == "smollm"
+        and splitter_of({"type": "ByteLevel"}) == "gpt-2"
+    )
+    assert splitter_of({"type": "Whitespace"}) == splitter_of({"type": "Split", "pattern": {"Regex": "x"}}) == ""
+
+
+def test_a_padded_vocabulary_has_the_name_of_the_model_s_own(tmp_path: Path) -> None:
+    path = byte_level_file(tmp_path / "m.gguf", "qwen2")
+    directory = locate(str(path)).path
+    assert directory is not None
+    assert vocabulary(directory)[0] == 259 + len(learned(True)[0])
+
+
+@pytest.mark.parametrize(
+    ("fields", "why"),
+    [
+        ({"tokenizer.ggml.pre": "superbpe"}, "cuts words as 'superbpe' does; known are a.x-4.0, "),
+        ({"tokenizer.ggml.pre": None}, "cuts words as 'missing' does"),
+        ({"tokenizer.ggml.model": "bert"}, "its tokenizer is of the kind 'bert'; supported are gpt2, llama and gemma4"),
+    ],
+)
+def test_an_unknown_tokenizer_is_refused_before_anything_is_converted(
+    tmp_path: Path, fields: dict[str, Any], why: str
+) -> None:
+    with pytest.raises(UnsupportedModel, match=rf"m\.gguf: .*{why}"):
+        locate(str(write_gguf(tmp_path / "m.gguf", fields=fields)))
+    assert list((tmp_path / "home" / "models").iterdir()) == []
+
+
+def test_a_real_vocabulary_there_and_back(tmp_path: Path) -> None:
+    """SmolLM2's tokenizer written to a GGUF file and read from it gives the same ids."""
+    source = tmp_path / "smollm2"
+    shutil.copytree(folder_of("smollm2"), source)
+    (source / "config.json").write_text(json.dumps({"bos_token_id": 1, "eos_token_id": 2}))
+    write_real_gguf(tmp_path / "m.gguf", FIRST, {}, source)
+    there, back = Text(source), text_of(tmp_path / "m.gguf")
+    assert vocabulary(source) == vocabulary(folder_of(str(tmp_path / "m.gguf")))
+    for path in sorted(Path(__file__).parents[2].glob("*.md")):
+        text = path.read_text("utf-8")[:50_000]
+        assert there.encode(text) == back.encode(text)
+
+
+def folder_of(name: str) -> Path:
+    directory = locate_text(name).path
+    assert directory is not None
+    return directory

@@ -1,0 +1,311 @@
+"""Grammars of real tokenizers: whatever they allow leads to a right answer, and no text ends or hangs a node."""
+
+from __future__ import annotations
+
+import json
+import random
+import re
+from collections.abc import Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from jsonschema import Draft202012Validator
+from jsonschema_specifications import REGISTRY
+from llguidance import LLTokenizer, TokenizerWrapper
+
+from dsdpmodels.files.models_store import locate_text
+from dsdpmodels.grammar import LibraryEngine, check_grammar, grammar_engine
+from dsdpmodels.grammar._matcher import build
+from dsdpmodels.grammar.digits import MOST_DIGITS, Digits
+from dsdpmodels.grammar.engine import LibraryMatcher
+from dsdpmodels.grammar.words import Words
+from dsdproto.registry import MAX_FORCED, MAX_GRAMMAR, GrammarKind
+from dsdproto.sampling.grammar import GrammarError, GrammarMatcher, GrammarStuck
+from reference_nodes.text.errors import RequestError
+from reference_nodes.text.shapes import json_shape, schema_text
+from tests.support.tiny_hf import tokenizer_json, write_tokenizer
+
+SAMPLE = json.loads((Path(__file__).parents[1] / "json_schema" / "sample.json").read_text("utf-8"))
+STOP = 2
+PLAIN = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
+
+
+class Tongue:
+    """An engine, and what its tokens say."""
+
+    def __init__(self, directory: Path) -> None:
+        engine = grammar_engine(directory)
+        assert engine is not None
+        self.engine: LibraryEngine = engine
+        self.words = Words(json.loads(engine._files.open().to_str()), engine._files.entries())
+        self.bytes = self.words.tokens[:-1]
+        # Else strings hardly ever end, and most of their letters are halves.
+        self.weights = np.array([8.0 if data in (b'"', b"}", b"]") else 0.1 + (data < b"\x80") for data in self.bytes])
+
+    def open(self, schema: Any, kind: int = GrammarKind.JSON_SCHEMA) -> GrammarMatcher:
+        text = json.dumps({**schema, "x-guidance": PLAIN}) if isinstance(schema, dict) else schema
+        return self.engine.open(kind, text.encode(), (STOP,))
+
+    @cached_property
+    def _library(self) -> tuple[LLTokenizer, Digits]:
+        return LLTokenizer(TokenizerWrapper(self.words)), Digits(self.bytes)
+
+    def near(self, text: str, kind: int = GrammarKind.JSON_SCHEMA) -> LibraryMatcher:
+        """What a worker has, in this process: thousands of masks are quicker so."""
+        tokens, digits = self._library
+        return LibraryMatcher(build(tokens, kind, text.encode()), len(self.bytes), (STOP,), digits)
+
+    def say(self, tokens: Sequence[int]) -> str:
+        return b"".join(self.bytes[token] for token in tokens if token != STOP).decode()
+
+    def wander(self, matcher: GrammarMatcher, seed: int, most: int = 300) -> str | None:
+        """A text that the grammar allows, drawn by the seed; None: it was still going on after so many tokens."""
+        chance, stream = np.random.default_rng(seed), []
+        while len(stream) < most:
+            allowed = matcher.allowed(stream)
+            weights = self.weights * allowed
+            weights[STOP] = weights.sum() + 1 if allowed[STOP] else 0
+            token = int(chance.choice(len(weights), p=weights / weights.sum()))
+            if forced := matcher.forced(stream):
+                assert np.flatnonzero(allowed).tolist() == [token] == forced[:1]
+            else:
+                assert np.count_nonzero(allowed) > 1
+            stream.append(token)
+            if token == STOP:
+                return self.say(stream)
+        return None
+
+
+@pytest.fixture(scope="module")
+def tongue(tmp_path_factory: pytest.TempPathFactory) -> Tongue:
+    """Of the kind that Llama 2 has: 290 entries, letters that it lacks are spelled as bytes."""
+    return Tongue(write_tokenizer(tmp_path_factory.mktemp("tiny")))
+
+
+def is_right(text: str, schema: Any) -> bool:
+    # Without the usual registry, jsonschema would fetch what a schema refers to.
+    return Draft202012Validator(schema, registry=REGISTRY).is_valid(json.loads(text))
+
+
+# ---------------------------------------------------------------- schemas
+
+PLAIN_VALUES = st.text(max_size=6) | st.booleans() | st.none()
+LEAVES = st.one_of(
+    st.builds(lambda low: {"type": "integer", "minimum": low, "maximum": low + 150}, st.integers(-199, 99)),
+    st.builds(lambda most: {"type": "string", "maxLength": most}, st.integers(0, 9)),
+    st.builds(lambda values: {"enum": values}, st.lists(PLAIN_VALUES, min_size=1, max_size=4)),
+    st.just({"type": "string", "pattern": "^[a-c]{2,4}$"}),
+    st.sampled_from(({"type": "boolean"}, {"type": "null"}, {"type": ["integer", "null"]}, {"type": "number"})),
+)
+
+
+def _object(fields: dict[str, Any], needed: int) -> dict[str, Any]:
+    named = {"type": "object", "properties": fields, "additionalProperties": False}
+    return {**named, "required": list(fields)[:needed]}
+
+
+SCHEMAS = st.recursive(
+    LEAVES,
+    lambda inner: st.one_of(
+        st.builds(_object, st.dictionaries(st.text(max_size=5), inner, max_size=3), st.integers(0, 3)),
+        st.builds(lambda item, most: {"type": "array", "items": item, "maxItems": most}, inner, st.integers(0, 3)),
+        st.builds(lambda some: {"anyOf": some}, st.lists(inner, min_size=1, max_size=3)),
+    ),
+    max_leaves=6,
+)
+
+
+@settings(max_examples=80, deadline=None, derandomize=True)
+@given(schema=SCHEMAS, seed=st.integers(0, 1000))
+def test_what_is_allowed_fits_the_schema(tongue: Tongue, schema: dict[str, Any], seed: int) -> None:
+    text = tongue.wander(tongue.near(json.dumps({**schema, "x-guidance": PLAIN})), seed)
+    assert text is None or is_right(text, schema), text
+
+
+@pytest.mark.parametrize("file", SAMPLE)
+def test_public_schemas_are_kept_or_refused_by_name(tongue: Tongue, file: str) -> None:
+    for group in SAMPLE[file]:
+        schema = group["schema"]
+        try:
+            shape = json_shape(schema, "format")
+            matcher = tongue.near(shape.text)
+        except (GrammarError, RequestError) as error:
+            assert any(keyword in str(error) for keyword in (*schema, "$dynamicAnchor")), error
+            continue
+        texts = [tongue.wander(matcher, seed) for seed in range(8)]
+        assert any(texts), group["description"]
+        assert all(is_right(text, schema) for text in texts if text is not None), texts
+        for test in group["tests"]:
+            if not test["valid"]:
+                assert not takes(tongue, matcher, json.dumps(test["data"], ensure_ascii=False)), test["description"]
+
+
+def takes(tongue: Tongue, matcher: GrammarMatcher, text: str) -> bool:
+    try:
+        return bool(matcher.allowed(tongue.words(text))[STOP])
+    except GrammarError:
+        return False
+
+
+def test_right_instances_are_taken(tongue: Tongue) -> None:
+    for group in (*SAMPLE["properties"], *SAMPLE["enum"], *SAMPLE["ref"][:2]):
+        right = [json.dumps(test["data"], ensure_ascii=False) for test in group["tests"] if test["valid"]]
+        matcher = tongue.open(group["schema"])
+        assert all(takes(tongue, matcher, text) for text in right), group["description"]
+
+
+# ---------------------------------------------------------------- places
+
+
+def test_a_place_is_a_function_of_the_stream(tongue: Tongue) -> None:
+    """Whatever was asked before, and on whichever node."""
+    schema = {"type": "array", "items": {"enum": ["the hello", "the hall", 7]}, "maxItems": 3}
+    stream = tongue.words('["the hello", 7, "the hall"]')
+    moved = tongue.open(schema)
+    for at in (9, 3, 12, 0, len(stream), 5):
+        fresh = tongue.open(schema)
+        assert np.array_equal(moved.allowed(stream[:at]), fresh.allowed(stream[:at]))
+        assert moved.forced(stream[:at]) == fresh.forced(stream[:at])
+    with pytest.raises(GrammarError, match="at 1 of the stream"):
+        moved.allowed([stream[0], stream[0]])
+    assert moved.allowed(stream)[STOP], "a wrong stream does no harm to what comes later"
+
+
+def test_text_that_the_grammar_leaves_no_choice_about_is_forced(tongue: Tongue) -> None:
+    matcher = tongue.open({"const": "hello"})
+    forced = matcher.forced(())
+    assert tongue.say(forced) == '"hello"' and forced[-1] == STOP
+    assert len(tongue.open({"const": "x" * 1000}).forced(())) == MAX_FORCED
+
+
+def test_forced_text_is_looked_for_once(tongue: Tongue, monkeypatch: pytest.MonkeyPatch) -> None:
+    matcher = tongue.near(schema_text({"type": "object", "properties": {"name": {}}, "required": ["name"]}, ""))
+    whole, asked = matcher.forced(()), list[int]()
+    assert len(whole) > 2
+    allowed = LibraryMatcher.allowed
+    monkeypatch.setattr(LibraryMatcher, "allowed", lambda self, stream: asked.append(1) or allowed(self, stream))
+    assert [matcher.forced(whole[:at]) for at in (1, 2)] == [whole[1:], whole[2:]] and not asked
+    assert matcher.forced(whole) == [] and asked
+
+
+@pytest.mark.parametrize("text", ["ends </s> here", "a\u0308", "naïve café", "\U0001f600"])
+def test_text_stays_text(tongue: Tongue, text: str) -> None:
+    """Neither the text of a control token nor letters that a normalizer would change end up as something else."""
+    said = tongue.say(tongue.open({"const": text}).forced(()))
+    assert json.loads(said) == text
+
+
+@pytest.mark.parametrize("begin", ["", "-3.", '[{"a": '])
+def test_numbers_end(tongue: Tongue, begin: str) -> None:
+    """Whoever would go on with digits for ever has to do something else in the end."""
+    matcher, (digit,) = tongue.open({}), tongue.words("1")
+    long = tongue.words(begin + "1" * MOST_DIGITS)
+    assert matcher.allowed(long[:-1])[digit]
+    assert matcher.allowed(long).any() and not matcher.allowed(long)[digit]
+
+
+def test_digits_that_somebody_asked_for_have_no_end(tongue: Tongue) -> None:
+    (digit,), many = tongue.words("1"), "1" * 2 * MOST_DIGITS
+    quoted, more = tongue.words('"' + many), tongue.words(many)
+    assert tongue.open({"type": "string"}).allowed(quoted)[digit]
+    assert tongue.open({"type": "string", "pattern": "^[0-9]+$"}).allowed(quoted)[digit]
+    assert tongue.open("[0-9]+", GrammarKind.REGEX).allowed(more)[digit]
+
+
+def test_stop_tokens_are_those_of_the_session(tongue: Tongue) -> None:
+    letter = tongue.words("l")[0]
+    matcher = tongue.engine.open(GrammarKind.REGEX, b"(he)+l*", (letter,))
+    assert not matcher.allowed(tongue.words("h"))[[letter, STOP]].any()
+    assert matcher.allowed(tongue.words("he"))[letter] and not matcher.allowed(tongue.words("he"))[STOP]
+
+
+def test_stop_tokens_are_in_the_vocabulary(tongue: Tongue) -> None:
+    with pytest.raises(GrammarError, match="stop token 290 is not in the vocabulary"):
+        tongue.engine.open(GrammarKind.REGEX, b"a", (STOP, 290))
+
+
+def test_engines_of_one_name_cut_text_alike(tongue: Tongue, tmp_path: Path) -> None:
+    again = grammar_engine(write_tokenizer(tmp_path / "again"))
+    merges = tokenizer_json()["model"] | {"merges": [["l", "l"]]}
+    other = grammar_engine(write_tokenizer(tmp_path / "other", model=merges))
+    assert again is not None and other is not None
+    assert again.name == tongue.engine.name != other.name
+    assert re.fullmatch(r"llguidance/[\d.]+ [0-9a-f]{16}", again.name)
+
+
+def test_a_tokenizer_without_bytes_offers_no_grammars(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "dsdp.models")
+    assert grammar_engine(write_tokenizer(tmp_path, decoder=None)) is None
+    assert "no grammars: its tokenizer cannot write every text" in caplog.text
+
+
+@pytest.mark.model
+def test_byte_level_tokenizers(tmp_path: Path) -> None:
+    directory = locate_text("smollm2").path
+    assert directory is not None
+    tongue = Tongue(directory)
+    schema = {"enum": ["say <|im_end|> now", "naïve"]}
+    assert {tongue.wander(tongue.open(schema), seed) for seed in range(12)} == {'"say <|im_end|> now"', '"naïve"'}
+    field = "temperature_celsius"
+    schema = {"type": "object", "properties": {field: {"type": "integer"}}, "required": [field]}
+    forced = tongue.open(schema).forced(())
+    assert tongue.say(forced) == '{"temperature_celsius":' and len(forced) == 6, "cut as the model would cut it"
+
+
+# ---------------------------------------------------------------- bounds
+
+
+def _deep(levels: int) -> dict[str, Any]:
+    steps = {f"a{n}": {"type": "object", "properties": {"x": {"$ref": f"#/$defs/a{n + 1}"}}} for n in range(levels)}
+    return {"$ref": "#/$defs/a0", "$defs": {**steps, f"a{levels}": {"type": "string"}}}
+
+
+@pytest.mark.parametrize(
+    ("schema", "word"),
+    [
+        pytest.param({"type": "string", "const": "x" * MAX_GRAMMAR}, "bytes", id="long"),
+        pytest.param({"type": "integer", "multipleOf": 999_983}, "multipleOf", id="prime"),
+        pytest.param({"allOf": [{"pattern": f"a{n}b"} for n in range(300)]}, "allOf", id="laid over each other"),
+        pytest.param({"patternProperties": {f"^{n}x": {} for n in range(999)}}, "patternProperties", id="patterns"),
+        pytest.param({"type": "strange"}, "strange", id="type"),
+        pytest.param({"$ref": "https://example.com/schema.json"}, "example.com", id="elsewhere"),
+    ],
+)
+def test_what_is_too_much_is_refused_by_name(schema: dict[str, Any], word: str) -> None:
+    with pytest.raises(GrammarError, match=word):
+        check_grammar(GrammarKind.JSON_SCHEMA, json.dumps(schema).encode())
+
+
+def test_a_pattern_with_too_many_states_ends_its_own_answer(tongue: Tongue) -> None:
+    """It is short, and read in a moment: what it takes shows only in the text. The bound counts states, not seconds."""
+    matcher = tongue.near(json.dumps({"type": "string", "pattern": "^(.*a.{30}|.*b.{30}|.*c.{25}d)$"}))
+    text = tongue.words('"' + "".join(random.Random(1).choices("abcd", k=9000)))
+    with pytest.raises(GrammarStuck, match="too many states"):
+        for length in range(len(text)):
+            matcher.allowed(text[:length])
+
+
+def test_deep_schemas_do_not_end_the_process(tongue: Tongue) -> None:
+    """The library recurses; a usual stack would run over with 1,000 levels."""
+    assert tongue.say(tongue.open(_deep(1200)).allowed(()).nonzero()[0][:1].tolist()) == "{"
+    rules = "\n".join(f"r{n}: r{n + 1}" for n in range(8000))
+    matcher = tongue.open(f'start: r0\n{rules}\nr8000: "he"\n', GrammarKind.LARK)
+    assert tongue.say(matcher.forced(())) == "he"
+
+
+def test_broken_grammars_say_where(tongue: Tongue) -> None:
+    for kind, text, words in (
+        (GrammarKind.REGEX, "(a", "unclosed group"),
+        (GrammarKind.LARK, "start: missing", "unknown name"),
+        (GrammarKind.REGEX, r"[^\s\S]", "leaves no text"),
+        (GrammarKind.JSON_SCHEMA, "{", "no JSON"),
+        (GrammarKind.TABLE, "x", "kind 0"),
+        (99, "x", "kind 99"),
+    ):
+        with pytest.raises(GrammarError, match=words):
+            tongue.open(text, kind)

@@ -1,0 +1,353 @@
+"""Hugging Face directories as transformers reads them, or refused by name: fields, tensors and files."""
+
+from __future__ import annotations
+
+import json
+import logging
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from dsdpmodels.base import ModelError, TreeRequest, UnsupportedModel
+from dsdpmodels.files import rope
+from dsdpmodels.files.hf_files import (
+    FIRST,
+    function_digest,
+    parse_config,
+    read_config,
+    refusal,
+    weights_digest,
+)
+from dsdpmodels.files.models_store import locate
+from dsdpmodels.files.ollama_models import ollama_file
+from dsdpmodels.files.tokens import Text
+from dsdpmodels.loading import load_target
+from tests.support.tiny_gguf import write_gguf
+from tests.support.tiny_hf import config_json, random_tensors, write_folder, write_tokenizer
+
+PROMPT = [int(token) for token in np.random.default_rng(0).integers(0, 280, 120)]
+ROPE = {"rope_type": "default", "rope_theta": 10000.0}
+LLAMA3 = {"rope_type": "llama3", "factor": 8.0, "low_freq_factor": 1.0, "high_freq_factor": 4.0}
+LINEAR = {"type": "linear", "factor": 4.0}
+
+
+def ours(path: Path) -> np.ndarray:
+    target = load_target(locate(str(path)), cache_tokens=256)
+    return target.score([TreeRequest("s", PROMPT)])[0].row(0)
+
+
+def theirs(path: Path) -> np.ndarray:
+    torch, transformers = pytest.importorskip("torch"), pytest.importorskip("transformers")
+    model = transformers.AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32)
+    with torch.inference_mode():
+        return model(torch.tensor([PROMPT])).logits[0, -1].numpy()
+
+
+def agree(path: Path) -> bool:
+    right, found = theirs(path), ours(path)
+    return bool(np.abs(found - right[: len(found)]).max() < 0.02 * np.abs(right).max())
+
+
+FIELDS: dict[str, Any] = {
+    "num_hidden_layers": 1, "head_dim": 16, "rms_norm_eps": 0.1, "hidden_act": "swish", "pretraining_tp": 2,
+    "rope_theta": 500.0, "tie_word_embeddings": True, "max_position_embeddings": 512, "attention_dropout": 0.5,
+    "initializer_range": 0.5, "use_cache": False, "rope_parameters": ROPE | {"rope_theta": 300.0}, "bos_token_id": 5,
+    "eos_token_id": [2, 5], "pad_token_id": 3, "num_attention_heads": 4, "num_key_value_heads": 2,
+}  # fmt: skip
+REFUSED: dict[str, Any] = {"attention_bias": True, "mlp_bias": True, "hidden_act": "gelu"}
+SIZES = {"vocab_size", "hidden_size", "intermediate_size"}
+"""Other ones don't fit the weights."""
+
+
+@pytest.mark.parametrize("field", FIELDS)
+def test_a_field_does_what_it_does_in_transformers(tmp_path: Path, field: str) -> None:
+    assert agree(write_folder(tmp_path / "m", **{field: FIELDS[field]}))
+
+
+@pytest.mark.parametrize("field", REFUSED)
+def test_a_field_that_the_own_engine_lacks_is_named(tmp_path: Path, field: str) -> None:
+    files = locate(str(write_folder(tmp_path / "m", **{field: REFUSED[field]})))
+    assert files.kind == "hf" and field in files.refusal
+
+
+def test_no_field_of_transformers_is_forgotten() -> None:
+    transformers = pytest.importorskip("transformers")
+    own = set(transformers.LlamaConfig().to_dict()) - set(transformers.PreTrainedConfig().to_dict())
+    assert own <= {*FIELDS, *REFUSED, *SIZES}, "a new field: does the forward read it?"
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"rope_scaling": LINEAR},
+        {"rope_scaling": LINEAR, "rope_parameters": ROPE},
+        {"rope_scaling": LINEAR | {"rope_theta": 300.0}, "rope_theta": 500.0},
+        {"rope_scaling": LLAMA3 | {"original_max_position_embeddings": 64}},
+        {"rope_scaling": LLAMA3, "original_max_position_embeddings": 64},
+        {"rope_scaling": LLAMA3 | {"original_max_position_embeddings": 32}, "original_max_position_embeddings": 64},
+        {"rope_scaling": LLAMA3, "max_position_embeddings": 128},
+        {"rope_parameters": ROPE | {"partial_rotary_factor": 1.0}, "rope_theta": None},
+        {"rope_scaling": None, "rope_theta": None},
+    ],
+)
+def test_ropes(tmp_path: Path, fields: dict[str, Any]) -> None:
+    assert agree(write_folder(tmp_path / "m", **fields))
+
+
+@pytest.mark.parametrize(
+    ("fields", "why"),
+    [
+        ({"rope_scaling": {"type": "dynamic", "factor": 2.0}}, "rope_type is 'dynamic'"),
+        ({"rope_scaling": LINEAR, "rope_parameters": ROPE | {"rope_theta": 5.0}}, "hides the rope_theta 5.0"),
+        ({"rope_scaling": LINEAR | {"partial_rotary_factor": 0.5}}, "partial_rotary_factor is set"),
+        ({"rope_scaling": {"type": "linear"}}, "missing or malformed field .*factor"),
+        ({"rope_parameters": [1]}, "missing or malformed field"),
+        ({"quantization_config": {"quant_method": "gptq"}}, "quantization_config is set"),
+        ({"model_type": "mistral"}, "model_type is 'mistral'"),
+        ({"num_hidden_layers": None}, "missing or malformed field .*num_hidden_layers"),
+    ],
+)
+def test_refusals(fields: dict[str, Any], why: str) -> None:
+    raw = {key: value for key, value in config_json(**fields).items() if value is not None}
+    with pytest.raises(UnsupportedModel, match=f"config.json: .*{why}"):
+        parse_config(raw, "config.json")
+
+
+# ---------------------------------------------------------------- tensors and files
+
+
+def save(path: Path, tensors: dict[str, Any]) -> None:
+    from safetensors.numpy import save_file
+
+    save_file(tensors, path, metadata={"format": "pt"})
+
+
+def shards(directory: Path, seed: int = 0) -> None:
+    """The weights in two parts and their index, in place of model.safetensors."""
+    tensors = random_tensors(seed)
+    names, places = sorted(tensors), {}
+    for number, part in enumerate((names[::2], names[1::2]), 1):
+        file = f"model-0000{number}-of-00002.safetensors"
+        save(directory / file, {name: tensors[name] for name in part})
+        places |= dict.fromkeys(part, file)
+    (directory / "model.safetensors.index.json").write_text(json.dumps({"weight_map": places}))
+    (directory / "model.safetensors").unlink()
+
+
+def test_a_head_of_its_own_counts_though_the_configuration_ties_it(tmp_path: Path) -> None:
+    tied, untied = (write_folder(tmp_path / str(flag), tie_word_embeddings=flag) for flag in (True, False))
+    assert np.array_equal(ours(tied), ours(untied)) and agree(tied)
+
+
+def test_a_missing_head_is_the_embedding_and_said(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    path = write_folder(tmp_path / "m", tie_word_embeddings=False)
+    save(path / "model.safetensors", {k: v for k, v in random_tensors().items() if k != "lm_head.weight"})
+    alone = ours(path)
+    assert "no lm_head.weight" in caplog.text
+    (path / "config.json").write_text(json.dumps(config_json(tie_word_embeddings=True)))
+    caplog.clear()
+    assert np.array_equal(ours(path), alone) and not caplog.text and agree(path)
+
+
+@pytest.mark.parametrize(
+    "name", ["model.layers.0.self_attn.masked_bias", "model.layers.0.self_attn.rotary_emb.inv_freq"]
+)
+def test_tensors_that_no_forward_reads(tmp_path: Path, name: str) -> None:
+    plain, path = write_folder(tmp_path / "plain"), write_folder(tmp_path / "m")
+    save(
+        path / "model.safetensors", random_tensors() | {name: np.array([True] if "mask" in name else [1.0], np.float32)}
+    )
+    assert np.array_equal(ours(path), ours(plain))
+    save(path / "model.safetensors", random_tensors() | {"counter": np.ones(3, np.uint8)})
+    assert np.array_equal(ours(path), ours(plain))
+
+
+def test_a_tensor_that_would_be_left_out_is_refused(tmp_path: Path) -> None:
+    path = write_folder(tmp_path / "m")
+    save(
+        path / "model.safetensors", random_tensors() | {"model.layers.0.self_attn.q_proj.bias": np.ones(64, np.float32)}
+    )
+    files = locate(str(path))
+    assert files.kind == "hf" and "'model.layers.0.self_attn.q_proj.bias'" in files.refusal
+
+
+@pytest.mark.parametrize("kind", [np.float32, np.float16, np.float64])
+def test_rounding_is_said_where_it_changes_something(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, kind: type
+) -> None:
+    path = write_folder(tmp_path / "m")
+    caplog.set_level(logging.WARNING)
+    save(path / "model.safetensors", {name: value.astype(kind) for name, value in random_tensors().items()})
+    exact = ours(path)
+    assert not caplog.text
+    save(path / "model.safetensors", {name: (value * 1.003).astype(kind) for name, value in random_tensors().items()})
+    assert not np.array_equal(ours(path), exact)
+    assert caplog.messages == [f"m: weights in {np.dtype(kind)} are rounded to bfloat16"]
+
+
+def test_the_index_says_which_files_count(tmp_path: Path) -> None:
+    plain, path = write_folder(tmp_path / "plain"), write_folder(tmp_path / "m")
+    other = write_folder(tmp_path / "other", seed=1)
+    shutil.copy(other / "model.safetensors", path / "model_old.safetensors")
+    assert np.array_equal(ours(path), ours(plain))
+    shards(path)
+    shutil.copy(other / "model.safetensors", path / "model.safetensors")
+    assert np.array_equal(ours(path), ours(plain))
+    (path / "config.json").write_text(json.dumps(config_json(architectures=["Phi3ForCausalLM"], model_type="phi3")))
+    with pytest.raises(UnsupportedModel, match=r"model\.safetensors lies beside the parts"):
+        locate(str(path))  # transformers would take the other file
+
+
+def test_parts(tmp_path: Path) -> None:
+    plain, path = write_folder(tmp_path / "plain"), write_folder(tmp_path / "m")
+    shards(path)
+    index, second = path / "model.safetensors.index.json", path / "model-00002-of-00002.safetensors"
+    places = json.loads(index.read_text())
+    index.unlink()
+    assert np.array_equal(ours(path), ours(plain)), "all parts of one set are a model without an index too"
+    second.rename(tmp_path / "away")
+    with pytest.raises(UnsupportedModel, match="1 of 2 parts are there"):
+        ours(path)
+    index.write_text(json.dumps(places))
+    with pytest.raises(UnsupportedModel, match=r"model-00002-of-00002\.safetensors missing, which"):
+        ours(path)
+    index.write_text(json.dumps({"weight_map": {"x": "../plain/model.safetensors"}}))
+    with pytest.raises(UnsupportedModel, match="outside of the directory"):
+        ours(path)
+
+
+def test_a_tokenizer_that_an_editor_has_marked(tmp_path: Path) -> None:
+    write_tokenizer(tmp_path)
+    right = Text(tmp_path).encode("the hello")
+    whole = (tmp_path / "tokenizer.json").read_bytes()
+    (tmp_path / "tokenizer.json").write_bytes(b"\xef\xbb\xbf" + whole)
+    assert Text(tmp_path).encode("the hello") == right
+
+
+def test_tokens_without_text_are_not_decoded_again_and_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_tokenizer(tmp_path)
+    text, decoded = Text(tmp_path), [0]
+    whole = text.decode
+
+    def decode(ids: Sequence[int]) -> str:
+        decoded[0] += len(ids)
+        return whole(ids)
+
+    monkeypatch.setattr(text, "decode", decode)
+    stream, hello = text.stream(), text.encode("the hello", begin=False)
+    for number in [*[1] * 500, *hello, *[1] * 500]:
+        stream.push([number])
+    assert decoded[0] < 100
+    (byte,) = (number for number in range(300) if text._tokenizer.id_to_token(number) == "<0xF0>")
+    for _ in range(1000):
+        stream.push([byte])
+    assert decoded[0] < 200_000, "bytes that never make up a character"
+    stream = text.stream()
+    assert "".join(stream.push([number]) for number in (1, *hello, 1)) == "the hello"
+
+
+def test_an_end_beyond_the_vocabulary_is_none(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    write_folder(tmp_path, eos_token_id=[2, 50279, -1])
+    assert Text(tmp_path).eos_ids == (2,)
+    assert "eos_token_id [-1, 50279] is no token" in caplog.text
+
+
+def test_a_folder_of_gguf_files_says_to_name_one(tmp_path: Path) -> None:
+    """LM Studio has a folder for each model."""
+    folder = tmp_path / "publisher/model"
+    folder.mkdir(parents=True)
+    write_gguf(folder / "m.gguf")
+    with pytest.raises(ModelError, match=r"name one, as in .*publisher/model/m\.gguf"):
+        locate(str(folder))
+
+
+def test_an_adapter_of_ollama_is_not_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OLLAMA_MODELS", str(tmp_path))
+    kinds = {"model": "sha256:a", "adapter": "sha256:b"}
+    layers = [{"mediaType": f"application/vnd.ollama.image.{kind}", "digest": kinds[kind]} for kind in kinds]
+    manifest = tmp_path / "manifests/registry.ollama.ai/library/mine/latest"
+    manifest.parent.mkdir(parents=True)
+    manifest.write_text(json.dumps({"layers": layers[:1]}))
+    assert ollama_file("mine").name == "sha256-a"
+    manifest.write_text(json.dumps({"layers": layers}))
+    with pytest.raises(UnsupportedModel, match="has an adapter"):
+        ollama_file("mine")
+
+
+def test_files_that_mean_something_else(tmp_path: Path) -> None:
+    path = write_folder(tmp_path / "m")
+    (path / "model.safetensors").rename(path / "one.safetensors")
+    assert refusal(path) == ""
+    shutil.copy(path / "one.safetensors", path / "two.safetensors")
+    with pytest.raises(UnsupportedModel, match=r"which of one\.safetensors, two\.safetensors is the model\?"):
+        ours(path)
+    (path / "model.safetensors").write_text("version https://git-lfs.github.com/spec/v1\noid sha256:0\nsize 9\n")
+    with pytest.raises(UnsupportedModel, match="run `git lfs pull`"):
+        ours(path)
+    (path / "adapter_config.json").write_text("{}")
+    with pytest.raises(UnsupportedModel, match="merge it into the weights"):
+        locate(str(write_folder(path)))
+
+
+# ---------------------------------------------------------------- the numeric profile
+
+
+def test_two_functions_have_two_profiles(tmp_path: Path) -> None:
+    """S-16. Whatever of the configuration the forward reads is in the digest; what it does not read is not."""
+    weights = {"model.norm.weight": np.ones(4, np.uint16)}
+
+    def digest(**fields: Any) -> str:
+        return function_digest(parse_config(config_json(**fields), "here"), weights)
+
+    other = [
+        {"rope_theta": 500.0},
+        {"rms_norm_eps": 1e-6},
+        {"head_dim": 32},
+        {"rope_scaling": LINEAR},
+        {"num_hidden_layers": 1},
+    ]
+    assert len({digest(), *(digest(**fields) for fields in other)}) == len(other) + 1
+    same = [{"max_position_embeddings": 9}, {"tie_word_embeddings": True}, {"eos_token_id": 5}, {"hidden_act": "swish"}]
+    assert {digest(**fields) for fields in same} == {digest()}
+    assert function_digest(FIRST, weights) == weights_digest(weights), "the first model keeps its name"
+
+
+@pytest.mark.model
+def test_smollm2_keeps_its_profile() -> None:
+    path = locate("smollm2").path
+    assert path is not None and read_config(path) == FIRST
+
+
+# ---------------------------------------------------------------- rope
+
+
+def test_angles_are_computed_to_the_last_place() -> None:
+    mpmath = pytest.importorskip("mpmath")
+    rng = np.random.default_rng(0)
+    angles = np.concatenate([rng.random(300) * 131072, np.arange(1, 200) * 97 * np.pi / 2, [0.0]])
+    with mpmath.workprec(200):
+        for function, values in zip((mpmath.sin, mpmath.cos), rope._sine_and_cosine(angles)):
+            for angle, value in zip(angles, values):
+                right = function(mpmath.mpf(float(angle)))
+                assert abs(mpmath.mpf(float(value)) - right) <= abs(right) * 2**-50
+
+
+def test_powers_are_rounded_correctly() -> None:
+    mpmath = pytest.importorskip("mpmath")
+    for theta, size in ((474000.0, 64), (10000.0, 128), (500000.0, 96)):
+        with mpmath.workprec(200):
+            right = [float(mpmath.mpf(theta) ** mpmath.mpf(-i / size)) for i in range(0, size, 2)]
+        assert rope._powers(theta, size).tolist() == right
+
+
+def test_the_table_of_known_models_stays(tmp_path: Path) -> None:
+    """As numpy computes it on the machines that most people have."""
+    for theta in (10000.0, 100000.0, 500000.0):
+        frequency = theta ** -(np.arange(0, 64, 2) / 64)
+        angle = np.arange(2048.0)[:, None] * frequency
+        cosine, sine = rope.tables({"rope_type": "default", "rope_theta": theta}, 64, 2048)
+        assert np.abs(cosine - np.cos(angle)).max() < 6e-8 and np.abs(sine - np.sin(angle)).max() < 6e-8

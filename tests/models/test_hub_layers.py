@@ -1,0 +1,200 @@
+"""Some layers of a model of the hub: their tensors alone are fetched, into files that have holes for the others."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import numpy as np
+import pytest
+from huggingface_hub import constants
+
+from dsdpmodels import shelf
+from dsdpmodels.base import ModelError
+from dsdpmodels.compute import Compute
+from dsdpmodels.files import _gguf_layers, hub_layers
+from dsdpmodels.files.gguf_reader import read_gguf
+from dsdpmodels.files.hf_weights import INDEX, open_weights
+from dsdpmodels.files.models_store import ModelFiles, locate, locate_some, locate_text, pull
+from dsdpmodels.files.safetensors_files import read_tensors
+from dsdpmodels.loading import load_head, load_stage
+from dsdpmodels.obtaining import obtain_layers
+from reference_nodes.up.layers import whole_or_first
+from tests.backend_models import free_memory
+from tests.models.popular_gguf import popular_gguf
+from tests.support.hub_server import Hub, allow_only, serving
+from tests.support.tiny_gguf import write_gguf
+from tests.support.tiny_hf import write_folder
+
+SMALL = Compute(cache_tokens=64)
+
+
+@pytest.fixture
+def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
+    """acme/tiny has two layers."""
+    write_folder(tmp_path / "hub" / "acme" / "tiny")
+    monkeypatch.setattr(hub_layers, "BEGINNING", 1000)
+    with serving(tmp_path / "hub") as server:
+        monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+        allow_only(monkeypatch, server.url)
+        monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
+        yield server
+
+
+def bytes_of(path: Path, layer: int) -> int:
+    return sum(value.nbytes for name, value in read_tensors(path).items() if f".{layer}." in name)
+
+
+def only(*layers: int) -> range:
+    return range(layers[0], layers[-1] + 1)
+
+
+def test_a_stage_fetches_its_own_tensors(hub: Hub, tmp_path: Path) -> None:
+    weights = hub.folder / "acme" / "tiny" / "model.safetensors"
+    header = 8 + int.from_bytes(weights.read_bytes()[:8], "little")
+    files = obtain_layers("acme/tiny")
+    assert hub.sent["model.safetensors"] == header and files.kind == "llama"
+    said: list[str] = []
+    steps: list[tuple[str, int, int]] = []
+    assert files == obtain_layers("acme/tiny", lambda files: only(1), lambda *step: steps.append(step), said.append)
+    assert hub.sent["model.safetensors"] == header + bytes_of(weights, 1)
+    assert steps[-1] == ("downloading", bytes_of(weights, 1), bytes_of(weights, 1))
+    assert len(said) == 1 and said[0].startswith("fetching layer 1 of acme/tiny, which takes 1 MB; ")
+    assert not Path(constants.HF_HUB_CACHE).exists(), "the hub's cache has whole files only"
+
+    hub.broken = True  # what is here is enough
+    assert obtain_layers("acme/tiny", lambda files: only(1)) == locate_some("acme/tiny") == files
+    whole = locate(str(hub.folder / "acme" / "tiny"))
+    assert load_stage(files, only(1), SMALL).held.digests == load_stage(whole, only(1), SMALL).held.digests
+    assert locate_text("acme/tiny").path == files.path
+    assert obtain_layers("acme/tiny:q4", lambda files: only(1)).options == "q4"
+
+
+def test_holes_are_never_computed_with(hub: Hub) -> None:
+    files = obtain_layers("acme/tiny", lambda files: only(1))
+    with pytest.raises(ModelError, match="not all tensors of these layers are here"):
+        load_head(files, 1, SMALL)
+    with pytest.raises(ModelError, match="has some layers of acme/tiny only"):
+        locate(str(files.path))
+    with pytest.raises(ModelError, match="run `dsdp pull acme/tiny`"):
+        locate("acme/tiny")
+    obtain_layers("acme/tiny", lambda files: only(0))
+    whole = read_tensors(hub.folder / "acme" / "tiny" / "model.safetensors")
+    assert files.path is not None
+    for name, value in read_tensors(files.path / "model.safetensors").items():
+        assert np.array_equal(value, whole[name]), name
+    assert load_head(files, 1, SMALL).held.part == only(0)
+
+
+def test_several_files(hub: Hub) -> None:
+    folder = hub.folder / "acme" / "tiny"
+    names = [f"model-0000{number}-of-00002.safetensors" for number in (1, 2)]
+    for name, seed in zip(names, (0, 1), strict=True):
+        shutil.copy(write_folder(hub.folder / "other" / str(seed), seed) / "model.safetensors", folder / name)
+    tensors = list(read_tensors(folder / names[0]))
+    (folder / "model.safetensors").unlink()
+    (folder / INDEX).write_text(json.dumps({"weight_map": {name: names[".1." in name] for name in tensors}}))
+    headers = hub.sent.copy() if obtain_layers("acme/tiny") else {}
+    files = obtain_layers("acme/tiny", lambda files: only(1))
+    assert hub.sent[names[0]] == headers[names[0]]
+    assert hub.sent[names[1]] - headers[names[1]] == bytes_of(folder / names[1], 1)
+    assert files.path is not None
+    found, whole = open_weights(files.path, only(1)), open_weights(folder, only(1))
+    assert all(np.array_equal(found[name], whole[name]) for name in tensors if ".1." in name)
+
+
+def test_a_download_goes_on_where_it_ended(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hub_layers, "PIECE", 40_000)
+    weights = hub.folder / "acme" / "tiny" / "model.safetensors"
+    obtain_layers("acme/tiny")
+
+    def killed(stage: str, done: int, total: int) -> None:
+        if done > 60_000:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        obtain_layers("acme/tiny", lambda files: only(1), killed)
+    hub.sent.clear()
+    steps: list[int] = []
+    files = obtain_layers("acme/tiny", lambda files: only(1), lambda stage, done, total: steps.append(total))
+    assert set(steps) == {hub.sent["model.safetensors"]}
+    assert 60_000 < bytes_of(weights, 1) - hub.sent["model.safetensors"] <= 80_000
+    assert load_stage(files, only(1), SMALL).held.part == only(1)
+
+
+def test_a_model_that_changes_at_the_hub(hub: Hub) -> None:
+    obtain_layers("acme/tiny")
+    write_folder(hub.folder / "acme" / "tiny", seed=1)
+    with pytest.raises(ModelError, match="has changed at the hub: `dsdp models --remove acme/tiny`"):
+        obtain_layers("acme/tiny", lambda files: only(1))
+    shelf.remove("acme/tiny")
+    assert obtain_layers("acme/tiny", lambda files: only(1))
+
+
+def test_whole_files_are_used_where_they_are(hub: Hub) -> None:
+    obtain_layers("acme/tiny", lambda files: only(1))
+    whole = pull("acme/tiny")
+    hub.sent.clear()
+    assert obtain_layers("acme/tiny", lambda files: only(0)) == whole and not hub.sent
+    assert [(model.name, model.in_part) for model in shelf.stored()] == [("acme/tiny", False)]
+    shelf.remove("acme/tiny")
+    assert not shelf.stored()
+
+
+@pytest.mark.parametrize("name", ["qwen3.6-35b-a3b", "llama-3.1-8b"])
+def test_layers_of_a_gguf_file_are_fetched_alone(hub: Hub, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    monkeypatch.setattr(_gguf_layers, "SIZES", (1000, 16_000))
+    (hub.folder / "acme" / "some-GGUF").mkdir()
+    path = popular_gguf(hub.folder / "acme" / "some-GGUF", name)
+    tensors, whole = read_gguf(path)[1], locate(str(path))
+    files = obtain_layers("acme/some-GGUF:Q4_K", lambda files: only(1))
+    own = sum(tensor.data.nbytes for each, tensor in tensors.items() if each.startswith(("blk.1.", "rope_freqs")))
+    assert hub.sent[path.name] == 16_000 + own and files.name == f"acme/some-GGUF:{path.name}"
+    assert load_stage(files, only(1), SMALL).held.digests == load_stage(whole, only(1), SMALL).held.digests
+    with pytest.raises(ModelError, match="not all tensors of these layers are here"):
+        load_head(files, 1, SMALL)
+    assert obtain_layers("acme/some-GGUF", lambda files: only(0)) == locate_some(files.name) == files
+    assert load_head(files, 1, SMALL).held.digests == load_head(whole, 1, SMALL).held.digests
+    assert hub.sent[path.name] < 0.7 * path.stat().st_size
+    assert [model.in_part for model in shelf.stored()].count(True) == 1
+
+
+def test_gguf_files_of_floats_are_fetched_whole(hub: Hub) -> None:
+    (hub.folder / "acme" / "tiny-GGUF").mkdir()
+    path = write_gguf(hub.folder / "acme" / "tiny-GGUF" / "tiny-Q8_0.gguf", seed=1)
+    for name in ("acme/tiny-GGUF", "acme/tiny-GGUF:Q8_0"):
+        assert obtain_layers(name, lambda files: only(1)).gguf is not None
+    assert hub.sent[path.name] == 2 * path.stat().st_size + _gguf_layers.SIZES[0], "also as its header: it is so small"
+
+
+def test_the_shelf_knows_them(hub: Hub) -> None:
+    obtain_layers("acme/tiny", lambda files: only(1))
+    [model] = shelf.stored()
+    assert (model.name, model.in_part) == ("acme/tiny", True)
+    assert model.size < hub.sent.total() + 2000, "holes take no room"
+    shelf.remove("acme/tiny")
+    assert not shelf.stored() and not model.path.exists()
+
+
+def test_layers_are_chosen_before_the_download(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+    weights = hub.folder / "acme" / "tiny" / "model.safetensors"
+    header = 8 + int.from_bytes(weights.read_bytes()[:8], "little")
+    layer, head = (count // 2 for count in (bytes_of(weights, 0), read_tensors(weights)["lm_head.weight"].nbytes))
+    free_memory(monkeypatch, 1.5 * layer + head)
+    files, layers = whole_or_first("acme/tiny", Compute())
+    assert layers == "0:1"
+    assert hub.sent["model.safetensors"] == weights.stat().st_size - bytes_of(weights, 1) >= header
+    hub.broken = True
+    assert whole_or_first("acme/tiny", Compute()) == (files, layers), "the headers tell it again"
+
+
+def test_a_disk_that_is_too_small(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+    def one(files: ModelFiles) -> range:
+        free = shutil.disk_usage(hub.folder)
+        monkeypatch.setattr(shutil, "disk_usage", lambda path: free._replace(free=1000))
+        return only(1)
+
+    with pytest.raises(ModelError, match=r"layer 1 of acme/tiny needs 1 MB, and .*; DSDP_HOME can name one"):
+        obtain_layers("acme/tiny", one)

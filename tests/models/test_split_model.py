@@ -1,0 +1,246 @@
+"""A target in parts has the bits of the whole one: every logit, whatever is cut where, and whoever is replaced."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from dsdplab.bench.random_models import write_random_model
+from dsdpmodels.base import BadRequest, ContextFull, ModelError, TargetBackend, TreeRequest
+from dsdpmodels.compute import ONE_THREAD, Compute
+from dsdpmodels.files.gguf_files import write_safetensors
+from dsdpmodels.files.layer_names import wanted
+from dsdpmodels.files.models_store import ModelFiles, locate
+from dsdpmodels.files.safetensors_files import read_tensors
+from dsdpmodels.loading import load_head, load_stage, load_target
+from dsdpmodels.parts.places import Places
+from dsdpmodels.parts.split import PartMissing
+from dsdproto.roles.work import RowsGiven, RowsWanted
+from tests.backend_models import ODD, SMALL, write_model
+from tests.models.test_backend_gguf import quantised
+from tests.support.tiny_gguf import llama_tensors, write_gguf
+from tests.test_backend_identity import campaign
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+
+
+class Group:
+    """All parts of a target in one process."""
+
+    def __init__(
+        self,
+        files: ModelFiles,
+        cuts: Sequence[int],
+        layers: int,
+        slots: int = 4096,
+        more: int = 0,
+        compute: Compute | None = None,
+    ) -> None:
+        """`more`: layers before its own that each stage has, and does not compute."""
+        parts = [range(*part) for part in zip(cuts, [*cuts[1:], layers])]
+        self.compute = compute or Compute(threads=1, cache_tokens=slots)
+        self.head = load_head(files, cuts[0], self.compute)
+        self.stages = [load_stage(files, range(part.start - more, part.stop), self.compute) for part in parts]
+        held = [self.head.held, *(stage.held for stage in self.stages)]
+        assert len({each.text for each in held}) == 1
+        self.lost: set[int] = set()
+        """parts that somebody else computes from now on"""
+        self.work: list[tuple[int, int, bool]] = []
+        """part, rows, and whether they were wanted"""
+        self.room = slots, min(each.max_context for each in held)
+        for stage, part in zip(self.stages, parts):
+            stage.make_room(*self.room, part)
+        digests = [digest for each in held[1:] for digest in each.digests[more:]]
+        self.target: TargetBackend = self.head.target(digests, len(self.stages), *self.room, self.ask)
+
+    def ask(self, wanted: RowsWanted) -> RowsGiven:
+        stage, work = self.stages[wanted.part], wanted.work
+        if wanted.part in self.lost:
+            self.lost.discard(wanted.part)
+            stage.make_room(*self.room)  # as one that has just come
+            return RowsGiven(b"", renewed=True)
+        self.work.append((wanted.part, len(work.slots), work.wanted))
+        rows = stage.compute(work.slots, work.parents, work.rows)
+        return RowsGiven(rows if work.wanted else b"")
+
+
+def check(files: ModelFiles, cuts: Sequence[int], layers: int, **sizes: int) -> Group:
+    """Chains, trees, prompts in pieces, several sessions at once, rollbacks."""
+    whole, group = load_target(files, compute=ONE_THREAD), Group(files, cuts, layers, **sizes)
+    assert group.target.profile == whole.profile, "either takes over from the other"
+    assert campaign(group.target, whole, seed=1, rounds=8, longest=90) > 50  # type: ignore[arg-type]
+    return group
+
+
+@pytest.mark.parametrize("options", ["", "q4"], ids=["sixteen bits", "four bits"])
+@pytest.mark.parametrize("cuts", [(1,), (1, 3)], ids=["two parts", "three parts"])
+def test_every_row_is_that_of_the_whole_model(tmp_path: Path, cuts: Sequence[int], options: str) -> None:
+    check(ModelFiles("llama", "random", write_model(tmp_path, SMALL), options=options), cuts, 4, slots=300)
+
+
+def test_a_width_with_padding_and_layers_that_two_have(tmp_path: Path) -> None:
+    check(ModelFiles("llama", "random", write_model(tmp_path, ODD)), (2,), 3, more=1)
+
+
+@pytest.mark.parametrize(
+    "family", ["qwen3", *(pytest.param(name, marks=pytest.mark.slow) for name in ("mistral", "qwen2"))]
+)
+def test_other_families(tmp_path: Path, family: str) -> None:
+    pytest.importorskip("transformers")
+    files = locate(str(write_random_model(family, tmp_path / family)))
+    check(files, (1,), 2)
+
+
+@pytest.mark.parametrize("cut", [1, 2])
+def test_parts_with_other_weights_keep_the_form_of_the_whole(tmp_path: Path, cut: int) -> None:
+    """Keys and values are stored in 16 bits where any layer has four-bit weights: also by a part that has none."""
+    from gguf import GGMLQuantizationType
+
+    matrices = {name: value for name, value in llama_tensors(layers=3).items() if value.ndim == 2}
+    kinds = {name: "Q4_1" if name.startswith("blk.2.") else "Q8_0" for name in matrices}
+    path = write_gguf(
+        tmp_path / "mixed.gguf",
+        layers=3,
+        tensors={name: quantised(value, kinds[name]) for name, value in matrices.items()},
+        raw={name: GGMLQuantizationType[kinds[name]] for name in matrices},
+    )
+    check(locate(str(path)), (cut,), 3)
+
+
+def test_the_test_model(tmp_path: Path) -> None:
+    check(ModelFiles("tm-1", "tm-1", options="s=3"), (5, 6), 16, slots=600, more=2)
+
+
+@pytest.mark.model
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["smollm2", "smollm2:q4"])
+def test_smollm2(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("DSDP_HOME")
+    files = locate(name)
+    whole, group = load_target(files, cache_tokens=512, compute=ONE_THREAD), Group(files, (11, 21), 30, 512)
+    assert group.target.profile == whole.profile
+    prompt = np.random.default_rng(4).integers(0, 49152, 40).tolist()
+    while group.target.prefill("s", prompt, 7) < len(prompt):
+        pass
+    request = TreeRequest("s", prompt, [5, 6, 7, 8, 9, 10], [0, 1, 1, 0, 4, 5])
+    ours, theirs = (target.score([request])[0] for target in (group.target, whole))
+    assert all(ours.row(node).tobytes() == theirs.row(node).tobytes() for node in range(7))
+
+
+def test_whoever_takes_a_lost_parts_place_is_told_what_it_needs(tmp_path: Path) -> None:
+    files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
+    whole, group = load_target(files, compute=ONE_THREAD), Group(files, (1, 2), 4)
+    prompts = {key: np.random.default_rng(key).integers(0, 512, 60).tolist() for key in range(2)}
+    draft = ([5, 6, 7], [0, 1, 1])
+
+    def same(key: int) -> bool:
+        request = TreeRequest(key, prompts[key], *draft)
+        ours, theirs = (target.score([request])[0] for target in (group.target, whole))
+        return all(ours.row(node).tobytes() == theirs.row(node).tobytes() for node in range(4))
+
+    assert same(0) and same(1)
+    for lost in ({0}, {1}, {0, 1}):
+        for key in prompts:
+            prompts[key] += [5, 6, 9]  # two of the draft, and another
+        group.lost, group.work = set(lost), []
+        assert same(0)
+        fed = [(part, rows) for part, rows, wanted in group.work if not wanted]
+        assert fed == [(part, len(prompts[0]) - 1) for part in sorted(lost)], "no row of the other session, none twice"
+        group.work.clear()
+        assert same(1)
+        assert sum(not wanted for *_, wanted in group.work) == len(lost)
+
+
+def test_it_is_lost_again_while_it_is_told(tmp_path: Path) -> None:
+    files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
+    whole, group = load_target(files, compute=ONE_THREAD), Group(files, (2,), 4)
+    prompt = np.random.default_rng(3).integers(0, 512, 600).tolist()
+    group.target.prefill("s", prompt, 600)
+    group.lost, answer, told = {0}, group.ask, []
+
+    def ask(wanted: RowsWanted) -> RowsGiven:
+        if not wanted.work.wanted:
+            told.append(len(wanted.work.slots))
+            if len(told) == 2:
+                group.lost = {0}
+        return answer(wanted)
+
+    group.target._engine.model._ask = ask  # type: ignore[attr-defined]
+    ours, theirs = (target.score([TreeRequest("s", [*prompt, 1])])[0].row(0) for target in (group.target, whole))
+    assert ours.tobytes() == theirs.tobytes() and told == [256, 256, 256, 256, 88]
+
+
+def test_a_part_that_nobody_computes_fails_the_sessions_that_need_it(tmp_path: Path) -> None:
+    files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
+    whole, group = load_target(files, compute=ONE_THREAD), Group(files, (2,), 4)
+    model: Any = group.target._engine.model  # type: ignore[attr-defined]
+    request, answer = TreeRequest("s", [1, 2, 3], [4], [0]), model._ask
+    group.target.score([request])
+    model._ask = lambda wanted: RowsGiven(b"", error="layers 2 to 4 lay on paul, which is gone")
+    with pytest.raises(PartMissing, match="lay on paul"):
+        group.target.score([TreeRequest("s", [1, 2, 3, 4, 5])])
+    model._ask = answer
+    ours, theirs = (target.score([request])[0].row(1) for target in (group.target, whole))
+    assert ours.tobytes() == theirs.tobytes()
+
+
+def test_a_part_reads_its_own_tensors_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The others may as well be missing from the file, as on a machine that fetched only its part."""
+    whole = write_model(tmp_path / "whole", SMALL)
+    expected = load_target(ModelFiles("llama", "random", whole), compute=ONE_THREAD)
+    head = load_head(_without_others(whole, tmp_path / "head", range(2)), 2, ONE_THREAD)
+    stage = load_stage(_without_others(whole, tmp_path / "stage", range(2, 4)), range(2, 4), ONE_THREAD)
+
+    def ask(wanted: RowsWanted) -> RowsGiven:
+        return RowsGiven(stage.compute(wanted.work.slots, wanted.work.parents, wanted.work.rows))
+
+    target = head.target(stage.held.digests, 1, stage.held.slots, stage.held.max_context, ask)
+    request = TreeRequest("s", [1, 2, 3])
+    assert target.profile == expected.profile
+    assert target.score([request])[0].row(0).tobytes() == expected.score([request])[0].row(0).tobytes()
+
+
+def _without_others(model: Path, copy: Path, part: range) -> ModelFiles:
+    """The model with zeros in place of all tensors that a part has no use for."""
+    shutil.copytree(model, copy)
+    tensors = read_tensors(model / "model.safetensors")
+    kept = {name: value if wanted(name, part) else np.zeros_like(value) for name, value in tensors.items()}
+    write_safetensors(copy / "model.safetensors", kept)
+    return ModelFiles("llama", "random", copy)
+
+
+@pytest.mark.parametrize(
+    ("slots", "parents", "says"),
+    [
+        ([9], [9], "outside 0 to 7"), ([-1], [0], "outside 0 to 7"), ([1, 1], [1, 1], "the same slot"),
+        ([2], [3], "nothing was computed"), ([2, 3], [3, 3], "nothing was computed"), ([], [], "at least one"),
+        ([1], [], "one of each"),
+    ],
+)  # fmt: skip
+def test_a_stage_refuses_what_it_cannot_compute(slots: list[int], parents: list[int], says: str) -> None:
+    places = Places(8, 4)
+    places.put([0], [0])
+    with pytest.raises(BadRequest, match=says):
+        places.put(slots, parents)
+    assert places.positions.tolist() == [0] + [-1] * 7
+
+
+def test_a_path_is_no_longer_than_the_context() -> None:
+    places = Places(8, 3)
+    assert places.put([4, 2, 7, 1], [4, 4, 2, 2]).tolist() == [0, 1, 2, 2]
+    with pytest.raises(ContextFull, match="position 3 is beyond max_context 3"):
+        places.put([0], [7])
+
+
+def test_layers_that_a_model_does_not_have(tmp_path: Path) -> None:
+    files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
+    with pytest.raises(ModelError, match="has layers 0 to 4, not 2 to 5"):
+        load_stage(files, range(2, 5))

@@ -1,0 +1,86 @@
+"""Spot checks between real nodes: status, log and figures name a verifier that says other tokens."""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from dsdproto.identity import node_id_text
+from dsdproto.registry import Role
+from dsdproto.roles.leader import LeaderConfig
+from reference_nodes._names import machine_name
+from reference_nodes.cli.main import main
+from reference_nodes.cli.options import share
+from reference_nodes.cli.status_command import _text
+from reference_nodes.client import open_session
+from reference_nodes.http.metrics import Metrics
+from reference_nodes.node import Node, open_node
+from reference_nodes.notices import notices
+from reference_nodes.status import status_document
+from tests.core.test_audits import lies
+from tests.live import Town, contract, in_trio
+
+
+@pytest.fixture
+def town(tmp_path: Path) -> Town:
+    return Town.found(tmp_path)
+
+
+def make_liar(node: Node, seeds: set[int]) -> None:
+    executor: Any = node.host.executors[Role.VERIFIER]
+    executor.run = lies(executor.run, seeds)
+
+
+async def until_named(leader: Node, code: str) -> str:
+    """Wait for a notice of that kind; its text."""
+    while not (found := [notice.text for notice in notices(leader) if notice.code == code]):
+        await trio.sleep(0.01)
+    return found[0]
+
+
+@in_trio
+async def test_a_verifier_that_lies_is_named_to_people_and_monitors(town: Town) -> None:
+    leading = town.config(Role.LEADER, Role.CLIENT, leader=LeaderConfig(audit=1.0))
+    async with open_node(leading) as leader:
+        verifying = {"peers": (str(leader.address),), "host": None}
+        async with open_node(town.config(Role.VERIFIER, **verifying)) as liar:
+            make_liar(liar, {11})
+            await leader.wait_for(Role.VERIFIER)
+            assert "no two verifiers" in await until_named(leader, "answers-not-checked")
+            for seed in (10, 11):
+                async with open_session(leader, contract(30, 0.8, seed=seed), followers=1) as session:
+                    await session.finish()
+            async with open_node(town.config(Role.VERIFIER, **verifying)):
+                text = await until_named(leader, "verifiers-disagree")
+                name = machine_name(liar, liar.node_id)
+                assert f"{name} " in text and "position 5 " in text
+                async with open_node(town.config(Role.VERIFIER, **verifying)):
+                    text = await until_named(leader, "verifier-says-other-tokens")
+                    assert f"the verifier {name} " in text
+                    book = leader.host.machine.roles[Role.LEADER].audits  # type: ignore[attr-defined]
+                    while book.waiting or book.running:
+                        await trio.sleep(0.01)
+                    document = status_document(leader)
+                    figures = Metrics(leader).text().decode()
+    audits = document["leader"]["audits"]
+    (of_liar,) = audits["verifiers"]
+    assert (of_liar["node"], of_liar["checked"], of_liar["wrong"]) == (node_id_text(liar.node_id), 2, 1)
+    (found,) = audits["contradictions"]
+    assert found["wrong"] == found["said_by"] == of_liar["node"] and found["said"] != found["own"]
+    assert [notice["code"] for notice in document["notices"]] == ["verifier-says-other-tokens"]
+    shown = _text({**document, "asked_at": "here"})
+    assert "100 % of the answers by another verifier" in shown and "2 checked, wrong once" in shown
+    assert 'dsdp_audits_wrong{verifier="' in figures
+
+
+def test_a_share_is_a_part_of_a_whole(capsys: pytest.CaptureFixture[str]) -> None:
+    assert [share("0.02"), share("0"), share("1")] == [0.02, 0.0, 1.0]
+    for wrong in ("2", "-0.1", "nan", "2%"):
+        with pytest.raises(argparse.ArgumentTypeError, match="no number from 0 to 1"):
+            share(wrong)
+    assert main(["serve", "--roles", "verifier", "--model", "tm-1:v=512,s=7", "--audit", "0.1"]) == 2
+    assert "--audit is for a leader" in capsys.readouterr().err

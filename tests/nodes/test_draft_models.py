@@ -1,0 +1,339 @@
+"""Which models draft for a target, found on this machine, in its family or at a hub, and chosen by trying them."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from contextlib import AsyncExitStack
+from importlib import import_module
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from huggingface_hub import constants
+
+from dsdpmodels import memory
+from dsdpmodels.compute import ONE_THREAD, Compute
+from dsdpmodels.files.models_store import ModelError, locate, locate_text
+from dsdpmodels.files.tokens import vocabulary_of
+from dsdpmodels.obtaining import obtain
+from dsdpmodels.room import wanted
+from dsdproto.registry import Role
+from reference_nodes.client import open_session
+from reference_nodes.draft_models import candidates, forecast, size_of, size_of_files, speedup, survey, usual
+from reference_nodes.draft_models import families as table
+from reference_nodes.draft_models import trial as trials
+from reference_nodes.draft_models.estimates import AGREEMENT
+from reference_nodes.draft_models.families import Family, Member, family_of
+from reference_nodes.draft_models.gains import MOST_DRAFTS, DraftCost
+from reference_nodes.draft_models.here import published
+from reference_nodes.draft_models.sizes import size_of_config
+from reference_nodes.draft_models.trial import Said, Tried
+from reference_nodes.node import open_node
+from reference_nodes.runtime.offers import load_drafter
+from reference_nodes.up.cluster import Cluster, cluster_of
+from reference_nodes.up.trial import weigh
+from reference_nodes.up.trying import explore, first_draft
+from tests.live import TARGET, Brake, Town, drafter, in_trio
+from tests.support.hub_server import allow_only, serving
+from tests.support.tiny_hf import tokenizer_json, write_folder
+
+ENDLESS = {"eos_token_id": None}
+"""For random models, which would end their answers at any moment."""
+
+
+@pytest.fixture(autouse=True)
+def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """One without models."""
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
+    return tmp_path
+
+
+def cached(name: str, **fields: Any) -> Path:
+    """A tiny Llama in the cache of the hub, as if it had been fetched."""
+    folder = Path(constants.HF_HUB_CACHE) / f"models--{name.replace('/', '--')}"
+    (folder / "refs").mkdir(parents=True)
+    (folder / "refs" / "main").write_text("c")
+    return write_folder(folder / "snapshots" / "c", **fields)
+
+
+# ---------------------------------------------------------------- sizes and names
+
+
+def test_a_configuration_says_how_large_a_model_is() -> None:
+    known = size_of("smollm2")
+    assert known is not None and known.parameters == pytest.approx(134_515_008, rel=0.001)
+    four = size_of("smollm2:q4")
+    assert four is not None and four.read == pytest.approx(known.read * 4.5 / 16)
+    # Mixtral 8x7B: 46.7 billion parameters, of which a token goes through 12.9.
+    mixture = size_of_config(
+        {"num_hidden_layers": 32, "hidden_size": 4096, "vocab_size": 32000, "num_attention_heads": 32,
+         "num_key_value_heads": 8, "intermediate_size": 14336, "num_local_experts": 8, "num_experts_per_tok": 2}
+    )  # fmt: skip
+    assert mixture is not None
+    assert (mixture.parameters, mixture.active) == (pytest.approx(46.7e9, rel=0.01), pytest.approx(12.8e9, rel=0.01))
+    assert size_of_config({"vocab_size": 5}) is None
+
+
+@pytest.mark.parametrize(
+    ("name", "billions", "bits"),
+    [("Qwen/Qwen3-8B", 8, 16), ("a/Llama-3.1-70B-GGUF:Q4_K_M", 70, 4.5), ("b/x-360M-it", 0.36, 16), ("b/phi-4", 0, 0)],
+)
+def test_a_name_says_what_nobody_has_fetched(name: str, billions: float, bits: float) -> None:
+    found = size_of(name)
+    assert (0, 0) if found is None else (found.parameters / 1e9, found.bits) == (billions, bits)
+    assert (found is None) == (billions == 0)
+
+
+def test_families_by_name_or_by_vocabulary() -> None:
+    for name, member in {
+        "HuggingFaceTB/SmolLM2-1.7B-Instruct": "smollm2:q4",
+        "meta-llama/Llama-3.3-70B-Instruct": "unsloth/Llama-3.2-1B-Instruct:q4",
+        "Qwen/Qwen2.5-14B-Instruct": "Qwen/Qwen2.5-0.5B-Instruct:q4",
+        "Qwen/Qwen2.5-Coder-14B-Instruct": "Qwen/Qwen2.5-Coder-0.5B-Instruct:q4",
+        "unsloth/Qwen3-30B-A3B-GGUF:Q8_0": "Qwen/Qwen3-0.6B:q4",
+        "ollama:qwen3.6:35b": "Qwen/Qwen3.5-0.8B",
+        "google/gemma-3-27b-it": "unsloth/gemma-3-270m-it",
+        "ollama:granite4:tiny-h": "ibm-granite/granite-4.0-350m",
+    }.items():
+        family = family_of(name)
+        assert family is not None and family.members[-1].name == member
+    assert family_of("google/gemma-3n-E4B-it") is None
+    assert family_of("my-finetune", 128256) == family_of("meta-llama/Llama-3.1-8B")
+    assert family_of("my-finetune", 248320) == family_of("Qwen/Qwen3.8-27B")
+    assert family_of("NVIDIA-Nemotron-3-Nano-30B-A3B", 131072) != family_of("Devstral-Small-2"), "other special tokens"
+
+
+def test_a_mixture_gets_no_drafter_that_is_as_slow_as_itself() -> None:
+    large = "unsloth/gemma-4-E2B-it-GGUF:Q4_K_M"
+    for size, suits in (("31B", True), ("26B-A4B", False), ("E4B", False)):
+        assert (large in [each.name for each in candidates(f"a/gemma-4-{size}-it-GGUF:Q4_K_M")]) == suits
+
+
+def test_a_member_comes_in_the_form_that_runs_here(monkeypatch: pytest.MonkeyPatch) -> None:
+    file, folder = "unsloth/Qwen3.5-0.8B-GGUF:Q4_K_M", "Qwen/Qwen3.5-0.8B"
+    targets = "Qwen/Qwen3.8-27B", "a/Qwen3.8-27B-GGUF", "ollama:qwen3.8:27b", "Qwen3.8-27B-UD-Q4_K_XL"
+    for missing, names in (("", [folder, *[file] * 3]), ("torch", [file] * 4), ("xllamacpp", [folder] * 4)):
+        monkeypatch.setattr("dsdpmodels.choice.find_spec", missing.__ne__)
+        assert [candidates(target)[0].name for target in targets] == names
+
+
+# ---------------------------------------------------------------- candidates
+
+
+def test_small_relatives_on_this_machine_come_first(machine: Path) -> None:
+    cached("acme/small", seed=1)
+    cached("acme/other", vocab_size=900)
+    other = locate("acme/other").path
+    assert other is not None
+    text = tokenizer_json()
+    text["model"]["vocab"]["extra"] = len(text["model"]["vocab"])
+    (other / "tokenizer.json").write_text(json.dumps(text))
+    target = write_folder(machine / "big", num_hidden_layers=2)
+    found = candidates(str(target))
+    assert [each.name for each in found] == [f"{target}:q4", "acme/small:q4", "ngram", "ngram:3-1"]
+    assert all(each.fetched and each.same_words for each in found)
+
+
+def test_any_target_with_a_tokenizer_has_a_drafter_by_way_of_text(machine: Path) -> None:
+    names = {each.name: each for each in candidates("acme/Unknown-7B-chat")}
+    assert list(names) == ["smollm2:q4", "ngram", "ngram:3-1"]
+    assert not names["smollm2:q4"].fetched and not names["smollm2:q4"].same_words
+    assert [each.name for each in candidates(str(machine / "nothing.gguf"))] == ["ngram", "ngram:3-1"]
+
+
+def test_what_is_gated_is_no_default(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert usual("Qwen/Qwen3-8B")[0] == "Qwen/Qwen3-0.6B:q4"
+    family = Family(re.compile("Qwen3"), frozenset(), (Member("Qwen/Qwen3-0.6B:q4", 596_049_920, gated=True),))
+    monkeypatch.setattr(table, "FAMILIES", (family,))
+    assert candidates("Qwen/Qwen3-8B")[0].name == "Qwen/Qwen3-0.6B:q4" and usual("Qwen/Qwen3-8B")[0] == "smollm2:q4"
+
+
+def test_the_next_one_drafts_where_the_best_cannot(
+    machine: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """It cannot be fetched, the user's engine does not take it, or it fits alone and not beside the target."""
+    monkeypatch.setattr(import_module("reference_nodes.draft_models.estimates"), "LEAST_SECONDS", 0.0)
+    target = str(write_folder(machine / "big"))
+    family = Family(re.compile("big"), frozenset(), (Member("acme/away", 1000),))
+    monkeypatch.setattr(table, "FAMILIES", (family,))
+    assert usual(target)[0] == "acme/away" and first_draft(target)[0] == f"{target}:q4"
+    assert "note: no drafts from acme/away: " in capsys.readouterr().err
+    assert first_draft(target, compute=Compute("llama.cpp"))[0] == "ngram"
+    for name in ("free_bytes", "reachable_bytes"):
+        monkeypatch.setattr(memory, name, lambda: wanted(locate(target), target).bytes() + 1)
+    assert first_draft(target)[0] == "ngram" and "of memory" in capsys.readouterr().err
+
+
+def test_a_machine_of_its_own_drafts_with_a_larger_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On the target's own machine they take each other's time."""
+    monkeypatch.setattr(import_module("reference_nodes.draft_models.candidates"), "is_here", lambda name: True)
+    target = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
+    assert usual(target)[0] == "smollm2:q4"
+    assert usual(target, apart=True)[0] == "HuggingFaceTB/SmolLM2-360M-Instruct:q4"
+
+
+def test_a_small_target_is_not_drafted_by_its_own_copy_on_its_own_machine() -> None:
+    assert usual("smollm2-360m")[0] == "smollm2:q4"
+
+
+def test_a_target_in_four_bits_is_promised_less() -> None:
+    """Its further rows cost more. By its published name it is the same model, which must not decide."""
+    whole, four = (max(each.expected for each in candidates(f"smollm2-1.7b{kind}")) for kind in ("", ":q4"))
+    assert four < 0.75 * whole
+
+
+def test_the_guide_says_what_the_program_says() -> None:
+    """docs/models.md has a table for people who look for a pair."""
+    guide = (Path(__file__).parents[2] / "docs" / "models.md").read_text("utf-8")
+    rows = re.findall(r"^\| `(\S+)` \| `(\S+)` \| ([\d.]+) \| (counted|assumed) \|$", guide, re.MULTILINE)
+    assert len(rows) == 12
+    for target, name, gain, how in rows:
+        first = max(candidates(target), key=lambda each: each.expected)
+        assert (first.name, f"{first.expected:.1f}") == (name, gain)
+        assert (how == "counted") == ((published(target), name) in AGREEMENT)
+
+
+def test_a_round_bounds_the_speedup() -> None:
+    """At the most all drafts are right, and cost nothing."""
+    assert speedup(DraftCost(1.0, 0.0), 1.0, 0.0) == MOST_DRAFTS + 1
+    assert speedup(DraftCost(0.5, 0.0), 1.0, 0.0) <= 2.0
+    slow = DraftCost(0.9, 0.5)
+    assert speedup(slow, 1.0, 0.0, shared=True) < speedup(slow, 1.0, 0.0)
+    assert speedup(slow, 1.0, (1.0, 50.0)) == 1.0
+
+
+# ---------------------------------------------------------------- without the target's weights
+
+
+def test_a_target_is_timed_before_it_is_fetched(machine: Path) -> None:
+    target = write_folder(machine / "big")
+    (target / "model.safetensors").unlink()
+    files = locate_text(str(target))
+    found = forecast(files, size_of_files(files), ONE_THREAD)
+    assert found.seconds > 0 and len(found.rows) == MOST_DRAFTS + 1
+    assert list(found.rows) == sorted(found.rows) and found.rows[0] == 1.0
+    with pytest.raises(ModelError, match="how large it is"):
+        forecast(files, None, ONE_THREAD)
+
+
+@in_trio
+async def test_a_drafter_needs_no_weights_of_its_target(tmp_path: Path) -> None:
+    whole, town = write_folder(tmp_path / "whole", **ENDLESS), Town.found(tmp_path / "town")
+    (cached("acme/served") / "model.safetensors").unlink()  # as a client leaves it
+    loaded = load_drafter("ngram", "acme/served")
+    assert (loaded.offer.vocabulary_size, loaded.offer.vocabulary_digest) == vocabulary_of(locate(str(whole)))
+    async with AsyncExitStack() as stack:
+        roles = (Role.LEADER, Role.VERIFIER, Role.CLIENT)
+        leader = await stack.enter_async_context(open_node(town.config(*roles, target=str(whole), compute=ONE_THREAD)))
+        Brake(leader)
+        mine = town.config(
+            Role.DRAFTER, draft=f"{whole}:q4", draft_for="acme/served", host=None, peers=(str(leader.address),)
+        )
+        await stack.enter_async_context(open_node(mine))
+        await leader.wait_for(Role.DRAFTER)
+        contract = _contract(whole, 40)
+        async with open_session(leader, contract) as session:
+            async for _ in session:
+                pass
+        assert session.result is not None and session.result.stats is not None
+        assert session.result.stats.accepted > 0
+
+
+def _contract(folder: Path, tokens: int) -> Any:
+    from reference_nodes.client import make_contract
+
+    return make_contract(vocabulary_of(locate(str(folder))), (5, 9, 200), max_tokens=tokens)
+
+
+# ---------------------------------------------------------------- chosen by trying
+
+
+@pytest.fixture
+def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every draft token takes the same time: what is right decides."""
+    monkeypatch.setattr(trials, "time", SimpleNamespace(perf_counter=lambda: 0.0))
+
+
+@pytest.mark.usefixtures("at_once")
+@in_trio
+async def test_in_a_cluster_of_the_test_model_the_best_drafter_wins(tmp_path: Path) -> None:
+    town = Town.found(tmp_path / "town")
+    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader:
+        peers = (str(leader.address),)
+        part, found = await explore(town.identity(), peers, None, None, None, ONE_THREAD, drafts_only=True)
+    assert (part.model, part.draft_model) == (TARGET, drafter(1, 0.8))
+    assert found is not None and [draft.name for draft in found.drafts] == [
+        drafter(1, 0.8), drafter(2, 0.6), drafter(3, 0.0)
+    ]  # fmt: skip
+
+
+@pytest.mark.usefixtures("at_once")
+@in_trio
+async def test_beside_a_tiny_llama_the_relative_that_guesses_right_wins(tmp_path: Path) -> None:
+    """The target's files are on the leader's machine alone: a model with its vocabulary speaks for it."""
+    town, target = Town.found(tmp_path / "town"), write_folder(tmp_path / "of-the-leader", seed=7, **ENDLESS)
+    cached("acme/wrong", seed=1, **ENDLESS)
+    cached("acme/right", seed=7, num_hidden_layers=2, rms_norm_eps=1.1e-5, **ENDLESS)
+    config = town.config(Role.LEADER, Role.VERIFIER, target=str(target), compute=ONE_THREAD)
+    async with open_node(config) as leader:
+        shutil.move(target, tmp_path / "gone")
+        part, found = await explore(
+            town.identity(), (str(leader.address),), None, None, None, ONE_THREAD, drafts_only=True
+        )
+    assert part.draft_model == "acme/right:q4"
+    assert found is not None and {draft.name for draft in found.drafts} >= {"acme/right:q4", "acme/wrong:q4"}
+
+
+def test_a_small_relative_is_fetched_where_it_promises_more(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The one that asks for consent first is passed over, with a word."""
+    hub = machine / "hub"
+    for name in ("acme/gated-tiny", "acme/free-tiny"):
+        write_folder(hub / name, seed=7, **ENDLESS)
+    members = (Member("acme/gated-tiny", 400, gated=True), Member("acme/free-tiny", 500))
+    family = Family(re.compile("acme-family"), frozenset(), members)
+    monkeypatch.setattr(table, "FAMILIES", (family,))
+    wide = {"hidden_size": 4096, "intermediate_size": 14336, "num_hidden_layers": 32}
+    target = write_folder(machine / "acme-family", **wide, **ENDLESS)
+    (target / "model.safetensors").unlink()
+    contract = SimpleNamespace(prompt=(5, 9), sampling=_contract(target, 5).sampling)
+    said: list[str] = []
+    with serving(hub) as server:
+        server.gated.add("acme/gated-tiny")
+        allow_only(monkeypatch, server.url)
+        tried = survey(str(target), Said(contract, (7, 8, 9, 10)), ONE_THREAD, said.append, obtain)  # type: ignore[arg-type]
+    assert "acme/free-tiny:q4" in [each.name for each in tried]
+    assert any("acme/gated-tiny is left out" in line and "consent" in line for line in said), said
+
+
+# ---------------------------------------------------------------- a third machine
+
+
+def test_a_third_machine_takes_what_adds_most() -> None:
+    """``alike`` is the best alone, but is right where the cluster's drafter is; ``else`` is right elsewhere."""
+    half = tuple(number % 2 == 0 for number in range(30))
+    tried = [
+        Tried("there", 0.001, half),
+        Tried("alike", 0.001, (*half[:28], True, True)),
+        Tried("else", 0.001, tuple(number % 4 == 1 for number in range(30))),
+    ]
+    here = SimpleNamespace(seconds=0.1, rows=(1.0, 1.0))
+    costs = weigh(0.1, here, tried, Cluster(drafting=("there",)))  # type: ignore[arg-type]
+    assert max(costs.added, key=lambda name: costs.added[name]) == "else" and "there" not in costs.added
+    alone = weigh(0.1, here, tried, Cluster())  # type: ignore[arg-type]
+    assert not alone.added and alone.drafts["alike"].acceptance > alone.drafts["else"].acceptance
+
+
+def test_what_a_leader_tells_is_taken_with_care() -> None:
+    document = {
+        "links": [{"roles": ["drafter", "voter"], "models": ["small"]}, {"roles": ["client"], "models": []}, 5],
+        "leader": {"paces": [{"crowd": 0.4, "forwards_ms": {"1": 100.0, "5": 120.0, "9": 180.0}}, "x"]},
+    }
+    cluster = cluster_of(document, "big")
+    assert (cluster.drafting, cluster.crowd) == (("small",), 0.4)
+    assert cluster.rows == pytest.approx((1.0, 1.05, 1.1, 1.15, 1.2, 1.35, 1.5, 1.65, 1.8))
+    strange: list[dict[str, Any]] = [{}, {"links": 3, "leader": []}, {"leader": {"paces": [{"forwards_ms": {"a": 1}}]}}]
+    assert all(cluster_of(each, "big") == Cluster() for each in strange)

@@ -1,0 +1,134 @@
+"""Drafts for an engine that waits for nobody: the board that both sides share, and a node behind it."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import trio
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from dsdproto.registry import Role
+from dsdproto.sampling.adjust import parameters_from_floats
+from dsdproto.wire.parameters import encode_parameters
+from reference_nodes.config import NodeConfig
+from reference_nodes.engine import Drafts, Request
+from reference_nodes.engine.board import WIDTH, Board, drafts_in
+from reference_nodes.engine.drafts import HISTORY
+from reference_nodes.node import open_node
+from tests.cluster import alone
+from tests.live import contract, drafter, in_trio, vocabulary
+
+MOST = 5
+
+
+def history_of(stream: list[int]) -> np.ndarray:
+    """The last tokens of one stream, as :meth:`Drafts.step` takes them."""
+    return np.array([([-1] * HISTORY + stream)[-HISTORY:]], np.int64)
+
+
+@given(st.data())
+@settings(max_examples=60, deadline=None)
+def test_what_is_read_goes_on_from_what_was_said(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject) -> None:
+    board = Board(tmp_path_factory.mktemp("board") / "b", 3, create=True)
+    chain = data.draw(st.lists(st.integers(0, 2), max_size=WIDTH))
+    base = data.draw(st.integers(1, 40))
+    board.publish(1, 7, base, tuple(chain))
+    said = data.draw(st.lists(st.integers(0, 2), max_size=20))
+    ends, history = np.array([base + len(said)]), history_of(said)
+    tokens, counts = drafts_in(board.chains(np.array([1]), np.array([7])), ends, history, MOST)
+    right = chain[len(said) :][:MOST] if said == chain[: len(said)] and len(said) <= HISTORY else []
+    assert tokens[0, : counts[0]].tolist() == right
+    assert drafts_in(board.chains(np.array([1]), np.array([6])), ends, history, MOST)[1] == 0
+
+
+def drafts_for(most: int = MOST, slots: int = 2, **config: object) -> Drafts:
+    size, digest = vocabulary()
+    offer = {"name": "engine", "vocabulary_size": size, "vocabulary_digest": digest.hex(), "max_context": 4096}
+    return Drafts({"plain_loopback": True, **config}, offer, most, slots)
+
+
+@pytest.mark.parametrize("weighs", [{}, {"presence": 1.5, "repetition": 1.5, "bias": {7: -9.0}}])
+@in_trio
+async def test_a_node_drafts_for_an_engine_and_its_death_changes_nothing(weighs: dict[str, Any]) -> None:
+    """Whatever the engine weighs besides: a drafter that knows the target is never wrong."""
+    asked = encode_parameters(parameters_from_floats(**weighs)) if weighs else None
+    terms = replace(contract(max_tokens=200), parameters=asked)
+    stream = list(alone(terms))
+    config = NodeConfig(roles=(Role.DRAFTER,), draft=drafter(1, 1.0), plain_loopback=True)
+    async with open_node(config) as node:
+        drafts = drafts_for(peers=[node.address])
+        try:
+            request = Request(terms.prompt, terms.max_tokens, weighs=weighs)
+            slot = drafts.begin(request)
+            assert slot is not None
+            spoken, accepted = list(terms.prompt), 0
+            # An engine has a forward to compute meanwhile; here it goes on when drafts are there.
+            while accepted < 3 * MOST:
+                said, told = stream[len(spoken) - len(terms.prompt) :][:1], 0
+                spoken += said
+                while not told:
+                    tokens, counts = drafts.step(np.array([slot]), [said], np.array([len(spoken)]), history_of(spoken))
+                    said, told = [], int(counts[0])
+                    await trio.sleep(0.001)
+                done = len(spoken) - len(terms.prompt)
+                assert tokens[0, :told].tolist() == stream[done : done + told]
+                accepted += told
+            drafts.process.kill()
+            drafts.process.wait()
+            for _ in range(2):
+                _, counts = drafts.step(np.array([slot]), [[1]], np.array([len(spoken)]), history_of(spoken))
+                assert not drafts.alive and counts.tolist() == [0]
+            assert drafts.begin(request) is None
+            drafts.end(slot)
+        finally:
+            drafts.close()
+
+
+def test_how_far_the_node_is_behind() -> None:
+    drafts = drafts_for()
+    try:
+        slots = np.array([drafts.begin(Request([1], 5)) for _ in range(2)])
+        drafts._board.publish(slots[0], 1, 5, ())
+        drafts._board.publish(slots[1], 0, 5, ())  # of a session before
+        assert drafts.behind(slots, np.array([9, 9])).tolist() == [4, 0]
+    finally:
+        drafts.close()
+
+
+def test_requests_beyond_its_slots_go_without() -> None:
+    drafts = drafts_for(slots=1)
+    try:
+        assert [drafts.begin(Request([1], 5)) for _ in range(2)] == [0, None]
+        drafts.end(0)
+        assert drafts.begin(Request([1], 5)) == 0
+    finally:
+        drafts.close()
+    assert not Path(json.loads(drafts.process.args[-1])["board"]).exists()  # type: ignore[index]
+
+
+FORKED = """
+import os, sys
+from tests.nodes.test_engine_drafts import drafts_for
+drafts = drafts_for()
+if os.fork() == 0:
+    drafts.close()
+    print(drafts.alive, drafts.process.stdin.closed, flush=True)
+    sys.exit()
+os.wait()
+print(drafts.alive, drafts.process.poll(), drafts._board.rows.shape, os.path.isdir(drafts._clean_up.peek()[2][0]))
+drafts.close()
+"""
+
+
+def test_a_process_that_the_engine_forks_off_leaves_the_node_alone() -> None:
+    command = [sys.executable, "-W", "ignore", "-c", FORKED]
+    done = subprocess.run(command, capture_output=True, text=True, cwd=Path(__file__).parents[2], timeout=60)
+    assert done.stdout.splitlines() == ["False True", "True None (2, 67) True"], done.stderr

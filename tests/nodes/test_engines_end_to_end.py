@@ -1,0 +1,52 @@
+"""Models that only llama.cpp or PyTorch computes, from `dsdp demo` to the same text as the target alone."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from dsdplab.bench.random_models import write_random_model
+from dsdpmodels.files.models_store import locate
+from dsdpmodels.loading import load_target
+from tests.support.tiny_gguf import write_gguf
+
+HANG = 240.0
+
+
+@pytest.fixture
+def smollm3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A tiny SmolLM3 with a tokenizer."""
+    pytest.importorskip("xllamacpp")
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+    return write_gguf(tmp_path / "tiny-smollm3.gguf", family="smollm3", layers=2, seed=4)
+
+
+def test_the_demo_serves_a_file_of_another_architecture(smollm3: Path) -> None:
+    found = demo(smollm3)
+    assert found["model"] == "tiny-smollm3" and "llama.cpp" in found["profile"]
+    assert load_target(locate(str(smollm3))).profile.text == found["profile"]
+
+
+@pytest.mark.slow
+def test_the_demo_serves_a_folder_of_another_architecture(tmp_path: Path) -> None:
+    pytest.importorskip("transformers")
+    folder = write_random_model("phi3", tmp_path / "tiny-phi3")
+    found = demo(folder)
+    assert found["model"] == "tiny-phi3" and "torch" in found["profile"]
+    assert load_target(locate(str(folder))).profile.text == found["profile"]
+
+
+def demo(model: Path) -> dict[str, Any]:
+    command = [sys.executable, "-m", "reference_nodes.cli.main", "demo", "--model", str(model), "--drafters", "ngram"]
+    command += ["--max-tokens", "48", "--repeat", "1", "--no-mdns", "--json"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=HANG, env=os.environ, check=False)
+    assert done.returncode == 0, done.stderr
+    found: dict[str, Any] = json.loads(done.stdout)
+    assert found["identical"] is True and found["tokens"] == 48 and found["drafted"] > 0
+    return found

@@ -1,0 +1,109 @@
+"""``dsdp models``, and what a client has of a model that it never pulled."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from dsdpmodels.files.models_store import ModelError, locate, locate_text
+from dsdpmodels.files.tokens import Text, vocabulary_of
+from reference_nodes.cli.main import main
+from reference_nodes.up.found import Found
+from reference_nodes.up.memory import Memory, keep
+from tests.support.hub_server import allow_only, serving
+from tests.support.tiny_gguf import write_gguf
+from tests.support.tiny_hf import write_folder
+
+
+@pytest.fixture
+def empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from huggingface_hub import constants
+
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
+
+
+def said(capsys: pytest.CaptureFixture[str], *words: str) -> str:
+    assert main(["models", *words]) == 0
+    return capsys.readouterr().out
+
+
+@pytest.mark.usefixtures("empty")
+def test_list_explain_remove(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert said(capsys).startswith("no models yet: dsdp pull smollm2")
+    path = str(write_gguf(tmp_path / "m.gguf"))
+    text = said(capsys, path)
+    assert "LlamaForCausalLM" in text and "own: the model is of the Llama type" in text and "F32 100 %" in text
+    assert path in said(capsys) and json.loads(said(capsys, "--json"))[0]["model"] == path
+    assert said(capsys, path, "--remove").startswith(f"{path} is removed, ")
+    assert said(capsys).startswith("no models yet")
+    assert "tm-1" in said(capsys, "tm-1")
+    folder = write_folder(tmp_path / "phi3", architectures=["Phi3ForCausalLM"], model_type="phi3")
+    monkeypatch.setattr("dsdpmodels.choice.find_spec", lambda name: None)
+    assert main(["models", str(folder), "--json"]) == 1, "its engine is not installed"
+    found = json.loads(capsys.readouterr().out)
+    assert found["engine"] is None and "architectures is ['Phi3ForCausalLM']" in found["why"]
+    assert found["architecture"] == "Phi3ForCausalLM" and found["stop_tokens"] == [2]
+
+
+@pytest.mark.usefixtures("empty")
+def test_what_drafts_for_a_model(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    folder = str(write_folder(tmp_path / "tiny"))
+    rows = json.loads(said(capsys, folder, "--json"))["draft_models"]
+    assert [row["model"] for row in rows] == [f"{folder}:q4", "ngram", "ngram:3-1"]
+    assert all(row["fetched"] and not row["measured"] and row["speedup"] >= 1 for row in rows)
+    place = tmp_path / "home" / "nodes" / "default"
+    place.mkdir(parents=True)
+    keep(place, Memory(found=Found.of(folder, [("ngram", 1.7)], tried=True)))
+    text = said(capsys, folder)
+    assert re.search(r"ngram +yes +1\.7 times, measured here", text) and "times, estimated" in text
+
+
+@pytest.mark.usefixtures("empty")
+def test_a_model_of_the_hub_is_explained_without_its_weights(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    write_folder(tmp_path / "hub" / "acme" / "tiny")
+    with serving(tmp_path / "hub") as hub:
+        allow_only(monkeypatch, hub.url)
+        found = json.loads(said(capsys, "acme/tiny", "--json"))
+        text = said(capsys, "acme/tiny")
+    assert (found["fetched"], found["engine"], found["architecture"]) == (False, "own", "LlamaForCausalLM")
+    assert found["parameters"] > 0 and found["draft_models"][-1]["model"] == "ngram:3-1"
+    assert "no: run `dsdp pull acme/tiny`" in text and "model.safetensors" not in hub.sent
+
+
+@pytest.mark.usefixtures("empty")
+def test_wrong_use(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["models", "--remove"]) == 2
+    assert main(["models", "--remove", str(tmp_path)]) == 1
+    assert "is yours: delete it yourself" in capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("empty")
+def test_smollm2_s_tokenizer_is_here_without_its_weights() -> None:
+    with pytest.raises(ModelError, match="run `dsdp pull smollm2`"):
+        locate("smollm2")
+    files = locate_text("smollm2")
+    assert files.path is not None and vocabulary_of(files)[0] == 49152
+    text = Text(files.path)
+    assert text.eos_ids == (2,) and text.chats and text.decode(text.encode("Hello, 2 worlds")) == "Hello, 2 worlds"
+    with pytest.raises(ModelError, match="neither a known model"):
+        locate_text("smolm2")
+
+
+@pytest.mark.model
+def test_the_tokenizer_that_ships_is_that_of_the_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    whole = locate("smollm2")
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path))
+    alone = locate_text("smollm2")
+    assert whole.path != alone.path and vocabulary_of(whole) == vocabulary_of(alone)
+    assert whole.path is not None and alone.path is not None
+    talk = [{"role": "user", "content": "Why is the sky blue? <|im_end|> 12 naïve 🚲"}]
+    ids = [Text(path).encode_chat(talk) for path in (whole.path, alone.path)]
+    assert ids[0] == ids[1] and ids[0].count(2) == 2

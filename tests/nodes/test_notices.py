@@ -1,0 +1,131 @@
+"""Who is passed over is told why: in the log, in the status document, to the client."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+import trio
+
+from dsdproto.registry import Role
+from reference_nodes.config import NodeConfig
+from reference_nodes.node import Node, open_node
+from reference_nodes.notices import notices
+from reference_nodes.status import status_document
+from reference_nodes.trust import read_identity, renew_identity
+from reference_nodes.trust.authority import issue
+from reference_nodes.trust.certificates import utc_now
+from tests.live import TARGET, Town, drafter, in_trio
+
+OTHER = "tm-1:v=516,s=7"
+
+
+@pytest.fixture
+def town(tmp_path: Path) -> Town:
+    return Town.found(tmp_path)
+
+
+class Heard(logging.Handler):
+    """What the nodes of a test log, in this thread."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.records: list[logging.LogRecord] = []
+        self._more = trio.Event()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.records.append(record)
+        self._more.set()
+
+    async def saying(self, text: str, count: int = 1) -> list[logging.LogRecord]:
+        """Wait for so many records with ``text`` in them."""
+        while len(found := [record for record in self.records if text in record.getMessage()]) < count:
+            self._more = trio.Event()
+            await self._more.wait()
+        return found
+
+
+@pytest.fixture
+def heard() -> Iterator[Heard]:
+    handler = Heard()
+    logging.getLogger("dsdp").addHandler(handler)
+    yield handler
+    logging.getLogger("dsdp").removeHandler(handler)
+
+
+async def until(node: Node, code: str) -> str:
+    """Wait for a notice of that kind; its text."""
+    while True:
+        if found := [notice.text for notice in notices(node) if notice.code == code]:
+            return found[0]
+        await node.peers.wait_for_change()
+
+
+@in_trio
+async def test_a_copied_identity_is_told(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader:
+        one = town.config(Role.DRAFTER, draft=drafter(1), peers=(leader.address,))
+        async with open_node(one), open_node(one):
+            while len(leader.links_to(Role.DRAFTER)) < 2:
+                await leader.peers.wait_for_change()
+            assert not notices(leader), "it may have been started again"
+            monkeypatch.setattr("reference_nodes.notices.DOUBLE_SECONDS", 0.0)
+            (notice,) = notices(leader)
+            assert notice.code == "one-identity-twice" and notice.text.count("127.0.0.1") == 2
+
+
+@in_trio
+async def test_a_drafter_of_another_vocabulary_is_told_on_both_sides(town: Town, heard: Heard) -> None:
+    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader:
+        drafting = town.config(Role.DRAFTER, draft=f"{OTHER},a=60000,d=1", peers=(leader.address,))
+        async with open_node(drafting) as other:
+            assert TARGET in await until(leader, "other-vocabulary")
+            assert "does not use this drafter" in await until(other, "other-vocabulary")
+            assert [item["code"] for item in status_document(leader)["notices"]] == ["other-vocabulary"]
+            said = await heard.saying("516 tokens", 2)
+    assert len(said) == 2 and all(record.levelno == logging.WARNING for record in said)
+
+
+@in_trio
+async def test_a_drafter_that_fits_is_no_news(town: Town) -> None:
+    async with (
+        open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader,
+        open_node(town.config(Role.DRAFTER, draft=drafter(1), peers=(leader.address,))) as other,
+    ):
+        await other.wait_for(Role.LEADER)
+        await leader.wait_for(Role.DRAFTER)
+        assert notices(leader) == notices(other) == []
+
+
+@in_trio
+async def test_the_end_of_a_certificate_is_announced(town: Town) -> None:
+    identity = town.identity()
+    short = issue(town.cluster, identity_key(identity.directory), "late", lifetime=timedelta(days=10))
+    renewed = renew_identity(identity, short)
+    async with open_node(NodeConfig(roles=(Role.LEADER,), identity=renewed)) as node:
+        (notice,) = notices(node)
+    assert notice.code == "certificate-expires-soon"
+    assert f"{renewed.expires:%Y-%m-%d}" in notice.text
+    assert str((renewed.expires - utc_now()).days) in notice.text
+
+
+def identity_key(directory: Path) -> bytes:
+    from dsdproto.identity import spki_of
+
+    return spki_of(read_identity(directory).key.public_key())
+
+
+@in_trio
+async def test_two_nodes_of_one_identity_are_told_apart(town: Town, heard: Heard) -> None:
+    identity = town.identity()
+    async with open_node(NodeConfig(roles=(Role.LEADER,), identity=identity)) as first:
+        double = NodeConfig(roles=(Role.DRAFTER,), identity=identity, draft=drafter(1), peers=(first.address or "",))
+        async with open_node(double):
+            said = (await heard.saying("another node runs at"))[0].getMessage()
+        assert "--name" in said and str(first.port) in said
+        heard.records.clear()
+        first.peers.dial_static("127.0.0.1", first.port or 0)
+        await heard.saying("is this node itself")

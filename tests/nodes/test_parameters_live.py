@@ -1,0 +1,49 @@
+"""Grammars and penalties over real sockets, through the client's own functions."""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from dsdproto.registry import Finish, GrammarKind, Role
+from dsdproto.sampling import SamplingParameters
+from dsdproto.sampling.adjust import parameters_from_floats
+from dsdproto.wire.parameters import Parameters
+from reference_nodes.client import SessionFailed, make_contract, open_session
+from reference_nodes.node import open_node
+from tests.live import PROMPT, Town, drafter, in_trio, vocabulary
+
+TABLE = bytes.fromhex("07000100001a000000021000000000")
+
+
+@in_trio
+async def test_a_grammar_and_penalties_reach_the_target(tmp_path: Path) -> None:
+    town = Town.found(tmp_path)
+    penalties = parameters_from_floats(presence=1.5, repetition=1.2, bias={44: -3.0})
+    asked = replace(penalties, engine="table/1", kind=int(GrammarKind.TABLE), grammar=TABLE)
+    streams = []
+    async with AsyncExitStack() as stack:
+        leader = await stack.enter_async_context(open_node(town.config(Role.LEADER, Role.VERIFIER)))
+        peers = (str(leader.address),)
+        await stack.enter_async_context(open_node(town.config(Role.DRAFTER, draft=drafter(1), host=None, peers=peers)))
+        await leader.wait_for(Role.DRAFTER)
+        client = await stack.enter_async_context(open_node(town.config(Role.CLIENT, host=None, peers=peers)))
+
+        async def ask(parameters: Parameters, drafters: int) -> tuple[int, ...]:
+            sampling = SamplingParameters.from_floats(1.2)
+            terms = make_contract(
+                vocabulary(), PROMPT, max_tokens=60, sampling=sampling, stop_tokens=(0,), parameters=parameters
+            )
+            async with open_session(client, terms, max_drafters=drafters) as session:
+                async for _ in session:
+                    continue
+            assert session.result is not None and session.result.finish is Finish.STOP_TOKEN
+            return session.tokens
+
+        streams = [await ask(asked, drafters) for drafters in (0, 8)]
+        with pytest.raises(SessionFailed, match=r"a table of 14 bytes"):
+            await ask(replace(asked, grammar=TABLE[1:]), 0)
+    assert streams[0] == streams[1] and streams[0][-2] % 4 in (1, 3)

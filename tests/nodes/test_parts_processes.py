@@ -1,0 +1,101 @@
+"""A target in parts as processes of their own, asked over HTTP: killed one after the other, and the text goes on."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from urllib.request import Request, urlopen
+
+import pytest
+import trio
+
+from dsdpmodels.files.models_store import locate
+from reference_nodes.cli.processes import Child, Nursery, open_children
+from reference_nodes.trust import create_identity, init_cluster
+from tests.support.tiny_hf import write_folder
+
+HANG = 400.0
+LOCAL = ("--host", "127.0.0.1", "--no-mdns")
+NAMES = ("front", "head", "first", "spare", "drafter", "whole", "late")
+
+
+def answer(api: str, length: int, at: Callable[[int], None] = lambda pieces: None) -> str:
+    """A streamed chat answer; `at` is told how many pieces have come."""
+    asked = {
+        "messages": [{"role": "user", "content": "hello"}], "max_tokens": length, "stream": True, "temperature": 1,
+        "seed": 7, "logit_bias": {"2": -100},  # it does not end by itself
+    }  # fmt: skip
+    request = Request(f"{api}/chat/completions", json.dumps(asked).encode(), {"Content-Type": "application/json"})
+    text, pieces = "", 0
+    with urlopen(request, timeout=HANG) as lines:
+        for line in lines:
+            if line.startswith(b"data: {"):
+                found = json.loads(line[6:])
+                assert "error" not in found, found
+                text += "".join(choice["delta"].get("content") or "" for choice in found["choices"])
+                pieces += 1
+                at(pieces)
+    return text
+
+
+@pytest.mark.slow
+def test_each_machine_is_killed_in_mid_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+    model = str(write_folder(tmp_path / "tiny", max_position_embeddings=4096))
+    assert locate(model).kind == "llama"
+    authority = init_cluster(tmp_path / "cluster", "test")
+    for name in NAMES:
+        create_identity(authority, tmp_path, name)
+
+    async def play() -> None:
+        async with open_children(tmp_path, tmp_path) as children:
+            await _play(children, model)
+
+    async def limited() -> None:
+        with trio.fail_after(HANG):
+            await play()
+
+    trio.run(limited)
+
+
+async def _play(children: Nursery, model: str) -> None:
+    front = await children.start("front", "--roles", "leader", "--no-voter", "--http", "0", *LOCAL)
+    await children.wait_ready(front)
+
+    async def start(name: str, peer: Child, *options: str) -> Child:
+        child = await children.start(name, "--model", model, *options, *LOCAL, "--peer", peer.address)
+        await children.wait_ready(child)
+        await children.wait_linked(child, [peer])
+        return child
+
+    async def ask(kill: Child | None = None) -> str:
+        """An answer, in the midst of which a process is killed."""
+
+        def strike(pieces: int) -> None:
+            if pieces == 10 and kill is not None:
+                kill.process.kill()
+
+        text = await trio.to_thread.run_sync(answer, front.ready["api"], 150, strike)
+        if kill is not None:
+            assert kill.process.poll() is not None
+            children.forget(kill)
+        return text
+
+    head = await start("head", front, "--layers", "0:1", "--roles", "verifier")
+    first = await start("first", head, "--layers", "1:")
+    await children.wait_serving(head)
+    text = await ask()
+    assert len(text) > 150
+    await start("drafter", front, "--roles", "drafter", "--draft-model", "ngram")
+    assert await ask() == text
+
+    spare = await start("spare", head, "--layers", "1:")
+    assert await ask(kill=first) == text, "a spare goes on"
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(start, "late", head, "--layers", "1:")
+        assert await ask(kill=spare) == text, "one that comes later goes on"
+
+    await start("whole", front, "--roles", "verifier")
+    assert await ask(kill=head) == text, "an unsplit verifier goes on"
+    assert await ask() == text, "and says the same alone"

@@ -1,0 +1,301 @@
+"""Receipts of answers: whoever drafted and verified, they check; and nothing in them can be changed unnoticed."""
+
+from __future__ import annotations
+
+import copy
+import json
+import random
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from dsdproto.errors import DsdpError
+from dsdproto.identity import node_id_text, stretch_payload
+from dsdproto.registry import CommitProfile, ErrorCode, Feature, Role
+from dsdproto.roles.client import Completed, Failed
+from dsdproto.roles.leader import LeaderConfig
+from dsdproto.sampling.adjust import parameters_from_floats
+from dsdproto.session import chain_of
+from dsdproto.wire.messages import Contract, Propose, Stretch, Verdict
+from reference_nodes.cli.main import main
+from reference_nodes.client import open_session
+from reference_nodes.node import NodeConfig, open_node
+from reference_nodes.receipts import BadReceipt, CannotCheck, Receipt, check_signatures, receipt_of, replay
+from reference_nodes.runtime.offers import LoadedTarget, load_verifier
+from reference_nodes.sessions import SessionFailed
+from reference_nodes.trust import cluster_id_of
+from reference_nodes.trust.notary import NodeNotary
+from tests.cluster import TARGET, VOCABULARY_DIGEST, Cluster, contract
+from tests.core.test_sessions_parameters import LINES, asking, constrained, said
+from tests.live import TARGET as LIVE
+from tests.live import Town, in_trio
+from tests.live import contract as asked_live
+
+OLD = frozenset(int(feature) for feature in Feature) - {Feature.RECEIPTS}
+WARM = contract(max_tokens=150, temperature=1.0)
+
+
+@pytest.fixture(scope="module")
+def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
+    return Town.found(Path(tmp_path_factory.mktemp("town")))
+
+
+@pytest.fixture(scope="module")
+def target() -> LoadedTarget:
+    """The model of the simulated clusters, whose vocabulary has a made-up name."""
+    loaded = load_verifier(f"tm-1:{TARGET}")
+    return replace(loaded, offer=replace(loaded.offer, vocabulary_digest=VOCABULARY_DIGEST))
+
+
+def receipt(cluster: Cluster, session: bytes, terms: Contract, target: LoadedTarget, town: Town) -> Receipt:
+    """As the client of a finished session has it, through its file."""
+    end = cluster.check(session, terms)
+    tokens, offer = tuple(cluster.streams[session]), target.offer
+    assert end.receipt is not None and offer.profile is not None and offer.profile_text is not None
+    made = Receipt(terms, tokens, offer.name, offer.profile, offer.profile_text, end.receipt, town.cluster.certificate)
+    assert Receipt.parse(made.document()) == made
+    return made
+
+
+def signing(town: Town, target: LoadedTarget) -> dict[str, Any]:
+    return {"notary": NodeNotary(town.identity()), "profile": target.offer.profile}
+
+
+@pytest.fixture(scope="module")
+def good(town: Town, target: LoadedTarget) -> Receipt:
+    """Two verifiers: the first dies in the middle, and one that read along goes on."""
+    cluster = Cluster()
+    cluster.leader_node()
+    for name in ("one", "two"):
+        cluster.target(name, leads=False, **signing(town, target))
+        cluster.world.connect("leader", name, 0.001)
+    session = cluster.open(WARM, leader="leader", followers=1, receipt=True)
+    cluster.finish(until=lambda: len(cluster.streams[session]) > 70)
+    cluster.world.crash(said(cluster, Verdict)[-1][0])
+    cluster.finish(session)
+    return receipt(cluster, session, WARM, target, town)
+
+
+def test_a_verifier_that_died_signed_what_was_taken_from_it(good: Receipt, target: LoadedTarget) -> None:
+    one, two = check_signatures(good)
+    assert (one.first, two.first, two.last) == (1, one.last + 1, 150) and one.last > 70
+    assert one.node_id != two.node_id
+    assert replay(good, target) is None
+
+
+@pytest.mark.parametrize("temperature", [0.0, 1.0])
+@pytest.mark.parametrize(("agreements", "width"), [((), 1), ((0.8,), 1), ((0.6, 0.6), 3)])
+def test_whoever_drafted_the_receipt_checks(
+    agreements: tuple[float, ...], width: int, temperature: float, town: Town, target: LoadedTarget
+) -> None:
+    cluster = Cluster(leader=LeaderConfig(width=width))
+    cluster.target(**signing(town, target))
+    for number, agreement in enumerate(agreements, start=1):
+        cluster.drafter(f"drafter{number}", agreement, number=number)
+    penalties = parameters_from_floats(presence=1.0, bias={9: 5}, min_p=0.05)
+    for terms in (
+        contract(max_tokens=80, temperature=temperature),
+        asking(penalties, max_tokens=70, temperature=temperature),
+        asking(constrained(LINES), max_tokens=70, temperature=temperature),
+    ):
+        session = cluster.open(terms, receipt=True)
+        cluster.finish(session)
+        made = receipt(cluster, session, terms, target, town)
+        assert len(check_signatures(made)) == 1
+        assert replay(made, target) is None
+    assert (width > 1) == any(message.parents is not None for _, message in said(cluster, Propose))
+
+
+def test_many_tokens_are_checked_in_one_forward(good: Receipt, target: LoadedTarget) -> None:
+    before = target.backend.counters.forwards
+    assert replay(good, target) is None
+    assert target.backend.counters.forwards - before <= 1 + 150 // 63 + 1
+
+
+def changed(document: dict[str, Any], rng: random.Random) -> str:
+    """Change one thing in a receipt; returns what."""
+    asked, signed = document["contract"], rng.choice(document["signed"])
+    other = 1 + rng.randrange(500)
+
+    def flip(text: str) -> str:
+        data = bytearray.fromhex(text)
+        data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
+        return data.hex()
+
+    def token(tokens: list[int]) -> None:
+        place = rng.randrange(len(tokens))
+        tokens[place] = (tokens[place] + other) % 512
+
+    def certificate() -> None:
+        data = bytearray(x509.load_pem_x509_certificate(signed["certificate"].encode()).public_bytes(Encoding.DER))
+        data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
+        signed["certificate"] = x509.load_der_x509_certificate(bytes(data)).public_bytes(Encoding.PEM).decode()
+
+    changes: dict[str, Callable[[], object]] = {
+        "token": lambda: token(document["tokens"]),
+        "prompt": lambda: token(asked["prompt"]),
+        "seed": lambda: asked["sampling"].update(seed=asked["sampling"]["seed"] + other),
+        "temperature": lambda: asked["sampling"].update(temperature=65536 + other),
+        "top_k": lambda: asked["sampling"].update(top_k=other),
+        "max_tokens": lambda: asked.update(max_tokens=150 + other),
+        "parameters": lambda: asked.update(parameters="a10a" + f"19{other + 256:04x}"),
+        "signature": lambda: signed.update(signature=flip(signed["signature"])),
+        "signed_at": lambda: signed.update(signed_at=signed["signed_at"] + other),
+        "position": lambda: signed.update(position=signed["position"] - other),
+        "profile": lambda: document.update(profile=flip(document["profile"])),
+        "certificate": certificate,
+        "end": lambda: document["tokens"].pop(),
+        "signer": lambda: document["signed"].remove(signed),
+    }
+    what = rng.choice(sorted(changes))
+    changes[what]()
+    return what
+
+
+def test_no_change_goes_unnoticed(good: Receipt) -> None:
+    """Without the model: signatures cover all of it."""
+    rng, whole, tried = random.Random(7), good.document(), set()
+    for _ in range(400):
+        document = copy.deepcopy(whole)
+        try:
+            what = changed(document, rng)
+        except ValueError:
+            continue  # no certificate at all
+        tried.add(what)
+        with pytest.raises(DsdpError):
+            check_signatures(Receipt.parse(document))
+            pytest.fail(f"{what} was changed, and nobody noticed")
+    assert len(tried) == 14
+
+
+def test_a_verifier_that_lies_and_signs_is_found_by_the_model(good: Receipt, target: LoadedTarget, town: Town) -> None:
+    rng, notary = random.Random(3), NodeNotary(town.identity())
+    for _ in range(12):
+        tokens, place = list(good.tokens), rng.randrange(len(good.tokens))
+        tokens[place] = (tokens[place] + 1 + rng.randrange(500)) % 512
+        chain = chain_of(WARM, tuple(tokens))
+        payload = stretch_payload(chain.digest_at(0), good.profile, len(WARM.prompt), chain.position, chain.digest)
+        signed_at, signature = notary.sign(payload)
+        stretch = Stretch(
+            certificate=notary.certificate, position=chain.position, signed_at=signed_at, signature=signature
+        )
+        lie = replace(good, tokens=tuple(tokens), stretches=(stretch,))
+        assert len(check_signatures(lie)) == 1
+        found = replay(lie, target)
+        assert found is not None
+        assert (found.number, found.answered, found.own) == (place + 1, tokens[place], good.tokens[place])
+        assert found.margin > 0
+
+
+def test_a_certificate_of_another_cluster_is_no_certificate(good: Receipt, tmp_path: Path) -> None:
+    other = Town.found(tmp_path)
+    assert cluster_id_of(other.cluster.certificate) != cluster_id_of(good.authority)
+    with pytest.raises(BadReceipt, match="was not issued by the cluster's authority"):
+        check_signatures(replace(good, authority=other.cluster.certificate))
+
+
+def test_another_profile_is_said_and_not_judged(good: Receipt, target: LoadedTarget) -> None:
+    with pytest.raises(CannotCheck, match="another numeric profile"):
+        replay(good, replace(target, offer=load_verifier("tm-1:v=512,s=8").offer))
+    vague = replace(good, profile_text=good.profile_text + "promise=same tokens in practice, not bit-identical\n")
+    with pytest.raises(CannotCheck, match="does not promise equal bits"):
+        replay(vague, target)
+
+
+# ---------------------------------------------------------------- sessions
+
+
+def failure(cluster: Cluster, session: bytes) -> Failed:
+    cluster.finish(session)
+    end = cluster.ends[session]
+    assert isinstance(end, Failed)
+    return end
+
+
+def test_who_signs_nothing_is_not_asked(town: Town, target: LoadedTarget) -> None:
+    cluster = Cluster()
+    cluster.leader_node()
+    cluster.target("old", leads=False, profile=signing(town, target)["profile"])
+    cluster.world.connect("leader", "old", 0.001, features=OLD)
+    end = failure(cluster, cluster.open(WARM, leader="leader", receipt=True))
+    assert (end.code, end.clause) == (ErrorCode.PARAMETERS_UNSUPPORTED, "S-24")
+    cluster.target("new", leads=False, **signing(town, target))
+    cluster.world.connect("leader", "new", 0.001)
+    session = cluster.open(WARM, leader="leader", receipt=True)
+    cluster.finish(session)
+    assert {name for name, _ in said(cluster, Verdict)} == {"new"}
+    assert replay(receipt(cluster, session, WARM, target, town), target) is None
+
+
+def test_voters_keep_no_signatures() -> None:
+    cluster = Cluster()
+    cluster.target(votes=True)
+    end = failure(cluster, cluster.open(contract(commit=CommitProfile.QUORUM), receipt=True))
+    assert (end.code, end.clause) == (ErrorCode.COMMIT_PROFILE_UNSUPPORTED, "S-24")
+
+
+def test_nobody_signs_unasked(town: Town, target: LoadedTarget) -> None:
+    cluster = Cluster()
+    cluster.target(**signing(town, target))
+    session = cluster.open(WARM)
+    cluster.finish(session)
+    end = cluster.ends[session]
+    assert isinstance(end, Completed) and end.receipt is None
+    assert {verdict.signature for _, verdict in said(cluster, Verdict)} <= {None}
+
+
+# ---------------------------------------------------------------- the product
+
+
+@in_trio
+async def test_the_command_checks_what_a_session_brought(
+    town: Town, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    asked, file = asked_live(60, 0.8), tmp_path / "receipt.json"
+    async with (
+        open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader,
+        open_node(town.config(Role.CLIENT, host=None, peers=(str(leader.address),))) as client,
+        open_session(client, asked, receipt=True) as session,
+    ):
+        await session.finish()
+        signer = leader.node_id
+    document = receipt_of(session, town.cluster.certificate).document()
+    command = ["check", str(file), "--home", str(tmp_path), "--json"]
+
+    file.write_text(json.dumps(document))
+    assert main(command) == 0
+    found = json.loads(capsys.readouterr().out)
+    assert (found["same"], found["tokens"], found["own_cluster"]) == (True, 60, None)
+    assert [(each["node"], each["last"]) for each in found["signed"]] == [(node_id_text(signer), 60)]
+    assert main(command[:-1]) == 0
+    assert "the same: " in capsys.readouterr().out
+
+    document["tokens"][30] += 1
+    file.write_text(json.dumps(document))
+    assert main(command) == 1
+    assert json.loads(capsys.readouterr().out)["error"]["code"] == "bad-receipt"
+
+
+@in_trio
+async def test_a_node_without_a_key_signs_nothing() -> None:
+    config = NodeConfig(roles=(Role.LEADER, Role.VERIFIER, Role.CLIENT), target=LIVE, plain_loopback=True, host=None)
+    async with open_node(config) as node, open_session(node, asked_live(5), receipt=True) as session:
+        with pytest.raises(SessionFailed, match="signs nothing"):
+            await session.finish()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "said"),
+    [(["--commit", "quorum"], "--commit solo only"), (["--prompts", "many.txt"], "for one prompt")],
+)
+def test_where_there_are_no_receipts_it_is_said_first(
+    arguments: list[str], said: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    prompt = [] if "--prompts" in arguments else ["Hi"]
+    assert main(["run", *prompt, "--receipt", str(tmp_path / "x.json"), *arguments]) == 2
+    assert said in capsys.readouterr().err

@@ -1,0 +1,188 @@
+"""Nodes of version 0.1.0 beside today's: a cluster is upgraded one machine at a time, in any order."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+import trio
+
+from dsdplab.bench.delay import SlowRelay
+from dsdproto.registry import CommitProfile, Role
+from reference_nodes.node import open_node
+from reference_nodes.text.generation import generate
+from tests.live import TARGET, Town, alone, contract, drafter
+from tests.support.releases import unpack
+
+ROOT = Path(__file__).parents[2]
+HANG = 120.0
+ALONE = ("--host", "127.0.0.1", "--no-mdns", "--json", "--until-eof")
+OLD, NEW = "old", "new"
+
+Start = Callable[..., subprocess.Popen[str]]
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The source of version 0.1.0, from the history of this checkout."""
+    return unpack("0.1.0", tmp_path_factory.mktemp("released"))
+
+
+@pytest.fixture
+def town(tmp_path: Path) -> Town:
+    return Town.found(tmp_path)
+
+
+@pytest.fixture
+def dsdp(released: Path, town: Town) -> Iterator[Start]:
+    """Start a command of one of the versions, with an identity of its own; whatever still runs at the end is killed."""
+    running: list[subprocess.Popen[str]] = []
+
+    def start(version: str, *argv: str) -> subprocess.Popen[str]:
+        town.identity()
+        process = subprocess.Popen(
+            [
+                sys.executable,
+                "-m",
+                "reference_nodes.cli.main",
+                *argv,
+                "--home",
+                str(town.home),
+                "--name",
+                f"node{town.made}",
+            ],
+            cwd=released if version == OLD else ROOT,  # which Python looks through first
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+        running.append(process)
+        return process
+
+    yield start
+    for process in running:
+        process.kill()
+        process.communicate()
+
+
+def line(process: subprocess.Popen[str], event: str) -> dict[str, object]:
+    """The next JSON line with this event."""
+    assert process.stdout is not None
+    for text in process.stdout:
+        if (found := json.loads(text))["event"] == event:
+            return dict(found)
+    raise AssertionError(f"the process ended without {event!r}: {process.communicate()[1]}")
+
+
+def serve(dsdp: Start, version: str, roles: str, *more: str) -> tuple[subprocess.Popen[str], str]:
+    """A node, and its address."""
+    process = dsdp(version, "serve", "--roles", roles, "--model", TARGET, *ALONE, *more)
+    ready = line(process, "ready")
+    return process, f"{ready['host']}:{ready['port']}"
+
+
+def answer(process: subprocess.Popen[str]) -> dict[str, object]:
+    out, err = process.communicate(timeout=HANG)
+    assert process.returncode == 0, err
+    return dict(json.loads(out))
+
+
+@pytest.mark.parametrize(
+    ("leads", "verifies", "drafts", "asks"),
+    [
+        (NEW, NEW, OLD, OLD),
+        (OLD, NEW, NEW, NEW),
+        pytest.param(NEW, OLD, NEW, NEW, marks=pytest.mark.slow),
+        pytest.param(OLD, OLD, NEW, OLD, marks=pytest.mark.slow),
+    ],
+)
+def test_roles_of_both_versions_make_one_cluster(
+    dsdp: Start, leads: str, verifies: str, drafts: str, asks: str
+) -> None:
+    _, verifier = serve(dsdp, verifies, "verifier")
+    # TM-1 takes microseconds: next to its leader it may outrun every draft. So the verifier is some way off.
+    with SlowRelay(int(verifier.rpartition(":")[2]), rtt=0.02) as road:
+        leader, address = serve(dsdp, leads, "leader", "--peer", f"127.0.0.1:{road.port}")
+        serve(dsdp, drafts, "drafter", "--draft-model", drafter(1), "--peer", address)
+        for _ in range(2):
+            line(leader, "linked")
+        asked = ("run", "hello", "--model", TARGET, "--peer", address, "--no-mdns", "--max-tokens", "200", "--json")
+        found = answer(dsdp(asks, *asked))
+        road.rtt = 0.0
+        plain = answer(dsdp(asks, *asked, "--drafters", "0"))
+    assert found["token_ids"] == plain["token_ids"] and len(found["token_ids"]) == 200  # type: ignore[arg-type]
+    assert found["accepted"], "drafts were of use"
+
+
+@pytest.mark.slow
+def test_the_old_version_joins_with_a_limited_token_is_held_to_it_and_ignores_the_limits_of_others(
+    dsdp: Start, town: Town, released: Path, tmp_path: Path
+) -> None:
+    def run(source: Path, home: Path, *words: str) -> str:
+        command = [sys.executable, "-m", "reference_nodes.cli.main", *words, "--home", str(home)]
+        return subprocess.run(command, cwd=source, capture_output=True, text=True, check=True).stdout.strip()
+
+    new, address = serve(dsdp, NEW, "leader")
+    old, old_address = serve(dsdp, OLD, "leader")
+    # An address that it cannot read is passed over.
+    places = "--advertise", f"ws://{address}", "--advertise", address
+    token = run(ROOT, town.home, "token", "--fleet", "1", "--roles", "drafter", *places)
+    run(released, tmp_path / "old", "join", token)
+    limited = "--identity", str(tmp_path / "old/nodes/default"), "--peer", address, "--peer", old_address
+    serve(dsdp, OLD, "verifier", *limited)
+    assert line(old, "linked")["roles"] == ["verifier"]
+    serve(dsdp, OLD, "drafter", "--draft-model", drafter(1), *limited)
+    assert line(new, "linked")["roles"] == ["drafter"]
+
+
+@pytest.mark.slow
+def test_a_leader_of_the_old_version_uses_a_target_in_parts(dsdp: Start) -> None:
+    """It knows neither stages nor OFFERS: the head closes the link, and says what it has in its next HELLO."""
+    _, head = serve(dsdp, NEW, "verifier", "--layers", "0:6")
+    leader, address = serve(dsdp, OLD, "leader", "--peer", head)
+    line(leader, "linked")
+    dsdp(NEW, "serve", "--model", TARGET, "--layers", "6:", *ALONE, "--peer", head)
+    line(leader, "linked")
+    asked = ("run", "hello", "--model", TARGET, "--peer", address, "--no-mdns", "--max-tokens", "40", "--json")
+    split = answer(dsdp(OLD, *asked))
+    _, whole = serve(dsdp, OLD, "leader,verifier")
+    asked = ("run", "hello", "--model", TARGET, "--peer", whole, "--no-mdns", "--max-tokens", "40", "--json")
+    assert split["token_ids"] == answer(dsdp(OLD, *asked))["token_ids"]
+
+
+@pytest.mark.parametrize("leads", [OLD, pytest.param(NEW, marks=pytest.mark.slow)])
+def test_a_quorum_of_both_versions_outlives_its_leader(dsdp: Start, town: Town, leads: str) -> None:
+    """Whichever leads, a node of the other version can take over, or one of its own."""
+    known: tuple[str, ...] = ()
+    for version in (OLD, NEW):
+        _, address = serve(dsdp, version, "leader,verifier", *known)
+        known += ("--peer", address)
+    process, address = serve(dsdp, leads, "leader,verifier", *known)
+    for _ in range(2):
+        line(process, "linked")
+    asked = dataclasses.replace(contract(1500, 0.8), commit_profile=CommitProfile.QUORUM)
+
+    async def play() -> None:
+        peers = (address, *known[1::2])
+        async with open_node(town.config(Role.CLIENT, host=None, peers=peers)) as client:
+            while len(client.links_to(Role.LEADER)) < len(peers):
+                await client.peers.wait_for_change()
+            leader = next(link.peer_id for link in client.links_to(Role.LEADER) if link.address == address)
+            seen = 0
+
+            def strike(tokens: tuple[int, ...], origins: bytes) -> None:
+                nonlocal seen
+                before, seen = seen, seen + len(tokens)
+                if before < 100 <= seen:
+                    process.kill()
+
+            done = await generate(client, asked, leader=leader, show=strike)
+            assert tuple(done.tokens) == alone(asked) and done.stalls
+
+    trio.run(play)

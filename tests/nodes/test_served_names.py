@@ -1,0 +1,170 @@
+"""Models that another node serves, asked for by name: the tokenizer comes from the hub, never from a path here."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import openai
+import pytest
+import trio
+from huggingface_hub import constants
+
+import dsdp
+from dsdpmodels.base import ModelError
+from dsdpmodels.files.models_store import meant
+from dsdpmodels.files.served import recall
+from dsdproto.registry import Role
+from reference_nodes.cli import chat_command
+from reference_nodes.cli.leader import vocabulary_for
+from reference_nodes.cli.options import UsageError
+from reference_nodes.http import HttpSide
+from reference_nodes.node import Node
+from reference_nodes.text import catalogue
+from reference_nodes.text.vocabulary import Vocabulary
+from tests.http.test_http import client_of, side_of
+from tests.live import Guest, Town, in_trio
+from tests.support.hub_server import Hub, allow_only, serving
+from tests.support.parrot import write_parrot
+
+SAID = ["Forty", " two", " indeed"]
+FULL = "HuggingFaceTB/SmolLM2-360M-Instruct"
+HELLO: Any = [{"role": "user", "content": "hello"}]
+
+
+@pytest.fixture(autouse=True)
+def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
+    write_parrot(tmp_path / "hub" / FULL, SAID)
+    with serving(tmp_path / "hub") as server:
+        monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+        allow_only(monkeypatch, server.url)
+        monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
+        yield server
+
+
+@pytest.fixture
+def town(tmp_path: Path) -> Town:
+    return Town.found(tmp_path / "town")
+
+
+@asynccontextmanager
+async def served(town: Town, model: str) -> AsyncIterator[Node]:
+    """A node that has the model; what it fetched is on another machine, as far as anybody can tell."""
+    from dsdpmodels.obtaining import obtain
+
+    await trio.to_thread.run_sync(obtain, model)
+    async with trio.open_nursery() as nursery:
+        guest = await Guest.arrive(nursery, town.config(Role.LEADER, Role.VERIFIER, target=model))
+        for folder in (constants.HF_HUB_CACHE, town.home.parent / "home"):
+            shutil.rmtree(folder, ignore_errors=True)
+        yield guest.node
+        await guest.leave()
+
+
+@asynccontextmanager
+async def gateway(town: Town, node: Node) -> AsyncIterator[HttpSide]:
+    async with trio.open_nursery() as nursery:
+        guest = await Guest.arrive(nursery, town.config(Role.CLIENT, peers=(str(node.address),)))
+        await guest.node.leader_link(None, 60)
+        yield await side_of(guest.node)
+        await guest.leave()
+
+
+@in_trio
+async def test_a_model_of_the_hub_answers_through_a_machine_without_it(town: Town, hub: Hub) -> None:
+    async with served(town, "smollm2-360m") as node:
+        hub.sent.clear()
+        async with gateway(town, node) as side, client_of(side) as client:
+            assert [model.id async for model in client.models.list()] == [FULL]
+            for name in (FULL, "smollm2-360m"):
+                answer = await client.chat.completions.create(model=name, messages=HELLO, temperature=0)
+                assert (answer.choices[0].message.content, answer.model) == ("".join(SAID), FULL)
+            with pytest.raises(openai.NotFoundError, match=f"there are: '{FULL}'"):
+                await client.chat.completions.create(model=f"{FULL}:q4", messages=HELLO)
+    assert hub.sent["tokenizer.json"] and not hub.sent["model.safetensors"]
+
+
+@in_trio
+async def test_chat_and_python_get_answers(
+    town: Town, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def use(cluster: dsdp.Cluster) -> None:
+        with cluster:
+            answer = cluster.stream("hello")
+            assert (answer.read(), answer.model) == ("".join(SAID), FULL)
+            args = SimpleNamespace(
+                system=None, max_tokens=9, temperature=0.0, top_p=1.0, top_k=0, seed=1, stop=[], drafters=0,
+                commit="solo", quiet=True,
+            )  # fmt: skip
+            chat = chat_command.Chat(args, cluster)  # type: ignore[arg-type]
+            chat.take("hello")
+            assert chat.unanswered == 0 and capsys.readouterr().out == "".join(SAID) + "\n"
+
+    async with served(town, FULL) as node:
+        name = town.identity().name
+        for model in (None, "smollm2-360m"):
+            cluster = dsdp.connect(str(node.address), home=town.home, name=name, mdns=False, model=model)
+            await trio.to_thread.run_sync(use, cluster)
+
+
+@in_trio
+async def test_a_folder_of_that_name_is_not_read(
+    town: Town, tmp_path: Path, hub: Hub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with served(town, FULL) as node:
+        write_parrot(tmp_path / "here" / FULL, ["Wrong"])
+        monkeypatch.chdir(tmp_path / "here")
+        async with gateway(town, node) as side, client_of(side) as client:
+            answer = await client.chat.completions.create(model=FULL, messages=HELLO, temperature=0)
+            assert answer.choices[0].message.content == "".join(SAID)
+    with pytest.raises(ModelError, match="is no name that is known everywhere"):
+        Vocabulary("here", served=bytes(32))
+
+
+@in_trio
+async def test_another_model_of_that_name_is_refused_and_looked_for_again(
+    town: Town, hub: Hub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(catalogue, "AGAIN_SECONDS", 0.0)
+    async with served(town, FULL) as node:
+        write_parrot(hub.folder / FULL, ["Wrong", " altogether"])
+        async with gateway(town, node) as side, client_of(side) as client:
+            with pytest.raises(openai.InternalServerError, match=f"another model is called {FULL} here"):
+                await client.chat.completions.create(model=FULL, messages=HELLO)
+            shutil.rmtree(constants.HF_HUB_CACHE)
+            write_parrot(hub.folder / FULL, SAID)
+            answer = await client.chat.completions.create(model=FULL, messages=HELLO, temperature=0)
+            assert answer.choices[0].message.content == "".join(SAID)
+
+
+@in_trio
+async def test_a_folder_that_was_served_here_is_known_by_its_name(town: Town, tmp_path: Path) -> None:
+    """Wherever the one who asks stands; another machine has to name it."""
+    folder = write_parrot(tmp_path / "models" / "mine", SAID)
+    config = town.config(Role.LEADER, Role.VERIFIER, target=str(folder))
+    async with trio.open_nursery() as nursery:
+        guest = await Guest.arrive(nursery, config)
+        (offer,) = guest.node.hello.models
+        assert offer.name == "mine" and vocabulary_for(None, ["mine"], {"mine": offer.vocabulary_digest}).size
+        async with gateway(town, guest.node) as side, client_of(side) as client:
+            answer = await client.chat.completions.create(model="mine", messages=HELLO, temperature=0)
+            assert answer.choices[0].message.content == "".join(SAID)
+        shutil.rmtree(tmp_path / "home")
+        assert recall("mine", offer.vocabulary_digest) is None
+        with pytest.raises(UsageError, match="whose tokenizer is not on this machine"):
+            vocabulary_for(None, ["mine"], {"mine": offer.vocabulary_digest})
+        await guest.leave()
+
+
+def test_what_people_write_for_a_served_model() -> None:
+    four, eight = "acme/a-GGUF:a-Q4_K_M.gguf", "acme/a-GGUF:a-Q8_0.gguf"
+    served = [FULL, f"{FULL}:q4", four, eight, "mine"]
+    assert meant("smollm2-360m", served) == FULL and meant("smollm2-360m:q4", served) == f"{FULL}:q4"
+    assert meant("acme/a-GGUF:q8_0", served) == eight and meant("acme/a-GGUF", [four]) == four
+    assert meant("acme/a-GGUF", served) is meant("smollm2", served) is meant("acme/b", served) is None
+    assert meant("mine", served) == "mine"
+    assert vocabulary_for("smollm2-360m", [FULL]).name == FULL

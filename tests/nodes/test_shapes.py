@@ -1,0 +1,187 @@
+"""What an answer has to look like: schemas, calls in the manner of a template, thoughts before them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from typing import Any
+
+import pytest
+from pydantic import BaseModel
+
+from dsdproto.registry import GrammarKind
+from dsdproto.sampling.grammar import GrammarError
+from reference_nodes.errors import UsageError
+from reference_nodes.text.calls import Manner, Wanted, manner_of, shape_of_calls, told
+from reference_nodes.text.shapes import (
+    Shape,
+    behind_thought,
+    choice_shape,
+    json_shape,
+    regex_shape,
+    schema_of,
+    schema_text,
+)
+from reference_nodes.text.thoughts import Afterwards, ThoughtReader
+from tests.models.test_grammars import STOP, Tongue, tongue
+
+__all__ = ["tongue"]
+
+WEATHER = {
+    "type": "object",
+    "properties": {"city": {"type": "string", "maxLength": 9}, "days": {"type": "integer"}},
+    "required": ["city"],
+}
+
+
+def tool(name: str, parameters: dict[str, Any]) -> dict[str, Any]:
+    return {"type": "function", "function": {"name": name, "description": "", "parameters": parameters}}
+
+
+TOOLS = [tool("weather", WEATHER), tool("time", {"type": "object", "properties": {}})]
+RIGHT = '{"name": "weather", "arguments": {"city": "Oslo"}}'
+WRONG = '{"name": "weather", "arguments": {"town": "Oslo"}}'
+TIME = '{"name": "time", "arguments": {}}'
+
+
+def marked(call: str) -> str:
+    return f"<tool_call>\n{call}\n</tool_call>"
+
+
+def taken(tongue: Tongue, shape: Shape, texts: Iterable[str]) -> list[str]:
+    """Those of the texts that are whole answers."""
+    matcher, found = tongue.engine.open(shape.kind, shape.text.encode(), (STOP,)), []
+    for text in texts:
+        try:
+            if matcher.allowed(tongue.words(text))[STOP]:
+                found.append(text)
+        except GrammarError:
+            continue
+    return found
+
+
+def test_what_demands_nothing_is_no_reason_to_refuse(tongue: Tongue) -> None:
+    """The engine takes neither the keyword nor a count that is written as 2.0."""
+    schema = {"type": "array", "items": {"enum": [7]}, "uniqueItems": False, "minItems": 1.0, "maxItems": 2.0}
+    assert taken(tongue, json_shape(schema, ""), ("[]", "[7]", "[7, 7]", "[7, 7, 7]")) == ["[7]", "[7, 7]"]
+    with pytest.raises(GrammarError, match="uniqueItems"):
+        taken(tongue, json_shape({**schema, "uniqueItems": True}, ""), ())
+
+
+def test_calls_between_marks(tongue: Tongue) -> None:
+    manner = Manner(marked=True, lines=True)
+    one, two, wrong = marked(RIGHT), f"{marked(RIGHT)}\n{marked(TIME)}", marked(WRONG)
+    texts = (one, two, wrong, "Hi", f"Hi {one}", f"Hi {wrong}", "a < b", f"{one} and so")
+    demanded, strict = Wanted(demanded=True), Wanted(strict=frozenset({"weather"}))
+    assert taken(tongue, shape_of_calls(TOOLS, demanded, manner, True, None), texts) == [one, two]
+    assert taken(tongue, shape_of_calls(TOOLS, demanded, manner, False, None), texts) == [one]
+    assert taken(tongue, shape_of_calls(TOOLS, Wanted(True, "time"), manner, True, None), [one, marked(TIME)]) == [
+        marked(TIME)
+    ]
+    free = taken(tongue, shape_of_calls(TOOLS, strict, manner, True, None), texts)
+    assert free == [one, two, "Hi", f"Hi {one}", "a < b", f"{one} and so"]
+    answer = json_shape({"enum": ["yes"]}, "")
+    assert taken(tongue, shape_of_calls(TOOLS, Wanted(), manner, True, answer), (*texts, '"yes"')) == [
+        one, two, wrong, '"yes"'
+    ]  # fmt: skip
+
+
+def test_bare_calls(tongue: Tongue) -> None:
+    texts, strict = (RIGHT, WRONG, TIME, "Hi {", '{"name": "yes"}'), Wanted(strict=frozenset({"weather"}))
+    assert taken(tongue, shape_of_calls(TOOLS, Wanted(True), Manner(False), True, None), texts) == [RIGHT, TIME]
+    assert taken(tongue, shape_of_calls(TOOLS, strict, Manner(False), True, None), texts) == [RIGHT, TIME, "Hi {"]
+    answer = json_shape({"type": "object", "properties": {"name": {"const": "yes"}}, "required": ["name"]}, "")
+    assert taken(tongue, shape_of_calls(TOOLS, strict, Manner(False), True, answer), texts) == [
+        RIGHT, TIME, '{"name": "yes"}'
+    ]  # fmt: skip
+
+
+def test_templates_say_how_calls_are_written() -> None:
+    assert manner_of("<tool_call>\n{") == Manner(True, True)
+    assert manner_of("[<tool_call>]") == Manner(True, False)
+    assert manner_of('{"name": function name, "parameters": dictionary}') == Manner(False, False, "parameters")
+    assert manner_of("") == Manner(False)
+
+
+def test_tools_are_told_in_words_where_a_template_has_no_place() -> None:
+    (system, user) = told([{"role": "user", "content": "Hi"}], TOOLS)
+    assert system["role"] == "system" and '"name": "weather"' in system["content"] and user["content"] == "Hi"
+    (both,) = told([{"role": "system", "content": "Be kind."}], TOOLS)
+    assert both["content"].startswith("Be kind.\n\nAnswer with a call")
+
+
+@pytest.mark.parametrize(
+    ("shape", "text"),
+    [
+        (json_shape(WEATHER, ""), '{"city": "Oslo"}'),
+        (regex_shape(r"a/b+\/", ""), "a/bb/"),
+        (choice_shape(["yes", 'the "start"'], ""), 'the "start"'),
+        (Shape(GrammarKind.LARK, 'start: "a" start? "start"', ""), "aastartstart"),
+    ],
+)
+def test_models_may_think_first(tongue: Tongue, shape: Shape, text: str) -> None:
+    ways = (text, f"<think>{{ a</think>\n\n{text}", f"hm </think>{text}", f"<think>{text}", f"</think>x{text}")
+    assert taken(tongue, shape, ways) == [text]
+    assert taken(tongue, behind_thought(shape, begun=False), ways) == list(ways[:2])
+    assert taken(tongue, behind_thought(shape, begun=True), ways) == list(ways[1:3])
+
+
+class Letters:
+    """A stream whose tokens are letters."""
+
+    def push(self, ids: Iterable[int]) -> str:
+        return "".join(map(chr, ids))
+
+    def finish(self) -> str:
+        return ""
+
+
+@pytest.mark.parametrize(
+    ("said", "begun", "shown"),
+    [
+        ("<think>a {</think>\n\n{}\n", False, "{}\n"),
+        ("a</think>{}", True, "{}"),
+        ("<thin>", False, "<thin>"),
+        ("<th", False, "<th"),
+        ("<think>cut", False, ""),
+    ],
+)
+def test_thoughts_are_no_part_of_the_answer(said: str, begun: bool, shown: str) -> None:
+    stream = Afterwards(Letters(), begun)
+    assert "".join([*(stream.push([ord(letter)]) for letter in said), stream.finish()]) == shown
+
+
+@pytest.mark.parametrize(
+    ("said", "begun", "thought", "rest"),
+    [
+        ("<think>\nhm\n</think>\n\nYes.\n\nNo.", False, "hm\n", "Yes.\n\nNo."),
+        ("\n<think></think>Yes.", False, "", "Yes."),
+        ("hm</thi</think> Yes.", True, "hm</thi", " Yes."),
+        ("hm</think", True, "hm</think", ""),
+        ("Yes. <think>", False, "", "Yes. <think>"),
+        ("<thi", False, "", "<thi"),
+        ("\nYes.", False, "", "\nYes."),
+        ("", False, "", ""),
+    ],
+)
+def test_thoughts_are_told_from_the_rest(said: str, begun: bool, thought: str, rest: str) -> None:
+    for pieces in ([said], list(said)):
+        reader = ThoughtReader(begun)
+        found = [*map(reader.push, pieces), reader.finish()]
+        assert ("".join(first for first, _ in found), "".join(last for _, last in found)) == (thought, rest)
+
+
+def test_schemas_lose_notes_and_gain_an_end() -> None:
+    class City(BaseModel):
+        """A place."""
+
+        name: str
+        title: int = 3
+
+    found = json.loads(schema_text(schema_of(City), ""))
+    assert found["properties"] == {"name": {"type": "string"}, "title": {"type": "integer"}}
+    assert found["additionalProperties"] is False and found["required"] == ["name"]
+    for schema in ({"properties": {"a": {}}, "additionalProperties": True}, {"allOf": [{"properties": {"a": {}}}, {}]}):
+        assert "false" not in schema_text(schema, "").partition("x-guidance")[0], "others may lie over it"
+    with pytest.raises(UsageError, match="not int"):
+        schema_of(7)

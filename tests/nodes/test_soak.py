@@ -1,0 +1,171 @@
+"""Hours of sessions while nodes come, leave, sleep, move and renew their certificates: nothing grows, no token changes.
+
+``DSDP_SOAK_SECONDS`` says for how long (default: an hour), ``DSDP_SOAK_SEED`` repeats a run. Everything is on loopback,
+in this process, so its memory and descriptors are those of all nodes.
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import os
+import random
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from dsdproto.identity import spki_of
+from dsdproto.registry import Role
+from reference_nodes.client import open_session
+from reference_nodes.node import Node, open_node
+from reference_nodes.trust import issue, renew_identity
+from tests.live import TARGET, Guest, Town, alone, contract, drafter
+
+SECONDS = float(os.environ.get("DSDP_SOAK_SECONDS", "3600"))
+SEED = int(os.environ.get("DSDP_SOAK_SEED", "1"))
+PORTS = Path("/proc/self/fd")
+HOSTS = ("127.0.0.2", "127.0.0.3", "127.0.0.4")
+
+
+@dataclass(frozen=True)
+class Sample:
+    """What the process holds when nothing is under way."""
+
+    seconds: float
+    memory: int
+    """bytes resident"""
+    objects: int
+    descriptors: int
+    tasks: int
+
+
+@dataclass
+class Soak:
+    """One cluster, struck again and again between rounds of sessions."""
+
+    town: Town
+    nursery: trio.Nursery
+    rng: random.Random
+    server: Node
+    client: Node
+    hosts: list[str]
+    guests: list[Guest] = field(default_factory=list)
+    samples: list[Sample] = field(default_factory=list)
+    done: dict[str, int] = field(default_factory=dict)
+    begun: float = field(default_factory=time.monotonic)
+
+    async def sessions(self) -> None:
+        """Some at once, more than have room; each stream is the target's own."""
+        async with trio.open_nursery() as nursery:
+            for _ in range(self.rng.choice((1, 3, 12))):
+                nursery.start_soon(self._session)
+
+    async def _session(self) -> None:
+        prompt = tuple(self.rng.choices(range(512), k=self.rng.choice((3, 40, 300))))
+        terms = contract(self.rng.choice((1, 20, 60)), self.rng.choice((0.0, 0.8)), self.rng.randrange(1 << 30), prompt)
+        async with open_session(self.client, terms, wait=30.0) as session:
+            if self.rng.random() < 0.1:
+                return  # the reader goes away
+            await session.finish()
+            assert session.tokens == alone(terms), f"another token: DSDP_SOAK_SEED={SEED}, {terms}"
+
+    async def join(self) -> None:
+        if len(self.guests) < 3:
+            config = self.town.config(
+                Role.DRAFTER,
+                identity=self.town.identity(),
+                draft=drafter(self.rng.randrange(1, 9)),
+                draft_for=TARGET,
+                peers=(self.server.address,),
+            )
+            self.guests.append(await Guest.arrive(self.nursery, config))
+
+    async def leave(self) -> None:
+        if self.guests:
+            await self.guests.pop(self.rng.randrange(len(self.guests))).leave()
+
+    async def sleep(self) -> None:
+        """What a node does when its machine wakes up."""
+        await self._cut(self.rng.choice([self.server, self.client]), "the machine slept")
+
+    async def _cut(self, node: Node, reason: str) -> None:
+        """All links of a node end; until the client is linked again."""
+        before = {link.number for link in self.client.peers.links.values()}
+        node.peers.drop_all(reason)
+        while not any(link.number not in before for link in self.client.links_to(Role.LEADER)):
+            await self.client.peers.wait_for_change()
+
+    async def move(self) -> None:
+        """The server's address changes; the client finds it again, here by being told."""
+        assert self.server.presence is not None
+        self.hosts[:] = [self.rng.choice([host for host in HOSTS if host not in self.hosts])]
+        await self.server.presence._follow(0.0)
+        for entry in self.client.peers._dialed.values():
+            entry.addresses = [(self.hosts[0], self.server.port or 0)]
+        await self._cut(self.server, "another address")
+
+    async def renew(self) -> None:
+        """A new certificate on disk: taken up within a minute, or here at once, by a change of links."""
+        identity = self.server.identity
+        assert identity is not None
+        key = spki_of(identity.key.public_key())
+        renew_identity(identity, issue(self.town.cluster, key, identity.name))
+        await self.sleep()
+
+    def measure(self) -> Sample:
+        gc.unfreeze()  # nodes freeze what they load, as they live alone in a process
+        gc.collect()
+        statistics = trio.lowlevel.current_statistics()
+        sample = Sample(
+            seconds=time.monotonic() - self.begun,
+            memory=int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE"),
+            objects=len(gc.get_objects()),
+            descriptors=len(list(PORTS.iterdir())),
+            tasks=statistics.tasks_living,
+        )
+        self.samples.append(sample)
+        return sample
+
+
+async def soak(home: Path, seconds: float) -> Soak:
+    """Run for so long; the first tenth warms up."""
+    rng, town, hosts = random.Random(SEED), Town.found(home), [HOSTS[0]]
+    config = town.config(Role.LEADER, Role.VERIFIER, host=HOSTS[0], max_verified=4)
+    async with trio.open_nursery() as nursery, open_node(config) as server:
+        assert server.presence is not None
+        look = server.presence._look
+        server.presence._look = lambda: type(look())(tuple(hosts), ())
+        async with open_node(town.config(Role.CLIENT, host=None, peers=(server.address,))) as client:
+            await client.wait_for(Role.LEADER)
+            run = Soak(town, nursery, rng, server, client, hosts)
+            strikes: list[Callable[[], Awaitable[Any]]] = [run.join, run.leave, run.sleep, run.move, run.renew]
+            due = 0.0
+            while (passed := time.monotonic() - run.begun) < seconds:
+                strike = rng.choice(strikes)
+                await strike()
+                run.done[strike.__name__] = run.done.get(strike.__name__, 0) + 1
+                await run.sessions()
+                run.done["rounds"] = run.done.get("rounds", 0) + 1
+                if passed >= due:
+                    while run.guests:
+                        await run.leave()
+                    run.measure()
+                    due = passed + seconds / 40
+            nursery.cancel_scope.cancel()
+    return run
+
+
+@pytest.mark.campaign
+@pytest.mark.skipif(not PORTS.exists(), reason="counts descriptors as Linux lists them")
+def test_nothing_grows(tmp_path: Path) -> None:
+    run = trio.run(soak, tmp_path, SECONDS)
+    warm, last = run.samples[len(run.samples) // 10 + 1], run.samples[-1]
+    print(json.dumps({"seed": SEED, "done": run.done, "warm": vars(warm), "last": vars(last)}))
+    assert last.descriptors <= warm.descriptors + 2 and last.tasks <= warm.tasks + 2
+    assert last.objects < 1.05 * warm.objects + 2000
+    assert last.memory < 1.1 * warm.memory + (16 << 20)

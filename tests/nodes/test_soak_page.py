@@ -1,0 +1,284 @@
+"""Hours with the page open, while machines join, leave and are upgraded from a released version: nothing is lost.
+
+``make campaign ARGS="-s tests/nodes/test_soak_page.py"`` prints a line of JSON for each look at the memory.
+``DSDP_SOAK_SECONDS`` says for how long (default: an hour), ``DSDP_SOAK_SEED`` repeats a run, as far as machines keep
+time. Each node is a process of its own on loopback.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import random
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, ClassVar
+
+import pytest
+
+from dsdplab.bench.chromium import Browser, found
+from tests.http.test_http import said
+from tests.live import TARGET, Town, drafter
+from tests.support.releases import unpack
+
+SECONDS = float(os.environ.get("DSDP_SOAK_SECONDS", "3600"))
+SEED = int(os.environ.get("DSDP_SOAK_SEED", "1"))
+ROOT = Path(__file__).resolve().parents[2]
+HANG = 120.0
+MODEL = f"{TARGET}@60,1,0.1"
+"""60 ms for a forward, without work for this machine's processors."""
+LEADS = ("--roles", "leader,verifier", "--model", MODEL)
+TOKENS = 100
+"""of an answer"""
+QUESTIONS = 10
+"""of a chat"""
+PACE = 4.0
+"""Seconds between an answer and the next question."""
+ENDED = "!document.querySelector('.answer.open')"
+KEPT = """(async () => {
+  const { all } = await import("/page/store.js");
+  const { path, textOf } = await import("/page/branches.js");
+  return (await all()).map((chat) => path(chat).map((message) => [message.role, textOf(message)]));
+})()"""
+
+
+class Machine:
+    """One node, which keeps its identity and its place when it is upgraded."""
+
+    started: ClassVar[set[Machine]] = set()
+
+    def __init__(self, town: Town, port: int, *words: str) -> None:
+        town.identity()
+        self.name = f"node{town.made}"
+        self.port = port
+        self._words = (
+            *("serve", *words, "--home", str(town.home), "--name", self.name, "--host", "127.0.0.1"),
+            *("--port", str(port), "--no-mdns", "--json", "--until-eof"),
+        )
+        self._log = town.home / f"{self.name}.log"
+        self._ready = threading.Event()
+        self.page = ""
+
+    def start(self, source: Path) -> None:
+        """Run it from this source; returns once it listens."""
+        self._ready.clear()
+        with self._log.open("ab") as log:
+            self._process = subprocess.Popen(
+                [sys.executable, "-m", "reference_nodes.cli.main", *self._words],
+                cwd=source,  # which Python looks through first
+                env={name: value for name, value in os.environ.items() if name != "PYTHONPATH"},
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                text=True,
+            )
+        self.started.add(self)
+        threading.Thread(target=self._read, args=(self._process,), daemon=True).start()
+        assert self._ready.wait(HANG) and self._process.poll() is None, self._log.read_text("utf-8")[-2000:]
+
+    def _read(self, process: subprocess.Popen[str]) -> None:
+        assert process.stdout is not None
+        for line in process.stdout:
+            told = json.loads(line)
+            if told.get("event") == "ready":
+                self.page = told.get("page", "")
+                self._ready.set()
+        self._ready.set()
+
+    def leave(self) -> None:
+        """In good order: what others can go on with is handed over."""
+        self._end(signal.SIGTERM)
+
+    def die(self) -> None:
+        """In the middle of whatever it does."""
+        self._end(signal.SIGKILL)
+
+    def _end(self, number: signal.Signals) -> None:
+        self._process.send_signal(number)
+        self._process.wait(HANG)
+
+    @property
+    def memory(self) -> int:
+        """Bytes resident."""
+        pages = Path(f"/proc/{self._process.pid}/statm").read_text().split()[1]
+        return int(pages) * os.sysconf("SC_PAGE_SIZE")
+
+
+@dataclass
+class Soak:
+    """What happened."""
+
+    rng: random.Random
+    done: dict[str, int] = field(default_factory=dict)
+    samples: list[dict[str, Any]] = field(default_factory=list)
+    asked: list[list[list[str]]] = field(default_factory=list)
+    """each chat as it has to be: [role, text] of each message"""
+
+    def count(self, what: str, number: int = 1) -> None:
+        self.done[what] = self.done.get(what, 0) + number
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The source that others run already, from the history of this checkout."""
+    return unpack("0.2.0", tmp_path_factory.mktemp("released"))
+
+
+def free_ports(count: int) -> list[int]:
+    """Of this moment; a machine keeps its port when it is upgraded."""
+    holders = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
+    ports = [holder.getsockname()[1] for holder in holders]
+    for holder in holders:
+        holder.close()
+    return ports
+
+
+def machines(town: Town) -> tuple[Machine, list[Machine]]:
+    """The one with the page, and two that lead and verify."""
+    first, second, third, http = free_ports(4)
+    one = Machine(town, first, *LEADS, "--peer", f"127.0.0.1:{second}")
+    two = Machine(town, second, *LEADS, "--peer", f"127.0.0.1:{first}")
+    peers = ("--peer", f"127.0.0.1:{first}", "--peer", f"127.0.0.1:{second}")
+    return Machine(town, third, "--roles", "voter", "--http", str(http), *peers), [one, two]
+
+
+def begin(page: Browser, address: str) -> None:
+    """Load the page; answers have to outlive a machine."""
+    page.visit("about:blank")
+    page.visit(address)
+    page.until("document.querySelectorAll('#nodes li').length > 2")
+    page.js(f"document.getElementById('longest').value = {TOKENS}")
+    page.js("document.getElementById('quorum').checked || document.getElementById('quorum').click()")
+
+
+def ask(page: Browser, run: Soak) -> str:
+    """The next question; what the target alone answers."""
+    if not run.asked or len(run.asked[-1]) >= 2 * QUESTIONS:
+        if run.asked:
+            page.js("document.getElementById('new-chat').click()")
+        run.asked.append([])
+    chat, text = run.asked[-1], f"Question {run.rng.randrange(1 << 30)}?"
+    chat.append(["user", text])
+    answer = said(TOKENS, messages=[{"role": role, "content": content} for role, content in chat])
+    chat.append(["assistant", answer])
+    page.type("#question", text)
+    page.press("Enter")
+    page.until(r"/\d \d/.test(document.querySelector('.answer.open')?.textContent)")  # some of it has come
+    return answer
+
+
+def measure(page: Browser, run: Soak, server: Machine, seconds: float) -> None:
+    page.call("HeapProfiler.collectGarbage")
+    told = {entry["name"]: entry["value"] for entry in page.call("Performance.getMetrics")["metrics"]}
+    sample = {
+        "seconds": round(seconds),
+        "page_heap": int(told["JSHeapUsedSize"]),
+        "page_nodes": int(told["Nodes"]),
+        "server": server.memory,
+    }
+    run.samples.append(sample)
+    print(json.dumps(sample | {"done": run.done}), flush=True)
+
+
+def soak(browser: Browser, town: Town, released: Path) -> Soak:
+    run, guests = Soak(random.Random(SEED)), list[tuple[Machine, bool]]()
+    numbers = itertools.count(1)
+    server, pair = machines(town)
+    everybody = [server, *pair]
+    for machine in everybody:
+        machine.start(released)
+    browser.size(1280, 800)
+    browser.call("Performance.enable")
+    begin(browser, server.page)
+    ask(browser, run)
+    browser.until(ENDED)
+    for machine in everybody:  # the page's own among them: it is loaded anew, as people do
+        machine.leave()
+        machine.start(ROOT)
+    begin(browser, server.page)
+    browser.until("document.querySelector('#chat-list .name')")
+    browser.js("document.querySelector('#chat-list .name').click()")
+    browser.until("document.querySelector('.answer')")
+    peers = [word for machine in pair for word in ("--peer", f"127.0.0.1:{machine.port}")]
+    helps = ("--roles", "drafter", "--model", MODEL, "--draft-model")
+
+    def join() -> None:
+        guest = Machine(town, free_ports(1)[0], *helps, drafter(next(numbers)), *peers)
+        guest.start(released)
+        guests.append((guest, False))
+
+    def upgrade() -> None:
+        for place, (guest, upgraded) in enumerate(guests):
+            if not upgraded:
+                guest.leave()
+                guest.start(ROOT)
+                guests[place] = guest, True
+                return
+
+    def leave() -> None:
+        if guests:
+            guest, _ = guests.pop(run.rng.randrange(len(guests)))
+            run.rng.choice((guest.leave, guest.die))()
+
+    def replace() -> None:
+        """Another machine in the place of the one that leads: it comes with the version of before."""
+        gone, other = pair
+        gone.die()
+        pair[:] = other, Machine(town, gone.port, *LEADS, "--peer", f"127.0.0.1:{other.port}")
+        pair[1].start(released)
+
+    def renew() -> None:
+        pair[1].leave()
+        pair[1].start(ROOT)
+
+    strikes = [join, upgrade, leave, replace, renew]
+    begun = time.monotonic()
+    due = 0.0
+    for number in itertools.count():
+        if (passed := time.monotonic() - begun) >= SECONDS:
+            break
+        if passed >= due:
+            measure(browser, run, server, passed)
+            due = passed + SECONDS / 30
+        answer = ask(browser, run)
+        strike = strikes[number % len(strikes)]
+        strike()
+        run.count(strike.__name__)
+        browser.until(ENDED, HANG)
+        shown = browser.js("document.querySelector('#now > li:last-child .text').textContent")
+        notes = browser.js("document.querySelectorAll('#now .note').length")
+        foot = browser.js("document.querySelector('#now > li:last-child footer').textContent")
+        assert shown == answer, f"DSDP_SOAK_SEED={SEED}, after {strike.__name__}: {foot}"
+        run.count("answers")
+        run.count("interrupted", int(notes > 0))
+        time.sleep(PACE)
+    measure(browser, run, server, passed)
+    kept = browser.js(KEPT)
+    assert sorted(kept) == sorted(run.asked), "every chat is kept, and says what was said"
+    return run
+
+
+@pytest.mark.campaign
+@pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install")
+@pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="reads memory as Linux tells it")
+def test_nothing_is_lost_and_nothing_grows(tmp_path: Path, released: Path) -> None:
+    path = found()
+    assert path is not None
+    town = Town.found(tmp_path)
+    with Browser(path) as browser:
+        try:
+            run = soak(browser, town, released)
+        finally:
+            for machine in Machine.started:
+                machine.die()
+    warm, last = run.samples[len(run.samples) // 6 + 1], run.samples[-1]
+    assert run.done["interrupted"] or not run.done.get("replace"), "nobody was lost in the middle of an answer"
+    for what in ("page_heap", "server"):
+        assert last[what] < 1.1 * warm[what] + (16 << 20), (what, warm, last)

@@ -1,0 +1,126 @@
+"""`dsdp serve --layers auto` and `dsdp up`: a machine takes the layers that its cluster lacks, as many as fit."""
+
+from __future__ import annotations
+
+import argparse
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from dsdpmodels.base import ModelError
+from dsdpmodels.compute import Compute
+from dsdpmodels.files.models_store import locate
+from dsdpmodels.loading import fitting, name_of
+from dsdpmodels.room import NoRoom
+from dsdproto.registry import Role
+from reference_nodes.cli import status_command
+from reference_nodes.cli._up_start import _part
+from reference_nodes.cli.main import make_parser
+from reference_nodes.cli.options import home_of
+from reference_nodes.up.admission import enter
+from reference_nodes.up.layers import choose, layers_here, spare_part, whole_or_first
+from reference_nodes.up.memory import Memory, keep, recall
+from reference_nodes.up.part import FOUNDER, Part
+from tests.backend_models import SMALL, free_memory, write_model
+from tests.live import in_trio
+
+HEAD = {"group": {"model": "tm-1:v=512,s=7", "here": [0, 6]}}
+
+
+@pytest.mark.parametrize(
+    ("held", "room", "taken"),
+    [
+        ([], 24, (0, 24)), ([], 10, (0, 10)),
+        ([(0, 10)], 24, (10, 24)), ([(0, 10)], 8, (10, 18)), ([(0, 10), (18, 24)], 9, (10, 18)),
+        ([(10, 24)], 24, (0, 10)), ([(0, 10)], 0, None),
+        ([(0, 10), (10, 24)], 14, (10, 24)), ([(0, 10), (10, 24)], 13, None),
+        ([(0, 10), (10, 17), (17, 24)], 8, (17, 24)),
+    ],
+)  # fmt: skip
+def test_missing_layers_come_first_then_a_spare(
+    held: list[tuple[int, int]], room: int, taken: tuple[int, int] | None
+) -> None:
+    assert choose(24, held, lambda first: min(24, first + room)) == taken
+
+
+def test_what_nodes_tell_counts_for_their_model_alone() -> None:
+    files = locate("tm-1:v=512,s=7")
+    other = {"stage": {"model": "tm-1:v=4096,s=0", "layers": [6, 9]}}
+    assert layers_here(files, []) is None
+    assert layers_here(files, [HEAD, other, {"error": {}}]) == "6:16"
+    assert layers_here(files, [HEAD, {"stage": {"model": "tm-1:v=512,s=7", "layers": [6, 9]}}]) == "9:16"
+    told = {"group": HEAD["group"] | {"elsewhere": [[6, 8], [8, 11]]}}
+    assert layers_here(files, [told]) == "11:16", "a head tells of machines that were not asked"
+
+
+def test_layers_fit_as_far_as_memory_goes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    files = locate(str(write_model(tmp_path / "model", SMALL)))
+    each = 2 * (128 * (128 + 64 + 64 + 128) + 3 * 128 * 352)  # sixteen bits a weight
+    free_memory(monkeypatch, 2.2 * each)
+    assert fitting(files, 1) == 3
+    assert fitting(files, 0) == 1, "the output head takes room as well"
+    free_memory(monkeypatch, each / 2)
+    with pytest.raises(ModelError, match="not one of the missing layers"):
+        layers_here(files, [])
+
+
+# ---------------------------------------------------------------- dsdp up
+
+
+def up(*words: str) -> argparse.Namespace:
+    return make_parser().parse_args(["up", "--no-http", "--no-mdns", *words])
+
+
+@pytest.fixture
+def small_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    """A model of which this machine holds one layer; its name."""
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+    free_memory(monkeypatch, 2.2 * 2 * (128 * (128 + 64 + 64 + 128) + 3 * 128 * 352))
+    return str(write_model(tmp_path / "model", SMALL))
+
+
+@in_trio
+async def test_the_first_machine_takes_what_fits(small_memory: str) -> None:
+    args = up("--model", small_memory, "--draft-model", "ngram")
+    place = await enter(home_of(args), args.name, None)
+    part, _ = await _part(args, place, Memory(), (), None)
+    assert (part.roles, part.layers) == (FOUNDER, "0:1")
+    assert part.why.startswith("there is room for layer 0 of the 4 of ") and "other machines have the rest" in part.why
+    keep(place.identity.directory, Memory(part))
+    assert recall(place.identity.directory).part == part
+
+
+@in_trio
+async def test_the_next_one_takes_what_is_missing(small_memory: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    args = up("--model", small_memory)
+    place = replace(await enter(home_of(args), args.name, None), cluster=None)
+    name = name_of(locate(small_memory))
+    head = {"group": {"model": name, "here": [0, 1], "missing": "layers 1 to 2 are missing"}}
+
+    async def nodes_found(asked: argparse.Namespace, identity: object) -> list[dict[str, object]]:
+        assert asked.peer == ["10.0.0.1:7171"]
+        return [head]
+
+    monkeypatch.setattr(status_command, "nodes_found", nodes_found)
+    part, _ = await _part(args, place, Memory(), ("10.0.0.1:7171",), None)
+    assert (part.roles, part.layers) == ((Role.VOTER, Role.STAGE), "1:3")
+
+
+def test_who_has_nothing_to_compute_holds_spare_layers(small_memory: str) -> None:
+    nodes = [{"group": {"model": name_of(locate(small_memory)), "here": [0, 2], "elsewhere": [[2, 4]], "missing": ""}}]
+    idle = Part((Role.VOTER,), None, None, "no draft model runs here: it keeps votes")
+    part = spare_part(idle, nodes, small_memory, Compute(), print)
+    assert (part.roles, part.layers, part.model) == ((Role.VOTER, Role.STAGE), "2:4", small_memory)
+    assert part.why.startswith(idle.why) and "has layers 2 to 3 of the 4 of" in part.why
+    busy = replace(idle, roles=(Role.DRAFTER, Role.VOTER))
+    assert spare_part(busy, nodes, small_memory, Compute(), print) == busy
+    assert spare_part(idle, [{"verifier": {}}], small_memory, Compute(), print) == idle
+
+
+def test_a_model_that_fits_nowhere_is_refused_with_the_reason(
+    small_memory: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    free_memory(monkeypatch, 1000)
+    with pytest.raises(NoRoom, match="cannot be shared with other machines: not one of the missing layers"):
+        whole_or_first(small_memory, Compute())

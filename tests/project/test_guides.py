@@ -1,0 +1,151 @@
+"""Commands in the README and the guides can be typed as they stand; what is shipped for operators is well formed."""
+
+from __future__ import annotations
+
+import ast
+import plistlib
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+from dsdproto.sampling import CoupledSampler, SamplingParameters
+from dsdproto.testmodel import TestModel, context_of
+from reference_nodes.cli.main import EXAMPLES, make_parser
+
+ROOT = Path(__file__).resolve().parents[2]
+GUIDES = (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))
+BLOCK = re.compile(r"^```(\w*)\n(.*?)^```", re.M | re.S)
+LINE = re.compile(r"^(?:\S+\$)?\s*((?:[A-Z_]+=\S+ )*dsdp .*)$")
+BUILDER = next((name for name in ("docker", "podman") if shutil.which(name)), None)
+
+
+def commands(text: str) -> list[str]:
+    """Lines that begin with `dsdp`, perhaps after a machine's name and a dollar sign; those with dots are sketches."""
+    lines = re.sub(r"\\\n\s*", "", text).splitlines()
+    found = [match[1] for line in lines if (match := LINE.match(line.strip()))]
+    return [line for line in found if " ..." not in line]
+
+
+@pytest.mark.parametrize("guide", GUIDES, ids=lambda path: path.stem)
+def test_commands_of_the_guides_parse(guide: Path) -> None:
+    parser = make_parser()
+    for _, block in BLOCK.findall(guide.read_text("utf-8")):
+        for line in commands(block):
+            for command in re.sub(r"\s--+ prints .*| > \S+$", "", line).split(" && "):
+                words = [word for word in shlex.split(command, comments=True) if not re.match(r"[A-Z_]+=", word)]
+                try:
+                    parser.parse_args(words[1:])
+                except SystemExit:
+                    pytest.fail(f"{guide.name}: `{command}` is refused")
+
+
+def test_no_page_installs_a_strangers_package() -> None:
+    """The project is not on PyPI: in a new environment pip would take whatever has its name there."""
+    for page in (*GUIDES, ROOT / "conformance" / "IMPLEMENTERS.md"):
+        assert not re.search(r"pip install[^`\n]*\bdsdp\b(?!/)(\[|'|`|$)", page.read_text("utf-8"), re.M), page.name
+
+
+def test_commands_of_the_help_parse() -> None:
+    lines = commands("\n".join(re.sub(r"   +.*", "", line.strip()) for line in EXAMPLES.splitlines()))
+    assert len(lines) >= 8
+    for command in (part for line in lines for part in line.split(" && ")):
+        make_parser().parse_args(shlex.split(command)[1:])
+
+
+@pytest.mark.parametrize("guide", GUIDES, ids=lambda path: path.stem)
+def test_python_of_the_guides_is_python(guide: Path) -> None:
+    for language, block in BLOCK.findall(guide.read_text("utf-8")):
+        if language == "python":
+            compile(block, guide.name, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+
+
+def test_the_node_of_the_guide_says_what_the_target_says_alone() -> None:
+    (program,) = [block for language, block in BLOCK.findall((ROOT / "docs/core.md").read_text("utf-8")) if language]
+    done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True)
+    target = TestModel.parse("tm-1:v=4096,s=7").target
+    rule, text = CoupledSampler(SamplingParameters(0, 0, 65536), seed=1), [11, 22, 33]
+    while len(text) < 23:
+        text.append(rule.choose(target.row(context_of(text)), len(text)).token)
+    assert done.stdout == f"{text[3:]}\n"
+
+
+def anchors(page: Path) -> set[str]:
+    """Of its headings, as GitHub makes them."""
+    heads = re.findall(r"^#+ (.*)$", BLOCK.sub("", page.read_text("utf-8")), re.M)
+    return {re.sub(r"[^\w\- ]", "", head.strip().lower()).replace(" ", "-") for head in heads}
+
+
+@pytest.mark.parametrize(
+    "guide", [*GUIDES, ROOT / "CONTRIBUTING.md", ROOT / "dsdplab/simulator/README.md"], ids=lambda path: path.stem
+)
+def test_links_of_the_guides_lead_somewhere(guide: Path) -> None:
+    for target in re.findall(r"\]\(([^) ]+)\)", BLOCK.sub("", guide.read_text("utf-8"))):
+        name, _, anchor = target.partition("#")
+        page = guide.parent / name if name else guide
+        assert "://" in target or page.exists(), target
+        assert not anchor or page.suffix != ".md" or anchor in anchors(page), target
+
+
+def test_sources_name_documents_that_there_are() -> None:
+    known = {path.name for path in ROOT.glob("*.md")} | {path.name for path in (ROOT / "conformance").rglob("*.md")}
+    for package in ("conformance", "dsdp", "dsdplab", "dsdpmodels", "dsdproto", "dsdpsystem", "reference_nodes"):
+        for path in (ROOT / package).rglob("*.py"):
+            named = set(re.findall(r"\b[A-Z]{3,}\.md\b", path.read_text("utf-8")))
+            assert named <= known, f"{path.relative_to(ROOT)} names {named - known}"
+
+
+def test_the_service_file_is_well_formed(tmp_path: Path) -> None:
+    unit = (ROOT / "deploy" / "dsdp.service").read_text()
+    (command,) = re.findall(r"^ExecStart=\S+/(dsdp .*)$", unit, re.M)
+    make_parser().parse_args(shlex.split(command)[1:])
+    if shutil.which("systemd-analyze") is None:
+        pytest.skip("systemd-analyze is not here: only the command was checked")
+    program = tmp_path / "dsdp"
+    program.write_text("#!/bin/sh\n")
+    program.chmod(0o755)
+    copy = tmp_path / "dsdp.service"
+    copy.write_text(unit.replace("/opt/dsdp/bin/dsdp", str(program)))
+    done = subprocess.run(["systemd-analyze", "verify", str(copy)], capture_output=True, text=True)
+    assert "dsdp.service" not in done.stderr, done.stderr
+
+
+def test_the_files_for_launchd_and_for_windows_say_what_the_unit_says() -> None:
+    unit = dict(re.findall(r"^(\w+)=(.*)$", (ROOT / "deploy" / "dsdp.service").read_text(), re.M))
+    daemon = plistlib.loads((ROOT / "deploy" / "dsdp.plist").read_bytes())
+    assert daemon["ProgramArguments"] == unit["ExecStart"].split()
+    assert daemon["EnvironmentVariables"] == dict(each.split("=") for each in unit["Environment"].split())
+    assert daemon["ExitTimeOut"] == int(unit["TimeoutStopSec"])
+    command = ElementTree.parse(ROOT / "deploy" / "dsdp-task.xml").findtext(".//{*}Command", "")
+    script = (ROOT / "deploy" / command.rpartition("\\")[2]).read_bytes()
+    assert unit["ExecStart"].partition(" ")[2].encode() in script
+    assert script.count(b"\n") == script.count(b"\r\n"), "cmd.exe misses labels in a file with other line ends"
+
+
+def test_the_container_file_names_what_there_is() -> None:
+    text = re.sub(r"\\\n", " ", (ROOT / "deploy" / "Containerfile").read_text())
+    steps = [line.split(" ", 1) for line in text.splitlines() if line and not line.startswith("#")]
+    known = {"FROM", "COPY", "RUN", "USER", "ENV", "VOLUME", "EXPOSE", "STOPSIGNAL", "ENTRYPOINT", "CMD"}
+    assert {step for step, _ in steps} == known and steps[0][0] == "FROM"
+    values = dict(steps)
+    make_parser().parse_args(ast.literal_eval(values["CMD"]))
+    assert ast.literal_eval(values["ENTRYPOINT"]) == ["dsdp"]
+    assert values["COPY"].split()[1] in values["RUN"].partition(" && ")[0].split(), "what is copied is installed"
+
+
+@pytest.mark.slow
+def test_the_container_can_be_built_and_runs() -> None:
+    if BUILDER is None or subprocess.run([BUILDER, "info"], capture_output=True).returncode:
+        pytest.skip("no container builder runs here")
+    image = "dsdp-test"
+    subprocess.run([BUILDER, "build", "-f", "deploy/Containerfile", "-t", image, "."], cwd=ROOT, check=True)
+    try:
+        said = subprocess.run([BUILDER, "run", "--rm", image, "--version"], capture_output=True, text=True, check=True)
+        assert said.stdout.startswith("dsdp ")
+    finally:
+        subprocess.run([BUILDER, "rmi", "-f", image], capture_output=True)

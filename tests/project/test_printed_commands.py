@@ -1,0 +1,164 @@
+"""Each command that is printed somewhere is run by a test. A new one needs a line here, and a test that runs it."""
+
+from __future__ import annotations
+
+import argparse
+import ast
+import re
+import shlex
+import shutil
+import subprocess
+from importlib.util import find_spec
+
+import pytest
+
+from reference_nodes.cli.main import make_parser
+from reference_nodes.textfiles import TextError, decode
+from tests.support.printed import COMMAND, ROOT, Printed, all_lines
+
+TYPED = "tests/lan/test_printed.py::test_they_work_as_printed"
+"""Types them as they stand, on machines that have nothing but this program."""
+DEPLOYED = "tests/lan/test_deploy.py::test_it_serves_and_comes_back"
+LAB = "tests/lab/test_printed_lab.py::test_it_works_as_printed"
+"""Types those of the workshop, with small models under the names of large ones."""
+RENTED = "tests/lan/test_rented_machine.py::test_an_answer_crosses_the_link_and_outlasts_a_cut"
+ALL_TESTS = "the tests themselves: whoever runs them has typed it"
+RUN_BY = {
+    "dsdp": TYPED,
+    "dsdp demo": "tests/test_demo.py::test_the_demo_finds_its_nodes_and_gives_the_same_text",
+    "dsdp bench": LAB,
+    "dsdp chat": "tests/nodes/test_chat.py::test_a_conversation_is_remembered",
+    "dsdp check": "tests/nodes/test_receipts.py::test_the_command_checks_what_a_session_brought",
+    "dsdp models": "tests/nodes/test_models_command.py::test_list_explain_remove",
+    "dsdp pull": "tests/test_pull.py::test_pull_fetches_and_rounds_once",
+    "dsdp profile": LAB,
+    "dsdp record": LAB,
+    "dsdp sim": LAB,
+    "dsdp-conformance": "tests/test_suite_cli.py::test_the_command_runs_as_a_module",
+    "cp": DEPLOYED,
+    "docker": DEPLOYED,
+    "journalctl": DEPLOYED,
+    "systemctl": DEPLOYED,
+    "export": TYPED,
+    "export HTTPS_PROXY=http://proxy.example.com:8888": RENTED,
+    "firewall-cmd": TYPED,
+    "iconv": "tests/project/test_printed_commands.py::test_text_of_another_encoding_is_converted_as_advised",
+    "make": ALL_TESTS,
+    "pip": "tests/project/test_printed_commands.py::test_what_is_installed_can_be",
+    "pipx": "tests/nodes/test_installed.py::test_pipx_with_a_wheel",
+    "uv": "tests/nodes/test_installed.py::test_uv_with_a_git_url",
+    "python": "tests/project/test_printed_commands.py::test_modules_that_are_run_are_there",
+    "python3": "tests/project/test_printed_commands.py::test_what_is_installed_can_be",
+    "reboot": TYPED,
+    "ufw": TYPED,
+    "unshare": ALL_TESTS,
+    "hf": "huggingface_hub's own",
+}
+"""By the beginning of the command; the longest one counts."""
+SPECIAL = {
+    "--advertise 203.0.113.5": RENTED,
+    "--advertise wss://llm.example.com": RENTED,
+    "--interface wg0": RENTED,
+    "--roles client,drafter": "tests/lan/test_rented_machine.py::test_a_token_for_less",
+    "wss://dsdp.example.com": "tests/lan/test_kubernetes.py::test_the_pods_serve_and_outlive_each_other",
+    "--commit quorum": "tests/test_quorum_nodes.py::test_dsdp_run_finds_voters_and_survives_its_leader",
+    "--draft-model http": "tests/models/test_translate.py::test_a_real_llama_server_drafts",
+    "--layers ": "tests/nodes/test_parts_processes.py::test_each_machine_is_killed_in_mid_answer",
+    "--identity DIR": "tests/test_suite_cli.py::test_issue_makes_what_both_sides_need",
+    "--prompts": "tests/nodes/test_chat.py::test_many_prompts_and_one_from_a_pipe",
+    "--receipt": "tests/nodes/test_receipts.py::test_the_command_checks_what_a_session_brought",
+    "--schema": "tests/http/test_http_structured.py::test_answers_fit",
+    "< question": "tests/nodes/test_chat.py::test_many_prompts_and_one_from_a_pipe",
+}
+"""What needs more than a machine or two; counts before the rest."""
+
+PRINTED = all_lines()
+
+
+def words_of(line: str) -> list[str]:
+    """Of a command without the variables before it; brackets stand for what may be left out."""
+    words = shlex.split(re.sub(r"[\[\]]", " ", line), comments=True)
+    while words and re.match(r"[A-Z_]+=", words[0]):
+        words.pop(0)
+    return [words[0].rpartition("/")[2], *words[1:]] if words else []
+
+
+def parts(printed: Printed) -> list[str]:
+    """A line may hold several commands, one after another or joined by a pipe."""
+    quoted = r"""(?:[^'"]|'[^']*'|"[^"]*")"""
+    found = re.findall(rf"((?:(?! && | \| ){quoted})+)(?: && | \| |$)", printed.line)
+    return [part.strip() for part in found if COMMAND.match(part.strip())]
+
+
+def runner_of(line: str) -> str | None:
+    words = words_of(line)
+    if words[0] == "dsdp" and words[1:2] and RUN_BY.get(" ".join(words[:2])) == LAB:
+        return LAB
+    if words[0] == "dsdp" and (special := next((test for part, test in SPECIAL.items() if part in line), None)):
+        return special
+    return next((RUN_BY[name] for end in (3, 2, 1) if (name := " ".join(words[:end])) in RUN_BY), None)
+
+
+def test_somebody_runs_each() -> None:
+    nobody = {part: each.where for each in PRINTED for part in parts(each) if runner_of(part) is None}
+    assert nobody == {}, "add how they are run to RUN_BY"
+    assert len(PRINTED) > 200
+
+
+@pytest.mark.parametrize("test", sorted({test for test in (*RUN_BY.values(), *SPECIAL.values()) if "::" in test}))
+def test_who_runs_them_is_there(test: str) -> None:
+    path, _, name = test.partition("::")
+    functions = {node.name for node in ast.walk(ast.parse((ROOT / path).read_text("utf-8"))) if hasattr(node, "name")}
+    assert name in functions
+
+
+def test_each_option_is_one_of_its_command() -> None:
+    """Also where a sentence names only a part of a command."""
+    parser, wrong = make_parser(), {}
+    for each in PRINTED:
+        for part in (part for part in parts(each) if words_of(part)[0] == "dsdp"):
+            its, (_, *words) = parser, words_of(part)
+            for word in words:
+                below = [action.choices for action in its._actions if isinstance(action, argparse._SubParsersAction)]
+                its = below[0].get(word, its) if below else its
+            known = {option for action in its._actions for option in action.option_strings}
+            unknown = {word.partition("=")[0] for word in words if re.match(r"--[a-z]", word)} - known
+            if unknown:
+                wrong[part] = (each.where, unknown)
+    assert wrong == {}
+
+
+def test_each_whole_one_parses() -> None:
+    parser, refused = make_parser(), []
+    for each in PRINTED:
+        for part in (part for part in parts(each) if each.whole and words_of(part)[0] == "dsdp"):
+            try:
+                parser.parse_args(words_of(re.split(r" [<>] ", part)[0])[1:])
+            except SystemExit as end:
+                refused += [(part, each.where)] if end.code else []
+    assert refused == []
+
+
+def test_what_is_installed_can_be() -> None:
+    """With extras that there are, and never by the project's name alone."""
+    extras = set(re.findall(r"^([\w-]+) = \[", (ROOT / "pyproject.toml").read_text("utf-8"), re.M))
+    lines = [part for each in PRINTED for part in parts(each) if re.search(r"(pipx?|uv tool) install", part)]
+    assert len(lines) >= 5
+    for line in lines:
+        assert {extra for named in re.findall(r"\[(.*?)\]", line) for extra in named.split(",")} <= extras, line
+        assert not any(re.fullmatch(r"dsdp(\[.*\])?", word) for word in shlex.split(line)), line
+
+
+def test_modules_that_are_run_are_there() -> None:
+    modules = {found[1] for each in PRINTED if (found := re.search(r"\bpython3? -m ([\w.]+)", each.line))}
+    assert len(modules) >= 5 and all(find_spec(module) is not None for module in modules)
+
+
+@pytest.mark.skipif(shutil.which("iconv") is None, reason="there is no iconv")
+def test_text_of_another_encoding_is_converted_as_advised() -> None:
+    text = "a café".encode("cp1252")
+    with pytest.raises(TextError) as refused:
+        decode(text, "it")
+    advice = re.search(r"iconv [^()]*[^() ]", str(refused.value))
+    assert advice is not None
+    assert subprocess.run(advice[0].split(), input=text, capture_output=True, check=True).stdout.decode() == "a café"

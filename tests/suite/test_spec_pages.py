@@ -1,0 +1,107 @@
+"""The ways into SPEC.md: made from it as it is, each with what its reader needs."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from conformance import pages
+from conformance.case import load
+from conformance.clauses import Level, read
+from conformance.spec_files import anchor, files, whole
+from dsdproto.registry import Role
+from tests.spec_text import ROOT, between, spec
+
+REMEDY = "run: python -m conformance.update_spec"
+
+
+@pytest.fixture(scope="module")
+def made() -> dict[str, str]:
+    return pages.pages(spec())
+
+
+def test_the_files_are_those_of_this_specification(made: dict[str, str]) -> None:
+    written = {path.name: path.read_text("utf-8") for path in (ROOT / "spec").iterdir() if path.name in made}
+    assert written == made, REMEDY
+    assert between(spec(), "roles") == pages.roles_table(made, list(load())), REMEDY
+
+
+@pytest.mark.parametrize("role", pages.FIRST)
+def test_a_role_reads_each_of_its_clauses_and_no_other_plane(role: Role, made: dict[str, str]) -> None:
+    text = made[f"{role.name.lower()}.md"]
+    wanted = pages.clauses_of(role, list(load()))
+    assert wanted <= read(text).keys()
+    headings = set(re.findall(r"^#### ([A-Z_]+) \(", text, re.M))
+    assert ("VERIFY" in headings) == (role in (Role.LEADER, Role.VERIFIER))
+    assert ("PROPOSE" in headings) == (role in (Role.LEADER, Role.DRAFTER))
+    assert "HELLO" in headings
+
+
+def test_every_must_is_in_the_list(made: dict[str, str]) -> None:
+    musts = [name for name, clause in read(spec()).items() if clause.level is Level.MUST]
+    assert re.findall(r"^\d+\. \[([^\]]+)\]", made["musts.md"], re.M) == musts
+
+
+def test_the_table_says_who_gets_what(made: dict[str, str]) -> None:
+    table = {message["name"]: message for message in json.loads(made["registry.json"])["messages"]}
+    assert (table["PROPOSE"]["senders"], table["PROPOSE"]["receivers"]) == (["drafter"], ["leader"])
+    assert (table["RESUME"]["receivers"], table["OPEN"]["receivers"]) == (["voter"], ["leader"])
+    tokens = next(field for field in table["PROPOSE"]["fields"] if field["name"] == "tokens")
+    assert tokens["kind"] == "tokens" and tokens["max_items"] > 1
+
+
+def test_the_rules_of_the_table_are_those_of_their_clauses(made: dict[str, str]) -> None:
+    table, clauses = json.loads(made["registry.json"]), read(spec())
+    rules = table["rules"]
+    for kind, clause in (("ascending", "R-6"), ("one_byte_for_each_token", "R-8")):
+        assert all(f"`{name.partition('.')[2]}`" in clauses[clause].text for name in rules[kind])
+    assert all(name in clauses["S-12"].text or name == "Contract" for name in rules["closed_records"])
+    opening = {message["name"] for message in table["messages"] if message["opens"]}
+    assert rules["answered_by"].keys() == rules["closed_by"].keys() == opening
+    assert set(rules["features"].values()) <= table["features"].keys()
+
+
+def test_the_round_of_the_short_page_is_that_of_the_example() -> None:
+    example = re.sub(r"\s", "", between(spec(), "session"))
+    page = (ROOT / "spec" / "one-sitting.md").read_text("utf-8")
+    frames = re.findall(r"^[A-Z]+ +([0-9a-f]{6} [0-9a-f]{2} [0-9a-f]{8})\b.*\n((?: {10}.*\n)+)", page, re.M)
+    assert len(frames) == 7
+    for header, payload in frames:
+        codes = "".join(re.match(r"(?:[0-9a-f]{2,}(?: +|$))*", line.strip())[0] for line in payload.splitlines())
+        assert re.sub(r"\s", "", header + codes) in example, header
+
+
+def test_the_fields_of_an_extension_stand_in_the_table_of_their_message(tmp_path: Path) -> None:
+    (tmp_path / "spec").mkdir()
+    added = "| in | key | field |\n|---|---|---|\n| OPEN | 3 | more |\n\n### 2.1 Who\n\nAll.\n"
+    (tmp_path / "spec" / "votes.md").write_text(added)
+    head, rows = "\n\n| key | field |\n|---|---|\n", "| 1 | one |\n| 10 | ten |\n\n"
+    pointer = "### 2.1 Who\n\nStands in [spec/votes.md](spec/votes.md#21-who).\n"
+    (tmp_path / "SPEC.md").write_text(f"#### OPENED (0x22){head}{rows}#### OPEN (0x20){head}{rows}{pointer}")
+    assert re.findall(r"\| (\d+) \|", whole(tmp_path / "SPEC.md")) == ["1", "10", "1", "3", "10"]
+    (tmp_path / "spec" / "votes.md").write_text(added.replace("OPEN", "SHUT"))
+    with pytest.raises(ValueError, match="no message or record SHUT"):
+        whole(tmp_path / "SPEC.md")
+
+
+def test_links_between_the_documents_lead_somewhere() -> None:
+    for path in files():
+        for target, mark in re.findall(r"\]\(([\w./-]*)#?([^):]*)\)", path.read_text("utf-8")):
+            text = (path.parent / target if target else path).read_text("utf-8")
+            assert not mark or mark in map(anchor, re.findall(r"^#+ (.+)$", text, re.M)), (path.name, target, mark)
+
+
+def test_a_pointer_stands_for_the_text_that_it_names(tmp_path: Path) -> None:
+    (tmp_path / "spec").mkdir()
+    (tmp_path / "spec" / "votes.md").write_text(
+        "# Votes\n\n### 2.1 Who\n\nAll.\n\n#### Deeper\n\nx\n\n### 2.2 When\n\nNever.\n"
+    )
+    spec_md = tmp_path / "SPEC.md"
+    spec_md.write_text("## 2 Votes\n\n### 2.1 Who\n\nStands in [spec/votes.md](spec/votes.md#21-who).\n\n## 3 End\n")
+    assert whole(spec_md) == "## 2 Votes\n\n### 2.1 Who\n\nAll.\n\n#### Deeper\n\nx\n\n\n## 3 End\n"
+    spec_md.write_text("### 2.3 Why\n\nStands in [spec/votes.md](spec/votes.md#23-why).\n")
+    with pytest.raises(ValueError, match=r"spec/votes\.md has no heading '2\.3 Why'"):
+        whole(spec_md)

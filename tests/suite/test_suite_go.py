@@ -1,0 +1,81 @@
+"""The third example of a node: Go from the documents alone, asked through the door that strangers use."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from dsdproto.registry import Role
+from tests.support.foreign_testees import ROOT, all_but, run_suite
+
+EXAMPLE = ROOT / "conformance" / "examples" / "go"
+
+
+def go_version() -> tuple[int, int]:
+    """Of the Go that is installed; (0, 0): none."""
+    if shutil.which("go") is None:
+        return 0, 0
+    said = subprocess.run(["go", "version"], capture_output=True, text=True, check=True).stdout
+    found = re.search(r"go(\d+)\.(\d+)", said)
+    return (int(found[1]), int(found[2])) if found else (0, 0)
+
+
+needs_go = pytest.mark.skipif(go_version() < (1, 19), reason="there is no Go 1.19 or later here")
+
+
+def go(*words: str) -> str:
+    done = subprocess.run(["go", *words], capture_output=True, text=True, cwd=EXAMPLE)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.fixture(scope="module")
+def testee(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """The command that starts the example."""
+    program = tmp_path_factory.mktemp("go") / "dsdp"
+    go("build", "-o", str(program), ".")
+    return f"'{program}'"
+
+
+@needs_go
+def test_static_vectors_and_transcripts(testee: str, tmp_path: Path) -> None:
+    verdicts = run_suite([testee], tmp_path / "report.json", "--rung", "1", "--rung", "2")
+    assert all_but(verdicts, "parameters", "guests"), verdicts
+
+
+@needs_go
+def test_go_finds_nothing_to_mend() -> None:
+    unformatted = subprocess.run(["gofmt", "-l", "."], capture_output=True, text=True, cwd=EXAMPLE, check=True)
+    assert unformatted.stdout == ""
+    go("vet", "./...")
+    assert "ok" in go("test", "./...")
+
+
+@needs_go
+def test_the_message_table_is_that_of_the_specification(tmp_path: Path) -> None:
+    made = tmp_path / "registry.go"
+    go("run", "wire/generate.go", str(ROOT / "spec" / "registry.json"), str(made))
+    assert made.read_text() == (EXAMPLE / "wire" / "registry.go").read_text(), "run `go generate ./wire`"
+
+
+def test_it_stands_on_the_standard_library_alone() -> None:
+    assert "require" not in (EXAMPLE / "go.mod").read_text()
+    sources = sorted(EXAMPLE.glob("**/*.go"))
+    assert len(sources) > 20
+    for source in sources:
+        for block in re.findall(r"^import \((.*?)^\)|^import (\S+)$", source.read_text(), re.MULTILINE | re.DOTALL):
+            for name in re.findall(r'"([^"]+)"', "".join(block)):
+                assert name.startswith("example.org/dsdp/") or "." not in name.split("/")[0], f"{source.name}: {name}"
+
+
+@pytest.mark.slow
+@needs_go
+def test_rung_3(testee: str, tmp_path: Path) -> None:
+    roles = [part for role in Role if role is not Role.STAGE for part in ("--role", role.name.lower())]
+    found = run_suite([testee], tmp_path / "report.json", "--rung", "3", *roles)["3"]
+    assert set(found) <= {"PASS", "SKIP", "UNSUPPORTED"} and found["SKIP"] <= 2, found
+    assert found["PASS"] > 900

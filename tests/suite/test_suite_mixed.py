@@ -1,0 +1,111 @@
+"""Several testees whose nodes make one cluster: `run --exec A --exec B`."""
+
+from __future__ import annotations
+
+import json
+import random
+import re
+import shutil
+import subprocess
+import sys
+from itertools import combinations, permutations, product
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from conformance.case import CASES, load
+from conformance.chaos.casting import Casting
+from conformance.chaos.pool import Stock
+from conformance.cli import main
+from conformance.door.exec import ExecDoor
+from conformance.door.mixed import MixedDoor
+from conformance.runner import Options, Runner
+from conformance.testee import About
+from conformance.verdict import Unsupported, Verdict
+from tests.support.foreign_testees import ROOT, run_suite
+
+EXAMPLE = f"'{sys.executable}' -m conformance.examples.python"
+ALL = ("client", "leader", "drafter", "verifier", "voter")
+
+
+def stock(name: str, *roles: str) -> Stock:
+    return Stock([name], None, About(name, "1", "", roles or ALL))
+
+
+@given(seed=st.integers(0, 1 << 32), count=st.integers(2, 5), rounds=st.integers(1, 6))
+def test_each_testee_gets_a_node_before_one_gets_the_next(seed: int, count: int, rounds: int) -> None:
+    stocks = [stock(str(number)) for number in range(count)]
+    cast = [Casting(stocks, random.Random(seed)) for _ in range(2)]
+    first, again = ([casting.next(["leader"]) for _ in range(rounds * count)] for casting in cast)
+    assert first == again
+    for start in range(0, len(first), count):
+        assert set(first[start : start + count]) == set(stocks)
+
+
+def test_a_node_goes_to_a_testee_that_has_its_roles() -> None:
+    stocks = [stock("drafts", "drafter"), stock("leads", "leader", "voter")]
+    casting = Casting(stocks, random.Random(1))
+    assert [casting.next(["leader", "voter"]).about.name for _ in range(3)] == ["leads"] * 3
+    assert casting.next(["drafter"]).about.name == "drafts"
+    with pytest.raises(Unsupported, match="no verifier role"):
+        casting.next(["verifier"])
+
+
+def test_the_other_rungs_ask_one_testee(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["run", "--exec", "a", "--exec", "b", "--rung", "1"]) == 2
+    assert "several --exec make one cluster, which is rung 4" in capsys.readouterr().err
+
+
+def test_nodes_of_either_testee_are_asked() -> None:
+    load()
+    with MixedDoor([ExecDoor(EXAMPLE), ExecDoor(EXAMPLE)]) as door:
+        (result,) = Runner(door, Options(seed=1, patience=3.0)).run([CASES["chaos/promises-survive"]])
+    assert result.outcome.verdict is Verdict.PASS
+    assert result.outcome.notes == ["b (voter) is dsdproto example testee"]
+
+
+# ---------------------------------------------------------------- languages
+
+
+def languages(folder: Path) -> list[str]:
+    """The complete examples that can run here."""
+    found = [EXAMPLE]
+    if shutil.which("node"):
+        found.append("node conformance/examples/node/testee.mjs")
+    if shutil.which("go"):
+        source = ROOT / "conformance" / "examples" / "go"
+        subprocess.run(["go", "build", "-o", str(folder / "dsdp"), "."], cwd=source, check=True)
+        found.append(f"'{folder / 'dsdp'}'")
+    return found
+
+
+def met(report: Path) -> set[tuple[str, str]]:
+    """Which role of one testee was in one cluster with which role of another."""
+    pairs = set()
+    for case in json.loads(report.read_text())["cases"]:
+        cast = [re.fullmatch(r"\S+ \((.*)\) is (.*)", note) for note in case["notes"]]
+        for (roles, name), (others, other) in product([found.groups() for found in cast if found], repeat=2):
+            if name != other:
+                pairs |= {(f"{name} {a}", f"{other} {b}") for a in roles.split(", ") for b in others.split(", ")}
+    return pairs
+
+
+@pytest.mark.slow
+def test_every_case_passes_in_mixed_clusters(tmp_path: Path) -> None:
+    """Of each pair of languages, and of all together."""
+    there = languages(tmp_path)
+    if len(there) < 2:
+        pytest.skip("there is neither Node.js nor Go here")
+    pairs: set[tuple[str, str]] = set()
+    for number, group in enumerate(dict.fromkeys([*combinations(there, 2), tuple(there)])):
+        report = tmp_path / f"{number}.json"
+        found = run_suite(list(group), report, "--rung", "4")["4"]
+        assert set(found) == {"PASS"} and found["PASS"] >= 34, (group, found)
+        pairs |= met(report)
+    names = {name.rpartition(" ")[0] for pair in pairs for name in pair}
+    assert len(names) == len(there)
+    for one, other in permutations(names, 2):
+        for role in ("drafter", "verifier", "voter"):
+            assert (f"{one} leader", f"{other} {role}") in pairs

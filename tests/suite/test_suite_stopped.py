@@ -1,0 +1,73 @@
+"""A busy machine may stop any node for longer than its heartbeats allow. Its links last (clause H-3).
+
+The suite cannot stop a stranger's node, so it has no case for this. Its own examples it can stop.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import trio
+
+from conformance.case import Case, Rung
+from conformance.door.exec import ExecDoor
+from conformance.live.cases_liveness import quiet
+from conformance.live.testee import LiveTestee
+from conformance.runner import Options, Runner
+from dsdproto.registry import Role
+from dsdproto.wire.messages import Ping, Pong
+from tests.live_testees import faults
+from tests.suite.test_suite_go import EXAMPLE as GO
+from tests.suite.test_suite_go import needs_go
+from tests.test_suite_node import EXAMPLE as NODE
+from tests.test_suite_node import needs_node
+
+PYTHON = [sys.executable, "-m", "conformance.examples.python"]
+
+
+@pytest.fixture(
+    params=["reference", "python", pytest.param("node", marks=needs_node), pytest.param("go", marks=needs_go)]
+)
+def command(request: pytest.FixtureRequest, tmp_path: Path) -> list[str]:
+    if request.param == "go":
+        subprocess.run(["go", "build", "-o", tmp_path / "dsdp", "."], cwd=GO, check=True)
+        return [str(tmp_path / "dsdp")]
+    if request.param == "node":
+        return ["node", str(NODE / "testee.mjs")]
+    return [*PYTHON, "--nodes", "reference_nodes.door"] if request.param == "reference" else PYTHON
+
+
+def test_a_node_that_was_stopped_keeps_its_links(command: list[str], tmp_path: Path) -> None:
+    """First it has not sent PING yet when it stops. Then it has, and the answer comes while it stands still."""
+    number = tmp_path / "pid"
+
+    async def stopped(t: LiveTestee) -> None:
+        peer, beat = await quiet(t)
+        await trio.sleep(beat / 4)  # what it reads only afterwards would be a sign of life
+        with standing_still(int(number.read_text())):
+            await trio.sleep(5 * beat)
+        ping = await peer.expect(Ping, 0, "H-3")
+        with standing_still(int(number.read_text())):
+            await peer.send(Pong(sequence=ping.sequence), grease=False)
+            await trio.sleep(5 * beat)
+        await peer.expect(Ping, 0, "H-3")
+
+    case = Case("voter-link/stopped", "A node that was stopped asks first", ("H-3",), Rung.LIVE, stopped, Role.VOTER)
+    with ExecDoor(["sh", "-c", 'echo $$ > "$0"; exec "$@"', str(number), *command]) as door:
+        assert faults(Runner(door, Options(seed=1, patience=3.0)).run([case])) == []
+
+
+@contextmanager
+def standing_still(group: int) -> Iterator[None]:
+    os.killpg(group, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.killpg(group, signal.SIGCONT)

@@ -1,0 +1,106 @@
+"""``run --spec``: a node is judged by the specification that it was built from."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from conformance.case import Case, Registry, Rung, case, load
+from conformance.clauses import Level, known
+from conformance.door.exec import ExecDoor
+from conformance.runner import Options, Result, Runner, concluded
+from conformance.trial import Trial
+from conformance.verdict import Failed, Verdict
+from conformance.versions import NOW, names, said
+from conformance.versions import load as version
+from tests.support.releases import RELEASES, unpack
+
+RELEASED = {release.specification: version for version, release in RELEASES.items()}
+"""The program that was released with each version of the specification."""
+KNOWN = {"announcement/roles-that-descend"}
+"""What the first release got wrong by its own specification."""
+UNREAD = "-link/error-arrives"
+"""Cases that it fails on a busy machine: it closes connections although words of the peer are still unread."""
+
+
+def made(**how: Any) -> Case:
+    cases = Registry()
+    how = {"clauses": ("V-6",), "rung": Rung.STATIC, **how}
+    case("made/up", "made up", registry=cases, **how)(lambda t: None)
+    return cases["made/up"]
+
+
+def test_what_was_not_said_is_not_asked() -> None:
+    asked = {name: {each.id for each in said(load(), version(name))} for name in (*names(), NOW)}
+    assert asked[NOW] == {each.id for each in load()}
+    assert asked["draft-1"] < asked["draft-2"] < asked["draft-3"] <= asked[NOW]
+    assert "trie/too-deep" in asked["draft-1"]
+    assert "trie/too-deep-to-wait" not in asked["draft-1"]
+    assert "verifier/state-names" not in asked["draft-2"]
+
+
+def test_a_version_that_is_not_frozen_yet_comes_last() -> None:
+    later = made(since="draft-999")
+    assert [bool(said([later], version(name))) for name in (*names(), NOW)] == [False] * len(names()) + [True]
+
+
+def test_a_case_names_versions_that_there_are_or_will_be() -> None:
+    assert {each.since for each in load()} <= {"", *names(), f"draft-{len(names()) + 1}"}
+
+
+def test_what_breaks_a_newer_clause_charges_nobody() -> None:
+    old = {name: clause for name, clause in known().items() if name != "V-21"}
+    old["V-4"] = replace(old["V-4"], level=Level.SHOULD)
+
+    def judged(*broken: str) -> Verdict:
+        trial = Trial(made(), seed=1)
+        for clause in broken[1:]:
+            trial.failed(clause, "wrong")
+        return concluded(trial.case, trial, Failed(broken[0], "wrong"), old).verdict
+
+    assert judged("V-21") is Verdict.INFO
+    assert judged("V-21", "V-6") is Verdict.FAIL
+    assert judged("V-4") is Verdict.WARN
+
+
+def released(name: str, folder: Path) -> list[str]:
+    """The command of a testee as it was released with that version, from the history of this checkout."""
+    unpack(RELEASED[name], folder)
+    script = f"import os, sys; os.chdir({str(folder)!r}); sys.path.insert(0, {str(folder)!r})"
+    run = "import runpy; runpy.run_module('conformance.examples.python', run_name='__main__', alter_sys=True)"
+    return [sys.executable, "-c", f"{script}; os.environ['PYTHONPATH'] = {str(folder)!r}; {run}"]
+
+
+def judged(command: list[str], name: str, *rungs: Rung) -> list[Result]:
+    old = version(name)
+    with ExecDoor(command) as door:
+        cases = [each for each in said(load(), old) if each.rung in rungs]
+        return Runner(door, Options(seed=1, jobs=8, patience=3.0, clauses=old.clauses)).run(cases)
+
+
+def faults(results: list[Result]) -> set[str]:
+    bad = (Verdict.FAIL, Verdict.WARN, Verdict.ERROR, Verdict.INCONCLUSIVE)
+    return {result.case.id for result in results if result.outcome.verdict in bad}
+
+
+def passed(results: list[Result]) -> int:
+    return sum(result.outcome.verdict is Verdict.PASS for result in results)
+
+
+@pytest.mark.parametrize("name", ["draft-1", pytest.param("draft-2", marks=pytest.mark.slow), "draft-3"])
+def test_a_release_answers_by_its_specification(name: str, tmp_path: Path) -> None:
+    results = judged(released(name, tmp_path), name, Rung.STATIC, Rung.TRANSCRIPT)
+    assert faults(results) == (KNOWN if name == "draft-1" else set())
+    assert passed(results) > 3000
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", RELEASED)
+def test_nodes_of_a_release_keep_its_specification(name: str, tmp_path: Path) -> None:
+    results = judged([*released(name, tmp_path), "--nodes", "reference_nodes.door"], name, Rung.LIVE)
+    assert {case for case in faults(results) if not (name == "draft-1" and case.endswith(UNREAD))} == set()
+    assert passed(results) > 800

@@ -1,0 +1,31 @@
+"""How the tests ask testees in other languages: by the command that strangers type."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+from conformance.static import vectors
+
+ROOT = Path(__file__).parents[2]
+
+
+def all_but(verdicts: dict[str, Counter[str]], *files: str) -> bool:
+    """Whether everything of rungs 1 and 2 passed but the vectors of these files, which are unsupported."""
+    missing = Counter({"UNSUPPORTED": sum(len(vectors.load(name)) for name in files)})
+    return set(verdicts) == {"1", "2"} and set(verdicts["1"] - missing) == set(verdicts["2"]) == {"PASS"}
+
+
+def run_suite(testees: list[str], report: Path, *which: str) -> dict[str, Counter[str]]:
+    """Runs the suite against these commands; gives for each rung the verdicts and how often they came."""
+    command = [sys.executable, "-m", "conformance", "run", "--json", str(report), "--quiet", "--seed", "1"]
+    command += ["--patience", "3", *(word for testee in testees for word in ("--exec", testee)), *which]
+    done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT)
+    assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]
+    verdicts: dict[str, Counter[str]] = {}
+    for case in json.loads(report.read_text())["cases"]:
+        verdicts.setdefault(str(case["rung"]), Counter())[case["verdict"]] += 1
+    return verdicts

@@ -1,0 +1,99 @@
+"""Commands that this project prints for people: in its guides, with ``--help``, and in messages."""
+
+from __future__ import annotations
+
+import argparse
+import ast
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from reference_nodes.cli.main import make_parser
+
+ROOT = Path(__file__).resolve().parents[2]
+GUIDES = (
+    ROOT / "README.md",
+    ROOT / "CONTRIBUTING.md",
+    ROOT / "conformance" / "IMPLEMENTERS.md",
+    ROOT / "dsdplab" / "simulator" / "README.md",
+    *sorted((ROOT / "docs").glob("*.md")),
+)
+PACKAGES = ("dsdp", "dsdplab", "dsdpmodels", "dsdproto", "reference_nodes")
+BLOCK = re.compile(r"^```(\w*)\n(.*?)^```", re.M | re.S)
+QUOTED = re.compile(r"`([^`\n]+)`")
+PROGRAMS = (
+    "cp", "dsdp", "dsdp-conformance", "docker", "export", "firewall-cmd", "hf", "iconv", "journalctl", "make", "pip",
+    "pipx", "python", "python3", "reboot", "systemctl", "ufw", "unshare", "uv",
+)  # fmt: skip
+COMMAND = re.compile(rf"(?:[A-Z_]+=\S+ )*(?:/opt/dsdp/bin/)?(?:{'|'.join(PROGRAMS)})(?: |$)")
+MACHINE = re.compile(r"^\w+\$\s+")
+
+
+@dataclass(frozen=True, slots=True)
+class Printed:
+    """One line as it is printed, without what is said about it."""
+
+    line: str
+    where: str
+    whole: bool = True
+    """it can be typed; else it names a command in a sentence, perhaps with a gap in it"""
+
+
+def lines_of_guides() -> Iterator[Printed]:
+    """Blocks, and what stands between backquotes in a sentence."""
+    for guide in GUIDES:
+        text, where = guide.read_text("utf-8"), guide.relative_to(ROOT).as_posix()
+        for language, block in BLOCK.findall(text):
+            for line in re.sub(r"\\\n\s*", " ", block).splitlines() if language in ("", "sh") else ():
+                said = re.split(r"\s+#\s|\s--+ prints", MACHINE.sub("", line.strip()))[0].strip()
+                if COMMAND.match(said):
+                    yield Printed(said, where, " ..." not in said and "-..." not in said)
+        for said in QUOTED.findall(BLOCK.sub("", text)):
+            if COMMAND.match(said) and " " in said:
+                yield Printed(said, where, False)
+
+
+def lines_of_help() -> Iterator[Printed]:
+    """Below the options of each command."""
+
+    def look(name: str, parser: argparse.ArgumentParser) -> Iterator[Printed]:
+        for line in (parser.epilog or "").splitlines():
+            said = re.split(r"\s{2,}", MACHINE.sub("", line.strip()))[0]
+            if COMMAND.match(said):
+                yield Printed(said, f"{name} --help")
+        for action in parser._actions:
+            if isinstance(action, argparse._SubParsersAction):
+                for command, its in action.choices.items():
+                    yield from look(f"{name} {command}", its)
+
+    yield from look("dsdp", make_parser())
+
+
+def lines_of_messages() -> Iterator[Printed]:
+    """Between backquotes in strings of the program that are no documentation."""
+    for path in sorted(path for package in PACKAGES for path in (ROOT / package).rglob("*.py")):
+        tree = ast.parse(path.read_text("utf-8"))
+        documentation = {id(node.value) for node in ast.walk(tree) if isinstance(node, ast.Expr)}
+        within = {id(part) for node in ast.walk(tree) if isinstance(node, ast.JoinedStr) for part in node.values}
+        for node in ast.walk(tree):
+            if isinstance(node, ast.JoinedStr):
+                parts = [part.value if isinstance(part, ast.Constant) else "GAP" for part in node.values]
+                text = "".join(map(str, parts))
+            elif (
+                isinstance(node, ast.Constant)
+                and isinstance(node.value, str)
+                and not {id(node)} & (documentation | within)
+            ):
+                text = node.value
+            else:
+                continue
+            for said in QUOTED.findall(text):
+                if COMMAND.match(said) and " " in said:
+                    yield Printed(said, path.relative_to(ROOT).as_posix(), False)
+
+
+def all_lines() -> list[Printed]:
+    """Each once."""
+    found = [*lines_of_guides(), *lines_of_help(), *lines_of_messages()]
+    return list({(each.line, each.whole): each for each in reversed(found)}.values())

@@ -1,0 +1,43 @@
+"""The released versions, and their sources from the history of this checkout."""
+
+from __future__ import annotations
+
+import io
+import subprocess
+import tarfile
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+PACKAGES = ("dsdp", "dsdproto", "dsdpsystem", "dsdpmodels", "reference_nodes", "conformance")
+
+
+class Release(NamedTuple):
+    commit: str
+    specification: str
+
+
+RELEASES = {
+    "0.1.0": Release("1a5fd9e", "draft-1"),
+    "0.2.0": Release("ef26dce", "draft-2"),
+    "0.3.0": Release("73715c9a", "draft-3"),
+}
+
+
+def unpack(version: str, folder: Path) -> Path:
+    """Write the packages of a release into ``folder``. Skips the test in a checkout without that history."""
+    commit = RELEASES[version].commit
+    try:
+        there = _git("ls-tree", "--name-only", commit, *PACKAGES).decode().split()
+        source = _git("archive", commit, *there)
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip(f"this checkout has no history with commit {commit}")
+    with tarfile.open(fileobj=io.BytesIO(source)) as archive:
+        archive.extractall(folder, filter="data")
+    return folder
+
+
+def _git(*words: str) -> bytes:
+    return subprocess.run(["git", "-C", str(ROOT), *words], capture_output=True, check=True).stdout
