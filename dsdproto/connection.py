@@ -71,6 +71,8 @@ CARRIED = {m.Attach: "committed", m.Assign: "committed", m.Enlisted: "tokens", m
 
 
 class Side(Enum):
+    """Which end of a link this is: the one that dialed, or the one that accepted."""
+
     DIALER = "dialer"
     ACCEPTOR = "acceptor"
 

@@ -69,6 +69,8 @@ class Outlook:
 
 @dataclass(frozen=True, slots=True)
 class Choice:
+    """What a window policy wants of the next round."""
+
     count: int
     """nodes to verify"""
     wait: float | None = None

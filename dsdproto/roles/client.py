@@ -110,6 +110,8 @@ class Waiting:
 
 @dataclass(frozen=True, slots=True)
 class Completed:
+    """The session has ended in good order; ``finish`` says why."""
+
     finish: Finish | int
     stats: Stats | None
     receipt: tuple[Stretch, ...] | None = None

@@ -62,6 +62,8 @@ FORGET = "forget"
 
 @dataclass(frozen=True, slots=True)
 class DrafterConfig:
+    """The model that a drafter offers, and how much it drafts for how many sessions."""
+
     offer: ModelOffer
     max_sessions: int = 32
     positions: int | None = None

@@ -48,6 +48,8 @@ from dsdproto.wire.messages import Close, Commit, Dismiss, Enlist, Error, Prepar
 
 @dataclass(frozen=True, slots=True)
 class VoterConfig:
+    """When a voter takes over from a silent leader, and how much it keeps."""
+
     suspect_after: float = 0.3
     """seconds without a leader before the next node in turn takes over; the one after it waits twice as long (Q-41)"""
     max_back_off: float = 5.0

@@ -279,12 +279,16 @@ class ExpandItem:
 
 @dataclass(frozen=True, slots=True)
 class DraftWork:
+    """One forward of a draft model: nodes to find children for, and sessions whose KV cache may go."""
+
     expand: tuple[ExpandItem, ...]
     release: tuple[Hashable, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Child:
+    """A token that may follow a draft node."""
+
     token: int
     score: int
     """u8, -16 log2 of the estimated probability that the target chooses it after its parent"""

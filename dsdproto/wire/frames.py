@@ -25,6 +25,8 @@ _new = tuple.__new__
 
 
 class Frame(NamedTuple):
+    """The type and channel of a header, with the payload that is not yet decoded."""
+
     type: int
     channel: int
     payload: bytes

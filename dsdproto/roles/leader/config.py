@@ -13,6 +13,8 @@ from dsdproto.policy.windows import Adaptive, WindowPolicy
 
 @dataclass(frozen=True, slots=True)
 class LeaderConfig:
+    """A leader's limits and policies. None of them changes a stream."""
+
     max_sessions: int = 256
     max_drafters: int = 8
     credit: int = 48

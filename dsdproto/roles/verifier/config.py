@@ -14,6 +14,8 @@ from dsdproto.wire.messages import ModelOffer
 
 @dataclass(frozen=True, slots=True)
 class VerifierConfig:
+    """The target that a verifier offers, its limits, and how it makes batches."""
+
     offer: ModelOffer
     """what HELLO says of the target; ``profile`` is set where it promises equal bits"""
     max_nodes: int = 63

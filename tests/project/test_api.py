@@ -1,0 +1,61 @@
+"""docs/api.md declares what is meant for use. It has to agree with the code, and with the guides' programs."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import re
+import tomllib
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+import dsdp
+from dsdproto import old_paths
+from reference_nodes import _moved
+
+ROOT = Path(__file__).parents[2]
+ROW = re.compile(r"^\| `([\w.]+)` \| (.*) \|$", re.M)
+ROWS = ROW.findall((ROOT / "docs" / "api.md").read_text("utf-8"))
+NAMES = {(module, name) for module, cell in ROWS for name in re.findall(r"`(\w+)`", cell)}
+WHOLE = {module for module, cell in ROWS if cell.startswith("all:")}
+
+
+@pytest.mark.parametrize("module", sorted({module for module, _ in ROWS}))
+def test_what_is_declared_is_there_and_explained(module: str) -> None:
+    found = import_module(module)
+    assert found.__doc__ and "._" not in module
+    for name in sorted(name for its, name in NAMES if its == module):
+        value = getattr(found, name)
+        assert name in getattr(found, "__all__", [name]), f"{name} is not at the package's door"
+        assert value.__doc__ and not value.__doc__.startswith(f"{name}("), f"{name} has no docstring"
+        if inspect.isfunction(value):
+            assert {*value.__annotations__} == {*inspect.signature(value).parameters, "return"}, name
+
+
+def test_all_of_dsdp_is_declared() -> None:
+    assert {name for module, name in NAMES if module == "dsdp"} == {*dsdp.__all__}
+
+
+def test_the_guides_import_only_what_is_declared() -> None:
+    imported = {
+        (node.module, each.name)
+        for page in (ROOT / "README.md", *(ROOT / "docs").glob("*.md"))
+        for program in re.findall(r"^```python\n(.*?)^```", page.read_text("utf-8"), re.M | re.S)
+        for node in ast.walk(ast.parse(program))
+        if isinstance(node, ast.ImportFrom) and (node.module or "").startswith(("dsdp", "reference_nodes"))
+        for each in node.names
+    }
+    assert len(imported) > 30 and {each for each in imported - NAMES if each[0] not in WHOLE} == set()
+
+
+def test_its_packages_say_that_they_are_typed() -> None:
+    shipped = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["setuptools"]["package-data"]
+    for package in {module.partition(".")[0] for module, _ in ROWS} - {"dsdplab"}:
+        assert (ROOT / package / "py.typed").exists() and "py.typed" in shipped[package]
+
+
+def test_the_table_of_old_paths_is_that_of_the_code() -> None:
+    listed = {old: now.strip("`") for old, now in ROW.findall((ROOT / "docs" / "old-paths.md").read_text("utf-8"))}
+    assert listed == old_paths.MOVED | _moved.MOVED
