@@ -19,7 +19,7 @@ CORE_TESTS := 'cddl-verifier>=1.5' 'pytest>=9' 'hypothesis>=6.150' 'pytest-xdist
 PYTEST := PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest -n auto --maxprocesses 4 --dist loadfile --no-loadscope-reorder
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test core slow campaign lint vllm programs platforms fuzz bench-wire bench-speed bench-identity screenshots clean
+.PHONY: help demo test core slow campaign lint docs vllm programs platforms fuzz bench-wire bench-speed bench-identity screenshots clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | awk -F'\t' '{printf "  make %-15s %s\n", $$1, $$2}'
@@ -45,6 +45,9 @@ lint: $(VENV)/.tests ## ruff over everything, Biome over the page's JavaScript, 
 	then $(BIOME)/node_modules/.bin/biome lint --error-on-warnings; \
 	else echo "make lint: Biome cannot be had here, so the JavaScript was not linted; it needs npm (.ci/install)" >&2; fi
 	$(BIN)/mypy $$(find dsdp dsdproto dsdpsystem dsdpmodels reference_nodes dsdplab conformance -name '*.py' | grep -vxFf .ci/untyped)
+
+docs: $(VENV)/.docs ## the manual as a site with search, in build/site; a broken link or anchor fails it
+	$(BIN)/python -m sphinx --quiet --fail-on-warning --fresh-env --conf-dir docs --doctree-dir build/doctrees . build/site
 
 vllm: $(VLLM)/.made ## vLLM's CPU build in an environment of its own (2.5 GB), and drafts for it
 	$(VLLM)/bin/python -m pytest -n 0 -m vllm tests/nodes/test_vllm_engine.py $(ARGS)
@@ -90,6 +93,11 @@ $(VENV)/.core: $(VENV)/.made pyproject.toml
 	@$(PIP) $(CORE) $(CORE_TESTS)
 	@$(PIP) --no-deps -e .
 	@touch $@
+
+$(VENV)/.docs: $(VENV)/.made pyproject.toml
+	@echo "installing what builds the site ..."
+	@$(PIP) -e '.[docs]'
+	@touch $@ $(VENV)/.nodes
 
 $(VENV)/.tests: $(VENV)/.made pyproject.toml
 	@echo "installing what the tests need, PyTorch included; this takes a few minutes ..."
