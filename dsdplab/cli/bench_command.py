@@ -134,7 +134,7 @@ def _add_load(kinds: Any) -> None:
         kinds,
         "load",
         _load,
-        "tokens per second when more sessions come than a node's cache holds",
+        "tokens per second when more sessions come than a node's KV cache holds",
         "So many sessions begin at once on one node whose cache holds eight of them: throughput against the best of "
         "the runs, and the longest that anybody waited for a token.",
         "dsdp bench load --json\ndsdp bench load --model smollm2 --sessions 8,14 --prompt-tokens 1792 --max-tokens 256",

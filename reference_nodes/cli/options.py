@@ -127,7 +127,7 @@ def add_room(parser: Any) -> None:
         type=count(2 * ROOM),
         default=None,
         metavar="N",
-        help="tokens that a model keeps computed, of all sessions together (default: a third of the free memory)",
+        help="positions of the KV cache, of all sessions together (default: a third of the free memory)",
     )
     parser.add_argument(
         "--max-context",

@@ -42,7 +42,7 @@ def add_question(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
         type=count(0, MAX_FOLLOWERS + 1),
         default=1,
         metavar="N",
-        help="machines with the same target that may read along, so that a long text goes on at once where its own is "
+        help="hot standbys: further verifiers that keep its KV cache, so that it goes on at once where its own is "
         "lost or leaves; 0: no other machine gets to see it for that (default: %(default)s)",
     )
     parser.add_argument(

@@ -70,7 +70,7 @@ def add(parsers: Any) -> None:
     )
     add_question(parser, max_tokens=256)
     parser.add_argument(
-        "--schema", type=Path, metavar="FILE", help="the answer is JSON that fits the JSON schema in this file"
+        "--schema", type=Path, metavar="FILE", help="structured output: JSON of the schema in this file"
     )
     parser.add_argument(
         "--receipt", type=Path, metavar="FILE", help="write there what anybody can check the answer with: `dsdp check`"

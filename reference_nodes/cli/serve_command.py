@@ -77,7 +77,7 @@ def add(parsers: Any) -> None:
     parser.add_argument(
         "--layers",
         metavar="A:B",
-        help="of a model that is too large for one machine: the layers that this one computes, from A up to the one "
+        help="pipeline parallelism: the layers of the model that this machine computes, from A up to the one "
         "before B, or `auto`: those that are missing in the cluster, as many as fit. The machine with the first ones "
         "leads and verifies; the others wait for it",
     )

@@ -60,7 +60,7 @@ def add(parsers: Any) -> None:
     parser.add_argument(
         "--read-prompts",
         action="store_true",
-        help="also hold some layers of the model, and help its machine with long prompts; the part then stays as it is",
+        help="also hold some layers of the model, and help with the prefill of long prompts; roles then stay fixed",
     )
     add_node(parser)
     parser.add_argument(
