@@ -15,7 +15,7 @@ def add(kinds: Any) -> None:
         "state",
         run,
         "how soon another verifier can go on with a session",
-        "A session changes its verifier. The new one reads its text, fetches what the old one has computed, or does "
+        "A session changes its verifier. The new one prefills its text, fetches the old one's KV cache, or does "
         "both from either end. Computing, encryption and the nodes' own work take the time that they take here; the "
         "link between the two is made up. Reports seconds until the next token, bytes of state, and how many rows of "
         "logits have the same bits afterwards. Then, seconds to the first token of a question whose system prompt was "

@@ -178,9 +178,9 @@ def _audits(audits: dict[str, Any]) -> Iterator[Metric]:
 def _verifier(verifier: dict[str, Any]) -> Iterator[Metric]:
     yield CounterMetricFamily("dsdp_verifier_forwards", "Forwards of the target model.", verifier["forwards"])
     yield CounterMetricFamily("dsdp_verifier_rows", "Rows that they computed.", verifier["rows"])
-    yield _gauge("num_requests_waiting", "Sessions that wait for room in the cache.", verifier["waiting"])
+    yield _gauge("num_requests_waiting", "Sessions that wait for room in the KV cache.", verifier["waiting"])
     if verifier["cache_usage"] is not None:
-        yield _gauge("kv_cache_usage_perc", "Share of the cache in use, 0 to 1.", verifier["cache_usage"])
+        yield _gauge("kv_cache_usage_perc", "Share of the KV cache in use, 0 to 1.", verifier["cache_usage"])
 
 
 def _gauge(name: str, text: str, value: float) -> GaugeMetricFamily:

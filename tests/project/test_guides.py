@@ -92,6 +92,14 @@ def test_links_of_the_guides_lead_somewhere(guide: Path) -> None:
         assert not anchor or page.suffix != ".md" or anchor in anchors(page), target
 
 
+@pytest.mark.parametrize(
+    "term", ["KV cache", "Prefill", "Prefix caching", "Pipeline parallelism", "Structured output", "Batch invariance"]
+)
+def test_the_words_of_the_field_are_titles(term: str) -> None:
+    """People search for them, and a title comes first in the site's search."""
+    assert sum(guide.read_text("utf-8").startswith(f"# {term}") for guide in GUIDES) == 1
+
+
 def test_sources_name_documents_that_there_are() -> None:
     known = {path.name for path in ROOT.glob("*.md")} | {path.name for path in (ROOT / "conformance").rglob("*.md")}
     for package in ("conformance", "dsdp", "dsdplab", "dsdpmodels", "dsdproto", "dsdpsystem", "reference_nodes"):
