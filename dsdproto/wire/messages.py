@@ -71,7 +71,7 @@ class ModelOffer:
     """of each of these layers, in their order"""
     slots: int | None = uint(15, min=1, max=MAX_VOCABULARY, default=None)
     """positions that a stage has memory for; absent: any number"""
-    guesses: int | None = uint(17, min=1, max=MAX_GUESSES, default=None)
+    guesses: int | None = uint(19, min=1, max=MAX_GUESSES, default=None)
     """the most that a verifier's own draft head gives in one VERDICT; absent: the target has none (clause GS-1)"""
 
 

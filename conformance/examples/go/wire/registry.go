@@ -213,7 +213,7 @@ type ModelOffer struct {
 	Layers           []uint64 `dsdp:"11,0..2,0..65535,optional"`
 	Digests          []byte   `dsdp:"13,32..16384,optional"`
 	Slots            *uint64  `dsdp:"15,1..16777216,optional"`
-	Guesses          *uint64  `dsdp:"17,1..15,optional"`
+	Guesses          *uint64  `dsdp:"19,1..15,optional"`
 }
 
 // Parameters is the record of that name.
