@@ -111,7 +111,7 @@ conformance.mutants.checks
 conformance.mutants.patching
 conformance.mutants.kinds
 conformance.mutants._linking conformance.mutants._one_killer
-conformance.mutants._links_open
+conformance.mutants._guesses conformance.mutants._links_open
 conformance.mutants._drafts conformance.mutants._entrance conformance.mutants._links conformance.mutants._sessions
     conformance.mutants._verdicts conformance.mutants._views conformance.mutants._voters
     conformance.mutants.broken_audits conformance.mutants.broken_bytes conformance.mutants.broken_company
@@ -121,7 +121,6 @@ conformance.mutants._drafts conformance.mutants._entrance conformance.mutants._l
     conformance.mutants.broken_receipts conformance.mutants.broken_stages conformance.mutants.broken_state
     conformance.mutants.broken_workers conformance.mutants.odd_nodes
 conformance.mutants._bytes conformance.mutants._guests conformance.mutants._prefill conformance.mutants._remembering
-    conformance.mutants._guesses
 conformance.mutants.table
 conformance.requirements
 conformance.referee

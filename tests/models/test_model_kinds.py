@@ -168,7 +168,7 @@ def test_a_pulled_model_of_the_first_format_opens_as_before(
         ({"tensors": {"blk.0.attn_q_norm.weight": np.ones(HEAD, np.float32)}}, r"'blk\.0\.attn_q_norm\.weight'"),
         ({"fields": {"llama.attention.scale": 0.5}}, r"llama\.attention\.scale is 0\.5"),
         ({"fields": {"llama.logit_scale": 0.25}}, r"llama\.logit_scale is 0\.25"),
-        ({"fields": {"llama.expert_count": 8, "llama.expert_used_count": 2}}, r"llama\.expert_count is 8"),
+        ({"fields": {"llama.expert_count": 8, "llama.expert_used_count": 2}}, r"'blk\.0\.ffn_gate\.weight'"),
         ({"fields": {"llama.rope.dimension_count": 32}}, r"llama\.rope\.dimension_count is 32"),
         ({"fields": {"llama.something_new": "x"}}, r"llama\.something_new is 'x'"),
         ({"fields": {"llama.rope.scaling.type": "yarn", "llama.rope.scaling.factor": 4.0}}, "rope_type is 'yarn'"),

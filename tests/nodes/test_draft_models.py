@@ -95,7 +95,7 @@ def test_families_by_name_or_by_vocabulary() -> None:
         "Qwen/Qwen2.5-14B-Instruct": "Qwen/Qwen2.5-0.5B-Instruct:q4",
         "Qwen/Qwen2.5-Coder-14B-Instruct": "Qwen/Qwen2.5-Coder-0.5B-Instruct:q4",
         "unsloth/Qwen3-30B-A3B-GGUF:Q8_0": "Qwen/Qwen3-0.6B:q4",
-        "ollama:qwen3.6:35b": "Qwen/Qwen3.5-0.8B",
+        "ollama:qwen3.6:35b": "Qwen/Qwen3.5-0.8B:q4",
         "google/gemma-3-27b-it": "unsloth/gemma-3-270m-it",
         "ollama:granite4:tiny-h": "ibm-granite/granite-4.0-350m",
     }.items():
@@ -114,7 +114,7 @@ def test_a_mixture_gets_no_drafter_that_is_as_slow_as_itself() -> None:
 
 
 def test_a_member_comes_in_the_form_that_runs_here(monkeypatch: pytest.MonkeyPatch) -> None:
-    file, folder = "unsloth/Qwen3.5-0.8B-GGUF:Q4_K_M", "Qwen/Qwen3.5-0.8B"
+    file, folder = "unsloth/Qwen3.5-0.8B-GGUF:Q4_K_M", "Qwen/Qwen3.5-0.8B:q4"
     targets = "Qwen/Qwen3.8-27B", "a/Qwen3.8-27B-GGUF", "ollama:qwen3.8:27b", "Qwen3.8-27B-UD-Q4_K_XL"
     for missing, names in (("", [folder, *[file] * 3]), ("torch", [file] * 4), ("xllamacpp", [folder] * 4)):
         monkeypatch.setattr("dsdpmodels.choice.find_spec", missing.__ne__)
