@@ -9,6 +9,7 @@ import subprocess
 import sys
 
 import pytest
+from hypothesis import HealthCheck, settings
 
 # Before torch is imported anywhere: several threads on two shared cores wait for each other most of the time.
 for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
@@ -23,6 +24,10 @@ os.environ["GGML_CPU_TILED_MM"] = "0"
 _OUTSIDE = dict(os.environ)
 os.environ["HF_HUB_OFFLINE"] = "1"
 os.environ["DSDP_NO_GPU"] = "1"  # tests expect the CPU's engines and bits, on a machine with a GPU too
+
+# No test fails by the clock: on a fresh machine the first draw of a text builds Hypothesis's tables of Unicode.
+settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("untimed")
 
 MODEL = "smollm2"
 

@@ -218,7 +218,7 @@ def test_a_mutant_that_lives_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     assert found.kills[0].why_not == "cbor/key-twice says PASS"
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_every_mutant_is_killed_and_every_odd_node_passes() -> None:
     found = selftest(version="test", seed=1, jobs=4)
     assert {each.name: each.why_not for each in found.kills if not each.killed} == {}
