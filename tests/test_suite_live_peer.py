@@ -269,6 +269,21 @@ def test_grease_pings_and_questions_pass_behind_the_back_of_a_case() -> None:
     trio.run(against, script, act)
 
 
+def test_the_referee_hears_a_ping_behind_the_frame_that_it_waited_for() -> None:
+    async def script(stream: trio.SSLStream[Any], _: Authority) -> None:
+        pass
+
+    async def act(peer: Peer) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(peer.raw, encode_frame(0xE1, 0, cbor.encode({2: bytes(200)})), pieces=1))
+            for _ in range(40):  # until some of its bytes are out
+                await trio.lowlevel.checkpoint()
+            await peer.raw(wire(Ping(sequence=5)))
+        assert 5 in peer.history.pings[peer.history.parties[peer.dialer]]
+
+    trio.run(against, script, act)
+
+
 def test_what_does_not_come_is_a_failure_of_the_clause() -> None:
     async def script(stream: trio.SSLStream[Any], _: Authority) -> None:
         await stream.send_all(wire(Ping(sequence=5)))

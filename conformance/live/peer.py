@@ -204,16 +204,12 @@ class Peer:
         self.trial.wire.sent(self.name, data, remark)
         now = self.trial.elapsed
         cuts = range(pieces, len(data), pieces) if pieces else cuts
-        if not (pieces or cuts):
-            self.history.feed(now, self.dialer, data)
         if now - self._said >= self._silence or now > self._spoke + CROSSES:
             self._silence, self._spoke = now - self._said, now
         self._said = now
         try:
             async with self._sending:
-                if not (pieces or cuts):
-                    await self.stream.send_all(data)
-                    return
+                # The referee hears bytes when it is their turn: a PING that waits here is not inside the frame before.
                 for start, end in zip([0, *cuts], [*cuts, len(data)]):
                     self.history.feed(self.trial.elapsed, self.dialer, data[start:end])
                     await self.stream.send_all(data[start:end])
