@@ -40,11 +40,28 @@ def pytest_xdist_auto_num_workers() -> int:
     return (os.cpu_count() or 1) + 1
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+@pytest.hookimpl(tryfirst=True)  # before `-m` chooses
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     def place(item: pytest.Item) -> int:
         return next((n for n, name in enumerate(LONG) if f"tests/{name}" in item.path.as_posix()), len(LONG))
 
     items.sort(key=place)
+    missing = _mark_unusual_cases(items)
+    if missing and not any("::" in argument for argument in config.args):
+        raise pytest.UsageError(f"`usual` names cases that do not exist: {', '.join(sorted(missing))}")
+
+
+def _mark_unusual_cases(items: list[pytest.Item]) -> set[str]:
+    """Of a test that is marked ``usual(*ids)``, all other cases become slow tests. Gives the ids that name no case."""
+    named, found = set(), set()
+    for item in items:
+        if usual := item.get_closest_marker("usual"):
+            cases = {f"{item.nodeid.partition('[')[0]}[{name}]" for name in usual.args}
+            named |= cases
+            found.add(item.nodeid)
+            if item.nodeid not in cases:
+                item.add_marker(pytest.mark.slow)
+    return named - found
 
 
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:

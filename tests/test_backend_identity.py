@@ -100,6 +100,7 @@ def campaign(
     return compared
 
 
+@pytest.mark.usual("1-small", "1-odd")
 @pytest.mark.parametrize("shape", [SMALL, ODD], ids=["small", "odd"])
 @pytest.mark.parametrize("seed", [1, 2])
 def test_every_row_equals_decoding_alone(tmp_path: Path, shape: dict[str, int], seed: int) -> None:

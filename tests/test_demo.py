@@ -112,6 +112,7 @@ def test_the_demo_finds_its_nodes_and_gives_the_same_text(dsdp: Start) -> None:
         assert found["met_by"] == "mdns"
 
 
+@pytest.mark.slow
 def test_the_demo_for_people_and_several_prompts(dsdp: Start, tmp_path: Path) -> None:
     prompts = tmp_path / "prompts.jsonl"
     prompts.write_text('{"prompt": "one"}\n{"prompt": "two"}\n')
@@ -144,6 +145,7 @@ def test_ctrl_c_takes_the_nodes_along(dsdp: Start) -> None:
 # ---------------------------------------------------------------- from init to run
 
 
+@pytest.mark.slow
 def test_a_cluster_from_init_to_run(dsdp: Start, tmp_path: Path) -> None:
     finished(dsdp("init"))
     desk = dsdp("token", "--host", "127.0.0.1", "--json")

@@ -9,7 +9,8 @@ from __future__ import annotations
 import ast
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -165,9 +166,21 @@ def imports(tree: ast.AST) -> Iterator[tuple[int, str]]:
             yield from ((node.lineno, f"{module}.{alias.name}") for alias in node.names)
 
 
+def _blocks(node: ast.AST) -> list[ast.AST]:
+    """The children that are or hold statements. No import stands in an expression, and most nodes are expressions."""
+    kinds = ast.stmt, ast.excepthandler, ast.match_case
+    return [child for child in ast.iter_child_nodes(node) if isinstance(child, kinds)]
+
+
+def _statements(node: ast.AST) -> Iterator[ast.AST]:
+    yield node
+    for child in _blocks(node):
+        yield from _statements(child)
+
+
 def _running(node: ast.AST) -> Iterator[ast.AST]:
     yield node
-    children: list[ast.AST] = list(ast.iter_child_nodes(node))
+    children = _blocks(node)
     if isinstance(node, ast.If) and isinstance(node.test, ast.Name) and node.test.id == "TYPE_CHECKING":
         children = list(node.orelse)
     for child in children:
@@ -176,6 +189,11 @@ def _running(node: ast.AST) -> Iterator[ast.AST]:
 
 def parse(path: Path) -> ast.AST:
     return ast.parse(path.read_text(), filename=str(path))
+
+
+@cache
+def imports_of(path: Path) -> list[tuple[int, str]]:
+    return list(imports(parse(path)))
 
 
 def core_faults(tree: ast.AST) -> list[str]:
@@ -250,7 +268,7 @@ def test_the_core_is_sans_io_and_deterministic(path: Path) -> None:
 def test_the_suite_sees_nodes_only_from_outside(path: Path) -> None:
     foreign = [
         f"line {line}: {name}"
-        for line, name in imports(parse(path))
+        for line, name in imports_of(path)
         if name.split(".")[0] in ("dsdpmodels", "reference_nodes", "dsdplab")
     ]
     assert foreign == []
@@ -259,7 +277,7 @@ def test_the_suite_sees_nodes_only_from_outside(path: Path) -> None:
 @pytest.mark.parametrize("path", [*MODELS, *NODES, *LAB], ids=lambda path: module_of(path))
 def test_nodes_do_not_lean_on_the_suite_or_the_tests(path: Path) -> None:
     foreign = [
-        f"line {line}: {name}" for line, name in imports(parse(path)) if name.split(".")[0] in ("conformance", "tests")
+        f"line {line}: {name}" for line, name in imports_of(path) if name.split(".")[0] in ("conformance", "tests")
     ]
     assert foreign == []
 
@@ -272,7 +290,7 @@ def test_models_know_no_nodes(path: Path) -> None:
 
 def test_nodes_run_without_the_workshop() -> None:
     paths = [path for path in (*MODELS, *NODES) if "dsdplab" in path.read_text("utf-8")]
-    found = [(module_of(path), line) for path in paths for line, name in imports(parse(path)) if "dsdplab" in name]
+    found = [(module_of(path), line) for path in paths for line, name in imports_of(path) if "dsdplab" in name]
     assert found == []
 
 
@@ -320,7 +338,7 @@ def room_of(module: str) -> str | None:
 
 def known_modules(tree: ast.AST, package: str) -> Iterator[tuple[int, str]]:
     """(line, absolute name) of whatever is imported, in functions and for type checkers too."""
-    for node in ast.walk(tree):
+    for node in _statements(tree):
         if isinstance(node, ast.Import):
             yield from ((node.lineno, alias.name) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -334,13 +352,18 @@ def package_of(path: Path) -> str:
     return module_of(path.with_name("__init__.py"))
 
 
-def order_faults(module: str, package: str, tree: ast.AST) -> list[str]:
+@cache
+def known_to(path: Path) -> list[tuple[int, str]]:
+    return list(known_modules(parse(path), package_of(path)))
+
+
+def order_faults(module: str, known: Iterable[tuple[int, str]]) -> list[str]:
     mine = room_of(module)
     if mine is None:
         return [f"{module} is on no floor: ORDER in tests/test_imports.py has a place for every room"]
     return [
         f"{module}, line {line}: {mine} must not know {theirs}"
-        for line, name in known_modules(tree, package)
+        for line, name in known
         if (theirs := room_of(name)) not in (None, mine) and FLOOR[theirs] >= FLOOR[mine]
     ]
 
@@ -356,7 +379,7 @@ def test_no_room_knows_what_is_above_it(paths: list[Path]) -> None:
         module = module_of(path)
         # errors.py makes the ERROR message of what the wire refuses: those two know each other.
         if "." in module and module != "dsdproto.errors":
-            faults += order_faults(module, package_of(path), parse(path))
+            faults += order_faults(module, known_to(path))
     assert faults == []
 
 
@@ -374,7 +397,7 @@ def test_no_room_knows_what_is_above_it(paths: list[Path]) -> None:
     ],
 )
 def test_an_arrow_that_points_up_is_found(module: str, line: str) -> None:
-    assert len(order_faults(module, module.rpartition(".")[0], ast.parse(line))) == 1
+    assert len(order_faults(module, known_modules(ast.parse(line), module.rpartition(".")[0]))) == 1
 
 
 def circles(graph: dict[str, set[str]]) -> list[str]:
@@ -395,7 +418,7 @@ def import_graph(paths: list[Path]) -> dict[str, set[str]]:
         return next((module for end in range(len(parts), 1, -1) if (module := ".".join(parts[:end])) in known), None)
 
     return {
-        module_of(path): {used for _, name in known_modules(parse(path), package_of(path)) if (used := found(name))}
+        module_of(path): {used for _, name in known_to(path) if (used := found(name))}
         - {module_of(path)}
         for path in paths
     }
@@ -412,11 +435,12 @@ def test_a_circle_is_found_and_what_hangs_on_it_is_not() -> None:
 
 def test_sources_use_the_present_paths() -> None:
     """Old ones are for programs that were written against them."""
+    moved = MOVED | old_paths.MOVED
     old = [
         f"{path.relative_to(ROOT)}, line {line}: {name} is {now} now"
         for path in (*CORE, *NODES, *LAB, *SUITE, *(ROOT / "tests").rglob("*.py"))
-        for line, name in known_modules(parse(path), package_of(path))
-        if (now := old_paths.present(name, MOVED | old_paths.MOVED))
+        for line, name in known_to(path)
+        if (now := old_paths.present(name, moved))
     ]
     assert old == []
 
@@ -427,7 +451,7 @@ def test_roles_do_not_know_the_wire() -> None:
     for path in CORE:
         if not module_of(path).startswith(("dsdproto.roles", "dsdproto.policy", "dsdproto.sampling", "dsdproto.trie")):
             continue
-        for line, name in imports(parse(path)):
+        for line, name in imports_of(path):
             assert not name.startswith(hidden), f"{module_of(path)}, line {line}: {name}"
 
 

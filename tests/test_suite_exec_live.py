@@ -40,6 +40,7 @@ def run(command: list[str], cases: list[Case]) -> dict[str, Result]:
     return {each.case.id: each for each in results}
 
 
+@pytest.mark.slow
 def test_the_example_testee_runs_every_role(cases: dict[str, Case]) -> None:
     """A few cases of each role, side by side against one process; with ``-m slow`` all of them."""
     results = run(TESTEE, [cases[name] for names in CHOSEN.values() for name in names])

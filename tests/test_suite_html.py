@@ -273,6 +273,7 @@ CONTRAST = """
 """
 
 
+@pytest.mark.usual("dark")
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
 def test_every_text_can_be_read(opened: chromium.Browser, dark: bool) -> None:
     """Contrast of at least 4.5 to 1 (WCAG 2.2, level AA), in both themes."""
@@ -289,6 +290,7 @@ def test_the_theme_can_be_chosen(opened: chromium.Browser) -> None:
     assert opened.js("document.querySelector('#theme').textContent") == "Light"
 
 
+@pytest.mark.usual("360")
 @pytest.mark.parametrize("width", [360, 800, 1600])
 def test_the_page_fits_its_window(opened: chromium.Browser, width: int) -> None:
     """Nothing sticks out sideways; wide tables scroll within themselves."""

@@ -76,9 +76,6 @@ BROKEN = (
     ("is_always_content", "join-newcomer/refused", "J-3"),
 )
 """Fault of ``broken_joining.py``, a case that finds it, the clause that it names."""
-LONG = ("hears_any_number_of_guesses", "counts_bad_proofs_as_guesses", "reads_long_payloads")
-LONG += tuple(fault for fault, _, _ in OF_EXTENSIONS)
-"""Found only by waiting for something, with many connections, or with a whole node."""
 
 
 @pytest.fixture(autouse=True)
@@ -129,10 +126,8 @@ def test_all(tmp_path: Path) -> None:
     assert wrong(judged(commands_of(tmp_path), cases)) == []
 
 
-@pytest.mark.parametrize(
-    ("fault", "case_id", "clause"),
-    [pytest.param(*each, id=each[0], marks=pytest.mark.slow if each[0] in LONG else ()) for each in BROKEN],
-)
+@pytest.mark.usual("takes_any_proof", "lets_two_in")
+@pytest.mark.parametrize(("fault", "case_id", "clause"), BROKEN, ids=[fault for fault, _, _ in BROKEN])
 def test_what_is_broken_is_found(fault: str, case_id: str, clause: str, tmp_path: Path) -> None:
     (result,) = judged(commands_of(tmp_path, str(SCRIPT), fault), [load()[case_id]])
     assert result.outcome.verdict is Verdict.FAIL, result.outcome
@@ -146,6 +141,7 @@ def test_counting_strangers_is_warned_of(tmp_path: Path) -> None:
     assert result.outcome.verdict is Verdict.WARN, result.outcome
 
 
+@pytest.mark.slow
 def test_without_a_home_newcomers_come_one_by_one(tmp_path: Path) -> None:
     """And always to one cluster, so that a machine with one place for its identity can take part."""
     dsdp = shlex.join([sys.executable, "-c", MAIN])

@@ -64,7 +64,7 @@ def _present(data: bytes) -> Iterator[tuple[str, str]]:
                         yield type(record).__name__, each.name
 
 
-@some_cases(7, 12)
+@some_cases(7, 24)
 def test_the_reference_nodes_pass_rung_3(part: slice) -> None:
     """On a busy machine a verifier may have read a prompt before it can fetch its state: then it need not (ST-6)."""
     results = judged_exec([*EXAMPLE, "--nodes", "reference_nodes.door"], part=part, stages=True)
@@ -79,6 +79,7 @@ def test_the_reference_nodes_pass_rung_3(part: slice) -> None:
         assert not unmet, "a field that no testee has met"
 
 
+@pytest.mark.usual("leader")
 @pytest.mark.parametrize("role", SAMPLE, ids=lambda role: role.name.lower())
 def test_a_sample_through_dial(role: Role, tmp_path: Path) -> None:
     cases = cases_of(role, *LINK, *SAMPLE[role])
@@ -95,7 +96,7 @@ def test_another_persons_question_never_reaches_a_guest() -> None:
     assert faults(results) == [] and [result.outcome.verdict for result in results] == [Verdict.PASS] * 3
 
 
-@some_cases(0, 13)
+@some_cases(0, 39)
 def test_the_example_alone_passes_rung_3(part: slice) -> None:
     """Its own links and store, on asyncio. It has not the extensions state, roles, websocket and guests."""
     lacks = ("name the feature STATE", "name the feature ROLES", "accepts no WebSocket", "does not support welcome")

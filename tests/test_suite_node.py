@@ -30,6 +30,7 @@ needs_node = pytest.mark.skipif(node_version() < 20, reason="there is no Node.js
 TESTEE = f"node '{EXAMPLE / 'testee.mjs'}'"
 
 
+@pytest.mark.slow
 @needs_node
 def test_static_vectors_and_transcripts(tmp_path: Path) -> None:
     verdicts = run_suite([TESTEE], tmp_path / "report.json", "--rung", "1", "--rung", "2")
@@ -37,7 +38,7 @@ def test_static_vectors_and_transcripts(tmp_path: Path) -> None:
 
 
 @needs_node
-@some_cases(2, 17)
+@some_cases(2, 34)
 def test_rung_3(part: slice, tmp_path: Path) -> None:
     cases = all_cases()[part]
     named = [word for case in cases for word in ("--case", case.id)]

@@ -209,6 +209,7 @@ def test_a_sample_is_killed(capsys: pytest.CaptureFixture[str]) -> None:
     assert all(control["counts"].keys() == {"PASS"} for control in said["controls"])
 
 
+@pytest.mark.slow
 def test_a_mutant_that_lives_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """The unchanged testee in a mutant's place: its cases pass, so it lives."""
     harmless = Mutant("none", "nothing", "B-3", "exec", ("cbor/key-twice",), ())

@@ -123,6 +123,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.usual("margin-off-by-one", "wrong-layer")
 @pytest.mark.parametrize("fault", sorted(FAULTS))
 def test_a_planted_fault_fails_its_cases_and_no_others(fault: str, cases: list[Case], script) -> None:  # type: ignore[no-untyped-def]
     line, expected = FAULTS[fault]

@@ -266,6 +266,7 @@ def test_what_waits_is_bounded_and_those_that_go_cannot_be_foreseen() -> None:
     assert [each.draw for each in book.waiting] == sorted(each.draw for each in book.waiting)
 
 
+@pytest.mark.slow
 def test_who_lies_in_k_answers_is_found_with_probability_1_minus_1_minus_p_to_the_k() -> None:
     """Each cluster has a secret of its own, and nothing else differs. The interval is that of 99 %."""
     share, answers, clusters, found = 0.2, 5, 160, 0

@@ -25,6 +25,7 @@ def parted(machines: int, **options) -> tuple[Cluster, Head]:
     return town, head
 
 
+@pytest.mark.usual("2-3", "0-2", "0-4")
 @pytest.mark.parametrize("machines", CUTS)
 @pytest.mark.parametrize("drafters", [0, 2])
 def test_the_text_is_that_of_the_whole_target(machines: int, drafters: int) -> None:

@@ -278,6 +278,7 @@ async def join(town: Town, here: Scene) -> tuple[Stranger, int, Attach]:
     return liar, attach.channel, attach.message
 
 
+@pytest.mark.usual("0", "2")
 @pytest.mark.parametrize("seed", range(4))
 @in_trio
 async def test_garbage_after_the_handshake(town: Town, seed: int) -> None:

@@ -192,6 +192,7 @@ def grow(target: Target, growths: list[tuple[str, Place, Any, str]], size: int, 
     assert not faults, "\n".join(faults)
 
 
+@pytest.mark.slow
 def test_some_fields_cost_no_more_than_their_size(model: str) -> None:
     seed = 1
     print("seed", seed)

@@ -144,6 +144,7 @@ def test_the_relay_counts_both_directions() -> None:
 # ---------------------------------------------------------------- whole benchmarks
 
 
+@pytest.mark.slow
 def test_bench_wire_counts_every_byte() -> None:
     found = trio.run(bench_wire, 40, 3)
     json.dumps(found)
@@ -179,6 +180,7 @@ def arguments(**more: object) -> argparse.Namespace:
     return argparse.Namespace(**{**usual, "seed": 1, **more})
 
 
+@pytest.mark.slow
 def test_bench_identity_compares_every_stream(tmp_path: Path) -> None:
     found = trio.run(bench_identity, arguments(), PROMPTS, tmp_path)
     json.dumps(found)
@@ -253,6 +255,7 @@ def test_bench_state_finds_a_system_prompt_where_it_was_read() -> None:
     assert front.positions > 600 and front.equal == front.rows
 
 
+@pytest.mark.slow
 def test_bench_simulator_counts_what_the_same_run_counts() -> None:
     given = ["duration=4", "warmup=0"]
     found = bench_simulator(["lan-laptops", "edge-cloud"], given, 2)

@@ -283,6 +283,7 @@ def test_a_slow_first_answer_does_not_make_another_kind_the_fastest() -> None:
     assert llamacpp.fastest(engines, (1, 2), reads=False) == "Q4_1"  # type: ignore[type-var]
 
 
+@pytest.mark.slow
 def test_bench_speed_has_llamacpp_beside_the_nodes(tmp_path: Path) -> None:
     pytest.importorskip("xllamacpp")
     (tmp_path / "logs").mkdir()

@@ -61,6 +61,7 @@ def test_every_cell_is_measured(monkeypatch: pytest.MonkeyPatch, capsys: pytest.
     assert all(name in engines_text(found) for name in (OWN4, LLAMA16, "8 rows: own engine"))
 
 
+@pytest.mark.slow
 def test_a_forward_computes_as_many_rows_as_it_is_said_to(monkeypatch: pytest.MonkeyPatch) -> None:
     computed: list[list[tuple[int, int]]] = []  # of each engine, ids that it got and rows that it computed
 
@@ -87,6 +88,7 @@ def test_a_forward_computes_as_many_rows_as_it_is_said_to(monkeypatch: pytest.Mo
     assert computed == [[(rows, rows) for _ in range(rounds + 1) for rows in ROWS]] * len(computed)
 
 
+@pytest.mark.slow
 def test_qwen_is_compared_on_one_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))
     monkeypatch.setitem(_random_qwen.REAL, "tiny", _random_qwen.Widths(4, 256, 2, 1, 1, 2, 256, 1024, experts=4))

@@ -84,6 +84,7 @@ def test_layers_lie_as_ours_do(programs: Path, tmp_path: Path) -> None:
     assert {(each["-t"], each["-tb"]) for each in given} == {("1", "1")}
 
 
+@pytest.mark.slow
 def test_the_benchmark_has_it_beside(programs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     model = str(write_model(tmp_path / "model", SMALL))

@@ -15,6 +15,7 @@ from dsdpmodels.tm1 import tm1_target
 from reference_nodes.cli.main import main
 
 
+@pytest.mark.slow
 def test_one_family_through_its_engines(capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("transformers")
     pytest.importorskip("xllamacpp")

@@ -39,6 +39,7 @@ def test_all_layers_have_a_machine() -> None:
     assert pieces(24, [1, 2, 3]) == [range(8), range(8, 12), range(12, 16), range(16, 24)]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems do not say it")
 def test_the_memory_of_a_part(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))

@@ -32,6 +32,7 @@ def test_without_faults_every_order_of_events_leads_to_the_end():
     assert report.states > 1000
 
 
+@pytest.mark.usual("timeouts")
 @pytest.mark.parametrize("fault", ["crashes", "drops", "timeouts"])
 def test_one_fault_of_a_kind(fault):
     report = explore(replace(QUIET, blocks=1, **{fault: 1}), max_states=12_000)
@@ -39,6 +40,7 @@ def test_one_fault_of_a_kind(fault):
     assert report.states >= 12_000 or report.finished
 
 
+@pytest.mark.slow
 def test_each_life_of_each_node_says_other_tokens():
     """Or two leaders might agree by chance, and no violation would be seen."""
     search = Exploration(replace(QUIET, crashes=1))

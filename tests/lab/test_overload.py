@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from dsdplab.simulator.plan import parse, run
 from dsdplab.simulator.plan.row import Row
 
@@ -32,6 +34,7 @@ def outcome(rate: float) -> tuple[Any, list[Row]]:
     return run(parse(scenario), on_row=rows.append), rows
 
 
+@pytest.mark.slow
 def test_a_thousand_clients_cost_nothing_of_what_the_node_can_do() -> None:
     """0.8 requests a second are about what it can serve; then six times as many come."""
     (full, _), (flooded, rows) = outcome(0.8), outcome(5.0)

@@ -44,6 +44,7 @@ def test_speedup_is_over_the_same_requests_with_the_target_alone() -> None:
     assert "speed-up" in text_of(report)
 
 
+@pytest.mark.slow
 def test_a_sweep_draws_speedups_over_load(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     from dsdplab.simulator.plan import plots, style

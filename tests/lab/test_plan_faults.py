@@ -34,6 +34,7 @@ def test_killed_leader_costs_a_solo_stream_and_not_one_of_a_quorum() -> None:
     assert alone["faults.strikes"] == {"kill": 1}
 
 
+@pytest.mark.usual("kill", "cut", "slow")
 @pytest.mark.parametrize(
     "kind", ["kill", "power", "pause", "cut", "one-way", "pair", "isolate", "split", "clog", "slow"]
 )
@@ -50,6 +51,7 @@ def test_every_kind_of_fault_strikes_ends_and_costs(kind: str) -> None:
     assert counts["done"] > late
 
 
+@pytest.mark.slow
 def test_faults_come_back_at_their_rate_and_strike_the_same_in_every_run() -> None:
     fault = [{"kind": "slow", "who": "edge", "every": 1.0, "length": 0.1}]
     one, two = (run(parse(small(fault=fault, duration=30.0, window=window)), paired=False) for window in WINDOWS)
@@ -69,6 +71,7 @@ def test_client_that_dies_loses_its_requests_and_asks_again() -> None:
     assert max(row.arrived for row in rows if row.status == "done") > 8.0
 
 
+@pytest.mark.slow
 def test_who_does_not_fit_into_memory_waits_and_nothing_is_computed_twice() -> None:
     workload = {"kind": "closed", "clients": 4, "prompt": 200, "output": 100}
     device = {"gpu": {"kind": "affine", "base": 0.03, "per_row": 1e-4}, "cpu": {"kind": "affine", "base": 0.005}}

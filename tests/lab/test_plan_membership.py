@@ -30,6 +30,7 @@ def cluster(**changes: Any) -> dict[str, Any]:
     return table | changes
 
 
+@pytest.mark.slow
 def test_sessions_move_to_a_verifier_that_joins_until_both_have_as_many() -> None:
     report = run(parse(cluster(series=1.0)))
     joining, moves = report["joining"], report["series.changeovers"]

@@ -187,6 +187,7 @@ def test_sweep_of_one_setting_prefers_windows_where_they_pay() -> None:
 # ---------------------------------------------------------------- the command
 
 
+@pytest.mark.slow
 def test_command_prints_the_ratios(
     small: None, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

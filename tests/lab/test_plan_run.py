@@ -51,6 +51,7 @@ def test_same_seed_gives_the_same_report_and_another_seed_another() -> None:
     assert first.digest != other.digest
 
 
+@pytest.mark.slow
 def test_digest_does_not_depend_on_the_process() -> None:
     # Whoever iterates over a set of strings would be found out by another hash seed.
     code = (
@@ -70,6 +71,7 @@ def test_digest_does_not_depend_on_the_process() -> None:
     assert len(outcomes) == 1
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_simulated_time() -> None:
     workload = {"kind": "poisson", "rate": 4.0, "prompt": 8, "output": 6}
     device = {"gpu": {"kind": "affine", "base": 0.005}, "cpu": {"kind": "affine", "base": 0.001}}
@@ -159,6 +161,7 @@ def test_every_kind_of_window_drafts_and_beats_the_target_alone(window: dict[str
     assert report["latency.tpot.mean"] < alone["latency.tpot.mean"]
 
 
+@pytest.mark.usual("random-fair", "goodput-fifo", "shortest-queue-length-aware")
 @pytest.mark.parametrize("batching", ["fifo", "length-aware", "fair"])
 @pytest.mark.parametrize("routing", ["random", "shortest-queue", "goodput"])
 def test_every_router_and_batcher_serves_all(routing: str, batching: str) -> None:
@@ -199,6 +202,7 @@ def test_command_refuses_what_does_not_fit(capsys: pytest.CaptureFixture[str]) -
     assert main(["sim", "run"]) == 2
 
 
+@pytest.mark.usual("datacentre", "rolling-update", "flaky-home", "edge-cloud", "system-prompt")
 @pytest.mark.parametrize("name", sorted(gallery()))
 def test_gallery_runs(name: str) -> None:
     scenario = load(name, ["duration=1.5" if name == "thousand-drafters" else "duration=3", "warmup=0"])

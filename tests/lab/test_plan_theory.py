@@ -79,6 +79,7 @@ def mean_of(acceptance: float, size: int, tokens: int) -> float:
 ACCEPTANCES, SIZES = (0.3, 0.6, 0.8, 0.95), (1, 2, 4, 8)
 
 
+@pytest.mark.usual("0.8")
 @pytest.mark.parametrize("acceptance", ACCEPTANCES)
 def test_rounds_are_those_that_the_luck_leaves(acceptance: float) -> None:
     for size in SIZES:
@@ -149,6 +150,7 @@ def formula(setting: tuple[float, ...], acceptance: float) -> int:
     return optimal_window(acceptance, kappa_of(rtt, draft, base, per_row))
 
 
+@pytest.mark.usual("setting2")
 @pytest.mark.parametrize("setting", SETTINGS)
 def test_no_neighbour_is_better_than_the_closed_form_window(setting: tuple[float, ...]) -> None:
     best = formula(setting, setting[0])
@@ -188,6 +190,7 @@ def test_target_alone_takes_a_forward_a_token_however_far_the_client() -> None:
         assert planned(0.8, 0, 60, rtt=rtt)["latency.tpot.mean"] == pytest.approx(VERIFY)
 
 
+@pytest.mark.usual("0.9-4")
 @pytest.mark.parametrize(("acceptance", "size"), BREAK_EVEN)
 def test_break_even_round_trip_is_that_of_the_luck(acceptance: float, size: int) -> None:
     expected = VERIFY * mean_of(acceptance, size, 600) - VERIFY - size * DRAFT
@@ -212,6 +215,7 @@ AHEAD = [
 ]
 
 
+@pytest.mark.usual("0.95")
 @pytest.mark.parametrize("acceptance", [0.8, 0.95])
 def test_draft_ahead_takes_the_time_that_the_luck_leaves(acceptance: float) -> None:
     for size, rtt, draft, verify in AHEAD:

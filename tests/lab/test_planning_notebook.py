@@ -22,6 +22,7 @@ def run_cell(source: str, names: dict[str, Any]) -> Any:
     return None if last is None else eval(compile(ast.Expression(last.value), str(PATH), "eval"), names)
 
 
+@pytest.mark.slow
 def test_it_runs_and_drafts_pay_at_half_load(capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("matplotlib")
     names: dict[str, Any] = {}

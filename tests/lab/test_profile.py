@@ -224,6 +224,7 @@ def test_the_machine_is_named(tmp_path):
     assert machine(1)["threads"] == 1 and machine(1)["cores"] >= 1
 
 
+@pytest.mark.usual("ngram")
 @pytest.mark.parametrize("draft", [DRAFT, "ngram"])
 def test_the_node_itself_takes_some_time(draft):
     # How much depends on what else the machine does; how it is told apart is tested with made-up traces.
@@ -319,6 +320,7 @@ def test_the_command_writes_a_profile(tmp_path, capsys):
     assert "1 x 1 x 8" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_the_command_measures_beside_another_process(tmp_path, capsys):
     out = tmp_path / "d.json"
     options = ["--rows", "1", "--sessions", "1", "--contexts", "8", "--repeat", "2", "--beside", TARGET, "--json"]

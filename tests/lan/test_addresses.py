@@ -83,6 +83,7 @@ def test_a_new_lease_is_followed(tmp_path: Path) -> None:
         assert "10.77.0.99 is new" in both.processes["a"].log.read_text()
 
 
+@pytest.mark.slow
 def test_an_interface_that_gets_its_address_late_is_used_then(tmp_path: Path) -> None:
     from tests.lan.namespaces import run
 

@@ -92,6 +92,7 @@ def test_the_leader_is_killed(cluster: Cluster) -> None:
     finish(cluster, stream)
 
 
+@pytest.mark.slow
 @mostly
 def test_a_follower_is_killed(cluster: Cluster) -> None:
     stream = begin(cluster)
@@ -102,6 +103,7 @@ def test_a_follower_is_killed(cluster: Cluster) -> None:
     finish(cluster, stream)
 
 
+@pytest.mark.slow
 @mostly
 def test_the_leader_hangs(cluster: Cluster) -> None:
     stream = begin(cluster)
@@ -124,6 +126,7 @@ def test_a_follower_hangs(cluster: Cluster) -> None:
     finish(cluster, stream)
 
 
+@pytest.mark.slow
 @mostly
 def test_both_followers_hang(cluster: Cluster) -> None:
     """Without a majority nobody goes on; with one again, somebody does."""
@@ -137,6 +140,7 @@ def test_both_followers_hang(cluster: Cluster) -> None:
     finish(cluster, stream)
 
 
+@pytest.mark.slow
 @mostly
 def test_rolling_restarts(cluster: Cluster) -> None:
     """Each node leaves in good order and comes back; one of them led, so somebody else does now."""
@@ -186,6 +190,7 @@ def test_the_leader_is_unplugged(cluster: Cluster) -> None:
     finish(cluster, stream)
 
 
+@pytest.mark.slow
 @mostly
 def test_a_follower_is_unplugged(cluster: Cluster) -> None:
     stream = begin(cluster)
@@ -200,6 +205,7 @@ def test_a_follower_is_unplugged(cluster: Cluster) -> None:
 # ---------------------------------------------------------------- partitions
 
 
+@pytest.mark.slow
 @mostly
 @pytest.mark.parametrize("source, target", [(LEADER, FOLLOWER), (FOLLOWER, LEADER)])
 def test_one_way_between_leader_and_follower(cluster: Cluster, source: str, target: str) -> None:

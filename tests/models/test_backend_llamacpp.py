@@ -66,6 +66,7 @@ def tokens(count: int, seed: int = 1) -> list[int]:
     return np.random.default_rng(seed).integers(0, VOCAB, count).tolist()
 
 
+@pytest.mark.usual("llama-Q4_K-threads0", "qwen3_moe-Q4_K-threads4", "phi3-Q8_0-threads3")
 @pytest.mark.parametrize(
     ("family", "kind", "threads"),
     [
@@ -111,6 +112,7 @@ def test_the_same_tokens_as_transformers(folder: Path, family: str) -> None:
     assert clear.sum() > 50 and np.array_equal(ours.argmax(1)[clear], theirs.argmax(1)[clear])
 
 
+@pytest.mark.usual("gemma3_text-BF16-threads0")
 @pytest.mark.parametrize(
     ("family", "kind", "threads"), [("gemma3_text", "BF16", ONE), ("phi3", "Q8_0", ONE), ("phi3", "Q8_0", TWO)]
 )

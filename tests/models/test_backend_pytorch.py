@@ -127,6 +127,7 @@ def test_a_model_that_sees_pictures_serves_text(tmp_path: Path) -> None:
     assert target.profile.identical and len(greedy(target, [1, 2, 3], 4)) == 4
 
 
+@pytest.mark.slow
 def test_bfloat16_keeps_the_promise_too(tmp_path: Path) -> None:
     from dsdpmodels.pytorch import loading
 

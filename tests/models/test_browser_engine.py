@@ -283,6 +283,7 @@ def test_other_refusals_say_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         image_of(tied)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("run", "kinds"),
     [

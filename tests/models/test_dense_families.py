@@ -70,6 +70,7 @@ def test_a_folder_is_computed_as_transformers_does(folders: Any, family: str) ->
     check_close(logits(target), their_logits(folders(family), PROMPT), 2e-3)
 
 
+@pytest.mark.usual("qwen3-four bits", "mistral-sixteen bits")
 @pytest.mark.parametrize("options", ["", ":q4"], ids=["sixteen bits", "four bits"])
 @pytest.mark.parametrize("family", OTHERS)
 def test_every_row_equals_decoding_alone(folders: Any, family: str, options: str) -> None:
@@ -78,6 +79,7 @@ def test_every_row_equals_decoding_alone(folders: Any, family: str, options: str
     assert campaign(target, load_target(files, compute=Compute(threads=1)), seed=1, rounds=6, longest=90) > 50
 
 
+@pytest.mark.usual("qwen3")
 @pytest.mark.parametrize("family", ["qwen2", "qwen3"])
 def test_bits_do_not_depend_on_the_code_generation(folders: Any, family: str, monkeypatch: pytest.MonkeyPatch) -> None:
     files = locate(str(folders(family)))
@@ -92,6 +94,7 @@ def test_four_bits_stay_close(folders: Any, family: str) -> None:
     assert 0.9 < np.corrcoef(whole.ravel(), four.ravel())[0, 1] < 0.999  # random weights lose most
 
 
+@pytest.mark.usual("qwen2-Q8_0", "qwen3-F16", "mistral-Q4_0")
 @pytest.mark.parametrize("kind", ["F16", "Q8_0", "Q4_0"])
 @pytest.mark.parametrize("family", OTHERS)
 def test_a_gguf_file_is_computed_as_llama_cpp_does(tmp_path: Path, family: str, kind: str) -> None:
@@ -103,6 +106,7 @@ def test_a_gguf_file_is_computed_as_llama_cpp_does(tmp_path: Path, family: str, 
     check_close(ours, theirs, 0.01 if kind == "F16" else 0.05)  # llama.cpp rounds values to eight bits
 
 
+@pytest.mark.usual("qwen3-torch", "qwen2-llama.cpp")
 @pytest.mark.parametrize("engine", ["llama.cpp", "torch"])
 @pytest.mark.parametrize("family", OTHERS)
 def test_other_engines_take_the_same_model(

@@ -147,6 +147,7 @@ def test_layers_so_wide_that_threads_share_them(tmp_path: Path, threads: int) ->
     live([target, twin(target)], twin(target), rows=300, seed=threads)
 
 
+@pytest.mark.slow
 @each([name for name in KINDS if name not in WHOLE_ONLY and KINDS[name].family != "mamba2"], "qwen3.8-27b")
 def test_in_parts_with_a_stage_that_is_lost(folders: Folders, name: str) -> None:
     files, rng = locate(str(folders(name))), np.random.default_rng(1)

@@ -42,18 +42,14 @@ FAMILIES: dict[str, dict[str, Any]] = {
     "qwen3_moe": {},
     "gpt2": {"n_layer": 3}, "gpt_oss": {"num_hidden_layers": 4}, "gemma2": {}, "llama": {}, "mixtral": {}, "phi3": {},
 }  # fmt: skip
-USUAL = 2
-"""The others are in `make slow`."""
 
 
 def group_of(files: ModelFiles, *cuts: int) -> Group:
     return Group(files, cuts, layers_of(files), 900, compute=ONE)
 
 
-@pytest.mark.parametrize(
-    "family",
-    [name if number < USUAL else pytest.param(name, marks=pytest.mark.slow) for number, name in enumerate(FAMILIES)],
-)
+@pytest.mark.usual("qwen3_moe")
+@pytest.mark.parametrize("family", FAMILIES)
 def test_rows_are_those_of_the_whole_model(tmp_path: Path, family: str) -> None:
     """Windows, tied embeddings, scaled ones, experts: chains and trees of several sessions."""
     files = locate(str(write_random_model(family, tmp_path, **FAMILIES[family])))
@@ -65,6 +61,7 @@ def test_rows_are_those_of_the_whole_model(tmp_path: Path, family: str) -> None:
     assert group.target.profile != again.profile, "nobody else goes on with its texts"
 
 
+@pytest.mark.slow
 def test_three_machines_one_of_which_is_replaced(tmp_path: Path) -> None:
     files = locate(str(write_random_model("qwen3", tmp_path, num_hidden_layers=4)))
     whole, group = load_target(files, compute=ONE), group_of(files, 1, 2)

@@ -80,19 +80,20 @@ def check(files: ModelFiles, cuts: Sequence[int], layers: int, **sizes: int) -> 
     return group
 
 
+@pytest.mark.usual("two parts-four bits", "three parts-sixteen bits")
 @pytest.mark.parametrize("options", ["", "q4"], ids=["sixteen bits", "four bits"])
 @pytest.mark.parametrize("cuts", [(1,), (1, 3)], ids=["two parts", "three parts"])
 def test_every_row_is_that_of_the_whole_model(tmp_path: Path, cuts: Sequence[int], options: str) -> None:
     check(ModelFiles("llama", "random", write_model(tmp_path, SMALL), options=options), cuts, 4, slots=300)
 
 
+@pytest.mark.slow
 def test_a_width_with_padding_and_layers_that_two_have(tmp_path: Path) -> None:
     check(ModelFiles("llama", "random", write_model(tmp_path, ODD)), (2,), 3, more=1)
 
 
-@pytest.mark.parametrize(
-    "family", ["qwen3", *(pytest.param(name, marks=pytest.mark.slow) for name in ("mistral", "qwen2"))]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["qwen3", "mistral", "qwen2"])
 def test_other_families(tmp_path: Path, family: str) -> None:
     pytest.importorskip("transformers")
     files = locate(str(write_random_model(family, tmp_path / family)))

@@ -193,6 +193,7 @@ def test_a_model_of_another_vocabulary_drafts(tmp_path: Path) -> None:
     assert hits >= 0.7 * steps
 
 
+@pytest.mark.slow
 @pytest.mark.model
 def test_a_real_llama_server_drafts(tmp_path: Path) -> None:
     xllamacpp = pytest.importorskip("xllamacpp")

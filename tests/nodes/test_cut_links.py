@@ -29,6 +29,7 @@ def fall_silent(node: Node) -> None:
         link._after(link._connection.tick(trio.current_time() + 200))
 
 
+@pytest.mark.usual("asked2-True")
 @pytest.mark.parametrize(("asked", "receipt"), [(WARM, False), (PENALISED, False), (WARM, True)])
 @in_trio
 async def test_the_text_is_the_same_after_two_cuts(tmp_path: Path, asked: Contract, receipt: bool) -> None:

@@ -55,6 +55,7 @@ def drafts_for(most: int = MOST, slots: int = 2, **config: object) -> Drafts:
     return Drafts({"plain_loopback": True, **config}, offer, most, slots)
 
 
+@pytest.mark.usual("weighs1")
 @pytest.mark.parametrize("weighs", [{}, {"presence": 1.5, "repetition": 1.5, "bias": {7: -9.0}}])
 @in_trio
 async def test_a_node_drafts_for_an_engine_and_its_death_changes_nothing(weighs: dict[str, Any]) -> None:

@@ -27,6 +27,7 @@ def smollm3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return write_gguf(tmp_path / "tiny-smollm3.gguf", family="smollm3", layers=2, seed=4)
 
 
+@pytest.mark.slow
 def test_the_demo_serves_a_file_of_another_architecture(smollm3: Path) -> None:
     found = demo(smollm3)
     assert found["model"] == "tiny-smollm3" and "llama.cpp" in found["profile"]

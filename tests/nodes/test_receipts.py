@@ -88,6 +88,7 @@ def test_a_verifier_that_died_signed_what_was_taken_from_it(good: Receipt, targe
     assert replay(good, target) is None
 
 
+@pytest.mark.usual("agreements2-3-1.0", "agreements0-1-0.0")
 @pytest.mark.parametrize("temperature", [0.0, 1.0])
 @pytest.mark.parametrize(("agreements", "width"), [((), 1), ((0.8,), 1), ((0.6, 0.6), 3)])
 def test_whoever_drafted_the_receipt_checks(

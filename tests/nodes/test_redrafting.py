@@ -22,8 +22,8 @@ from reference_nodes.up.cluster import Account
 from reference_nodes.up.found import Found
 from reference_nodes.up.watching import accounts, gain, keep_looking
 from tests.cluster import FORWARD, Cluster, offer
-from tests.nodes.test_sessions_pace import seconds_per_token, shared_machine
 from tests.live import Brake, Town, alone, contract, drafter, in_trio
+from tests.nodes.test_sessions_pace import seconds_per_token, shared_machine
 
 BAD, GOOD = drafter(3, 0.0), drafter(1, 0.9)
 

@@ -93,14 +93,10 @@ def answer(process: subprocess.Popen[str]) -> dict[str, object]:
     return dict(json.loads(out))
 
 
+@pytest.mark.usual("new-new-old-old")
 @pytest.mark.parametrize(
     ("leads", "verifies", "drafts", "asks"),
-    [
-        (NEW, NEW, OLD, OLD),
-        (OLD, NEW, NEW, NEW),
-        pytest.param(NEW, OLD, NEW, NEW, marks=pytest.mark.slow),
-        pytest.param(OLD, OLD, NEW, OLD, marks=pytest.mark.slow),
-    ],
+    [(NEW, NEW, OLD, OLD), (OLD, NEW, NEW, NEW), (NEW, OLD, NEW, NEW), (OLD, OLD, NEW, OLD)],
 )
 def test_roles_of_both_versions_make_one_cluster(
     dsdp: Start, leads: str, verifies: str, drafts: str, asks: str
@@ -156,7 +152,8 @@ def test_a_leader_of_the_old_version_uses_a_target_in_parts(dsdp: Start) -> None
     assert split["token_ids"] == answer(dsdp(OLD, *asked))["token_ids"]
 
 
-@pytest.mark.parametrize("leads", [OLD, pytest.param(NEW, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("leads", [OLD, NEW])
 def test_a_quorum_of_both_versions_outlives_its_leader(dsdp: Start, town: Town, leads: str) -> None:
     """Whichever leads, a node of the other version can take over, or one of its own."""
     known: tuple[str, ...] = ()

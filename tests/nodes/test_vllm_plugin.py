@@ -325,6 +325,7 @@ def adapter(release: str, folder: Path, options: dict[str, Any], prompt: tuple[i
     return Engine35(Speculator(vllm_config, states.device, states), states, prompt)
 
 
+@pytest.mark.usual("0.35")
 @pytest.mark.parametrize("release", ["0.32", "0.35"])
 @in_trio
 async def test_an_engine_gets_the_drafts_of_a_node(

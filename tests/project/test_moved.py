@@ -188,6 +188,7 @@ def test_an_old_path_gives_the_very_same_thing(program: str) -> None:
     assert python("-c", f"{program}; print(old is new)") == "True\n"
 
 
+@pytest.mark.slow
 def test_programs_run_by_their_old_paths() -> None:
     assert "--identity" in python("-m", "reference_nodes.testee", "--help")
     assert "--rounds" in python("-m", "reference_nodes.bench.wire_peer", "--help")

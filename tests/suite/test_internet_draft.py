@@ -134,6 +134,7 @@ def test_what_is_marked_and_linked(tmp_path: Path) -> None:
     assert "".join(clause.itertext()).endswith("this, that (spec/that.md) and Philox. MUST T-2 & 1 < 2.")
 
 
+@pytest.mark.slow
 def test_xml2rfc_takes_each_kind_of_block(tmp_path: Path) -> None:
     text, html = rendered(tmp_path, written(tmp_path, SMALL))
     assert text.count(DIGEST) == 2 and "3.  third" in text and text.count(FOLDED) == 1

@@ -59,6 +59,7 @@ def test_what_an_implementation_lacks_is_unsupported() -> None:
     assert {"A has no drafter role", "A has no voter role", "B does not support start"} <= reasons
 
 
+@pytest.mark.slow
 def test_the_nodes_of_a_cell_are_those_of_its_two_implementations(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -47,6 +47,7 @@ def test_static_vectors_and_transcripts(testee: str, tmp_path: Path) -> None:
     assert all_but(verdicts, "parameters", "guests"), verdicts
 
 
+@pytest.mark.slow
 @needs_go
 def test_go_finds_nothing_to_mend() -> None:
     unformatted = subprocess.run(["gofmt", "-l", "."], capture_output=True, text=True, cwd=EXAMPLE, check=True)

@@ -7,6 +7,7 @@ import ast
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 from reference_nodes.cli.main import make_parser
@@ -27,6 +28,8 @@ PROGRAMS = (
     "pipx", "python", "python3", "reboot", "systemctl", "ufw", "unshare", "uv",
 )  # fmt: skip
 COMMAND = re.compile(rf"(?:[A-Z_]+=\S+ )*(?:/opt/dsdp/bin/)?(?:{'|'.join(PROGRAMS)})(?: |$)")
+MAY_QUOTE = re.compile(rf"`(?:[\"'{{]|[A-Z_]+=|/opt/|{'|'.join(PROGRAMS)})")
+"""A source without it has no command between backquotes, not even in a string of several pieces."""
 MACHINE = re.compile(r"^\w+\$\s+")
 
 
@@ -73,7 +76,10 @@ def lines_of_help() -> Iterator[Printed]:
 def lines_of_messages() -> Iterator[Printed]:
     """Between backquotes in strings of the program that are no documentation."""
     for path in sorted(path for package in PACKAGES for path in (ROOT / package).rglob("*.py")):
-        tree = ast.parse(path.read_text("utf-8"))
+        source = path.read_text("utf-8")
+        if not MAY_QUOTE.search(source):
+            continue
+        tree = ast.parse(source)
         documentation = {id(node.value) for node in ast.walk(tree) if isinstance(node, ast.Expr)}
         within = {id(part) for node in ast.walk(tree) if isinstance(node, ast.JoinedStr) for part in node.values}
         for node in ast.walk(tree):
@@ -93,6 +99,7 @@ def lines_of_messages() -> Iterator[Printed]:
                     yield Printed(said, path.relative_to(ROOT).as_posix(), False)
 
 
+@cache
 def all_lines() -> list[Printed]:
     """Each once."""
     found = [*lines_of_guides(), *lines_of_help(), *lines_of_messages()]
