@@ -146,8 +146,8 @@ def extract(markdown: str, role: Role, wanted: Collection[str]) -> str:
     case = f"`dsdp-conformance run --dial HOST:PORT --role {name} --case {FIRST[role]}` passes with this part alone."
     out = [f"# DSDP for {name}s", NOTE, _way(role, wanted), f"# {TO_BEGIN[role]}\n", f"{case}\n", *first]
     out += ["# To pass the suite\n", *rest]
-    text = re.sub(r"\n{3,}", "\n\n", "\n".join(out))
-    return text.replace("](#", "](../SPEC.md#").replace("](spec/", "](")  # The page lies in spec/.
+    page = re.sub(r"\n{3,}", "\n\n", "\n".join(out))
+    return page.replace("](#", "](../SPEC.md#").replace("](spec/", "](")  # The page lies in spec/.
 
 
 def _chapters(
