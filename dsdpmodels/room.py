@@ -13,9 +13,9 @@ from .choice import LLAMA_CPP, OWN, TORCH, Choice, choose
 from .compute import Compute
 from .engines import engine_for
 from .files._stacks import STACK_ARCHITECTURES
+from .files._weight_types import FLOATS, FOUR_BITS, held_bits
 from .files.converted import mark_of
 from .files.dense import ARCHITECTURES
-from .files.gguf_blocks import FLOATS, FOUR_BITS, held_bits
 from .files.hf_weights import contents
 from .files.hub_cache import HubName
 from .files.hub_listing import Listing

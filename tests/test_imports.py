@@ -424,8 +424,19 @@ def import_graph(paths: list[Path]) -> dict[str, set[str]]:
     }
 
 
-def test_no_module_of_the_nodes_leads_back_to_itself() -> None:
-    assert circles(import_graph(NODES)) == []
+BACK = {
+    "conformance.chaos.reader": {"conformance.chaos.town"},
+    "conformance.live.testee": {"conformance.live.happy"},
+    "dsdplab.simulator.disk": {"dsdplab.simulator.host"},
+    "dsdplab.simulator.explore_report": {"dsdplab.simulator.explore"},
+    "dsdplab.simulator.host": {"dsdplab.simulator.world"},
+}
+"""Arrows that close a circle in modules of version 0.1.0. No others may come."""
+
+
+@pytest.mark.parametrize("paths", [MODELS, NODES, LAB, SUITE], ids=["models", "nodes", "lab", "suite"])
+def test_no_module_leads_back_to_itself(paths: list[Path]) -> None:
+    assert circles({module: used - BACK.get(module, set()) for module, used in import_graph(paths).items()}) == []
 
 
 def test_a_circle_is_found_and_what_hangs_on_it_is_not() -> None:

@@ -8,19 +8,17 @@ lie between the tap and the node that dialed.
 from __future__ import annotations
 
 import ssl
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import trio
 
-from conformance.chaos.network import BROKEN, CHUNK, end_of
+from conformance.chaos.network import BROKEN, CHUNK, Wire, end_of
 from conformance.reach.pki import Identity
 from conformance.referee import Link, Party
+from conformance.trial import Trial
 from dsdproto.registry import ALPN, ALPN_STATE
-
-if TYPE_CHECKING:
-    from conformance.chaos.network import Wire
-    from conformance.chaos.town import Node, Town
 
 HANDSHAKE = 10.0
 FAREWELL = 0.5
@@ -28,10 +26,23 @@ FAREWELL = 0.5
 Stream = trio.SSLStream[trio.SocketStream]
 
 
+class _Node(Protocol):
+    name: str
+    identity: Identity
+
+    def target(self) -> tuple[str, int] | None: ...
+
+
+class _Town(Protocol):
+    trial: Trial
+
+    def doubts(self, wire: Wire | None, /) -> Callable[[], bool]: ...
+
+
 class Tap:
     """How ``near`` reaches ``far``, once the network has let it through."""
 
-    def __init__(self, town: Town, near: Node, far: Node) -> None:
+    def __init__(self, town: _Town, near: _Node, far: _Node) -> None:
         self.town, self.near, self.far = town, near, far
         self.wire: Wire | None = None
         """whose faults make what is said here late, or lose it"""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import trio
 
@@ -13,10 +13,7 @@ from conformance.live.peer import Peer
 from conformance.live.sessions import Model, NotTestModel
 from conformance.verdict import Failed, Unsupported
 from dsdproto.registry import ErrorCode, Feature, Role
-from dsdproto.wire.messages import Error, ModelOffer, Passed, Rows, Seat, Seated
-
-if TYPE_CHECKING:
-    from conformance.live.testee import LiveTestee
+from dsdproto.wire.messages import Error, Hello, ModelOffer, Passed, Rows, Seat, Seated
 
 FEATURES = (1, 3, 5, int(Feature.LAYERS))
 SLOTS, CONTEXT = 48, 32
@@ -27,7 +24,12 @@ Place = tuple[int, int, int]
 """place, place of the position before it, token"""
 
 
-async def offer_of(t: LiveTestee) -> ModelOffer:
+class _Testee(Protocol):
+    async def hello(self) -> Hello: ...
+    async def connect(self, *roles: Role, features: tuple[int, ...]) -> Peer: ...
+
+
+async def offer_of(t: _Testee) -> ModelOffer:
     """Layers of a TM-1 target. Raises Unsupported where the testee has none."""
     for offer in (await t.hello()).models:
         if offer.role == Role.STAGE:
@@ -90,7 +92,7 @@ def seat_of(offer: ModelOffer, **changes: Any) -> Seat:
     return Seat(model=offer.name, **values) if "model" not in values else Seat(**values)
 
 
-async def seat(t: LiveTestee, peer: Peer | None = None, **changes: Any) -> Seating:
+async def seat(t: _Testee, peer: Peer | None = None, **changes: Any) -> Seating:
     """Take the testee's layers."""
     offer = await offer_of(t)
     message = seat_of(offer, **changes)

@@ -3,14 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
-from conformance.referee.history import SLACK, Broken, Party, Told
+from conformance.referee.history import SLACK, Broken, LinkView, Party, SeatView, Told
 from dsdproto.registry import NODE_ID_BYTES
-
-if TYPE_CHECKING:
-    from conformance.referee.links import Link
-    from conformance.referee.seats import Seat
 
 Label = tuple[int, int]
 """(view, height) of a log's last block"""
@@ -28,11 +23,11 @@ class Ballot:
     """by instance: how far it was told that the log is committed; that need not outlive a restart"""
     target: tuple[str, bytes] | None = None
     """model and profile of the last view that it took part in"""
-    over: dict[bytes, tuple[float, Link, Party]] = field(default_factory=dict)
+    over: dict[bytes, tuple[float, LinkView, Party]] = field(default_factory=dict)
     """by instance: when, on which link and as which end of it, it heard that the end is committed"""
     leads: bool = False
     """its own node has led the session, which tells it more than the links show"""
-    seats: list[Seat] = field(default_factory=list)
+    seats: list[SeatView] = field(default_factory=list)
     """its commit channels"""
 
     @property

@@ -4,16 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-from conformance.referee.history import SLACK, Broken, Debt, Told
+from conformance.referee.history import SLACK, Broken, Debt, LinkView, Told
 from conformance.referee.leads import Lead, Tokens, prompt_of
 from conformance.referee.seats import Seat
 from dsdproto.prefix import PrefixChain, extend_digest
 from dsdproto.wire.messages import Advance, Attach, Attached, Detach, Propose
-
-if TYPE_CHECKING:
-    from conformance.referee.links import Link
 
 HEARD = 2.0
 """Seconds within which an ADVANCE has reached its drafter."""
@@ -68,7 +64,7 @@ class DraftSeat(Seat):
         there = [seat for seat in others if seat.link.sound and (seat.open or seat.closed_at > until)]
         return self.fair and len(there) > most
 
-    def left_over(self, link: Link) -> bool:
+    def left_over(self, link: LinkView) -> bool:
         """Whether the drafter left, or was put aside, over this link."""
         return self.link is link and self.closed and self.answered and not link.ended
 

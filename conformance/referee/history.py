@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from conformance.wording import name_of, shown
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Hello
-
-if TYPE_CHECKING:
-    from conformance.referee.links import Link
 
 SLACK = 1.0
 """Seconds by which what one node says on two links may be seen in another order than it was said in."""
@@ -45,13 +42,51 @@ class Party:
         return self.node, self.hello.instance if self.hello is not None else b""
 
 
+class SeatView(Protocol):
+    """What a leader's or a voter's record knows of its channels; see :class:`conformance.referee.seats.Seat`."""
+
+    @property
+    def fair(self) -> bool: ...
+
+
+class LinkView(Protocol):
+    """What a channel may ask of its link; see :class:`conformance.referee.Link`."""
+
+    name: str
+    parties: tuple[Party, Party]
+    seats: dict[int, Any]
+    spoiled: bool
+    ended: bool
+
+    @property
+    def referee(self) -> RefereeView: ...
+    @property
+    def sound(self) -> bool: ...
+    @property
+    def open(self) -> bool: ...
+    @property
+    def runs(self) -> set[tuple[bytes, bytes]]: ...
+    def has_read(self, party: Party, at: float, now: float) -> bool: ...
+
+
+class RefereeView(Protocol):
+    """What a channel may ask of the referee; see :class:`conformance.referee.Referee`."""
+
+    slowness: Callable[[], float]
+
+    @property
+    def links(self) -> Sequence[LinkView]: ...
+    def suspect(self, told: Told, broken: Broken, holds: Callable[[], bool]) -> None: ...
+    def led_before(self, told: Told) -> bool: ...
+
+
 @dataclass(frozen=True, slots=True)
 class Told:
     """One message."""
 
     at: float
     """seconds"""
-    link: Link
+    link: LinkView
     by: Party
     to: Party
     channel: int

@@ -5,17 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import TYPE_CHECKING
 
 from conformance.referee.counting import Count, members_of
-from conformance.referee.history import SLACK, Broken, Party, Told
+from conformance.referee.history import SLACK, Broken, Party, SeatView, Told
 from dsdproto.prefix import PrefixChain, contract_digest
 from dsdproto.registry import Finish, Role
 from dsdproto.wire.codec import encode_payload
 from dsdproto.wire.messages import Contract, Open, Opened
-
-if TYPE_CHECKING:
-    from conformance.referee.seats import Seat
 
 Tokens = tuple[int, ...]
 NO_PROFILE = bytes(32)
@@ -91,7 +87,7 @@ class Lead:
     """under `quorum`"""
     promises: set[bytes] = field(default_factory=set)
     """voters that have answered ENLIST"""
-    seats: list[Seat] = field(default_factory=list)
+    seats: list[SeatView] = field(default_factory=list)
     """all channels that the leader has, or had, for the session"""
     over: str = ""
     """why the leader has to let go of everybody; empty: it has not"""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from conformance.referee.connection import Judge
-from conformance.referee.history import SLACK, Breach, Broken, Debt, Party, Told
+from conformance.referee.history import SLACK, Breach, Broken, Debt, Party, RefereeView, Suspicion, Told
 from conformance.referee.seats import Seat
 from dsdproto.channels import OPENING
 from dsdproto.errors import PeerError
@@ -15,9 +15,6 @@ from dsdproto.registry import ErrorCode
 from dsdproto.wire.codec import decode_message
 from dsdproto.wire.frames import Frame, FrameDecoder
 from dsdproto.wire.messages import Error, Goodbye, Hello, Offers, Ping, Pong, Ready
-
-if TYPE_CHECKING:
-    from conformance.referee.referee import Referee
 
 MOMENT = 0.25
 """Seconds that a node may need to act on what it has read."""
@@ -49,6 +46,18 @@ YOUNG = 1.0
 """Seconds after READY within which a link that is left was left for its own sake."""
 
 
+class _Referee(RefereeView, Protocol):
+    """Where a link reports."""
+
+    breaches: list[Breach]
+    suspicions: list[Suspicion]
+    left: list[Told]
+    lawful: bool
+
+    def weigh(self, now: float) -> None: ...
+    def open(self, told: Told) -> None: ...
+
+
 class Link:
     """One connection between two parties. What each side says is given as it passes.
 
@@ -56,7 +65,7 @@ class Link:
     :param alone: nobody else judges encoding, order and channels here.
     """
 
-    def __init__(self, referee: Referee, name: str, dialer: Party, acceptor: Party, *, alone: bool) -> None:
+    def __init__(self, referee: _Referee, name: str, dialer: Party, acceptor: Party, *, alone: bool) -> None:
         self.referee = referee
         self.name = name
         self.parties = (acceptor, dialer)

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from conformance.referee.history import Broken, Debt, Party, Told
+from conformance.referee.leads import Lead
 from conformance.wording import name_of
 from dsdproto.channels import OPENING
 from dsdproto.wire.schema import SPECS
-
-if TYPE_CHECKING:
-    from conformance.referee.leads import Lead
-    from conformance.referee.links import Link
 
 LONG = 5.0
 """Seconds after which nothing that crossed a closing is still on its way."""
@@ -28,7 +25,7 @@ class Seat:
     """message that ends it, beside ERROR"""
 
     def __init__(self, told: Told, lead: Lead | None) -> None:
-        self.link: Link = told.link
+        self.link = told.link
         self.number = told.channel
         self.opener, self.answerer = told.by, told.to
         self.opening: Any = told.message

@@ -2,37 +2,20 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from importlib import import_module
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from dsdpmodels.base import DraftBackend, ModelError, TargetBackend
 from dsdpmodels.compute import Compute, added_engines
 from dsdpmodels.files.models_store import ModelFiles
-from dsdpmodels.files.scratch import Say, silent
 from dsdpmodels.parts import ComputesHead, ComputesPart
+
+from ._request import LoadRequest
+
+__all__ = ["LLAMA_CPP", "OWN", "TORCH", "Engine", "LoadRequest", "SplitsModels", "engine_for"]
 
 OWN, LLAMA_CPP, TORCH = "own", "llama.cpp", "torch"
 _MODULES = {OWN: "._own", LLAMA_CPP: "._llamacpp", TORCH: "._torch"}
-
-
-@dataclass(frozen=True, slots=True)
-class LoadRequest:
-    """What an engine is to load. Later versions may add fields."""
-
-    files: ModelFiles
-    compute: Compute
-    """the user's wishes, such as device and threads"""
-    cache_tokens: int | None
-    """positions of the KV cache, of all sessions together; None: the engine decides, by the memory that is free"""
-    max_context: int
-    """positions of the longest path; the engine takes the model's own limit where that is less"""
-    say: Say = silent
-    """takes a line about what takes long"""
-    target: ModelFiles | None = None
-    """of a drafter: the model that it drafts for"""
-    layers_times: int = 1
-    """only the own engine is asked for another number, by benchmarks"""
 
 
 @runtime_checkable

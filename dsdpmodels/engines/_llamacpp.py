@@ -9,7 +9,7 @@ from dsdpmodels.files.gguf_export import unwritten
 from dsdpmodels.files.hf_files import read_config
 from dsdpmodels.files.models_store import ModelFiles
 
-from . import LoadRequest
+from ._request import LoadRequest
 
 ON_THE_HUB = "Name the model's GGUF repository on the Hugging Face hub instead, as ORG/NAME-GGUF"
 JOINED = (

@@ -12,7 +12,7 @@ from dsdpmodels.tm1 import tm1_draft, tm1_target
 from dsdpmodels.tm1_parts import Tm1Head, Tm1Stage
 from dsdproto.testmodel import LAYERS
 
-from . import LoadRequest
+from ._request import LoadRequest
 
 
 def refusal(files: ModelFiles) -> str:

@@ -10,8 +10,8 @@ import numpy as np
 
 from dsdpmodels.base import DraftBackend, ModelError, TargetBackend, UnsupportedModel
 from dsdpmodels.files._shipped_draft import read_shipped
+from dsdpmodels.files._weight_types import FOUR_BITS, held_bits
 from dsdpmodels.files.converted import mark_of
-from dsdpmodels.files.gguf_blocks import FOUR_BITS, held_bits
 from dsdpmodels.files.hf_files import LlamaConfig, function_digest, read_config
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.tokens import vocabulary
@@ -29,7 +29,7 @@ from dsdpmodels.own.stage import LlamaStage
 from dsdpmodels.own.target import LlamaTarget
 from dsdpmodels.parts import ComputesHead, ComputesPart
 
-from . import LoadRequest
+from ._request import LoadRequest
 
 log = logging.getLogger("dsdp.models")
 

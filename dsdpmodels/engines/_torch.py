@@ -9,7 +9,7 @@ from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.safetensors_files import read_json
 from dsdpmodels.parts import ComputesHead, ComputesPart
 
-from . import LoadRequest
+from ._request import LoadRequest
 
 
 def refusal(files: ModelFiles) -> str:

@@ -17,6 +17,8 @@ import numpy as np
 from dsdpmodels.base import UnsupportedModel
 
 from ._k_quants import K_QUANTS
+from ._weight_types import FLOATS
+from ._weight_types import FOUR_BITS as FOUR_BITS
 from .dense import FAMILIES
 from .gguf_config import hf_name
 from .layer_names import wanted
@@ -26,10 +28,8 @@ from .safetensors_files import Rounded, from_bf16
 if TYPE_CHECKING:
     from .gguf_files import GgufFile
 
-FOUR_BITS = ("Q4_0", "Q4_1", "Q4_K")
 WHOLE = {"Q5_0": 22, "IQ4_NL": 18}
 """Other kinds whose weights are d times whole numbers of eight bits, with the size of a block, which begins with d."""
-FLOATS = ("F32", "F16", "BF16", "F64")
 AT_ONCE = 1 << 22  # weights of a piece
 BLOCK, SUPER_BLOCK = 32, 256  # weights of a row that share their scale, and the scale of their scales
 
@@ -140,13 +140,6 @@ def _rounded(scales: np.ndarray) -> np.ndarray:
 
 Matrix = np.ndarray | Blocks | Rounded
 """[N, K]: bfloat16 bits (uint16), float32, a GGUF file's blocks, or floats that become bfloat16 bits"""
-
-
-def held_bits(kind: str) -> float:
-    """What the own engine takes for a weight of this type in the families of `_stacks`, scales included."""
-    if kind in K_QUANTS:
-        return K_QUANTS[kind].bits + 1
-    return 5 if kind in FOUR_BITS else 16 if kind in FLOATS else 8.5
 
 
 def leave(matrix: Matrix) -> None:

@@ -17,8 +17,8 @@ from ._stack_keys import stack_type
 from ._stack_names import TOP as STACK_TOP
 from ._stack_names import from_gguf, has_place
 from ._stacks import STACKS, stack_of
+from ._weight_types import held_bits
 from .dense import FAMILIES, IN_GGUF
-from .gguf_blocks import held_bits
 from .gguf_config import DIVISORS, TENSORS, TOP, config_of, hf_name, other_purpose, refusal
 from .gguf_reader import Tensor, parts_of, read_gguf
 from .gguf_tokenizer import CONTROL, USER_DEFINED, write_tokenizer

@@ -6,13 +6,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from dsdplab.simulator.plan.contracts import Planned
-from dsdplab.simulator.plan.driver import Ask, Desk, row_of
-from dsdplab.simulator.plan.lanes import Lane
+from dsdplab.simulator.plan.driver import Desk, row_of
 from dsdplab.simulator.plan.measure import Meter
 from dsdplab.simulator.plan.oracle import seed_of
 from dsdplab.simulator.plan.rounds.drafting import Drafter
 from dsdplab.simulator.plan.rounds.leading import Leader
-from dsdplab.simulator.plan.rounds.sessions import Session
+from dsdplab.simulator.plan.rounds.sessions import Question, Session
 from dsdplab.simulator.plan.rounds.traffic import Links, send
 from dsdplab.simulator.plan.scenario import Scenario
 from dsdplab.simulator.plan.sizes import head_bytes, size_of, string_bytes
@@ -29,15 +28,6 @@ SHORTEST = Planned().of(Request(0, 0.0, 0, 1, 1), False)
 OPEN_BYTES = size_of(Open(session=SESSION, contract=SHORTEST, max_drafters=1, origins=0))
 ATTACH_BYTES = size_of(Attach(session=SESSION, contract=SHORTEST, committed=(), credit=0, window=1, width=1))
 """With that contract, as ``OPEN_BYTES``."""
-
-
-@dataclass(slots=True, eq=False)
-class Question(Ask):
-    """A request under way, and the way on which its tokens come."""
-
-    back: Lane | None = None
-    late: int = 0
-    """blocks on the heap, which have to come before those behind them"""
 
 
 def longer(request: Request) -> int:

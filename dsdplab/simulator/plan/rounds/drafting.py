@@ -11,12 +11,11 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from itertools import accumulate
 from math import inf
-from typing import Any
+from typing import Any, Protocol
 
 from dsdplab.simulator.plan.acceptance import Process
 from dsdplab.simulator.plan.forwards import Drafting
 from dsdplab.simulator.plan.lanes import Lane
-from dsdplab.simulator.plan.rounds.sessions import NEVER, Seat
 from dsdplab.simulator.plan.rounds.traffic import Interferes, send
 from dsdplab.simulator.plan.sizes import propose_bytes
 from dsdplab.simulator.plan.world import PlanWorld
@@ -33,6 +32,12 @@ class Chances(dict[int, float]):
 
 CHANCES = Chances(enumerate(map(probability_of, range(1 << 10))))
 ATTACHED_BYTES = 18
+NEVER = 1 << 60
+"""A position that no stream reaches."""
+
+
+class _Seat(Protocol):
+    def hears(self, at: float, position: int, scores: list[int], wrong: int) -> None: ...
 
 
 def reach_of(costs: Iterable[int]) -> Iterable[float]:
@@ -55,7 +60,7 @@ class Draft:
     """of the acceptance process"""
     credit: int
     window: int
-    seat: Seat
+    seat: _Seat
     back: Lane | None
     """to the leader"""
     flush: FlushPolicy = field(default_factory=lambda: FlushPolicy(0.0))

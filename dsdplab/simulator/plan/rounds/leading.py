@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import Protocol
 
-from dsdplab.simulator.plan.rounds.drafting import Draft, Drafter, reach_of
-from dsdplab.simulator.plan.rounds.sessions import NEVER, Seat, Session
+from dsdplab.simulator.plan.rounds.drafting import NEVER, Draft, Drafter, reach_of
+from dsdplab.simulator.plan.rounds.sessions import Question, Seat, Session
 from dsdplab.simulator.plan.rounds.traffic import Interferes, Links, send
 from dsdplab.simulator.plan.sizes import advance_bytes, block_bytes, head_bytes, opened_bytes, size_of
 from dsdplab.simulator.plan.world import PlanWorld
@@ -24,15 +24,21 @@ from dsdproto.roles.leader.session import WASTE_CAUSES
 from dsdproto.trie_types import Waste
 from dsdproto.wire.messages import Detach
 
-if TYPE_CHECKING:
-    from dsdplab.simulator.plan.rounds.asking import Clients, Question
-    from dsdplab.simulator.plan.rounds.verifying import Verifier
-
 NOTHING = Choice(0)
 DETACH_BYTES = size_of(Detach(reason=int(DetachReason.SESSION_ENDED)))
 STALE, WRONG, LATE, ORPHAN, UNVERIFIED = map(
     WASTE_CAUSES.index, (Waste.STALE, Waste.WRONG, Waste.LATE, Waste.ORPHAN, Waste.UNVERIFIED)
 )
+
+
+class _Verifier(Protocol):
+    def assign(self, session: Session) -> None: ...
+    def request(self, session: Session) -> None: ...
+
+
+class _Clients(Protocol):
+    def block(self, question: Question, tokens: int, at: float) -> None: ...
+    def end(self, session: Session) -> None: ...
 
 
 @dataclass(slots=True, eq=False)
@@ -45,8 +51,8 @@ class Leader:
     most_nodes: int
     """of one request"""
     links: Links
-    verifier: Verifier = field(init=False)
-    clients: Clients = field(init=False)
+    verifier: _Verifier = field(init=False)
+    clients: _Clients = field(init=False)
     drafters: dict[str, Drafter] = field(default_factory=dict)
     """those that it is linked with, by name of the node, in the order in which they were linked"""
     drafts: Counter[str] = field(default_factory=Counter)

@@ -5,28 +5,38 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Hashable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import Protocol
 
+from dsdplab.simulator.plan.driver import Ask
 from dsdplab.simulator.plan.lanes import Lane
+from dsdplab.simulator.plan.rounds.drafting import NEVER, Draft, Drafter
+from dsdplab.simulator.plan.world import PlanWorld
 from dsdproto.policy.acceptance import AcceptanceEstimator
 from dsdproto.policy.lag import LagEstimator
 from dsdproto.policy.windows import Sized, WindowPolicy
 from dsdproto.roles.leader.session import WASTE_CAUSES
 
-if TYPE_CHECKING:
-    from dsdplab.simulator.plan.rounds.asking import Question
-    from dsdplab.simulator.plan.rounds.drafting import Draft, Drafter
-    from dsdplab.simulator.plan.rounds.leading import Leader
 
-NEVER = 1 << 60
-"""A position that no stream reaches."""
+@dataclass(slots=True, eq=False)
+class Question(Ask):
+    """A request under way, and the way on which its tokens come."""
+
+    back: Lane | None = None
+    late: int = 0
+    """blocks on the heap, which have to come before those behind them"""
+
+
+class _Leader(Protocol):
+    world: PlanWorld
+
+    def heard(self, session: Session) -> None: ...
 
 
 @dataclass(slots=True, eq=False)
 class Seat:
     """The drafter of a session, as its leader knows it."""
 
-    leader: Leader
+    leader: _Leader
     session: Session
     drafter: Drafter
     name: str
