@@ -10,7 +10,7 @@ import hashlib
 import logging
 import re
 import shutil
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
@@ -96,17 +96,23 @@ def open_gguf(gguf: Path, models: Path) -> tuple[Path, str]:
     return target, str(mark_of(target).get("refusal", ""))
 
 
-def header_of(gguf: Path) -> tuple[Mapping[str, Any], Collection[str]]:
-    """Of a GGUF file that was located: its keys without the long lists of its tokenizer, and its tensors' names."""
+Header = tuple[Mapping[str, Any], Mapping[str, tuple[str, tuple[int, ...]]]]
+
+
+def header_of(gguf: Path) -> Header:
+    """Of a GGUF file that was located: its keys without the long lists of its tokenizer, and by name the type and shape
+    of each tensor.
+    """
     return _header(gguf, changed(gguf))
 
 
 @lru_cache(maxsize=4)
-def _header(gguf: Path, version: int) -> tuple[Mapping[str, Any], Collection[str]]:
+def _header(gguf: Path, version: int) -> Header:
     """Several steps of a start ask for it, and each would have to read through the vocabulary."""
     fields, tensors, _ = read_gguf(gguf)
     long = {key for key, value in fields.items() if key.startswith("tokenizer.") and isinstance(value, list)}
-    return {key: value for key, value in fields.items() if key not in long}, tuple(tensors)
+    kinds = {name: (tensor.tensor_type.name, tensor.shape) for name, tensor in tensors.items()}
+    return {key: value for key, value in fields.items() if key not in long}, kinds
 
 
 def describe_into(file: GgufFile, target: Path, name: str) -> Path:

@@ -9,6 +9,7 @@ from dsdpmodels import memory
 from dsdpmodels.base import Counters, DraftBackend, NumericProfile, TargetBackend, UnsupportedModel
 from dsdpmodels.compute import Compute
 from dsdpmodels.cores import usable_processors, usual_threads
+from dsdpmodels.files._weight_types import FLOATS
 from dsdpmodels.files.converted import header_of, mark_of, sha256_of
 from dsdpmodels.files.gguf_reader import parts_of
 from dsdpmodels.files.models_store import ModelFiles
@@ -95,7 +96,8 @@ def open_target(
     most, found = _probed(model, threads, f"{weights} {library}")
     floor, lone = found.floor, 0
     if floor is not None and on_processor:
-        lone = 0 if floor > 1 or model.offloaded else LONE if threads > 1 else max_context
+        if floor == 1 and not model.offloaded and not _has_float_matrices(gguf):
+            lone = LONE if threads > 1 else max_context
         floor = max(floor, LEAST_ROWS)
     if floor is not None and floor > MOST_PADDING and (on_processor or model.recurrent):
         floor = None  # a recurrent state would have to go back over the padding, in each round
@@ -119,6 +121,14 @@ def _has_head(gguf: Path) -> bool:
     except (OSError, ValueError, struct.error):
         return False  # llama.cpp says what is wrong with it.
     return any(".nextn.eh_proj." in name for name in tensors)
+
+
+def _has_float_matrices(gguf: Path) -> bool:
+    """A single row meets another kernel in them. Where they are few, as the routers of a quantised mixture are, the
+    rounding of activations hides that in nearly every row, so the probe cannot be trusted to find it.
+    """
+    tensors = [tensor for part in parts_of(gguf) for tensor in header_of(part)[1].items()]
+    return any(kind in FLOATS and len(shape) > 1 and "conv" not in name for name, (kind, shape) in tensors)
 
 
 def _probed(model: Model, threads: int, name: str) -> tuple[int, Found]:

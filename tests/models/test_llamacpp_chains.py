@@ -15,9 +15,10 @@ from dsdpmodels.llamacpp import open_draft, open_target
 from dsdpmodels.llamacpp._chains import SPACING
 from dsdpmodels.llamacpp._footprint import LEAST, MOST
 from dsdpmodels.llamacpp._marks import NEAR
+from dsdpmodels.llamacpp._probe import Found
 from dsdpmodels.llamacpp.devices import PROCESSOR
 from dsdpmodels.llamacpp.library import load_library
-from dsdpmodels.llamacpp.model import Model, Row
+from dsdpmodels.llamacpp.model import Context, Model, Row
 from dsdpmodels.llamacpp.target import ChainTarget, LlamaCppTarget
 from tests.models.popular_gguf import LAYOUTS, RECURRENT, SLIDING, WORDS, popular_gguf
 
@@ -165,6 +166,20 @@ def run(folder: Path, name: str, kind: str, threads: int, rows: int, longest: in
 @pytest.mark.parametrize("name", [QWEN, "mamba2"])
 def test_every_row_is_that_of_the_text_alone(folder: Path, name: str) -> None:
     run(folder, name, "Q4_K", 1, rows=100, longest=90)
+
+
+@pytest.mark.parametrize(("name", "rows"), [("gemma-4-26b-a4b", 2), (GEMMA, 1)])
+def test_a_single_row_is_padded_where_a_router_has_float_weights(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, name: str, rows: int
+) -> None:
+    """Also where the probe saw no difference, as on AMD's Zen 1."""
+    monkeypatch.setattr("dsdpmodels.llamacpp.loading.probe", lambda *_: Found(1, False, "any"))
+    target, text, sizes = target_of(popular_gguf(folder, name, "Q4_K")), tokens(20), list[int]()
+    read(target, "s", text)
+    decode = Context.decode
+    monkeypatch.setattr(Context, "decode", lambda self, rows: (sizes.append(len(rows)), decode(self, rows)))
+    target.score([TreeRequest("s", text)])
+    assert sizes == [rows]
 
 
 @pytest.mark.slow
