@@ -46,9 +46,18 @@ class Elsewhere(torch.nn.Module):  # type: ignore[misc]  # torch's types are not
     """what goes on from here, whatever comes: rows of another machine"""
     block_type = None
     """which Nemotron-H asks of each layer"""
+    in_tuple = False
+    """whether the family's layers return their rows as the first of a tuple"""
 
-    def forward(self, hidden_states: torch.Tensor, *_: Any, **__: Any) -> torch.Tensor:
-        return hidden_states if self.given is None else self.given
+    def forward(self, hidden_states: torch.Tensor, *_: Any, **__: Any) -> torch.Tensor | tuple[torch.Tensor]:
+        rows = hidden_states if self.given is None else self.given
+        return (rows,) if self.in_tuple else rows
+
+
+def _elsewhere(decoder: Any) -> Elsewhere:
+    layer = Elsewhere()
+    layer.in_tuple = decoder.config.model_type == "falcon_h1"
+    return layer
 
 
 def try_out(whole: Any) -> int:
@@ -85,12 +94,23 @@ def partly(kind: type, part: range) -> type:
         _, layers = layers_in(self.get_decoder())
         for number in range(len(layers)):
             if number not in part:
-                layers[number] = Elsewhere()
+                layers[number] = _elsewhere(self.get_decoder())
         if part.start:
             self.set_input_embeddings(torch.nn.Identity())
             self.set_output_embeddings(torch.nn.Identity())
 
-    return type(kind.__name__, (kind,), {"__init__": begin, "__module__": kind.__module__})
+    def initialize_weights(self: Any) -> None:
+        """Falcon-H1 fills a buffer in each of its layers here, so it is shown only those that it has."""
+        decoder = self.get_decoder()
+        name, layers = layers_in(decoder)
+        setattr(decoder, name, layers[part.start : part.stop])
+        try:
+            kind.initialize_weights(self)  # type: ignore[attr-defined]
+        finally:
+            setattr(decoder, name, layers)
+
+    own = {"__init__": begin, "initialize_weights": initialize_weights, "__module__": kind.__module__}
+    return type(kind.__name__, (kind,), own)
 
 
 def apart(config: Any, part: range) -> Any:
@@ -115,7 +135,7 @@ class PartModel(PathModel):
         super().__init__(whole, max_context, vocab_size)
         self._name, self._layers = layers_in(self._decoder)
         self._own = {number: self._layers[number] for number in part}
-        self._after = torch.nn.ModuleList([Elsewhere()])
+        self._after = torch.nn.ModuleList([_elsewhere(self._decoder)])
         self._plain: int = self._decoder.config.get_text_config().hidden_size
         self.width = self._plain + (0 if self.trail is None else len(Advice._fields))
         """numbers of a row between machines"""
@@ -131,7 +151,7 @@ class PartModel(PathModel):
         """Compute these of its layers from now on."""
         self.part = part
         for number in range(len(self._layers)):
-            self._layers[number] = self._own[number] if number in part else Elsewhere()
+            self._layers[number] = self._own[number] if number in part else _elsewhere(self._decoder)
         if self._hook is not None:
             self._hook.remove()
         self._hook = self._own[part.stop - 1].register_forward_hook(self._leaves)

@@ -116,7 +116,8 @@ OTHERS = {
         "enable_moe_block": True, "num_experts": 5, "top_k_experts": 2, "moe_intermediate_size": 32,
     }, {"vision_config": GEMMA_TOWER}),
     "gemma-4-31b": Kind("gemma4", LARGE_GEMMA, {"vision_config": GEMMA_TOWER}),
-    "gemma-4-e4b": Kind("gemma4", GEMMA | {"hidden_size_per_layer_input": 32, "num_kv_shared_layers": 2}, {
+    # The root of that width scales an embedding. It is whole in the real model too, so no precision rounds it.
+    "gemma-4-e4b": Kind("gemma4", GEMMA | {"hidden_size_per_layer_input": 64, "num_kv_shared_layers": 2}, {
         "vision_config": GEMMA_TOWER,
         "audio_config": {"hidden_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2, "output_proj_dims": 32},
     }),

@@ -167,7 +167,7 @@ def test_stages_have_their_marks_where_the_head_has_them(folders: Folders) -> No
     target: Any = group.target
     read(target, "one", prompt, 64)
     group.lost = {1}
-    for length in range(1, 100, 4):
+    for length in range(1, 200, 4):  # until the tape has lost the prompt's end
         target.score([TreeRequest("one", prompt + [7] * length, [7, 7, 8], range(3))])
     target.rename("one", "two")
     group.work.clear()
@@ -211,8 +211,12 @@ def test_small_products_in_sixteen_bits_do_not_mind_the_number_of_rows(times: An
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["qwen3.8-27b", "qwen3.6-35b-a3b", "glm-4.7-flash"])
-def test_a_promise_holds_with_the_gates_as_pytorch_computes_them(folders: Folders, monkeypatch: Any, name: str) -> None:
-    monkeypatch.setattr(model, "WholeVectors", nullcontext)
+def test_a_promise_holds_whatever_the_gates(folders: Folders, monkeypatch: Any, name: str) -> None:
+    """The probe finds uneven gates of recurrent layers by itself. A router's sigmoid is off too seldom for a probe, so
+    GLM's promise rests on `WholeVectors`.
+    """
+    if name != "glm-4.7-flash":
+        monkeypatch.setattr(model, "WholeVectors", nullcontext)
     target = target_of(folders(name))
     if target.profile.identical:
         live([target], twin(target), rows=150, seed=3, longest=60)
