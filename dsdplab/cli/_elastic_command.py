@@ -58,7 +58,7 @@ def run(args: argparse.Namespace) -> int:
     Device.parse(args.device)
     folder = own_folder()
     if folder is None:
-        return run_inside([sys.executable, "-m", "reference_nodes.cli.main", *args.words])
+        return run_inside([sys.executable, "-m", "reference_nodes.cli.main", *args.command_line])
     with log_directory(None) as logs:
         report = run_trio(bench_elastic, args, folder, logs)
     print(json.dumps(report) if args.json else elastic_text(report))

@@ -211,7 +211,7 @@ def keepable(parser: argparse.ArgumentParser) -> dict[str, argparse.Action]:
 def _typed(args: argparse.Namespace) -> frozenset[str]:
     """The dests that were on the command line, be it with their default values."""
     dests = [action.dest for action in args.parser._actions if action.dest != "help"]
-    words = getattr(args, "words", ["up"])  # a program that parsed for itself has left no words
+    words = getattr(args, "command_line", ["up"])  # a program that parsed for itself has left no words
     # The parser gives no default to a field that is there already.
     again = args.parser.parse_args(words[words.index("up") + 1 :], argparse.Namespace(**dict.fromkeys(dests)))
     changed = {dest for dest in dests if getattr(args, dest) != args.parser.get_default(dest)}

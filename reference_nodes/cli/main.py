@@ -95,7 +95,7 @@ def _run(words: list[str]) -> int:
         if words in (["-h"], ["--help"]) and (text := missing_text_of_nodes()):
             print(f"dsdp: most commands need packages that are missing here: {text}", file=sys.stderr, flush=True)
         args, unknown = parser.parse_known_args(words, args)
-        args.words = words
+        args.command_line = words
         if unknown:
             # The command's own usage: that of `dsdp` would not help.
             args.parser.error(f"unrecognized arguments: {' '.join(unknown)}")
