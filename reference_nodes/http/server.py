@@ -1,4 +1,8 @@
-"""Sockets for the web application. Nobody who is slow holds up anybody else."""
+"""Sockets for the web application. Nobody who is slow holds up anybody else.
+
+Connections are served here on h11, not by a ready ASGI server: hypercorn, which runs under Trio, waits for ever for a
+client that takes nothing, and shields that wait from being cancelled.
+"""
 
 from __future__ import annotations
 
