@@ -160,11 +160,11 @@ async def test_a_takeover_is_shown_as_it_happens(tmp_path: Path, chromium: Brows
         await first_of(*(brake.stopped for brake in brakes))
         (leading,) = (number for number, brake in enumerate(brakes) if brake.leader.sessions)
         await here.guests[leading].leave()
-        await page.until("document.querySelector('.note')")
+        await page.until("document.querySelector('.answer .note')")
         for brake in brakes:
             brake.go()
         await page.until(ENDED)
-        notes = await page.js("[...document.querySelectorAll('.note')].map((note) => note.textContent)")
+        notes = await page.js("[...document.querySelectorAll('.answer .note')].map((note) => note.textContent)")
         assert "A machine was lost" in notes[0] and notes[-1] == "It goes on."
         assert await page.js(f"{LAST}.textContent") == said(60, messages=ASK)
 

@@ -34,6 +34,8 @@ LINES = [
 LONG = re.compile(r"dsdp (bench|profile|sim (swarm|explore|mutants))\b|times=1,10,100")
 """These measure for minutes. They are ended by Ctrl-C once they have begun; tests of their own run them to the end, in
 short."""
+LACKS = "this benchmark needs"
+"""It ends by itself then."""
 WRITTEN = r"(?:-o|--out|--rows|--over-time|>) "
 QUESTIONS = '{"prompt": "Why is the sky blue?"}\n{"prompt": "Name three kinds of fruit."}\n'
 ALSO = [Printed(f"dsdp sim run lan-laptops --json > {name}.json", "") for name in ("before", "after")]
@@ -78,6 +80,7 @@ class Desk:
             if not (folder / name).exists():
                 writers = [each for each in [*LINES, *ALSO] if re.search(WRITTEN + re.escape(name), each.line)]
                 assert writers, f"no printed command writes {name}"
+                writers.sort(key=lambda each: page_of(each) == "help")  # a guide builds on another guide
                 writer = min(writers, key=lambda each: (page_of(each) != page, "--quick" not in each.line))
                 code, said = self.type(writer, page, whole=True)
                 assert code == 0, said
@@ -89,7 +92,7 @@ class Desk:
         if LONG.search(line) and not whole:
             assert typed.stdout is not None
             begun = typed.stdout.readline()
-            if typed.poll() is None:
+            if typed.poll() is None and LACKS not in begun:
                 os.killpg(typed.pid, signal.SIGINT)
         said, _ = typed.communicate()
         return typed.returncode, begun + said
@@ -109,7 +112,9 @@ def desk(tmp_path_factory: pytest.TempPathFactory) -> Desk:
 def test_it_works_as_printed(desk: Desk, printed: Printed) -> None:
     code, said = desk.type(printed, page_of(printed))
     assert "Traceback" not in said, said
-    if code == 2 and re.search("bench vllm|--engine vllm", printed.line):
+    if code and LACKS in said:
+        pytest.skip(said.splitlines()[0])
+    elif code == 2 and re.search("bench vllm|--engine vllm", printed.line):
         assert "vLLM is not installed here: run `make vllm`" in said
     elif "--mutant" in printed.line:  # a planted bug that is found
         assert code == 1, said

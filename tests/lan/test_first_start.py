@@ -72,7 +72,8 @@ def start(machines: Guests, model: str) -> str:
     line = first.shows(r"dsdp up dsdp-join-\S+", LOADED)
     first.shows("good for ")
     second = machines.type("two", line)
-    second.shows(f"this machine  drafter, voter: {model}, drafts with ", LOADED)
+    part = second.shows(r"this machine  (.*)\n", LOADED)
+    assert part.startswith(f"drafter, voter: {model}, drafts with "), "".join(second.lines)
     first.shows(r"linked .* at 10\.77\.0\.2:.*drafter")
     assert "tokenizer.json" in machines.fetched("two", model)
     assert not [name for name in machines.fetched("two", model) if name.endswith(".safetensors")]

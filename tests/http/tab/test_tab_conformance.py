@@ -35,6 +35,8 @@ OF_CERTIFICATES = ("other-node-id", "other-cluster", "dials-another-node-id", "d
 """Cases that hold HELLO against a certificate. A guest has none: it believes the node that served its page."""
 OF_TWINS = ("twins", "not-twins", "dials-a-twin", "dials-a-lower-twin", "dials-a-far-twin", "dials-one-that-restarts")
 """Cases with two links to one node. A tab has one link."""
+OF_MEMORY = ("remembers-apart",)
+"""Cases of a drafter that remembers other sessions. A tab does not."""
 QUICK = (
     "dials-and-works",
     "dials-channel-parity",
@@ -56,7 +58,7 @@ def answers(requests: list[dict[str, Any]]) -> list[Answer]:
 def applies(case: Case) -> bool:
     """TLS is the bridge's here, and the browser's in a tab."""
     of_tls = case.clauses[0].startswith(("T-", "RC-"))
-    return not of_tls and case.id.partition("/")[2] not in OF_CERTIFICATES + OF_TWINS
+    return not of_tls and case.id.partition("/")[2] not in OF_CERTIFICATES + OF_TWINS + OF_MEMORY
 
 
 @pytest.mark.parametrize(
