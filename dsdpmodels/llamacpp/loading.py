@@ -128,7 +128,9 @@ def _has_float_matrices(gguf: Path) -> bool:
     rounding of activations hides that in nearly every row, so the probe cannot be trusted to find it.
     """
     tensors = [tensor for part in parts_of(gguf) for tensor in header_of(part)[1].items()]
-    return any(kind in FLOATS and len(shape) > 1 and "conv" not in name for name, (kind, shape) in tensors)
+    kinds = {name: kind for name, (kind, shape) in tensors if len(shape) > 1 and name.endswith(".weight")}
+    # The weights of convolutions and of norms by group have two axes too, but are in no matrix product.
+    return any(kind in FLOATS and "conv" not in name and "norm" not in name for name, kind in kinds.items())
 
 
 def _probed(model: Model, threads: int, name: str) -> tuple[int, Found]:
