@@ -149,11 +149,15 @@ def _talk(authority: Authority, directory: Path) -> list[dict]:
 def test_a_store_drops_a_record_that_was_cut_short(tmp_path: Path) -> None:
     store = Store(tmp_path)
     promised = Promised(session=bytes(16), view=3, model="m", profile=bytes(32), profile_text="", max_drafters=0)
-    for record in (promised, Forgotten(session=bytes(16))):
-        store.keep((Role.VOTER, record))
+    store.keep((Role.VOTER, promised))
+    note = (tmp_path / "votes.synced").read_bytes()
+    store.keep((Role.VOTER, Forgotten(session=bytes(16))))
     store.close()
     data = (tmp_path / "votes").read_bytes()
     (tmp_path / "votes").write_bytes(data[:-1])
+    with pytest.raises(OSError, match="lost its end"):
+        Store(tmp_path).records()
+    (tmp_path / "votes.synced").write_bytes(note)  # This is what a crash in the middle of the write leaves.
     assert Store(tmp_path).records() == [promised]
     assert Store(tmp_path).records() == [promised], "what was cut off is gone from the file, too"
     (tmp_path / "votes").write_bytes(data[:12] + bytes([data[12] ^ 1]) + data[13:])

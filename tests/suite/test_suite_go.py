@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import subprocess
@@ -78,5 +79,10 @@ def test_it_stands_on_the_standard_library_alone() -> None:
 def test_rung_3(testee: str, tmp_path: Path) -> None:
     roles = [part for role in Role if role is not Role.STAGE for part in ("--role", role.name.lower())]
     found = run_suite([testee], tmp_path / "report.json", "--rung", "3", *roles)["3"]
-    assert set(found) <= {"PASS", "SKIP", "UNSUPPORTED"} and found["SKIP"] <= 2, found
+    assert set(found) <= {"PASS", "SKIP", "UNSUPPORTED"}, found
+    cases = json.loads((tmp_path / "report.json").read_text())["cases"]
+    skipped = {case["id"]: case["reason"] for case in cases if case["verdict"] == "SKIP"}
+    # This client asks for neither origins nor stop tokens. The suite cannot stage the other two in every run.
+    unasked = {"client/origins", "client/block-after-stop", "client/block-behind-stop"}
+    assert set(skipped) <= unasked | {"leader-link/dials-a-lower-twin", "leader/verdict-behind-a-stop-token"}, skipped
     assert found["PASS"] > 900

@@ -1,4 +1,7 @@
-"""What a voter keeps on disk (SPEC.md, 16.10): one file, records in their order, synced before anything is said."""
+"""What a voter keeps on disk (SPEC.md, 16.10): one file, records in their order, synced before anything is said.
+
+A second file notes how long the first was at its last sync. That tells a write that was cut short from a lost one.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,11 @@ from dsdproto.wire.codec import decode_payload, encode_payload
 
 HEAD = 9
 """Bytes before a record: its kind, its length, its checksum."""
+NOTE = ".synced"
+
+
+def _read(path: Path) -> bytes:
+    return path.read_bytes() if path.exists() else b""
 
 
 class Store:
@@ -25,9 +33,9 @@ class Store:
 
     def records(self) -> list[Any]:
         """What was kept, oldest first. A record that was cut short at the end was not acted upon (clause Q-61)."""
-        if self.path is None or not self.path.exists():
+        if self.path is None:
             return []
-        data, at, out = self.path.read_bytes(), 0, []
+        data, at, out = _read(self.path), 0, []
         while at + HEAD <= len(data):
             kind, size = data[at], int.from_bytes(data[at + 1 : at + 5], "big")
             payload = data[at + HEAD : at + HEAD + size]
@@ -37,7 +45,10 @@ class Store:
                 raise OSError(f"{self.path}: damaged at byte {at}; this voter needs a new key (clause Q-62)")
             out.append(decode_payload(RECORDS[kind], payload))
             at += HEAD + size
-        os.truncate(self.path, at)
+        if at < int.from_bytes(_read(self.path.with_suffix(NOTE)), "big"):
+            raise OSError(f"{self.path}: has lost its end; this voter needs a new key (clause Q-62)")
+        if at < len(data):
+            os.truncate(self.path, at)
         return out
 
     def keep(self, record: Any) -> None:
@@ -53,6 +64,7 @@ class Store:
         self._file.write(head + payload)
         self._file.flush()
         os.fsync(self._file.fileno())
+        self.path.with_suffix(NOTE).write_bytes(self._file.tell().to_bytes(8, "big"))
 
     def close(self) -> None:
         if self._file is not None:

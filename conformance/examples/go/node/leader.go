@@ -39,7 +39,8 @@ type session struct {
 	finish   *uint64 // why the verified prefix ends the stream
 	trie     *protocol.Trie
 	rounds   uint64
-	asked    uint64 // draft nodes sent in VERIFY
+	asked    uint64  // draft nodes sent in VERIFY
+	cached   *uint64 // positions of the prompt that the verifier had (V-26)
 
 	undelivered []said // verified, but not sent to the client yet
 	delivered   uint64
@@ -215,7 +216,8 @@ func (s *session) end(finish uint64) {
 	digest := s.verified.At(s.delivered)
 	if s.client != nil {
 		s.client.send(&wire.End{Finish: finish, Position: s.delivered, Digest: digest[:], Stats: &wire.Stats{
-			Rounds: s.rounds, Drafted: book.Drafted, Verified: s.asked, Accepted: book.Accepted, Waste: book.Waste[:]}})
+			Rounds: s.rounds, Drafted: book.Drafted, Verified: s.asked, Accepted: book.Accepted, Waste: book.Waste[:],
+			Cached: s.cached}})
 	}
 	s.release()
 }

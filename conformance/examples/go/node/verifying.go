@@ -272,6 +272,11 @@ func (s *session) verdict(m *wire.Verdict) *wire.Refusal {
 	s.patience.stop()
 	s.patience = nil
 	s.rounds++
+	if prompt := uint64(len(s.contract.Prompt)); m.Cached != nil && s.rounds == 1 {
+		if s.cached = m.Cached; *m.Cached > prompt {
+			s.cached = &prompt
+		}
+	}
 	s.finish = m.Finish
 	sources := s.trie.Advance(tokens, accepted)
 	s.advance(tokens, sources)
