@@ -61,7 +61,7 @@ BROKEN = (
     *OF_EXTENSIONS,
     ("hears_any_number_of_guesses", "join-authority/guesses", "J-8"),
     ("takes_any_proof", "join-authority/faulty-requests", "J-5"),
-    ("counts_bad_proofs_as_guesses", "join-authority/faulty-requests", "J-3"),
+    ("counts_bad_proofs_as_guesses", "join-authority/faulty-requests", "J-5"),
     ("lets_two_in", "join-authority/once", "J-6"),
     ("reads_long_payloads", "join-authority/payload-too-long", "J-10"),
     ("answers_an_error_with_an_error", "join-authority/error-first", "E-6"),

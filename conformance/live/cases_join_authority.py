@@ -267,8 +267,13 @@ async def faulty_requests(t: AuthorityTestee) -> None:
         "a name of 49 characters": {"name": "n" * 49},
         "a name in two lines": {"name": "desk\n"},
     }
-    for what, fields in faults.items():
-        line = await t.visit(token)
+    for refused, (what, fields) in enumerate(faults.items()):
+        try:
+            line = await t.visit(token)
+        except NoService as error:
+            if not refused:
+                raise
+            raise Failed("J-5", f"{refused} faulty requests end the token", "a connection", str(error)) from None
         await line.send(dataclasses.replace(good, **fields), what)
         await t.refused(line, "J-5", f"a request with {what} is not refused")
 
