@@ -65,10 +65,15 @@ class CommitSeat(Seat):
             raise Broken("Q-45", told.by, said, (stream.model, message.contract.profile))
         stream.model = message.model
         target = message.model, message.profile
-        if lead.target not in (None, target):
+        if lead.target not in (None, target) and not self._may_be_a_new_try(lead):
             said = "the leader of one view names two targets for it"
             raise Broken("Q-45", told.by, said, lead.target, target)
         lead.target = target
+
+    def _may_be_a_new_try(self, lead: Lead) -> bool:
+        """A candidate that has no channel left gives up without a frame, and its view is still free (clause Q-30)."""
+        others = (seat for seat in lead.seats if isinstance(seat, Seat) and seat is not self)
+        return lead.view > 0 and not lead.count.blocks and not any(seat.open for seat in others)
 
     def _first_time(self, told: Told, lead: Lead) -> None:
         """No view is led twice (clause Q-15)."""

@@ -424,6 +424,15 @@ def test_who_gave_a_view_up_without_having_led_it_may_ask_for_it_again() -> None
     assert not cluster.clauses and cluster.debts == {("x", "Q-10")}
 
 
+@pytest.mark.parametrize(("refused", "clauses"), [(True, []), (False, ["Q-45"])])
+def test_who_was_refused_by_all_may_try_again_with_another_profile(refused: bool, clauses: list[str]) -> None:
+    cluster = Cluster().tell(*LATER)
+    if refused:
+        cluster.say("x", m.Error(code=ErrorCode.LEADER_ALIVE, clause="Q-14", text="has a leader"))
+    cluster.say(">y", replace(ENLIST, view=3, profile=bytes(32)), after=2.0)
+    assert cluster.clauses == clauses
+
+
 def test_who_died_before_its_own_promise_may_ask_for_the_view_again() -> None:
     assert not Cluster().tell(*LATER, ("", restarts), *LATER).clauses
 
