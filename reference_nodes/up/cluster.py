@@ -60,6 +60,8 @@ def account_of(document: Mapping[str, Any], node: str) -> Account | None:
 def _rows(pace: Mapping[str, Any]) -> tuple[float, ...]:
     """Enough must have been measured: forwards without drafts, and others with several."""
     seen = {int(rows): _number(took) for rows, took in _map(pace.get("forwards_ms")).items() if str(rows).isdigit()}
+    # Rows that took longer together than one by one waited for something else, as a first forward does for its weights.
+    seen = {rows: took for rows, took in seen.items() if took <= rows * seen.get(1, 0.0)}
     if not seen.get(1) or max(seen) < 5:
         return ()
     return curve({rows - 1: took / seen[1] for rows, took in seen.items() if rows > 0})

@@ -335,5 +335,7 @@ def test_what_a_leader_tells_is_taken_with_care() -> None:
     cluster = cluster_of(document, "big")
     assert (cluster.drafting, cluster.crowd) == (("small",), 0.4)
     assert cluster.rows == pytest.approx((1.0, 1.05, 1.1, 1.15, 1.2, 1.35, 1.5, 1.65, 1.8))
+    cold = {"leader": {"paces": [{"forwards_ms": {"1": 37.1, "14": 644.5}}]}}
+    assert cluster_of(cold, "t").rows == (), "a verifier's first forward says nothing of what a row costs"
     strange: list[dict[str, Any]] = [{}, {"links": 3, "leader": []}, {"leader": {"paces": [{"forwards_ms": {"a": 1}}]}}]
     assert all(cluster_of(each, "big") == Cluster() for each in strange)
