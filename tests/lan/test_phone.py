@@ -69,9 +69,12 @@ def drafting(home: Home, *flags: str, preferences: Any = None) -> Iterator[Perso
 
 
 def drafts_the_targets_own_text(home: Home, phone: Person, question: str = "hello") -> None:
-    """Greedy and sampled. The server drafts too, and a word counts for who was first: that can take some answers."""
+    """Greedy and sampled. The server drafts too, and a word counts for who was first: that can take some answers.
+
+    A tab that was seldom first is resting, so the answers must outlast two rests.
+    """
     mine = ""
-    for seed in range(8):
+    for seed in range(32):
         settings = {"temperature": 0.8, "seed": seed} if seed else {}
         phone.ask(question, **settings)
         text, marked = phone.answer()
