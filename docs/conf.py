@@ -30,7 +30,7 @@ highlight_language = "none"
 autodoc_member_order = "bysource"
 toc_object_entries_show_parents = "hide"
 html_theme = "furo"
-html_search_scorer = "search.js"
+html_search_scorer = str(Path(__file__).with_name("search.js"))
 html_copy_source = html_show_copyright = False
 
 BELOW = {

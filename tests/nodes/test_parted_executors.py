@@ -131,11 +131,13 @@ def test_a_part_that_is_gone_is_asked_for_once_in_a_job(tm1: tuple[HeadExecutor,
 
 def test_a_job_that_nobody_goes_on_with_ends(tm1: tuple[HeadExecutor, list[StageExecutor]]) -> None:
     head, _ = tm1
+    of_other_tests = set(threading.enumerate())
     for number, session in enumerate("ab", start=1):
         wanted = head.run(VerifyWork((item(session, (1, 2)),), None, ()))
         assert isinstance(wanted, RowsWanted) and wanted.forward == number
+    jobs = [thread for thread in set(threading.enumerate()) - of_other_tests if thread.name == "dsdp-head"]
     head.close()
-    assert not [thread for thread in threading.enumerate() if thread.name == "dsdp-head"]
+    assert [job.is_alive() for job in jobs] == [False, False]
 
 
 def test_a_grammar_opens_while_rows_are_wanted(tm1: tuple[HeadExecutor, list[StageExecutor]]) -> None:
