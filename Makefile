@@ -34,7 +34,8 @@ core: $(VENV)/.core ## the tests of the protocol's core alone, in a minute, with
 	$(PYTEST) tests/core $(ARGS)
 
 slow: $(VENV)/.tests ## tests that take over twenty seconds each
-	$(PYTEST) -m slow $(ARGS)
+	$(PYTEST) -m 'slow and not alone' $(ARGS) || [ $$? = 5 ]  # 5: ARGS names no such test
+	$(PYTEST) -m 'slow and alone' -n 0 $(ARGS) || [ $$? = 5 ]
 
 campaign: $(VENV)/.tests ## long campaigns
 	$(PYTEST) -m campaign $(ARGS)

@@ -31,13 +31,21 @@ settings.load_profile("untimed")
 
 MODEL = "smollm2"
 
-LONG = ("test_suite_live_nodes.py", "test_suite_node.py", "lan/", "test_demo.py", "nodes/test_engines_end_to_end.py")
+LONG = (
+    "lab/test_printed_lab.py",
+    "suite/test_suite_versions.py",
+    "test_suite_live_nodes.py",
+    "test_suite_node.py",
+    "lan/",
+    "test_demo.py",
+    "nodes/test_engines_end_to_end.py",
+)
 """Files whose tests take minutes together. They begin first, so that no process is left alone with one at the end."""
 
 
-def pytest_xdist_auto_num_workers() -> int:
-    """One more than there are cores: tests of live nodes mostly wait."""
-    return (os.cpu_count() or 1) + 1
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
+    """One for each core, since each pays for its own imports and kernels. One more for slow tests, which often wait."""
+    return (os.cpu_count() or 1) + (1 if config.option.markexpr.startswith("slow") else 0)
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` chooses

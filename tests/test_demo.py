@@ -125,6 +125,7 @@ def test_the_demo_for_people_and_several_prompts(dsdp: Start, tmp_path: Path) ->
     assert sorted(path.name for path in logs.iterdir()) == ["drafter-1.log", "target.log"]
 
 
+@pytest.mark.slow
 def test_ctrl_c_takes_the_nodes_along(dsdp: Start) -> None:
     demo = dsdp("demo", "--model", TARGET, "--max-tokens", "1000000", "--prompt", "hello", "--no-mdns")
     ports = []
@@ -202,6 +203,7 @@ def test_a_leader_that_is_not_there_is_named(dsdp: Start, capsys: pytest.Capture
 # ---------------------------------------------------------------- faults in the middle of a text
 
 
+@pytest.mark.slow
 def test_killed_and_stopped_drafters_change_no_token(tmp_path: Path) -> None:
     asked = contract(400, 0.8)
 

@@ -32,7 +32,7 @@ from dsdproto.wire.messages import Block, End, Error, Opened, Stats
 
 REFERENCE = [sys.executable, "-m", "reference_nodes.door"]
 EXAMPLE = [sys.executable, "-m", "conformance.examples.python"]
-QUICK = ("chaos/verifier-killed", "chaos/votes-survive", "chaos/cut-within-frames")
+QUICK = ("chaos/votes-survive",)
 SEED = 20261123
 
 

@@ -29,15 +29,7 @@ PATIENCE = 4.0
 
 SAMPLE = (
     "join-authority/certificates",
-    "join-authority/renewal",
-    "join-authority/other-messages",
-    "join-authority/error-first",
-    "join-authority/closes-behind",
-    "join-newcomer/joins-again",
-    "join-newcomer/answer-in-pieces",
-    "join-newcomer/node-in-its-place",
     "join-newcomer/answer-by-another-authority",
-    "join-newcomer/websocket",
     "join-fleet/renewal",
 )
 """A few cases of each kind; all of them run with ``-m slow``."""

@@ -96,7 +96,7 @@ def test_another_persons_question_never_reaches_a_guest() -> None:
     assert faults(results) == [] and [result.outcome.verdict for result in results] == [Verdict.PASS] * 3
 
 
-@some_cases(0, 39)
+@some_cases(0, 78)
 def test_the_example_alone_passes_rung_3(part: slice) -> None:
     """Its own links and store, on asyncio. It has not the extensions state, roles, websocket and guests."""
     lacks = ("name the feature STATE", "name the feature ROLES", "accepts no WebSocket", "does not support welcome")

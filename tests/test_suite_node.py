@@ -38,7 +38,7 @@ def test_static_vectors_and_transcripts(tmp_path: Path) -> None:
 
 
 @needs_node
-@some_cases(2, 34)
+@some_cases(2, 68)
 def test_rung_3(part: slice, tmp_path: Path) -> None:
     cases = all_cases()[part]
     named = [word for case in cases for word in ("--case", case.id)]

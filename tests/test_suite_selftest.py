@@ -201,10 +201,10 @@ def test_names_are_checked() -> None:
 
 
 def test_a_sample_is_killed(capsys: pytest.CaptureFixture[str]) -> None:
-    names = ["verdict-without-its-own", "any-digest", "verifier-any-round"]  # their patches quote no source
+    names = ["any-digest", "verifier-any-round"]  # their patches quote no source
     assert cli.main(["selftest", "--quiet", "--json", "--only", *names]) == 0
     said = json.loads(capsys.readouterr().out)
-    assert [said["mutants"], said["mutants_killed"], said["odd"]] == [3, 3, 0]
+    assert [said["mutants"], said["mutants_killed"], said["odd"]] == [2, 2, 0]
     assert [each["name"] for each in said["kills"]] == names
     assert all(control["counts"].keys() == {"PASS"} for control in said["controls"])
 

@@ -67,6 +67,7 @@ def test_the_example_testee_passes_every_vector(cases: list[Case]) -> None:
     assert not wrong
 
 
+@pytest.mark.slow
 def test_requests_and_answers_keep_to_the_schema() -> None:
     """A part of the vectors of each file; the whole takes long."""
     document = make_schema.schema()

@@ -342,6 +342,7 @@ def placed(town: Town) -> Counter[str]:
     return Counter(town.at(seat.key[0]) for seat in seats if seat is not None)
 
 
+@pytest.mark.slow
 def test_running_sessions_move_to_a_verifier_that_joins_and_then_stay() -> None:
     town = Town("one", leader=LeaderConfig())
     terms = [contract(prompt(40 + i), max_tokens=4000) for i in range(4)]
@@ -411,6 +412,7 @@ def test_the_leader_that_takes_over_has_read_the_text_where_its_verifier_followe
     cluster.check(session, terms)
 
 
+@pytest.mark.slow
 def test_followers_get_their_share_where_streams_leave_no_gap() -> None:
     """Clause V-16: with three sessions in turn a verifier always has somebody waiting."""
     town = Town()

@@ -41,6 +41,7 @@ def question(number: int) -> tuple[int, ...]:
 # ---------------------------------------------------------------- sessions
 
 
+@pytest.mark.slow
 def test_eight_sessions_of_two_verifiers_read_their_system_prompt_once() -> None:
     here = StateTown("one", "two", **ROOM)
     asked = [contract(question(number), max_tokens=400) for number in range(8)]

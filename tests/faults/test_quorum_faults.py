@@ -61,6 +61,7 @@ async def only_session(cluster: VoterCluster, number: int) -> dict[str, Any]:
     return known
 
 
+@pytest.mark.slow
 @in_trio
 async def test_kill_9_of_leader_and_follower_with_a_restart_in_between(tmp_path: Path) -> None:
     async def test(cluster: VoterCluster) -> None:

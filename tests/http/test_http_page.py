@@ -355,6 +355,7 @@ CONTRAST = """(() => {
 })()"""
 
 
+@pytest.mark.slow
 @in_trio
 async def test_it_can_be_used_on_a_phone_in_the_dark_and_without_a_mouse(town: Town, chromium: Browser) -> None:
     page = Page(chromium)

@@ -82,6 +82,7 @@ def test_settings_cover_chains_trees_and_sharing() -> None:
     assert len(settings(0)) == 2
 
 
+@pytest.mark.slow
 def test_a_truncated_model_drafts_with_its_first_layers(tmp_path: Path) -> None:
     whole = write_model(tmp_path / "whole", SMALL, 5)
     cut = write_truncated(whole, tmp_path / "cut", 2)
@@ -192,6 +193,7 @@ def test_bench_identity_compares_every_stream(tmp_path: Path) -> None:
     assert "identical to the target alone: 100 %" in identity_text(found)
 
 
+@pytest.mark.slow
 def test_bench_identity_sees_a_difference(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def another(backend: object, asked: object) -> object:
         done = decode_alone(backend, asked)  # type: ignore[arg-type]

@@ -32,7 +32,7 @@ def test_without_faults_every_order_of_events_leads_to_the_end():
     assert report.states > 1000
 
 
-@pytest.mark.usual("timeouts")
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["crashes", "drops", "timeouts"])
 def test_one_fault_of_a_kind(fault):
     report = explore(replace(QUIET, blocks=1, **{fault: 1}), max_states=12_000)

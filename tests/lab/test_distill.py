@@ -182,6 +182,7 @@ def test_prose_prompts_for_measuring_are_kept_out_of_the_pool():
 # --- writing text
 
 
+@pytest.mark.slow
 def test_taps_have_the_bits_of_the_whole_forward_and_of_a_shorter_model(target):
     config, weights = read_config(target), read_weights(target)
     ids, positions = np.array([5, 9, 33, 2, 61]), np.arange(5, dtype=np.int32)

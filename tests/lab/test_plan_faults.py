@@ -22,6 +22,7 @@ def quorum(**changes: Any) -> dict[str, Any]:
     return table | changes
 
 
+@pytest.mark.slow
 def test_killed_leader_costs_a_solo_stream_and_not_one_of_a_quorum() -> None:
     fault = [{"kind": "kill", "who": "target-0", "at": 2.0, "length": 3.0}]
     in_turn = [fault[0] | {"who": f"target-{index}", "at": 2.0 + 5.0 * index} for index in range(3)]
@@ -85,6 +86,7 @@ def test_who_does_not_fit_into_memory_waits_and_nothing_is_computed_twice() -> N
     assert tight["latency.tpot.mean"] < 1.1 * ample["latency.tpot.mean"], "whoever has room is as fast as ever"
 
 
+@pytest.mark.slow
 def test_lossy_and_narrow_links_are_slower_and_lose_nothing() -> None:
     window = {"kind": "static", "size": 4}
     good = run(parse(small(window=window)))
@@ -180,6 +182,7 @@ def leaving(**state: Any) -> dict[str, Any]:
     return table
 
 
+@pytest.mark.slow
 def test_verifiers_that_leave_hand_over_their_sessions_and_what_they_computed() -> None:
     fetched, computed = (run(parse(leaving(move=move)), paired=False) for move in ("both", "compute"))
     for report in (fetched, computed):

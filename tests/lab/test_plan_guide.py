@@ -60,6 +60,7 @@ def test_scenario_of_the_guide_runs_with_each_setting_of_it() -> None:
             parse(tomllib.loads(text), settings, name="my")
 
 
+@pytest.mark.slow
 def test_policy_of_the_guide_runs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (code,) = blocks("python")
     (tmp_path / "policy.py").write_text(code.replace("duration=20", "duration=12"), encoding="utf-8")

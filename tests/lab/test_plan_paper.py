@@ -67,6 +67,7 @@ def test_scenario_of_a_cell_is_the_papers_fleet() -> None:
 # ---------------------------------------------------------------- running
 
 
+@pytest.mark.slow
 def test_same_cell_twice_is_the_same_and_policies_differ(small: None) -> None:
     cells = [Cell(80, 0.01, policy) for policy in ("alone", "static4", "awc", "ours")]
     first = paper.run_cells(cells, TINY, seed=1)

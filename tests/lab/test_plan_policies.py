@@ -34,6 +34,7 @@ def outcome(*settings: str) -> Report:
     return run(parse(tomllib.loads(BUSY), settings, name="busy"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("one", "other"),
     [

@@ -75,6 +75,7 @@ def test_accepted_lengths_become_a_drafter_that_is_right_where_they_say_so(tmp_p
         read_records(path)
 
 
+@pytest.mark.slow
 def test_our_closed_loop_and_break_even_are_the_published_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(published, "ROUND_TRIPS", {10: 107.99, 50: 539.62})
     rows = [*published.closed_loop(), *published.remote_drafts()]

@@ -96,6 +96,7 @@ def test_rounds_bring_what_messages_do(settings: str) -> None:
         assert known(asdict(other)) == pytest.approx(known(asdict(one)), rel=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "why"),
     [

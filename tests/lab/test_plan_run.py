@@ -139,6 +139,7 @@ def test_two_policies_meet_the_same_requests_and_the_same_luck() -> None:
     assert seen[0] == seen[1] != []
 
 
+@pytest.mark.slow
 def test_adaptive_window_is_no_slower_than_the_target_alone() -> None:
     alone = run(parse(small(window={"kind": "static", "size": 0})))
     adaptive = run(parse(small()))
@@ -222,6 +223,7 @@ def test_scenario_without_clients_is_refused() -> None:
 # ---------------------------------------------------------------- the event loop's own time
 
 
+@pytest.mark.slow
 def test_messages_take_time_from_the_job_during_which_they_come_in() -> None:
     def itl(per_message: float, **window: Any) -> float:
         table = small(window=window, duration=8.0)

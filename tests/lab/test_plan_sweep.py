@@ -100,6 +100,7 @@ def test_every_point_is_the_run_that_it_says(file: str) -> None:
     assert near is not None and far is not None and near.mean > far.mean
 
 
+@pytest.mark.slow
 def test_processes_change_nothing(file: str) -> None:
     axes = [axis_of("link.rtt=0.0,0.05")]
     assert sweep(file, axes, jobs=2).as_json() == sweep(file, axes).as_json()

@@ -215,7 +215,7 @@ AHEAD = [
 ]
 
 
-@pytest.mark.usual("0.95")
+@pytest.mark.slow
 @pytest.mark.parametrize("acceptance", [0.8, 0.95])
 def test_draft_ahead_takes_the_time_that_the_luck_leaves(acceptance: float) -> None:
     for size, rtt, draft, verify in AHEAD:
@@ -226,6 +226,7 @@ def test_draft_ahead_takes_the_time_that_the_luck_leaves(acceptance: float) -> N
         assert report["latency.tpot.mean"] == pytest.approx(expected, rel=WITHIN / 4), size
 
 
+@pytest.mark.slow
 def test_luck_leaves_the_closed_form_of_draft_ahead_in_blocks() -> None:
     for acceptance in (0.6, 0.8, 0.95):
         for size, rtt, draft, verify in AHEAD:
@@ -264,6 +265,7 @@ def saturated(acceptance: float, size: int, draft: float, verify: float, *, alon
     return run(parse(table))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "draft", "verify"),
     [(2, 0.01, 0.01), *[pytest.param(4, draft, 0.02, marks=pytest.mark.slow) for draft in (0.005, 0.01)]],

@@ -224,7 +224,7 @@ def test_the_machine_is_named(tmp_path):
     assert machine(1)["threads"] == 1 and machine(1)["cores"] >= 1
 
 
-@pytest.mark.usual("ngram")
+@pytest.mark.slow
 @pytest.mark.parametrize("draft", [DRAFT, "ngram"])
 def test_the_node_itself_takes_some_time(draft):
     # How much depends on what else the machine does; how it is told apart is tested with made-up traces.

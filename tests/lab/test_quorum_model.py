@@ -49,6 +49,7 @@ def holds(said: str) -> bool:
     return "errors: 0" in said and "Search not completed" not in said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("views", [2, pytest.param(4, marks=slow)])
 def test_the_rules_keep_both_invariants(views: int, tmp_path: Path) -> None:
     said = search(tmp_path, views)

@@ -154,6 +154,7 @@ def test_a_seed_is_a_run() -> None:
     assert len(digests) == 20
 
 
+@pytest.mark.slow
 def test_a_seed_is_the_same_run_in_another_process() -> None:
     code = (
         "from dsdplab.simulator.runner import run\n"

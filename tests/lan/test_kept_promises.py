@@ -173,6 +173,7 @@ def test_a_machine_helps_with_long_prompts_and_the_text_is_that_of_one(tmp_path:
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 @pytest.mark.parametrize(("model", "memory"), [(HEAVY, 420_000_000), pytest.param(REAL, 780_000_000, marks=real)])
 def test_a_machine_that_drafts_takes_the_layers_of_one_that_dies(tmp_path: Path, model: str, memory: int) -> None:
     with begun(tmp_path, model, dict.fromkeys(MACHINES, memory)) as typed:

@@ -65,6 +65,7 @@ def test_state_crosses_a_slow_link(kind: str, tmp_path: Path) -> None:
         assert verifier["state"]["refused"] == 0
 
 
+@pytest.mark.alone
 def test_a_holder_errs(kind: str, tmp_path: Path) -> None:
     """One wrong bit under the right digest: the seam shows it, and the text is read instead."""
     with open_verifiers(kind, tmp_path, errs=True) as cluster:

@@ -21,6 +21,7 @@ from tests.support.guest_page import DRAFTS, Person, write_model
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.alone,
     pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}"),
     pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install"),
     needs("zbarimg"),

@@ -257,6 +257,7 @@ def test_nothing_gets_from_the_leader_to_the_client(cluster: Cluster) -> None:
 # ---------------------------------------------------------------- bad networks
 
 
+@pytest.mark.slow
 @mostly
 def test_one_packet_of_a_hundred_is_lost(cluster: Cluster) -> None:
     cluster.lan.lose(0.01)

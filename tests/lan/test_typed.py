@@ -38,6 +38,7 @@ def test_up_and_up_again(machines: Machines) -> None:
     first.interrupt()
 
 
+@pytest.mark.slow
 def test_the_commands_of_the_help_work_as_printed(machines: Machines) -> None:
     """The longer way: each line of it, in order. The test model takes the place of one that would be fetched."""
     by_hand = EXAMPLES.partition("the same by hand:\n")[2].partition("\n\n")[0]

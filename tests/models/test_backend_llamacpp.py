@@ -112,7 +112,7 @@ def test_the_same_tokens_as_transformers(folder: Path, family: str) -> None:
     assert clear.sum() > 50 and np.array_equal(ours.argmax(1)[clear], theirs.argmax(1)[clear])
 
 
-@pytest.mark.usual("gemma3_text-BF16-threads0")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "kind", "threads"), [("gemma3_text", "BF16", ONE), ("phi3", "Q8_0", ONE), ("phi3", "Q8_0", TWO)]
 )

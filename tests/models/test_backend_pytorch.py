@@ -148,6 +148,7 @@ def test_a_drafter_proposes_what_the_target_says(folders: Any) -> None:
     assert int(second.logits.argmax()) == int(rows.row(1).argmax())
 
 
+@pytest.mark.slow
 def test_the_profile_names_weights_and_configuration(folders: Any, tmp_path: Path) -> None:
     known = target_of(folders("qwen3")).profile
     assert known == target_of(folders("qwen3")).profile

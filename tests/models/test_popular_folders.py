@@ -119,6 +119,7 @@ def twin(target: Any) -> Any:
     return type(target)(target.name, other, other, target.vocab_size, target.profile, target.max_rows)
 
 
+@pytest.mark.slow
 @each(KINDS, "qwen3.6-35b-a3b")
 def test_rows_are_those_of_the_target_alone(folders: Folders, name: str) -> None:
     target = target_of(folders(name))

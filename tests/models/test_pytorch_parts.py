@@ -73,6 +73,7 @@ def test_three_machines_one_of_which_is_replaced(tmp_path: Path) -> None:
         assert all(ours.row(node).tobytes() == theirs.row(node).tobytes() for node in range(3))
 
 
+@pytest.mark.slow
 def test_a_part_reads_its_own_tensors_alone(tmp_path: Path) -> None:
     folder = write_random_model("llama", tmp_path / "whole", num_hidden_layers=4, tie_word_embeddings=True)
     expected = load_target(locate(str(folder)), compute=ONE)

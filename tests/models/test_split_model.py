@@ -100,6 +100,7 @@ def test_other_families(tmp_path: Path, family: str) -> None:
     check(files, (1,), 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut", [1, 2])
 def test_parts_with_other_weights_keep_the_form_of_the_whole(tmp_path: Path, cut: int) -> None:
     """Keys and values are stored in 16 bits where any layer has four-bit weights: also by a part that has none."""

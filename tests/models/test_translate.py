@@ -161,6 +161,7 @@ def test_what_is_no_server_is_said_before_anything_is_served(directory: Path) ->
         connect(address)
 
 
+@pytest.mark.slow
 @pytest.mark.model
 def test_a_model_of_another_vocabulary_drafts(tmp_path: Path) -> None:
     """SmolLM2 beside itself with one entry renamed: guesses are the target's tokens, and mostly its choices."""

@@ -141,6 +141,5 @@ def test_what_takes_long_gives_signs_of_life() -> None:
 
     with still("loading big", say, seconds=0.001):
         assert enough.wait(60)
-    count = len(said)
-    assert said[0].startswith("still loading big, 0 s so far") and count >= 2
-    assert threading.active_count() >= 1 and len(said) == count
+    assert said[0].startswith("still loading big, 0 s so far") and len(said) >= 2
+    assert not [thread for thread in threading.enumerate() if thread.name == "dsdp-still"]

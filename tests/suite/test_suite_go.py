@@ -42,6 +42,7 @@ def testee(tmp_path_factory: pytest.TempPathFactory) -> str:
     return f"'{program}'"
 
 
+@pytest.mark.slow
 @needs_go
 def test_static_vectors_and_transcripts(testee: str, tmp_path: Path) -> None:
     verdicts = run_suite([testee], tmp_path / "report.json", "--rung", "1", "--rung", "2")

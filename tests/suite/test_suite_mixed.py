@@ -58,6 +58,7 @@ def test_the_other_rungs_ask_one_testee(capsys: pytest.CaptureFixture[str]) -> N
     assert "several --exec make one cluster, which is rung 4" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_nodes_of_either_testee_are_asked() -> None:
     load()
     with MixedDoor([ExecDoor(EXAMPLE), ExecDoor(EXAMPLE)]) as door:

@@ -91,7 +91,7 @@ def passed(results: list[Result]) -> int:
     return sum(result.outcome.verdict is Verdict.PASS for result in results)
 
 
-@pytest.mark.usual("draft-3")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["draft-1", "draft-2", "draft-3"])
 def test_a_release_answers_by_its_specification(name: str, tmp_path: Path) -> None:
     results = judged(released(name, tmp_path), name, Rung.STATIC, Rung.TRANSCRIPT)
