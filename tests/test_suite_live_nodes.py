@@ -75,7 +75,9 @@ def test_the_reference_nodes_pass_rung_3(part: slice) -> None:
         assert counts[Verdict.PASS] > 900, counts
         # Leaders have others' answers judged only where they are told to (clause L-22).
         judging = {("Followed", "token"), ("Followed", "margin")}
-        unmet = never_sent(results) - {("Renewed", "certificate"), ("Passed", "compute_us"), *judging, *JOINING}
+        # TM-1 has no draft head here, so nobody may ask it for guesses. The odd node "verifier-guessing" is asked.
+        others = {("Verify", "guesses"), ("Renewed", "certificate"), ("Passed", "compute_us")}
+        unmet = never_sent(results) - {*judging, *others, *JOINING}
         assert not unmet, "a field that no testee has met"
 
 

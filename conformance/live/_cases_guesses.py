@@ -31,7 +31,9 @@ async def _headed(t: LiveTestee, change: Callable[[Verdict, Session], Verdict] |
             parents = None if request.parents is None else tuple(request.parents)
             prefix = session.tokens + session.walk(request.tokens, parents).tokens
             guess = session.choose(prefix, head)["token"]
-            right = replace(right, guesses=(guess,), guess_scores=b"\4" if request.round % 2 else None)
+            right = replace(right, guesses=(guess,))
+            if request.round % 2:
+                right = replace(right, guess_scores=b"\4", guess_us=1)
         return right if change is None else change(right, session)
 
     return await hands.verifier(t, t.own_model(), guesses=OFFERED, twist=twist, connect={"features": FEATURES})

@@ -74,7 +74,7 @@ async def byte_by_byte(t: LiveTestee) -> None:
     "S-19",
 )
 async def stats_and_unknown_finish(t: LiveTestee) -> None:
-    stats = Stats(rounds=9, drafted=5, verified=4, accepted=2, waste=(1, 1, 0, 1, 0, 0, 0, 0, 0))
+    stats = Stats(rounds=9, drafted=5, verified=4, accepted=2, waste=(1, 1, 0, 1, 0, 0, 0, 0, 0), cached=1)
     for finish in (2, 0xC000, 0x7FFF):
         serving = await serve(t)
         await serving.start()
