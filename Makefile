@@ -27,13 +27,13 @@ help: ## list the targets
 demo: $(VENV)/.nodes ## a cluster on this machine: watch a model being sped up (ARGS="--prompt ...")
 	@$(BIN)/dsdp demo $(ARGS)
 
-test: $(VENV)/.tests ## the tests, in under twelve minutes on two cores (ARGS="tests/test_cli.py")
+test: $(VENV)/.tests ## the tests, in about eleven minutes on two cores (ARGS="tests/test_cli.py")
 	$(PYTEST) $(ARGS)
 
-core: $(VENV)/.core ## the tests of the protocol's core alone, in a minute, without PyTorch and models
+core: $(VENV)/.core ## the tests of the protocol's core alone, in under two minutes, without PyTorch and models
 	$(PYTEST) tests/core $(ARGS)
 
-slow: $(VENV)/.tests ## tests that take over twenty seconds each
+slow: $(VENV)/.tests ## long tests, and the other cases of those that `make test` samples; an hour and a half
 	$(PYTEST) -m 'slow and not alone' $(ARGS) || [ $$? = 5 ]  # 5: ARGS names no such test
 	$(PYTEST) -m 'slow and alone' -n 0 $(ARGS) || [ $$? = 5 ]
 
