@@ -95,6 +95,14 @@ def test_issue_writes_once_and_reads_back(tmp_path: Path) -> None:
     assert tmp_path not in peer.directory.parents, "peers' keys do not stay behind"
 
 
+def test_a_testee_has_node_ids_on_both_sides_of_its_own() -> None:
+    """The cases about twins need them. One key in four that is drawn without care lies too near an end."""
+    authority = Authority.new()
+    for _ in range(100):
+        made = authority.testee()
+        assert 16 <= made.node_id[0] % 128 < 112 and authority.testees[made.node_id] is made
+
+
 def test_what_is_no_authority_is_said(tmp_path: Path) -> None:
     with pytest.raises(PkiError, match="dsdp-conformance issue"):
         Authority.load(tmp_path)

@@ -188,8 +188,7 @@ class ExecDoor:
         names = self.about().roles
         together = WITH_GUESTS if guests else TOGETHER.get(role, (role,))
         roles = [each for each in together if each.name.lower() in names]
-        identity = self._authority.identity(f"testee-{role.name.lower()}")
-        self._authority.knows(identity)
+        identity = self._authority.testee(f"testee-{role.name.lower()}")
         request = {
             "verb": "start",
             "roles": [each.name.lower() for each in roles],

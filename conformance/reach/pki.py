@@ -206,6 +206,16 @@ class Authority:
             self.knows(made)
         return made
 
+    def testee(self, name: str = TESTEE, directory: Path | None = None) -> Identity:
+        """A good identity for a node under test, which the authority then :meth:`knows`.
+
+        The cases about twins draw keys until their node id is just below or above the testee's (clause C-14). Its id
+        therefore keeps away from both ends of its half of all ids, where those cases would be skipped.
+        """
+        made = self.identity(name, directory=directory, fits=lambda node_id: 16 <= node_id[0] % 128 < 112)
+        self.knows(made)
+        return made
+
     def misnamed(self) -> Identity:
         """A good node whose subject does not hold its id, as those of the others here do (clause T-6)."""
         made = self.identity()
@@ -305,7 +315,7 @@ def issue(directory: Path, name: str = TESTEE) -> tuple[Authority, Path]:
     authority = Authority.load(directory)
     target = directory / name
     if not (target / NODE_FILES[1]).exists():
-        authority.identity(name, directory=target)
+        authority.testee(name, target)
     return authority, target
 
 

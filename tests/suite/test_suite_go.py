@@ -83,7 +83,7 @@ def test_rung_3(testee: str, tmp_path: Path) -> None:
     assert set(found) <= {"PASS", "SKIP", "UNSUPPORTED"}, found
     cases = json.loads((tmp_path / "report.json").read_text())["cases"]
     skipped = {case["id"]: case["reason"] for case in cases if case["verdict"] == "SKIP"}
-    # This client asks for neither origins nor stop tokens. The suite cannot stage the other two in every run.
+    # This client asks for neither origins nor stop tokens. The suite cannot stage the other case in every run.
     unasked = {"client/origins", "client/block-after-stop", "client/block-behind-stop"}
-    assert set(skipped) <= unasked | {"leader-link/dials-a-lower-twin", "leader/verdict-behind-a-stop-token"}, skipped
+    assert set(skipped) <= unasked | {"leader/verdict-behind-a-stop-token"}, skipped
     assert found["PASS"] > 900
