@@ -250,10 +250,10 @@ async def _open_listeners(config: NodeConfig) -> list[trio.SocketListener]:
                 await other.aclose()
             if listeners and not config.port and error.errno == errno.EADDRINUSE:
                 return []
-            raise ConfigError(
-                f"cannot listen on {host} port {port}: {error.strerror or error}.",
-                "Choose another --port (0: any free one), or an address of this machine with --host.",
-            ) from error
+            # `dsdp up` gets here too, and it has neither --host nor a port 0.
+            taken = error.errno in (errno.EADDRINUSE, errno.EACCES)
+            advice = "Choose another --port." if taken else "Name an address of this machine with --host."
+            raise ConfigError(f"cannot listen on {host} port {port}: {error.strerror or error}.", advice) from error
         except UnicodeError as error:
             raise ConfigError(f"{host!r} is no host name.", "Name an address of this machine with --host.") from error
         except ValueError as error:

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from dsdproto.registry import Role
-from reference_nodes.config import NodeConfig
+from reference_nodes.config import ConfigError, NodeConfig
 from reference_nodes.node import Node, open_node
 from reference_nodes.notices import notices
 from reference_nodes.status import status_document
@@ -62,6 +62,14 @@ async def until(node: Node, code: str) -> str:
         if found := [notice.text for notice in notices(node) if notice.code == code]:
             return found[0]
         await node.peers.wait_for_change()
+
+
+@in_trio
+async def test_a_port_that_is_taken_is_told_with_advice_that_every_command_can_follow(town: Town) -> None:
+    async with open_node(town.config(Role.LEADER)) as first:
+        with pytest.raises(ConfigError, match=rf"port {first.port}: .*Choose another --port\.$"):
+            async with open_node(town.config(Role.LEADER, port=first.port)):
+                pass
 
 
 @in_trio
