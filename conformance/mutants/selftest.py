@@ -7,6 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
+from contextlib import ExitStack
 from dataclasses import replace
 
 from conformance.clauses import document
@@ -69,7 +70,9 @@ def selftest(
     for each in mutants:
         orders["mutant", each.name] = _order(each, seed, patience)
     answers: dict[tuple[str, str], Answer] = {}
-    with ProcessPoolExecutor(jobs, mp_context=multiprocessing.get_context("spawn")) as pool:
+    with ProcessPoolExecutor(jobs, mp_context=multiprocessing.get_context("spawn")) as pool, ExitStack() as leaving:
+        # After Ctrl-C or a fault, the pool would else carry out all orders that wait before it ends.
+        leaving.callback(pool.shutdown, cancel_futures=True)
         waiting = {pool.submit(carry_out, order): key for key, order in orders.items()}
         for done in as_completed(waiting):
             key = waiting[done]
