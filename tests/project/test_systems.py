@@ -21,7 +21,7 @@ from conformance.reach import command
 from dsdpmodels import cores, memory
 from dsdpmodels.files.scratch import clean, scratch
 from dsdproto.errors import LocalError
-from dsdpsystem import _files, _memory, _network, _processes, _windows
+from dsdpsystem import _files, _network, _processes, _windows
 from reference_nodes.cli import drain_command
 from reference_nodes.cli.main import main
 from reference_nodes.network.interfaces import list_interfaces
@@ -65,9 +65,13 @@ def test_a_file_system_that_cannot_sync_folders_is_good_enough(monkeypatch: pyte
 
 def test_memory_and_cores_are_this_machines() -> None:
     assert 0 < memory.free_bytes() != memory.UNKNOWN and (memory.reachable_bytes() or 0) > 0
-    taken, writable = memory.taken_bytes(), _memory.writable()
-    filled = np.ones(64 * MB, np.uint8)
-    assert memory.taken_bytes() - taken > filled.nbytes // 2 < _memory.writable() - writable
+    # In a new process: this one may reuse memory that earlier tests freed, and not grow.
+    program = (
+        "from dsdpmodels.memory import taken_bytes; from dsdpsystem._memory import writable;"
+        f"before = taken_bytes(), writable(); filled = b'x' * {64 * MB};"
+        "print(min(taken_bytes() - before[0], writable() - before[1]))"
+    )
+    assert int(subprocess.check_output([sys.executable, "-c", program])) > 32 * MB
     processors = cores.usable_processors()
     assert 1 <= cores._performance_cores() <= cores.physical_cores() <= len(processors)
 
