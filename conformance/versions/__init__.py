@@ -1,7 +1,7 @@
 """Versions of the specification: those that are frozen, with their clauses and registries, and what differs in two.
 
 "The meaning of an assigned code point MUST NOT change" (R-3): a test holds each frozen version against the present one.
-``python -m conformance.versions draft-4`` freezes that.
+``python -m conformance.versions draft-5`` freezes that.
 """
 
 from conformance.versions.asked import said

@@ -37,7 +37,7 @@ def made(**how: Any) -> Case:
 def test_what_was_not_said_is_not_asked() -> None:
     asked = {name: {each.id for each in said(load(), version(name))} for name in (*names(), NOW)}
     assert asked[NOW] == {each.id for each in load()}
-    assert asked["draft-1"] < asked["draft-2"] < asked["draft-3"] <= asked[NOW]
+    assert asked["draft-1"] < asked["draft-2"] < asked["draft-3"] < asked["draft-4"] <= asked[NOW]
     assert "trie/too-deep" in asked["draft-1"]
     assert "trie/too-deep-to-wait" not in asked["draft-1"]
     assert "verifier/state-names" not in asked["draft-2"]
@@ -92,7 +92,7 @@ def passed(results: list[Result]) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["draft-1", "draft-2", "draft-3"])
+@pytest.mark.parametrize("name", RELEASED)
 def test_a_release_answers_by_its_specification(name: str, tmp_path: Path) -> None:
     results = judged(released(name, tmp_path), name, Rung.STATIC, Rung.TRANSCRIPT)
     assert faults(results) == (KNOWN if name == "draft-1" else set())

@@ -23,6 +23,7 @@ RELEASES = {
     "0.1.0": Release("1a5fd9e", "draft-1"),
     "0.2.0": Release("ef26dce", "draft-2"),
     "0.3.0": Release("73715c9a", "draft-3"),
+    "0.4.0": Release("e7ed5099", "draft-4"),
 }
 
 
@@ -35,7 +36,9 @@ def unpack(version: str, folder: Path) -> Path:
     except (OSError, subprocess.CalledProcessError):
         pytest.skip(f"this checkout has no history with commit {commit}")
     with tarfile.open(fileobj=io.BytesIO(source)) as archive:
-        archive.extractall(folder, filter="data")
+        # Python 3.11.2 has no extraction filters.
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(folder)
     return folder
 
 
