@@ -252,8 +252,8 @@ class NodeMachine:
                     out.append(Compute((role, job), work, beside))
                 case Persist(record, then):
                     out.append(Persist((role, record), then))
-                case Tell(role, event):
-                    queue.append(_Told(role, event))
+                case Tell(receiver, event):
+                    queue.append(_Told(receiver, event))
                 case Show(models):
                     self._show(role, models, queue, out)
                 case _:
