@@ -13,6 +13,8 @@ NO_LEADER = "No machine in reach takes questions. Run `dsdp up` on one that has 
 GETTING_READY = "The machines that hold its layers are getting ready. Ask again in a moment."
 HEALING = "A machine that has room takes it over by itself. Ask again in a minute."
 NOTHING = Told(None)
+NOTICEABLE = 1.05
+"""The smallest speedup that is reported as one."""
 QUORUM = 3
 """Voters that a group needs to lose one."""
 
@@ -146,7 +148,7 @@ class Overview:
         told += f": {share} of the text" if share else ""
         said = [entry for each in self._documents for entry in each["leader"]["drafters"]]
         rests = [bool(entry["resting"]) for entry in said if entry["node"].text == machine.node]
-        return told + (", and rests now, since it adds little to the others" if rests and all(rests) else "")
+        return told + (", and is paused because it would add no speed" if rests and all(rests) else "")
 
     def speed(self) -> list[str]:
         """What drafts bring at each machine that computes a model, where that was measured."""
@@ -156,12 +158,27 @@ class Overview:
         for machine in self._serving:
             pace = paces.get(machine.node, NOTHING)
             speedup, rate = pace["speedup"].number, pace["tokens_per_s"].number
-            if speedup >= 1:
+            if speedup >= NOTICEABLE:
                 lines.append(f"Drafts make {machine.name} {speedup:.1f} times as fast: {rate:.1f} tokens/s.")
             elif speedup:
-                rest = ", so the drafters rest" if pace["resting"] else ""
-                lines.append(f"{machine.name} is faster without drafts{rest}.")
+                paused = ", so its draft models are paused" if pace["resting"] else ""
+                lines.append(f"Drafts do not make {machine.name} faster{paused}.")
+            if speedup and pace["by_drafter"].value is not None:
+                lines += self._contributions(machine, pace["by_drafter"])
         return lines
+
+    def _contributions(self, verifier: _Machine, speedups: Told) -> Iterator[str]:
+        """Say what each further machine adds to the best that the cluster could do without it."""
+        for other in self._machines:
+            gain = speedups[other.node].number
+            if other is verifier or "stage" in other.roles or ("drafter" in other.roles and not gain):
+                continue
+            gain /= max(1.0, *(speedups[each.node].number for each in self._machines if each is not other))
+            if gain >= NOTICEABLE:
+                yield f"{other.name} makes answers on {verifier.name} an estimated {100 * (gain - 1):.0f} % faster."
+            else:
+                spare = " It can serve other requests at the same time." if other.computes else ""
+                yield f"{other.name} does not make answers on {verifier.name} faster.{spare}"
 
     def survival(self) -> str:
         """Whether an answer outlives any one machine; empty where the documents do not tell."""

@@ -20,6 +20,7 @@ from dsdproto.roles.drafter import Drafter
 from dsdproto.roles.group import Group
 from dsdproto.roles.head import Head
 from dsdproto.roles.leader import Leader
+from dsdproto.roles.leader._drafting import speedups_by_node
 from dsdproto.roles.leader._need import drafters_needed, verifiers_needed
 from dsdproto.roles.leader.audit_book import Contradiction
 from dsdproto.roles.leader.session import WASTE_CAUSES
@@ -185,7 +186,7 @@ def paces(leader: Leader) -> list[dict[str, Any]]:
 
     The two rates are tokens per second of one session, as measured lately with drafts and without. ``forwards_ms`` are
     means by number of rows, as far as there were such forwards; ``crowd`` is the share of the verifier that a session
-    leaves to others.
+    leaves to others. ``by_drafter`` has, by node id, the speedup that the cost model expects from that drafter alone.
     """
     return [
         {
@@ -194,6 +195,7 @@ def paces(leader: Leader) -> list[dict[str, Any]]:
             "resting": pace.resting,
             "tokens_per_s": _rate(pace.drafted),
             "alone_tokens_per_s": _rate(pace.alone),
+            "by_drafter": {node_id_text(node): round(gain, 2) for node, gain in speedups_by_node(leader, each).items()},
             **_load(each.cost),
         }
         for each in leader.links.values()

@@ -1,5 +1,8 @@
 """Whether drafts pay: a verifier's pace with its drafters beside its pace alone, both as they were measured.
 
+Leaders decide with the cost model (:mod:`dsdproto.policy._planner`), and only record both speeds here.
+:meth:`Pace.observe` remains for programs that time whole rounds themselves, and works as follows.
+
 A drafter on the target's own machine takes processor and memory from it, and no message says how much.
 So drafters rest for a few rounds now and then, and the tokens per second of both ways are compared::
 

@@ -1,13 +1,7 @@
-"""Whether a drafter is worth having beside others: how many tokens come only because of it.
+"""Whether a drafter is paused, as status reports it.
 
-Drafters that guess alike bring nothing together that one of them would not bring alone, and each costs messages. So a
-drafter that adds next to nothing rests for some rounds, then gets another trial::
-
-    WORKING -- TRIAL rounds with others, added LITTLE --> RESTING
-       ^                                                     |
-       +-- its rest is over (four times as long next time) --+
-
-One object serves one drafter beside one set of others, over all sessions that have these.
+Leaders decide with the cost model (:mod:`dsdproto.policy._planner`), and set only ``resting``. The counters remain for
+programs that use them to back off from a drafter which adds little to the others.
 """
 
 from __future__ import annotations

@@ -21,6 +21,7 @@ from dataclasses import dataclass, field, replace
 from math import inf
 
 from dsdproto.effects import (
+    LOCAL_FAR,
     Compute,
     Computed,
     Effect,
@@ -33,6 +34,7 @@ from dsdproto.effects import (
     Send,
     SetTimer,
     Speaker,
+    Tell,
     TimerFired,
 )
 from dsdproto.errors import LocalError, PeerError
@@ -41,7 +43,8 @@ from dsdproto.policy.acceptance import AcceptanceEstimator, probability_of
 from dsdproto.policy.admission import Admission
 from dsdproto.policy.flush import FlushPolicy
 from dsdproto.prefix import short_digest
-from dsdproto.registry import MAX_NODES, DetachReason, ErrorCode, Feature, Scope
+from dsdproto.registry import MAX_NODES, DetachReason, ErrorCode, Feature, Role, Scope
+from dsdproto.roles._turns import Turn, TurnDone
 from dsdproto.roles.draft_tree import DraftNode, DraftTree, cost_of
 from dsdproto.roles.work import Child, DraftDone, DraftWork, ExpandItem
 from dsdproto.session import (
@@ -97,6 +100,8 @@ class _Session:
     """that the target applies"""
     idle_since: float | None = None
     """since when it has no credit"""
+    turn: int | None = None
+    """nodes that the leader of this node lets the next step expand; None: it does not schedule the steps"""
     alarm: float | None = None
     """when the timer is set for"""
     acceptance: AcceptanceEstimator = field(default_factory=AcceptanceEstimator)
@@ -154,7 +159,7 @@ class Drafter(Speaker):
     def __post_init__(self) -> None:
         self.admission = Admission(self.config.max_sessions, self.config.positions)
 
-    def handle(self, event: Event, now: float) -> list[Effect]:
+    def handle(self, event: Event | Turn, now: float) -> list[Effect]:
         """Take one event; ``now`` in seconds. Never raises for anything that a peer did."""
         match event:
             case LinkUp():
@@ -175,6 +180,8 @@ class Drafter(Speaker):
             case Computed():
                 self._computed(event, now)
                 self._make_room(now)
+            case Turn() if (LOCAL_FAR, event.channel) in self.sessions:
+                self._take_turn(self.sessions[LOCAL_FAR, event.channel], event.nodes)
             case TimerFired() if event.key == FORGET:
                 self._expire(now)
             case TimerFired():
@@ -397,8 +404,21 @@ class Drafter(Speaker):
 
     def _frontier(self, session: _Session, count: int) -> list[DraftNode]:
         """The ``count`` nodes that are most worth expanding; none while there is no credit for their children."""
-        tree = session.tree
+        if session.turn == 0:
+            return []
+        tree, count = session.tree, min(count, session.turn or count)
         return [] if len(tree.nodes) >= session.credit else tree.frontier(count, self.config.floor)
+
+    def _take_turn(self, session: _Session, nodes: int | None) -> None:
+        session.turn = nodes
+        running = self.job is not None and any(member is session for member, _ in self.job[1])
+        if not running and not self._frontier(session, 1):
+            self._end_turn(session)
+
+    def _end_turn(self, session: _Session) -> None:
+        if session.turn:
+            session.turn = 0
+            self.out.append(Tell(Role.LEADER, TurnDone(session.key[1])))
 
     def _start(self, now: float) -> None:
         if self.job is not None:
@@ -472,6 +492,8 @@ class Drafter(Speaker):
                     self._grow(session, node, children)
             session.flush.stepped(done.seconds)
             self._propose(session, now)
+            if any(node.live for node in nodes) or not self._frontier(session, 1):
+                self._end_turn(session)
 
     def _grow(self, session: _Session, node: DraftNode, children: tuple[Child, ...]) -> None:
         """Add what is likely enough and within credit; the best guess below the root always is likely enough."""

@@ -71,6 +71,7 @@ async def serve(
 
     Raises what :func:`reference_nodes.node.open_node` raises, and ConfigError of the HTTP side.
     """
+    from reference_nodes.draft_models._store import persist
     from reference_nodes.http import serve_http
     from reference_nodes.leaving import SIGNALS, farewell
     from reference_nodes.node import open_node
@@ -102,6 +103,8 @@ async def serve(
             try:
                 async with open_node(config, tell) as node:
                     running.append(node)
+                    if identity is not None:
+                        nursery.start_soon(persist, node.host.machine, identity.directory)
                     side = None if http is None else await node.nursery.start(serve_http, node, http)
                     ready(node, side)
                     if beside is not None:

@@ -39,6 +39,8 @@ class Candidate:
     """speed-up by it on a machine of its own: an estimate"""
     shared: float = 1.0
     """the same on the target's own machine"""
+    acceptance: float = 0.0
+    """share of the target's tokens that it is expected to propose first; 0 if unknown"""
 
 
 def candidates(target: str, served: str = "") -> list[Candidate]:
@@ -89,7 +91,7 @@ def _reckoned(candidate: Candidate, target: Size | None, right: float) -> Candid
         estimate(candidate.size, target, right, same_words=candidate.same_words, shared=shared)
         for shared in (False, True)
     )
-    return replace(candidate, expected=apart, shared=together)
+    return replace(candidate, expected=apart, shared=together, acceptance=right)
 
 
 def _small(draft: Size, target: Size | None, itself: bool) -> bool:

@@ -37,7 +37,8 @@ ROWS = {
     HALF: (1.0, 1.0, 1.0, 1.07, 1.14, 1.3, 1.48, 1.65, 1.82),
     FOUR_BITS: (1.0, 1.0, 1.9, 2.0, 2.2, 2.4, 2.6, 2.8, 3.0),
 }
-"""Forwards with so many further rows, in forwards of one, by bits of a weight."""
+"""Forwards with so many further rows, in forwards of one, by bits of a weight. They only pick the first model to
+load: whether it drafts, and which model follows it, depends on the measured curve."""
 
 PAIRS = {
     ("HuggingFaceTB/SmolLM2-1.7B-Instruct", "HuggingFaceTB/SmolLM2-360M-Instruct:q4"): 3.2,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from dsdproto.policy.windows import tokens_per_round
+from dsdproto.policy._speedup import plan_concurrent, plan_sequential
 
 MOST_DRAFTS = 8
 """Draft tokens that a leader asks for at once, unless it is told otherwise."""
@@ -25,22 +25,16 @@ class DraftCost:
 
 
 def speedup(cost: DraftCost, target: float, row: float | Sequence[float], *, shared: bool = False) -> float:
-    """Tokens per second with this drafter over those of the target alone; never more than a round has tokens.
-
-    It drafts while the target verifies. Where the target says something else, these drafts are lost. Then the target
-    waits for new ones, or does a round without; a leader does what is faster.
+    """Return the speedup over the target alone, at least 1, by the cost model that leaders use.
 
     :param target: seconds of a forward of one row.
     :param row: what each further row adds, as a share of the first; or what forwards take with none, one and more
         further rows, in forwards of one row.
-    :param shared: both are on one machine, where they take each other's memory bandwidth: their times add up.
+    :param shared: both use the same cores, and take turns.
     """
-    best = 1.0
-    for count in range(1, MOST_DRAFTS + 1):
-        verify = 1 + count * row if isinstance(row, int | float) else row[min(count, len(row) - 1)]
-        draft = count * ALTERNATIVES * cost.seconds / target
-        # Apart, either has to wait for the other: a round takes as long as the slower of the two.
-        seconds = verify + draft if shared else max(verify, draft)
-        tokens, lost = tokens_per_round(cost.acceptance, count), 1 - cost.acceptance ** (count + 1)
-        best = max(best, (tokens + lost) / (seconds + lost), tokens / (seconds + (0.0 if shared else lost * draft)))
-    return best
+    counts = range(MOST_DRAFTS + 1)
+    rounds = [1 + count * row if isinstance(row, int | float) else row[min(count, len(row) - 1)] for count in counts]
+    step = ALTERNATIVES * cost.seconds / target
+    if shared:
+        return plan_sequential(rounds, [cost.acceptance] * MOST_DRAFTS, step).speedup
+    return plan_concurrent(rounds, cost.acceptance, step).speedup

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from math import inf
 
 import trio
@@ -10,10 +11,13 @@ from dsdpmodels.base import ModelError
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.own.portion import left_beside
 from dsdproto.registry import Role
+from dsdproto.roles.leader import Leader
 from dsdproto.wire.messages import ModelOffer
+from reference_nodes._overview import Overview
 from reference_nodes.draft_models import is_here, usual
 from reference_nodes.healing import SETTLE, Reason
 from reference_nodes.runtime.offers import LoadedDraft, load_drafter
+from reference_nodes.status import status_document
 from reference_nodes.up._facts import ALL
 from reference_nodes.up._loading import fits, in_thread, put
 from reference_nodes.up._site import TICK, Site
@@ -22,6 +26,7 @@ from reference_nodes.up.found import Found
 from reference_nodes.up.trying import first_draft, read_text
 from reference_nodes.up.watching import keep_looking
 
+REPORT_INTERVAL_S = 5.0
 FOLLOW = 10.0
 """Seconds for which nobody must have asked the model that it drafts for, before it turns to another."""
 LIGHT = "ngram"
@@ -33,6 +38,7 @@ async def keep_drafting(site: Site) -> None:
     again = -inf
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_look_on, site)
+        nursery.start_soon(_report_speed, site)
         while True:
             await trio.sleep(TICK)
             if trio.current_time() < again or (offer := due(site)) is None or not site.quiet():
@@ -47,6 +53,19 @@ async def keep_drafting(site: Site) -> None:
             again = -inf
             if offer.name == site.model:
                 nursery.start_soon(_look_on, site)
+
+
+async def _report_speed(site: Site) -> None:
+    """Print what drafts and further machines contribute, after the first answer and when the verdict changes."""
+    answers, reported = 0, list[str]()
+    while True:
+        await trio.sleep(REPORT_INTERVAL_S)
+        leader = site.node.host.machine.roles.get(Role.LEADER)
+        if isinstance(leader, Leader) and not leader.sessions and leader.finished != answers:
+            answers, lines = leader.finished, Overview([status_document(site.node)]).speed()
+            previous, reported = reported, [re.sub(r" [\d.]+ ", " ", line) for line in lines]
+            for line in lines if reported != previous else ():
+                site.say(f"speed    {line}")
 
 
 def due(site: Site) -> ModelOffer | None:

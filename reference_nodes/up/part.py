@@ -80,7 +80,7 @@ def decide(model: str, costs: Costs) -> Part:
             f"{best} takes {_ms(cost.seconds)} a token here and is right {100 * cost.acceptance:.0f} % of the time"
             f"{f', which is better than {_listed(others)}' if others else ''}; the cluster's target takes "
             f"{_ms(costs.there)}: about {gains[best]:.1f} times as fast with these drafts"
-            f"{' as with those that it has' if costs.added else ''}"
+            f"{' as with those that it has' if costs.added else ' as without any'}"
         )
         return Part((Role.DRAFTER, Role.VOTER), model, best, why)
     tried = f"{_listed(list(costs.drafts))} would not speed it up" if costs.drafts else "no draft model runs here"

@@ -1,22 +1,25 @@
-"""Goes on looking for a better draft model while the node serves: one that adds little gives way to the next.
+"""Replace the draft model on the target's machine when the cost model expects another one to be clearly faster.
 
-What a drafter brings its leader measures (:mod:`dsdproto.policy.pace`, :mod:`dsdproto.policy.worth`) and tells in its
-status document. Another model is loaded only while this machine computes for nobody, and takes the place of the old one
-between two sessions.
+No model is loaded just to try it, and none while an answer is running. A drafter on another machine keeps the model
+that it measured best when it joined.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import trio
 
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
+from dsdproto.effects import LOCAL_NEAR
 from dsdproto.identity import node_id_text
 from dsdproto.registry import Role
+from dsdproto.roles.leader import Leader
+from reference_nodes.draft_models import Candidate, candidates
+from reference_nodes.draft_models._comparing import speedups
 from reference_nodes.redrafting import draft_with
 from reference_nodes.running import Node
 from reference_nodes.runtime.offers import Say, load_drafter
@@ -30,45 +33,52 @@ log = logging.getLogger("dsdp.up")
 LOOK_SECONDS = 30.0
 QUIET_SECONDS = 1.0
 """After which it looks again whether answers wait for this machine."""
+SWITCH_GAIN = 1.1
+"""Expected speed over the current model that justifies loading another."""
 LOOKS, ENOUGH = 2, 64
-"""How often its leader is asked about a model, whose best word counts; and the draft tokens that it must have had from
-it each time.
-"""
+"""Unused, and kept for programs that import them."""
 ANSWER_SECONDS = 5.0
 
 
 async def keep_looking(
     node: Node, found: Found, drafts: str, compute: Compute, say: Say, keep: Callable[[Found, str], None]
 ) -> None:
-    """Runs as long as the node, or until every model has been in use and the best of them drafts.
+    """Run until cancelled, comparing the models in ``found`` while the node is idle.
 
     :param drafts: the model that drafts now.
     :param keep: takes what was found, and the model that drafts then, each time that something changes.
     """
-    begun, looks = _drafted(await accounts(node)), list[float]()
-    while any(draft.brought is None for draft in found.drafts):
+    known: list[Candidate] | None = None
+    while True:
         await trio.sleep(LOOK_SECONDS)
-        told = await accounts(node)
-        begun = min(begun, _drafted(told))  # a leader that was started again counts from the beginning
-        brought = gain(told) if _drafted(told) >= begun + ENOUGH * (1 + len(looks)) else None
-        if brought is None:
+        if computes(node) or not _speedups(node, drafts, ()):
             continue
-        looks.append(brought)
-        if len(looks) < LOOKS:
+        known = known or await trio.to_thread.run_sync(candidates, found.target)
+        if not (expected := _speedups(node, drafts, known)):
             continue
-        before, found = found, found.noted(drafts, max(looks))
-        looks, begun = [], _drafted(told)
+        before, found = found, found.noted(drafts, expected[drafts])
+        # A model that has drafted here is judged by that, so a wrong estimate is acted on only once.
+        gains = {each.name: expected.get(each.name, 0.0) for each in found.drafts}
+        gains |= {each.name: each.brought for each in found.drafts if each.brought is not None}
+        best = max(gains, key=gains.__getitem__, default=drafts)
+        if best != drafts and gains[best] >= SWITCH_GAIN * expected[drafts]:
+            if await _change(node, best, found.target, compute):
+                say(f"now drafting with {best}: expected speedup {gains[best]:.1f}, up from {expected[drafts]:.1f}")
+                drafts = best
+                keep(found, drafts)
+                continue
+            found = found.noted(best, 0.0)
         if found != before:
             keep(found, drafts)
-        best = found.best()
-        if best is not None and best.name != drafts:
-            if await _change(node, best.name, found.target, compute):
-                what = f"{drafts} made the cluster {found.brought(drafts):.1f} times as fast"
-                say(f"drafts with {best.name} from now on: {what}")
-                drafts = best.name
-            else:
-                found = found.noted(best.name, 0.0)
-            keep(found, drafts)
+
+
+def _speedups(node: Node, drafts: str, known: Sequence[Candidate]) -> dict[str, float]:
+    leader, loaded = node.host.machine.roles.get(Role.LEADER), node.loaded.get(Role.DRAFTER)
+    if not isinstance(leader, Leader) or loaded is None:
+        return {}
+    planner = leader.planners.get((node.node_id, leader.links[LOCAL_NEAR].default_target))
+    costs = planner and planner.drafters.get((node.node_id, loaded.offer.name))
+    return speedups(planner, costs, drafts, known) if planner and costs else {}
 
 
 async def _change(node: Node, name: str, target: str, compute: Compute) -> bool:
@@ -89,10 +99,6 @@ def gain(told: list[Account]) -> float | None:
     if told and all(account.resting for account in told):
         return 1.0
     return max((account.speedup for account in told if account.speedup is not None), default=None)
-
-
-def _drafted(told: list[Account]) -> int:
-    return sum(account.drafted for account in told)
 
 
 async def accounts(node: Node) -> list[Account]:

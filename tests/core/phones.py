@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass, replace
 from itertools import product
@@ -39,6 +40,8 @@ class Device:
     reading: float
     """each token of a prompt"""
     rates: tuple[float, ...] = (0.78, 0.08, 0.04)
+    jitter: float = 0.0
+    """by which share each time varies either way"""
 
 
 LARGE, LARGE_QUICK = Device(0.207, 0.017, 0.033), Device(0.142, 0.008, 0.016)
@@ -56,10 +59,12 @@ class Model:
     def __init__(self, device: Device, luck: int) -> None:
         self.device, self.oracle = device, DraftOracle(IidProcess(device.rates, luck), 0)
         self.held: dict[Hashable, int] = {}
+        self.rng = random.Random(luck)
 
     def seconds(self, rows: int, read: int) -> float:
         device = self.device
-        return read * device.reading + (device.step + (rows - 1) * device.row if rows else 0.0)
+        seconds = read * device.reading + (device.step + (rows - 1) * device.row if rows else 0.0)
+        return seconds * (1.0 + self.rng.uniform(-device.jitter, device.jitter))
 
     def draft(self, work: DraftWork) -> DraftDone:
         rows = read = 0

@@ -11,7 +11,7 @@ from dsdplab.simulator.world import SimNode
 from dsdpmodels.base import BackendError
 from dsdpmodels.tm1 import tm1_target
 from dsdproto.node import NodeMachine
-from dsdproto.policy._guessing import LEAST_REST, TRIAL, Guessing
+from dsdproto.policy._estimates import ExplorationBudget
 from dsdproto.registry import MAX_GUESSES, Feature, Role
 from dsdproto.roles.leader import Leader, LeaderConfig
 from dsdproto.roles.verifier import Verifier, VerifierConfig
@@ -58,10 +58,10 @@ def speedup(cluster: Cluster, asked: Contract = LONG, **how: Any) -> float:
     return FORWARD * asked.max_tokens / (cluster.world.now - began)
 
 
-def policy_of(cluster: Cluster) -> Guessing:
+def guesses_wanted(cluster: Cluster, costs: tuple[float, float]) -> int:
     leader = cluster.world.nodes["target"].machine.roles[Role.LEADER]
     (policy,) = [policy for each in leader.links.values() for policy in each.heads.values()]
-    return policy
+    return policy.count([FORWARD * (1 + costs[0] * drafts) for drafts in range(16)], 0.0, ExplorationBudget(0.0))
 
 
 @pytest.mark.parametrize(("costs", "least", "counts"), [(DENSE, 1.7, range(3, 7)), (MIXTURE, 1.1, range(1, 3))])
@@ -69,14 +69,13 @@ def test_a_head_brings_what_its_costs_allow(costs: tuple[float, float], least: f
     """With three right guesses in four the best counts are 4 and 1, which give 1.86 and 1.17."""
     cluster = with_head(0.75, costs)
     assert speedup(cluster) > least
-    curve = [FORWARD * (1 + costs[0] * (rows - 1)) for rows in range(17)]
-    assert policy_of(cluster).count(curve, 0.0, 0.0) in counts
+    assert guesses_wanted(cluster, costs) in counts
     assert {*next(iter(cluster.origins.values()))} == {0, 1}
 
 
 def test_a_useless_head_rests() -> None:
     cluster = with_head(0.0, MIXTURE)
-    assert speedup(cluster) > 0.93 and policy_of(cluster).rest > 2 * LEAST_REST
+    assert speedup(cluster) > 0.97 and not guesses_wanted(cluster, MIXTURE)
 
 
 @pytest.mark.parametrize("how", [{"leader": "earlier"}, {"drafters": 0}])
@@ -93,18 +92,13 @@ def test_a_drafter_adds_to_the_head_and_a_perfect_one_sends_it_to_rest() -> None
     perfect.drafter("one", 1.0)
     assert speedup(both) > 1.2 * speedup(alone)
     assert {*next(iter(both.origins.values()))} == {0, 1, 2}
-    assert speedup(perfect) > 2.3 and policy_of(perfect).rest > LEAST_REST
+    assert speedup(perfect) > 2.3 and not guesses_wanted(perfect, MIXTURE)
 
 
 def test_the_head_works_on_while_drafters_rest() -> None:
     cluster = with_head(0.75)
     cluster.drafter("one", 0.0)
     assert speedup(cluster) > 1.65
-
-
-def test_a_verifier_that_never_guesses_is_asked_ever_more_rarely() -> None:
-    policy = Guessing()
-    assert sum(policy.count([1.0] * 17, 0.0, 0.0) > 0 for _ in range(2000)) <= 8 * TRIAL
 
 
 @pytest.mark.parametrize("parameters", [None, Parameters(repetition=3 << 16, bias_tokens=(7,), bias_values=(1,))])
@@ -131,4 +125,5 @@ def test_a_head_that_fails_costs_no_verdict(monkeypatch: pytest.MonkeyPatch) -> 
         raise BackendError("no memory for the head")
 
     monkeypatch.setattr(type(tm1_target()), "guess", fail)
-    assert speedup(with_head(0.9), contract(max_tokens=40)) <= 1
+    cluster = with_head(0.9)
+    assert speedup(cluster, contract(max_tokens=80)) <= 1 and not guesses_wanted(cluster, DENSE)

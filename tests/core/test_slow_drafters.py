@@ -188,10 +188,9 @@ def test_totals_keep_members_and_the_last_guests(monkeypatch: pytest.MonkeyPatch
     assert set(home.leader.totals.drafters) == set(map(madeup.node_id, (SERVER, "b", "c")))
 
 
-def test_a_drafter_reads_a_prompt_that_comes_while_the_target_alone_is_timed() -> None:
+def test_a_drafter_reads_a_long_prompt_that_follows_a_very_short_answer() -> None:
     home = Home(LARGE).join("native", NATIVE, guest=False)
-    while not any(team.pace.resting for team in home.leader.links[LOCAL_NEAR].teams.values()):
-        home.ask(8)
+    home.ask(8)
     assert home.ask(40, prompt=4000) < 0.8 * LARGE.step
 
 

@@ -11,7 +11,6 @@ import trio
 from dsdpmodels.compute import ONE_THREAD
 from dsdpmodels.tm1 import tm1_draft
 from dsdproto.node import LOCAL_NEAR
-from dsdproto.policy.pace import Mean, Pace
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
 from reference_nodes.client import open_session
@@ -65,8 +64,9 @@ async def ask(node: Node, tokens: int) -> set[str]:
 
 @in_trio
 async def test_who_adds_nothing_gives_way_to_the_next(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first machine, which does everything: its leader says that drafts bring nothing, and it tries the next."""
+    """The first machine, which does everything: the cost model expects more of another model."""
     monkeypatch.setattr(watching, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(watching, "_speedups", lambda *_: {BAD: 1.0, GOOD: 1.5})  # TM-1 is too fast to time.
     said: list[str] = []
     kept: list[tuple[Found, str]] = []
     changed = trio.Event()
@@ -83,17 +83,12 @@ async def test_who_adds_nothing_gives_way_to_the_next(town: Town, monkeypatch: p
         assert isinstance(leader, Leader)
         found = Found.of("tm-1:v=512,s=7", [(BAD, 2.0), (GOOD, 1.5)], tried=True)
         nursery.start_soon(keep_looking, node, found, BAD, ONE_THREAD, said.append, keep)
-        while not changed.is_set():
-            assert GOOD not in await ask(node, 60)
-            for each in leader.links.values():  # the test model is too quick for a pace
-                each.pace = each.pace and Pace(drafted=Mean(1.0, 1.0, 1), alone=Mean(1.0, 1.0, 1))
-            with trio.move_on_after(0.1):
-                await changed.wait()
+        await changed.wait()
         assert await ask(node, 60) == {GOOD}
         assert [offer.name for offer in node.hello.models if offer.role == Role.DRAFTER] == [GOOD]
         nursery.cancel_scope.cancel()
-    assert said == [f"drafts with {GOOD} from now on: {BAD} made the cluster 1.0 times as fast"]
-    found, drafts = kept[-1]
+    assert said == [f"now drafting with {GOOD}: expected speedup 1.5, up from 1.0"]
+    found, drafts = kept[0]
     assert drafts == GOOD and [(each.name, each.brought) for each in found.drafts] == [(BAD, 1.0), (GOOD, None)]
 
 

@@ -47,7 +47,7 @@ def test_a_drafter_that_only_takes_is_sent_to_rest() -> None:
     cluster.drafter("drafter", 0.2)
     assert seconds_per_token(cluster, 300) < 1.15 * alone
     (told,) = paces(cluster.world.nodes["target"].machine.roles[Role.LEADER])
-    assert told["resting"] and told["speedup"] < 0.7
+    assert told["resting"] and 0.97 < told["speedup"] <= 1.0
     # The next session's drafter gets no credit to begin with, and says nothing.
     before = len(cluster.world.log)
     seconds_per_token(cluster, 30)

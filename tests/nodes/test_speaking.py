@@ -150,7 +150,7 @@ def test_nodes_of_the_last_release(released: list[Any]) -> None:
         f"All is well: {TARGET} answers.",
         "",
         f"  one  takes questions; computes {TARGET}; drafts with {drafter(2)}: 10 % of the text",
-        f"  two  drafts with {drafter(1)}: under 1 % of the text, and rests now, since it adds little to the others",
+        f"  two  drafts with {drafter(1)}: under 1 % of the text, and is paused because it would add no speed",
         "",
         "Drafts make one 1.8 times as fast: 31.0 tokens/s.",
         "An answer can be lost with a machine. To outlive any one, it needs: three voters, a second leader, a second "

@@ -10,7 +10,9 @@ order, and a session that may go on is marked with ``leader.mark_due``.
 ``opening``        sessions begin, or are taken over
 ``choosing``       which verifier gets a session, and who is asked to draft
 ``workers``        the session's verifier and drafters come, fail, and are replaced
-``_resting``       drafters rest where they bring nothing
+``_drafting``      the cost model decides which drafters get credit
+``_local_drafts``  the node's own drafter takes turns with the target, or n-gram lookup replaces it
+``_idle_scoring``  that drafter is measured on the last answer while nobody waits
 ``rounds``         proposals, what to verify, the verdict, ADVANCE
 ``commit``         blocks are voted on: the `quorum` profile
 ``following``      other verifiers read along

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dsdproto.errors import PeerError
 from dsdproto.policy._guessing import Guessing
+from dsdproto.policy._planner import DraftPlanner
 from dsdproto.policy.acceptance import UNSCORED
 from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.roles.leader.links import Neighbour
@@ -22,13 +23,13 @@ def offered(verifier: Neighbour, session: Session) -> int:
     return next((offer.guesses or 0 for offer in verifier.offers(Role.VERIFIER) if offer.name == session.model), 0)
 
 
-def wanted(verifier: Neighbour, session: Session, seat: VerifierSeat) -> int:
+def wanted(verifier: Neighbour, session: Session, seat: VerifierSeat, planner: DraftPlanner) -> int:
     """How many to ask for with the VERIFY that is about to go."""
     most = min(offered(verifier, session), seat.max_nodes)
     if not most or not session.max_drafters or not _number(verifier, session):
         return 0
     cost, policy = verifier.cost_of(session.model), verifier.heads.setdefault(session.model, Guessing())
-    return policy.count(cost.curve(1 + most), session.overhead, cost.price)
+    return policy.count(planner.rounds(most), cost.price, planner.budget)
 
 
 def _number(verifier: Neighbour, session: Session) -> int:
@@ -51,7 +52,9 @@ def check(session: Session, asked: int, verdict: Verdict) -> None:
     check_token_ids(guesses, session.contract, "VERDICT.guesses", "GS-2", ErrorCode.VERDICT_INVALID)
 
 
-def take(verifier: Neighbour, session: Session, seat: VerifierSeat, tokens: tuple[int, ...], verdict: Verdict) -> None:
+def take(
+    verifier: Neighbour, session: Session, seat: VerifierSeat, tokens: tuple[int, ...], verdict: Verdict, asked: int
+) -> None:
     """Learn from the ``tokens`` of a verdict that has just re-rooted the trie, and graft its guesses."""
     earlier, seat.guesses = seat.guesses, ()
     policy = verifier.heads.get(session.model)
@@ -63,10 +66,12 @@ def take(verifier: Neighbour, session: Session, seat: VerifierSeat, tokens: tupl
         if guess.token != token:
             break
     if not verdict.guesses:
+        if asked and verdict.finish is None and not verdict.forced:
+            policy.declined()
         return
     # A verifier's first guesses wait until its head has read the prefix.
     if seat.round > 1 or verdict.guess_us is None:
-        policy.timed((verdict.guess_us or 0) / 1e6, len(verdict.guesses))
+        policy.step.observe((verdict.guess_us or 0) / 1e6 / len(verdict.guesses))
     scores = verdict.guess_scores or bytes([UNSCORED]) * len(verdict.guesses)
     costs, trie = [policy.acceptance.cost(score, True) for score in scores], session.trie
     grafted = trie.graft(trie.position, trie.digest, verdict.guesses, None, session.heads[verifier.node_id], costs)

@@ -24,7 +24,7 @@ class LeaderConfig:
     width: int = 3
     """children of a node that drafters may propose; 1 asks for chains"""
     never_slower: bool = True
-    """let drafters rest while the target is measured to be faster without them (clause L-19)"""
+    """let the cost model schedule and pause drafters (clause L-19); False: they run all the time"""
     window_policy: Callable[[], WindowPolicy] = Adaptive
     """makes one for each session: what to verify, what to wait for, how far drafters may run ahead"""
     router: Router = field(default_factory=ShortestQueue)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dsdproto.effects import CancelTimer, Key, Persist, Send
 from dsdproto.registry import DetachReason, DismissReason, Finish
-from dsdproto.roles.leader import _resting, audits, changing_over, shared_prefixes
+from dsdproto.roles.leader import audits, changing_over, shared_prefixes
 from dsdproto.roles.leader.receipts import receipt_of
 from dsdproto.roles.leader.session import EndRecord, Session
 from dsdproto.roles.leader.state import LeaderState
@@ -55,7 +55,6 @@ def client_gone(leader: LeaderState, session: Session) -> None:
 
 def let_go(leader: LeaderState, session: Session) -> None:
     """Release verifier and drafters (clause L-13)."""
-    _resting.keep_lags(leader, session)
     session.trie.close()
     session.in_flight = None
     changing_over.release_all(leader, session)

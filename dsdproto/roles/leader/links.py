@@ -7,8 +7,6 @@ from dataclasses import dataclass, field
 
 from dsdproto.effects import LinkUp
 from dsdproto.policy._guessing import Guessing
-from dsdproto.policy._sharing import Sharing
-from dsdproto.policy._team import Team
 from dsdproto.policy.cost import CostModel
 from dsdproto.policy.pace import Pace
 from dsdproto.policy.worth import Worth
@@ -38,10 +36,9 @@ class Neighbour:
     """the target that ``cost`` and ``pace`` are of"""
     others: dict[str, tuple[CostModel | None, Pace | None]] = field(default_factory=dict)
     """the same of its other targets"""
-    teams: dict[tuple[str, frozenset[Hashable]], Team] = field(default_factory=dict)
-    """by target and names of the drafters, the one that worked last at the end"""
-    sharing: Sharing = field(default_factory=Sharing)
-    """what its drafter takes from the target ``model``"""
+    teams: dict[Hashable, object] = field(default_factory=dict)
+    sharing: object = None
+    """both unused, and kept for programs written against 0.4.0: see ``Leader.planners``"""
     heads: dict[str, Guessing] = field(default_factory=dict)
     """by target, what its own draft head is worth"""
 
@@ -50,12 +47,16 @@ class Neighbour:
         if self.model is not None and self.model != model:
             self.others[self.model] = self.cost, self.pace
             self.cost, self.pace = self.others.pop(model, (None, None))
-            self.sharing = Sharing()
             offered = {offer.name for offer in self.up.peer.models}
             self.others = {name: known for name, known in self.others.items() if name in offered}
             self.heads = {name: known for name, known in self.heads.items() if name in offered}
         self.model, self.cost = model, self.cost or CostModel()
         return self.cost
+
+    @property
+    def default_target(self) -> str:
+        """The target that a session without a model name probably gets."""
+        return self.model or next((offer.name for offer in self.offers(Role.VERIFIER)), "")
 
     @property
     def node_id(self) -> bytes:

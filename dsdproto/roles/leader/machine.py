@@ -42,10 +42,13 @@ from dsdproto.effects import (
 )
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode, Feature, Finish, Role
+from dsdproto.roles._turns import TurnDone
 from dsdproto.roles.leader import (
+    _drafting,
     _guesses,
+    _idle_scoring,
+    _local_drafts,
     _need,
-    _resting,
     audits,
     balance,
     changing_over,
@@ -87,8 +90,9 @@ class Leader(OldNames):
     :param open_channel: gives a fresh channel number on a link (``NodeMachine.channel``).
     """
 
-    def handle(self, event: Event | TakeOver, now: float) -> list[Effect]:
+    def handle(self, event: Event | TakeOver | TurnDone, now: float) -> list[Effect]:
         """Take one event; ``now`` in seconds. Never raises for anything that a peer did."""
+        self.now = now
         match event:
             case LinkUp():
                 self._link_up(event, now)
@@ -103,6 +107,8 @@ class Leader(OldNames):
                 self._timer(event, now)
             case TakeOver():
                 opening.take_over(self, event, now)
+            case TurnDone():
+                _local_drafts.turn_done(self, event.channel, now)
         if self.due:
             self._next_rounds(now)
         if self.audits.waiting or self.audits.running:
@@ -158,6 +164,9 @@ class Leader(OldNames):
 
     def _timer(self, event: TimerFired, now: float) -> None:
         assert isinstance(event.key, tuple)
+        if event.key == _idle_scoring.TIMER:
+            _idle_scoring.timer_fired(self, now)
+            return
         kind, session_id = event.key
         session = self.sessions.get(session_id)
         if session is None:
@@ -192,7 +201,10 @@ class Leader(OldNames):
         if isinstance(message, Capacity):
             following.load_told(self, event.link, message, now)
         elif isinstance(message, Open):
+            _idle_scoring.cancel(self)
             opening.open_session(self, key, message, now)
+        elif self.replay is not None and key == self.replay.key:
+            _idle_scoring.received(self, self.replay, message, now)
         elif key in self.audits.running:
             audits.from_judge(self, key, message, now)
         elif (seat := self.seats.get(key)) is not None:
@@ -323,43 +335,47 @@ class Leader(OldNames):
         verifier = self.links[seat.key[0]]
         cost = verifier.cost_of(session.model)
         shared = session.guest_seat is not None and len(self.served_at(seat.key[0])) > 1
-        resting = _resting.resting(self, session)
+        if (deadline := _local_drafts.take_turn(self, session, seat, now)) is not None:
+            self.out.append(SetTimer(("drafts", session.id), deadline))
+            return
+        resting = _drafting.resting(self, session)
         plan = plan_round(session, seat, cost, verifier.has(Feature.TREES), now, resting, shared)
         if plan.wait_until is not None:
             self.out.append(SetTimer(("drafts", session.id), plan.wait_until))
             return
         self.out.append(CancelTimer(("drafts", session.id)))
         changing_over.catch_up(self, session, seat)
-        guesses = _guesses.wanted(verifier, session, seat)
+        guesses = _guesses.wanted(verifier, session, seat, _drafting.planner_of(self, session))
         self.out.append(Send(*seat.key, ask(session, seat, plan.subtree, now, guesses)))
 
     def _verdict(self, session: Session, seat: VerifierSeat, flight: InFlight, verdict: Verdict, now: float) -> None:
         sender = self.links[seat.key[0]]
         cost = sender.cost_of(session.model)
         outcome = take_verdict(session, seat, flight, verdict, cost, now)
-        _guesses.take(sender, session, seat, outcome.block.tokens, verdict)
+        _guesses.take(sender, session, seat, outcome.block.tokens, verdict, flight.guesses)
         audits.said(self, session, seat, len(outcome.block.tokens))
         if outcome.computed:
             _need.computed(self, session, seat, verdict, now)
-            _resting.time_forward(self, session, seat, verdict)
-        # Drafters are compared with the target and its own head, so a session that forbids both tells nothing.
-        comparable = session.max_drafters or not _guesses.offered(sender, session)
-        if self.config.never_slower and outcome.computed and comparable:
+            _drafting.time_forward(self, session, seat, verdict)
+        if self.config.never_slower and outcome.computed:
             waited = (verdict.queue_us or 0) / 1e6
-            drafts = sum([number not in session.heads.values() for number in flight.alone])
-            _resting.compare(self, session, seat, len(outcome.block.tokens), drafts, waited)
-        _resting.weigh(self, session, seat, outcome.added)
+            _drafting.compare(self, session, seat, len(outcome.block.tokens), len(flight.alone), waited)
+        _drafting.weigh(self, session, seat, outcome.added)
         if outcome.finish is not None:
+            _idle_scoring.enqueue(self, session, now)
             workers.tell_the_end(self, session, outcome, now)
             self._commit(session, outcome, now)
             return
-        _resting.give_way(self, session)
+        _drafting.give_way(self, session)
+        _drafting.after_round(self, session)
+        _local_drafts.look_up(self, session)
         # The next round is on its way before the disk is asked: only delivery waits for storage.
         for drafter in list(session.drafters.values()):
             if drafter.rounds >= self.config.hopeless_after and drafter.help < self.config.hopeless:
                 workers.release_drafter(self, session, drafter)
             else:
-                limits = _resting.limits(self, session, drafter.key)
+                _local_drafts.schedule(self, session, drafter)
+                limits = _drafting.limits(self, session, drafter.key)
                 steps = advance_for(drafter, session, outcome, limits, now)
                 self.out += [Send(*drafter.key, advance) for advance in steps]
         self._next_round(session, now)

@@ -10,13 +10,17 @@ from collections import Counter
 from dataclasses import dataclass
 
 from dsdproto.errors import PeerError
+from dsdproto.policy._estimates import PRIOR_SECOND
+from dsdproto.policy._planner import BASELINE
+from dsdproto.policy._speedup import MAX_DEPTH, plan_sequential
 from dsdproto.policy.acceptance import UNSCORED, probability_of
 from dsdproto.policy.cost import CostModel
 from dsdproto.policy.lag import GIVE_UP
+from dsdproto.policy.pace import CROWD
 from dsdproto.policy.windows import Arrival, Outlook, Round
 from dsdproto.prefix import short_digest
 from dsdproto.registry import MAX_NODES, ErrorCode, Finish, Scope
-from dsdproto.roles.leader import _guesses
+from dsdproto.roles.leader import _guesses, _measuring
 from dsdproto.roles.leader.receipts import collect
 from dsdproto.roles.leader.session import BlockRecord, DrafterSeat, InFlight, Session, VerifierSeat
 from dsdproto.roles.verdict_check import check_verdict
@@ -51,6 +55,7 @@ def take_proposal(session: Session, seat: DrafterSeat, message: Propose, max_use
         above.add(parent)
     costs = [seat.acceptance.cost(score, first) for score, first in zip(scores, firsts)]
     result = session.trie.graft(message.position, message.base, message.tokens, parents, seat.entry.number, costs)
+    _measuring.proposal(session, seat, message, parents, now)
     seat.lag.proposed(now, message.position if session.chain.names(message.position, message.base) else None)
     for index, node_id in enumerate(result.nodes):
         if node_id is not None:
@@ -91,11 +96,12 @@ def plan_round(
     """Choose the nodes that give the most tokens per second, and whether waiting for drafts gives more.
 
     :param trees: the verifier takes trees; otherwise one chain is chosen (clause V-5).
-    :param resting: drafters are not to work now: the target goes on alone, or with its own draft head.
+    :param resting: drafters are not to work now: none is waited for.
     :param shared: the verifier has other sessions. It would hold their forward back for this one, so the session's
         guest is not waited for.
     """
-    if resting and not seat.guesses:
+    planner = session.drafting.planner if session.drafting.decision and cost.crowd < CROWD else None
+    if (resting and not len(session.trie)) or session.drafting.decision is BASELINE:
         return Plan(session.trie.best_subtree(0), None)
     contract, position = session.contract, session.chain.position
     room = min(len(contract.prompt) + contract.max_tokens, seat.max_context) - position
@@ -103,7 +109,7 @@ def plan_round(
     if not trees:
         subtree = likeliest_chain(subtree)
     reach = reach_of(session.trie, subtree)
-    seconds = cost.curve(1 + len(reach))
+    seconds = [0.0, *planner.forward.curve(1 + len(reach))] if planner else cost.curve(1 + len(reach))
     outlook = Outlook(
         reach=reach,
         seconds=seconds,
@@ -125,10 +131,19 @@ def _arrivals(session: Session, now: float, shared: bool) -> list[Arrival]:
     """Proposals that may be expected in answer to the last ADVANCE, and may bring more than what is there."""
     arrivals = []
     for seat in session.drafters.values():
-        remaining = seat.lag.remaining(now)
+        remaining = None if seat.takes_turns else seat.lag.remaining(now)
         if remaining is not None and not (shared and seat.guest) and not _outrun(session, seat):
-            arrivals.append(Arrival(remaining, seat.lag.patience(now), seat.lag.tokens))
+            arrivals.append(Arrival(remaining, seat.lag.patience(now), _net_tokens(session, seat)))
     return arrivals
+
+
+def _net_tokens(session: Session, seat: DrafterSeat) -> float:
+    """Return the tokens that a drafter's next proposal gains, after the time that its rows take."""
+    planner = session.drafting.planner
+    if planner is None or session.drafting.decision is None:
+        return seat.lag.tokens
+    acceptance, second = [seat.costs.acceptance.estimate()] * MAX_DEPTH, seat.costs.second.estimate(PRIOR_SECOND)
+    return min(seat.lag.tokens, plan_sequential(planner.rounds(), acceptance, 0.0, second).speedup - 1.0)
 
 
 def _outrun(session: Session, seat: DrafterSeat) -> bool:
@@ -243,6 +258,7 @@ def take_verdict(
             session.overhead += OVERHEAD_GAIN * (extra - session.overhead)
     _observe_round(session, subtree, path, verdict, now)
     observe_trials(session, subtree, path)
+    _measuring.verified(session, tokens)
     block = _block(session, tokens, [subtree.nodes[number - 1] for number in path], verdict.logprobs)
     base, position, along = session.chain.digest, session.chain.position, nodes_along(session.trie, tokens)
     session.trie.commit(tokens, len(path))

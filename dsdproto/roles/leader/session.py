@@ -9,6 +9,10 @@ from math import inf
 
 from dsdproto.commit.ballot import Ballot
 from dsdproto.effects import Key
+from dsdproto.policy._estimates import DrafterCosts
+from dsdproto.policy._forward_time import Contender
+from dsdproto.policy._lookup import Lookup
+from dsdproto.policy._planner import Decision, DraftPlanner, Mode
 from dsdproto.policy.acceptance import AcceptanceEstimator
 from dsdproto.policy.lag import LagEstimator
 from dsdproto.policy.windows import Adaptive, WindowPolicy
@@ -88,6 +92,39 @@ class TakeOver:
     followers: int = 0
 
 
+@dataclass(frozen=True, slots=True)
+class Step:
+    """A draft step that the target waits for."""
+
+    started: float
+    deadline: float
+    sent: int
+    """nodes that the drafter had proposed before it"""
+
+
+@dataclass(slots=True)
+class DraftingState:
+    """What the cost model decided for one session."""
+
+    planner: DraftPlanner | None = None
+    decision: Decision | None = None
+    """None: nothing is measured yet, or the target is too fast to time, and all drafters run freely"""
+    trial_rounds: float = 0.0
+    stands_in: bool = False
+    """the node's own drafter takes turns until a remote one keeps up"""
+    sessions: int = 1
+    """that share the verifier"""
+    running: tuple[Contender, ...] = ()
+    """during the last forward pass"""
+    lookup: Lookup | None = None
+    lookup_number: int = 0
+    """its number among the session's drafters"""
+
+    @property
+    def mode(self) -> Mode | None:
+        return None if self.decision is None else self.decision.mode
+
+
 @dataclass(slots=True)
 class DrafterSeat:
     """One drafter attached to one session."""
@@ -120,6 +157,17 @@ class DrafterSeat:
     """a guest whose drafts would make other people's answers slower just now"""
     remembers: bool = False
     """its ATTACH had a domain (clause RM-1)"""
+    costs: DrafterCosts = field(default_factory=DrafterCosts)
+    attached_at: float = 0.0
+    """when ATTACH was sent"""
+    unread: int = 0
+    """verified tokens that it has not been asked to read yet"""
+    busy: bool = False
+    """a step from before it took turns may still be running, so its next turn cannot be timed"""
+    takes_turns: bool = False
+    step: Step | None = None
+    exhausted_at: int = -1
+    """position at which a step yielded no draft"""
 
     @property
     def name(self) -> Hashable:
@@ -303,6 +351,7 @@ class Session:
     """drafters and followers that its client allows, for later leaders; this one may use fewer (clause Q-45)"""
     heads: dict[bytes, int] = field(default_factory=dict)
     """by node id of a verifier, the number that its draft head has in ``entries``"""
+    drafting: DraftingState = field(default_factory=DraftingState)
 
     def forget_link(self, link: int) -> None:
         """A link is gone: its number says nothing about anybody any more."""

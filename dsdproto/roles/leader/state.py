@@ -8,7 +8,9 @@ from typing import NamedTuple
 
 from dsdproto.effects import Deliver, Key, Speaker
 from dsdproto.errors import PeerError
+from dsdproto.policy._estimates import DrafterCosts
 from dsdproto.policy._need import Need
+from dsdproto.policy._planner import DraftPlanner
 from dsdproto.policy.admission import Turnover
 from dsdproto.policy.shared_prefixes import SharedPrefixes
 from dsdproto.prefix import PrefixChain
@@ -19,7 +21,7 @@ from dsdproto.roles.leader.links import Neighbour
 from dsdproto.roles.leader.session import Note, Session
 from dsdproto.roles.leader.totals import Totals
 from dsdproto.trie import DraftTrie
-from dsdproto.wire.messages import Hello
+from dsdproto.wire.messages import Attach, Hello
 
 
 class Seat(NamedTuple):
@@ -39,6 +41,20 @@ class Balance:
     """by link: since when, and when last, rounds there took clearly longer than elsewhere"""
     began: float = 0.0
     """when the last move did"""
+
+
+@dataclass(slots=True)
+class Replay:
+    """A finished answer on which the node's own drafter is measured."""
+
+    attach: Attach
+    tokens: tuple[int, ...]
+    model: str
+    costs: DrafterCosts
+    key: Key | None = None
+    """None until the replay starts"""
+    scored: int = 0
+    asked: float = 0.0
 
 
 @dataclass(slots=True)
@@ -81,6 +97,11 @@ class LeaderState(Speaker):
     """sessions whose next round may begin, once the event is dealt with"""
     needs: dict[str, Need] = field(default_factory=dict)
     """what a verifier can do, by the name of its target"""
+    planners: dict[tuple[bytes, str], DraftPlanner] = field(default_factory=dict)
+    """by node id of the verifier and name of the target, the most recently used last"""
+    replay: Replay | None = None
+    now: float = 0.0
+    """time of the event being handled"""
 
     def seats_at(self, link: int) -> list[tuple[Key, Seat]]:
         """Whoever speaks on a link, in the order in which the channels were opened."""

@@ -8,11 +8,11 @@ from dsdproto.effects import CancelTimer, Key, Refuse, Send, SetTimer
 from dsdproto.errors import PeerError
 from dsdproto.policy._need import DRAFTED
 from dsdproto.registry import DetachReason, DismissReason, ErrorCode, Feature, Role, Scope
-from dsdproto.roles.leader import changing_over, ending, shared_prefixes
-from dsdproto.roles.leader._resting import compare as compare  # Version 0.3.0 had all "as" names here.
-from dsdproto.roles.leader._resting import give_way, limits, recall_lag
-from dsdproto.roles.leader._resting import resting as resting
-from dsdproto.roles.leader._resting import weigh as weigh
+from dsdproto.roles.leader import _local_drafts, changing_over, ending, shared_prefixes
+from dsdproto.roles.leader._drafting import compare as compare  # Version 0.3.0 had all "as" names here.
+from dsdproto.roles.leader._drafting import give_way, limits, plan, recall_lag
+from dsdproto.roles.leader._drafting import resting as resting
+from dsdproto.roles.leader._drafting import weigh as weigh
 from dsdproto.roles.leader.choosing import (
     assign_of,
     check_assigned,
@@ -171,11 +171,14 @@ def attach_drafters(leader: LeaderState, session: Session) -> None:
     seats = _seat_drafters(leader, session)
     give_way(leader, session)
     for seat in seats:
-        key, neighbour = seat.key, leader.links[seat.key[0]]
         recall_lag(leader, session, seat)
+    if seats:
+        plan(leader, session)
+    for seat in seats:
+        key, neighbour = seat.key, leader.links[seat.key[0]]
         seat.remembers = session.remembered is not None and not seat.guest and neighbour.has(Feature.REMEMBERING)
         credit, window = seat.last_sent = limits(leader, session, key)
-        seat.credit = credit
+        seat.credit, seat.attached_at = credit, leader.now
         attach = Attach(
             session=session.id,
             contract=session.contract,
@@ -186,6 +189,9 @@ def attach_drafters(leader: LeaderState, session: Session) -> None:
             domain=session.remembered if seat.remembers else None,
         )
         leader.out.append(Send(*key, attach))
+        if credit:  # It reads the prompt while the target does.
+            seat.unread = 0
+        _local_drafts.schedule(leader, session, seat)
 
 
 def _seat_drafters(leader: LeaderState, session: Session) -> list[DrafterSeat]:
@@ -244,11 +250,13 @@ def attached(leader: LeaderState, session: Session, seat: DrafterSeat, model: st
     """A drafter took the session, and says what it drafts with. What was found out about another model says nothing
     about this one (clause D-20).
     """
+    seat.costs.observe_rtt(leader.now - seat.attached_at)
     if not model or model == seat.entry.model:
         return
     link = seat.key[0]
     seat.entry = session.entries[seat.entry.number] = replace(seat.entry, model=model)
     leader.links[link].drafts_with, leader.links[link].worth = model, None
+    recall_lag(leader, session, seat)
 
 
 def tell_the_end(leader: LeaderState, session: Session, outcome: Outcome, now: float) -> None:

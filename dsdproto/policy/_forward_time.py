@@ -1,0 +1,131 @@
+"""Estimate a verifier's forward pass time by number of rows, and how much concurrent drafters slow it down.
+
+A leader never sees a controlled experiment: rows, context length and machine load all change together. Separate means
+per row count would compare old passes with new ones. So a Kalman filter splits the logarithm of each time into::
+
+    level (drifts quickly) + growth up to this row count (drifts slowly) + slowdown by the drafters that were running
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from dataclasses import dataclass, field
+from enum import IntEnum
+from functools import lru_cache
+from itertools import pairwise
+from math import exp, log, sqrt
+
+KNOTS = (1, 2, 3, 4, 6, 8, 12, 16, 32, 256)
+"""Row counts that have a state variable. Others are interpolated."""
+PRIOR_ROW_COST = 0.1
+"""Time of each further row before any is measured, as a share of the first."""
+NOISE = 0.07**2
+"""Variance of the logarithm of one measurement."""
+OUTLIER_SIGMAS = 2.5
+OPTIMISM_SIGMAS = 0.3
+"""Rows look cheaper by this much, so that a row count with one unlucky measurement is tried again."""
+
+
+class Contender(IntEnum):
+    """Drafters that may compete with the target for cores or memory bandwidth. The value is its state variable."""
+
+    COLOCATED = len(KNOTS)
+    REMOTE = len(KNOTS) + 1
+    """on another node, which may still be a process on the same machine"""
+
+
+_SPANS = [log(high / low) for low, high in pairwise(KNOTS)]
+_PRIOR_GROWTH = [log((1 + PRIOR_ROW_COST * (b - 1)) / (1 + PRIOR_ROW_COST * (a - 1))) for a, b in pairwise(KNOTS)]
+_PRIOR_MEAN = [0.0, *_PRIOR_GROWTH, log(1.5), 0.0]
+_PRIOR_VARIANCE = [100.0, *[(0.25 * span) ** 2 for span in _SPANS], 0.4**2, 0.4**2]
+_DRIFT = [0.02**2, *[(0.004 * span) ** 2 for span in _SPANS], 0.004**2, 0.004**2]
+"""Variance that each variable gains per forward pass."""
+SIZE = len(_PRIOR_MEAN)
+
+
+def _prior_covariance() -> list[list[float]]:
+    # Where the first rows are expensive, later ones probably are too.
+    common = [0.0, *[0.3 * span for span in _SPANS], 0.0, 0.0]
+    return [[common[i] * common[j] + (i == j) * _PRIOR_VARIANCE[i] for j in range(SIZE)] for i in range(SIZE)]
+
+
+@lru_cache(maxsize=512)
+def _segment(rows: int) -> tuple[int, float]:
+    """Return the state variable of the last segment that ``rows`` reaches, and the share of it that counts."""
+    rows = min(rows, KNOTS[-1])
+    index = max(bisect_left(KNOTS, rows), 1)
+    return index, log(rows / KNOTS[index - 1]) / _SPANS[index - 1]
+
+
+@dataclass(slots=True)
+class ForwardTime:
+    """Forward pass times of one target on one verifier, in seconds."""
+
+    mean: list[float] = field(default_factory=_PRIOR_MEAN.copy)
+    covariance: list[list[float]] = field(default_factory=_prior_covariance)
+    passes: int = 0
+    baselines: int = 0
+    """passes of one row while no drafter ran"""
+    since_baseline: int = 0
+
+    def observe(self, rows: int, seconds: float, running: tuple[Contender, ...] = ()) -> None:
+        """Record a pass of at least one row, during which the ``running`` drafters had credit."""
+        covariance, (last, share) = self.covariance, _segment(rows)
+        for index, drift in enumerate(_DRIFT):
+            if covariance[index][index] < _PRIOR_VARIANCE[index]:
+                covariance[index][index] += drift
+
+        def project(values: list[float]) -> float:
+            return sum(values[:last]) + share * values[last] + sum([values[each] for each in running])
+
+        error = log(seconds) - project(self.mean)
+        shared = [project(row) for row in covariance]
+        # A drafter runs for only a part of some passes, so the larger its slowdown, the more that varies.
+        variance = project(shared) + NOISE + sum([0.5 * self.mean[each] ** 2 for each in running])
+        outlier = error * error > OUTLIER_SIGMAS**2 * variance
+        if outlier:
+            variance = (error / OUTLIER_SIGMAS) ** 2
+        gains = [each / variance for each in shared]
+        self.mean = [value + gain * error for value, gain in zip(self.mean, gains)]
+        self.covariance = [[c - gain * s for c, s in zip(row, shared)] for row, gain in zip(covariance, gains)]
+        if outlier:  # If it happens again, the machine's load has changed.
+            self.covariance[0][0] += variance
+        self.passes += 1
+        self.since_baseline += 1
+        if rows == 1 and not running:
+            self.baselines, self.since_baseline = self.baselines + 1, 0
+
+    def expect_new_level(self) -> None:
+        """Allow for a jump of all times, as with another context length."""
+        self.covariance[0][0] += 0.15**2
+
+    def forget(self, contender: Contender) -> None:
+        """Reset a slowdown, because other drafters are involved now."""
+        self.mean[contender] = _PRIOR_MEAN[contender]
+        for index in range(SIZE):
+            self.covariance[index][contender] = self.covariance[contender][index] = 0.0
+        self.covariance[contender][contender] = _PRIOR_VARIANCE[contender]
+
+    @classmethod
+    def restored(cls, mean: list[float]) -> ForwardTime:
+        """Resume from stored estimates, with enough doubt to follow a change of thread count or device."""
+        return cls(mean, [[0.1 * value for value in row] for row in _prior_covariance()], passes=1)
+
+    @property
+    def single_row(self) -> float:
+        """Time of one row while no drafter runs; 0 before the first measurement."""
+        return exp(self.mean[0]) if self.passes else 0.0
+
+    def slowdown(self, contender: Contender, sigmas: float = 0.0) -> float:
+        """Return the factor, at least 1, by which a contender lengthens a pass, plus so many standard deviations."""
+        return exp(max(self.mean[contender] + sigmas * sqrt(abs(self.covariance[contender][contender])), 0.0))
+
+    def curve(self, max_rows: int, sessions: int = 1) -> list[float]:
+        """Return the times of passes with 1 to ``max_rows`` rows for each of ``sessions``, while no drafter runs."""
+        totals, level, variance = [self.mean[0]], self.mean[0], 0.0
+        for index in range(1, len(KNOTS)):
+            row = self.covariance[index]
+            level, variance = level + self.mean[index], variance + 2.0 * sum(row[1:index]) + row[index]
+            totals.append(max(level - OPTIMISM_SIGMAS * sqrt(abs(variance)), totals[-1]))
+        segments = map(_segment, range(sessions, sessions * max_rows + 1, sessions))
+        return [exp(totals[last - 1] + share * (totals[last] - totals[last - 1])) for last, share in segments]

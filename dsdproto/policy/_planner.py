@@ -1,0 +1,191 @@
+"""Choose where a session's drafts come from, by applying the cost model to what was measured (clauses L-19, L-21)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+
+from dsdproto.policy._estimates import PRIOR_SECOND, DrafterCosts, ExplorationBudget
+from dsdproto.policy._forward_time import Contender, ForwardTime
+from dsdproto.policy._speedup import MAX_DEPTH, plan_concurrent, plan_sequential
+
+MAX_DRAFTERS = 64
+"""Drafters whose measurements are kept for one target."""
+SWITCH_MARGIN = 1.02
+"""Speedup over the current mode that justifies a change."""
+CONCURRENT_MARGIN = 1.1
+"""Speedup over taking turns that justifies running side by side, which keeps more cores busy."""
+NEAR_RTT_S = 0.01
+TRIAL_ROUNDS = 4
+TRIAL_MARGIN = 1.08
+"""Speedup over the current mode that another must be able to reach to get a trial."""
+MIN_TRIAL_COST = 0.5
+"""In forward passes."""
+MAX_BASELINE_AGE = 48
+"""Forward passes after which the target alone is timed again, unless drafts gain at least CLEAR_SPEEDUP."""
+CLEAR_SPEEDUP = 1.5
+MIN_UNIQUE, RETRY_UNIQUE = 0.12, 0.3
+"""Unique tokens per round below which a drafter pauses, and the value at which its aging estimate resumes it."""
+PRIOR_UNIQUE = 0.5
+
+DrafterId = tuple[bytes, str]
+"""Node id and draft model."""
+
+
+class Mode(Enum):
+    """The source of a session's drafts."""
+
+    NONE = "none"
+    REMOTE = "remote"
+    """drafters on other nodes than the verifier"""
+    TURNS = "turns"
+    """the verifier's own drafter, between forward passes"""
+    CONCURRENT = "concurrent"
+    """the verifier's own drafter, during forward passes"""
+
+
+@dataclass(frozen=True, slots=True)
+class Option:
+    """One drafter in one mode."""
+
+    mode: Mode
+    costs: DrafterCosts
+    unread: int = 0
+    """tokens that it must prefill on the target's cores first"""
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    mode: Mode
+    speedup: float = 1.0
+    """expected, over the target alone"""
+    trial: bool = False
+    """chosen to measure it, for :data:`TRIAL_ROUNDS` rounds"""
+
+
+BASELINE = Decision(Mode.NONE, trial=True)
+"""No drafts of any kind, until one such pass has been timed. Every speedup is relative to it."""
+
+
+@dataclass(slots=True)
+class DraftPlanner:
+    """Measurements and decisions for one target on one verifier. They outlive sessions, links and drafters."""
+
+    forward: ForwardTime = field(default_factory=ForwardTime)
+    drafters: dict[DrafterId, DrafterCosts] = field(default_factory=dict)
+    """the most recently used last"""
+    budget: ExplorationBudget = field(default_factory=ExplorationBudget)
+    overhead: float = 0.0
+    """seconds of a round besides the forward pass"""
+    mode: Mode = Mode.NONE
+    """the best mode at the last decision"""
+
+    def costs_of(self, drafter: DrafterId) -> DrafterCosts:
+        """Return a drafter's measurements, evicting those of the least recently used one if necessary."""
+        costs = self.drafters[drafter] = self.drafters.pop(drafter, None) or DrafterCosts()
+        if len(self.drafters) > MAX_DRAFTERS:
+            del self.drafters[next(iter(self.drafters))]
+        return costs
+
+    def rounds(self, max_drafts: int = MAX_DEPTH, sessions: int = 1) -> list[float]:
+        """Return the durations of rounds with 0 to ``max_drafts`` drafts for each of ``sessions``, in seconds."""
+        return [seconds + self.overhead for seconds in self.forward.curve(1 + max_drafts, sessions)]
+
+    def speedup(self, option: Option, rounds: Sequence[float], sigmas: float = 0.0, sessions: int = 1) -> float:
+        """Return an option's speedup over the target alone, with all estimates moved by ``sigmas`` in its favour."""
+        costs, forward = option.costs, self.forward.single_row
+        acceptance, second = costs.acceptance.estimate(sigmas=sigmas), costs.second.estimate(PRIOR_SECOND)
+        step = costs.step_seconds(forward) * 0.5 ** (sigmas / (1.0 + costs.acceptance.trials) ** 0.5)
+        if option.mode is not Mode.REMOTE:
+            step += costs.prefill_seconds(forward, sessions - 1)
+        if option.mode is Mode.TURNS:
+            return plan_sequential(rounds, [acceptance] * MAX_DEPTH, step, second).speedup
+        speedup = plan_concurrent(rounds, acceptance, step, costs.rtt, second).speedup
+        if option.mode is Mode.REMOTE:
+            return speedup / self.forward.slowdown(Contender.REMOTE, -sigmas)
+        # Running side by side has to prove itself, so doubt counts against it except in choosing a trial.
+        return speedup / self.forward.slowdown(Contender.COLOCATED, -sigmas or 1.0)
+
+    def net_speedup(
+        self, option: Option, rounds: Sequence[float], tokens: int, sigmas: float = 0.0, sessions: int = 1
+    ) -> float:
+        """Return :meth:`speedup` over the next ``tokens`` tokens, including the drafter's prefill."""
+        return 1.0 / (1.0 / self.speedup(option, rounds, sigmas, sessions) + self._prefill(option) / rounds[0] / tokens)
+
+    def _prefill(self, option: Option) -> float:
+        return option.costs.prefill_seconds(self.forward.single_row, option.unread)
+
+    def decide(self, options: Sequence[Option], tokens: int, sessions: int = 1, explore: bool = True) -> Decision:
+        """Return the fastest mode for the next ``tokens`` tokens, or a trial that the budget affords.
+
+        :param sessions: that share the verifier's forward passes.
+        """
+        rounds = self.rounds(sessions=sessions)
+
+        def score(option: Option | None, sigmas: float) -> float:
+            if option is None:
+                return 1.0
+            speedup = self.net_speedup(option, rounds, tokens, sigmas, sessions)
+            return speedup / CONCURRENT_MARGIN if option.mode is Mode.CONCURRENT else speedup
+
+        def rank(scored: tuple[Option | None, float]) -> float:
+            option, speedup = scored
+            if option is None or speedup < SWITCH_MARGIN:
+                return float(option is None)
+            if option.mode is Mode.REMOTE and any(each.mode is Mode.TURNS for each in options):
+                # A near drafter leaves the target's cores alone, so the node's own has to be better beyond doubt.
+                near = option.costs.rtt < max(NEAR_RTT_S, 0.1 * rounds[0])
+                return score(option, 1.5) * SWITCH_MARGIN if near else max(score(option, -1.0), SWITCH_MARGIN)
+            return speedup * SWITCH_MARGIN if option.mode is self.mode else speedup
+
+        scores = [(option, score(option, 0.0)) for option in (None, *options)]
+        best, speedup = max(scores, key=rank)
+        self.mode = best.mode if best else Mode.NONE
+        if explore and self._baseline_due(speedup):
+            return BASELINE
+        for option, expected in scores if explore else ():
+            if option is None or option.mode is self.mode:
+                continue
+            loss = TRIAL_ROUNDS * max(1.0 - expected / speedup, self._worst_loss(option, rounds))
+            loss = max(loss + self._prefill(option) / rounds[0], MIN_TRIAL_COST)
+            # Half a pass stays in reserve for timing the target alone.
+            if loss + 0.5 <= self.budget.balance and score(option, 1.0) > TRIAL_MARGIN * rank((best, speedup)):
+                self.budget.spend(loss)
+                return Decision(option.mode, max(expected, 1.0), trial=True)
+        return Decision(self.mode, speedup)
+
+    def _baseline_due(self, speedup: float) -> bool:
+        forward = self.forward
+        if not forward.baselines:
+            return True
+        if speedup >= CLEAR_SPEEDUP or forward.since_baseline < min(4**forward.baselines, MAX_BASELINE_AGE):
+            return False
+        # A drafter that runs concurrently needs a round to stop, and one to catch up.
+        return self.budget.spend((1 if self.mode in (Mode.NONE, Mode.TURNS) else 3) * max(1.0 - 1.0 / speedup, 0.0))
+
+    def _worst_loss(self, option: Option, rounds: Sequence[float]) -> float:
+        """Return the forward passes that a round loses if the option's drafts turn out to be useless."""
+        if option.mode is Mode.TURNS:
+            return option.costs.step_seconds(rounds[0]) / rounds[0]
+        return self.forward.slowdown(Contender.REMOTE if option.mode is Mode.REMOTE else Contender.COLOCATED) - 1.0
+
+
+def update_redundancy(active: Sequence[tuple[DrafterCosts, int]], paused: Sequence[DrafterCosts]) -> None:
+    """Pause a remote drafter whose tokens others propose too, and resume one whose estimate is out of date.
+
+    :param active: each drafter of a round, with the accepted tokens that only it proposed.
+    """
+    for costs in paused:
+        costs.unique.age(0.985)
+        costs.redundant = costs.unique.estimate(PRIOR_UNIQUE) < RETRY_UNIQUE
+    if len(active) < 2:
+        return
+    for costs, tokens in active:
+        costs.unique.observe(tokens, decay=0.97)
+    if spare := [costs for costs, _ in active if costs.unique.estimate(PRIOR_UNIQUE) < MIN_UNIQUE]:
+        # One at a time, the slowest first: a token that two drafters proposed was unique to neither.
+        max(spare, key=lambda costs: costs.lag.lag).redundant = True
+        for costs, _ in active:
+            if not costs.redundant:
+                costs.unique.age(0.0)

@@ -1,0 +1,21 @@
+"""Events by which a leader schedules the drafter of its own node. They never reach the wire."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class Turn:
+    """Limit the drafter's work on a channel of the local link."""
+
+    channel: int
+    nodes: int | None
+    """expand so many nodes in one step and answer with :class:`TurnDone`; 0: wait; None: run freely"""
+
+
+@dataclass(frozen=True, slots=True)
+class TurnDone:
+    """The step is over, and its drafts, if any, have been proposed."""
+
+    channel: int

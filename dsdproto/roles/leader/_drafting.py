@@ -1,0 +1,239 @@
+"""Apply the draft planner to sessions: feed it measurements, and turn its decisions into credit (L-19, L-21)."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from dsdproto.effects import LOCAL_NEAR, Key
+from dsdproto.policy._forward_time import Contender
+from dsdproto.policy._planner import BASELINE, TRIAL_ROUNDS, Decision, DraftPlanner, Mode, Option, update_redundancy
+from dsdproto.policy.lag import GIVE_UP
+from dsdproto.policy.pace import QUICK, Mean, Pace
+from dsdproto.policy.windows import Adaptive
+from dsdproto.policy.worth import Worth
+from dsdproto.roles.leader.links import Neighbour
+from dsdproto.roles.leader.session import DrafterSeat, Session, VerifierSeat
+from dsdproto.roles.leader.state import LeaderState
+from dsdproto.wire.messages import Verdict
+
+MAX_TARGETS = 64
+"""Pairs of verifier and target whose measurements are kept."""
+HORIZON_TOKENS = 256
+"""Expected remaining length of an answer, over which a drafter's prefill has to pay off."""
+REPLAN_ROUNDS = 4
+WARM_UP_PASSES = 24
+"""Until then estimates move quickly, and every round is planned."""
+MAX_TRIAL_ROUNDS = 16
+"""Length of a trial whose remote drafters are still reading the text."""
+
+
+def planner_of(leader: LeaderState, session: Session) -> DraftPlanner:
+    """Return the planner for the session's verifier and target, and attach its measurements to the drafters."""
+    verifier = None if session.verifier is None else leader.links.get(session.verifier.key[0])
+    if verifier is None:
+        return session.drafting.planner or DraftPlanner()
+    key = verifier.node_id, session.model or session.contract.model or verifier.default_target
+    planner = leader.planners[key] = leader.planners.pop(key, None) or DraftPlanner()
+    if len(leader.planners) > MAX_TARGETS:
+        del leader.planners[next(iter(leader.planners))]
+    if planner is not session.drafting.planner:
+        session.drafting.planner = planner
+        for drafter in session.drafters.values():
+            _bind(planner, session, drafter)
+    return planner
+
+
+def _bind(planner: DraftPlanner, session: Session, drafter: DrafterSeat) -> None:
+    name = drafter.entry.node_id, drafter.entry.model
+    if name not in planner.drafters:
+        planner.forward.forget(_contender(session, drafter))
+    drafter.costs = planner.costs_of(name)
+
+
+def recall_lag(leader: LeaderState, session: Session, drafter: DrafterSeat) -> None:
+    """Start a newly attached drafter from what was measured in earlier sessions."""
+    _bind(planner_of(leader, session), session, drafter)
+    drafter.lag = drafter.costs.lag = drafter.costs.lag.for_next_session()
+    drafter.unread = session.chain.position
+
+
+def give_way(leader: LeaderState, session: Session) -> None:
+    """Pause the session's guest while it shares the verifier with a session that has no guest.
+
+    Each draft token adds a row to their common forward pass. Where all have guests, all gain more than that costs.
+    """
+    guest = session.guest_seat
+    if guest is not None and session.verifier is not None:
+        others = [other.guest_seat for other in leader.served_at(session.verifier.key[0]) if other is not session]
+        guest.gives_way = any(other is None or not other.lag.keeps_up for other in others)
+
+
+def _contender(session: Session, drafter: DrafterSeat) -> Contender:
+    colocated = session.verifier is not None and drafter.key[0] == session.verifier.key[0]
+    return Contender.COLOCATED if colocated else Contender.REMOTE
+
+
+def _remote(session: Session) -> list[DrafterSeat]:
+    drafters = session.drafters.values()
+    return [each for each in drafters if not each.gives_way and _contender(session, each) is Contender.REMOTE]
+
+
+# ---------------------------------------------------------------- measuring
+
+
+def time_forward(leader: LeaderState, session: Session, seat: VerifierSeat, verdict: Verdict) -> None:
+    """Record the duration of a forward pass whose rows were all computed."""
+    planner, state = planner_of(leader, session), session.drafting
+    drafters = [each for each in session.drafters.values() if not each.rests and not each.takes_turns]
+    running = tuple(sorted({_contender(session, each) for each in drafters}))
+    # A paused drafter finishes its step first, and a verifier's first pass includes the end of the prefill.
+    settled, state.running = set(state.running) <= set(running), running
+    if seat.round == 1:
+        planner.forward.expect_new_level()
+    elif settled and verdict.rows and verdict.compute_us:
+        planner.forward.observe(verdict.rows, verdict.compute_us / 1e6, running)
+        planner.overhead = session.overhead
+    if planner.forward.passes and seat.round > 1:
+        planner.budget.earn(session.pace / planner.forward.single_row / state.sessions)
+
+
+def compare(
+    leader: LeaderState, session: Session, seat: VerifierSeat, tokens: int, drafts: int, waited: float = 0.0
+) -> None:
+    """Update the speed that status reports with a round that yielded ``tokens`` tokens from ``drafts`` drafts.
+
+    :param waited: seconds that the request was queued, which do not count.
+    """
+    guest, verifier, planner = session.guest_seat, leader.links[seat.key[0]], session.drafting.planner
+    if guest is not None and not guest.gives_way:
+        return
+    pace = verifier.pace = verifier.pace or Pace()
+    if planner is None or planner.forward.single_row < QUICK or seat.round == 1 or session.drafting.sessions > 1:
+        return
+    pace.alone = Mean(planner.forward.single_row + planner.overhead, 1.0, planner.forward.passes)
+    if session.drafters:
+        pace.resting, pace.drafted = resting(leader, session), pace.drafted or Mean()
+        pace.drafted.add(max(session.pace - waited, 0.0), tokens)
+
+
+def weigh(leader: LeaderState, session: Session, seat: VerifierSeat, added: Counter[int]) -> None:
+    """Record what each drafter adds to the others (L-21). ``added``: tokens that it alone proposed, by its number."""
+    planner = session.drafting.planner
+    remote = _remote(session) if planner is not None and planner.forward.single_row >= QUICK else []
+    active = [each for each in remote if not each.rests and each.rounds and each.lag.missed < GIVE_UP]
+    update_redundancy(
+        [(each.costs, added[each.entry.number]) for each in active if not each.costs.redundant],
+        [each.costs for each in remote if each.costs.redundant],
+    )
+    for drafter in session.drafters.values():
+        if drafter.rests:  # Growing uncertainty is what earns it another trial.
+            drafter.costs.acceptance.age(0.999)
+        if session.guest_seat is None:
+            leader.links[drafter.key[0]].worth = Worth(resting=drafter.rests)
+
+
+# ---------------------------------------------------------------- deciding
+
+
+def after_round(leader: LeaderState, session: Session) -> None:
+    """Continue a trial, or plan again if that is due."""
+    state = session.drafting
+    if state.decision is BASELINE and state.planner is not None:
+        state.trial_rounds += 1
+        if state.planner.forward.since_baseline and state.trial_rounds < TRIAL_ROUNDS:
+            return
+        # Grammars and other leaders can add rows to every pass. The attempt counts, or it would never end.
+        state.planner.forward.baselines, state.planner.forward.since_baseline = state.planner.forward.baselines or 1, 0
+    elif state.decision is not None and state.decision.trial:
+        reading = state.decision.mode is Mode.REMOTE and all(each.lag.reading for each in _remote(session))
+        state.trial_rounds += TRIAL_ROUNDS / MAX_TRIAL_ROUNDS if reading and not _slowed(session) else 1
+        if state.trial_rounds < TRIAL_ROUNDS:
+            return
+    elif state.planner and state.planner.forward.passes > WARM_UP_PASSES and session.rounds % REPLAN_ROUNDS != 1:
+        return
+    plan(leader, session)
+
+
+def _slowed(session: Session) -> bool:
+    planner = session.drafting.planner
+    return planner is not None and planner.forward.slowdown(Contender.REMOTE) > 1.05
+
+
+def plan(leader: LeaderState, session: Session) -> None:
+    """Decide where the session's drafts come from."""
+    state, planner = session.drafting, planner_of(leader, session)
+    state.decision, state.trial_rounds = None, 0.0
+    if not leader.config.never_slower or session.verifier is None or planner.forward.single_row < QUICK:
+        return
+    state.sessions = len(leader.served_at(session.verifier.key[0])) or 1
+    if session.drafters or session.heads:
+        end = len(session.contract.prompt) + session.contract.max_tokens
+        left = min(max(end - session.chain.position, 1), HORIZON_TOKENS)
+        explore = session.rounds > 0 and state.sessions == 1 and left > 2 * TRIAL_ROUNDS
+        state.decision = planner.decide(_options(session), left, state.sessions, explore)
+        state.stands_in = _needs_stand_in(session, planner, state.decision, left)
+
+
+def _options(session: Session) -> list[Option]:
+    options = [Option(Mode.REMOTE, each.costs) for each in _remote(session)]
+    for drafter in session.drafters.values():
+        if _contender(session, drafter) is Contender.COLOCATED:
+            unread = max(drafter.unread - session.cached, 0) if drafter.rests else 0
+            # Turns are scheduled inside a node. A fixed window is the user's own schedule.
+            if drafter.key[0] == LOCAL_NEAR and isinstance(session.window, Adaptive):
+                options.append(Option(Mode.TURNS, drafter.costs, unread))
+            options.append(Option(Mode.CONCURRENT, drafter.costs, unread))
+    return options
+
+
+def _needs_stand_in(session: Session, planner: DraftPlanner, decision: Decision, tokens: int) -> bool:
+    """Return whether the node's own drafter should take turns while the remote ones are reading, or silent."""
+    if decision.mode is not Mode.REMOTE or any(len(each.lag.unanswered) < REPLAN_ROUNDS for each in _working(session)):
+        return False
+    turns = [option for option in _options(session) if option.mode is Mode.TURNS]
+    return any(planner.net_speedup(option, planner.rounds(), tokens) > 1.0 for option in turns)
+
+
+def _working(session: Session) -> list[DrafterSeat]:
+    return [each for each in _remote(session) if not each.costs.redundant] or _remote(session)
+
+
+def resting(leader: LeaderState, session: Session) -> bool:
+    """Return whether all draft models of the session are paused."""
+    return session.drafting.mode is Mode.NONE
+
+
+def takes_turns(session: Session, drafter: DrafterSeat) -> bool:
+    """Return whether this drafter may run only when the leader gives it a turn, which a paused one never gets."""
+    own = drafter.key[0] == LOCAL_NEAR and _contender(session, drafter) is Contender.COLOCATED
+    return own and session.drafting.mode not in (None, Mode.CONCURRENT)
+
+
+def limits(leader: LeaderState, session: Session, key: Key) -> tuple[int, int]:
+    """Return credit and window for one of the session's drafters. A paused drafter has no credit."""
+    credit, window = session.window.limits(leader.config.credit, leader.config.window)
+    drafter, mode = session.drafters.get(key), session.drafting.mode
+    if drafter is None:
+        return credit, window
+    if takes_turns(session, drafter):
+        return credit if mode is Mode.TURNS or session.drafting.stands_in else 0, 1
+    if _contender(session, drafter) is Contender.COLOCATED:
+        return credit if mode in (None, Mode.CONCURRENT) else 0, window
+    spare = drafter.costs.redundant and any(not each.costs.redundant and each.lag.keeps_up for each in _remote(session))
+    return credit if mode in (None, Mode.REMOTE) and not drafter.gives_way and not spare else 0, window
+
+
+# ---------------------------------------------------------------- reporting
+
+
+def speedups_by_node(leader: LeaderState, verifier: Neighbour) -> dict[bytes, float]:
+    """Return, for each linked drafter that has been measured, the expected speedup if only it drafted."""
+    planner = leader.planners.get((verifier.node_id, verifier.default_target))
+    if planner is None or planner.forward.single_row < QUICK:
+        return {}
+    linked, rounds, found = {each.node_id for each in leader.links.values()}, planner.rounds(), {}
+    for (node, _), costs in planner.drafters.items():
+        if node in linked and costs.acceptance.trials >= TRIAL_ROUNDS:
+            modes = (Mode.TURNS, Mode.CONCURRENT) if node == verifier.node_id else (Mode.REMOTE,)
+            found[node] = max(1.0, *[planner.speedup(Option(mode, costs), rounds) for mode in modes])
+    return found

@@ -1,0 +1,78 @@
+"""Measure the node's own paused drafter on the last answer, while the leader is idle.
+
+The answer is replayed to the drafter token by token, on a channel of the local link. That costs no forward pass of the
+target, and a new session ends it.
+"""
+
+from __future__ import annotations
+
+from dsdproto.effects import LOCAL_NEAR, CancelTimer, Send, SetTimer
+from dsdproto.registry import DetachReason, Role
+from dsdproto.roles.leader.session import Session
+from dsdproto.roles.leader.state import LeaderState, Replay
+from dsdproto.wire.messages import Advance, Attach, Attached, Detach, Propose
+
+TIMER = ("replay", b"")
+IDLE_DELAY_S = 0.5
+ENOUGH_TRIALS = 120
+"""A paused drafter's trials age, so it falls below this again after a few hundred tokens."""
+STEP_TIMEOUT_S = 10.0
+MIN_TOKENS, MAX_TOKENS = 8, 48
+MAX_PROMPT_TOKENS = 512
+"""A drafter's prefill cannot be interrupted, so a longer one could delay the next answer."""
+
+
+def enqueue(leader: LeaderState, session: Session, now: float) -> None:
+    """Keep a finished answer for a replay, if the node's own drafter was paused."""
+    own = next((each for each in session.drafters.values() if each.key[0] == LOCAL_NEAR), None)
+    if own is None or not own.rests or session.guest is not None or len(leader.sessions) > 1:
+        return
+    if own.costs.replayed and own.costs.acceptance.trials >= ENOUGH_TRIALS:
+        return
+    tokens = session.committed[:MAX_TOKENS]
+    if len(tokens) >= MIN_TOKENS and len(session.contract.prompt) <= MAX_PROMPT_TOKENS:
+        cancel(leader)
+        attach = Attach(session=session.id, contract=session.contract, committed=(), credit=1, window=1, width=1)
+        leader.replay = Replay(attach, tokens, own.entry.model, own.costs)
+        leader.out.append(SetTimer(TIMER, now + IDLE_DELAY_S))
+
+
+def cancel(leader: LeaderState) -> None:
+    """End the replay, if there is one, and forget its text."""
+    replay, leader.replay = leader.replay, None
+    if replay is not None:
+        leader.out.append(CancelTimer(TIMER))
+        if replay.key is not None:
+            leader.out.append(Send(*replay.key, Detach(reason=int(DetachReason.SESSION_ENDED))))
+
+
+def timer_fired(leader: LeaderState, now: float) -> None:
+    """Start the replay, or give up on a drafter that has stopped proposing."""
+    replay, node = leader.replay, leader.links[LOCAL_NEAR]
+    busy = leader.sessions or (node.load is not None and node.load.sessions)
+    if replay is None or replay.key is not None or busy or not node.offers(Role.DRAFTER):
+        cancel(leader)
+        return
+    replay.key = LOCAL_NEAR, leader.open_channel(LOCAL_NEAR)
+    leader.out += [Send(*replay.key, replay.attach), SetTimer(TIMER, now + STEP_TIMEOUT_S)]
+
+
+def received(leader: LeaderState, replay: Replay, message: object, now: float) -> None:
+    """Score and time a proposal, then reveal the next token."""
+    assert replay.key is not None
+    match message:
+        case Attached(model=replay.model):
+            return
+        case Propose():
+            token = replay.tokens[replay.scored]
+            replay.costs.acceptance.observe(message.tokens[0] == token)
+            if replay.scored:
+                replay.costs.step.observe(now - replay.asked)
+            else:  # A burst of other work may have paused it, so the old times get little weight.
+                replay.costs.replayed, replay.costs.step.samples = True, min(replay.costs.step.samples, MIN_TOKENS)
+            replay.scored, replay.asked = replay.scored + 1, now
+            if replay.scored < len(replay.tokens):
+                advance = Advance(position=message.position + 1, ref=0, tokens=(token,))
+                leader.out += [Send(*replay.key, advance), SetTimer(TIMER, now + STEP_TIMEOUT_S)]
+                return
+    cancel(leader)

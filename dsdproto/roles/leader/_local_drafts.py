@@ -1,0 +1,108 @@
+"""Drafts from the leader's own node: its draft model, one step at a time between forward passes, or n-gram lookup."""
+
+from __future__ import annotations
+
+from math import log2
+
+from dsdproto.effects import LOCAL_NEAR, Tell
+from dsdproto.policy._lookup import Lookup
+from dsdproto.policy._planner import BASELINE, Mode
+from dsdproto.policy._speedup import round_value, value_after_drafting
+from dsdproto.registry import Role
+from dsdproto.roles._turns import Turn
+from dsdproto.roles.leader._drafting import takes_turns
+from dsdproto.roles.leader.rounds import reach_of
+from dsdproto.roles.leader.session import MAX_DRAFTER_NUMBER, DrafterSeat, Session, Step, VerifierSeat
+from dsdproto.roles.leader.state import LeaderState
+from dsdproto.wire.messages import DrafterEntry
+
+LOOKUP_MODEL = "ngram"
+MIN_MODEL_SPEEDUP = 1.1
+"""A remote drafter that gains less than this gets help from n-gram lookup."""
+MIN_TIMEOUT_S, TIMEOUT_FACTOR = 1.0, 8.0
+"""A step is given up after this multiple of its expected time (clause L-6)."""
+MIN_PREFILL_TOKENS = 4
+"""A step that reads more tokens than this first is timed as a prefill."""
+
+
+def schedule(leader: LeaderState, session: Session, drafter: DrafterSeat) -> None:
+    """Tell the node's own drafter whether it runs freely or waits for its turns, if that has changed."""
+    if drafter.takes_turns != takes_turns(session, drafter):
+        drafter.takes_turns, drafter.step, drafter.busy = not drafter.takes_turns, None, not drafter.rests
+        leader.out.append(Tell(Role.DRAFTER, Turn(drafter.key[1], 0 if drafter.takes_turns else None)))
+
+
+def take_turn(leader: LeaderState, session: Session, seat: VerifierSeat, now: float) -> float | None:
+    """Start another draft step if it is worth its time. Return until when to wait for it, or None to verify now."""
+    drafter = next((each for each in session.drafters.values() if each.takes_turns and not each.rests), None)
+    planner = session.drafting.planner
+    if drafter is None or planner is None or session.drafting.decision is None or not session.rounds or session.waited:
+        return None
+    if drafter.step is None and drafter.exhausted_at != session.chain.position:
+        forward, costs = planner.forward.single_row, drafter.costs
+        if nodes := _nodes_worth_expanding(session, seat, drafter):
+            expected = costs.step_seconds(forward) + costs.prefill_seconds(forward, drafter.unread)
+            drafter.step = Step(now, now + max(TIMEOUT_FACTOR * expected, MIN_TIMEOUT_S), drafter.sent)
+            leader.out.append(Tell(Role.DRAFTER, Turn(drafter.key[1], nodes)))
+    return drafter.step.deadline if drafter.step is not None and now < drafter.step.deadline else None
+
+
+def _nodes_worth_expanding(session: Session, seat: VerifierSeat, drafter: DrafterSeat) -> int:
+    state, costs = session.drafting, drafter.costs
+    assert state.planner is not None and state.decision is not None
+    if not len(session.trie):
+        return 1
+    subtree = session.trie.best_subtree(seat.max_nodes)
+    reach = reach_of(session.trie, subtree)
+    own = [index for index, node in enumerate(subtree.nodes) if node in drafter.known]
+    parents = {subtree.parents[index] - 1 for index in own}
+    leaves = [reach[index] for index in own if index not in parents] or [1.0]
+    rounds = state.planner.rounds(min(len(reach) + 8, seat.max_nodes), state.sessions)
+    rate, acceptance = state.decision.speedup / rounds[0], costs.acceptance.estimate()
+    row = costs.prefill_seconds(rounds[0], 1)
+    step = costs.step_seconds(rounds[0]) + (state.sessions - 1) * row
+    # Other sources mostly propose the same tokens, so the drafter has to beat them with its own.
+    after = value_after_drafting(rounds, [reach[index] for index in own], rate, leaves[0], acceptance, step)
+    if after <= round_value(rounds, reach, rate):
+        return 0
+    return 2 if len(leaves) > 1 and leaves[1] * acceptance > rate * (row + rounds[-1] / len(rounds)) else 1
+
+
+def turn_done(leader: LeaderState, channel: int, now: float) -> None:
+    """Time the step that has just ended, and let its session continue."""
+    seat = leader.seats.get((LOCAL_NEAR, channel))
+    drafter = None if seat is None else seat.session.drafters.get((LOCAL_NEAR, channel))
+    if seat is None or drafter is None or drafter.step is None:
+        return
+    costs, seconds = drafter.costs, now - drafter.step.started
+    if drafter.sent == drafter.step.sent:
+        drafter.exhausted_at = seat.session.chain.position
+    if seat.session.drafting.sessions == 1:
+        if drafter.unread > MIN_PREFILL_TOKENS:
+            costs.prefill.observe(max(seconds - costs.step.seconds, 0.0) / drafter.unread)
+        elif seconds and not drafter.busy:
+            costs.step.observe(seconds)
+            costs.replayed = False
+    drafter.step, drafter.unread, drafter.busy = None, 0, False
+    leader.mark_due(seat.session)
+
+
+def look_up(leader: LeaderState, session: Session) -> None:
+    """Draft by n-gram lookup in place of the node's own drafter, while no draft model pays."""
+    state, trie = session.drafting, session.trie
+    decision = state.decision
+    if decision is None or decision is BASELINE or decision.mode in (Mode.TURNS, Mode.CONCURRENT):
+        return
+    if decision.speedup >= MIN_MODEL_SPEEDUP:
+        return
+    if state.lookup is None:
+        own = next((each for each in session.drafters.values() if each.key[0] == LOCAL_NEAR), None)
+        if own is None or len(session.entries) >= MAX_DRAFTER_NUMBER:
+            return
+        number = len(session.entries) + 1
+        session.entries[number] = DrafterEntry(number=number, node_id=own.entry.node_id, model=LOOKUP_MODEL)
+        state.lookup, state.lookup_number = Lookup(), number
+    state.lookup.extend(session.chain.tokens_from(len(state.lookup.tokens)))
+    if drafts := state.lookup.propose():
+        costs = [max(round(-16 * log2(probability)), 1) for _, probability in drafts]
+        trie.graft(trie.position, trie.digest, [token for token, _ in drafts], None, state.lookup_number, costs)

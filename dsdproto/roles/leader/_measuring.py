@@ -1,0 +1,43 @@
+"""Measure drafters from messages that flow anyway. The text scores a draft even if the target never saw it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from dsdproto.effects import LOCAL_NEAR
+from dsdproto.roles.leader.session import DrafterSeat, Session
+from dsdproto.wire.messages import Propose
+
+
+def proposal(session: Session, seat: DrafterSeat, message: Propose, parents: Sequence[int], now: float) -> None:
+    """Time the steps behind a proposal that answers an ADVANCE, and score it if the target was faster."""
+    if seat.takes_turns and seat.step is None:
+        seat.busy = False
+    if not session.chain.names(message.position, message.base):
+        return
+    if message.position < session.chain.position:
+        seat.costs.acceptance.observe(message.tokens[0] == session.chain.tokens_from(message.position)[0])
+    asked = seat.lag.unanswered.get(message.position)
+    timed_by_turns = seat.takes_turns or (seat.key[0] == LOCAL_NEAR and seat.costs.step.samples)
+    if asked is not None and not seat.lag.reading and not timed_by_turns:
+        depths = [0]
+        for parent in parents:
+            depths.append(depths[parent] + 1)
+        seat.costs.step.observe(max(now - asked - seat.costs.rtt, 0.0) / max(depths))
+
+
+def verified(session: Session, tokens: Sequence[int]) -> None:
+    """Score each drafter's first choices against newly verified tokens. Call it before the trie moves its root."""
+    for seat in session.drafters.values():
+        children, unread = session.trie.children(None), len(tokens)
+        for token in tokens:
+            own = [node for node in children.values() if node.id in seat.known]
+            if not own:
+                break
+            unread -= 1
+            first = min(own, key=lambda node: seat.known[node.id][0])
+            seat.costs.acceptance.observe(first.token == token)
+            if first.token != token:
+                seat.costs.second.observe(any(node.token == token for node in own))
+            children = children[token].children if token in children else {}
+        seat.unread = seat.unread + unread if seat.rests or seat.takes_turns else 0

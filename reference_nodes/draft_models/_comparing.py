@@ -1,0 +1,37 @@
+"""Compare draft models for the target's own machine, using its measured costs and without loading any of them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from dsdproto.policy._estimates import DrafterCosts, Duration, HitRate
+from dsdproto.policy._planner import DraftPlanner, Mode, Option
+from reference_nodes.draft_models.candidates import Candidate
+from reference_nodes.draft_models.estimates import WRITING
+
+MIN_TRIALS = 100.0
+"""Scored drafts before a model is compared with others."""
+
+
+def speedups(planner: DraftPlanner, costs: DrafterCosts, current: str, known: Sequence[Candidate]) -> dict[str, float]:
+    """Return the speedup of the ``current`` model, which has these ``costs``, and estimates for the other candidates.
+
+    Step time is scaled by the bytes that a model reads, and the miss rate by its expected one. The result is empty
+    until enough has been measured.
+    """
+    if costs.acceptance.trials < MIN_TRIALS or not costs.step.samples:
+        return {}
+    found = {current: costs}
+    own = next((each for each in known if each.name == current and _work(each)), None)
+    for other in known:
+        if own is not None and other is not own and _work(other):
+            misses = (1.0 - costs.acceptance.estimate()) * (1.0 - other.acceptance) / (1.0 - own.acceptance)
+            acceptance = HitRate(max(1.0 - misses, 0.0) * MIN_TRIALS, MIN_TRIALS)
+            step = Duration(costs.step.seconds * _work(other) / _work(own), 1)
+            found[other.name] = replace(costs, acceptance=acceptance, step=step)
+    return {name: planner.speedup(Option(Mode.TURNS, each), planner.rounds()) for name, each in found.items()}
+
+
+def _work(candidate: Candidate) -> float:
+    return 0.0 if candidate.size is None else candidate.size.read * (1.0 if candidate.same_words else WRITING)
