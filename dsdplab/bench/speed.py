@@ -1,17 +1,15 @@
 """``dsdp bench speed``: tokens per second, every way in turn on every prompt.
 
-One thread in each node; how many transformers gets is an option. Rates are tokens over the whole request, prompt
+The target has all cores; how many transformers gets is an option. Rates are tokens over the whole request, prompt
 included. Ratios are taken prompt by prompt, where all ways ran within seconds of each other, and then their median.
 """
 
 from __future__ import annotations
 
 import argparse
-import os
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +20,7 @@ from dsdplab.bench.cluster import contracts, open_bench, require_whole, shortene
 from dsdplab.bench.hf_modes import PLAIN, HfModel
 from dsdplab.bench.llamacpp import Chosen, Engine, context_for, missing, open_llamacpp
 from dsdplab.bench.spread import by_class, over, spread, spread_text
-from dsdpmodels.compute import ONE_THREAD
+from dsdpmodels.cores import usual_threads
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_target
 from dsdproto.wire.messages import Contract
@@ -82,7 +80,7 @@ async def bench_speed(args: argparse.Namespace, prompts: list[Prompt], logs: Pat
     asked = contracts(vocabulary, prompts, args.max_tokens, 0.0, 0)
     notes: list[str] = []
     hf: HfModel | None = None
-    backend = await trio.to_thread.run_sync(partial(load_target, locate(args.model), compute=ONE_THREAD))
+    backend = await trio.to_thread.run_sync(load_target, locate(args.model))
     if vocabulary.files.dense and not args.no_transformers:
         hf = await trio.to_thread.run_sync(
             HfModel, vocabulary.files, drafters[0] if drafters else None, args.transformers_threads
@@ -94,8 +92,7 @@ async def bench_speed(args: argparse.Namespace, prompts: list[Prompt], logs: Pat
             notes.append(missing())
             if not notes[-1]:
                 say("llama.cpp: looking for its fastest settings")
-                # As many processors as our own processes take.
-                threads = (1, min(1 + len(drafters), os.cpu_count() or 1))
+                threads = (1, usual_threads())
                 context = context_for([contract.prompt for contract in asked], args.max_tokens)
                 opened = open_llamacpp(vocabulary, drafters, threads, asked[0].prompt, context=context)
                 chosen = await trio.to_thread.run_sync(stack.enter_context, opened)
@@ -126,7 +123,7 @@ async def bench_speed(args: argparse.Namespace, prompts: list[Prompt], logs: Pat
         "prompts": len(prompts),
         "max_tokens": args.max_tokens,
         "plain": ALONE,
-        "threads": {"node": 1, "transformers": args.transformers_threads}
+        "threads": {"node": usual_threads(), "transformers": args.transformers_threads}
         | ({"llamacpp": chosen.threads} if chosen is not None else {}),
         "llamacpp_weights": None if chosen is None else chosen.weights,
         "modes": [mode.document(modes[0], hf_plain, kinds) for mode in modes],
@@ -213,6 +210,6 @@ def speed_text(found: dict[str, Any]) -> str:
         note = f"\ntokens per second over llama.cpp's best ({theirs}): {ratios}{note}"
     title = (
         f"{found['prompts']} prompts, at most {found['max_tokens']} tokens; plain is {found['plain']}; "
-        f"one thread in each DSDP process, {found['threads']['transformers']} in transformers"
+        f"{found['threads']['node']} thread(s) in the target, {found['threads']['transformers']} in transformers"
     )
     return f"{title}\n\n{table(head, rows)}{note}"

@@ -26,7 +26,7 @@ from dsdpmodels.compute import Compute
 from dsdproto.roles.work import GrammarWork, ScoreItem, VerifyWork
 from dsdproto.session import parameters_of
 from dsdproto.wire.messages import Contract
-from reference_nodes.cli.local import LocalCluster, Member, draft_names, members_for, threads_each
+from reference_nodes.cli.local import LocalCluster, Member, draft_names
 from reference_nodes.cli.options import UsageError
 from reference_nodes.cli.output import Progress, say, table
 from reference_nodes.cli.processes import Child
@@ -125,8 +125,7 @@ async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, An
     """The whole benchmark. Keys as printed by ``--json``."""
     vocabulary = Vocabulary(args.model)
     drafters = draft_names(args.drafters, args.model)
-    # The target alone gets the threads of the one in the cluster, and that one llama.cpp's unless drafters share them.
-    threads = threads_each(members_for(args.model, drafters)) or args.threads
+    threads = args.threads
     target = await trio.to_thread.run_sync(partial(load_verifier, args.model, compute=Compute(threads=threads)))
     engine = next((name for name in target.executor.grammars if name.startswith("llguidance/")), None)
     if engine is None:

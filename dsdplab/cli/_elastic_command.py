@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import argparse
-import json
 import sys
 from typing import Any
 
+from dsdplab.cli._report import print_report
 from reference_nodes.cli.options import add_command, add_json, count
 from reference_nodes.cli.runner import run_trio
 
@@ -61,5 +61,5 @@ def run(args: argparse.Namespace) -> int:
         return run_inside([sys.executable, "-m", "reference_nodes.cli.main", *args.command_line])
     with log_directory(None) as logs:
         report = run_trio(bench_elastic, args, folder, logs)
-    print(json.dumps(report) if args.json else elastic_text(report))
+    print_report(args, report, elastic_text)
     return 1 if any(report[key] for key in ("lost", "repeated", "changed", "failures")) else 0

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import argparse
-import json
 import tempfile
 from pathlib import Path
 from typing import Any
 
+from dsdplab.cli._report import print_report
 from reference_nodes.cli.options import add_command, add_json, count
 
 
@@ -39,5 +39,5 @@ def run(args: argparse.Namespace) -> int:
     with tempfile.TemporaryDirectory(prefix="dsdp-logs-") as logs:
         sizes = args.threads or usual_threads(), args.rounds, args.max_tokens
         found = trio.run(bench_head, args.model, args.draft_model, *sizes, Path(logs))
-    print(json.dumps(found) if args.json else head_text(found))
+    print_report(args, found, head_text)
     return 0 if found["identical"] else 1

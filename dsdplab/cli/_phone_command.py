@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import argparse
-import json
 from pathlib import Path
 from typing import Any
 
+from dsdplab.cli._report import print_report
 from dsdplab.cli.fidelity_command import delays
 from reference_nodes.cli.options import add_command, add_json, count, read_prompts
 from reference_nodes.cli.output import Progress, say
@@ -66,7 +66,7 @@ def run(args: argparse.Namespace) -> int:
         report = bench_phone(Plan(args.model, args.draft_model, prompts, args.max_tokens, rtts), chromium, progress)
     finally:
         progress.finish()
-    print(json.dumps(report) if args.json else phone_text(report))
+    print_report(args, report, phone_text)
     for fault in faults(report["texts"]):
         say(fault)
     return 0 if report["identical"] else 1

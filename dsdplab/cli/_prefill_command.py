@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import argparse
-import json
 from typing import Any
 
+from dsdplab.cli._report import print_report
 from reference_nodes.cli.options import add_command, add_json, count
 from reference_nodes.cli.output import say
 
@@ -38,5 +38,5 @@ def run(args: argparse.Namespace) -> int:
 
     ensure_model(args.model)
     report = bench_prefill(args.model, args.tokens, args.machines, args.megabits / 1e3, say)
-    print(json.dumps(report) if args.json else prefill_text(report))
+    print_report(args, report, prefill_text)
     return 0 if report["identical"] else 1

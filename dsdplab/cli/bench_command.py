@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import argparse
-import json
 from pathlib import Path
 from typing import Any
 
+from dsdplab.bench._machine_load import LoadMeter
 from dsdplab.cli import (
     _elastic_command,
     _head_command,
@@ -25,6 +25,7 @@ from dsdplab.cli import (
     takeover_command,
     vllm_command,
 )
+from dsdplab.cli._report import print_report
 from dsdplab.cli.speed_command import PROMPTS, TOKENS
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import (
@@ -73,6 +74,7 @@ def add(parsers: Any) -> None:
         "dsdp bench simulator\n"
         "dsdp bench fidelity --quick",
     )
+    parser.set_defaults(load_meter=LoadMeter())
     kinds = parser.add_subparsers(dest="bench", metavar="WHAT", required=True)
     identity = add_command(
         kinds,
@@ -257,7 +259,7 @@ def _identity(args: argparse.Namespace) -> int:
     ensure_model(args.model)
     with log_directory(None) as logs:
         report = run_trio(bench_identity, args, prompts, logs)
-    print(json.dumps(report) if args.json else identity_text(report))
+    print_report(args, report, identity_text)
     return 0 if report["identical_fraction"] == 1.0 else 1
 
 
@@ -265,7 +267,7 @@ def _wire(args: argparse.Namespace) -> int:
     from dsdplab.bench.wire import bench_wire, wire_text
 
     report = run_trio(bench_wire, args.rounds, args.repeat)
-    print(json.dumps(report) if args.json else wire_text(report))
+    print_report(args, report, wire_text)
     return 0
 
 
@@ -275,7 +277,7 @@ def _load(args: argparse.Namespace) -> int:
 
     ensure_model(args.model)
     report = run_trio(bench_load, args)
-    print(json.dumps(report) if args.json else load_text(report))
+    print_report(args, report, load_text)
     return 0
 
 
@@ -288,7 +290,7 @@ def _failover(args: argparse.Namespace) -> int:
     ensure_model(args.model)
     with log_directory(None) as logs:
         report = run_trio(bench_failover, args, prompts, logs)
-    print(json.dumps(report) if args.json else failover_text(report))
+    print_report(args, report, failover_text)
     return 1 if report["lost"] or report["repeated"] or report["changed"] or report["failed"] else 0
 
 
@@ -301,7 +303,7 @@ def _commit(args: argparse.Namespace) -> int:
     ensure_model(args.model)
     with log_directory(None) as logs:
         report = run_trio(bench_commit, args, prompts, logs)
-    print(json.dumps(report) if args.json else commit_text(report))
+    print_report(args, report, commit_text)
     return 0 if report["same_text"] == report["pairs"] else 1
 
 
@@ -313,5 +315,5 @@ def _simulator(args: argparse.Namespace) -> int:
     if args.scenarios == list(SCENARIOS) and not args.settings:
         report |= bench_paper(args.repeat, progress)
     progress.finish()
-    print(json.dumps(report) if args.json else simulator_text(report))
+    print_report(args, report, simulator_text)
     return 0

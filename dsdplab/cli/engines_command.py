@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import argparse
-import json
 from typing import Any
 
+from dsdplab.cli._report import print_report
 from reference_nodes.cli.options import add_command, add_json, count
 
 SIZES = "135m,640m"
@@ -63,5 +63,5 @@ def run(args: argparse.Namespace) -> int:
     from dsdplab.bench.engines import bench_engines, engines_text
 
     found = bench_engines(args.models, args.rounds, args.threads, (FOUR,) if args.four_bits else (FOUR, SIXTEEN))
-    print(json.dumps(found) if args.json else engines_text(found))
+    print_report(args, found, engines_text)
     return 0

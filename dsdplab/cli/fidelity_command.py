@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import argparse
-import json
 import math
 from pathlib import Path
 from typing import Any
 
+from dsdplab.cli._report import print_report
 from reference_nodes.cli.options import UsageError, add_command, add_json, count, read_prompts
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.text.usual_prompts import USUAL
@@ -110,5 +110,5 @@ def run(args: argparse.Namespace) -> int:
             report = bench_fidelity_vllm(args, prompts, logs)
         else:
             report = run_trio(bench_fidelity, args, prompts, logs)
-    print(json.dumps(report) if args.json else fidelity_text(report))
+    print_report(args, report, fidelity_text)
     return 0

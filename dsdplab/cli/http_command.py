@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import argparse
-import json
 from pathlib import Path
 from typing import Any
 
+from dsdplab.cli._report import print_report
 from dsdplab.cli.fidelity_command import several
 from reference_nodes.cli.options import add_command, add_json, count, read_prompts
 from reference_nodes.cli.runner import run_trio
@@ -59,5 +59,5 @@ def run(args: argparse.Namespace) -> int:
     ensure_model(args.model)
     with log_directory(None) as logs:
         report = run_trio(bench_http, args, prompts, logs)
-    print(json.dumps(report) if args.json else http_text(report))
+    print_report(args, report, http_text)
     return 0

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import argparse
-import json
 from typing import Any
 
+from dsdplab.cli._report import print_report
 from reference_nodes.cli.options import UsageError, add_command, add_compute, add_json, compute_of, count
 
 
@@ -38,6 +38,6 @@ def run(args: argparse.Namespace) -> int:
     if unknown := [name for name in names if name not in NAMES]:
         raise UsageError(f"--only {','.join(unknown)}: there are {', '.join(NAMES)}")
     found = bench_models(names, args.tokens, compute_of(args))
-    print(json.dumps(found) if args.json else models_text(found))
+    print_report(args, found, models_text)
     broken = [item for item in found["models"] if item["promised"] and item["identical"] < item["positions"]]
     return 1 if broken else 0

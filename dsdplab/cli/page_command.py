@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import argparse
-import json
 from typing import Any
 
+from dsdplab.cli._report import print_report
 from reference_nodes.cli.options import add_command, add_json, count
 from reference_nodes.cli.runner import run_trio
 
@@ -31,5 +31,5 @@ def run(args: argparse.Namespace) -> int:
     from dsdplab.bench.page import bench_page, page_text
 
     report = run_trio(bench_page, args.words, args.repeat)
-    print(json.dumps(report) if args.json else page_text(report))
+    print_report(args, report, page_text)
     return 0

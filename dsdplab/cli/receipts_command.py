@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import argparse
-import json
 from typing import Any
 
+from dsdplab.cli._report import print_report
 from reference_nodes.cli.options import add_command, add_json, count
 from reference_nodes.cli.runner import run_trio
 
@@ -44,6 +44,6 @@ def run(args: argparse.Namespace) -> int:
     ensure_model(args.model)
     with log_directory(None) as logs:
         report = run_trio(bench_receipts, args, logs)
-    print(json.dumps(report) if args.json else receipts_text(report))
+    print_report(args, report, receipts_text)
     missed = any(counts["found"] < counts["tried"] for counts in report["tries"].values())
     return 1 if missed or report["same_fraction"] < 1 else 0

@@ -1,25 +1,37 @@
-"""``dsdp bench speed``: all on this machine, or each node on one of its own (``--apart``)."""
+"""``dsdp bench speed``: against other engines, live with ``dsdp up``, on a running cluster, or simulated apart."""
 
 from __future__ import annotations
 
 import argparse
-import json
 import math
+import shutil
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from dsdplab.cli._report import print_report
 from dsdplab.cli.fidelity_command import delays
-from reference_nodes.cli.options import Prompt, UsageError, add_command, add_json, count, read_prompts
+from reference_nodes.cli.options import (
+    Prompt,
+    UsageError,
+    add_command,
+    add_json,
+    add_network,
+    add_node,
+    count,
+    read_prompts,
+)
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.text.usual_prompts import questions
 
+MODEL = "smollm2"
 PROMPTS = 10
 PROMPTS_TOGETHER = 12
 TEMPERATURE = 0.7
 TOKENS = 64
 DRAFTERS = "2"
 TOKENS_APART = 96
+LEADER_TIMEOUT_S = 10.0
 APART_ONLY = ("rtt", "layers_times", "measure_nodes", "temperature", "remember")
 
 
@@ -31,22 +43,38 @@ def add(kinds: Any) -> None:
         "tokens per second with and without drafters, beside transformers and llama.cpp",
         "For each prompt, in turn: the target alone (its backend, and through DSDP), DSDP with one and with two "
         "drafters over loopback TLS, transformers plain, with prompt lookup, and with our draft as assistant, and "
-        "llama.cpp plain and with its own kinds of drafts. One thread per process; llama.cpp takes as many as it is "
-        "fastest with. --apart measures decoding as if each node had a machine of its own: real models take turns in "
-        "this process, and each forward moves its own machine's clock by what it took.",
+        "llama.cpp plain and with its own kinds of drafts. The target and transformers use all cores, and llama.cpp "
+        "as many as it is fastest with. --live and --cluster time real nodes against the target alone. --apart "
+        "simulates a machine for each node: real models take turns in this process, and each forward pass advances "
+        "its own machine's clock.",
         "dsdp bench speed\n"
+        "dsdp bench speed --live\n"
+        "dsdp bench speed --cluster\n"
         "dsdp bench speed --prompts questions.jsonl --max-prompts 20 --json\n"
         "dsdp bench speed --apart --drafters smollm2:q4,ngram --rtt 0.5 40\n"
         "dsdp bench speed --apart --layers-times 5 --max-prompts 4",
     )
     add_questions(speed, DRAFTERS, None)
     speed.add_argument(
-        "--transformers-threads", type=count(1, 1025), metavar="N", help="threads for transformers (default: 1)"
+        "--transformers-threads", type=count(1, 1025), metavar="N", help="threads for transformers (default: all)"
     )
     speed.add_argument(
         "--tuning", action="store_true", help="ask the half of the usual questions that is for tuning, not for figures"
     )
     speed.add_argument("--no-llamacpp", action="store_true", help="leave llama.cpp out")
+    live = speed.add_argument_group("wall-clock speed of real nodes")
+    live.add_argument(
+        "--live",
+        action="store_true",
+        help="start `dsdp up` on all cores, on half of them, and as two machines, and compare with the target alone",
+    )
+    live.add_argument("--against", metavar="PROGRAM", help="with --live: also measure this other `dsdp` program")
+    live.add_argument(
+        "--cluster", action="store_true", help="measure your running cluster, in about three minutes, and print a table"
+    )
+    add_node(speed, client=True)
+    add_network(speed)
+    speed.set_defaults(model=None)
     apart = speed.add_argument_group("each node on a machine of its own")
     apart.add_argument("--apart", action="store_true", help="measure that, instead of all nodes on this machine")
     apart.add_argument(
@@ -99,7 +127,7 @@ def add_questions(parser: argparse.ArgumentParser, drafters: str, tokens: int | 
     parser.add_argument(
         "--max-tokens", type=count(1), default=tokens, metavar="N", help=f"of each answer (default: {usual}{apart})"
     )
-    parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target (default: %(default)s)")
+    parser.add_argument("--model", "-m", default=MODEL, metavar="MODEL", help=f"target (default: {MODEL})")
     parser.add_argument(
         "--drafters",
         default=None if tokens is None else drafters,
@@ -149,6 +177,7 @@ def asked(args: argparse.Namespace, usual: int) -> list[Prompt]:
 def run(args: argparse.Namespace) -> int:
     from reference_nodes.cli.demo_command import ensure_model
 
+    _check_mode(args)
     if not args.apart:
         for name in APART_ONLY:
             if getattr(args, name):
@@ -160,21 +189,69 @@ def run(args: argparse.Namespace) -> int:
     usual = 0 if args.apart else PROMPTS_TOGETHER
     limit = usual if args.max_prompts is None else args.max_prompts
     given = read_prompts(args.prompts, limit) if args.prompts else []
+    if args.cluster:
+        return run_trio(_cluster, args, given, limit)
+    args.model = args.model or MODEL
     ensure_model(args.model)
     prompts = given or mix(args, limit)
+    if args.live:
+        return _live(args, prompts)
     return _apart(args, prompts) if args.apart else _together(args, prompts)
+
+
+def _check_mode(args: argparse.Namespace) -> None:
+    """Raise UsageError for options that the chosen kind of measurement would ignore."""
+    if args.live + args.cluster + args.apart > 1:
+        raise UsageError("choose one of --live, --cluster and --apart")
+    if (args.live or args.cluster) and (args.drafters or args.transformers_threads):
+        raise UsageError("--live and --cluster use the nodes' settings; omit --drafters and --transformers-threads")
+    if not args.cluster and (args.peer or args.interface or args.home or args.name or args.no_mdns):
+        raise UsageError("--peer, --interface, --no-mdns, --home and --name select a running cluster; add --cluster")
+    if args.against and not (args.live and shutil.which(args.against)):
+        raise UsageError("--against needs --live, and the path of another version's `dsdp` program")
+
+
+def _live(args: argparse.Namespace, prompts: list[Prompt]) -> int:
+    from dsdplab.bench._live import bench_live, live_text
+    from dsdplab.bench.cluster import contracts
+    from reference_nodes.cli.demo_command import log_directory
+    from reference_nodes.text.vocabulary import Vocabulary
+
+    asked = contracts(Vocabulary(args.model), prompts, args.max_tokens or TOKENS, 0.0, 0)
+    with log_directory(None) as folder:
+        report = run_trio(bench_live, args.model, asked, folder, args.against)
+    print_report(args, report, live_text)
+    return 0 if report["identical"] else 1
+
+
+async def _cluster(args: argparse.Namespace, given: list[Prompt], limit: int) -> int:
+    from dsdplab.bench._live import bench_cluster, live_text
+    from dsdplab.bench._mix import KEPT_OUT, TUNING
+    from dsdplab.bench.cluster import contracts
+    from reference_nodes.cli.leader import open_leader
+
+    prompts = given or (TUNING if args.tuning else KEPT_OUT).prompts()[: limit or None]
+    args.commit, args.wait, args.quiet = "solo", LEADER_TIMEOUT_S, False
+    async with open_leader(args) as leader:
+        name = leader.vocabulary.name if args.model or leader.vocabulary.name in leader.offered else ""
+        asked = contracts(leader.vocabulary, prompts, args.max_tokens or TOKENS, 0.0, 0)
+        asked = [replace(each, model=name) for each in asked]
+        report = await bench_cluster(leader, asked, args.max_prompts is not None)
+    print_report(args, report, live_text)
+    return 0 if report["identical"] else 1
 
 
 def _together(args: argparse.Namespace, prompts: list[Prompt]) -> int:
     from dsdplab.bench.speed import bench_speed, speed_text
+    from dsdpmodels.cores import usual_threads
     from reference_nodes.cli.demo_command import log_directory
 
     args.max_tokens = args.max_tokens or TOKENS
     args.drafters = args.drafters or DRAFTERS
-    args.transformers_threads = args.transformers_threads or 1
+    args.transformers_threads = args.transformers_threads or usual_threads()
     with log_directory(None) as logs:
         report = run_trio(bench_speed, args, prompts, logs)
-    print(json.dumps(report) if args.json else speed_text(report))
+    print_report(args, report, speed_text)
     return 0
 
 
@@ -211,7 +288,7 @@ def _apart(args: argparse.Namespace, prompts: list[Prompt]) -> int:
         report = bench_apart(plan, prompts, progress)
     finally:
         progress.finish()
-    print(json.dumps(report) if args.json else apart_text(report))
+    print_report(args, report, apart_text)
     if differing(report):
         say(differing(report))
     return 0 if report["identical"] else 1

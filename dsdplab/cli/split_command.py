@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import argparse
-import json
 from pathlib import Path
 from typing import Any
 
 from dsdplab.bench.spread import spread_text
+from dsdplab.cli._report import print_report
 from dsdplab.cli.fidelity_command import delays
 from reference_nodes.cli.options import add_command, add_json, count, counts
 from reference_nodes.cli.output import Progress, table
@@ -76,7 +76,7 @@ def run(args: argparse.Namespace) -> int:
         report = bench_split(plan, questions(args.max_prompts), progress)
     finally:
         progress.finish()
-    print(json.dumps(report) if args.json else split_text(report))
+    print_report(args, report, split_text)
     return 0 if report["identical_fraction"] == 1.0 else 1
 
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import argparse
-import json
 from typing import Any
 
+from dsdplab.cli._report import print_report
 from reference_nodes.cli.options import add_command, add_json, count, counts
 
 
@@ -48,5 +48,5 @@ def run(args: argparse.Namespace) -> int:
 
     ensure_model(args.model)
     report = bench_state(args)
-    print(json.dumps(report) if args.json else state_text(report))
+    print_report(args, report, state_text)
     return 0 if report["logits_equal"] == 1.0 else 1

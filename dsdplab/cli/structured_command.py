@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import argparse
-import json
 from typing import Any
 
+from dsdplab.cli._report import print_report
 from reference_nodes.cli.options import add_command, add_json, count
 from reference_nodes.cli.runner import run_trio
 
@@ -51,5 +51,5 @@ def run(args: argparse.Namespace) -> int:
     ensure_model(args.model)
     with log_directory(None) as logs:
         report = run_trio(bench_structured, args, logs)
-    print(json.dumps(report) if args.json else structured_text(report))
+    print_report(args, report, structured_text)
     return 0 if report["valid_fraction"] == report["identical_fraction"] == 1.0 else 1

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import argparse
-import json
 from collections.abc import Callable
 from typing import Any
 
+from dsdplab.cli._report import print_report
 from reference_nodes.cli.options import add_command, add_json, count, counts
 from reference_nodes.cli.runner import run_trio
 
@@ -70,5 +70,5 @@ def run(args: argparse.Namespace) -> int:
     ensure_model(args.model)
     with log_directory(None) as logs:
         report = run_trio(bench_takeover, args, logs)
-    print(json.dumps(report) if args.json else takeover_text(report))
+    print_report(args, report, takeover_text)
     return 1 if any(cell[key] for cell in report["cells"] for key in ("lost", "repeated", "changed", "failures")) else 0

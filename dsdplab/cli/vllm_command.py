@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import argparse
-import json
 from pathlib import Path
 from typing import Any
 
 from dsdplab.cli import speed_command
+from dsdplab.cli._report import print_report
 from reference_nodes.cli.options import add_command, add_json, count, counts
 
 PROMPTS = 6
@@ -62,5 +62,5 @@ def run(args: argparse.Namespace) -> int:
     ensure_model(args.model)
     with log_directory(None) as logs:
         report = bench_vllm(args, prompts, logs)
-    print(json.dumps(report) if args.json else vllm_text(report))
+    print_report(args, report, vllm_text)
     return 0 if report["identical_fraction"] == 1.0 else 1

@@ -138,7 +138,7 @@ def members_for(model: str, drafters: Sequence[str], kind: str = "drafter") -> l
 
 
 def threads_each(drafters: Sequence[Member]) -> int | None:
-    """With how many threads a target and drafters on one machine share its cores; None: only the target computes."""
+    """Return the threads for each drafter on the target's machine; None if no drafter has a model to compute."""
     models = [member for member in drafters if member.options[-1].partition(":")[0] not in ("ngram", "tm-1")]
     return max(1, usual_threads() // (1 + len(models))) if models else None
 
@@ -193,8 +193,9 @@ async def open_local(
         say(f"starting the target {model} and {len(leaders) + len(drafters)} more")
         roles = ("--roles", "leader,verifier", "--model", model)
         share = cores_each(drafters)
-        options = (*roles, "--host", LOOPBACK, *share, *target_options, *network)
-        target = await children.start(TARGET, *options, shares=bool(share))
+        options = (*roles, "--host", LOOPBACK, *target_options, *network)
+        # The target keeps all cores, so that a run without drafts is the best that this machine can do.
+        target = await children.start(TARGET, *options, shares=False)
         leading, drafting = [target], []
 
         async def start(member: Member, known: Sequence[Child]) -> Child:

@@ -1,0 +1,104 @@
+"""Start ``dsdp up`` as a user would, with each "machine" a process that has its own cores and an empty home."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import psutil
+import trio
+
+from dsdpmodels.cores import usable_processors, usual_threads
+from dsdproto.identity import parse_node_id
+from dsdproto.registry import Role
+from dsdpsystem._processes import APART, kill_all
+from dsdpsystem._processors import physical_cores
+from reference_nodes.cli.network import LOOPBACK
+from reference_nodes.cli.processes import ChildFailed, tail
+from reference_nodes.node import Node, NodeConfig, open_node
+from reference_nodes.paths import CLIENT_NAME, home, models_dir
+from reference_nodes.trust import load_identity
+
+DSDP = (sys.executable, "-m", "reference_nodes.cli.main")
+START_TIMEOUT_S = 1800.0
+POLL_S = 0.1
+
+
+def cores() -> list[int]:
+    """Return one processor of each core that a node would use."""
+    chosen: list[int] = []
+    for processor in sorted(usable_processors()):
+        if physical_cores(frozenset([*chosen, processor])) > len(chosen):
+            chosen.append(processor)
+    return chosen[: usual_threads()]
+
+
+@asynccontextmanager
+async def open_up_cluster(
+    folder: Path, machines: Sequence[Sequence[int]], options: Sequence[str], program: Sequence[str] = DSDP
+) -> AsyncIterator[tuple[Node, bytes]]:
+    """Yield a client and the first machine's node id. Raises ChildFailed.
+
+    :param machines: the processors of each; at most two machines.
+    :param options: for the first machine. The second gets only the token.
+    """
+    async with AsyncExitStack() as stack:
+        first = await stack.enter_async_context(_up(folder / "first", machines[0], [*program, "up", *options]))
+        ready = await _event(*first, "ready")
+        for processors in machines[1:]:
+            command = [*program, "up", (await _event(*first, "token"))["token"]]
+            await _event(*await stack.enter_async_context(_up(folder / "second", processors, command)), "ready")
+        identity, address = load_identity(folder / "first", CLIENT_NAME), f"{LOOPBACK}:{ready['port']}"
+        config = NodeConfig(roles=(Role.CLIENT,), identity=identity, host=None, peers=(address,))
+        yield await stack.enter_async_context(open_node(config)), parse_node_id(ready["node"])
+
+
+@asynccontextmanager
+async def _up(folder: Path, processors: Sequence[int], command: list[str]) -> AsyncIterator[tuple[trio.Process, Path]]:
+    folder.mkdir(parents=True)
+    models_dir(home()).mkdir(parents=True, exist_ok=True)
+    models_dir(folder).symlink_to(models_dir(home()), target_is_directory=True)
+    command = [*command, "--interface", LOOPBACK, "--port", str(_free_ports()), "--no-mdns", "--no-http", "--json"]
+    environment = os.environ | {"DSDP_HOME": str(folder), "OMP_NUM_THREADS": str(len(processors))}
+    environment.pop("DSDP_TOKEN", None)  # It would make the node join the user's real cluster.
+    log = folder.with_suffix(".log")
+    with log.open("wb") as file:
+        process = await trio.lowlevel.open_process(
+            command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, env=environment, **APART
+        )
+    try:
+        with suppress(AttributeError, psutil.NoSuchProcess):  # macOS cannot pin a process.
+            psutil.Process(process.pid).cpu_affinity(list(processors))
+        yield process, log
+    finally:
+        kill_all(process.pid)
+        with trio.CancelScope(shield=True):
+            await process.wait()
+
+
+async def _event(process: trio.Process, log: Path, name: str) -> dict[str, Any]:
+    with trio.move_on_after(START_TIMEOUT_S):
+        while process.poll() is None:
+            for line in log.read_bytes().split(b"\n")[:-1]:
+                if line.startswith(b'{"event": "%s"' % name.encode()):
+                    return dict(json.loads(line))
+            await trio.sleep(POLL_S)
+    raise ChildFailed(f"`dsdp up` did not start. The end of its log ({log}):\n{tail(log)}")
+
+
+def _free_ports() -> int:
+    """Return the first of three consecutive free ports, which is what ``dsdp up`` listens on."""
+    while True:
+        with ExitStack() as stack:
+            port: int = stack.enter_context(socket.create_server((LOOPBACK, 0))).getsockname()[1]
+            with suppress(OSError, OverflowError):
+                for offset in (1, 2):
+                    stack.enter_context(socket.create_server((LOOPBACK, port + offset)))
+                return port
