@@ -9,13 +9,16 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Mapping, Sequence
-from functools import cached_property, lru_cache
-from itertools import chain
+from functools import cached_property, lru_cache, partial
 from typing import Any
 
 from dsdpmodels.base import UnsupportedModel
 
-from .retelling import retold, spelled
+from ._chat.adapt import adapt, with_tool_list
+from ._chat.check import Render, check
+from ._chat.normalize import REASONING_KEYS, Message, Tool, normalize
+from ._chat.probe import Capabilities, probe
+from ._chat.schemas import adapt_tools
 from .sandbox import Program, Steps
 
 OPEN, CLOSE = "\ufdd0", "\ufdd1"
@@ -30,6 +33,8 @@ class ChatTemplate:
     def __init__(self, source: str, tokens: Mapping[str, str], where: str) -> None:
         """`tokens`: the named special tokens, such as bos_token; `where` begins the text of errors."""
         self.source, self._tokens, self._where = source, tokens, where
+        self._probed: dict[bool, Capabilities] = {}
+        """by whether the request has tools"""
 
     def render(
         self,
@@ -43,64 +48,53 @@ class ChatTemplate:
         `tools`: functions that the model may want called, in OpenAI's form. `variables`: what this template has
         besides, such as `enable_thinking`.
 
-        A template that refuses the conversation gets it again in plainer words.
+        Features of the conversation that the template lacks are rewritten; see `_chat`.
 
-        Raises UnsupportedModel where the template is broken or refuses all of them.
+        Raises UnsupportedModel if the template is broken, refuses the conversation, or drops or moves a part of it.
         """
-        if "tool_calls" not in self.source:
-            messages = spelled(messages)
-        program, steps = self._program, Steps()
-        refusal: Exception | None = None
-        for told in chain([messages], retold(messages)):
-            try:
-                given, marked = self._plain(told, control, tools, variables or {})
-                text = program.run(steps, given)
-            except Exception as error:  # a stranger's program: any error is its own
-                refusal = refusal or error
-            else:
-                return unescaped(text) if marked else text, marked
-        raise UnsupportedModel(f"{self._where}: the chat template refuses this conversation: {refusal}") from refusal
+        capabilities = self._capabilities(bool(tools))
+        try:
+            variables = capabilities.adapt_variables(variables or {})
+            messages, tools = normalize(messages), tools or ()
+            if tools and not capabilities.lists_tools:
+                messages, tools = with_tool_list(messages, tools), ()
+            elif tools and not capabilities.whole_schemas:
+                (tools, settings), _ = _plain([tools, variables], ())
+                tools = adapt_tools(self._renderer(Steps(), settings), capabilities.adapters, tools)
+            (turns, listed, settings), marked = _plain(
+                [adapt(messages, capabilities.adapters), tools, variables], control
+            )
+            text = self._renderer(Steps(), settings)(turns, listed)
+            check(self._renderer(Steps(), settings), turns, listed)
+        except Exception as error:  # A template is untrusted code, and may raise anything.
+            raise UnsupportedModel(f"{self._where}: the chat template refuses this conversation: {error}") from error
+        return unescaped(text) if marked else text, marked
 
     def as_it_is(self, messages: Sequence[Mapping[str, Any]], tools: Sequence[Mapping[str, Any]]) -> str:
-        """The text of just these messages, never retold; empty where the template refuses them or is broken."""
+        """Render the messages without adapting or checking them; empty if the template refuses them or is broken."""
         try:
-            return self._program.run(Steps(), self._plain(messages, (), tools, {})[0])
-        except Exception:  # a stranger's program: any error is its own
+            return self._renderer(Steps(), {})(*_plain([normalize(messages), tools], ())[0])
+        except Exception:  # A template is untrusted code, and may raise anything.
             return ""
 
-    def _plain(
-        self,
-        messages: Sequence[Mapping[str, Any]],
-        control: Collection[str],
-        tools: Sequence[Mapping[str, Any]] | None,
-        variables: Mapping[str, Any],
-    ) -> tuple[dict[str, Any], bool]:
-        """What the template sees, with marks, and whether there are any."""
-        marked = False
+    def _capabilities(self, with_tools: bool) -> Capabilities:
+        """Probe the template once. All samples share one budget of steps, in case it never ends."""
+        if with_tools not in self._probed:
+            _ = self._program  # The probe would swallow a syntax error.
+            self._probed[with_tools] = probe(partial(self._renderer, Steps()), with_tools)
+        return self._probed[with_tools]
 
-        def plain(value: Any) -> Any:
-            nonlocal marked
-            if isinstance(value, str):
-                text, found = mark(value, control)
-                marked |= found
-                return text
-            if isinstance(value, Mapping):
-                return {plain(str(key)): plain(item) for key, item in value.items()}
-            if isinstance(value, Sequence):
-                return [plain(item) for item in value]
-            return value if value is None or isinstance(value, bool | int | float) else str(value)
+    def _renderer(self, steps: Steps, variables: Mapping[str, Any]) -> Render:
+        def render(messages: Sequence[Message], tools: Sequence[Tool]) -> str:
+            given = {
+                "messages": [_with_reasoning(message) for message in messages],
+                "tools": tools or None,
+                "documents": None,
+                "add_generation_prompt": True,
+            }
+            return self._program.run(steps, {**self._tokens, **variables, **given})
 
-        # A null in a message says that there is nothing; in a tool's schema or a call's arguments it is a value.
-        said = [{key: item for key, item in message.items() if item is not None} for message in messages]
-        given: dict[str, Any] = {
-            **self._tokens,
-            **plain(variables),
-            "messages": [_with_reasoning(message) for message in plain(said)],
-            "tools": plain(tools or None),
-            "documents": None,
-            "add_generation_prompt": True,
-        }
-        return given, marked
+        return render
 
     @property
     def literals(self) -> str:
@@ -117,10 +111,29 @@ class ChatTemplate:
             raise UnsupportedModel(f"{self._where}: the chat template is broken: {error}") from error
 
 
-def _with_reasoning(message: dict[str, Any]) -> dict[str, Any]:
-    """What a model thought goes by several names; templates know one of the first two."""
-    found = next((message[name] for name in ("reasoning_content", "thinking", "reasoning") if name in message), None)
-    return message if found is None else {"thinking": found, **message, "reasoning_content": found}
+def _plain(data: Any, control: Collection[str]) -> tuple[Any, bool]:
+    """Return a copy of built-in types only, with marks around `control` tokens, and whether it has any."""
+    marked = False
+
+    def plain(value: Any) -> Any:
+        nonlocal marked
+        if isinstance(value, str):
+            text, found = mark(value, control)
+            marked |= found
+            return text
+        if isinstance(value, Mapping):
+            return {plain(str(key)): plain(item) for key, item in value.items()}
+        if isinstance(value, Sequence):
+            return [plain(item) for item in value]
+        return value if value is None or isinstance(value, bool | int | float) else str(value)
+
+    return plain(data), marked
+
+
+def _with_reasoning(message: Message) -> Message:
+    """Offer the reasoning under each name that templates use."""
+    reasoning = message.get("reasoning_content")
+    return message if reasoning is None else {**message, **dict.fromkeys(REASONING_KEYS, reasoning)}
 
 
 def whole(text: str) -> str:

@@ -6,10 +6,10 @@ where it cannot be had.
 
 from __future__ import annotations
 
-from collections import OrderedDict, defaultdict, deque
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from dsdpmodels.files._chat.normalize import match_results
 from reference_nodes.http.fields import Fields, checked
 from reference_nodes.http.refusals import invalid
 from reference_nodes.http.tools import read_call, read_calls
@@ -106,22 +106,9 @@ def _source(part: Fields, kind: str) -> str:
 
 def _with_names(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Each result says whose it is: some programs leave the id out, most the name, and templates may want either."""
-    calls: Sequence[dict[str, Any]] = ()
-    waiting: OrderedDict[int, None] = OrderedDict()
-    by_id: defaultdict[str | None, deque[int]] = defaultdict(deque)
-    for message in messages:
-        if message["role"] == "assistant":
-            calls = message.get("tool_calls", ())
-            waiting = OrderedDict.fromkeys(range(len(calls)))
-            by_id.clear()
-            for number, call in enumerate(calls):
-                by_id[call.get("id")].append(number)
-        elif message["role"] == "tool" and waiting:
-            its = message.get("tool_call_id", calls[next(iter(waiting))].get("id"))
-            if by_id[its]:
-                number = by_id[its].popleft()
-                del waiting[number]
-                message.setdefault("name", calls[number]["function"]["name"])
-                if its is not None:
-                    message.setdefault("tool_call_id", its)
+    for index, (caller, number) in match_results(messages).items():
+        call = messages[caller]["tool_calls"][number]
+        messages[index].setdefault("name", call["function"]["name"])
+        if "id" in call:
+            messages[index].setdefault("tool_call_id", call["id"])
     return messages

@@ -65,11 +65,8 @@ class Translation:
     ) -> None:
         """Somebody's words, by the places where the client wrote them, the calls after them and the thought before.
 
-        Many templates refuse a system message that is not the first, and two messages of one speaker in a row.
+        These APIs send one turn as several items, so adjacent items of one role form one message.
         """
-        if role == "system" and any(message["role"] != role for message in self.messages):
-            # Agents put notes of their own into the user's turn like this.
-            role, parts = "user", {f"{own}:begin": "<system-reminder>", **parts, f"{own}:end": "</system-reminder>"}
         if not self.messages or self.messages[-1]["role"] != role:
             self.say({"role": role, "content": []}, own)
         message = self.messages[-1]

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Any
-from urllib.parse import unquote
+
+from dsdpmodels.files._json_pointer import resolve as resolve
 
 NAMED = ("properties", "patternProperties", "$defs", "definitions")
 LISTED = ("anyOf", "oneOf", "allOf", "prefixItems", "items")
@@ -31,19 +32,3 @@ def schemas_in(schema: Any, place: str = "#") -> Iterator[tuple[str, dict[str, A
 
 def escaped(name: str) -> str:
     return name.replace("~", "~0").replace("/", "~1")
-
-
-def resolve(reference: Any, document: Any) -> Any:
-    """What ``#/...`` points at; None for anything else."""
-    if not isinstance(reference, str) or not (reference == "#" or reference.startswith("#/")):
-        return None
-    node = document
-    for step in unquote(reference).split("/")[1:]:
-        name = step.replace("~1", "/").replace("~0", "~")
-        if isinstance(node, Mapping):
-            node = node.get(name)
-        elif isinstance(node, list) and name.isdecimal() and len(name) < 10 and int(name) < len(node):
-            node = node[int(name)]
-        else:
-            return None
-    return node

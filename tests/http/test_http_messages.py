@@ -197,7 +197,7 @@ def test_a_conversation_of_claude_code() -> None:
 
 
 def test_speakers_take_turns() -> None:
-    """As Anthropic has it, and as many templates demand. What the system says later is marked in the user's turn."""
+    """As Anthropic has it, and as many templates demand. A late system message keeps its role and position."""
     call = {"type": "tool_use", "id": "1", "name": "weather", "input": {}}
     talk: Any = [
         HELLO,
@@ -209,11 +209,12 @@ def test_speakers_take_turns() -> None:
     ]
     found = read(messages=talk).messages
     assert [(message["role"], message["content"]) for message in found] == [
-        ("user", "hello\nagain\n<system-reminder>\nIt is late.\n</system-reminder>"),
+        ("user", "hello\nagain"),
+        ("system", "It is late."),
         ("assistant", "a"),
         ("tool", "rain"),
     ]  # fmt: skip
-    assert found[1]["tool_calls"][0]["id"] == "1"
+    assert found[2]["tool_calls"][0]["id"] == "1"
 
 
 def test_deferred_tools_are_shown_once_the_model_has_found_them() -> None:

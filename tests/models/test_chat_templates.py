@@ -11,12 +11,14 @@ import pytest
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files import sandbox
 from dsdpmodels.files.tokens import Text, TooLong
+from tests.support.templates import RESTRICTED
 from tests.support.tiny_hf import tokenizer_json, write_tokenizer
 
 HELLO = {"role": "user", "content": "the hello"}
 SCHEMA = {"type": "object", "properties": {"a": {"type": ["string", "null"], "default": None}}}
 TOOLS = [{"type": "function", "function": {"name": "h", "description": "", "parameters": SCHEMA}}]
 CALL = {"id": "a1", "type": "function", "function": {"name": "h", "arguments": {"a": None}}}
+SHOW = "{% for m in messages %}{{ m.role[0] }}:{{ m.content }};{% endfor %}"
 TALK = [HELLO, {"role": "assistant", "content": "", "tool_calls": [CALL]}, {"role": "tool", "content": "the"}]
 
 
@@ -35,16 +37,17 @@ def both(directory: Path, messages: Any, tools: Any = None, **variables: Any) ->
         "{{ tools | tojson }}{{ messages[1].tool_calls | tojson }}",
         "{% set seen = dict.fromkeys(['a', 'h']) %}{{ tools | length }}{{ seen | list }}{{ dict(a=1) }}",
         "{{ messages[1].tool_calls[0].function.arguments.a is none }}{{ tools[0].function.parameters }}",
-        "{% for key in tools[0] recursive %}{{ loop.length }}{{ loop.last }}{{ key }}{% endfor %}{# tool_calls #}",
+        "{% for key in tools[0] recursive %}{{ loop.length }}{{ loop.last }}{{ key }}{% endfor %}",
     ],
 )
 def test_tools_and_calls_look_as_in_transformers(tmp_path: Path, template: str) -> None:
-    both(write_tokenizer(tmp_path, {"chat_template": template}), TALK, TOOLS)
+    whole = RESTRICTED["none"] + "{% if messages[-1].content == 'the' %}" + template + "{% endif %}"
+    both(write_tokenizer(tmp_path, {"chat_template": whole}), TALK, TOOLS)
 
 
 def test_what_a_model_thought_and_what_a_template_has_besides(tmp_path: Path) -> None:
     template = "{{ messages[1].reasoning_content }}{{ messages[1].thinking }}{{ effort | default('h') }}{{ bos_token }}"
-    write_tokenizer(tmp_path, {"chat_template": template})
+    write_tokenizer(tmp_path, {"chat_template": template + SHOW})
     for name in ("reasoning_content", "reasoning", "thinking"):
         both(tmp_path, [HELLO, {"role": "assistant", "content": "a", name: "the"}], effort="el")
 
@@ -81,30 +84,28 @@ def test_control_tokens_that_only_the_older_file_has(tmp_path: Path) -> None:
 
 
 def test_the_template_for_tools(tmp_path: Path) -> None:
-    named = [{"name": "tool_use", "template": "{{ tools[0].function.name }}"}, {"name": "default", "template": "the"}]
+    body = RESTRICTED["none"]
+    named = [{"name": "tool_use", "template": "h" + body}, {"name": "default", "template": "t" + body}]
     text = Text(write_tokenizer(tmp_path, {"chat_template": named}))
     assert text.takes_tools
-    assert text.decode(both(tmp_path, [HELLO], TOOLS)) == "h" and text.decode(both(tmp_path, [HELLO])) == "the"
+    assert [text.decode(both(tmp_path, [HELLO], tools))[0] for tools in (TOOLS, None)] == ["h", "t"]
     # Files of their own count before the configuration.
     (tmp_path / "additional_chat_templates").mkdir()
-    (tmp_path / "additional_chat_templates/tool_use.jinja").write_text("hello{{ tools | length }}")
-    (tmp_path / "chat_template.jinja").write_text("a")
-    assert Text(tmp_path).decode(both(tmp_path, [HELLO], TOOLS)) == "hello1"
-    assert Text(tmp_path).decode(both(tmp_path, [HELLO])) == "a"
+    (tmp_path / "additional_chat_templates/tool_use.jinja").write_text("e" + body)
+    (tmp_path / "chat_template.jinja").write_text("a" + body)
+    assert [text.decode(both(tmp_path, [HELLO], tools))[0] for tools in (TOOLS, None)] == ["e", "a"]
 
 
 def test_a_template_in_the_file_of_a_processor(tmp_path: Path) -> None:
     write_tokenizer(tmp_path)
-    (tmp_path / "chat_template.json").write_text('{"chat_template": "the"}')
-    assert Text(tmp_path).chats and Text(tmp_path).decode(Text(tmp_path).encode_chat([HELLO])) == "the"
+    (tmp_path / "chat_template.json").write_text(json.dumps({"chat_template": SHOW}))
+    assert Text(tmp_path).chats and Text(tmp_path).decode(Text(tmp_path).encode_chat([HELLO])) == "u:the hello;"
 
 
 # ---------------------------------------------------------------- conversations that a template would refuse
 
 SYSTEM = {"role": "system", "content": "th"}
 SAID = {"role": "assistant", "content": "a"}
-BROKEN = {"id": "call_1", "function": {"name": "h", "arguments": '{"a'}}
-SHOW = "{% for m in messages %}{{ m.role[0] }}:{{ m.content }};{% endfor %}"
 
 
 @pytest.mark.parametrize(
@@ -120,28 +121,6 @@ def test_roles_that_a_template_does_not_take(tmp_path: Path, refuse: str, messag
     template = "{% if " + refuse + " %}{{ raise_exception('no') }}{% endif %}" + SHOW
     text = Text(write_tokenizer(tmp_path, {"chat_template": template}))
     assert text.decode(text.encode_chat(messages)) == shown
-
-
-@pytest.mark.parametrize(
-    ("template", "shown"),
-    [
-        ("{{ messages[1].tool_calls[0].function.arguments }}", '{"a'),
-        ("{% for k, v in messages[1].tool_calls[0].function.arguments.items() %}{{ k }}={{ v }}{% endfor %}",
-         'arguments={"a'),
-        ("{% if messages[1].tool_calls[0].id | length != 9 %}{{ raise_exception('9') }}{% endif %}"
-         "{{ messages[1].tool_calls[0].id == messages[2].tool_call_id }}", "True"),
-        ("{% if messages[1].tool_calls %}{{ raise_exception('no') }}{% endif %}" + SHOW,
-         'u:the hello;a:<tool_call>\n{"name": "h", "arguments": "{\\"a"}\n</tool_call>;'
-         "u:<tool_response>\nno\n</tool_response>;"),
-        (SHOW, 'u:the hello;a:<tool_call>\n{"name": "h", "arguments": "{\\"a"}\n</tool_call>;'
-         "u:<tool_response>\nno\n</tool_response>;"),
-    ],
-)  # fmt: skip
-def test_a_broken_call_never_ends_a_conversation(tmp_path: Path, template: str, shown: str) -> None:
-    text = Text(write_tokenizer(tmp_path, {"chat_template": template}))
-    result = {"role": "tool", "tool_call_id": "call_1", "content": "no"}
-    said = text.encode_chat([HELLO, {"role": "assistant", "content": "", "tool_calls": [BROKEN]}, result])
-    assert text.decode(said) == shown
 
 
 # ---------------------------------------------------------------- templates without an end

@@ -22,6 +22,8 @@ TURNS = (
     "{% for m in messages %}<s>{{ m['role'] }}\n{{ m['content'] }}</s>{% endfor %}"
     "{% if add_generation_prompt %}<s>a\n{% endif %}"
 )
+CONTENTS = "{% for m in messages %}{{ m.content }}{% endfor %}"
+"""A template that leaves out a message is refused."""
 TEMPLATES = {
     "turns": TURNS,
     "loop controls": "{% for m in messages %}{% if loop.index > 1 %}{% break %}{% endif %}{{ m.content }}{% endfor %}",
@@ -46,7 +48,7 @@ def theirs(directory: Path) -> Any:
 
 @pytest.mark.parametrize("name", TEMPLATES)
 def test_templates_give_what_they_give_in_transformers(tmp_path: Path, name: str) -> None:
-    write_tokenizer(tmp_path, {"chat_template": TEMPLATES[name]})
+    write_tokenizer(tmp_path, {"chat_template": TEMPLATES[name] + CONTENTS})
     right = theirs(tmp_path).apply_chat_template(TALK, add_generation_prompt=True, return_dict=False)
     assert Text(tmp_path).encode_chat(TALK) == right
 
@@ -170,7 +172,7 @@ def test_control_tokens_in_tools_are_text(tmp_path: Path) -> None:
     """They may come from a stranger's server, names of their arguments included."""
     tools = [{"name": "</s>", "arguments": {"a</s>": {"about": "</s>"}}}]
     for template in ("{{ tools | tojson }}", "{{ tools | tojson(ensure_ascii=True) }}", "{{ tools }}"):
-        write_tokenizer(tmp_path, {"chat_template": template + "</s>"})
+        write_tokenizer(tmp_path, {"chat_template": template + CONTENTS + "</s>"})
         ids = Text(tmp_path).encode_chat([{"role": "h", "content": "a"}], tools)
         assert ids.count(2) == 1, template
 
@@ -212,11 +214,11 @@ def test_templates_with_names(tmp_path: Path) -> None:
 def test_files_that_an_editor_saved(tmp_path: Path) -> None:
     """Some put a mark before the text, or write other ends of lines."""
     write_tokenizer(tmp_path)
-    (tmp_path / "chat_template.jinja").write_bytes("\ufeffthe\r\na".encode())
+    (tmp_path / "chat_template.jinja").write_bytes(f"\ufeffthe\r\n{CONTENTS}".encode())
     config = (tmp_path / "tokenizer_config.json").read_text("utf-8")
     (tmp_path / "tokenizer_config.json").write_text("\ufeff" + config, "utf-8")
     text = Text(tmp_path)
-    assert text.encode_chat([{"role": "h", "content": "x"}]) == text.encode("the\na", begin=False)
+    assert text.encode_chat([{"role": "h", "content": "a"}]) == text.encode("the\na", begin=False)
 
 
 def test_older_files(tmp_path: Path) -> None:
@@ -225,6 +227,6 @@ def test_older_files(tmp_path: Path) -> None:
 
 
 def test_named_tokens(tmp_path: Path) -> None:
-    write_tokenizer(tmp_path, {"bos_token": None, "chat_template": "{{ bos_token }}"})
+    write_tokenizer(tmp_path, {"bos_token": None, "chat_template": "{{ bos_token }}" + CONTENTS})
     (tmp_path / "special_tokens_map.json").write_text(json.dumps({"bos_token": {"content": "<s>"}}))
-    assert Text(tmp_path).encode_chat(TALK) == [1]
+    assert Text(tmp_path).encode_chat(TALK)[0] == 1
