@@ -156,7 +156,10 @@ def reader_for(request: Request, vocabulary: Vocabulary, prompt: Sequence[int]) 
     thoughts = [dialect.thought] if dialect.thought and not (bound and thinking is None) else []
     forms = [dialect.calls] if calls else [] if bound else dialect.forms()
     begun, words = bool(thinking and thoughts), not request.calls.demanded
-    return Reader(thoughts, begun, forms, request.tools, one=request.one_call, words=words)
+    atomic = request.whole_calls or not request.stream
+    return Reader(
+        thoughts, begun, forms, request.tools, one=request.one_call, words=words, lenient=not bound, atomic=atomic
+    )
 
 
 def _pace(name: str, tokens: int, seconds: float) -> dict[str, float]:

@@ -98,3 +98,5 @@ class Request:
     """seconds without a new token after which an interrupted answer of a quorum fails"""
     guest: bytes | None = None
     """node id of the guest who asks; it may draft for the answer"""
+    whole_calls: bool = False
+    """the API sends each tool call in one piece, also in a stream"""

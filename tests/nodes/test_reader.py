@@ -114,20 +114,75 @@ def test_a_call_that_breaks_off_is_no_json() -> None:
         json.loads(call.arguments)
 
 
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("one\n</parameter>", "one"), ("a.txt\n</parameter>", "a.txt"), ("</function>\n", ""), ("<tool_call>\n", ""),
+        ("\n</parameter>\n</function>", ""), ("</parameter>", "</param"), ("</function>", "</func"),
+        ("</parameter>", "</parameter>\n</parameter>"), ("<tool_call>", "<tool_call>\n<tool_call>"),
+        ("</function>", "<parameter=s>\na.txt\n</parameter>\n</function>"),
+    ],
+)  # fmt: skip
+def test_a_call_with_a_damaged_tag_is_recovered(old: str, new: str) -> None:
+    first, second = xml(s="a.txt", any="one"), xml(s="b.txt", any="two")
+    for rest in ("", "\n" + second, "\nDone."):
+        assert read(*f"So.\n{first.replace(old, new)}{rest}") == read(f"So.\n{first}{rest}")
+
+
+@pytest.mark.parametrize(
+    "value", ["<parameter>\n1\n</parameter>\n<b>", "</function>\n</tool_call>\nx", "a <", "x <parameter=s>"]
+)
+def test_tags_within_an_intact_value_stay(value: str) -> None:
+    assert read(*xml(s=value)) == ("", "", [Call("f", json.dumps({"s": value}))])
+
+
+def test_under_a_grammar_nothing_is_recovered() -> None:
+    value = "a\n<parameter=n>\n1"
+    assert read(xml(s=value), lenient=False)[2] == [Call("f", json.dumps({"s": value}))]
+
+
+@pytest.mark.parametrize("said", [xml(s="a", n="b").replace("=n", "=s"), hermes('{"s": a b}')])
+def test_a_malformed_call_is_text_unless_it_is_streamed(said: str) -> None:
+    assert read(*said, atomic=True) == ("", said, [])
+    with pytest.raises(json.JSONDecodeError):
+        json.loads(read(said)[2][0].arguments)
+
+
+def test_a_call_in_a_thought_counts_only_at_the_end_of_an_unclosed_one() -> None:
+    call, delivered = xml(n="1"), [Call("f", '{"n": 1}')]
+    assert read(*f"<think>Hm.{call}\n") == ("Hm.", "", delivered)
+    assert read(*f"<think>{xml(n='2')} No.{call}") == (f"{xml(n='2')} No.", "", delivered)
+    assert read(*f"<think>Hm.{call}</think>Yes.") == (f"Hm.{call}", "Yes.", [])
+    assert read(*f"<think>Hm.{call} Or") == (f"Hm.{call} Or", "", [])
+    assert read(*f"<think>Hm.{call}", cut=True) == (f"Hm.{call}", "", [])
+
+
+def test_harmony_headers_do_not_leak() -> None:
+    thought, final = "<|channel|>analysis<|message|>Hm.<|end|><|start|>assistant", "<|channel|>final<|message|>Yes."
+    for stray in ("<|channel|>commentary to=assistant", "<|channel|>commentary"):
+        assert read(*stray + thought + final) == read(*thought + stray + final) == ("Hm.", "Yes.", [])
+    for tag in ("<|channel|>", "<|message|>", "<|end|>", "<|start|>"):
+        assert read(*(thought + final).replace(tag, "")) == ("Hm.", "Yes.", []), tag
+    call = "<|channel|>commentary to=functions.f <|constrain|>JSON<|message|>{}"
+    assert read(*thought + call) == ("Hm.", "", [Call("f", "{}")])
+
+
 MARKS = sorted({*(mark for form in CALLS for mark in form.marks()), *(each.begin for each in THOUGHTS), "</think>"})
 PARTS = st.sampled_from([*MARKS, *"f{}[](),:=\"'\\\n 1s", '<|"|>', '{"name": "f", "arguments": {', xml(s="a")[:-30]])
 
 
 @settings(deadline=None, max_examples=150)
-@given(st.lists(PARTS, max_size=14), st.booleans())
-def test_any_text_is_read_alike_in_any_pieces(parts: list[str], cut: bool) -> None:
-    text = "".join(parts)
-    assert read(text, cut=cut) == read(*text, cut=cut) == read(*parts, cut=cut)
+@given(st.lists(PARTS, max_size=14), st.booleans(), st.booleans())
+def test_any_text_is_read_alike_in_any_pieces(parts: list[str], cut: bool, atomic: bool) -> None:
+    text, how = "".join(parts), {"cut": cut, "atomic": atomic}
+    assert read(text, **how) == read(*text, **how) == read(*parts, **how)
 
 
 @pytest.mark.parametrize(
-    "unit", ['<tool_call>{"id": "', "<tool_call>", "[", " ", "</parameter> ", "'", "<tool_call>f  "]
-)
+    "unit",
+    ['<tool_call>{"id": "', "<tool_call>", "[", " ", "</parameter> ", "'", "<tool_call>f  ",
+     "</function>", "</function>x", "<parameter=z>", "<thin<|end|>"],
+)  # fmt: skip
 @pytest.mark.parametrize("before", ["", xml(s="a")[:40], "<|tool_call_start|>[f(s='"])
 def test_work_is_linear(monkeypatch: pytest.MonkeyPatch, before: str, unit: str) -> None:
     """A grammar can have a model say any text at no cost."""

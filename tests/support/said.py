@@ -11,7 +11,7 @@ from tests.support.families import DONE, Family
 
 QUESTION = {"role": "user", "content": "Will it rain?"}
 LETTERS = [*"ab <>/=\"'\\\n,:{}[]()", "ø", "日本", "😀", "2", "true", "None", "\t", "\\n"]
-MARKS = ["</tool_call>", "<tool_call>", "</think>", "<think>", "</function>", "<parameter=a>"]
+MARKS = ["</tool_call>", "<tool_call>", "</think>", "<think>", "</function>", "<parameter=z>"]
 """Values may hold them."""
 SCALARS = ("string", "string", "integer", "number", "boolean", "null")
 

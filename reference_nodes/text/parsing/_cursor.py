@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Generator
-from functools import cache
+from functools import cache, partial
 from typing import TypeVar
 
 Result = TypeVar("Result")
@@ -17,6 +17,9 @@ Sink = Callable[[str], object]
 """Takes text as soon as the cursor has passed it."""
 
 SPACE = re.compile(r"\s*")
+TAG = re.compile(r"(<[^<>]+>|\[/?[A-Z_]+\]|to=)")
+MAX_REPEATS = 4
+"""Extra copies of a tag that are skipped. The bound keeps lookahead linear."""
 
 
 @cache
@@ -38,10 +41,14 @@ def overlap(text: str, mark: str) -> int:
 class Cursor:
     """Whoever has more text adds it to :attr:`text`, and resumes the generator."""
 
-    def __init__(self, text: str = "", over: bool = False) -> None:
+    def __init__(self, text: str = "", over: bool = False, lenient: bool = False) -> None:
         self.text, self.at = text, 0
         self.over = over
         """no more text comes"""
+        self.cut = False
+        """the text is over because of the token limit"""
+        self.lenient = lenient
+        """tags may be missing, repeated or truncated"""
         self.starved = False
         """something was not found because the text ended"""
 
@@ -85,10 +92,65 @@ class Cursor:
                 if not (yield from self.take(word)):
                     self.at = begin
                     break
+                if self.lenient and TAG.fullmatch(word):
+                    yield from self.skip_repeats(word)
             else:
                 yield from self.take(mark[len(mark.rstrip()) :])
                 return True
         return False
+
+    def skip_repeats(self, tag: str) -> Waits[None]:
+        """Pass further copies of a tag that has just been passed."""
+        end, starved = self.at, self.starved
+        for _ in range(MAX_REPEATS):
+            yield from self.run(SPACE)
+            if not (yield from self.take(tag)):
+                break
+            end = self.at
+        self.at, self.starved = end, starved
+
+    def ahead(self, step: Waits[Result]) -> Waits[Result]:
+        """Return the result of a step without moving."""
+        start = self.at
+        result = yield from step
+        self.at = start
+        return result
+
+    def truncated(self, word: str, follows: Callable[[], Waits[bool]], minimum: int = 0) -> Waits[bool]:
+        """Pass the longest proper prefix of a word, of ``minimum`` letters or more, after which ``follows`` holds."""
+        start = self.at
+        for letter in word[:-1]:
+            if not (yield from self.take(letter)):
+                break
+        for end in range(self.at, start + minimum - 1, -1):
+            self.at = end
+            if (yield from self.ahead(follows())):
+                return True
+        self.at = start
+        return False
+
+    def damaged(self, mark: str) -> Waits[bool]:
+        """Pass a mark whose tags may be missing, repeated or truncated. Its other words must all be there.
+
+        Less than half of its last tag is not passed, since any text may begin like that.
+        """
+        start, words = self.at, TAG.sub(r" \1 ", mark).split()
+        for number, word in enumerate(words, 1):
+            if (yield from self.mark(word)):
+                continue
+            if not TAG.fullmatch(word):
+                self.at = start
+                return False
+            minimum = len(word) // 2 if number == len(words) else 0
+            at, following = self.at, "".join(words[number : number + 1])
+            yield from self.run(SPACE)
+            if not (yield from self.truncated(word, partial(self.mark, following), minimum)):
+                self.at = at
+        return self.at > start
+
+    def skip(self, count: int, sink: Sink) -> None:
+        """Pass letters that have already come."""
+        self._pass(self.at + count, sink)
 
     def until(self, words: tuple[str, ...], sink: Sink) -> Waits[bool]:
         """Pass all before the first of the words. False: none came."""

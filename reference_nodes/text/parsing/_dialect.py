@@ -69,7 +69,10 @@ def _thinks(form: ThoughtForm, literals: str) -> bool:
 
 
 def _reads(form: CallForm, thought: ThoughtForm | None, text: str) -> bool:
-    reader, calls = Reader([thought] if thought and thought.opener else [], False, [form], TOOLS), Calls()
+    reader, calls = (
+        Reader([thought] if thought and thought.opener else [], False, [form], TOOLS, lenient=False),
+        Calls(),
+    )
     for span in (*reader.push(text), *reader.finish()):
         calls.add(span.kind, span.text)
     try:

@@ -21,6 +21,8 @@ class ThoughtForm:
     """where an answer consists of messages: stands between ``end``, which ends each of them, and the next one"""
     words: tuple[str, ...] = ()
     """begin a message that is meant for the user; the first one is the usual one"""
+    strays: tuple[str, ...] = ()
+    """headers without a message, which models write before the real header"""
 
 
 THINK = ThoughtForm("<think>", "</think>")
@@ -28,7 +30,9 @@ THOUGHTS = (
     ThoughtForm(
         "<|channel|>analysis<|message|>", "<|end|>", "<|start|>assistant",
         ("<|channel|>final<|message|>", "<|channel|>commentary<|message|>",
-         "<|channel|>final <|constrain|> json<|message|>"),
+         "<|channel|>final <|constrain|> json<|message|>", "<|channel|>final <|constrain|> JSON<|message|>",
+         "<|channel|>commentary to=assistant<|message|>"),
+        ("<|channel|>commentary to=assistant", "<|channel|>analysis to=assistant", "<|channel|>commentary"),
     ),
     ThoughtForm(" to=self<|message|>", "<|eom|>", "<|start|>assistant", (" to=user<|message|>", "<|message|>")),
     ThoughtForm("<|content_thinking|>", "<|end_message|>", "<|message_model|>", ("<|content_text|>",)),
@@ -101,6 +105,19 @@ class CallForm:
         """The mark that calls begin with; empty: there is none."""
         return self.opening or (self.call[0] if isinstance(self.call[0], str) else "")
 
+    @property
+    def tail(self) -> str:
+        """The mark that follows the arguments."""
+        return self.call[-1] if isinstance(self.call[-1], str) else ""
+
+    def without_lead(self) -> CallForm | None:
+        """Return the form without its outer opening tag, if an inner tag still identifies a call."""
+        first = self.call[0]
+        if self.anchored or not isinstance(first, str):
+            return None
+        inner = first if self.opening else first.partition("\n")[2]
+        return replace(self, opening="", call=(inner, *self.call[1:])) if inner else None
+
     def elements(self) -> Iterator[str | tuple[str, ...] | Slot]:
         """Of one call, as it is usually written."""
         for element in self.call:
@@ -146,7 +163,17 @@ def _glm(gap: str) -> CallForm:
 HERMES, BARE = hermes("\n"), bare_json("arguments")
 _MISTRAL = CallForm("Mistral", ("[TOOL_CALLS]", NAME, "[ARGS]", ARGUMENTS))
 _CHANNEL = ("<|channel|>commentary", "<|channel|>analysis", "")
-_CONTENT = (" <|constrain|>json", "<|constrain|>json", " <|constrain|> json", " json", " code", "")
+_CONTENT = (
+    " <|constrain|>json",
+    "<|constrain|>json",
+    " <|constrain|> json",
+    " <|constrain|>JSON",
+    " <|constrain|> JSON",
+    " json",
+    " JSON",
+    " code",
+    "",
+)
 CALLS = (
     HERMES,
     hermes(""),

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
 from typing import Any, NamedTuple
 
-from ._cursor import SPACE, Cursor, Waits, words_of
-from ._forms import ARGUMENTS, ID, NAME, CallForm, Element, Envelope, ThoughtForm, choices_of
-from ._values import copy_unquoted, copy_value, quoted, types_of
+from ._cursor import SPACE, TAG, Cursor, Sink, Waits, words_of
+from ._forms import ARGUMENTS, ID, NAME, CallForm, Envelope, ThoughtForm, choices_of
+from ._pairs import PairReader
+from ._values import copy_value
 
 LINE_ENDS = re.compile(r"\n*")
 NAME_LETTERS = re.compile(r"[A-Za-z0-9_.:/-]*")
 TOOL_NAME = re.compile(r"[A-Za-z0-9_.:/-]{1,128}")
-KEY_LETTERS, IDENTIFIER = re.compile(r'[^\n<>"]*'), re.compile(r"[\w.$@-]*")
 NAME_KEYS, ARGUMENT_KEYS = ("name", "tool_name"), ("arguments", "parameters", "args")
 IDLE_KEYS = ("id", "tool_call_id", "type")
 """Of a call that is a JSON object. With any other key before its arguments it is none."""
@@ -79,7 +79,8 @@ class Calls:
 class Reader:
     """Text in, in any pieces; out comes each part as soon as it is certain. Time is linear in the text.
 
-    A call is read only outside of thoughts, and only of a tool that there is. What looks like one and is none is text.
+    A call is read only of a tool that there is. What looks like one and is none is text. Within a thought, calls count
+    only if they end the answer and the thought was never closed.
 
     :param thoughts: the forms in which the model may think.
     :param begun: the text begins within a thought of the first form.
@@ -87,6 +88,9 @@ class Reader:
     :param tools: as chat templates take them.
     :param one: only the first call is wanted.
     :param words: False where the answer consists of calls: text can then only be the beginning of one that was cut.
+    :param lenient: recover from missing, repeated and truncated tags. False where a grammar rules them out.
+    :param atomic: hold each call back until it is complete, and return a malformed one as text. Otherwise arguments
+        are streamed, and those of a malformed call are not valid JSON.
     """
 
     def __init__(
@@ -98,18 +102,25 @@ class Reader:
         *,
         one: bool = False,
         words: bool = True,
+        lenient: bool = True,
+        atomic: bool = False,
     ) -> None:
-        self._schemas = {tool["function"]["name"]: tool["function"].get("parameters") for tool in tools}
+        self._tools = list(tools)
+        self._schemas = {tool["function"]["name"]: tool["function"].get("parameters") for tool in self._tools}
+        if lenient:
+            forms = list(dict.fromkeys([*forms, *filter(None, (form.without_lead() for form in forms))]))
         self._thoughts, self._forms = thoughts, forms if self._schemas else ()
-        self._one, self._words = one, words
+        self._one, self._words, self._atomic = one, words, atomic
         self._frames = tuple(mark for form in thoughts if form.opener for mark in (form.end, form.opener))
         self._prefaces = tuple(mark for form in thoughts for mark in form.words)
-        leads = (*self._frames, *(form.lead for form in self._forms if not form.anchored))
-        self._triggers = tuple(dict.fromkeys(words_of(mark)[0] for mark in leads))
+        self._leads = tuple(dict.fromkeys(words_of(form.lead)[0] for form in self._forms if not form.anchored))
+        self._triggers = (*(words_of(mark)[0] for mark in self._frames), *self._leads)
         marks = [*(mark for form in self._forms for mark in form.marks()), *(f.notation.quote for f in self._forms)]
         self._marks = "\0".join([*marks, *(f.begin + f.end for f in thoughts), *self._frames, *self._prefaces])
-        self._cursor, self._out = Cursor(), list[Span]()
-        self._cut = self._calling = False
+        self._cursor, self._out = Cursor(lenient=lenient), list[Span]()
+        self._calling = False
+        self._rejected = False
+        """the latest call was malformed, so no other form may reinterpret it"""
         self._called = 0
         self._read = 0
         """all text before it belongs to something"""
@@ -130,7 +141,7 @@ class Reader:
 
     def finish(self, cut: bool = False) -> list[Span]:
         """What was held back. ``cut``: the model had more to say."""
-        self._cursor.over, self._cut = True, cut
+        self._cursor.over, self._cursor.cut = True, cut
         return self.push("")
 
     # ---------------------------------------------------------------- thoughts and words
@@ -140,14 +151,22 @@ class Reader:
         if begun:
             yield from self._thought(self._thoughts[0])
         while (yield from cursor.peek()):
-            self._read = cursor.at
+            if fresh and cursor.lenient:
+                yield from self._stray_headers()
+            self._read = start = cursor.at
             if not (fresh and (yield from cursor.mark(*self._prefaces))):
                 if (yield from self._marked(fresh)):
                     fresh = True
                     continue
                 # Going on behind what was tried, and not behind its first letter, keeps the time linear.
-                cursor.at = max(cursor.at, self._read + 1)
-                self._say(Kind.TEXT, cursor.text[self._read : cursor.at])
+                reached, cursor.at = max(cursor.at, self._read + 1), self._read
+                recover = fresh and cursor.lenient and self._read == start and not self._rejected
+                if recover and (thought := (yield from self._damaged_header())):
+                    yield from cursor.run(LINE_ENDS)
+                    yield from self._thought(thought)
+                    continue
+                if cursor.at == self._read:
+                    cursor.skip(reached - cursor.at, partial(self._say, Kind.TEXT))
             yield from cursor.until(self._triggers, partial(self._say, Kind.TEXT))
             fresh = False
 
@@ -168,13 +187,15 @@ class Reader:
                 yield from self._thought(thought)
                 return True
         if (yield from cursor.mark(*self._frames)):
+            yield from self._opener()
             return True
         begin = reached = cursor.at
+        self._rejected = False
         for form in self._forms:
-            if fresh or not form.anchored:
+            if (fresh or not form.anchored) and not self._rejected:
                 cursor.at, cursor.starved, self._named = begin, False, False
                 found = yield from self._calls(form)
-                if cursor.starved and (found or (self._cut and self._is_meant(form, begin))):
+                if cursor.starved and (found or (cursor.cut and self._is_meant(form, begin))):
                     cursor.at, found = len(cursor.text), True
                 if found:
                     yield from cursor.run(SPACE)
@@ -191,8 +212,70 @@ class Reader:
         return self._cursor.text[begin:].lstrip().startswith(words_of(form.lead)[0])
 
     def _thought(self, form: ThoughtForm) -> Waits[None]:
-        yield from self._cursor.through(form.end, partial(self._say, Kind.THOUGHT))
-        yield from self._cursor.run(LINE_ENDS)
+        cursor, think = self._cursor, partial(self._say, Kind.THOUGHT)
+        ends: tuple[str, ...] = (form.end, form.end.strip())
+        if cursor.lenient and form.opener:  # The next message ends it too.
+            ends += (form.opener, form.words[0])
+        yield from cursor.until((*ends, *self._leads) if cursor.lenient else ends, think)
+        # From the first tag of a call on, text is held back until it is known whether the thought gets closed.
+        held: list[str] = []
+        self._calling = True
+        closed = yield from cursor.until(ends, held.append)
+        self._calling = False
+        if closed or cursor.cut or not held:
+            think("".join(held))
+        else:
+            self._trailing_calls("".join(held))
+        yield from cursor.mark(form.end)
+        yield from cursor.run(LINE_ENDS)
+        if form.opener:
+            yield from self._opener()
+
+    # ---------------------------------------------------------------- recovery
+
+    def _trailing_calls(self, text: str) -> None:
+        """Deliver the calls at the end of an unclosed thought. ``text``: its rest, which the cursor has passed."""
+        reader = Reader((), False, self._forms, self._tools, atomic=True)
+        spans = [*reader.push(text), *reader.finish()]
+        count = max((n for n, span in enumerate(spans, 1) if span.kind is Kind.TEXT), default=0)
+        if count:
+            last = spans[count - 1]
+            self._out.append(Span(Kind.THOUGHT, text[: last.at + len(last.text)], self._cursor.at - len(text)))
+        for span in spans[count:]:
+            self._tell(span.kind, span.text)
+
+    def _opener(self) -> Waits[None]:
+        """Pass the opener of the next message, even a damaged one."""
+        for form in self._thoughts if self._cursor.lenient else ():
+            yield from self._cursor.damaged(form.opener)
+
+    def _stray_headers(self) -> Waits[None]:
+        cursor = self._cursor
+        for form in self._thoughts:
+            end = cursor.at
+            while (yield from cursor.mark(*form.strays)):
+                if not (yield from cursor.ahead(cursor.mark(TAG.findall(form.begin)[0]))):
+                    break
+                end = cursor.at
+            cursor.at = end
+
+    def _damaged_header(self) -> Waits[ThoughtForm | None]:
+        """Pass the damaged header of a thought or of text, if one is here. Return the form if it begins a thought."""
+        cursor, start, matches = self._cursor, self._cursor.at, []
+        for form in self._thoughts:
+            for mark in (form.begin, *form.words) if form.opener or start == 0 else ():
+                # A bare word, such as "final", is text.
+                if (yield from cursor.damaged(mark)) and not cursor.text[start : cursor.at].strip().isalpha():
+                    matches.append((cursor.at, mark == form.begin, form))
+                cursor.at = start
+        if not matches:
+            return None
+        end, is_thought, form = max(matches, key=lambda match: match[:2])
+        # Where text has no header, only an end tag proves that this was a thought.
+        if form.opener or (yield from cursor.ahead(cursor.until((form.end.strip(),), lambda text: None))):
+            cursor.at = end
+            return form if is_thought else None
+        return None
 
     # ---------------------------------------------------------------- calls
 
@@ -203,21 +286,20 @@ class Reader:
             return False
         if not (yield from self._call(form)):
             return False
-        while form.opening and not ((yield from cursor.mark(form.closing)) or cursor.starved):
+        while form.closing and not ((yield from cursor.mark(form.closing)) or cursor.starved):
             if not (yield from cursor.mark(form.between or "")) or not (yield from self._call(form)):
                 return False
         return True
 
     def _call(self, form: CallForm) -> Waits[bool]:
         cursor, name = self._cursor, ""
-        for number, element in enumerate(form.call):
+        for element in form.call:
             if isinstance(element, Envelope) or element is ARGUMENTS:
-                tail = _tail(form.call[number + 1 :])
-                reading = self._arguments(form, name, tail) if element is ARGUMENTS else self._envelopes()
+                reading = self._arguments(form, name) if element is ARGUMENTS else self._envelopes()
                 if not (yield from reading):
                     return False
                 cursor.starved = False
-                for word in words_of(tail):  # Some models leave out the end of their last call.
+                for word in words_of(form.tail):  # Some models leave out the end of their last call.
                     yield from cursor.mark(word)
                 self._read = cursor.at
                 return True
@@ -239,89 +321,47 @@ class Reader:
         self._cursor.at -= len(letters) - len(name) if name else 0
         return name
 
-    def _deliver(self, name: str, arguments: Waits[bool]) -> Waits[None]:
-        """A call whose ``arguments`` go to :meth:`_argue` while they are read."""
-        self._called += 1
-        self._tell(Kind.CALL, name)
+    def _deliver(self, name: str, copy: Callable[[Sink], Waits[bool]]) -> Waits[bool]:
+        """Deliver a call, whose arguments ``copy`` reads. False: it is malformed and stays text."""
+        cursor, held = self._cursor, list[str]()
+        if not self._atomic:
+            self._tell(Kind.CALL, name)
         self._calling = True
-        if not (yield from arguments) and self._cursor.starved:
-            self._cursor.at = len(self._cursor.text)
-            if self._cut:
-                self._tell(Kind.CUT, "")
-        self._calling, self._read = False, self._cursor.at
+        complete = yield from copy(held.append if self._atomic else partial(self._tell, Kind.ARGUMENTS))
+        self._calling = False
+        if unfinished := not complete and cursor.starved:
+            cursor.at = len(cursor.text)
+        cut = unfinished and cursor.cut
+        if self._atomic and not self._deliver_whole(name, "".join(held), cut):
+            return False
+        if cut:
+            self._tell(Kind.CUT, "")
+        self._read = cursor.at
+        return True
+
+    def _deliver_whole(self, name: str, arguments: str, cut: bool = False) -> bool:
+        self._rejected = self._cursor.lenient and not cut and not _is_object(arguments)
+        if not self._rejected:
+            self._tell(Kind.CALL, name)
+            self._tell(Kind.ARGUMENTS, arguments)
+        return not self._rejected
 
     def _tell(self, kind: Kind, text: str) -> None:
+        self._called += kind is Kind.CALL
         if not self._one or self._called == 1:
             if kind is Kind.ARGUMENTS and self._out and self._out[-1].kind is kind:
                 text = self._out.pop().text + text
             self._out.append(Span(kind, text))
 
-    def _argue(self, text: str) -> None:
-        self._tell(Kind.ARGUMENTS, text)
-
-    def _arguments(self, form: CallForm, name: str, tail: str) -> Waits[bool]:
-        """A call is delivered from the moment at which its arguments begin."""
+    def _arguments(self, form: CallForm, name: str) -> Waits[bool]:
         cursor = self._cursor
-        if form.pair is None:
-            yield from cursor.run(SPACE)
-            if (yield from cursor.peek()) != "{":
-                return False
-            yield from self._deliver(name, copy_value(cursor, self._argue, form.notation))
-            return True
-        begin = cursor.at
-        if not ((yield from cursor.mark(words_of(tail)[0])) or (yield from self._key(form, first=True))):
+        if form.pair is not None:
+            pairs = PairReader(cursor, form, name, self._schemas)
+            return (yield from pairs.begins()) and (yield from self._deliver(name, pairs.copy))
+        yield from cursor.run(SPACE)
+        if (yield from cursor.peek()) != "{":
             return False
-        cursor.at = begin
-        yield from self._deliver(name, self._pairs(form, name, words_of(tail)[0]))
-        return True
-
-    def _key(self, form: CallForm, first: bool) -> Waits[str]:
-        """Pass all up to an argument's value. Empty: none is here, and the cursor stays."""
-        assert form.pair is not None
-        cursor, begin = self._cursor, self._cursor.at
-        before, between, _ = form.pair
-        if (yield from cursor.mark(before or ("" if first else form.notation.comma))):
-            yield from cursor.run(SPACE)
-            key = yield from cursor.run(KEY_LETTERS if before else IDENTIFIER)
-            if key and (yield from cursor.mark(between)):
-                return key
-        cursor.at = begin
-        return ""
-
-    def _pairs(self, form: CallForm, name: str, last: str) -> Waits[bool]:
-        """``last``: the word that follows all arguments."""
-        assert form.pair is not None
-        cursor, first = self._cursor, True
-
-        def is_last() -> Waits[bool]:
-            at, starved, cursor.starved = cursor.at, cursor.starved, False
-            found = yield from cursor.mark(last)
-            if found and form.between and form.closing:
-                found = yield from cursor.mark(form.between, form.closing)
-            found = found or (cursor.starved and not self._cut)
-            cursor.at, cursor.starved = at, cursor.starved or starved
-            return found
-
-        def ends() -> Waits[bool]:
-            at = cursor.at
-            found = bool((yield from self._key(form, first=False))) or (yield from is_last())
-            cursor.at = at
-            return found or cursor.starved
-
-        self._argue("{")
-        while key := (yield from self._key(form, first)):
-            self._argue(f"{'' if first else ', '}{quoted(key)}: ")
-            if form.notation.quote:
-                value = copy_value(cursor, self._argue, form.notation, ends)
-            else:
-                value = copy_unquoted(cursor, self._argue, types_of(self._schemas[name], key), form.pair[2], ends)
-            if not (yield from value):
-                return False
-            first = False
-        # Arguments that may have lost one of theirs stay without their brace, so that nobody takes them for whole.
-        if whole := (yield from is_last()):
-            self._argue("}")
-        return whole
+        return (yield from self._deliver(name, partial(copy_value, cursor, notation=form.notation)))
 
     # ---------------------------------------------------------------- calls that are JSON
 
@@ -352,23 +392,23 @@ class Reader:
                 self._named = True
                 yield from cursor.take('"')
             elif key in ARGUMENT_KEYS and name and not called and (yield from cursor.peek()) == "{":
-                yield from self._deliver(name, copy_value(cursor, self._argue))
-                called = True
+                if not (called := (yield from self._deliver(name, partial(copy_value, cursor)))):
+                    return False
             elif not (yield from copy_value(cursor, value.append)):
                 return called
             elif key in ARGUMENT_KEYS:
                 early = "".join(value)
             more = yield from cursor.mark(",")
         if (yield from cursor.mark("}")) and name and not called:
-            self._called += 1
-            self._tell(Kind.CALL, name)
-            self._argue(_unwrapped(early or "{}"))
-            return True
+            return self._deliver_whole(name, _unwrapped(early or "{}"))
         return called
 
 
-def _tail(elements: Sequence[Element]) -> str:
-    return "".join(element for element in elements if isinstance(element, str))
+def _is_object(text: str) -> bool:
+    try:
+        return isinstance(json.loads(text, parse_int=str), dict)  # Python limits the digits of an int.
+    except (ValueError, RecursionError):
+        return False
 
 
 def _unwrapped(arguments: str) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from reference_nodes.text.keywords import resolve
@@ -18,6 +19,8 @@ from ._forms import GEMMA, JSON, PYTHON, Notation
 
 Ends = Callable[[], Waits[bool]]
 """Whether what follows the cursor is what follows an argument. It leaves the cursor where it is."""
+RawValue = Callable[[Sink], Waits[bool]]
+"""Passes a text without escapes, and the mark that ends it. False: the mark never came."""
 
 TYPES = {dict: "object", list: "array", str: "string", bool: "boolean", int: "integer", float: "number"}
 EVERY = frozenset((*TYPES.values(), "null"))
@@ -50,6 +53,14 @@ def types_of(schema: Any, name: str) -> frozenset[str]:
         else:
             found.update(str(each) for each in (named if isinstance(named, list) else [named]))
     return (EVERY & (found | {"integer"} if "number" in found else found)) or EVERY
+
+
+def property_names(schema: Any) -> tuple[set[str], set[str]]:
+    """Return the arguments that a tool declares, and those that it always requires."""
+    tables = (option.get("properties") for option in _options(schema, schema))
+    declared = {name for table in tables if isinstance(table, Mapping) for name in table}
+    required = schema.get("required") if isinstance(schema, Mapping) else None
+    return declared, set(map(str, required)) if isinstance(required, list) else set()
 
 
 def _property(schema: Mapping[str, Any], name: str) -> Any:
@@ -135,7 +146,7 @@ def _string(cursor: Cursor, out: Sink, quote: str, closes: Ends | None) -> Waits
     """The rest of a string whose first quote has been passed."""
     letters = _escaping(out)
     if quote not in PLAIN:
-        return (yield from _as_it_is(cursor, out, quote, None))
+        return (yield from _as_it_is(out, partial(cursor.through, quote)))
     while True:
         yield from cursor.run(PLAIN[quote], letters)
         if (yield from cursor.take(quote)):
@@ -153,15 +164,15 @@ def _string(cursor: Cursor, out: Sink, quote: str, closes: Ends | None) -> Waits
             return False
 
 
-def _as_it_is(cursor: Cursor, out: Sink, mark: str, ends: Ends | None) -> Waits[bool]:
+def _as_it_is(out: Sink, raw: RawValue) -> Waits[bool]:
     """The rest of a string without escapes."""
-    if closed := (yield from cursor.through(mark, _escaping(out), ends)):
+    if closed := (yield from raw(_escaping(out))):
         out('"')
     return closed
 
 
-def copy_unquoted(cursor: Cursor, out: Sink, types: frozenset[str], mark: str, ends: Ends) -> Waits[bool]:
-    """Pass a value up to ``mark``, and the mark. Only its ``types`` tell ``2`` from ``"2"``. False: it broke off."""
+def copy_unquoted(cursor: Cursor, out: Sink, types: frozenset[str], raw: RawValue) -> Waits[bool]:
+    """Pass a value and its end tag. Only its ``types`` tell ``2`` from ``"2"``. False: it broke off."""
     begin = cursor.at
     yield from cursor.run(SPACE)
     head = yield from cursor.peek(len("false"))
@@ -169,11 +180,11 @@ def copy_unquoted(cursor: Cursor, out: Sink, types: frozenset[str], mark: str, e
     seems = {name for name in types & BEGINS.keys() if re.match(BEGINS[name], head)}
     if "string" in types and not seems:
         out('"')
-        return (yield from _as_it_is(cursor, out, mark, ends))
-    if "string" not in types and seems & {"object", "array"}:
-        return (yield from copy_value(cursor, out)) and (yield from cursor.mark(mark))
+        return (yield from _as_it_is(out, raw))
     pieces: list[str] = []
-    if not (yield from cursor.through(mark, pieces.append, ends)):
+    if "string" not in types and seems & {"object", "array"}:
+        return (yield from copy_value(cursor, out)) and (yield from raw(pieces.append)) and not "".join(pieces).strip()
+    if not (yield from raw(pieces.append)):
         return False
     out(_typed("".join(pieces), types))
     return True

@@ -1,0 +1,173 @@
+"""Arguments that are written as key-value pairs, as in Qwen's XML, converted to a JSON object.
+
+Unquoted strings have no escapes, so one missing tag could merge two values, or two calls. A lenient cursor recovers
+from that where the schema and the following text leave no doubt. Otherwise the object stays unclosed, so that nobody
+takes it for valid.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from ._cursor import SPACE, Cursor, Sink, Waits, words_of
+from ._forms import NAME, CallForm
+from ._values import copy_unquoted, copy_value, property_names, quoted, types_of
+
+KEY_LETTERS, IDENTIFIER = re.compile(r'[^\n<>"]*'), re.compile(r"[\w.$@-]*")
+
+
+class PairReader:
+    """Reads the arguments of one call of the tool ``name``. ``schemas``: of all tools, by name."""
+
+    def __init__(self, cursor: Cursor, form: CallForm, name: str, schemas: Mapping[str, Any]) -> None:
+        assert form.pair is not None
+        self._cursor, self._form, self._schemas, self._schema = cursor, form, schemas, schemas[name]
+        self._open, self._separator, self._close = form.pair
+        self._tail = words_of(form.tail)
+        self._declared, self._required = property_names(self._schema)
+        self._values: dict[str, list[str]] = {}
+        """the JSON of each argument so far, in pieces"""
+        self._maybe_swallowed: set[str] = set()
+        """keys whose argument may have been read as a part of another value"""
+        self._ambiguous = False
+        self._literal_until = 0
+        """end tags of the call before this position are known to be part of a value"""
+
+    def begins(self) -> Waits[bool]:
+        """Whether arguments, or their end, follow. The cursor stays."""
+        cursor = self._cursor
+        return (yield from cursor.ahead(cursor.mark(self._tail[0]))) or bool((yield from cursor.ahead(self._key())))
+
+    def copy(self, out: Sink) -> Waits[bool]:
+        """Pass all arguments and write them to ``out``. Return whether the object is complete."""
+        out("{")
+        while key := (yield from self._key()):
+            # A truncated tag runs on into its value, up to the next ">".
+            self._ambiguous |= (
+                self._cursor.lenient and " " in key and bool(self._declared) and key not in self._declared
+            )
+            if not (yield from self._copy_argument(key, out)):
+                return False
+        if self._ambiguous or self._maybe_swallowed - self._values.keys() or not (yield from self._end_of_call()):
+            return False
+        out("}")
+        return True
+
+    def _copy_argument(self, key: str, out: Sink) -> Waits[bool]:
+        earlier, pieces = self._values.get(key), list[str]()
+        # Clients keep the last of two equal keys, which may belong to another call.
+        duplicate = earlier is not None and self._cursor.lenient
+
+        def write(text: str) -> None:
+            pieces.append(text)
+            if not duplicate:
+                out(text)
+
+        if not duplicate:
+            out(f"{', ' if self._values else ''}{quoted(key)}: ")
+        self._values[key] = pieces
+        if self._form.notation.quote:
+            complete = yield from copy_value(self._cursor, write, self._form.notation, self._value_ends)
+        else:
+            complete = yield from copy_unquoted(self._cursor, write, types_of(self._schema, key), self._raw_value)
+        return complete and (not duplicate or "".join(pieces) == "".join(earlier or ()))
+
+    def _key(self) -> Waits[str]:
+        """Pass everything up to an argument's value and return its key. Empty: there is none, and the cursor stays."""
+        cursor, start = self._cursor, self._cursor.at
+        if (yield from cursor.mark(self._open or (self._form.notation.comma if self._values else ""))):
+            yield from cursor.run(SPACE)
+            key = yield from cursor.run(KEY_LETTERS if self._open else IDENTIFIER)
+            if key and (yield from cursor.mark(self._separator)):
+                if cursor.lenient and self._open:
+                    yield from cursor.skip_repeats(self._open + key + self._separator)
+                return key
+            # GLM has two tags between key and value, and either is enough.
+            if cursor.lenient and key in self._declared and (yield from cursor.mark(*words_of(self._separator))):
+                yield from cursor.run(SPACE)
+                if (yield from cursor.peek()) not in ("<", ""):
+                    return key
+        cursor.at = start
+        return ""
+
+    def _end_of_call(self) -> Waits[bool]:
+        """Whether the arguments end here. Passes only the remains of a truncated end tag."""
+        cursor, form = self._cursor, self._form
+        start, starved, cursor.starved = cursor.at, cursor.starved, False
+        found = yield from cursor.mark(self._tail[0])
+        if found and form.between and form.closing:
+            found = yield from cursor.mark(form.between, form.closing)
+        found = found or (cursor.starved and not cursor.cut and self._required <= self._values.keys())
+        cursor.at, cursor.starved = start, cursor.starved or starved
+        if found or not cursor.lenient or form.notation.quote:
+            return found
+        successors = [mark for mark in (*self._tail[1:], form.closing, form.call[0]) if mark and isinstance(mark, str)]
+        yield from cursor.run(SPACE)
+        if (yield from cursor.truncated(self._tail[0], lambda: cursor.mark(*successors))):
+            return True
+        cursor.at = start
+        return False
+
+    def _value_ends(self) -> Waits[bool]:
+        """Whether what follows can follow a value. The cursor stays."""
+        cursor = self._cursor
+        if (yield from cursor.ahead(self._key())):
+            return True
+        return (yield from cursor.ahead(self._end_of_call())) or cursor.starved
+
+    # ---------------------------------------------------------------- the end of an unquoted value
+
+    def _raw_value(self, sink: Sink) -> Waits[bool]:
+        """Pass an unquoted value and its end tag. False: the answer ended first."""
+        cursor, start = self._cursor, self._cursor.at
+        if not cursor.lenient:
+            return (yield from cursor.through(self._close, sink, self._value_ends))
+        tag, nested = self._close.strip(), 0
+        while (yield from cursor.until(("\n<", "<"), sink)):
+            at = cursor.at
+            if cursor.text[at] == "<" or self._close.startswith("\n"):
+                if (yield from cursor.mark(self._close)) and (yield from self._value_ends()):
+                    return True
+                cursor.at, passed = at, cursor.at
+                if cursor.text.startswith(self._close, at, passed) and (nested := nested - 1) < 0:
+                    # An end tag that closes nothing in the value: the next key's tag may be damaged.
+                    self._maybe_swallowed |= self._declared
+                    self._ambiguous |= not self._declared
+                if passed > at:
+                    cursor.skip(len(cursor.text[at:passed].rstrip()), sink)
+                    continue
+                yield from cursor.take("\n")
+                if (yield from cursor.truncated(tag, lambda: self._next_part(start), minimum=1)):
+                    return True
+                cursor.at = at
+            if (yield from cursor.ahead(self._next_part(start))):
+                # A blank line may be the end of the value, or the place of the tag.
+                self._ambiguous |= self._close.startswith("\n") and cursor.text.endswith("\n", start, at)
+                return True
+            if key := (yield from cursor.ahead(self._key())):
+                self._maybe_swallowed |= self._declared & {key}
+                self._ambiguous |= key in self._values and (cursor.text[at] == "\n" or "\n" not in self._close)
+            nested += yield from cursor.ahead(cursor.take(tag.replace("/", "").removesuffix(">")))
+            cursor.skip(1, sink)
+        return False
+
+    def _next_part(self, value_start: int) -> Waits[bool]:
+        """Whether a new argument or the end of the call follows, although no end tag has closed the value."""
+        cursor = self._cursor
+        own_line = cursor.at == value_start or "\n" not in self._close or (yield from cursor.peek()) == "\n"
+        if key := (yield from self._key()):
+            return own_line and key not in self._values and (key in self._declared or not self._declared)
+        if cursor.at < self._literal_until or not (yield from cursor.mark(*self._tail)):
+            return False
+        # The tag is text if the value is closed later, before another call begins.
+        head = [mark for mark, slot in zip(self._form.call, self._form.call[1:]) if slot is NAME][-1]
+        calls = (str(head).rpartition("\n")[2] + name for name in self._schemas)
+        starved, tag = cursor.starved, self._close.strip()
+        found = yield from cursor.until((tag, *calls), lambda text: None)
+        cursor.starved = starved
+        if cursor.text.startswith(tag, cursor.at) or (cursor.cut and not found):
+            self._literal_until = cursor.at
+            return False
+        return True
