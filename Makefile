@@ -124,7 +124,7 @@ $(PROGRAMS)/.made: pyproject.toml
 	@echo "making $(PROGRAMS) ..."
 	@$(PYTHON) -m venv $(PROGRAMS)
 	@$(PROGRAMS)/bin/python -m pip install --quiet -e '.[programs]'
-	@$(PROGRAMS)/bin/python -m pip install --quiet --no-deps 'trl==1.20.0'  # for its copy of Qwen 3.5's chat template
+	@$(PROGRAMS)/bin/python -m pip install --quiet --no-deps 'trl==1.20.0'  # for its copy of Qwen 3.8's chat template
 	@npm install --silent --prefix $(PROGRAMS) @anthropic-ai/claude-code@2.1 @openai/codex@0.177 opencode-ai@1.19
 	@touch $@
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -11,6 +12,7 @@ from reference_nodes.http.api import Translated
 from reference_nodes.http.exchange import Sender
 from reference_nodes.http.fields import Fields
 from reference_nodes.http.forms import WAITING, event
+from reference_nodes.http.refusals import invalid
 from reference_nodes.http.translation import Translation
 from reference_nodes.text.answer import Answer, Said
 from reference_nodes.text.request import Infill, Request
@@ -31,6 +33,8 @@ class Infilling(Translated):
     """after which it ends with the line that is being written; 0: no bound"""
     _warms = False
     """no token is wanted: the other files are only to be prefilled, for the requests that follow"""
+    _paths: Sequence[str] = ()
+    """``response_fields``: llama.vim reads its timings from keys such as ``timings/prompt_n``"""
 
     def translate(self, body: Translation) -> None:
         fields = body.fields
@@ -47,7 +51,13 @@ class Infilling(Translated):
         self._warms = length == 0
         if length is not None or not fields.has("max_tokens"):
             body.put("max_tokens", -1 if length is None or length < 0 else length or 1, "n_predict")
-        body.drop("response_fields", "t_max_prompt_ms")
+        body.drop("t_max_prompt_ms")
+        self._paths = [path for path in fields.take("response_fields", list) or [] if isinstance(path, str)]
+        count = fields.take("n_cmpl", int)
+        if count is not None and count < 1:
+            raise invalid("n_cmpl", "must be at least 1.")
+        if count not in (None, 1):  # llama.vscode asks for three alternatives, and accepts a single one.
+            body.ignored.append("n_cmpl")
         if fields.raw("samplers"):
             body.ignored.append("samplers")
         for name, value in USUAL.items():
@@ -75,6 +85,7 @@ class Infilling(Translated):
                 await answer.end_early()
                 break
         last = _last(answer, text[sent if request.stream else 0 : end], limited=end is not None)
+        last |= {path: value for key, value in last["timings"].items() if (path := f"timings/{key}") in self._paths}
         await (sender.end(event(last)) if request.stream else sender.whole(last))
 
     def _end(self, text: str, begin: int, late: bool) -> int | None:

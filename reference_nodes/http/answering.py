@@ -101,17 +101,23 @@ class Answering:
         return await self._service.catalogue.find(name)
 
     async def _serve(self, api: Api, body: bytes, sender: Sender) -> None:
-        request = await _read(api, body)
+        await self._respond(api, await _read(api, body), sender)
+
+    async def _respond(self, api: Api, request: Request, sender: Sender) -> None:
         target = await self.find(api, request.model)
         if request.tools and not (target.vocabulary.takes_tools or request.calls.demanded):
             # Some programs bring tools to every chat. The model may answer without, and cannot otherwise.
             request = replace(request, tools=(), calls=Wanted(), ignored=(*request.ignored, "tools"))
         if request.tools and not request.calls.demanded and target.vocabulary.dialect.strange:
             request = replace(request, ignored=(*request.ignored, "tool_calls"))  # They may come as text.
-        if request.ignored:
-            sender.headers.append((IGNORED, _listed(request.ignored)))
+        self._report_ignored(request, sender)
         if error := await fault_of(partial(self.answer, api, request, target, sender)):
             raise api.named(error)
+
+    @staticmethod
+    def _report_ignored(request: Request, sender: Sender) -> None:
+        if request.ignored:
+            sender.headers.append((IGNORED, _listed(request.ignored)))
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         """Have the cluster say something."""

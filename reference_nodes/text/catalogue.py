@@ -139,6 +139,7 @@ class Catalogue:
 
         :param load: where a machine of ``dsdp up`` has it on its disk, wait until that has loaded it.
         """
+        name = name or None  # llama.vim sends an empty name.
         wanted = name or await self._cluster_model()
         if wanted is not None and meant(wanted, self.offers()) is None and load:
             await have_loaded(self._node, wanted, self.offers)

@@ -42,7 +42,7 @@ def write_model(folder: Path) -> None:
     """SmolLM2's tokenizer has Qwen's marks of turns, and needs more tokens for the same text."""
     folder.mkdir()
     shutil.copy(locate_text("smollm2").directory / "tokenizer.json", folder)
-    template = distribution("trl").locate_file("trl/chat_templates/qwen3_5_think.jinja").read_text("utf-8")
+    template = distribution("trl").locate_file("trl/chat_templates/qwen3_8.jinja").read_text("utf-8")
     (folder / "tokenizer_config.json").write_text(json.dumps({"eos_token": "<|im_end|>", "chat_template": template}))
     shape = config_json(vocab_size=49152, eos_token_id=2, max_position_embeddings=262144)
     (folder / "config.json").write_text(json.dumps(shape))

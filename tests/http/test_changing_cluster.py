@@ -70,7 +70,8 @@ async def test_models_are_listed_and_looked_at_without_being_loaded(
         assert (await ask(side, "POST", "/api/show", {"model": "third"}))[2]["capabilities"] == ["completion"]
         counted = await ask(side, "POST", "/v1/messages/count_tokens", {"model": OTHER, "messages": [HELLO]})
         assert counted[2]["input_tokens"] > 0
-        await ask(side, "POST", "/api/generate", {"model": OTHER, "keep_alive": 0})
+        for name, status in ((OTHER, 200), ("third", 200), ("none", 404)):
+            assert (await ask(side, "POST", "/api/generate", {"model": name, "keep_alive": 0}))[0] == status
         kept.model = "third"
         assert (await names("/api/tags"), await names("/api/ps")) == (["third", TARGET, OTHER], [TARGET])
         assert waiting.statistics().current_buffer_used == 0

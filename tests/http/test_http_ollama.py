@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import socket
+import sys
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import ollama
@@ -123,6 +125,20 @@ def test_a_conversation_of_home_assistant() -> None:
     assert [message.get("name") for message in found.messages[3:]] == ["on", "off"]
     assert found.messages[2]["tool_calls"][0]["function"]["arguments"] == {"area": "kitchen"}
     assert found.variables["enable_thinking"] is False and not found.ignored
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="a folder name cannot contain a colon")
+def test_a_listed_name_that_ends_in_latest(tmp_path: Path) -> None:
+    with living(tmp_path / "town", str(write_caller(tmp_path / "tiny:latest", PIECES))) as tagged:
+        client = ollama.Client(host=tagged.address, timeout=60)
+        assert [model.model for model in client.list().models] == ["tiny:latest"]
+        for name in ("tiny:latest", "tiny"):
+            assert client.chat(name, [HELLO]).model == "tiny:latest" and client.show(name).capabilities
+
+
+def test_a_final_assistant_message_is_refused(client: ollama.Client) -> None:
+    with pytest.raises(ollama.ResponseError, match=r"messages\[1\].*continuing one is not supported"):
+        client.chat("parrot", [HELLO, {"role": "assistant", "content": "Red, green and"}])
 
 
 def test_what_ollama_takes_for_granted() -> None:

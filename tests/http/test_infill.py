@@ -62,6 +62,16 @@ def test_the_request_of_an_editor(coder: Actor, stream: bool) -> None:
     assert coder.vocabulary.whole(coder.target.prompt) == f"<|file_sep|>a.py\nA = 1\n<|file_sep|>\n{PROMPT}"
 
 
+def test_the_default_fields_of_llama_vim_and_llama_vscode(coder: Actor) -> None:
+    coder.will_say("a + b<|fim_pad|>")
+    vim = infill(coder, model="", id_slot=0, response_fields=["content", "timings/predicted_n"]).json()
+    assert (vim["content"], vim["timings/predicted_n"]) == ("a + b", vim["tokens_predicted"])
+    for count, ignored in ((1, None), (3, "n_cmpl")):
+        answer = infill(coder, n_cmpl=count)
+        assert (answer.json()["content"], answer.headers.get("dsdp-ignored")) == ("a + b", ignored)
+    assert infill(coder, n_cmpl=0).json()["error"]["param"] == "n_cmpl"
+
+
 def test_a_late_answer_ends_with_its_line_and_none_is_wanted_for_a_prefill(coder: Actor) -> None:
     coder.will_say("c = a + b\n    return c<|fim_pad|>")
     assert infill(coder, t_max_predict_ms=1e-9).json()["content"] == "c = a + b\n"

@@ -5,9 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from reference_nodes.http._listing import look_at
 from reference_nodes.http.answering import Answering, tell
 from reference_nodes.http.api import Api, Translated
 from reference_nodes.http.exchange import Sender
+from reference_nodes.http.ollama.models import listed_name
 from reference_nodes.http.ollama.reading import translate_chat, translate_prompt
 from reference_nodes.http.ollama.writing import LineWriter, line, piece
 from reference_nodes.http.refusals import ApiError
@@ -35,7 +37,7 @@ class Ollama(Translated):
 
     def read(self, document: object) -> Request:
         request = super().read(document)
-        return request if request.infill else replace(request, thoughts="apart")
+        return request if request.infill else replace(request, thoughts="apart", whole_calls=True)
 
     async def write(self, answer: Answer, request: Request, sender: Sender) -> None:
         await tell(answer, request, sender, LineWriter(answer, self.chat))
@@ -57,11 +59,18 @@ class OllamaAnswering(Answering):
     """Generates, unless there is nothing to answer."""
 
     async def find(self, api: Api, name: str | None) -> Target:
-        return await self._service.catalogue.find(name, load=not (isinstance(api, Ollama) and api.unloads))
+        return await super().find(api, await listed_name(self._service, name))
+
+    async def _respond(self, api: Api, request: Request, sender: Sender) -> None:
+        if not isinstance(api, Ollama) or not api.unloads:
+            await super()._respond(api, request, sender)
+            return
+        model = await look_at(self._service, await listed_name(self._service, request.model))
+        self._report_ignored(request, sender)
+        await sender.whole({**piece(model.name, "", api.chat), "done": True, "done_reason": "unload"})
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         if isinstance(api, Ollama) and not api.asks:
-            reason = "unload" if api.unloads else "load"
-            await sender.whole({**piece(target.name, "", api.chat), "done": True, "done_reason": reason})
+            await sender.whole({**piece(target.name, "", api.chat), "done": True, "done_reason": "load"})
         else:
             await super().answer(api, request, target, sender)

@@ -49,7 +49,7 @@ def model_routes(service: Service) -> list[Route]:
         except ClientGone:
             return Response()
         name = fields.take("model", str) or fields.take("name", str)
-        model = await look_at(service, name and name.removesuffix(LATEST))
+        model = await look_at(service, await listed_name(service, name))
         entry, target = _entry(service, model), model.target
         context = {"dsdp.context_length": target.max_context} if target and model.loaded else {}
         return JSONResponse({
@@ -65,6 +65,16 @@ def model_routes(service: Service) -> list[Route]:
         Route("/api/version", version),
         Route("/api/show", show, methods=["POST"]),
     ]
+
+
+async def listed_name(service: Service, name: str | None) -> str | None:
+    """Return the name with or without ``:latest``, whichever is listed. To Ollama both mean the same model."""
+    if not name or name in (served := service.catalogue.offers()):
+        return name
+    bare = name.removesuffix(LATEST)
+    if bare not in served and (bare + LATEST in served or bare + LATEST in await service.catalogue.loadable()):
+        return bare + LATEST
+    return bare
 
 
 def _abilities(vocabulary: Vocabulary) -> list[str]:

@@ -62,6 +62,9 @@ def translate_chat(body: Translation) -> bool:
         if name := found.pop("tool_name", None):
             found["name"] = name
         body.say(found, where)
+    if (last := body.messages[-1]).get("role") == "assistant" and last["content"]:  # Ollama would continue it.
+        text = "is an assistant message, and continuing one is not supported: end with a user or tool message."
+        raise invalid(f"messages[{len(body.messages) - 1}]", text, "unsupported_value")
     return bool(given)
 
 
