@@ -49,7 +49,8 @@ def value(chance: random.Random, depth: int = 0) -> tuple[dict[str, Any], Any]:
         schema, item = value(chance, depth + 1)
         return {"type": kind, "items": schema}, [item] * chance.randrange(3)
     found = {
-        "string": text(chance), "integer": chance.randrange(-99, 10**12), "number": chance.randrange(-999, 999) / 8,
+        "string": text(chance), "integer": chance.randrange(-99, 10**12),
+        "number": chance.randrange(-999, 999, 2) / 8,  # never whole: a grammar spells the enum value 1.0 as 1
         "boolean": chance.random() < 0.5, "null": None,
     }[kind]  # fmt: skip
     ways: list[dict[str, Any]] = [{"type": kind}] * 3 + [{"enum": [found]}]
