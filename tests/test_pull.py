@@ -63,7 +63,7 @@ def gguf(tmp_path: Path) -> Path:
     writer.add_token_merges(merges)
     writer.add_bos_token_id(0)
     writer.add_eos_token_id(1)
-    named = {"default": TEMPLATE, "tool_use": "hello{{ tools | length }}"}
+    named = {"default": TEMPLATE, "tool_use": "hello{{ tools }}" + TEMPLATE}
     writer.add_chat_template([{"name": name, "template": text} for name, text in named.items()])
     names = {"embed_tokens": "token_embd", "input_layernorm": "attn_norm", "post_attention_layernorm": "ffn_norm"}
     names |= {f"{x}_proj": f"attn_{x}" for x in "qkv"} | {"o_proj": "attn_output", "model.norm": "output_norm"}
@@ -256,7 +256,7 @@ def test_chat_and_streams(gguf: Path) -> None:
     text = Text(path)
     assert text.eos_ids == (1,)
     tool = {"type": "function", "function": {"name": "f", "parameters": {}}}
-    assert text.decode(text.encode_chat([{"role": "user", "content": "x"}], [tool])) == "hello1"
+    assert text.decode(text.encode_chat([{"role": "user", "content": "x"}], [tool])) == f"hello{[tool]}x"
     ids = text.encode_chat([{"role": "user", "content": "hello 12 é"}])
     assert ids[0] == 0 and ids[-2:] == [1, 0] and text.decode(ids) == "hello 12 é"
     assert [text.decode([i]) for i in ids[1:3]] == ["hell", "o"]

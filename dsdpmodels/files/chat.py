@@ -61,9 +61,8 @@ class ChatTemplate:
             elif tools and not capabilities.whole_schemas:
                 (tools, settings), _ = _plain([tools, variables], ())
                 tools = adapt_tools(self._renderer(Steps(), settings), capabilities.adapters, tools)
-            (turns, listed, settings), marked = _plain(
-                [adapt(messages, capabilities.adapters), tools, variables], control
-            )
+            messages = adapt(messages, capabilities.adapters)
+            (turns, listed, settings), marked = _plain([messages, tools, variables], control)
             text = self._renderer(Steps(), settings)(turns, listed)
             check(self._renderer(Steps(), settings), turns, listed)
         except Exception as error:  # A template is untrusted code, and may raise anything.

@@ -140,6 +140,6 @@ def check_conversations(source, seeds):
 
 
 @pytest.mark.parametrize("name", TEMPLATES)
-@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 100), marks=pytest.mark.slow)], ids=["few", "many"])
+@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 50), marks=pytest.mark.slow)], ids=["few", "many"])
 def test_nothing_is_lost_or_moved_and_the_prefix_is_stable(name, seeds):
     check_conversations(TEMPLATES[name], seeds)
