@@ -59,7 +59,11 @@ async def bench_head(
         vocabulary, modes, clusters = Vocabulary(model), dict[str, Answer](), []
         # Whatever takes long comes before the nodes, which would miss this process's heartbeats.
         asked = _questions(vocabulary, made, rounds + 1, tokens)
-        servers = [llamacpp.Engine(name, gguf, threads, vocabulary) for name in (llamacpp.PLAIN, llamacpp.HEAD)]
+        flash = llamacpp.flash_attention_is_faster(gguf, threads, asked[0].prompt)
+        servers = [
+            llamacpp.Engine(name, gguf, threads, vocabulary, flash_attention=flash)
+            for name in (llamacpp.PLAIN, llamacpp.HEAD)
+        ]
         for name, drafters in {HEAD: [], **({BOTH: [drafter]} if drafter else {})}.items():
             (logs / name).mkdir()
             opening = open_bench(model, drafters, logs / name, target_options=("--threads", str(threads)))

@@ -65,16 +65,11 @@ def opened(
 def _open(
     name: str, files: ModelFiles, ggufs: Path, prefix: list[int], threads: int
 ) -> Callable[[Sequence[int]], None]:
-    if name == LLAMA4:
+    if name in (LLAMA4, LLAMA16):
         from dsdpmodels.llamacpp import open_draft
 
-        gguf = made_gguf(files, ggufs, FASTEST_KIND)
+        gguf = made_gguf(files, ggufs, FASTEST_KIND if name == LLAMA4 else "BF16")
         return _drafting(open_draft(gguf, name, Compute("llama.cpp", "cpu", threads), SLOTS, SLOTS), prefix)
-    if name == LLAMA16:
-        from dsdpmodels.llamacpp import open_target
-
-        gguf = made_gguf(files, ggufs, "BF16")
-        return _scoring(open_target(gguf, name, Compute("llama.cpp", "cpu", threads), SLOTS, SLOTS), prefix)
     engine = "torch" if name == TORCH else "own"
     chosen = ModelFiles("llama", files.name, files.path, "q4" if name == OWN4 else "")
     return _scoring(load_target(chosen, SLOTS, SLOTS, compute=Compute(engine, "cpu", threads)), prefix)

@@ -19,7 +19,7 @@ from urllib.error import URLError
 from urllib.request import Request, urlopen
 
 from dsdplab.bench.delay import SlowRelay
-from dsdplab.bench.llamacpp import kinds_of
+from dsdplab.bench.llamacpp import TRIAL_PROMPT, TRIAL_TOKENS, kinds_of
 from dsdpmodels.base import BackendError
 from dsdpmodels.files.gguf_export import write_gguf
 from dsdpmodels.files.hf_files import read_config, read_weights
@@ -71,7 +71,7 @@ class Parted:
             relay.rtt = rtt
         asked = {"prompt": list(prompt), "n_predict": max_tokens, "temperature": 0.0, "cache_prompt": False}
         kind = {"Content-Type": "application/json"}
-        request = Request(f"{self.address}/completion", json.dumps(asked).encode(), kind)
+        request = Request(f"{self.address}/completion", json.dumps(asked | {"ignore_eos": True}).encode(), kind)
         try:
             with urlopen(request, timeout=LOADED) as response:
                 timings = json.load(response)["timings"]
@@ -94,10 +94,20 @@ def open_parted(programs: Programs, files: ModelFiles, cuts: Sequence[Sequence[r
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dsdp-gguf-")))
         weights, model = read_weights(files.path), folder / "model.gguf"
         write_gguf(model, read_config(files.path), weights, files.path, kinds_of(weights)[-1])
-        yield [_start(programs, model, parts, folder, stack) for parts in cuts]
+        flash = max(("off", "on"), key=lambda setting: _trial_rate(programs, model, setting, folder))
+        yield [_start(programs, model, parts, flash, folder, stack) for parts in cuts]
 
 
-def _start(programs: Programs, model: Path, parts: Sequence[range], folder: Path, stack: ExitStack) -> Parted:
+def _trial_rate(programs: Programs, model: Path, flash: str, folder: Path) -> float:
+    """Tokens per second on one machine, with flash attention "on" or "off". The first answer may be slow."""
+    with ExitStack() as stack:
+        server = _start(programs, model, (), flash, folder, stack)
+        return max(server.pace(TRIAL_PROMPT, TRIAL_TOKENS, 0.0) for _ in range(2))
+
+
+def _start(
+    programs: Programs, model: Path, parts: Sequence[range], flash: str, folder: Path, stack: ExitStack
+) -> Parted:
     relays: list[SlowRelay] = []
     for _ in parts[1:]:
         port = _free_port()
@@ -106,7 +116,7 @@ def _start(programs: Programs, model: Path, parts: Sequence[range], folder: Path
         stack.enter_context(relays[-1])
     port = _free_port()
     command = [programs.server, "-m", model, "--host", LOOPBACK, "--port", port, "-c", CONTEXT, "-np", 1]
-    command += ["-t", 1, "-tb", 1, "--fit", "off", "-ngl", 0]
+    command += ["-t", 1, "-tb", 1, "--fit", "off", "--flash-attn", flash, "-ngl", 0]
     if relays:
         elsewhere = sum(map(len, parts[1:])) + 1  # the output counts as a layer
         shares = [len(part) for part in parts[1:-1]] + [len(parts[-1]) + 1]

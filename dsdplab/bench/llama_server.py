@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from dsdplab.bench.llamacpp import kinds_of
+from dsdplab.bench.llamacpp import flash_attention_is_faster, kinds_of
 from dsdpmodels.base import BackendError
 from dsdpmodels.files.gguf_export import write_gguf
 from dsdpmodels.files.hf_files import read_config, read_weights
@@ -37,6 +37,7 @@ def open_llama_server(target: ModelFiles, chats: int, context: int, threads: int
         given.hostnames, given.port = ["127.0.0.1"], 0
         given.n_ctx, given.n_parallel, given.verbosity = chats * context, chats, 0
         given.n_threads_http = chats + 2
+        given.flash_attn_type = xllamacpp.llama_flash_attn_type(int(flash_attention_is_faster(file, threads)))
         for workers in (given.cpuparams, given.cpuparams_batch):
             workers.n_threads = threads
         try:

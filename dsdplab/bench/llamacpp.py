@@ -32,6 +32,8 @@ HEAD = "llama.cpp with the head"
 INSTALL = f"llama.cpp is not installed and was left out: {install_command('bench')}"
 CONTEXT = 4096
 TRIALS, TRIAL_TOKENS = 4, 24
+TRIAL_PROMPT = tuple(range(128))
+"""Token ids for choosing a setting, where a benchmark has no prompt yet."""
 DRAFT_TYPE = "Q4_0"
 """llama.cpp's fastest kind of weights on a CPU."""
 
@@ -55,11 +57,15 @@ class Engine:
         name: str,
         model: Path,
         threads: int,
-        vocabulary: Vocabulary,
+        vocabulary: Vocabulary | None,
         draft: Path | None = None,
         context: int = CONTEXT,
+        flash_attention: bool = False,
     ) -> None:
-        """``name``: one of :data:`MODES`, or :data:`HEAD`. Raises BackendError where llama.cpp refuses the model."""
+        """``name``: one of :data:`MODES`, or :data:`HEAD`. Without a ``vocabulary``, answers have only timings.
+
+        Raises BackendError where llama.cpp refuses the model.
+        """
         import xllamacpp
 
         self.name, self._vocabulary = name, vocabulary
@@ -68,6 +74,7 @@ class Engine:
         given.model.path = str(model)
         given.hostnames = [str(Path(self._home.name) / "unused.sock")]
         given.n_ctx, given.n_parallel, given.verbosity, given.n_threads_http = context, 1, 0, 1
+        given.flash_attn_type = xllamacpp.llama_flash_attn_type(int(flash_attention))
         workers = [given.cpuparams, given.cpuparams_batch]
         kinds = xllamacpp.common_speculative_type
         if name == NGRAM:
@@ -92,6 +99,7 @@ class Engine:
         :param cached: what it begins with need not be read again, where the last one began like this, too.
         """
         asked = {"prompt": list(prompt), "n_predict": max_tokens, "cache_prompt": cached, "temperature": 0.0}
+        asked["ignore_eos"] = self._vocabulary is None  # A trial needs all its tokens, whatever the prompt.
         begin, spent = time.perf_counter(), time.process_time()
         found = self._server.handle_completions(asked)
         seconds, spent = time.perf_counter() - begin, time.process_time() - spent
@@ -105,6 +113,8 @@ class Engine:
 
     def _ids(self, choice: dict[str, Any], count: int) -> tuple[int, ...]:
         """It gives its text only: as ids, and as many as it said. -1 stands for what is not to be had back."""
+        if self._vocabulary is None:
+            return (-1,) * count
         ids = self._vocabulary.encode_more(choice["text"])
         if choice.get("finish_reason") == "stop":
             ids += self._vocabulary.stop_tokens[:1]
@@ -144,7 +154,7 @@ def open_llamacpp(
     context: int = CONTEXT,
     reads: bool = False,
 ) -> Iterator[Chosen]:
-    """All its ways of decoding a model, with the kind of weights and the number of threads that are fastest here.
+    """All its ways of decoding a model, with the weight type, thread count and attention that are fastest here.
 
     :param drafters: draft models; the first that has weights is given to llama.cpp as its draft model too.
     :param threads: numbers to choose from.
@@ -175,12 +185,25 @@ def open_llamacpp(
             prompt,
             reads,
         )
+        flash = flash_attention_is_faster(folder / f"{kind}.gguf", count, prompt, reads)
         engines = [
-            Engine(mode, folder / f"{kind}.gguf", count, vocabulary, draft, context)
+            Engine(mode, folder / f"{kind}.gguf", count, vocabulary, draft, context, flash)
             for mode in MODES
             if mode != DRAFT or draft is not None
         ]
         yield Chosen(engines, kind, count)
+
+
+def flash_attention_is_faster(
+    model: Path, threads: int, prompt: Sequence[int] = TRIAL_PROMPT, prefill: bool = False
+) -> bool:
+    """Time decoding, or the `prefill`, with and without flash attention. Raises BackendError.
+
+    llama.cpp enables it by default, but on many CPUs that slows decoding down.
+    """
+    context = len(prompt) + 2 * TRIAL_TOKENS
+    engines = {flash: Engine(PLAIN, model, threads, None, None, context, flash) for flash in (False, True)}
+    return fastest(engines, prompt, prefill)
 
 
 def fastest(engines: Mapping[T, Engine], prompt: Sequence[int], reads: bool) -> T:

@@ -100,7 +100,7 @@ class Cell:
     drafted: list[Told] = field(default_factory=list)
     same: list[bool] = field(default_factory=list)
     theirs: list[float] = field(default_factory=list)
-    """llama.cpp's tokens per second, by the clock on the wall"""
+    """llama.cpp's tokens per second without drafts, by the clock on the wall"""
 
     def document(self, whole: Cell) -> dict[str, Any]:
         """``whole``: the same without a cut."""
@@ -111,8 +111,11 @@ class Cell:
         alone, drafted = rates(self.alone), rates(self.drafted)
         beside = {}
         if self.theirs:
-            over = [one / other for one, other in zip(drafted, self.theirs)]
-            beside = {"llamacpp_tokens_per_s": spread(self.theirs), "over_llamacpp": spread(over)}
+            beside = {
+                "llamacpp_tokens_per_s": spread(self.theirs),
+                "alone_over_llamacpp": spread([one / other for one, other in zip(alone, self.theirs)]),
+                "over_llamacpp": spread([one / other for one, other in zip(drafted, self.theirs)]),
+            }
         return {
             "parts": self.parts,
             "rtt_ms": self.rtt,

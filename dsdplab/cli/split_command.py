@@ -13,7 +13,7 @@ from reference_nodes.cli.options import add_command, add_json, count, counts
 from reference_nodes.cli.output import Progress, table
 from reference_nodes.text.usual_prompts import questions
 
-THEIRS = ("llamacpp_tokens_per_s", "over_llamacpp")
+THEIRS = ("llamacpp_tokens_per_s", "alone_over_llamacpp", "over_llamacpp")
 
 
 def add(kinds: Any) -> None:
@@ -111,7 +111,8 @@ def split_text(found: dict[str, Any]) -> str:
         if THEIRS[0] in cell
     ]
     if beside:
-        lines += ["", table(("machines", "RTT", "llama.cpp's RPC, tokens/s", "with drafts, over it"), beside)]
+        ratios = ("DSDP over it, both without drafts", "only DSDP with drafts")
+        lines += ["", table(("machines", "RTT", "llama.cpp's RPC, tokens/s", *ratios), beside)]
     memory = [
         (
             f"{each['layers'][0]}-{each['layers'][1] - 1}",

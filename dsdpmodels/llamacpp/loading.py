@@ -101,9 +101,11 @@ def open_target(
         floor = max(floor, LEAST_ROWS)
     if floor is not None and floor > MOST_PADDING and (on_processor or model.recurrent):
         floor = None  # a recurrent state would have to go back over the padding, in each round
+    model.batch_invariant = floor is not None
     forward = Forward(floor or LEAST_ROWS, most, lone, BULK if model.offloaded and not floor else 0)
     engine = _engine(model, threads, forward, cache_tokens, max_context, vocab_size, found)
-    switches = f"flash attention, not repacked, {TILED}=0, {forward.least} to {forward.most} rows"
+    attention = "flash attention" if model.batch_invariant else "flash attention not forced"
+    switches = f"{attention}, not repacked, {TILED}=0, {forward.least} to {forward.most} rows"
     profile = NumericProfile(
         weights,
         f"{model.description}, F16 cache",

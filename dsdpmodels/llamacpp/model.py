@@ -15,7 +15,7 @@ from dsdpmodels.files.gguf_config import other_purpose
 from ._footprint import SLACK, Footprint
 from .devices import Device
 from .library import complaint
-from .structs import FLASH_ATTENTION_ON, INT, SPLIT_NONE, Batch
+from .structs import FLASH_ATTENTION_AUTO, FLASH_ATTENTION_OFF, FLASH_ATTENTION_ON, INT, SPLIT_NONE, Batch
 
 MAX_SEQUENCES = 34
 """Of a context. The library allows 256, but keeps room for the logits of as many rows."""
@@ -62,6 +62,8 @@ class Model:
         params.use_extra_bufts, params.load_mtp = fast, head
         self.contexts: type[Context] = Context
         """what `open` makes"""
+        self.batch_invariant = not fast
+        """whether contexts opened from now on must give a row the same bits in every batch"""
         complaint()
         self._handle = library.llama_model_load_from_file(str(path).encode(), params)
         if not self._handle:
@@ -84,6 +86,14 @@ class Model:
         """whether any of its layers is"""
         self.window: int = library.llama_model_n_swa(self._handle)
         """positions that its layers with a sliding window see; 0: it has none"""
+
+    @property
+    def flash_attention(self) -> int:
+        """The `llama_flash_attn_type` of new contexts."""
+        if self.batch_invariant:
+            return FLASH_ATTENTION_ON  # Without it, a single row has other bits than a row in a batch.
+        # "auto" enables it on a CPU too, where it is several times slower for a few rows.
+        return FLASH_ATTENTION_AUTO if self.offloaded else FLASH_ATTENTION_OFF
 
     @property
     def position_bytes(self) -> int:
@@ -164,7 +174,7 @@ class Context:
         params.n_outputs_max_per_seq = rows
         params.n_outputs_max = max(rows, MAX_SEQUENCES)
         params.n_threads = params.n_threads_batch = threads
-        params.flash_attn_type = FLASH_ATTENTION_ON  # "auto" may switch it off; without it one row has other bits
+        params.flash_attn_type = model.flash_attention
         params.swa_full = trees  # else going back beyond the window's cells succeeds, and gives nonsense after
         params.offload_kqv = params.op_offload = model.device.handle is not None
         complaint()

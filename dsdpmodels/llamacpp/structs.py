@@ -12,7 +12,7 @@ from typing import Any
 POINTER, INT, UINT, FLOAT, BOOL = ctypes.c_void_p, ctypes.c_int32, ctypes.c_uint32, ctypes.c_float, ctypes.c_bool
 F16 = 1
 """ggml's number of the type, as in `type_k`."""
-FLASH_ATTENTION_ON = 1
+FLASH_ATTENTION_AUTO, FLASH_ATTENTION_OFF, FLASH_ATTENTION_ON = -1, 0, 1
 SPLIT_NONE = 0
 _SPARE = ("spare", ctypes.c_byte * 256)  # room for what a newer library appends: it writes there, not into our memory
 

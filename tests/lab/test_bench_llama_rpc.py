@@ -52,7 +52,8 @@ class Handler(BaseHTTPRequestHandler):
                     link.sendall(b"x")
                     assert link.recv(1)
         self.do_GET()
-        self.wfile.write(json.dumps({"timings": {"predicted_n": 11, "predicted_ms": 500}}).encode())
+        took = {"on": 500, "off": 700}[given["--flash-attn"]]
+        self.wfile.write(json.dumps({"timings": {"predicted_n": 11, "predicted_ms": took}}).encode())
 
 HTTPServer(("127.0.0.1", int(given["--port"])), Handler).serve_forever()
 """
@@ -78,7 +79,8 @@ def test_layers_lie_as_ours_do(programs: Path, tmp_path: Path) -> None:
     with open_parted(Programs.find(programs), files, [cuts(24, number) for number in (1, 2, 3)]) as found:
         assert [each.pace([1, 2], 7, 0.0) for each in found] == [20.0] * 3
         assert [[relay.count for relay in each.relays] for each in found] == [[], [14], [14, 14]]
-    given = [json.loads(line) for line in (programs / "given").read_text().splitlines()]
+    given = [json.loads(line) for line in (programs / "given").read_text().splitlines()][2:]  # after two trials
+    assert {each["--flash-attn"] for each in given} == {"on"}, "the faster setting"
     assert [each["-ngl"] for each in given] == ["0", "13", "17"], "the last layers, and the output as one more"
     assert [each.get("--tensor-split") for each in given] == [None, "13", "8,9"]
     assert {(each["-t"], each["-tb"]) for each in given} == {("1", "1")}
@@ -94,6 +96,8 @@ def test_the_benchmark_has_it_beside(programs: Path, tmp_path: Path, monkeypatch
         assert cell["llamacpp_tokens_per_s"]["median"] == 20.0
         ours = cell["drafted_tokens_per_s"]["median"]
         assert cell["over_llamacpp"]["median"] == pytest.approx(ours / 20.0, abs=0.001)
+        alone = cell["alone_tokens_per_s"]["median"]
+        assert cell["alone_over_llamacpp"]["median"] == pytest.approx(alone / 20.0, abs=0.001)
     assert "llama.cpp's RPC, tokens/s" in split_text(found)
 
 

@@ -198,7 +198,7 @@ def test_a_long_prefill_in_bulk(folder: Path, monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_a_drafter_expands_the_nodes_it_is_asked_for(folder: Path) -> None:
-    path, prompt = write(folder, "phi3", "Q8_0"), tokens(30)
+    path, prompt = write(folder, "phi3", "F16"), tokens(30)
     draft, target = open_draft(path, "d", ONE, 4096, 2048), target_of(path)
     request = ExpandRequest("s", prompt, [5, 6, 7, 8], [0, 1, 0, 3], [2, 3])
     ((two, three),) = draft.expand([request])
@@ -209,6 +209,18 @@ def test_a_drafter_expands_the_nodes_it_is_asked_for(folder: Path) -> None:
     draft.expand([ExpandRequest("s", prompt, [5, 6, 9], [0, 1, 2], [3])])
     assert draft.counters.rows == 34
     draft.release("s")
+
+
+def test_flash_attention_is_forced_only_for_batch_invariance(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path, lib, settings = write(folder, "phi3", "Q8_0"), library.load_library(), []
+    init = lib.llama_init_from_model
+    monkeypatch.setattr(lib, "llama_init_from_model", lambda m, p: settings.append(p.flash_attn_type) or init(m, p))
+    open_draft(path, "d", Compute(device="cpu", threads=1), 4096, 2048).expand([ExpandRequest("s", tokens(3))])
+    assert set(settings) == {0}
+    for floor, expected in ((2, 1), (None, 0)):
+        monkeypatch.setattr(loading, "probe", lambda *_, floor=floor: _probe.Found(floor, False, "any"))
+        target_of(path, Compute(device="cpu", threads=1)).score([TreeRequest("s", tokens(3))])
+        assert settings[-1] == expected
 
 
 def test_its_weights_are_no_room_for_a_cache(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
