@@ -25,6 +25,7 @@ import numpy as np
 
 from dsdproto.errors import DsdpError
 from dsdproto.registry import MAX_GUESSES as MAX_GUESSES
+from dsdproto.roles.work import CacheLayout as CacheLayout
 
 
 class _Named(DsdpError):
@@ -252,7 +253,7 @@ class ReportsUsage(Protocol):
 
 @runtime_checkable
 class KeepsPrefixes(Protocol):
-    """A target that can hand the KV cache of one session to another."""
+    """A target or drafter that can hand the KV cache of one session to another."""
 
     def rename(self, key: Hashable, new: Hashable) -> None:
         """A request of `new` reuses what its path has in common with the state of `key`, as it would its own."""
@@ -260,10 +261,19 @@ class KeepsPrefixes(Protocol):
 
 @runtime_checkable
 class SharesPrefixes(Protocol):
-    """A target whose sessions can share positions."""
+    """A target or drafter that can fork a session."""
 
     def share(self, key: Hashable, source: Hashable, length: int) -> None:
-        """Begin the session `key` with the first `length` positions of `source`, without a copy."""
+        """Begin the session `key` with the first `length` positions of `source`, which stays as it is."""
+
+
+@runtime_checkable
+class HasCacheLayout(Protocol):
+    """A backend that says what cached prefixes cost. Others are charged each prefix's full length."""
+
+    @property
+    def cache_layout(self) -> CacheLayout:
+        """Whether forks share memory, and how many sequences fit."""
 
 
 @runtime_checkable
@@ -321,6 +331,11 @@ def keeps_prefixes(backend: object) -> bool:
 def shares_prefixes(backend: object) -> bool:
     """See :class:`SharesPrefixes`."""
     return isinstance(backend, SharesPrefixes)
+
+
+def cache_layout_of(backend: object) -> CacheLayout:
+    """See :class:`HasCacheLayout`."""
+    return backend.cache_layout if isinstance(backend, HasCacheLayout) else CacheLayout()
 
 
 def remembers_rows(backend: object) -> bool:

@@ -13,6 +13,7 @@ import trio
 
 from dsdpmodels.base import (
     TargetBackend,
+    cache_layout_of,
     capacity_of,
     keeps_prefixes,
     promises_bits,
@@ -226,6 +227,7 @@ def _verifying(
         checks=promises_bits(offer.profile_text or ""),
         state=state,
         notary=notary,
+        cache_layout=cache_layout_of(backend),
     )
 
 

@@ -11,16 +11,15 @@ Any further, a session goes back to a mark (:mod:`._marks`).
 from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
-from dataclasses import replace
 
 import numpy as np
 
-from dsdpmodels.base import CacheFull, Counters, TreeRequest
+from dsdpmodels.base import Counters, TreeRequest
 
 from ._marks import NEAR, Marks
 from .engine import Engine, Forward, padded
 from .model import Context, Row
-from .sessions import LEAST, Session, Sessions
+from .sessions import Session, Sessions
 from .trees import closure, lay_out
 
 SPACING = 256
@@ -63,22 +62,8 @@ class ChainEngine(Engine):
         reach = session.marks.reach(matching)
         return matching if matching - reach < self._forward.least else reach  # so few take the place of padding
 
-    def share(self, key: Hashable, source: Hashable, length: int) -> None:
-        """Begin a session with a copy of another, of which `length` positions are of use; not where that is no gain."""
-        self.release(key)
-        other = self._sessions.get(source)
-        if other is None or len(other.chain) > LEAST + 4 * length:
-            return
-        if length < len(other.chain) and not other.marks.before(length):
-            return
-        try:
-            _, session = self._sessions.reserve({source: 0, key: len(other.chain)})
-        except CacheFull:
-            return
-        with self._guarded(key):
-            session.context.copy_from(other.context, 0)
-        session.chain, session.marks = [*other.chain], replace(other.marks, states=dict(other.marks.states))
-        session.marks.pack(len(session.chain))
+    def _rewind(self, session: Session[Context], length: int) -> None:
+        _go_back(session, length)
 
     def logits(
         self, requests: Sequence[TreeRequest], wanted: Sequence[Collection[int]]
@@ -209,7 +194,7 @@ def _go_back(session: Session[Context], keep: int) -> None:
     """To `keep` positions, or to the last mark before that. A forward has to follow."""
     context, marks = session.context, session.marks
     length = marks.reach(keep)
-    if length == 0:
+    if length == 0 and session.chain:  # An empty fork keeps `marks.fork`.
         context.clear()
         session.marks = marks = Marks()
     elif length < marks.floor:

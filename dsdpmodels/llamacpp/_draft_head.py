@@ -84,6 +84,7 @@ class HeadedContext(_Telling):
     def copy_from(self, other: Context, sequence: int) -> None:
         super().copy_from(other, sequence)
         assert isinstance(other, HeadedContext)
+        del other._read[self.positions :]  # `other` may be larger: the temporary cache of a fork
         self._read, self._heard = [*other._read], dict(other._heard)
         if other._head is not None and self._read:
             other._head.cut(0, len(self._read))

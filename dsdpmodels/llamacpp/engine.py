@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
 import numpy as np
 
-from dsdpmodels.base import BadRequest, ContextFull, Counters, TreeRequest, check_tree
+from dsdpmodels.base import BackendError, BadRequest, ContextFull, Counters, TreeRequest, check_tree
 
 from .model import MAX_SEQUENCES, Context, Row
 from .sessions import Session, Sessions
@@ -17,6 +17,8 @@ from .trees import closure, lay_out, split
 PADDING = MAX_SEQUENCES - 1
 """The sequence of rows that only fill a forward up."""
 MAX_LEAVES = MAX_SEQUENCES - 2
+MAX_COPY_RATIO = 32
+"""Positions that a fork may copy for each one that it saves from being computed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +91,21 @@ class Engine:
     def rename(self, key: Hashable, new: Hashable) -> None:
         """What is computed of one session belongs to another from now on."""
         self._sessions.rename(key, new)
+
+    def share(self, key: Hashable, source: Hashable, length: int) -> None:
+        """Begin a session with a copy of the first `length` positions of another, if that fits and saves time."""
+        self.release(key)
+        other = self._sessions.get(source)
+        if other is None or len(other.chain) > MAX_COPY_RATIO * length:
+            return
+        length = min(length, len(other.chain))
+        with suppress(BackendError):  # Without the copy, the session prefills these positions.
+            self._sessions.fork(key, source, length + self._forward.least, lambda copy: self._rewind(copy, length))
+
+    def _rewind(self, session: Session[Context], length: int) -> None:
+        """Cut a session to at most `length` positions."""
+        session.context.cut(0, length)
+        del session.chain[length:]
 
     def prefill(self, key: Hashable, prefix: Sequence[int], budget: int) -> int:
         """Compute at most `budget` more positions of `prefix`; returns how many are computed."""
@@ -190,8 +207,7 @@ class Engine:
     def _rewriting(self, key: Hashable, session: Session[Context], have: int) -> Iterator[Context]:
         """The session's context, cut to `have` positions."""
         with self._guarded(key):
-            session.context.cut(0, have)
-            del session.chain[have:]
+            self._rewind(session, have)
             yield session.context
 
     @contextmanager

@@ -5,7 +5,7 @@ one would leave holes for each other to fill.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Generic, Protocol, Self, TypeVar
 
 import numpy as np
@@ -93,6 +93,25 @@ class Sessions(Generic[C]):
         self.drop(new)
         if session is not None:
             self._live[new] = session
+
+    def fork(self, key: Hashable, source: Hashable, need: int, rewind: Callable[[Session[C]], None]) -> None:
+        """Make `key` a copy of `source` with room for `need` positions. `rewind` cuts the copy down to fewer.
+
+        The library copies only whole sequences, so a short fork of a long one passes through a temporary cache.
+        Raises CacheFull; then nothing changed.
+        """
+        other = self._live[source]
+        size = self.admit({source: 0, key: need})[key]
+        marks = replace(other.marks, states=dict(other.marks.states))
+        context = self._grown(other, size if len(other.chain) < size else other.context.positions)
+        session = Session(context, [*other.chain], marks=marks)
+        marks.pack(len(session.chain))
+        rewind(session)
+        if context.positions > size:
+            session.context = self._grown(session, size)
+            session.marks.pack(len(session.chain))
+        self._live[key] = session
+        self._make_room(0)
 
     def reserve(self, needs: Mapping[Hashable, int]) -> list[Session[C]]:
         """These sessions, each with room for as many positions as it needs; stale ones go if there is no other way.

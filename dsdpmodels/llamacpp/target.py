@@ -6,7 +6,7 @@ from collections.abc import Hashable, Mapping, Sequence
 
 import numpy as np
 
-from dsdpmodels.base import Choose, NumericProfile, Rows, TreeRequest
+from dsdpmodels.base import CacheLayout, Choose, NumericProfile, Rows, TreeRequest
 
 from ._chains import ChainEngine
 from ._draft_head import HeadedContext
@@ -43,6 +43,7 @@ class LlamaCppTarget:
         self.has_head = has_head
         self.name, self.vocab_size, self.max_context, self.max_rows = name, vocab_size, max_context, max_rows
         self.profile, self.counters, self._engine = profile, engine.counters, engine
+        self.cache_layout = CacheLayout(max_sequences=engine.max_sessions)
 
     @property
     def capacity(self) -> int | None:
@@ -84,6 +85,10 @@ class LlamaCppTarget:
         """What is computed of one session belongs to another from now on."""
         self._engine.rename(key, new)
 
+    def share(self, key: Hashable, source: Hashable, length: int) -> None:
+        """See `SharesPrefixes`. `cached` says how much was copied."""
+        self._engine.share(key, source, length)
+
     def release(self, key: Hashable) -> None:
         """Forget the session."""
         self._engine.release(key)
@@ -100,7 +105,3 @@ class ChainTarget(LlamaCppTarget):
     def max_sessions(self) -> int | None:
         """That memory holds the state of, those that are over and kept included."""
         return self._engine.max_sessions
-
-    def share(self, key: Hashable, source: Hashable, length: int) -> None:
-        """Begin a session with what `source` has of its first `length` positions. `cached` says how much came of it."""
-        self._engine.share(key, source, length)

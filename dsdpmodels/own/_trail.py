@@ -229,6 +229,10 @@ class Trail:
             found = [kind for kind in MARKS if kinds[kind].pop(slot, None) or slot in wanted.get(kind, ())]
             if found:
                 kinds[found[0]][slot] = mark
+        for path in wanted[STAYING].values():
+            # Evict a chat's earlier turns before other chats. Its system prompt and its latest turn keep their rank.
+            turns = sorted(_on(kinds[STAYING], path), key=lambda slot: kinds[STAYING][slot].length)[1:-2]
+            kinds[STAYING] = {slot: kinds[STAYING][slot] for slot in turns} | kinds[STAYING]
         for path in wanted[FOLLOWING].values():
             if left := _on(kinds[FOLLOWING], path[:-1]):
                 for slot in _on(kinds[PASSED], path):

@@ -126,7 +126,7 @@ class Engine:
         cache = self._sessions.pop(key, None)
         self.release(new)
         if cache is not None:
-            self._sessions[new], cache.partings = cache, ()
+            self._sessions[new], cache.inherited, cache.partings = cache, cache.partings, ()
 
     def share(self, key: Hashable, source: Hashable, length: int) -> None:
         """Begin session `key` with what is computed of `source`, at most `length` positions, in the same slots."""
@@ -188,7 +188,10 @@ class Engine:
         prompt ends.
         """
         have = cache.follow(prefix)
-        cache.partings = cache.partings or (have, len(prefix) - BEFORE_END)
+        if not cache.partings:
+            # A second saved state right behind the previous turn's would only evict that of another chat.
+            fork = next((at for at in cache.inherited[1:] if 0 <= have - at <= BEFORE_END), have)
+            cache.partings = (fork, len(prefix) - BEFORE_END)
         return have
 
     def _reached(self, cache: SessionCache) -> int:

@@ -45,6 +45,8 @@ class SessionCache:
         """some positions have keys and values, but no hidden state: they were computed elsewhere, or nobody asked"""
         self.partings: tuple[int, ...] = ()
         """positions at which other texts are likely to part from this one; empty until its session asks for anything"""
+        self.inherited: tuple[int, ...] = ()
+        """the `partings` of the session that it was forked or taken over from"""
 
     @property
     def chain(self) -> np.ndarray:
@@ -140,7 +142,7 @@ class SessionCache:
     def fork(self, length: int) -> SessionCache:
         """Another cache that begins with the first `length` positions of this one's chain, in the same slots."""
         other = SessionCache(self._slots)
-        other.borrowed = self.borrowed
+        other.borrowed, other.inherited = self.borrowed, self.partings
         for token, slot in zip(self.tokens[:length], self.chain[:length].tolist()):
             self._slots.share(slot)
             other._append(token, slot)

@@ -9,7 +9,7 @@ from typing import Protocol, runtime_checkable
 
 import numpy as np
 
-from dsdpmodels.base import Choose, NumericProfile, Rows, TreeRequest
+from dsdpmodels.base import CacheLayout, Choose, NumericProfile, Rows, TreeRequest
 
 from ._guessing import ComputesGuesses, Guessing
 from .engine import Engine, Tree
@@ -76,6 +76,8 @@ class ComputesSome(ComputesLogits, Protocol):
 
 class TreeTarget:
     """A target (see `TargetBackend`)."""
+
+    cache_layout = CacheLayout(zero_copy=True)
 
     def __init__(
         self,

@@ -13,6 +13,17 @@ from dsdproto.wire.logprobs import Logprob
 from dsdproto.wire.messages import Sampling
 from dsdproto.wire.parameters import Parameters
 
+
+@dataclass(frozen=True, slots=True)
+class CacheLayout:
+    """What cached prefixes cost in a model's memory."""
+
+    zero_copy: bool = False
+    """positions that sequences share are stored once"""
+    max_sequences: int | None = None
+    """running sessions and cached prefixes together; None: only positions limit them"""
+
+
 # ---------------------------------------------------------------- verifier
 
 

@@ -79,13 +79,8 @@ def test_clients_learn_how_much_of_their_prompts_was_kept_shared_or_fetched() ->
 @pytest.mark.parametrize("kept", [1024, 1530])
 def test_what_a_model_reads_again_does_not_count_as_cached(kept: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """A recurrent model goes on from its last mark, which may lie before the place where two texts part."""
-    rename = Tm1Target.rename
-
-    def to_a_mark(target: Tm1Target, key: object, new: object) -> None:
-        rename(target, key, new)
-        target.prefill(new, (*SYSTEM[:kept], 511), 0)
-
-    monkeypatch.setattr(Tm1Target, "rename", to_a_mark)
+    share = Tm1Target.share
+    monkeypatch.setattr(Tm1Target, "share", lambda target, key, source, length: share(target, key, source, kept))
     here, found = StateTown("one", **ROOM), []
     for terms in (contract(question(1), max_tokens=4), contract((*SYSTEM, 500), max_tokens=4)):
         session = here.open(terms, leader="leader", drafters=0)

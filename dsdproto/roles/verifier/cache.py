@@ -7,7 +7,7 @@ running session needs.
 from __future__ import annotations
 
 from bisect import insort
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from dsdproto.effects import Key
 
@@ -20,6 +20,8 @@ FEW = 16
 """Positions that are worth sharing with what stays in the cache, such as a system prompt that all chats begin with."""
 MOST = 64
 """Prefixes."""
+TEMPLATE_TAIL = 16
+"""Tokens at the end of a prompt that a chat template may write differently in the next turn."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +33,14 @@ class Left:
     """whose sessions may go on from it; d(0) of that session: it alone"""
     tokens: tuple[int, ...]
     until: float
+    prompt: int | None = None
+    """length of that session's prompt; None: unknown"""
+    superseded: bool = False
+    """its chat has probably gone on in another branch, so it is evicted first"""
+
+    def is_continued_by(self, length: int) -> bool:
+        """Whether a text with ``length`` tokens in common makes the rest useless: it is short, or a replaced answer."""
+        return len(self.tokens) - length < FEW or (self.prompt is not None and length >= self.prompt - 1)
 
 
 @dataclass(slots=True)
@@ -47,14 +57,16 @@ class PrefixCache:
         now: float,
         seconds: float = KEPT_SECONDS,
         shares: bool = False,
+        prompt: int | None = None,
     ) -> bool:
         """Whether a prefix is worth keeping; then the model must not forget it yet.
 
         :param shares: others can read along in it: one that is short is kept if none begins alike.
+        :param prompt: length of the session's prompt.
         """
         if len(tokens) < LEAST and not (shares and len(tokens) >= FEW > self.nearest(domain, tokens)[0]):
             return False
-        insort(self.kept, Left(key, domain, tokens, now + seconds), key=lambda left: left.until)
+        insort(self.kept, Left(key, domain, tokens, now + seconds, prompt), key=lambda left: left.until)
         return True
 
     @property
@@ -79,8 +91,27 @@ class PrefixCache:
 
     def nearest(self, domain: bytes, tokens: tuple[int, ...]) -> tuple[int, Left | None]:
         """The prefix of this domain that has most in common with ``tokens``, behind how much that is."""
-        found = [(common(left.tokens, tokens), left) for left in self.kept if left.domain == domain]
-        return max(found, key=lambda each: each[0], default=(0, None))
+        return max(self._matches(domain, tokens), key=lambda each: each[0], default=(0, None))
+
+    def source_for(self, domain: bytes, tokens: tuple[int, ...]) -> tuple[int, Left | None]:
+        """Like :meth:`nearest`, but ties go to the newest: a recurrent model has saved its state where that forked."""
+        return max(reversed(self._matches(domain, tokens)), key=lambda each: each[0], default=(0, None))
+
+    def _matches(self, domain: bytes, tokens: tuple[int, ...]) -> list[tuple[int, Left]]:
+        return [(common(left.tokens, tokens), left) for left in self.kept if left.domain == domain]
+
+    def forked(self, left: Left, length: int) -> None:
+        """Record that a session branches off ``left`` after ``length`` tokens.
+
+        Near the end of the prompt, that is the next turn with the reasoning removed, or another very short question.
+        The two look the same, so the prefix stays until its memory is needed.
+        """
+        if left.prompt is not None and length >= max(LEAST, left.prompt - TEMPLATE_TAIL):
+            self.kept[self.kept.index(left)] = replace(left, superseded=True)
+
+    def evict(self) -> Key:
+        """Remove the oldest superseded prefix, or else the oldest one, and return its key."""
+        return self.kept.pop(next((at for at, left in enumerate(self.kept) if left.superseded), 0)).key
 
     def drop(self, key: Key) -> bool:
         """Whether something was kept under this key. It is no more."""
@@ -90,14 +121,10 @@ class PrefixCache:
     def shrink(self, positions: int | None, now: float) -> list[Key]:
         """Whom the model has to forget, so that no more than ``positions`` are kept, and none for too long."""
         gone: list[Key] = []
-        held = self.positions
-        while self.kept:
-            late, many = self.kept[0].until <= now, len(self.kept) > MOST
-            if not late and not many and (positions is None or held <= positions):
-                break
-            left = self.kept.pop(0)
-            held -= len(left.tokens)
-            gone.append(left.key)
+        while self.kept and self.next <= now:
+            gone.append(self.kept.pop(0).key)
+        while len(self.kept) > MOST or (self.kept and positions is not None and self.positions > positions):
+            gone.append(self.evict())
         return gone
 
 

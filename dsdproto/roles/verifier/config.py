@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from dsdproto.policy.batching import Batching, Fifo
 from dsdproto.policy.transfer import Transferring
 from dsdproto.roles.signing import Notary
+from dsdproto.roles.work import CacheLayout
 from dsdproto.state.names import Form
 from dsdproto.wire.messages import ModelOffer
 
@@ -49,6 +50,7 @@ class VerifierConfig:
     """signs what is verified, for sessions that ask for it; None: such sessions are refused (clause V-24)"""
     batching: Callable[[int], Batching] = Fifo
     """makes what forms batches of at most ``max_rows``"""
+    cache_layout: CacheLayout = field(default_factory=CacheLayout)
 
 
 @dataclass(slots=True)

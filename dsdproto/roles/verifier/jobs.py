@@ -14,7 +14,7 @@ from dsdproto.roles.verifier.leaving import give_up_room, refuse
 from dsdproto.roles.verifier.reading import OPENS, next_piece, wait_for_grammars
 from dsdproto.roles.verifier.requests import welcome
 from dsdproto.roles.verifier.session import Job, score_item
-from dsdproto.roles.verifier.state import BEGIN, VerifierState
+from dsdproto.roles.verifier.state import BEGIN, FORGET, VerifierState
 from dsdproto.roles.verifier.turns import Task, next_task
 from dsdproto.roles.work import PrefillItem, VerifyWork
 
@@ -116,7 +116,7 @@ def _settle(verifier: VerifierState, now: float) -> None:
         give_up_room(verifier, session)
     for session in entered:
         welcome(verifier, session, now)
-    kept = verifier.memory.cache.positions if verifier.followers.all else 0
+    kept = verifier.memory.reserved(verifier.config.cache_layout) if verifier.followers.all else 0
     for session in verifier.followers.in_the_way(verifier.queue.admission, kept) if verifier.followers.all else ():
         text = "the room of this follower is needed for sessions that are waited for"
         refuse(verifier, session.key, PeerError(ErrorCode.OVERLOADED, "V-9", text))
@@ -129,12 +129,12 @@ def _forget_kept(verifier: VerifierState, now: float) -> None:
     """Prefixes of sessions that are over have the room that nobody needs."""
     if not verifier.memory.cache.kept:
         return
-    free = verifier.config.positions
+    free, inside = verifier.config.positions, verifier.queue.admission.inside.values()
     if free is not None:
-        inside = verifier.queue.admission.inside.values()
         free -= sum([session.size for session in inside]) + verifier.followers.size
-    for key in verifier.memory.cache.shrink(free, now):
-        verifier.memory.forget(key, verifier.sessions)
+    verifier.memory.trim(free, len(inside) + len(verifier.followers.all), verifier.config.cache_layout, now)
+    if (due := verifier.memory.new_expiry()) is not None:
+        verifier.out.append(SetTimer(FORGET, due))
 
 
 def _submit(verifier: VerifierState, task: Task, now: float) -> None:

@@ -2,27 +2,19 @@
 
 from __future__ import annotations
 
-from dsdproto.effects import Key, Refuse, SetTimer
+from dsdproto.effects import Key, Refuse
 from dsdproto.errors import PeerError
 from dsdproto.roles.verifier.cache import KEPT_SECONDS, RETURN_SECONDS
 from dsdproto.roles.verifier.session import Session
-from dsdproto.roles.verifier.state import FORGET, VerifierState
+from dsdproto.roles.verifier.state import VerifierState
 
 
 def link_lost(verifier: VerifierState, key: Key, now: float) -> None:
     """The link broke. Its leader may be back soon, or another one with the same session (clause V-12)."""
     session = verifier.sessions[key]
     if verifier.config.keeps:
-        _keep(verifier, session, session.chain.digest_at(0), now, RETURN_SECONDS)
+        verifier.memory.keep(session, session.chain.digest_at(0), now, RETURN_SECONDS)
     drop(verifier, key)
-
-
-def _keep(
-    verifier: VerifierState, session: Session, name: bytes, now: float, seconds: float, shares: bool = False
-) -> None:
-    """Have what is computed of it outlive it, for whoever knows ``name``."""
-    if verifier.memory.keep(session, name, now, seconds, shares):
-        verifier.out.append(SetTimer(FORGET, verifier.memory.cache.next))
 
 
 def released(verifier: VerifierState, key: Key, now: float) -> None:
@@ -33,7 +25,7 @@ def released(verifier: VerifierState, key: Key, now: float) -> None:
     if session.grown and key not in verifier.followers.all:
         verifier.queue.ended(session, now)
     if verifier.config.keeps and session.domain is not None:
-        _keep(verifier, session, session.domain, now, KEPT_SECONDS, verifier.config.shares)
+        verifier.memory.keep(session, session.domain, now, KEPT_SECONDS, verifier.config.shares)
 
 
 def drop(verifier: VerifierState, key: Key) -> None:

@@ -1,6 +1,7 @@
 """Prefixes that a model has computed: which session goes on from what another one has left, or reads beside it.
 
 Nothing is computed here. What the model has to do about it waits for its next job (:meth:`Memory.errands`).
+Drafters use it too, through the methods that take keys.
 """
 
 from __future__ import annotations
@@ -9,8 +10,10 @@ from collections.abc import Collection, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from dsdproto.effects import Key
+from dsdproto.roles.verifier._overlap import Overlap
 from dsdproto.roles.verifier.cache import FEW, LEAST, PrefixCache, common
 from dsdproto.roles.verifier.session import Session
+from dsdproto.roles.work import CacheLayout
 
 Errands = tuple[tuple[Key, ...], tuple[tuple[Key, Key], ...], tuple[tuple[Key, Key, int], ...]]
 """``release``, ``adopt`` and ``share`` of :class:`~dsdproto.roles.work.VerifyWork`."""
@@ -25,6 +28,9 @@ class Memory:
     release: list[Key] = field(default_factory=list)
     adopt: list[tuple[Key, Key]] = field(default_factory=list)
     share: list[tuple[Key, Key, int]] = field(default_factory=list)
+    overlap: Overlap = field(default_factory=Overlap)
+    _timer: float | None = None
+    """the last result of :meth:`new_expiry`"""
 
     @property
     def shelf(self) -> PrefixCache:
@@ -39,7 +45,7 @@ class Memory:
         domain, tokens = session.domain, session.chain.tokens[:-1]
         found = self.cache.take(session.chain.digest_at(0), tokens)
         if found:
-            self._take_over(session, *found)
+            session.cached = self._take_over(found[0], session.key, found[1])
             return
         if domain is None:
             return
@@ -48,24 +54,80 @@ class Memory:
             if other is not session and other.domain == domain and other.shared is None:
                 alike = min(common(other.chain.tokens, tokens), other.chain.position - 1)
                 length, source = (alike, other) if alike > length else (length, source)
-        found = self.cache.take(domain, tokens, max(length, LEAST))
-        if found:
-            self._take_over(session, *found)
-        elif source is not None and length >= LEAST:
+        if source is not None and length >= LEAST and length > self.cache.nearest(domain, tokens)[0]:
             session.shared = (source.key, length)
-        elif beside is not None:
-            length, left = self.cache.nearest(domain, tokens)
-            if left is not None and length >= FEW:
-                session.cached = length
-                self.reused += length
-                self.share.append((left.key, session.key, length))
+        else:
+            session.cached = self.reuse(session.key, domain, tokens, beside is not None) or session.cached
 
-    def _take_over(self, session: Session, key: Key, length: int) -> None:
-        """Go on from ``length`` positions that lie in the cache under ``key``."""
-        session.cached = length
+    def reuse(self, key: Key, domain: bytes, tokens: tuple[int, ...], shares: bool) -> int:
+        """Start the session ``key`` from the best cached prefix, and return how many positions it gets.
+
+        The next turn of a chat takes the prefix over. Any other text forks it if the model ``shares``, so that both
+        branches stay cached.
+        """
+        length, left = self.cache.source_for(domain, tokens)
+        if left is None or length < (FEW if shares else LEAST):
+            return 0
+        if length >= LEAST and (not shares or left.is_continued_by(length)):
+            self.cache.drop(left.key)
+            return self._take_over(left.key, key, length)
+        self.cache.forked(left, length)
+        return self.fork(left.key, key, length)
+
+    def fork(self, source: Key, key: Key, length: int) -> int:
+        """Start ``key`` with the first ``length`` positions of ``source``, which stays as it is. Returns ``length``."""
         self.reused += length
-        self.adopt.append((key, session.key))
-        self.share = [(session.key if source == key else source, new, most) for source, new, most in self.share]
+        self.share.append((source, key, length))
+        self.overlap.share(source, key, length)
+        return length
+
+    def _take_over(self, old: Key, key: Key, length: int) -> int:
+        self.reused += length
+        self._rename(old, key, length)
+        return length
+
+    def _rename(self, old: Key, key: Key, length: int) -> None:
+        # The model renames before it shares, so a fork that is still pending is made under the new key.
+        if not any(new == old for _, new, _ in self.share):
+            self.adopt.append((old, key))
+        self.share = [(key if a == old else a, key if b == old else b, count) for a, b, count in self.share]
+        self.overlap.rename(old, key, length)
+
+    def used(self, layout: CacheLayout) -> int:
+        """Positions that cached prefixes add to the sum of the running sessions' lengths."""
+        return self.cache.positions - (self.overlap.saved if layout.zero_copy else 0)
+
+    def reserved(self, layout: CacheLayout) -> int:
+        """The part of :meth:`used` that followers and audits must leave alone."""
+        useful = sum([len(left.tokens) for left in self.cache.kept if not left.superseded])
+        return max(0, min(useful, self.used(layout)))
+
+    def trim(self, free: int | None, running: int, layout: CacheLayout, now: float) -> None:
+        """Evict prefixes that have expired, or do not fit beside the ``running`` sessions.
+
+        :param free: the model's positions less the lengths of those sessions; None: no limit.
+        """
+        for key in self.cache.shrink(None, now):
+            self._evict(key)
+        while self.cache.kept:
+            too_many = layout.max_sequences is not None and running + len(self.cache.kept) > layout.max_sequences
+            if not too_many and (free is None or self.cache.positions <= free or self.used(layout) <= free):
+                break
+            self._evict(self.cache.evict())
+
+    def _evict(self, key: Key) -> None:
+        """A session that was about to fork the prefix takes it over instead."""
+        fork = next((each for each in self.share if each[0] == key), None)
+        if fork is None:
+            self.forget(key, {})
+        else:
+            self.share.remove(fork)
+            self._rename(*fork)
+
+    def new_expiry(self) -> float | None:
+        """When the next prefix expires, if that has changed since the last call. The caller sets a timer for it."""
+        before, self._timer = self._timer, self.cache.next if self.cache.kept else None
+        return None if self._timer == before else self._timer
 
     def shared_prefixes(self, running: Mapping[Hashable, Session], followed: Iterable[Session]) -> set[Key]:
         """Sessions that wait until another one has read what both begin with; once it has, they go on from there."""
@@ -78,9 +140,7 @@ class Memory:
                 session.shared = None
                 self.go_on(session, running.values())
             elif source.cached >= length:
-                session.shared, session.cached = None, length
-                self.reused += length
-                self.share.append((key, session.key, length))
+                session.shared, session.cached = None, self.fork(key, session.key, length)
             if session.shared is not None:
                 waiting.add(session.key)
         return waiting
@@ -92,7 +152,7 @@ class Memory:
         that. `shares` as of :meth:`PrefixCache.keep`.
         """
         computed = session.chain.tokens[: session.cached]
-        session.kept = self.cache.keep(session.key, name, computed, now, seconds, shares)
+        session.kept = self.cache.keep(session.key, name, computed, now, seconds, shares, len(session.contract.prompt))
         return session.kept
 
     def doubt(self, key: Key, sessions: Mapping[Key, Session]) -> None:
@@ -102,17 +162,25 @@ class Memory:
 
     def forget(self, key: Key, sessions: Mapping[Key, Session]) -> None:
         """The model is told with the next job. A state that was not handed on yet still lies where it was."""
+        self.overlap.truncate(key, 0)
+        self._cancel_forks(key, sessions)
         for handed in self.adopt:
             if handed[1] == key:
                 self.adopt.remove(handed)
                 self.forget(handed[0], sessions)
                 return
-        for shared in [each for each in self.share if key in each[:2]]:
-            self.share.remove(shared)
-            other = sessions.get(shared[1])
-            if other is not None:
-                other.cached = 0  # it reads by itself
         self.release.append(key)
+
+    def _cancel_forks(self, key: Key, sessions: Mapping[Key, Session]) -> None:
+        """Sessions that were to get positions from ``key`` prefill them instead."""
+        orphans = [new for source, new, _ in self.share if source == key]
+        self.share = [each for each in self.share if key not in each[:2]]
+        for orphan in orphans:
+            self.cache.drop(orphan)
+            self.overlap.truncate(orphan, 0)
+            self._cancel_forks(orphan, sessions)
+            if orphan in sessions:
+                sessions[orphan].cached = 0
 
     @property
     def waits(self) -> bool:

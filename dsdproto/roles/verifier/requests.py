@@ -171,7 +171,8 @@ def _begin_to_audit(verifier: VerifierState, session: Session, start: int, now: 
     """Judge what another verifier said, all by itself: nothing of others is taken over (clause V-25)."""
     session.ended = session.invited = True
     session.domain = session.sources = None
-    if not verifier.followers.audit(session, start, verifier.queue.admission, verifier.memory.cache.positions):
+    kept = verifier.memory.reserved(verifier.config.cache_layout)
+    if not verifier.followers.audit(session, start, verifier.queue.admission, kept):
         text = "no room for a text to judge beside the sessions that are served, and what is kept of others"
         raise PeerError(ErrorCode.OVERLOADED, "V-9", text)
     _accept(verifier, session, now)

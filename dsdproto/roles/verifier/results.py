@@ -38,6 +38,8 @@ def take_result(verifier: VerifierState, event: Computed, now: float) -> None:
             _fail(verifier, job.prefill, event.error)
         return
     done: VerifyDone = event.result
+    for key, had in event.result.had.items():  # A recurrent model may get less out of a fork than was planned.
+        verifier.memory.overlap.truncate(key, had)
     if job.prefill is not None and isinstance(done.prefilled, int):
         _prefilled(verifier, job, job.prefill, done, now)
         if verifier.sessions.get(job.prefill.key) is job.prefill:

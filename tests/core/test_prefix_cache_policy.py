@@ -1,0 +1,82 @@
+"""Which prefixes are forked, taken over and evicted, and that the accounting matches the model's memory."""
+
+import random
+
+import pytest
+
+from dsdproto.registry import Role
+from dsdproto.roles.verifier.cache import KEPT_SECONDS
+from dsdproto.roles.verifier.memory import Memory
+from dsdproto.roles.work import CacheLayout
+from tests.cluster import Cluster, contract
+
+SYSTEM = tuple(range(100))
+A, B = SYSTEM + (1,) * 200, SYSTEM + (2,) * 200
+
+
+def memory_with(**texts):
+    memory = Memory()
+    for now, (key, text) in enumerate(texts.items()):
+        memory.cache.keep(key, b"d", text, now, prompt=200)
+    return memory
+
+
+@pytest.mark.parametrize(
+    ("text", "free", "adopt", "share"),
+    [
+        pytest.param((*A, 5), None, [("a", "new")], [], id="next turn"),
+        pytest.param(A[:199], None, [("a", "new")], [], id="same prompt again"),
+        pytest.param(B, 300, [], [("a", "new", 100)], id="another chat"),
+        pytest.param(B, 299, [("a", "new")], [], id="another chat, no room for both"),
+    ],
+)
+def test_fork_or_take_over(text, free, adopt, share):
+    memory = memory_with(a=A)
+    memory.reuse("new", b"d", text, shares=True)
+    memory.trim(free, 1, CacheLayout(), 1.0)
+    assert (memory.release, memory.adopt, memory.share) == ([], adopt, share)
+
+
+def test_dropped_reasoning_is_evicted_before_an_older_chat():
+    memory = memory_with(a=A, b=B)
+    memory.reuse("new", b"d", (*B[:196], 9), shares=True)
+    memory.trim(None, 1, CacheLayout(max_sequences=2), 2.0)
+    assert memory.errands() == ((), (("b", "new"),), ())
+
+
+def test_an_idle_verifier_releases_every_prefix_after_ten_minutes():
+    cluster = Cluster()
+    cluster.target(keeps=True, shares=True)
+    cache = cluster.world.nodes["target"].machine.roles[Role.VERIFIER].memory.cache
+    for prompt in (A, B):
+        cluster.finish(cluster.open(contract(prompt, max_tokens=5)))
+    assert len(cache.kept) == 2
+    deadline = cluster.world.now + KEPT_SECONDS + 1
+    cluster.finish(until=lambda: not cache.kept or cluster.world.now > deadline)
+    assert not cache.kept
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_accounting_equals_the_slots_that_the_model_holds(seed):
+    """Sessions also end before the model has seen them, so several operations can be pending on one prefix."""
+    rng, memory, layout, held = random.Random(seed), Memory(), CacheLayout(zero_copy=True), {}
+    for key in range(150):
+        text = sum(((rng.randrange(2),) * 40 for _ in range(rng.randint(2, 6))), ())
+        cached, limit = memory.reuse(key, b"d", text, shares=True), rng.choice([300, 2000, 2000])
+        if rng.random() < 0.6:
+            memory.trim(limit - len(text), 1, layout, 0.0)
+            release, adopt, share = memory.errands()
+            for each in release:
+                held.pop(each, None)
+            for old, new in adopt:
+                held[new] = held.pop(old)
+            for source, new, length in share:
+                held[new] = held[source][:length]
+            texts = {left.key: left.tokens for left in memory.cache.kept} | {key: text}
+            held[key] = held.get(key, [])[:cached] + [(key, at, text[at]) for at in range(cached, len(text))]
+            held = {each: slots[: len(texts[each])] for each, slots in held.items()}
+            assert {each: tuple(slot[2] for slot in slots) for each, slots in held.items()} == texts
+            assert len({slot for slots in held.values() for slot in slots}) == memory.used(layout) + len(text) <= limit
+            cached = len(text)
+        if rng.random() < 0.1 or not memory.cache.keep(key, b"d", text[:cached], 0.0):
+            memory.forget(key, {})
