@@ -79,13 +79,12 @@ def place(files: ModelFiles, engine: str, compute: Compute, weights: Mapping[str
 
 def llama_cpp_bytes(files: ModelFiles, weights: Mapping[str, int]) -> int:
     """Of the file that llama.cpp reads, which may have to be made first. `weights`: their number by type."""
-    from gguf import GGML_QUANT_SIZES
-
+    from .files._gguf_types import tensor_types
     from .llamacpp.exported import FOUR_BITS, KIND
 
     if files.gguf is None or files.options:
         weights = {FOUR_BITS if files.options else KIND: sum(weights.values())}
-    sizes = {kind.name: size / block for kind, (block, size) in GGML_QUANT_SIZES.items()}
+    sizes = {kind.name: size / block for kind, block, size in tensor_types().values()}
     return int(sum(count * sizes[kind] for kind, count in weights.items()))
 
 

@@ -25,8 +25,8 @@ from .scratch import scratch
 
 FORMAT = 3  # of a folder made from a GGUF file; raise it when the conversion changes
 PULLED = (1, 2, FORMAT)  # formats in which a pulled model is as it would be made today
-JUDGED = 3
-"""Of what the own engine takes; raise it when it takes more, for files that it refused before."""
+JUDGED = 4
+"""Of the refusals and stop tokens that are derived from a file's keys; raise it when their rules change."""
 MARK = "dsdp-model.json"
 WEIGHTS = "model.safetensors"
 BLOB = re.compile("(?:sha256-)?([0-9a-f]{64})")
@@ -74,8 +74,7 @@ def open_gguf(gguf: Path, models: Path) -> tuple[Path, str]:
     digest = _joint(digests)
     target = models / f"gguf-{digest[:16]}"
     mark = mark_of(target)
-    refused_before = mark.get("refusal") and mark.get("judged") != JUDGED
-    if mark.get("format") != FORMAT or mark.get("gguf_sha256") != digest or refused_before:
+    if mark.get("format") != FORMAT or mark.get("gguf_sha256") != digest or mark.get("judged") != JUDGED:
 
         def fill(work: Path) -> dict[str, Any]:
             file = GgufFile(gguf)

@@ -33,15 +33,20 @@ READ = {
 IDLE = {"rope.scaling.original_context_length", "rope.scaling.finetuned", "tensor_data_layout", "expert_used_count"}
 """Keys that change nothing where the others say what the own engine takes."""
 ENDS = {
-    "<|eot_id|>", "<|eom_id|>", "<|eot|>", "<|im_end|>", "<|end|>", "<|return|>", "<|call|>", "<|calls|>", "<|flush|>",
-    "<end_of_turn>", "<|end_of_turn|>", "<|END_OF_TURN_TOKEN|>", "<turn|>", "<|tool_response>", "<end_of_utterance>",
+    "<|eot_id|>", "<|eom_id|>", "<|im_end|>", "<|end|>", "<|return|>", "<|call|>", "<|calls|>", "<|flush|>",
+    "<end_of_turn>", "<turn|>", "<|tool_response>", "<end_of_utterance>",
     "<|endoftext|>", "<|end_of_text|>", "<eos>", "</s>", "<EOT>", "_<EOT>", "[EOT]", "[EOS]", "[e~[",
     "<｜end▁of▁sentence｜>", "<|ifm|im_end|>",
 }  # fmt: skip
 """Tokens that end a turn in some family. Files name one or two of theirs by key; llama.cpp knows the others by name."""
+INFILL_ENDS = {
+    "fim_pad": ("<|fim_pad|>", "<fim-pad>", "<fim_pad>", "<PAD>", "[PAD]"),
+    "fim_rep": ("<|fim_repo|>", "<|repo_name|>", "<fim-repo>", "<REPO>", "<reponame>"),
+    "fim_sep": ("<|file_sep|>", "<|plamo:file_separator|>"),
+}
+"""Fill-in-the-middle tokens that end an answer too: by key, the names that count where a file lacks that key."""
 NOT_ENDS = (
-    ("<|end|>", {"<|return|>", "<|call|>"}),
-    ("<|end|>", {"<|calls|>", "<|flush|>"}),
+    *(("<|end|>", {call, other}) for call in ("<|call|>", "<|calls|>") for other in ("<|return|>", "<|flush|>")),
     ("</s>", {"<|tool_response>"}),
 )
 """Tokens that end only a part of an answer, such as its reasoning, where a vocabulary has these others."""
@@ -138,6 +143,8 @@ def ends_of(fields: Mapping[str, Any]) -> int | list[int] | None:
     """Ids that end an answer, as config.json says them: those that llama.cpp stops at."""
     ids = {token: number for number, token in enumerate(fields["tokenizer.ggml.tokens"])}
     named = [fields.get(f"tokenizer.ggml.{name}_token_id") for name in ("eos", "eot", "eom")]
+    for key, names in INFILL_ENDS.items():
+        named.append(fields.get(f"tokenizer.ggml.{key}_token_id", next((ids[t] for t in names if t in ids), None)))
     found = {ids[token] for token in ENDS if token in ids} | {int(number) for number in named if number is not None}
     for token, others in NOT_ENDS:
         if others <= ids.keys() and token in ids:

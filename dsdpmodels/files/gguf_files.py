@@ -13,10 +13,12 @@ import numpy as np
 
 from dsdpmodels.base import UnsupportedModel, unreadable
 
+from ._gguf_types import tensor_types
 from ._stack_keys import stack_type
 from ._stack_names import TOP as STACK_TOP
 from ._stack_names import from_gguf, has_place
 from ._stacks import STACKS, stack_of
+from ._unsupported import unsupported_key
 from ._weight_types import held_bits
 from .dense import FAMILIES, IN_GGUF
 from .gguf_config import DIVISORS, TENSORS, TOP, config_of, hf_name, other_purpose, refusal
@@ -68,7 +70,7 @@ class GgufFile:
             self.tensors |= tensors
 
     def _check(self) -> None:
-        if why := other_purpose(self.fields):
+        if why := other_purpose(self.fields) or unsupported_key(self.fields):
             raise UnsupportedModel(f"{self.path}: {why}")
         family = self.family
         if "tokenizer.ggml.tokens" not in self.fields:
@@ -125,11 +127,11 @@ class GgufFile:
         return found
 
     def _packed_unknown(self) -> Iterator[str]:
-        from gguf import GGML_QUANT_SIZES, dequantize
+        from gguf import dequantize
 
         for kind in {tensor.tensor_type for tensor in self.tensors.values()}:
             try:
-                dequantize(np.zeros((1, GGML_QUANT_SIZES[kind][1]), np.uint8), kind)
+                dequantize(np.zeros((1, tensor_types()[kind].size), np.uint8), kind)
             except NotImplementedError:
                 yield f"its tensors are of type {kind.name}"
 

@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from ._gguf_types import tensor_types
+
 if TYPE_CHECKING:
     from gguf import GGMLQuantizationType
 
@@ -158,10 +160,9 @@ class _Reader:
 
 def _mapped(file: np.ndarray, name: str, number: int, shape: tuple[int, ...], offset: int) -> Tensor:
     """`file`: all of its bytes."""
-    from gguf import GGML_QUANT_SIZES, GGMLQuantizationType
-
-    kind = GGMLQuantizationType(number)
-    block, size = GGML_QUANT_SIZES[kind]
+    if number not in tensor_types():
+        raise ValueError(f"tensor {name} has the unknown type {number}; use another quantisation, such as Q4_K_M")
+    kind, block, size = tensor_types()[number]
     if shape[0] % block:
         raise ValueError(f"tensor {name}: a row of {shape[0]} is no whole number of blocks of {block}")
     rows = shape[:0:-1]

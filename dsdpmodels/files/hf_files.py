@@ -15,6 +15,7 @@ from dsdpmodels.base import UnsupportedModel
 
 from ._stack_names import from_folder, has_place
 from ._stacks import Stack, StackFamily, stack_family, stack_of, text_fields
+from ._unsupported import unsupported_setting
 from .dense import ARCHITECTURES, FAMILIES, IN_GGUF, family_of, visible
 from .gguf_blocks import Matrix, pieces
 from .hf_weights import foreign_tensor, read_weights
@@ -84,6 +85,8 @@ def parse_config(raw: Mapping[str, Any], where: str) -> LlamaConfig:
     family = family_of(raw) or stack_family(raw)
     if family is None:
         raise refuse(f"architectures is {raw.get('architectures') or []}, model_type is {raw.get('model_type')!r}")
+    if why := unsupported_setting(raw):
+        raise refuse(why)
     stacked = family if isinstance(family, StackFamily) else None
     raw = {**family.usual, **(text_fields(raw) if stacked else raw)}
     if raw.get("hidden_act", "silu") not in ("silu", "swish"):

@@ -12,6 +12,7 @@ import numpy as np
 
 from dsdpmodels.base import UnsupportedModel
 
+from ._unsupported import mlx_layout
 from .converted import add_weights, mark_of
 from .gguf_blocks import pieces
 from .gguf_config import TENSORS, TOP
@@ -69,13 +70,15 @@ def _indexed(directory: Path) -> dict[Path, list[str] | None]:
 
 
 def check_folder(directory: Path, own: bool) -> None:
-    """Raise UnsupportedModel for a directory that says two things, of which an engine would drop one.
+    """Raise UnsupportedModel for a directory in MLX's layout, or of which an engine would drop a part.
 
     `own`: the own engine computes the model; others read the files in another order.
     """
     whole = directory / WHOLE
     if not own and whole.is_file() and set(weight_files(directory)) != {whole}:
         raise UnsupportedModel(f"{directory}: {WHOLE} lies beside the parts of {INDEX}; move one of them away")
+    if not own and (why := mlx_layout(name for path in weight_files(directory) for name in tensor_types(path))):
+        raise UnsupportedModel(f"{directory}: {why}")
     if (directory / "adapter_config.json").is_file():
         raise UnsupportedModel(
             f"{directory}: adapter_config.json says that an adapter belongs to the model; merge it into the weights "

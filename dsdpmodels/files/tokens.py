@@ -195,12 +195,12 @@ class Text:
 
     @cached_property
     def eos_ids(self) -> tuple[int, ...]:
-        """Ids that end an answer, ascending: from generation_config.json, config.json and the tokenizer."""
-        found: set[int] = set()
-        for name in ("generation_config.json", "config.json"):
-            value = self._files.optional(name).get("eos_token_id")
-            numbers = value if isinstance(value, list) else [value]
-            found.update(number for number in numbers if type(number) is int)
+        """Ids that end an answer, ascending: those at which transformers stops, and the tokenizer's `eos_token`."""
+        config = self._files.optional("config.json")
+        places = (self._files.optional("generation_config.json"), config, config.get("text_config"))
+        values = (place.get("eos_token_id") for place in places if isinstance(place, dict))
+        value = next((each for each in values if each is not None), None)
+        found = {number for number in (value if isinstance(value, list) else [value]) if type(number) is int}
         if unknown := sorted(number for number in found if not 0 <= number < 1 << 31 or not self._knows(number)):
             log.warning("%s: eos_token_id %s is no token and never ends an answer", self._files.directory, unknown)
         token = self._files.named.get("eos_token")

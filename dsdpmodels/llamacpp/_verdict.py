@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dsdpmodels.compute import OWN_BUILD
+from dsdpmodels.files._unsupported import unsupported_key
 from dsdpmodels.files.gguf_config import CHAT, other_purpose
 from dsdpmodels.files.gguf_reader import ARRAY, MAGIC, STRING
 from dsdpmodels.files.gguf_tokenizer import tokenizer_refusal
@@ -26,7 +27,7 @@ def refusal(metadata: Mapping[str, Any]) -> str:
     Keys that are missing are not judged, so the architecture alone gives a first verdict.
     """
     family = str(metadata.get("general.architecture", ""))
-    if why := other_purpose(metadata):
+    if why := other_purpose(metadata) or unsupported_key(metadata):
         return why
     try:
         library = load_library()

@@ -11,6 +11,7 @@ import torch
 from transformers import CONFIG_MAPPING, MODEL_FOR_CAUSAL_LM_MAPPING, MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING, AutoConfig
 
 from dsdpmodels.base import UnsupportedModel
+from dsdpmodels.files._unsupported import unsupported_setting
 from dsdpmodels.files.hf_files import read_json
 
 from ._published import widen
@@ -45,6 +46,8 @@ def config_of(raw: Mapping[str, Any], directory: Path) -> Any:
     if not isinstance(family, str) or family not in CONFIG_MAPPING:
         own = ": it needs code that comes with it, and such code is never run" if "auto_map" in raw else ""
         raise UnsupportedModel(f"transformers does not know the model type {family!r}{own}")
+    if why := unsupported_setting(raw):
+        raise UnsupportedModel(why)
     if any(isinstance(count, int) and count > MOST_LAYERS for count in _layer_counts(raw)):
         raise UnsupportedModel(f"this {family} has more than {MOST_LAYERS} layers")
     try:

@@ -164,6 +164,33 @@ def test_sentence_piece_as_in_llama_cpp(tmp_path: Path, fields: dict[str, Any]) 
     ids=" ".join,
 )
 def test_answers_end_where_llama_cpp_ends_them(tmp_path: Path, marks: list[str]) -> None:
+    compare_ends(tmp_path, marks, {})
+
+
+STOP_LIKE = """
+<|eot_id|> <|eom_id|> <|eot|> <|eom|> <|im_end|> <|return|> <|call|> <|calls|> <|flush|> <end_of_turn> <|end_of_turn|>
+<|END_OF_TURN_TOKEN|> <turn|> <|tool_response> <end_of_utterance> <|endoftext|> <|end_of_text|> <eos> </s> <EOT> _<EOT>
+[EOT] [EOS] [e~[ <｜end▁of▁sentence｜> <|ifm|im_end|> <|EOT|> <|eos|> <|endofturn|> <seed:eos> <|role_end|> <|user|>
+<|fim_prefix|> <|fim_middle|> <file_sep> <repo_name> <pad> <|plamo:eos|>
+"""
+INFILL = (
+    "<|fim_pad|> <fim-pad> <fim_pad> <PAD> [PAD]",
+    "<|fim_repo|> <|repo_name|> <fim-repo> <REPO> <reponame>",
+    "<|file_sep|> <|plamo:file_separator|>",
+)
+
+
+@pytest.mark.usual("0", "1", "2")
+@pytest.mark.parametrize("seed", range(60))
+def test_random_vocabularies_stop_where_llama_cpp_stops(tmp_path: Path, seed: int) -> None:
+    rng = random.Random(seed)
+    # Of several spellings in one vocabulary, llama.cpp takes whichever its hash table has first.
+    marks = ["<|stop|>", *rng.sample(STOP_LIKE.split(), 14), *(rng.choice(each.split()) for each in INFILL)]
+    keys = rng.sample(["eot", "eom", "fim_pad", "fim_rep", "fim_sep", "fim_pre", "padding"], rng.randrange(4))
+    compare_ends(tmp_path, marks, {f"tokenizer.ggml.{key}_token_id": 258 + rng.randrange(len(marks)) for key in keys})
+
+
+def compare_ends(tmp_path: Path, marks: list[str], keys: dict[str, int]) -> None:
     made, merges = learned(True)
     tokens = [*byte_letters(), "<|end|>", "<|begin|>", *marks, *made]
     kinds = [1] * 256 + [3] * (2 + len(marks)) + [1] * len(made)
@@ -171,9 +198,9 @@ def test_answers_end_where_llama_cpp_ends_them(tmp_path: Path, marks: list[str])
         "tokenizer.ggml.tokens": tokens, "tokenizer.ggml.token_type": kinds, "tokenizer.ggml.bos_token_id": 257,
         "tokenizer.ggml.eos_token_id": 258, "tokenizer.ggml.merges": merges, "llama.vocab_size": len(tokens),
     }  # fmt: skip
-    path = write_gguf(tmp_path / "m.gguf", fields=more, tensors=llama_tensors(rows=len(tokens)))
+    path = write_gguf(tmp_path / "m.gguf", fields=more | keys, tensors=llama_tensors(rows=len(tokens)))
     theirs = LlamaTokens(path)
-    assert text_of(path).eos_ids == tuple(theirs.ends())
+    assert {tokens[at] for at in text_of(path).eos_ids} == {tokens[at] for at in theirs.ends()}
     theirs.close()
 
 
