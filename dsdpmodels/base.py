@@ -338,6 +338,11 @@ def cache_layout_of(backend: object) -> CacheLayout:
     return backend.cache_layout if isinstance(backend, HasCacheLayout) else CacheLayout()
 
 
+def prefix_cache_of(drafter: object) -> CacheLayout | None:
+    """The cache layout of a drafter that can both keep and share prefixes; otherwise None."""
+    return cache_layout_of(drafter) if keeps_prefixes(drafter) and shares_prefixes(drafter) else None
+
+
 def remembers_rows(backend: object) -> bool:
     """See :class:`RemembersRows`."""
     return isinstance(backend, RemembersRows) and backend.remembers

@@ -142,7 +142,7 @@ def load_draft(
     engine, request = _chosen(replace(_request(files, compute, say, cache_tokens, max_context), target=target))
     if target is None or target.path is None or not speaks_otherwise(files, target):
         return engine.load_draft(request)
-    from .translate import LocalWriter, ServerError, TranslatingDraft, connect
+    from .translate import LocalTranslatingDraft, ServerError, TranslatingDraft, connect
 
     spoken = Text(target.path)
     if files.kind == "server":
@@ -153,7 +153,7 @@ def load_draft(
     assert files.path is not None
     backend = engine.load_draft(request)
     log.info("%s drafts for %s in another vocabulary, by way of text", files.name, target.name)
-    return TranslatingDraft(LocalWriter(backend, Text(files.path)), spoken, vocabulary(target.path)[0])
+    return LocalTranslatingDraft(backend, Text(files.path), spoken, vocabulary(target.path)[0])
 
 
 def read_draft(files: ModelFiles, target: ModelFiles) -> tuple[LlamaConfig, dict[str, np.ndarray]]:

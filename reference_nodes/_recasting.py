@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
-from dsdpmodels.base import capacity_of, sessions_of
+from dsdpmodels.base import capacity_of, prefix_cache_of, sessions_of
 from dsdproto._verifiers import Of, Verifiers
 from dsdproto.effects import LOCAL_FAR, LOCAL_NEAR, Deliver, Effect, Show
 from dsdproto.node import NodeMachine, RoleMachine
@@ -190,7 +190,7 @@ class Cast:
         drafter = machine.roles[Role.DRAFTER]
         assert isinstance(drafter, Drafter)
         room = capacity_of(loaded.backend), sessions_of(loaded.backend, self._node.config.max_drafted)
-        return machine.perform(Role.DRAFTER, drafter.change(loaded.offer, *room), now)
+        return machine.perform(Role.DRAFTER, drafter.change(loaded.offer, *room, prefix_cache_of(loaded.backend)), now)
 
     def _gather(self, machine: NodeMachine) -> None:
         """A node that never changes its target does without the cost of choosing between several."""

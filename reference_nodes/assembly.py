@@ -16,6 +16,7 @@ from dsdpmodels.base import (
     cache_layout_of,
     capacity_of,
     keeps_prefixes,
+    prefix_cache_of,
     promises_bits,
     remembers_rows,
     sessions_of,
@@ -198,7 +199,8 @@ def role_machine(
             return Voter(config.voter, machine.hello.node_id)
         case Role.DRAFTER:
             sessions = sessions_of(loaded.backend, config.max_drafted)
-            return Drafter(DrafterConfig(loaded.offer, sessions, capacity_of(loaded.backend)))
+            positions, cache = capacity_of(loaded.backend), prefix_cache_of(loaded.backend)
+            return Drafter(DrafterConfig(loaded.offer, sessions, positions, prefix_cache=cache))
         case Role.STAGE:
             return Stage((loaded.offer,))
     if isinstance(loaded, Seated):

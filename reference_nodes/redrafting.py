@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from dsdpmodels.base import capacity_of, sessions_of
+from dsdpmodels.base import capacity_of, prefix_cache_of, sessions_of
 from dsdproto.effects import Effect
 from dsdproto.node import NodeMachine
 from dsdproto.registry import Role
@@ -25,6 +25,6 @@ async def draft_with(node: Node, loaded: LoadedDraft) -> None:
         others = (offer for offer in node.hello.models if offer.role != Role.DRAFTER)
         node.hello = machine.hello = replace(node.hello, models=(*others, loaded.offer))
         room = capacity_of(loaded.backend), sessions_of(loaded.backend, node.config.max_drafted)
-        return machine.perform(Role.DRAFTER, drafter.change(loaded.offer, *room), now)
+        return machine.perform(Role.DRAFTER, drafter.change(loaded.offer, *room, prefix_cache_of(loaded.backend)), now)
 
     await node.host.call(change)

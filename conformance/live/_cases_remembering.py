@@ -74,6 +74,21 @@ async def asked_for(t: LiveTestee) -> None:
         raise Failed("RM-1", "ATTACH has the domain of ASSIGN, or the same one for two domains", "all differ", named)
 
 
+@case("leader/cache-domains", "ATTACH has a cache domain only for sessions with a domain, and one for each",
+      clauses=("RM-5",), rung=Rung.LIVE, role=Role.LEADER, needs=NEEDS)  # fmt: skip
+async def cache_domains(t: LiveTestee) -> None:
+    await hands.verifier(t, t.own_model())
+    drafter = await hands.drafter(t, t.own_model().drafter(), connect={"features": FEATURES})
+    domains = [bytes(32), t.rng.randbytes(32), t.rng.randbytes(32)]
+    sessions = [(await whole(t, solo(t), domain=domain)).session.id for domain in domains]
+    await drafter.peer.alive("H-2")
+    sent = {seat.attach.session: seat.attach.cache_domain for seat in drafter.seats if seat.attach.cache_domain}
+    if sessions[0] in sent:
+        raise Failed("RM-5", "ATTACH has a cache domain for a session without a domain", "none", sent[sessions[0]])
+    if len({*domains, *sent.values()}) < len(domains) + len(sent):
+        raise Failed("RM-5", "a cache domain is that of ASSIGN, or serves two domains", "all differ", [*sent.values()])
+
+
 @case("leader/remember-the-end", "A drafter that may remember an answer is told all of it", clauses=("RM-4",),
       rung=Rung.LIVE, role=Role.LEADER, needs=NEEDS, level=Level.SHOULD)  # fmt: skip
 async def the_end(t: LiveTestee) -> None:

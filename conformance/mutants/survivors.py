@@ -114,7 +114,7 @@ SURVIVORS = (
     Survivor(
         "keeps-caches", "keeps what it computed for a session after DETACH", "ROLE-2",
         "What a node has in its memory does not show; that it says nothing more of the session has a case.",
-        "drafter", _in("dsdproto.roles.drafter", "            self._forget.append(key)\n", ""),
+        "drafter", _in("dsdproto.roles.drafter", "            self.cache.end(key)\n", ""),
     ),
 )  # fmt: skip
 

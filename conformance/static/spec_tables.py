@@ -19,7 +19,7 @@ LATER = {
     "Contract": ("parameters",),
     "ENLIST": ("followers",),
     "OPEN": ("domain", "followers", "logprobs", "receipt", "guest", "remember"),
-    "ATTACH": ("domain",),
+    "ATTACH": ("domain", "cache_domain"),
     "END": ("receipt",),
     "Stretch": (),
     "JOIN": ("client_key", "client_proof"),

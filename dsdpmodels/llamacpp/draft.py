@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 
-from dsdpmodels.base import Candidates, ExpandRequest, TreeRequest
+from dsdpmodels.base import CacheLayout, Candidates, ExpandRequest, TreeRequest
 
 from .engine import Engine
 
@@ -15,6 +15,8 @@ class LlamaCppDraft:
     def __init__(self, name: str, engine: Engine, vocab_size: int, max_context: int) -> None:
         self.name, self.vocab_size, self.max_context = name, vocab_size, max_context
         self.counters, self._engine = engine.counters, engine
+        self.cache_layout = CacheLayout(max_sequences=engine.max_sessions)
+        self._started: set[Hashable] = set()
 
     @property
     def capacity(self) -> int | None:
@@ -28,6 +30,11 @@ class LlamaCppDraft:
 
     def expand(self, requests: Sequence[ExpandRequest]) -> list[list[Candidates]]:
         """Candidates for each requested node: the whole vocabulary."""
+        for request in requests:
+            if self.max_sessions is not None and request.key not in self._started:
+                # Only a prefill saves the recurrent state near the end of the prompt, which the next turn needs.
+                self._engine.prefill(request.key, request.prefix, len(request.prefix))
+                self._started.add(request.key)
         trees = [TreeRequest(r.key, r.prefix, r.tokens, r.parents) for r in requests]
         found = self._engine.logits(trees, [request.nodes for request in requests])
         return [
@@ -35,6 +42,16 @@ class LlamaCppDraft:
             for request, logits in zip(requests, found)
         ]
 
+    def rename(self, key: Hashable, new: Hashable) -> None:
+        """See `KeepsPrefixes`."""
+        self._engine.rename(key, new)
+        self.release(key)
+
+    def share(self, key: Hashable, source: Hashable, length: int) -> None:
+        """See `SharesPrefixes`."""
+        self._engine.share(key, source, length)
+
     def release(self, key: Hashable) -> None:
         """Forget the session."""
+        self._started.discard(key)
         self._engine.release(key)

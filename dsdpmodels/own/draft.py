@@ -6,7 +6,7 @@ from collections.abc import Hashable, Sequence
 
 import numpy as np
 
-from dsdpmodels.base import Candidates, ExpandRequest, check_tree, path_to
+from dsdpmodels.base import CacheLayout, Candidates, ExpandRequest, check_tree, path_to
 from dsdpmodels.repeats import Index
 
 from .engine import Engine, Tree
@@ -21,6 +21,8 @@ spent on guesses: nodes that the session's own text suggests next. Who asks for 
 
 class LlamaDraft:
     """A drafting model (see `DraftBackend`). Computes only the nodes to expand, their ancestors and a guess or two."""
+
+    cache_layout = CacheLayout(zero_copy=True)
 
     def __init__(
         self, name: str, model: ComputesRows, head: CandidatesOf, vocab_size: int, max_rows: int = 256
@@ -66,6 +68,15 @@ class LlamaDraft:
                 break
         guessed = range(len(request.tokens) + 1, len(tokens) + 1)
         return Tree(request.key, prefix, tokens, parents, (*request.nodes, *guessed))
+
+    def rename(self, key: Hashable, new: Hashable) -> None:
+        """See `KeepsPrefixes`."""
+        self._engine.rename(key, new)
+        self.release(key)
+
+    def share(self, key: Hashable, source: Hashable, length: int) -> None:
+        """See `SharesPrefixes`."""
+        self._engine.share(key, source, length)
 
     def release(self, key: Hashable) -> None:
         """Forget the session."""

@@ -10,7 +10,7 @@ Drafts are hints, so a seam that does not fit costs a draft and nothing else. Th
 from __future__ import annotations
 
 from .draft import TranslatingDraft
-from .local import LocalWriter
+from .local import LocalTranslatingDraft, LocalWriter
 from .server import ServerError, connect
 
-__all__ = ["LocalWriter", "ServerError", "TranslatingDraft", "connect"]
+__all__ = ["LocalTranslatingDraft", "LocalWriter", "ServerError", "TranslatingDraft", "connect"]

@@ -6,7 +6,8 @@ from collections.abc import Hashable
 
 from dsdpmodels.files.tokens import Text
 
-from ..base import BackendError, DraftBackend, ExpandRequest
+from ..base import BackendError, DraftBackend, ExpandRequest, KeepsPrefixes, SharesPrefixes, cache_layout_of
+from .draft import TranslatingDraft
 
 
 class LocalWriter:
@@ -38,4 +39,31 @@ class LocalWriter:
 
     def release(self, key: Hashable) -> None:
         """Forget the session."""
+        self._backend.release(key)
+
+
+class LocalTranslatingDraft(TranslatingDraft):
+    """A `TranslatingDraft` over a model on this machine, whose KV cache can serve later sessions.
+
+    :param own: that model's tokenizer. `text` and `vocab_size` are the target's.
+    """
+
+    def __init__(self, backend: DraftBackend, own: Text, text: Text, vocab_size: int) -> None:
+        super().__init__(LocalWriter(backend, own), text, vocab_size)
+        self._backend, self.cache_layout = backend, cache_layout_of(backend)
+
+    def rename(self, key: Hashable, new: Hashable) -> None:
+        """See `KeepsPrefixes`."""
+        if isinstance(self._backend, KeepsPrefixes):
+            self._backend.rename(key, new)
+        self.release(key)
+
+    def share(self, key: Hashable, source: Hashable, length: int) -> None:
+        """See `SharesPrefixes`. `length` counts the target's tokens, so the model gets all and finds the fork."""
+        if isinstance(self._backend, SharesPrefixes):
+            self._backend.share(key, source, self.max_context)
+
+    def release(self, key: Hashable) -> None:
+        """Forget the session. It may hold a cached prefix even if it never drafted."""
+        super().release(key)
         self._backend.release(key)

@@ -44,9 +44,10 @@ from dsdproto.policy.admission import Admission
 from dsdproto.policy.flush import FlushPolicy
 from dsdproto.prefix import short_digest
 from dsdproto.registry import MAX_NODES, DetachReason, ErrorCode, Feature, Role, Scope
+from dsdproto.roles._draft_cache import DraftCache
 from dsdproto.roles._turns import Turn, TurnDone
 from dsdproto.roles.draft_tree import DraftNode, DraftTree, cost_of
-from dsdproto.roles.work import Child, DraftDone, DraftWork, ExpandItem
+from dsdproto.roles.work import CacheLayout, Child, DraftDone, ExpandItem
 from dsdproto.session import (
     chain_of,
     check_method,
@@ -61,6 +62,8 @@ from dsdproto.wire.parameters import Parameters
 
 FORGET = "forget"
 """Timer: a remembered answer is too old."""
+CACHE_EXPIRY = "cache expiry"
+"""Timer: a cached prefix is too old."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +83,8 @@ class DrafterConfig:
     """nodes whose path is less likely than 2**(-floor/16) are neither expanded nor sent"""
     sibling_floor: int = 48
     """second and later choices less likely than 2**(-sibling_floor/16) are dropped"""
+    prefix_cache: CacheLayout | None = None
+    """of a model that can rename and fork its KV caches; None: no prefix outlives its session"""
 
 
 @dataclass(slots=True)
@@ -110,6 +115,10 @@ class _Session:
     """for whom its answer is remembered; None: it is forgotten"""
     remembered: tuple[tuple[int, ...], ...] = ()
     """that owner's answers when it came"""
+    cache_domain: bytes | None = None
+    """the leader's node id and ``cache_domain`` of ATTACH; None: it shares no prefix"""
+    cached: int = 0
+    """leading tokens that the model has computed, or is computing"""
 
     @property
     def size(self) -> int:
@@ -151,7 +160,7 @@ class Drafter(Speaker):
     """when the job in flight did"""
     _jobs: int = 0
     _turn: int = 0
-    _forget: list[Key] = field(default_factory=list)
+    cache: DraftCache = field(default_factory=DraftCache)
     remembered: Remembered = field(default_factory=Remembered)
     _leaders: dict[int, bytes] = field(default_factory=dict)
     """node ids by link"""
@@ -192,18 +201,28 @@ class Drafter(Speaker):
         self._start(now)
         return self.taken()
 
-    def change(self, offer: ModelOffer, positions: int | None, max_sessions: int | None = None) -> list[Effect]:
+    def change(
+        self,
+        offer: ModelOffer,
+        positions: int | None,
+        max_sessions: int | None = None,
+        prefix_cache: CacheLayout | None = None,
+    ) -> list[Effect]:
         """Draft with another model of the same vocabulary from here on (clause D-20). It leaves the sessions that it
         has: what it knows of them is in the other model. Their leaders may attach it to the next ones.
 
         :param positions: as in :class:`DrafterConfig`.
         :param max_sessions: likewise; None: as before.
+        :param prefix_cache: as in :class:`DrafterConfig`.
         """
         self.out += [Send(*key, Detach(reason=int(DetachReason.LEAVING))) for key in self.sessions]
         for key in list(self.sessions):
             self._drop(key)
         max_sessions = max_sessions or self.config.max_sessions
-        self.config = replace(self.config, offer=offer, positions=positions, max_sessions=max_sessions)
+        self.config = replace(
+            self.config, offer=offer, positions=positions, max_sessions=max_sessions, prefix_cache=prefix_cache
+        )
+        self.cache.clear()
         self.admission, self.acceptance = Admission(self.config.max_sessions, positions), AcceptanceEstimator()
         self.remembered = Remembered()
         return self.taken()
@@ -221,6 +240,8 @@ class Drafter(Speaker):
                 if key in self.sessions and self.sessions[key].grown:
                     self.admission.forecast.ended(self.sessions[key].grown)
                     self._remember(self.sessions[key], now)
+                if key in self.sessions and isinstance(event.message, Detach):
+                    self.cache.keep(self.sessions[key], now)
                 self._drop(key)
             case other:
                 raise PeerError(
@@ -270,6 +291,9 @@ class Drafter(Speaker):
             self.admission.leave(session)
             text = f"the cache holds {self.config.positions} positions, too few for one more of {chain.position}"
             raise PeerError(ErrorCode.OVERLOADED, "D-2", text)
+        if self.config.prefix_cache and attach.cache_domain and key[0] in self._leaders:
+            session.cache_domain = self._leaders[key[0]] + attach.cache_domain
+        self.cache.start(session, self.sessions.values())
         self.sessions[key] = session
         self.out.append(Send(*key, Attached(model=offer.name)))
 
@@ -325,7 +349,7 @@ class Drafter(Speaker):
         if session is not None:
             self.admission.leave(session)
             session.tree.forget()
-            self._forget.append(key)
+            self.cache.end(key)
 
     def _make_room(self, now: float) -> None:
         """Prefixes have grown: who no longer fits is let go, as computing one after the other anew helps nobody."""
@@ -434,21 +458,21 @@ class Drafter(Speaker):
                 chosen.append((session, nodes))
             if len(chosen) == self.config.sessions_per_job:
                 break
-        if not chosen and not self._forget:
+        if (due := self.cache.trim(order, self.config.positions, self.config.prefix_cache, now)) is not None:
+            self.out.append(SetTimer(CACHE_EXPIRY, due))
+        if not chosen and not self.cache.pending:
             return
         self._turn += len(chosen)
         self._jobs += 1
         self.job, self._began = (self._jobs, chosen), now
-        work = DraftWork(
-            expand=tuple([self._item(session, nodes) for session, nodes in chosen]), release=tuple(self._forget)
-        )
-        self._forget.clear()
+        work = self.cache.work(tuple([self._item(session, nodes) for session, nodes in chosen]))
         self.out.append(Compute(self._jobs, work))
 
     def _item(self, session: _Session, nodes: list[DraftNode]) -> ExpandItem:
         tree = session.tree
         for node in nodes:
             tree.expand(node)
+        session.cached = len(session.tokens)
         return ExpandItem(
             session=session.key,
             prefix=session.tokens,

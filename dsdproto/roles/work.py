@@ -294,6 +294,12 @@ class DraftWork:
 
     expand: tuple[ExpandItem, ...]
     release: tuple[Hashable, ...]
+    adopt: tuple[tuple[Hashable, Hashable], ...] = ()
+    """as in :class:`VerifyWork`"""
+    share: tuple[tuple[Hashable, Hashable, int], ...] = ()
+    """likewise"""
+    ended: tuple[Hashable, ...] = ()
+    """sessions of which only the KV cache is still needed"""
 
 
 @dataclass(frozen=True, slots=True)

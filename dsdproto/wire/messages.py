@@ -379,6 +379,8 @@ class Attach:
     """children of one node that the leader can use; 1 asks for chains"""
     domain: bytes | None = bstr(9, size=DIGEST_BYTES, default=None)
     """the drafter may remember the answer, and draft from others of this domain; absent: neither (clause RM-2)"""
+    cache_domain: bytes | None = bstr(11, size=DIGEST_BYTES, default=None)
+    """whose sessions may share the drafter's computed prefixes; absent: nobody's (clause RM-6)"""
 
 
 @message(MessageType.ATTACHED, plane="draft", senders=(Role.DRAFTER,))

@@ -127,16 +127,9 @@ class VerifyExecutor:
         """Never raises for what one item asks for; see :class:`VerifyDone`."""
         if isinstance(work, GrammarWork):
             return self._open(work)
-        for key in work.release:
-            self.backend.release(key)
+        _update_cache(self.backend, work)
+        for key in (*work.release, *(old for old, _ in work.adopt)):
             self._forget(key)
-        for old, new in work.adopt:
-            self._forget(old)
-            assert isinstance(self.backend, KeepsPrefixes)
-            self.backend.rename(old, new)
-        for source, new, length in work.share:
-            assert isinstance(self.backend, SharesPrefixes)
-            self.backend.share(new, source, length)
         had: dict[Hashable, int] = {}
         prefilled, differs, begun = None, False, b""
         if (read := work.prefill) is not None:
@@ -290,8 +283,8 @@ class DraftExecutor:
 
     def run(self, work: DraftWork) -> DraftDone:
         """Never raises for what one item asks for; see :class:`DraftDone`."""
-        for key in work.release:
-            self.backend.release(key)
+        _update_cache(self.backend, work)
+        for key in (*work.release, *work.ended):
             self._samplers.forget(key)
             self._followers.forget(key)
             self._recalls.pop(key, None)
@@ -342,6 +335,18 @@ def choices_at(
     if isinstance(children, str):
         raise BackendError(children)
     return children[0]
+
+
+def _update_cache(backend: TargetBackend | DraftBackend, work: VerifyWork | DraftWork) -> None:
+    """Release, rename and fork KV caches, in that order."""
+    for key in work.release:
+        backend.release(key)
+    for old, new in work.adopt:
+        assert isinstance(backend, KeepsPrefixes)
+        backend.rename(old, new)
+    for source, new, length in work.share:
+        assert isinstance(backend, SharesPrefixes)
+        backend.share(new, source, length)
 
 
 def _each(items: Sequence[Item], together: Callable[[Sequence[Item]], list[Answer]]) -> list[Answer | str]:

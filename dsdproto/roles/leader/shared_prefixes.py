@@ -21,6 +21,11 @@ def domain_of(asked: bytes | None, client: bytes, secret: bytes) -> bytes | None
     return asked if any(asked) else None
 
 
+def drafter_domain(session: Session) -> bytes | None:
+    """Return ``cache_domain`` for ATTACH. With the domain itself, a drafter could probe verifiers (clause RM-5)."""
+    return None if session.domain is None else sha256(b"DSDP draft cache v1\0" + session.domain).digest()
+
+
 def find(leader: LeaderState, session: Session, now: float) -> None:
     """Who has the beginning of a session that has just come."""
     if session.domain is None:

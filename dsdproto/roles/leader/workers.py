@@ -26,6 +26,7 @@ from dsdproto.roles.leader.rounds import AS_GOOD as AS_GOOD
 from dsdproto.roles.leader.rounds import Outcome, advance_for
 from dsdproto.roles.leader.session import MAX_DRAFTER_NUMBER as MAX_DRAFTER_NUMBER
 from dsdproto.roles.leader.session import Answers, DrafterSeat, Session, VerifierSeat
+from dsdproto.roles.leader.shared_prefixes import drafter_domain
 from dsdproto.roles.leader.state import LeaderState, Seat
 from dsdproto.wire.groups import join_group
 from dsdproto.wire.messages import Assigned, Attach, Detach, DrafterEntry, Error, Opened
@@ -187,6 +188,7 @@ def attach_drafters(leader: LeaderState, session: Session) -> None:
             window=window,
             width=leader.config.width if neighbour.has(Feature.TREES) else 1,
             domain=session.remembered if seat.remembers else None,
+            cache_domain=drafter_domain(session) if not seat.guest and neighbour.has(Feature.REMEMBERING) else None,
         )
         leader.out.append(Send(*key, attach))
         if credit:  # It reads the prompt while the target does.

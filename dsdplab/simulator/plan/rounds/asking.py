@@ -26,7 +26,9 @@ SESSION, DIGEST = bytes(16), bytes(32)
 SHORTEST = Planned().of(Request(0, 0.0, 0, 1, 1), False)
 """A contract with a prompt and an answer of one token."""
 OPEN_BYTES = size_of(Open(session=SESSION, contract=SHORTEST, max_drafters=1, origins=0))
-ATTACH_BYTES = size_of(Attach(session=SESSION, contract=SHORTEST, committed=(), credit=0, window=1, width=1))
+ATTACH_BYTES = size_of(
+    Attach(session=SESSION, contract=SHORTEST, committed=(), credit=0, window=1, width=1, cache_domain=DIGEST)
+)
 """With that contract, as ``OPEN_BYTES``."""
 
 
