@@ -100,3 +100,17 @@ def sync_directory(path: Path) -> None:
 def open_to_others(path: Path) -> bool:
     """Whether its mode gives other users any right. Windows has lists of rights instead, which are not looked at."""
     return sys.platform != "win32" and bool(path.stat().st_mode & 0o077)
+
+
+def inherit_owner(path: Path) -> None:
+    """As root, give a new file to the owner of its directory, so that a service with its own user can use it."""
+    if sys.platform == "win32" or os.geteuid() != 0:
+        return
+    with contextlib.suppress(OSError):  # Some containers and file systems allow no change of owner.
+        # One descriptor for both steps: the directory's owner cannot redirect the second with a symbolic link.
+        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            if (owner := os.fstat(directory)).st_uid != 0:
+                os.chown(path.name, owner.st_uid, owner.st_gid, dir_fd=directory, follow_symlinks=False)
+        finally:
+            os.close(directory)

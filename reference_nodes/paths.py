@@ -5,6 +5,8 @@
     $DSDP_HOME/            or the platform's user data directory for "dsdp"
         cluster/           only on the machine that ran `dsdp init`: the authority's key and certificate
         nodes/<name>/      one identity each: several nodes on one machine need one name each; votes.db is a voter's
+        trust/<cluster>/   the revocation lists that all identities of that cluster obey
+        former/            what `dsdp leave` has archived
         models/            weights that `dsdp pull` fetched
 """
 
@@ -17,13 +19,13 @@ import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
+from dsdpmodels import disk
 from dsdpmodels.disk import CANNOT_SYNC as CANNOT_SYNC
 from dsdpmodels.disk import HOME_VARIABLE as HOME_VARIABLE
 from dsdpmodels.disk import NoHome as NoHome
 from dsdpmodels.disk import home as home
-from dsdpmodels.disk import replace_file as replace_file
 from dsdpmodels.disk import sync_directory, write_new
-from dsdpsystem._files import replace
+from dsdpsystem._files import inherit_owner, replace
 from reference_nodes.errors import NodeError
 
 DEFAULT_NAME = "default"
@@ -75,18 +77,40 @@ def name_of_host(host: str) -> str:
     return re.sub(r"[^A-Za-z0-9_-]+", "-", host.partition(".")[0]).strip("_-")[:48] or DEFAULT_NAME
 
 
+def replace_file(target: Path, content: bytes, mode: int) -> None:
+    """Replace ``target`` atomically. Raises OSError, which names ``target``."""
+    try:
+        disk.replace_file(target, content, mode)
+    except OSError as fault:
+        if fault.errno is not None:
+            fault.filename = str(target)
+        raise
+    inherit_owner(target)
+
+
+def make_directory(path: Path) -> None:
+    """Create a directory and its missing parents. Raises OSError."""
+    for directory in reversed((path, *path.parents)):
+        if not directory.is_dir():
+            directory.mkdir(exist_ok=True)
+            inherit_owner(directory)
+
+
 def publish_directory(target: Path, files: Mapping[str, tuple[bytes, int]]) -> None:
     """Make the directory ``target`` (mode 0700) appear with all of ``files`` (content, mode), or not at all.
 
     Raises :class:`AlreadyThere` if ``target`` exists and is not an empty directory, whoever made it, however
     late.
     """
-    target.parent.mkdir(parents=True, exist_ok=True)
+    make_directory(target.parent)
     draft = target.with_name(f".{target.name}.{secrets.token_hex(6)}")
     draft.mkdir(mode=0o700)
     try:
+        inherit_owner(draft)
         for name, (content, mode) in files.items():
+            make_directory((draft / name).parent)
             write_new(draft / name, content, mode)
+            inherit_owner(draft / name)
         sync_directory(draft)
         try:
             replace(draft, target)
