@@ -255,7 +255,7 @@ class JoinToken:
     @classmethod
     def parse(cls, text: str) -> JoinToken:
         """Read a token. Raises IdentityError that says what to do."""
-        plain = re.sub(r"\s", "", text).lower()
+        plain = _BYTE_ORDER_MARK.sub("", re.sub(r"[\s\0]", "", text)).lower()
         if not plain.startswith(TOKEN_PREFIX):
             if re.match(r"dsdp-join-\d+-", plain):
                 raise IdentityError("join token: of another protocol version. Upgrade the older of the two nodes.")
@@ -287,6 +287,8 @@ class JoinToken:
         return unix_seconds >= self.expires
 
 
+_BYTE_ORDER_MARK = re.compile(r"^[^\x00-\x7f]{1,3}")
+"""A shell passes the mark of a file that Windows saved as up to three characters, depending on its code page."""
 _TOKEN_SIZES = (("cluster", 16), ("authority", 32), ("secret_id", 8), ("secret", 16))
 
 
