@@ -77,7 +77,7 @@ async def open_node(
 
     Raises :class:`ConfigError`, what loading models raises (ModelError, BackendError), what an identity's check of its
     validity raises, :class:`~reference_nodes.runtime.job_trace.TraceError`, :class:`HostFailed` for a bug; never an
-    exception group.
+    exception group. If the node is revoked, the block is cancelled and a TrustError says so.
     """
     key_log()  # before a model is fetched or a draft server is asked
     if config.identity is not None:
@@ -131,6 +131,8 @@ async def open_node(
     if revocation is not None:
         node.peers.barred = revocation
     async with AsyncExitStack() as stack:
+        if config.identity is not None:  # A revoked node stops, and this is the error, whatever else failed with it.
+            stack.callback(config.identity.check_membership)
         stack.callback(_close_heads, node)
         if config.trace_jobs is not None:
             trace = JobTrace(config.trace_jobs, lambda: host.messages)
@@ -155,6 +157,7 @@ async def open_node(
         if renewal is not None:
             nursery.start_soon(renewal.run)
         if revocation is not None:
+            await revocation.wait_until_member()
             nursery.start_soon(revocation.run)
         try:
             yield node

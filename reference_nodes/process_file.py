@@ -34,7 +34,7 @@ class Elsewhere(NodeError):
 @contextmanager
 def announced(directory: Path) -> Iterator[bool]:
     """For the time of the block this process is the one. Gives False, and does nothing, where another one is."""
-    with open(directory / NAME, "a+", encoding="ascii") as file:
+    with open(directory / NAME, "a+b", buffering=0) as file:
         try:
             free = locks.take(file)
         except locks.NoLocks as error:
@@ -43,9 +43,11 @@ def announced(directory: Path) -> Iterator[bool]:
         if free:
             take_request(directory)  # It was meant for an earlier node.
             file.truncate(0)
-            (directory / PLACE).write_text(f"{place()}\n{platform.node()}\n", "utf-8")
-            file.write(" " * LOCKED_BYTES + str(os.getpid()))
-            file.flush()
+            try:
+                (directory / PLACE).write_text(f"{place()}\n{platform.node()}\n", "utf-8")
+                file.write(b" " * LOCKED_BYTES + str(os.getpid()).encode())
+            except OSError as error:
+                log.warning("`dsdp drain` will not find this node: cannot write in %s: %s", directory, error.strerror)
         yield free
 
 

@@ -20,7 +20,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from dsdproto.errors import DsdpError
-from dsdproto.identity import node_id_of, node_id_text, parse_node_id, spki_of
+from dsdproto.identity import node_id_of, node_id_text, spki_of
 from dsdproto.registry import Feature
 from dsdproto.wire.messages import Renew, Renewed
 from reference_nodes.errors import NodeError
@@ -36,10 +36,10 @@ from reference_nodes.trust import (
     read_identity,
     renew_identity,
 )
-from reference_nodes.trust._limits import certified_roles, fleet_of
+from reference_nodes.trust._limits import certified_roles, fleet_of, parent_node
 from reference_nodes.trust._tokens import NoSeat, kept_token
 from reference_nodes.trust.certificates import certificate_name, load_public_key, utc_now
-from reference_nodes.trust.revoked import read_revoked
+from reference_nodes.trust.members import DENIED, denied
 
 log = logging.getLogger("dsdp.renewal")
 
@@ -50,8 +50,6 @@ STEPS = 16
 """Looks, at least, in the time in which a certificate is to be renewed."""
 NOT_ANEW = timedelta(days=1)
 """A certificate younger than this is not replaced: nobody keeps the authority busy."""
-DENIED = "denied"
-"""File beside the authority: ids of nodes whose certificates are not renewed, one a line."""
 
 
 class Renewal:
@@ -168,7 +166,7 @@ def _anew(cluster: Cluster, old: x509.Certificate, name: str, address: str) -> x
     """For the same key, and with the same limits (clauses RC-3, FL-4). Raises NodeError, OSError."""
     key, fleet = old.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo), fleet_of(old)
     if fleet is None:
-        return issue(cluster, key, name, roles=certified_roles(old))
+        return issue(cluster, key, name, roles=certified_roles(old), client_of=parent_node(old))
     if (kept := kept_token(cluster, fleet)) is None:
         raise NoSeat(f"the token of its fleet {fleet} is void.")
     return kept.seat(key, name, address, time.time())
@@ -191,15 +189,11 @@ def identities(base: Path) -> Iterator[NodeIdentity]:
             yield load_identity(base, directory.name, check=False)
 
 
-def denied(cluster: Cluster) -> set[bytes]:
-    """Node ids whose certificates run out. Raises IdentityError where the file holds something else."""
-    path = cluster.directory / DENIED
-    return {parse_node_id(line) for line in path.read_text("utf-8").split()} if path.exists() else set()
-
-
 def barred(cluster: Cluster) -> set[bytes]:
     """Node ids that get no certificate: denied ones, and those that were put out of the cluster."""
-    return denied(cluster) | set(read_revoked(cluster.directory).nodes)
+    store = cluster.trust_store
+    store.refresh()
+    return denied(cluster) | store.entries
 
 
 def deny(cluster: Cluster, node_id: bytes) -> None:

@@ -1,113 +1,138 @@
-"""Keeps out who was put out: takes the authority's list from disk and from peers, obeys it, and passes it on (J-13)."""
+"""Applies the machine's trust store to a running node: exchanges lists, and closes links to revoked peers (J-13)."""
 
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from typing import Any
 
 import trio
 
-from dsdproto.errors import DsdpError
-from dsdproto.identity import node_id_text
-from dsdproto.registry import NODE_ID_BYTES
+from dsdproto.identity import short_node_id
 from dsdproto.wire import messages as m
-from reference_nodes.errors import NodeError
+from reference_nodes.config import parse_address
+from reference_nodes.network._known import known_here
+from reference_nodes.network.link import Link
 from reference_nodes.paths import cluster_dir
 from reference_nodes.running import Node
 from reference_nodes.trust import NodeIdentity
-from reference_nodes.trust.revoked import Revoked, genuine, keep_revoked, read_revoked
+from reference_nodes.trust._lists import Revoked, from_message, to_message
+from reference_nodes.trust._store import REVOKED_TEXT, entries_for
+from reference_nodes.trust.members import members
 
 log = logging.getLogger("dsdp.revoked")
 
-LOOK_EVERY = 5.0
-"""Seconds until a list that `dsdp revoke` has signed on this machine is seen."""
+LOOK_EVERY = 1.0
+"""Seconds until open links are checked against a list that another process on this machine has stored."""
+REINSTATE_WAIT_S = 6.0
+"""How long a revoked node waits at its start for a list that reinstates it. Peers redial within this time."""
 NAMED = 4
-"""Nodes of a new list that the log names; of more it says how many."""
+"""Machines that one log line names."""
 
 
 class Revocation:
-    """A node's copy of the list."""
+    """Keeps one node's links in line with the trust store."""
 
     def __init__(self, node: Node, identity: NodeIdentity) -> None:
         self._node, self._identity = node, identity
-        self._list = Revoked()
-        self._faults: set[str] = set()
-        """said already"""
-        self._told: dict[int, int] = {}
-        """by link, the number of the list that went out on it"""
-        self.look()
+        self._store = identity.trust_store
+        self._store.refresh()
+        self._enforced = self._store.entries
+        self._sent: dict[int, tuple[Revoked, ...]] = {}
+        """by link number"""
+        self._received: dict[bytes, Revoked] = {}
+        """by linked peer: the last list from it that was in force here"""
 
     def refusal(self, node_id: bytes) -> str:
-        """Why a node may not have a link; empty: it may."""
-        return "it was revoked by the cluster's authority" if node_id in self._list.nodes else ""
+        """Return why a node may not have a link, or an empty string."""
+        new = [link for link in self._node.peers.open_links() if link.peer_id == node_id and not link.lived]
+        revoked = any(link.certificate and self._store.is_revoked(link.certificate) for link in new)
+        return f"it {REVOKED_TEXT}" if revoked or node_id in self._store.entries else ""
 
     def message(self) -> m.Revoked:
-        return m.Revoked(number=self._list.number, nodes=b"".join(self._list.nodes), signature=self._list.signature)
+        """Return the list with the highest number."""
+        return to_message((Revoked(), *self._store.editions)[-1])
+
+    def confirmed_by(self, node_id: bytes) -> bool:
+        """Whether a linked peer has sent the current list back, as every node does that adopts it."""
+        return (self._received.get(node_id),) == self._store.editions
+
+    async def wait_until_member(self) -> None:
+        """Give peers the time to tell a revoked node of `dsdp revoke --undo`. Raises NodeRevoked if none does."""
+        if self._is_revoked():
+            self._node.peers.dial_known(map(parse_address, (*self._node.config.known, *known_here(self._identity)[0])))
+            with trio.move_on_after(REINSTATE_WAIT_S):
+                while self._is_revoked():
+                    self.enforce()
+                    await trio.sleep(0.05)
+            self._identity.check_membership()
 
     async def run(self) -> None:
-        """As long as the node lives."""
-        while True:
-            await trio.to_thread.run_sync(self.look)
-            self._pass_on()
+        """Run until cancelled, or until this node is revoked, which cancels all of its tasks."""
+        self._store.reserve_space()
+        while not self._is_revoked():
+            self.enforce()
             with trio.move_on_after(LOOK_EVERY):
                 await self._node.peers.wait_for_change()
+        self._node.nursery.cancel_scope.cancel()
 
     def look(self) -> None:
-        """Take up what is on disk: this node's own copy, and the authority's where it is on this machine."""
-        home = self._identity.directory.parent.parent
-        for directory in (self._identity.directory, cluster_dir(home)):
-            try:
-                self._adopt(read_revoked(directory))
-            except NodeError as error:
-                if str(error) not in self._faults:  # once, not at each look
-                    self._faults.add(str(error))
-                    log.warning("%s", error)
+        """Read the lists that other processes on this machine have stored."""
+        self._store.refresh()
 
-    def take(self, message: m.Revoked) -> None:
-        """What a peer has sent."""
-        ids = message.nodes
-        nodes = tuple(ids[at : at + NODE_ID_BYTES] for at in range(0, len(ids), NODE_ID_BYTES))
-        if len(ids) % NODE_ID_BYTES == 0 and self._adopt(Revoked(message.number, nodes, message.signature)):
-            self._pass_on()
+    def take(self, message: m.Revoked, sender: bytes | None = None) -> None:
+        """Handle a list from a peer."""
+        edition = from_message(message)
+        self._store.add(edition)
+        if sender is not None and edition in self._store.editions:
+            self._received[sender] = edition
+        self.enforce()
 
-    def _adopt(self, found: Revoked) -> bool:
-        if found.number <= self._list.number:
-            return False
-        try:
-            if not genuine(found, self._identity.authority):
-                log.warning("dropped a list of revoked nodes that the cluster's authority has not signed")
-                return False
-            keep_revoked(self._identity.directory, found)
-        except (DsdpError, OSError) as error:
-            log.warning("the list of revoked nodes cannot be kept: %s", error)
-        fresh = sorted({*found.nodes} - {*self._list.nodes})
-        self._list = found
-        if self._identity.node_id in fresh:
-            fresh.remove(self._identity.node_id)
-            log.warning("revoked by the cluster's authority: this node itself")
-        if fresh:
-            who = ", ".join(map(node_id_text, fresh)) if len(fresh) <= NAMED else f"{len(fresh)} nodes"
-            log.warning("revoked by the cluster's authority: %s", who)
-        return True
+    def _is_revoked(self) -> bool:
+        return self._store.is_revoked(self._identity.certificate)
 
-    def _pass_on(self) -> None:
-        """Tell every peer, and part with those that are in the list."""
-        links = {number: link for number, link in self._node.peers.links.items() if link.up}
-        self._told = {number: told for number, told in self._told.items() if number in links}
-        for number, link in links.items():
-            if self._list.number > self._told.get(number, 0):
-                self._told[number] = self._list.number
-                link.send(0, self.message())
-            if self.refusal(link.peer_id):
-                link.close(self.refusal(link.peer_id))
+    def enforce(self) -> None:
+        """Send new lists to all peers, and close the links of those that were revoked."""
+        # The lists go out first, so that a revoked peer learns why its link closes.
+        self._send_lists()
+        entries = self._store.entries
+        added, self._enforced = entries - self._enforced, entries
+        if added:
+            links = self._node.peers.open_links()
+            revoked = [link for link in links if link.certificate and entries_for(link.certificate) & entries]
+            for link in revoked:
+                link.close(f"it {REVOKED_TEXT}")
+            if not self._is_revoked():
+                self._log(added, revoked)
+
+    def _send_lists(self) -> None:
+        links, editions = self._node.links_to(), self._store.editions
+        for link in links:
+            for edition in editions:
+                if edition not in self._sent.get(link.number, ()):
+                    link.send(0, to_message(edition))
+        self._sent = {link.number: editions for link in links}
+        linked = {link.peer_id for link in links}
+        self._received = {peer: edition for peer, edition in self._received.items() if peer in linked}
+
+    def _log(self, added: frozenset[bytes], closed: list[Link]) -> None:
+        known = dict(self._node.peers.names)
+        with suppress(OSError):
+            known |= {each.node: each.name for each in members(cluster_dir(self._identity.directory.parent.parent))}
+        names = {link.peer_id: link.name for link in closed} | {node: known[node] for node in added & known.keys()}
+        labels = sorted(f"{name} ({short_node_id(node)})" for node, name in names.items())
+        who = ", ".join(labels[:NAMED]) + (f" and {len(labels) - NAMED} more" if len(labels) > NAMED else "")
+        # To a command that only asks a question, this is not news.
+        level = logging.WARNING if self._node.peers.own else logging.INFO
+        log.log(level, "revoked by the cluster's authority: %s", who or f"{len(added)} id(s) unknown to this node")
 
 
 def beside(revocation: Revocation, renewal: Any) -> Any:
-    """What a link does with messages that are for neither role."""
+    """Return a link's handler for the messages that belong to no role."""
 
     def take(peer_id: bytes, message: Any) -> Any:
         if isinstance(message, m.Revoked):
-            revocation.take(message)
+            revocation.take(message, peer_id)
             return None
         return renewal(peer_id, message)
 

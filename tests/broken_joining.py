@@ -135,25 +135,19 @@ def prints_no_token() -> None:
 
 @fault
 def takes_a_machine_too_many() -> None:
-    seats = _tokens.Kept.seats
-    _tokens.Kept.seats = lambda self, now: seats(self, now)[1:]  # type: ignore[method-assign]
+    has_room = _tokens.Kept._has_room
+    _tokens.Kept._has_room = lambda self, key, limit, now: has_room(self, key, limit + 1, now)
 
 
 @fault
 def counts_a_key_again() -> None:
-    _tokens.Seat.node_id = property(lambda self: self.certificate.serial_number)  # type: ignore[assignment]
+    _tokens.Kept._seat_path = lambda self, node: self.directory / f"{x509.random_serial_number()}.seat"
 
 
 @fault
 def closes_a_fleet_to_guesses() -> None:
-    decide = _reception.Reception.decide
-
-    def closing(self: Any, *given: Any) -> Any:
-        if self._wrong.total() >= join_service.MAX_WRONG:
-            raise join_service.refusal("J-8", "closed")
-        return decide(self, *given)
-
-    _reception.Reception.decide = closing  # type: ignore[method-assign]
+    count = _reception.Reception._count_wrong
+    _reception.Reception._count_wrong = lambda self, token: count(self, replace(token, terms=_tokens.Terms()))
 
 
 @fault
@@ -163,7 +157,7 @@ def names_no_fleet() -> None:
 
 @fault
 def gives_a_fleet_clients() -> None:
-    _reception.welcome = lambda *given: join_service.welcome(*given[:-1], _tokens.Terms())
+    gives_the_client_all_roles()
 
 
 @fault

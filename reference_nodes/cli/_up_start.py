@@ -20,7 +20,7 @@ from reference_nodes.cli._reach import advertised
 from reference_nodes.cli._up_before import as_before, memory_of, names_another_model, without_share
 from reference_nodes.cli._up_phone import Phones
 from reference_nodes.cli._up_screen import tell_part, tell_ready, tell_survival
-from reference_nodes.cli._up_tokens import await_newcomers
+from reference_nodes.cli._up_tokens import await_newcomers, suggest_backup
 from reference_nodes.cli.options import (
     UsageError,
     compute_of,
@@ -191,12 +191,18 @@ async def _config(args: argparse.Namespace, place: Place, http: HttpOptions | No
     before = recall(place.identity.directory)
     peers = tuple(dict.fromkeys((*args.peer, *place.peers, *before.peers)))
     reached = tuple(dict.fromkeys((*place.peers, *before.peers)))
-    keep(place.identity.directory, replace(before, peers=reached))  # whatever comes, the next start finds the cluster
+    if reached != before.peers:  # Whatever comes, the next start finds the cluster.
+        keep(place.identity.directory, replace(before, peers=reached))
     part, found = await _part(args, place, before, peers, places)
     if part is not before.part:
         part = await _with_prompts(args, place, part, peers, places)
     memory = await trio.to_thread.run_sync(memory_of, args, place, before, part, abandon_on_cancel=True)
-    keep(place.identity.directory, replace(memory, peers=reached, found=found))
+    try:
+        keep(place.identity.directory, replace(memory, peers=reached, found=found))
+    except OSError as error:
+        if part != before.part:  # The running node reads its roles from this file.
+            raise
+        say(f"warning: cannot write {error.filename}: {error.strerror}. Starting with the saved settings.")
     if args.audit and Role.LEADER not in part.roles:
         say("note: --audit does nothing here while this machine leads no answers: it goes with the machine that does")
     config = NodeConfig(
@@ -327,5 +333,7 @@ async def _beside(place: Place, args: argparse.Namespace, node: Node, page: str 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(keeper.run, wish)
         nursery.start_soon(keep_in_touch, node, place.identity.directory, args.peer, args.interface)
+        if place.cluster is not None:
+            nursery.start_soon(suggest_backup, place.cluster, node)
         if place.cluster is not None and not args.unattended:
             nursery.start_soon(await_newcomers, place, args, node, page)

@@ -8,11 +8,13 @@ from typing import TYPE_CHECKING
 import trio
 
 from dsdproto.identity import JoinToken
+from reference_nodes.cli.output import say
 from reference_nodes.cli.serving import json_line
 
 if TYPE_CHECKING:
     from reference_nodes.joining.join import Admitted
     from reference_nodes.node import Node
+    from reference_nodes.trust import Cluster
     from reference_nodes.up.admission import Place
 
 
@@ -53,3 +55,21 @@ async def await_newcomers(place: Place, args: argparse.Namespace, node: Node, pa
         await keep_inviting(place.cluster, node.config.advertised, on_token=show, on_joined=greet)
     else:
         await follow_node(place.cluster, node.presence, JOIN_OFFSET, on_token=show, on_joined=greet)
+
+
+async def suggest_backup(cluster: Cluster, node: Node) -> None:
+    """Suggest a backup once in a cluster's life: when a second machine first connects, however it joined."""
+    from reference_nodes.trust._backup import REMINDER_FILE, dismiss_reminder
+    from reference_nodes.trust._home import local_identities
+
+    home = cluster.directory.parent
+    own: set[bytes] = set()
+    while not (cluster.directory / REMINDER_FILE).exists():
+        peers = {link.peer_id for link in node.links_to()}
+        if peers - own:
+            own = {identity.node_id for identity in local_identities(home)}
+        if peers - own:
+            say("note: only this machine can add or revoke members. In case it is lost, run `dsdp backup FILE` now.")
+            dismiss_reminder(cluster)
+            return
+        await node.peers.wait_for_change()

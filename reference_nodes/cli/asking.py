@@ -12,7 +12,7 @@ import trio
 from dsdproto.connection import Connection, Side
 from dsdproto.effects import LinkDown, LinkUp, Received
 from dsdproto.registry import MAX_PAYLOAD, VERSION, Feature
-from dsdproto.wire.messages import Hello, Limits, Status, StatusRequest
+from dsdproto.wire.messages import Hello, Limits, Revoked, Status, StatusRequest
 from reference_nodes.about import agent
 from reference_nodes.errors import NodeError
 from reference_nodes.network import tls
@@ -20,6 +20,7 @@ from reference_nodes.node import parse_address
 from reference_nodes.textfiles import from_json
 from reference_nodes.trust import NodeIdentity
 from reference_nodes.trust._limits import certified_roles
+from reference_nodes.trust._lists import from_message
 
 SECONDS = 10.0
 HEARTBEAT_MS = 5000
@@ -40,7 +41,10 @@ class OwnNode(StatusFailed):
 class Asker:
     """An open connection to one node. Made by :func:`open_asker`."""
 
-    def __init__(self, stream: tls.Stream, connection: Connection, where: str) -> None:
+    def __init__(
+        self, stream: tls.Stream, connection: Connection, where: str, identity: NodeIdentity | None = None
+    ) -> None:
+        self._identity = identity
         self._stream = stream
         self._connection = connection
         self._where = where
@@ -70,6 +74,9 @@ class Asker:
         events = self._connection.receive(data, trio.current_time()) if data else self._connection.eof()
         await self._flush()
         for event in events:
+            if self._identity is not None and isinstance(event, Received) and isinstance(event.message, Revoked):
+                self._identity.trust_store.add(from_message(event.message))
+                self._identity.check_membership()
             if isinstance(event, LinkDown):
                 raise StatusFailed(f"{self._where} ended the connection: {event.reason}.")
         return events
@@ -81,7 +88,10 @@ class Asker:
 
 @asynccontextmanager
 async def open_asker(address: str, identity: NodeIdentity, *, seconds: float = SECONDS) -> AsyncIterator[Asker]:
-    """Connect to the node at ``address`` (HOST:PORT). Raises ConnectError, ConfigError, :class:`StatusFailed`."""
+    """Connect to the node at ``address`` (HOST:PORT).
+
+    Raises ConnectError, ConfigError, :class:`StatusFailed`, and TrustError if either side is revoked.
+    """
     host, port = parse_address(address)
     stream = await tls.connect(host, port, identity, timeout=seconds)
     if tls.peer_node_id(stream) == identity.node_id:
@@ -113,8 +123,9 @@ async def open_asker(address: str, identity: NodeIdentity, *, seconds: float = S
         handshake_seconds=seconds,
         certified=certified_roles(tls.peer_certificate(stream)),
     )
-    asker = Asker(stream, connection, address)
+    asker = Asker(stream, connection, address, identity)
     try:
+        identity.trust_store.check(tls.peer_certificate(stream), f"the node at {address}")
         try:
             with trio.fail_after(seconds):
                 await asker._up()

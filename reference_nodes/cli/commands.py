@@ -8,7 +8,10 @@ COMMANDS = {
     "init": "begin a cluster: an authority and this machine's identity",
     "token": "make a join token and wait for the node that brings it",
     "join": "join a cluster with a token",
-    "revoke": "put a node out of the cluster",
+    "leave": "take this machine out of its cluster",
+    "revoke": "remove another machine or a fleet from the cluster",
+    "backup": "save the cluster's certificate authority to a file",
+    "restore": "take over the certificate authority from a backup",
     "renew": "new certificates for the identities of the authority's machine",
     "pull": "fetch a model's weights",
     "models": "list the models on this machine, explain one, or remove it",
@@ -28,7 +31,7 @@ COMMANDS = {
 WORKSHOP = ("bench", "profile", "record", "sim")
 """Commands that no node needs. They are loaded by name: nothing here imports ``dsdplab``."""
 
-WITHOUT_TLS = ("init", "renew", "drain", "sim")
+WITHOUT_TLS = ("init", "leave", "backup", "renew", "drain", "sim")
 """Commands to which ``SSLKEYLOGFILE`` means nothing."""
 
 

@@ -133,6 +133,7 @@ async def diagnose(
                 findings += [item for item in await ask(host, port) if item not in findings]
         if len(own) > 1:
             findings.append(_double(identity, own))
+        findings[:1] = check_identity(base, name)[1]  # A peer may just have said that this machine is revoked.
     return findings
 
 
@@ -156,6 +157,7 @@ def check_identity(base: Path, name: str) -> tuple[NodeIdentity | None, list[Fin
     except NodeError as fault:
         return None, [_from_error(fault)]
     try:
+        identity.check_membership()
         identity.check_validity()
     except TrustError as fault:
         return None, [_from_error(fault)]
@@ -323,6 +325,8 @@ async def probe(
         return _from_error(explain(where, fault))
     finally:
         await trio.aclose_forcefully(stream)
+    if identity.trust_store.is_revoked(tls.peer_certificate(stream)):
+        return Finding("peer-revoked", Severity.WARNING, f"the node at {where} is revoked, but still running.")
     return _judge(where, first, tls.peer_node_id(stream))
 
 

@@ -1,30 +1,29 @@
-"""``dsdp revoke``: put a node out of the cluster."""
+"""``dsdp revoke``: remove a machine or a fleet from the cluster."""
 
 from __future__ import annotations
 
 import argparse
 import json
+import re
 import time
 from collections.abc import Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import trio
-
-from dsdproto.identity import IdentityError, node_id_text, parse_node_id
+from dsdproto.identity import IdentityError, node_id_text, parse_node_id, short_node_id
+from reference_nodes.cli._home_option import add_home
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import UsageError, add_command, add_json, add_network, home_of
 from reference_nodes.cli.output import say, table
 from reference_nodes.cli.runner import run_trio
 
 if TYPE_CHECKING:
+    from reference_nodes.cli._publishing import Delivery
     from reference_nodes.trust import Cluster
     from reference_nodes.trust._tokens import Kept
     from reference_nodes.trust.members import Member
 
 SHORTEST = 6
 """Characters of a node id that may stand for it."""
-TELL_SECONDS = 5.0
 
 
 def add(parsers: Any) -> None:
@@ -33,9 +32,9 @@ def add(parsers: Any) -> None:
         "revoke",
         run,
         COMMANDS["revoke"],
-        "Put a machine that was lost or stolen out of the cluster, on the machine that began it. Every node that runs "
-        "learns of it within a minute, the others from the first peer that they meet, and refuses it from then on, "
-        "also after a restart. Without NODE, lists the machines that joined.",
+        "On the first machine: remove a lost or stolen machine from the cluster, and report which nodes confirmed it. "
+        "The others learn of it from the first member that they connect to. The exit code is 1 if nothing changed. "
+        "Without NODE, list the machines that joined.",
         "dsdp revoke                  who joined, and when\n"
         "dsdp revoke aebagb           by its id, or the beginning of it\n"
         "dsdp revoke laptop           by its name, if only one has it\n"
@@ -48,68 +47,82 @@ def add(parsers: Any) -> None:
     parser.add_argument(
         "--fleet", metavar="ID", help="in the place of NODE: a fleet's token, and all machines that it has let in"
     )
-    parser.add_argument(
-        "--home",
-        type=Path,
-        default=None,
-        metavar="DIR",
-        help="where the cluster is kept (default: $DSDP_HOME, or the user's data directory)",
-    )
+    parser.add_argument("--force", action="store_true", help="revoke a --fleet that this machine has no record of")
+    add_home(parser)
     add_network(parser)
     add_json(parser)
 
 
 def run(args: argparse.Namespace) -> int:
+    from reference_nodes.cli._publishing import known_machines, publish
     from reference_nodes.paths import cluster_dir
     from reference_nodes.trust import load_cluster
-    from reference_nodes.trust._tokens import kept_tokens
-    from reference_nodes.trust.members import Member, members
-    from reference_nodes.trust.revoked import read_revoked, revoke
+    from reference_nodes.trust._lists import fleet_entry
+    from reference_nodes.trust._tokens import fleet_tokens
+    from reference_nodes.trust.revoked import revoke_nodes
 
     cluster = load_cluster(cluster_dir(home_of(args)))
-    joined = members(cluster.directory)
-    fleets = [kept for kept in kept_tokens(cluster) if kept.terms.machines is not None]
     if args.fleet is not None:
-        return _end_fleet(args, cluster, fleets)
-    for kept in fleets:
-        joined += [
-            Member(seat.node_id, None, seat.name, seat.address, f"fleet {kept.id}") for seat in kept.seats(time.time())
-        ]
+        return _revoke_fleet(args, cluster, fleet_tokens(cluster))
+    joined, store = known_machines(cluster), cluster.trust_store
+    store.refresh()
     if args.node is None:
-        return _list(joined, fleets, set(read_revoked(cluster.directory).nodes), args.json)
-    found = find(args.node, joined)
+        if args.undo:
+            raise UsageError("--undo needs a NODE; `dsdp revoke` lists them")
+        fleets = [token for token in fleet_tokens(cluster) if fleet_entry(token.id) not in store.entries]
+        return _list(joined, fleets, store.entries, args.json)
+    # A machine that was revoked and joined again has two records with one name.
+    affected = [each for each in joined if each.name == args.node and (each.node in store.entries) == args.undo]
+    nodes = find(args.node, affected or joined)
     if not args.undo:
-        _spare_this_machine(args, found)
-    for node in found:
-        revoked = revoke(cluster, node, undo=args.undo)
-    told = run_trio(_tell, args, cluster)
-    names = [node_id_text(node) for node in found]
-    if args.json:
-        print(json.dumps({"revoked": [] if args.undo else names, "number": revoked.number, "told": told}))
-        return 0
-    print(f"{names[0]} {'is let in again' if args.undo else 'is put out of the cluster'}")
-    say(f"told {told} node(s) now; each tells those that it meets")
-    return 0
+        _spare_this_machine(args, nodes)
+    delivery = run_trio(publish, args, cluster, lambda: revoke_nodes(cluster, nodes, time.time(), undo=args.undo))
+    name = next((member.name for member in joined if member.node == nodes[0]), "node")
+    fields = {"revoked": [] if args.undo else [node_id_text(node) for node in nodes]}
+    return _report(args, cluster, f"{name} ({short_node_id(nodes[0])})", delivery, fields)
 
 
-def _end_fleet(args: argparse.Namespace, cluster: Cluster, fleets: Sequence[Kept]) -> int:
-    from reference_nodes.trust.revoked import read_revoked, revoke
+def _revoke_fleet(args: argparse.Namespace, cluster: Cluster, fleets: Sequence[Kept]) -> int:
+    from reference_nodes.cli._publishing import publish
+    from reference_nodes.trust._lists import fleet_entry
+    from reference_nodes.trust.revoked import read_revoked, revoke_fleet
 
     if args.node is not None or args.undo:
-        raise UsageError("--fleet stands alone, and is not undone: `dsdp token --fleet` makes a new one")
-    meant = [kept for kept in fleets if args.fleet and kept.id.startswith(args.fleet.lower())]
-    if len(meant) != 1:
-        raise UsageError(f"{args.fleet!r} is the id of {len(meant)} fleets, not of one; `dsdp revoke` lists them")
-    nodes = [seat.node_id for seat in meant[0].void(time.time())]
-    for node in nodes:
-        revoke(cluster, node)
-    told = run_trio(_tell, args, cluster) if nodes else 0
+        raise UsageError("--fleet takes no NODE and cannot be undone; `dsdp token --fleet` makes a new fleet")
+    fleet, nodes = args.fleet.lower(), []
+    matches = [token for token in fleets if fleet and token.id.startswith(fleet)]
+    if len(matches) == 1:
+        fleet, nodes = matches[0].id, [seat.node_id for seat in matches[0].seats(time.time())]
+    elif not re.fullmatch("[0-9a-f]{16}", fleet):
+        raise UsageError(f"{args.fleet!r} matches {len(matches)} fleets; `dsdp revoke` lists them")
+    elif not args.force and fleet_entry(fleet) not in read_revoked(cluster.directory).nodes:
+        raise UsageError(f"this machine has no record of fleet {fleet}; if the id is right, add --force")
+    _spare_this_machine(args, [fleet_entry(fleet)])
+    delivery = run_trio(publish, args, cluster, lambda: revoke_fleet(cluster, fleet, time.time()))
+    if unlisted := set(nodes) - set(read_revoked(cluster.directory).nodes):
+        say(f"note: the list has no room to name {len(unlisted)} of its machines; nodes up to 0.4.0 still accept them")
+    return _report(args, cluster, f"fleet {fleet}", delivery, {"fleet": fleet, "revoked": [*map(node_id_text, nodes)]})
+
+
+def _report(args: argparse.Namespace, cluster: Cluster, who: str, delivery: Delivery, fields: dict[str, Any]) -> int:
+    from reference_nodes.trust.revoked import read_revoked
+
+    failure = ""
+    if not delivery.changed:
+        failure = f"nothing changed: {who} {'is not' if args.undo else 'was already'} revoked"
+    elif delivery.unconfirmed and not delivery.confirmed:
+        failure = "the change is saved on this machine, but none of the connected nodes confirmed it"
     if args.json:
-        names, number = [*map(node_id_text, nodes)], read_revoked(cluster.directory).number
-        print(json.dumps({"fleet": meant[0].id, "revoked": names, "number": number, "told": told}))
+        counts = {"number": read_revoked(cluster.directory).number, "told": len(delivery.confirmed)}
+        error = {"error": {"code": "no-effect", "text": failure}} if failure else {}
+        print(json.dumps(fields | counts | delivery.document() | error))
     else:
-        print(f"the token of fleet {meant[0].id} is void, and its {len(nodes)} machine(s) are put out of the cluster")
-    return 0
+        if not failure:
+            print(f"Reinstated {who}. Start its node again." if args.undo else f"Revoked {who}.")
+        print(delivery.text(), flush=True)
+    if failure:
+        say(f"dsdp revoke: {failure}")
+    return 1 if failure else 0
 
 
 def find(text: str, joined: Sequence[Member]) -> list[bytes]:
@@ -135,33 +148,16 @@ def find(text: str, joined: Sequence[Member]) -> list[bytes]:
         ) from error
 
 
-def _spare_this_machine(args: argparse.Namespace, nodes: Sequence[bytes]) -> None:
-    from reference_nodes.renewal import identities
+def _spare_this_machine(args: argparse.Namespace, entries: Sequence[bytes]) -> None:
+    from reference_nodes.trust._home import local_identities
+    from reference_nodes.trust._store import entries_for
 
-    for identity in identities(home_of(args)):
-        if identity.node_id in nodes:
+    for identity in local_identities(home_of(args)):
+        if entries_for(identity.certificate).intersection(entries):
             raise UsageError(f"that is {identity.name} on this machine, which has the cluster's authority")
 
 
-async def _tell(args: argparse.Namespace, cluster: Cluster) -> int:
-    """Give the new list to every node in reach; how many took it. A client that has the list sends it by itself."""
-    from reference_nodes.cli.network import client_config
-    from reference_nodes.node import open_node
-
-    args.name = None
-    config, _ = await client_config(args)
-    met: set[bytes] = set()
-    if config.interfaces is None and not config.peers and not config.known:
-        return 0
-    async with open_node(config) as node:
-        with trio.move_on_after(TELL_SECONDS):
-            while True:
-                met |= {link.peer_id for link in node.peers.links.values() if link.up}
-                await node.peers.wait_for_change()
-    return len(met)
-
-
-def _list(joined: Sequence[Member], fleets: Sequence[Kept], revoked: set[bytes], as_json: bool) -> int:
+def _list(joined: Sequence[Member], fleets: Sequence[Kept], revoked: frozenset[bytes], as_json: bool) -> int:
     rows = [
         (member.name, node_id_text(member.node), member.address, member.joined, member.node in revoked)
         for member in joined

@@ -62,6 +62,7 @@ async def _status(args: argparse.Namespace) -> int:
 
     identity = load_identity(home_of(args), client_name(args))
     nodes = await nodes_found(args, identity)
+    identity.check_membership()
     failed = any(node["error"] and node["error"]["code"].text != "own-node" for node in map(Told, nodes))
     own = {
         "node": node_id_text(identity.node_id),
@@ -98,7 +99,8 @@ async def nodes_found(args: argparse.Namespace, identity: NodeIdentity) -> list[
 
     async def asked() -> list[dict[str, Any]]:
         addresses = list(args.peer) or ([] if args.no_mdns else await _announced(args, identity))
-        return [await _ask(address, identity) for address in addresses]
+        found = [await _ask(address, identity) for address in addresses]
+        return [each for each in found if args.peer or Told(each)["error"]["code"].text != "revoked"]
 
     return await (asked() if args.peer else with_known(identity, asked, LISTEN_SECONDS))
 

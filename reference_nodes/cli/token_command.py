@@ -8,10 +8,10 @@ import math
 import time
 from datetime import timedelta
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from dsdproto.registry import Role
+from reference_nodes.cli._home_option import add_home
 from reference_nodes.cli._reach import add_advertise, advertised, tell_of_vpn, unused_vpns
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import UsageError, add_command, add_json, count, home_of
@@ -82,13 +82,7 @@ def add(parsers: Any) -> None:
         metavar="SECONDS",
         help="for which a machine of the fleet keeps its certificate, and its place, after it has gone (default: 900)",
     )
-    parser.add_argument(
-        "--home",
-        type=Path,
-        default=None,
-        metavar="DIR",
-        help="where the cluster is kept (default: $DSDP_HOME, or the user's data directory)",
-    )
+    add_home(parser)
     add_json(parser, "print JSON lines: each token, and each node that joined")
 
 

@@ -2,31 +2,20 @@
 
 from __future__ import annotations
 
-import hashlib
-import hmac
 import logging
 import time
-from collections import Counter
 from collections.abc import Callable, Sequence
+from pathlib import Path
 
 import trio
 
 from dsdproto.identity import JoinToken
 from dsdproto.wire.messages import Join, Joined
 from reference_nodes.addresses import into_token
-from reference_nodes.joining.join_service import (
-    MAX_WRONG,
-    UNKNOWN,
-    Admitted,
-    OfferEnded,
-    answer_join,
-    check_request,
-    refusal,
-    welcome,
-)
+from reference_nodes.joining.join_service import MAX_WRONG, UNKNOWN, Admitted, OfferEnded, answer_join, redeem, refusal
 from reference_nodes.network._gate import Arrival
 from reference_nodes.trust._limits import Roles
-from reference_nodes.trust._tokens import NoSeat, Terms, keep_token, kept_token, new_token, token_id
+from reference_nodes.trust._tokens import Kept, Terms, keep_token, kept_token, new_token, token_id
 from reference_nodes.trust.authority import Cluster
 from reference_nodes.trust.certificates import TrustError
 
@@ -38,11 +27,12 @@ ANEW = "Make a new token with `dsdp token`."
 
 
 class Reception:
-    """Judges requests to join. Without sockets: :meth:`decide` is where all rules are."""
+    """Judges join requests for the stored tokens. :meth:`decide` needs no socket."""
 
     def __init__(self, cluster: Cluster, clock: Callable[[], float] = time.time) -> None:
         self._cluster, self._clock = cluster, clock
-        self._wrong: Counter[str] = Counter()
+        self._wrong: dict[Path, int] = {}
+        """wrong secrets, by the directory of a token for one machine"""
 
     async def converse(self, arrival: Arrival) -> None:
         """One connection, to its end. Raises NodeError where nobody was let in."""
@@ -51,28 +41,20 @@ class Reception:
     def decide(self, request: Join, address: str = "") -> Joined:
         """Admit or refuse. Raises PeerError(JOIN_REFUSED) with the clause and a text for the newcomer."""
         try:
-            return self._decide(request, address, self._clock())
-        except NoSeat as fault:
-            raise refusal("J-6", str(fault)) from None
+            token = kept_token(self._cluster, token_id(request.secret_id))
+            if token is None or token.abandoned:
+                raise refusal("J-4", UNKNOWN)
+            return redeem(self._cluster, token, request, address, self._clock(), lambda: self._count_wrong(token))
         except (OSError, TrustError) as fault:
             log.warning("nobody can join with this token: %s", fault)
             raise refusal("J-4", "the first machine cannot use this token's files; its log says why") from None
 
-    def _decide(self, request: Join, address: str, now: float) -> Joined:
-        kept = kept_token(self._cluster, token_id(request.secret_id))
-        if kept is None or kept.abandoned:
-            raise refusal("J-4", UNKNOWN)
-        fleet = kept.terms.machines is not None
-        if not hmac.compare_digest(hashlib.sha256(request.secret).digest(), kept.digest):
-            self._wrong[kept.id] += 1
-            if not fleet and self._wrong[kept.id] >= MAX_WRONG:
-                kept.void(now)
-            raise refusal("J-4", UNKNOWN)
-        if now >= kept.expires:
-            raise refusal("J-6", "the token has expired; ask for a new one")
-        check_request(request)
-        certificate = kept.seat(request.public_key, request.name, address, now)
-        return welcome(self._cluster, request, certificate, address, kept.terms)
+    def _count_wrong(self, token: Kept) -> None:
+        if token.terms.machines is None:
+            self._wrong[token.directory] = self._wrong.get(token.directory, 0) + 1
+            if self._wrong[token.directory] >= MAX_WRONG:
+                token.void()
+            self._wrong = {directory: count for directory, count in self._wrong.items() if directory.exists()}
 
 
 async def invite(

@@ -7,6 +7,7 @@ then shows the secret. The private key is made here and stays here. The other si
 
 from __future__ import annotations
 
+import logging
 import socket
 import time
 from collections.abc import Callable
@@ -35,7 +36,8 @@ from reference_nodes.network import tls
 from reference_nodes.network.connect_errors import ConnectError, explain
 from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, AlreadyThere, name_of_host, node_dir
 from reference_nodes.trust import NodeIdentity, NoIdentity, load_identity, new_key, renew_identity, save_identity
-from reference_nodes.trust.certificates import UnsupportedKey, certificate_node_id
+from reference_nodes.trust.authority import CLOCK_SLACK
+from reference_nodes.trust.certificates import Expired, UnsupportedKey, certificate_node_id
 
 __all__ = [
     "Admitted",
@@ -49,6 +51,8 @@ __all__ = [
     "join",
     "offer",
 ]
+
+log = logging.getLogger("dsdp.join")
 
 DIAL_SECONDS = 5.0
 
@@ -66,7 +70,7 @@ async def join(
 
     Raises IdentityError for a mistyped token, :class:`TokenExpired`, :class:`JoinUnreachable`,
     :class:`JoinRefused`, :class:`JoinBroken`, :class:`AlreadyThere` if the name belongs to another cluster,
-    :class:`BadName`.
+    :class:`BadName`, :class:`Expired` if this machine's clock is too far ahead.
     """
     if isinstance(token, str):
         token = JoinToken.parse(token)
@@ -91,9 +95,14 @@ async def join(
     certificate, authority = _check(joined, token, key, joined.certificate)
     if client_key is not None and joined.client_certificate is not None:
         _keep_client(base, client_key, *_check(joined, token, client_key, joined.client_certificate))
-    if known:
-        return renew_identity(known, certificate)
-    return save_identity(base, name, key, certificate, authority)
+    identity = renew_identity(known, certificate) if known else save_identity(base, name, key, certificate, authority)
+    if clock() > identity.expires.timestamp():
+        ahead = clock() - (certificate.not_valid_before_utc + CLOCK_SLACK).timestamp()
+        raise Expired(
+            f"this machine's clock is {ahead:.0f} s ahead of the first machine's, so its new certificate has expired.",
+            "Set both clocks (for example: timedatectl set-ntp true).",
+        )
+    return identity
 
 
 def _known_identity(base: Path, name: str, token: JoinToken) -> NodeIdentity | None:
@@ -112,7 +121,7 @@ def _known_identity(base: Path, name: str, token: JoinToken) -> NodeIdentity | N
         raise AlreadyThere(
             f"node {name!r} on this machine belongs to cluster {known.cluster_id.hex()}, "
             f"and the token is for {token.cluster.hex()}.",
-            f"Join under another --name, or move {directory} away first.",
+            "Run `dsdp leave` first, or join under another --name to be in both clusters.",
         )
     return known
 
@@ -123,7 +132,14 @@ def _client_key(base: Path, token: JoinToken) -> PrivateKey | None:
         client = load_identity(base, CLIENT_NAME, check=False)
     except NoIdentity:
         return new_key()
-    return client.key if client.cluster_id == token.cluster else None
+    if client.cluster_id == token.cluster:
+        return client.key
+    log.warning(
+        "this machine's client stays in cluster %s, so `dsdp run` and `dsdp status` still go there. "
+        "To move the whole machine, run `dsdp leave` and join again.",
+        client.cluster_id.hex()[:8],
+    )
+    return None
 
 
 def _keep_client(base: Path, key: PrivateKey, certificate: x509.Certificate, authority: x509.Certificate) -> None:

@@ -5,17 +5,20 @@ The service exists while somebody is expected, and no longer.
 
 from __future__ import annotations
 
+import hashlib
 import hmac
 import logging
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from typing import Protocol
 
 import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from dsdproto.errors import PeerError
+from dsdproto.errors import DsdpError, PeerError
 from dsdproto.identity import JOIN_CONTEXT, JoinToken, join_payload, verify
 from dsdproto.registry import ALPN_JOIN, ErrorCode
 from dsdproto.wire.codec import encode_message
@@ -28,10 +31,11 @@ from reference_nodes.network.accepting import accept_all
 from reference_nodes.network.connect_errors import Hung, TimedOut, WrongProtocol, explain
 from reference_nodes.paths import BadName, check_name
 from reference_nodes.trust._limits import Roles
-from reference_nodes.trust._tokens import Terms, new_token
+from reference_nodes.trust._store import NodeRevoked
+from reference_nodes.trust._tokens import USED, NoSeat, Seat, Terms, new_token
 from reference_nodes.trust.authority import Cluster, issue
 from reference_nodes.trust.certificates import UnsupportedKey, certificate_node_id, load_public_key, utc_now
-from reference_nodes.trust.members import Member, remember
+from reference_nodes.trust.members import Member, denied, remember
 
 log = logging.getLogger("dsdp.join")
 
@@ -99,8 +103,37 @@ async def offer(
     return desk.admitted
 
 
+class _Token(Protocol):
+    """What :func:`redeem` needs of a token, whether it is stored on disk or in memory."""
+
+    @property
+    def digest(self) -> bytes: ...
+    @property
+    def expires(self) -> int: ...
+    @property
+    def terms(self) -> Terms: ...
+    def certify(self, public_key: bytes, name: str, now: float) -> x509.Certificate: ...
+    def record(self, seat: Seat) -> None: ...
+
+
+class _DeskToken:
+    """The token of a :class:`JoinDesk`, which exists only in memory."""
+
+    def __init__(self, desk: JoinDesk, terms: Terms) -> None:
+        self._desk, self.terms = desk, terms
+        self.digest, self.expires = hashlib.sha256(desk.token.secret).digest(), desk.token.expires
+
+    def certify(self, public_key: bytes, name: str, now: float) -> x509.Certificate:
+        if self._desk.admitted is not None:
+            raise NoSeat(USED)
+        return issue(self._desk.cluster, public_key, name, roles=self.terms.roles)
+
+    def record(self, seat: Seat) -> None:
+        self._desk.admitted = Admitted(seat.name, seat.node_id, seat.certificate, seat.address)
+
+
 class JoinDesk:
-    """Judges join requests for one token. Without sockets: :meth:`decide` is where all rules are."""
+    """Judges join requests for one token. :meth:`decide` needs no socket."""
 
     def __init__(
         self,
@@ -131,18 +164,12 @@ class JoinDesk:
         """Admit or refuse. Raises PeerError(JOIN_REFUSED) with the clause and a text for the newcomer."""
         if self.closed:
             raise refusal("J-8", "the join service has closed after too many wrong secrets; ask for a new token")
-        known = hmac.compare_digest(request.secret_id, self.token.secret_id)
-        if not (hmac.compare_digest(request.secret, self.token.secret) and known):
-            self.wrong += known
+        if not hmac.compare_digest(request.secret_id, self.token.secret_id):
             raise refusal("J-4", UNKNOWN)
-        if self.token.expired(self.clock()):
-            raise refusal("J-6", "the token has expired; ask for a new one")
-        if self.admitted is not None:
-            raise refusal("J-6", "the token was used already, and lets one node in; ask for a new one")
-        check_request(request)
-        certificate = issue(self.cluster, request.public_key, request.name, roles=self._terms.roles)
-        self.admitted = Admitted(request.name, certificate_node_id(certificate), certificate, address)
-        return welcome(self.cluster, request, certificate, address, self._terms)
+        return redeem(self.cluster, _DeskToken(self, self._terms), request, address, self.clock(), self._count_wrong)
+
+    def _count_wrong(self) -> None:
+        self.wrong += 1
 
     async def converse(self, transport: trio.SocketStream) -> None:
         """One connection, from accept to close. Whatever a visitor does ends here."""
@@ -151,6 +178,33 @@ class JoinDesk:
         finally:
             if self.admitted is not None or self.closed:
                 self.over.set()
+
+
+def redeem(
+    cluster: Cluster, token: _Token, request: Join, address: str, now: float, on_wrong_secret: Callable[[], None]
+) -> Joined:
+    """Validate a request against the token that it names, and admit the machine (clauses J-4 to J-6, FL-2).
+
+    The token is spent last, so it stays valid if the join cannot be recorded. Raises PeerError(JOIN_REFUSED).
+    """
+    if not hmac.compare_digest(hashlib.sha256(request.secret).digest(), token.digest):
+        on_wrong_secret()
+        raise refusal("J-4", UNKNOWN)
+    if now >= token.expires:
+        raise refusal("J-6", "the token has expired; ask for a new one")
+    check_request(request)
+    try:
+        seat = Seat(token.certify(request.public_key, request.name, now), request.name, address)
+        if token.terms.machines is not None and seat.node_id in denied(cluster):  # A fleet renews by joining again.
+            raise NoSeat("the cluster's owner has denied this machine further certificates")
+        joined = welcome(cluster, request, seat.certificate, address, token.terms)
+        token.record(seat)
+    except (NoSeat, NodeRevoked) as fault:
+        raise refusal("J-6", str(fault)) from None
+    except (OSError, DsdpError) as fault:
+        log.warning("refused %s, because its join cannot be recorded: %s", request.name, fault)
+        raise refusal("J-6", "the first machine cannot record the join; its log says why") from None
+    return joined
 
 
 def check_request(request: Join) -> None:
@@ -170,16 +224,17 @@ def check_request(request: Join) -> None:
 
 
 def welcome(cluster: Cluster, request: Join, certificate: x509.Certificate, address: str, terms: Terms) -> Joined:
-    """The answer to a request that was granted. A machine of a fleet is one identity, and its fleet keeps the list."""
-    client = None
+    """Record a new member and build the answer. A fleet's machine has one identity, which its token records.
+
+    Raises OSError.
+    """
+    client, node = None, certificate_node_id(certificate)
     if terms.machines is None:
         if request.client_key is not None:
-            client = issue(cluster, request.client_key, request.name, roles=terms.roles)
-        ids = certificate_node_id(certificate), None if client is None else certificate_node_id(client)
-        try:
-            remember(cluster, Member(*ids, request.name, address, utc_now().isoformat(" ", "seconds")))
-        except OSError as fault:
-            log.warning("%s is let in, and not in the list of members: %s", request.name, fault)
+            with suppress(NodeRevoked):  # A new node on a machine whose client is revoked joins without a client.
+                client = issue(cluster, request.client_key, request.name, roles=terms.roles, client_of=node)
+        ids = node, None if client is None else certificate_node_id(client)
+        remember(cluster, Member(*ids, request.name, address, utc_now().isoformat(" ", "seconds")))
     return Joined(
         certificate=certificate.public_bytes(Encoding.DER),
         authority=cluster.certificate.public_bytes(Encoding.DER),

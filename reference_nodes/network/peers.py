@@ -19,7 +19,7 @@ from typing import Any, Protocol
 
 import trio
 
-from dsdproto.identity import node_id_text
+from dsdproto.identity import node_id_text, short_node_id
 from dsdproto.registry import ALPN_STATE, Role
 from reference_nodes.addresses import EACH, address_text, split_way
 from reference_nodes.errors import NodeError
@@ -252,6 +252,10 @@ class Peers:
         """One on which this node can still be heard, be it refused, closing or of the state plane."""
         return next((link for link in self._open if link.peer is not None and link.peer_id == node_id), None)
 
+    def open_links(self) -> list[Link]:
+        """All links whose peer is known, including those of the state plane and those that are closing."""
+        return [link for link in self._open if link.peer is not None]
+
     def dialing(self) -> list[dict[str, Any]]:
         """For status: what is dialed and has no link now. A node that serves leaves out known addresses that have not
         answered in this run; a client has nothing else to tell why it found nobody.
@@ -261,6 +265,7 @@ class Peers:
             for entry in self._dialed.values()
             if not (self._has(entry) or entry.node_id == self.node_id)
             and not (entry.known and not entry.name and entry.node_id is None and self.own)
+            and not (self.own and entry.node_id and self.barred and self.barred.refusal(entry.node_id))
         }
         return [
             {"peer": label, "failures": failures, "error": error}
@@ -464,8 +469,11 @@ class Peers:
         if peer.node_id == self.node_id:
             return "this is the node itself"
         if self.barred is not None and (why := self.barred.refusal(peer.node_id)):
-            link.send(0, self.barred.message())
-            self._tell(node_id_text(peer.node_id), f"refused {node_id_text(peer.node_id)} at {link.address}: {why}")
+            if link.alpn != ALPN_STATE:
+                link.send(0, self.barred.message())
+            # A peer that had a link here was named when it was revoked.
+            loud = bool(self.own) and peer.node_id not in self.names
+            self._tell("", f"refused {link.name} ({short_node_id(peer.node_id)}): {why}", loud)
             return why
         if link.expected is not None and peer.node_id != link.expected:
             return f"{link.address} is {node_id_text(peer.node_id)}, announced was {node_id_text(link.expected)}"

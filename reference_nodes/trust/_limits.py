@@ -5,12 +5,15 @@ Both are URIs among its alternative names. Every TLS library hands those out, an
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable
 
 from cryptography import x509
 
 from dsdproto.registry import FLEET_URI, ROLE_URI, Role
 from reference_nodes.trust.certificates import TrustError
+
+CLIENT_URI = "dsdp:client-of:"
 
 Roles = frozenset[Role] | None
 """None: all."""
@@ -39,6 +42,12 @@ def certified_roles(certificate: x509.Certificate) -> Roles:
 def fleet_of(certificate: x509.Certificate) -> str | None:
     """The id of the fleet that it was issued for, which may be any text."""
     return next(iter(_behind(FLEET_URI, certificate)), None)
+
+
+def parent_node(certificate: x509.Certificate) -> bytes | None:
+    """Return the id of the node that this client joined with, and is revoked with (clause J-15)."""
+    text = next(iter(_behind(CLIENT_URI, certificate)), "")
+    return bytes.fromhex(text) if re.fullmatch("[0-9a-f]{64}", text) else None
 
 
 def check_roles(certificate: x509.Certificate, wanted: Iterable[Role]) -> None:

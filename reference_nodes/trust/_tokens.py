@@ -8,27 +8,33 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import secrets
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from pathlib import Path
 
 from cryptography import x509
 
 from dsdproto.identity import JoinToken, node_id_of
 from dsdproto.registry import Role
+from dsdpsystem._files import inherit_owner
 from reference_nodes import locks
 from reference_nodes.paths import publish_directory, replace_file
 from reference_nodes.trust._limits import Roles
 from reference_nodes.trust.authority import NODE_LIFETIME, Cluster, issue
 from reference_nodes.trust.certificates import TrustError, certificate_file, certificate_node_id, load_public_key
 
+USED = "the token was used already, and lets one node in; ask for a new one"
 FOLDER = "tokens"
 TERMS, HELD = "terms.json", "held"
 FLEET_LIFETIME = timedelta(minutes=15)
+RETENTION_S = 30 * 86400
+"""Open links outlive certificates, so expired fleets and outdated revocations stay listed for this long."""
 
 
 class NoSeat(TrustError):
@@ -78,29 +84,25 @@ class Kept:
 
     def seats(self, now: float) -> list[Seat]:
         """The machines whose certificates have not ended. The files of the others are removed."""
-        found = []
-        for path in sorted(self.directory.glob("*.seat")):
-            with suppress(FileNotFoundError), _reading(path):
-                said = json.loads(path.read_bytes())
-                seat = Seat(x509.load_pem_x509_certificate(said["certificate"].encode()), said["name"], said["address"])
-                if seat.certificate.not_valid_after_utc.timestamp() >= now:
-                    found.append(seat)
-                else:
-                    path.unlink()
-        return found
+        return [seat for path in sorted(self.directory.glob("*.seat")) if (seat := _valid_seat(path, now))]
 
     def seat(self, public_key: bytes, name: str, address: str, now: float) -> x509.Certificate:
-        """A certificate by its terms. Raises :class:`NoSeat`, and what :func:`issue` raises."""
-        node, terms = node_id_of(load_public_key(public_key)), self.terms
-        taken = {seat.node_id for seat in self.seats(now)}
-        if terms.machines is None and taken:
-            raise NoSeat("the token was used already, and lets one node in; ask for a new one")
-        if terms.machines is not None and node not in taken and len(taken) >= terms.machines:
+        """Issue and record a certificate. Raises :class:`NoSeat`, and what :func:`issue` raises."""
+        certificate = self.certify(public_key, name, now)
+        self.record(Seat(certificate, name, address))
+        return certificate
+
+    def certify(self, public_key: bytes, name: str, now: float) -> x509.Certificate:
+        """Issue a certificate by the token's terms, if it has room. Raises as :meth:`seat`."""
+        terms = self.terms
+        if terms.machines is None and self.seats(now):
+            raise NoSeat(USED)
+        if terms.machines is not None and not self._has_room(public_key, terms.machines, now):
             raise NoSeat(
-                f"the token is for {terms.machines} machine(s), and as many hold a certificate; that of one which "
-                f"has gone ends within {terms.lifetime.total_seconds():.0f} s"
+                f"the token has reached its limit of {terms.machines} machine(s); "
+                f"unused slots expire within {terms.lifetime.total_seconds():.0f} s"
             )
-        certificate = issue(
+        return issue(
             self.cluster,
             public_key,
             name,
@@ -109,19 +111,36 @@ class Kept:
             roles=terms.roles,
             fleet=None if terms.machines is None else bytes.fromhex(self.id),
         )
-        said = {"name": name, "address": address, "certificate": certificate_file(certificate)[0].decode()}
-        replace_file(self.directory / f"{node.hex()}.seat", json.dumps(said).encode(), 0o600)
-        if not (self.directory / TERMS).exists():  # Whoever made it void meanwhile may not have seen this machine.
-            raise NoSeat("the token was revoked; ask for a new one")
-        return certificate
 
-    def void(self, now: float) -> list[Seat]:
-        """It lets nobody in, and renews nobody, from now on. Gives the machines that still hold a certificate."""
+    def record(self, seat: Seat) -> None:
+        """Count a machine against the token. Raises :class:`NoSeat` if the token was deleted meanwhile."""
+        pem = certificate_file(seat.certificate)[0].decode()
+        document = {"name": seat.name, "address": seat.address, "certificate": pem}
+        if not (self.directory / TERMS).exists():
+            raise NoSeat("the token was revoked; ask for a new one")
+        replace_file(self._seat_path(seat.node_id), json.dumps(document).encode(), 0o600)
+
+    def void(self) -> None:
+        """Delete the token: it admits and renews nobody from now on."""
         (self.directory / TERMS).unlink(missing_ok=True)
-        try:
-            return self.seats(now)
-        finally:
-            shutil.rmtree(self.directory, ignore_errors=True)
+        shutil.rmtree(self.directory, ignore_errors=True)
+
+    def _seat_path(self, node_id: bytes) -> Path:
+        return self.directory / f"{node_id.hex()}.seat"
+
+    def _has_room(self, public_key: bytes, limit: int, now: float) -> bool:
+        """Each file holds a slot until it is removed, so only a new key in a full fleet needs their expiry times."""
+        if self._seat_path(node_id_of(load_public_key(public_key))).exists():
+            return True
+        files = [file for file in os.scandir(self.directory) if file.name.endswith(".seat")]
+        if len(files) < limit:
+            return True
+        taken = 0
+        for file in files:
+            with suppress(FileNotFoundError):
+                valid = _seat_expiry(file.path, file.stat().st_mtime_ns) >= now or _valid_seat(Path(file), now)
+                taken += bool(valid)
+        return taken < limit
 
     @property
     def abandoned(self) -> bool:
@@ -137,6 +156,7 @@ class Kept:
         """A token for one machine is void after this block, however the process ends."""
         try:
             with open(self.directory / f".{HELD}", "wb") as file:
+                inherit_owner(self.directory / f".{HELD}")
                 with suppress(locks.NoLocks, PermissionError):  # Windows renames no open file; there it only expires.
                     locks.take(file)
                     (self.directory / f".{HELD}").rename(self.directory / HELD)
@@ -163,8 +183,9 @@ def token_id(secret_id: bytes) -> str:
 def keep_token(cluster: Cluster, token: JoinToken, terms: Terms, now: float) -> Kept:
     """Store a token, and remove those that are of no more use. Raises OSError, :class:`TrustError`."""
     for old in kept_tokens(cluster):
-        if old.abandoned or (now >= old.expires and not old.seats(now)):
-            old.void(now)
+        retention = 0 if old.terms.machines is None else RETENTION_S
+        if old.abandoned or (now >= old.expires + retention and not old.seats(now)):
+            old.void()
     kept = Kept(cluster, token_id(token.secret_id), hashlib.sha256(token.secret).digest(), token.expires, terms)
     said = {
         "digest": kept.digest.hex(),
@@ -194,6 +215,31 @@ def kept_tokens(cluster: Cluster) -> list[Kept]:
     """All of them, by their ids."""
     paths = sorted((cluster.directory / FOLDER).glob(f"*/{TERMS}"))
     return [kept for path in paths if (kept := kept_token(cluster, path.parent.name))]
+
+
+def fleet_tokens(cluster: Cluster) -> list[Kept]:
+    return [token for token in kept_tokens(cluster) if token.terms.machines is not None]
+
+
+def _read_seat(path: Path) -> Seat:
+    with _reading(path):
+        row = json.loads(path.read_bytes())
+        return Seat(x509.load_pem_x509_certificate(row["certificate"].encode()), row["name"], row["address"])
+
+
+def _valid_seat(path: Path, now: float) -> Seat | None:
+    """Read a seat, or remove it if its certificate has expired."""
+    with suppress(FileNotFoundError):
+        seat = _read_seat(path)
+        if seat.certificate.not_valid_after_utc.timestamp() >= now:
+            return seat
+        path.unlink()
+    return None
+
+
+@lru_cache(maxsize=4096)
+def _seat_expiry(path: str, _modified_ns: int) -> float:
+    return _read_seat(Path(path)).certificate.not_valid_after_utc.timestamp()
 
 
 @contextmanager

@@ -20,7 +20,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from dsdproto.identity import node_id_of, node_id_text
 from dsdproto.registry import Role
 from reference_nodes.paths import AlreadyThere, check_name, publish_directory
-from reference_nodes.trust._limits import limit_names
+from reference_nodes.trust._limits import CLIENT_URI, limit_names
+from reference_nodes.trust._store import REJOIN_ADVICE, TrustStore, open_store
 from reference_nodes.trust.certificates import (
     BadIdentity,
     NoCluster,
@@ -81,6 +82,11 @@ class Cluster:
     def certificate_path(self) -> Path:
         return self.directory / FILES[1]
 
+    @property
+    def trust_store(self) -> TrustStore:
+        """The revocations that this machine knows of."""
+        return open_store(self.directory, self.certificate)
+
 
 def init_cluster(directory: Path, name: str, *, now: datetime | None = None) -> Cluster:
     """Make a new authority in ``directory`` (usually :func:`reference_nodes.paths.cluster_dir`).
@@ -114,7 +120,7 @@ def init_cluster(directory: Path, name: str, *, now: datetime | None = None) -> 
         raise AlreadyThere(
             f"{directory} already holds a cluster; nothing was changed.",
             "Every node that joined trusts that one. To begin a new cluster, choose another DSDP_HOME, "
-            "or move that directory away first.",
+            "or run `dsdp leave` first.",
         ) from None
     return Cluster(directory, key, certificate)
 
@@ -125,7 +131,8 @@ def load_cluster(directory: Path, *, now: datetime | None = None) -> Cluster:
     if not key_path.exists():
         raise NoCluster(
             f"{directory} holds no cluster authority.",
-            "Tokens are made on the machine that began the cluster, with `dsdp up` or `dsdp init`.",
+            "Tokens are made on the machine that began the cluster, with `dsdp up` or `dsdp init`. If that machine is "
+            "lost, run `dsdp restore FILE` here; without a backup, run `dsdp leave` and start a new cluster.",
         )
     key, certificate = load_key(key_path), load_certificate(certificate_path)
     if not isinstance(key, ec.EllipticCurvePrivateKey) or node_id_of(key.public_key()) != certificate_node_id(
@@ -145,14 +152,17 @@ def issue(
     lifetime: timedelta = NODE_LIFETIME,
     roles: Collection[Role] | None = None,
     fleet: bytes | None = None,
+    client_of: bytes | None = None,
 ) -> x509.Certificate:
     """Certificate for the node that holds ``public_key`` (DER SubjectPublicKeyInfo) and calls itself
     ``name``.
 
     :param roles: the only ones that peers will take from it (clause RC-1); None: all.
     :param fleet: id of the fleet that it belongs to (clause FL-3).
+    :param client_of: id of the node whose client it is (clause J-15).
 
-    Raises :class:`UnsupportedKey`, :class:`reference_nodes.paths.BadName`.
+    Raises :class:`UnsupportedKey`, :class:`reference_nodes.paths.BadName`, and :class:`TrustError` for a revoked key or
+    fleet.
     """
     public = load_public_key(public_key)
     now = now or utc_now()
@@ -166,8 +176,10 @@ def issue(
     )
     end = min(now + lifetime, ca.certificate.not_valid_after_utc)
     names = [x509.DNSName(TLS_NAME), x509.UniformResourceIdentifier(f"dsdp:node:{text}"), *limit_names(roles, fleet)]
+    if client_of is not None:
+        names.append(x509.UniformResourceIdentifier(CLIENT_URI + client_of.hex()))
     usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-    return (
+    certificate = (
         certificate_builder(subject, ca.certificate.subject, public, now - CLOCK_SLACK, end)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(key_usage(digital_signature=True), critical=True)
@@ -176,3 +188,5 @@ def issue(
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(ca.key.public_key()), critical=False)
         .sign(ca.key, hashes.SHA256())
     )
+    ca.trust_store.check(certificate, f"node {name!r}", REJOIN_ADVICE)
+    return certificate

@@ -29,6 +29,7 @@ from reference_nodes.paths import (
     replace_file,
 )
 from reference_nodes.trust._limits import Roles, certified_roles, fleet_of
+from reference_nodes.trust._store import REJOIN_ADVICE, TrustStore, open_store
 from reference_nodes.trust.authority import BEGIN_ANEW, CLOCK_SLACK, Cluster, init_cluster, issue, load_cluster
 from reference_nodes.trust.certificates import (
     BadIdentity,
@@ -135,6 +136,15 @@ class NodeIdentity:
         """How long before its end the certificate is renewed: in a fleet, after half of its time."""
         lifetime = self.expires - self.certificate.not_valid_before_utc - CLOCK_SLACK
         return min(RENEW_BEFORE, lifetime / 2) if self.in_fleet else RENEW_BEFORE
+
+    @property
+    def trust_store(self) -> TrustStore:
+        """The revocations that this machine knows of."""
+        return open_store(self.directory, self.authority)
+
+    def check_membership(self) -> None:
+        """Raise :class:`TrustError` if this machine has learned that the identity is revoked."""
+        self.trust_store.check(self.certificate, "this machine", REJOIN_ADVICE)
 
     def secret(self, purpose: str) -> bytes:
         """32 bytes that only this node can know, the same as long as it keeps its key; others for each purpose."""
@@ -256,7 +266,7 @@ def begin(base: Path, cluster_name: str, name: str = DEFAULT_NAME) -> tuple[Clus
     if node_dir(base, name).exists():
         raise AlreadyThere(
             f"this machine already has a node named {name!r} in {node_dir(base, name)}; nothing was changed.",
-            "`dsdp up` serves with it. To begin another cluster: `DSDP_HOME=FOLDER dsdp init`.",
+            "`dsdp up` serves with it. To begin another cluster: `dsdp leave`, or `DSDP_HOME=FOLDER dsdp init`.",
         )
     cluster = init_cluster(cluster_dir(base), cluster_name)
     begin_list(cluster)
@@ -265,7 +275,7 @@ def begin(base: Path, cluster_name: str, name: str = DEFAULT_NAME) -> tuple[Clus
 
 def _check_belonging(identity: NodeIdentity) -> None:
     where = identity.directory
-    advice = "Move the directory away and join again, with `dsdp up TOKEN`."
+    advice = "Run `dsdp leave` and join again, with `dsdp up TOKEN`."
     if node_id_of(identity.key.public_key()) != certificate_node_id(identity.certificate):
         raise BadIdentity(f"key and certificate in {where} do not belong together.", advice)
     try:

@@ -3,15 +3,23 @@
 from __future__ import annotations
 
 import json
+import logging
 from dataclasses import dataclass
 from pathlib import Path
 
-from dsdproto.identity import node_id_text, parse_node_id
-from reference_nodes.trust._tokens import kept_tokens
+from dsdproto.identity import IdentityError, node_id_text, parse_node_id
+from dsdpsystem._files import inherit_owner
+from reference_nodes import locks
+from reference_nodes.paths import replace_file
+from reference_nodes.trust._tokens import fleet_tokens
 from reference_nodes.trust.authority import Cluster
 from reference_nodes.trust.certificates import TrustError
 
+log = logging.getLogger("dsdp.join")
+
 FILE = "members.jsonl"
+DENIED = "denied"
+"""File beside the authority: ids of nodes whose certificates are not renewed, one a line."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,19 +40,19 @@ class Member:
 def begin_list(cluster: Cluster) -> None:
     """Of a new cluster: an empty one says that nobody has joined. Older clusters may have members and no list."""
     (cluster.directory / FILE).touch()
+    inherit_owner(cluster.directory / FILE)
 
 
 def founded_alone(cluster: Cluster) -> bool:
     """Whether nobody ever joined, as far as one can be sure."""
     try:
-        fleets = any(kept.terms.machines is not None for kept in kept_tokens(cluster))
-        return (cluster.directory / FILE).is_file() and not members(cluster.directory) and not fleets
+        return (cluster.directory / FILE).stat().st_size == 0 and not fleet_tokens(cluster)
     except (OSError, ValueError, TrustError):
         return False
 
 
-def remember(cluster: Cluster, member: Member) -> None:
-    """Add a line. Raises OSError."""
+def member_line(member: Member) -> str:
+    """Encode one line of the file."""
     line = {
         "node": node_id_text(member.node),
         "client": None if member.client is None else node_id_text(member.client),
@@ -52,17 +60,33 @@ def remember(cluster: Cluster, member: Member) -> None:
         "address": member.address,
         "joined": member.joined,
     }
-    with (cluster.directory / FILE).open("a", encoding="utf-8") as file:
-        file.write(json.dumps(line) + "\n")
+    return json.dumps(line) + "\n"
+
+
+def remember(cluster: Cluster, member: Member) -> None:
+    """Add a line, durably or not at all. Raises OSError."""
+    path = cluster.directory / FILE
+    with locks.exclusive(cluster.directory / "lock"):
+        before = path.read_bytes().splitlines() if path.exists() else []
+        replace_file(path, b"\n".join([*before, member_line(member).encode()]), 0o644)
 
 
 def members(directory: Path) -> list[Member]:
-    """All that joined, by node; of one that joined again what was said last. Raises OSError, ValueError."""
+    """Return the latest record of each node that joined. Damaged lines are logged and skipped. Raises OSError."""
     path = directory / FILE
     found: dict[bytes, Member] = {}
-    for line in path.read_text("utf-8").splitlines() if path.exists() else ():
-        row = json.loads(line)
-        node = parse_node_id(row["node"])
-        client = row["client"] and parse_node_id(row["client"])
-        found[node] = Member(node, client or None, row["name"], row["address"], row["joined"])
+    for number, line in enumerate(path.read_bytes().splitlines() if path.exists() else (), 1):
+        try:
+            row = json.loads(line)
+            node = parse_node_id(row["node"])
+            client = row["client"] and parse_node_id(row["client"])
+            found[node] = Member(node, client or None, row["name"], row["address"], row["joined"])
+        except (ValueError, KeyError, TypeError, IdentityError):  # Earlier versions left half a line on a full disk.
+            log.warning("%s, line %d is damaged; that machine can be revoked only by its full id", path, number)
     return list(found.values())
+
+
+def denied(cluster: Cluster) -> set[bytes]:
+    """Node ids whose certificates run out. Raises IdentityError where the file holds something else."""
+    path = cluster.directory / DENIED
+    return {parse_node_id(line) for line in path.read_text("utf-8").split()} if path.exists() else set()

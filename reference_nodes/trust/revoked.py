@@ -1,73 +1,169 @@
-"""Who was put out of a cluster: a list that the authority signs and every node keeps (SPEC.md, clause J-13)."""
+"""The authority's side of revocation: signs each new edition of the list (clauses J-13, J-14, FL-5)."""
 
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+import secrets
+import time
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
-from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-
-from dsdproto.errors import DsdpError
-from dsdproto.identity import REVOKED_CONTEXT, node_id_text, parse_node_id, revoked_payload, sign, verify
+from dsdproto.identity import REVOKED_CONTEXT, revoked_payload, sign
 from dsdproto.registry import MAX_REVOKED
+from reference_nodes import locks
 from reference_nodes.paths import replace_file
-from reference_nodes.trust.authority import BEGIN_ANEW, Cluster
-from reference_nodes.trust.certificates import TrustError, load_public_key
+from reference_nodes.textfiles import from_json
+from reference_nodes.trust._lists import (
+    FILE,
+    FIRST_EPOCH,
+    Revoked,
+    current_editions,
+    epoch_entries,
+    fleet_entry,
+    genuine,
+    keep_revoked,
+    read_revoked,
+    revoked_entries,
+    version_vector,
+)
+from reference_nodes.trust._tokens import RETENTION_S, Kept, fleet_tokens, kept_token
+from reference_nodes.trust.authority import NODE_LIFETIME, Cluster
+from reference_nodes.trust.certificates import TrustError
+from reference_nodes.trust.members import members
 
-FILE = "revoked.json"
+__all__ = ["FILE", "Revoked", "genuine", "keep_revoked", "read_revoked", "revoke"]
 
-
-@dataclass(frozen=True, slots=True)
-class Revoked:
-    """One edition of the list. A higher number takes the place of a lower one."""
-
-    number: int = 0
-    nodes: tuple[bytes, ...] = ()
-    """32 bytes each, ascending"""
-    signature: bytes = b""
-
-
-def read_revoked(directory: Path) -> Revoked:
-    """What is kept in a directory; an empty list where there is none.
-
-    Raises :class:`TrustError` for one that is damaged or cannot be read.
-    """
-    path = directory / FILE
-    try:
-        found = json.loads(path.read_text("utf-8"))
-        nodes = tuple(parse_node_id(text) for text in found["nodes"])
-        return Revoked(int(found["number"]), nodes, bytes.fromhex(found["signature"]))
-    except FileNotFoundError:
-        return Revoked()
-    except OSError as error:
-        raise TrustError(f"{path} cannot be read: {error.strerror}.") from error
-    except (ValueError, KeyError, TypeError, DsdpError) as error:
-        raise TrustError(f"{path} is damaged: {error}.", "Copy it from another machine of the cluster.") from error
+EPOCH_FILE = "epoch"
+EXPIRY_FILE = "revoked-expiry.json"
+MAX_WITH_FLEET_MACHINES = MAX_REVOKED * 3 // 4
+"""The machines of a revoked fleet are also listed one by one, for older nodes, while the list is shorter than this."""
 
 
-def keep_revoked(directory: Path, revoked: Revoked) -> None:
-    nodes = [node_id_text(node) for node in revoked.nodes]
-    document = {"number": revoked.number, "nodes": nodes, "signature": revoked.signature.hex()}
-    replace_file(directory / FILE, json.dumps(document, indent=1).encode() + b"\n", 0o644)
+class _Expiry(NamedTuple):
+    time: float
+    """after which no certificate that the entry revokes is valid, in seconds since 1970 UTC"""
+    fleet: str = ""
+    """the revoked fleet that the entry is part of"""
 
 
-def genuine(revoked: Revoked, authority: x509.Certificate) -> bool:
-    """Whether the authority of that certificate has signed it."""
-    key = load_public_key(authority.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo))
-    payload = revoked_payload(revoked.number, b"".join(revoked.nodes))
-    return verify(key, REVOKED_CONTEXT, payload, revoked.signature)
+_Entries = dict[bytes, _Expiry | None]
+"""An entry without an expiry stays: this authority does not know how long its certificates last."""
 
 
 def revoke(cluster: Cluster, node_id: bytes, *, undo: bool = False) -> Revoked:
-    """Sign and keep a new edition with this node, or without it. Raises :class:`TrustError` if the list is full."""
-    before = read_revoked(cluster.directory)
-    nodes = tuple(sorted({*before.nodes} - {node_id} if undo else {*before.nodes, node_id}))
-    if len(nodes) > MAX_REVOKED:
-        raise TrustError(f"{MAX_REVOKED} nodes are revoked already.", BEGIN_ANEW)
-    number = before.number + 1
-    signature = sign(cluster.key, REVOKED_CONTEXT, revoked_payload(number, b"".join(nodes)))
-    revoked = Revoked(number, nodes, signature)
-    keep_revoked(cluster.directory, revoked)
-    return revoked
+    """Sign and store an edition with this node, or without it. Raises :class:`TrustError` if the list is full."""
+    revoke_nodes(cluster, [node_id], time.time(), undo=undo)
+    return read_revoked(cluster.directory)
+
+
+def revoke_nodes(cluster: Cluster, nodes: Collection[bytes], now: float, *, undo: bool = False) -> bool:
+    """Revoke or reinstate all of ``nodes`` in one edition; return whether that changed anything.
+
+    Raises :class:`TrustError` and OSError; the list is unchanged then.
+    """
+    with _next_edition(cluster, now) as entries:
+        changed = [node for node in set(nodes) if (node in entries) == undo]
+        for node in changed:
+            if not undo:
+                entries[node] = None
+            elif (expiry := entries.pop(node)) and expiry.fleet:
+                raise TrustError(f"this machine was revoked with fleet {expiry.fleet}, which cannot be undone.")
+    return bool(changed)
+
+
+def revoke_fleet(cluster: Cluster, fleet: str, now: float) -> bool:
+    """Revoke a fleet by its id, then delete its token. Returns and raises as :func:`revoke_nodes`."""
+    token = kept_token(cluster, fleet)
+    with _next_edition(cluster, now) as entries:
+        changed = fleet_entry(fleet) not in entries
+        expiry = None if token is None else _Expiry(_last_expiry(token, now), fleet)
+        entries.setdefault(fleet_entry(fleet), expiry)
+        for seat in () if token is None else token.seats(now):
+            if len(entries) < MAX_WITH_FLEET_MACHINES:
+                entries.setdefault(seat.node_id, expiry)
+    if token is not None:
+        token.void()
+    return changed
+
+
+def begin_epoch(directory: Path) -> None:
+    """Mark an authority as restored, so that its lists cannot replace those that it has not seen (clause J-14)."""
+    replace_file(directory / EPOCH_FILE, secrets.token_hex(len(FIRST_EPOCH)).encode() + b"\n", 0o644)
+    # Since the backup, a machine may have been reinstated, renewed and revoked again. A fleet cannot.
+    _write_expiries(directory, {entry: expiry for entry, expiry in _read_expiries(directory).items() if expiry.fleet})
+
+
+@contextmanager
+def _next_edition(cluster: Cluster, now: float) -> Iterator[_Entries]:
+    """Yield the entries of all lists that this machine knows, without outdated ones; sign what the block leaves."""
+    with locks.exclusive(cluster.directory / "lock"):
+        store = cluster.trust_store
+        store.refresh()
+        editions = current_editions((*store.editions, read_revoked(cluster.directory)))
+        before, expiries = revoked_entries(editions), _read_expiries(cluster.directory)
+        outdated = {entry for entry, expiry in expiries.items() if now > expiry.time + RETENTION_S}
+        entries: _Entries = {entry: expiries.get(entry) for entry in sorted(before - outdated)}
+        yield entries
+        edition = editions[-1]
+        if len(editions) > 1 or entries.keys() != before:
+            edition = _sign(cluster, editions, entries)
+        issued = _issued_until(cluster, now)
+        _write_expiries(cluster.directory, {entry: expiry or issued.get(entry) for entry, expiry in entries.items()})
+        keep_revoked(cluster.directory, edition)
+        store.refresh()
+
+
+def _sign(cluster: Cluster, previous: tuple[Revoked, ...], entries: _Entries) -> Revoked:
+    number = previous[-1].number + 1
+    listed = entries.keys() | epoch_entries(version_vector(*previous) | {_epoch(cluster): number})
+    for entry, expiry in entries.items():
+        if len(listed) > MAX_REVOKED and expiry and expiry.fleet and entry != fleet_entry(expiry.fleet):
+            listed.remove(entry)  # The entry of its fleet covers it.
+    if len(listed) > MAX_REVOKED:
+        raise TrustError(
+            f"the revocation list is full ({MAX_REVOKED} entries); nothing was changed.",
+            f"Remove an id whose certificate has expired with --undo. The ids are in {cluster.directory / FILE}.",
+        )
+    nodes = tuple(sorted(listed))
+    return Revoked(number, nodes, sign(cluster.key, REVOKED_CONTEXT, revoked_payload(number, b"".join(nodes))))
+
+
+def _issued_until(cluster: Cluster, now: float) -> dict[bytes, _Expiry]:
+    """Return an upper bound on the validity of each known node's certificates, if it gets no more from now on."""
+    ids = [node for member in members(cluster.directory) for node in (member.node, member.client) if node]
+    bounds = [(now + NODE_LIFETIME.total_seconds(), node) for node in ids]
+    bounds += [(_last_expiry(token, now), seat.node_id) for token in fleet_tokens(cluster) for seat in token.seats(now)]
+    return {node: _Expiry(bound) for bound, node in sorted(bounds)}
+
+
+def _last_expiry(token: Kept, now: float) -> float:
+    # A backup can bring a deleted token back, so the entry has to outlast the token too.
+    return max(now, token.expires) + token.terms.lifetime.total_seconds()
+
+
+def _epoch(cluster: Cluster) -> bytes:
+    path = cluster.directory / EPOCH_FILE
+    try:
+        return int(path.read_bytes(), 16).to_bytes(len(FIRST_EPOCH), "big")
+    except FileNotFoundError:
+        return FIRST_EPOCH
+    except (ValueError, OverflowError) as error:
+        raise TrustError(f"{path} is damaged.", "Write 16 random hexadecimal digits into it.") from error
+
+
+def _read_expiries(directory: Path) -> dict[bytes, _Expiry]:
+    path = directory / EXPIRY_FILE
+    try:
+        rows = from_json(path.read_bytes()).items()
+        return {bytes.fromhex(entry): _Expiry(float(row["time"]), str(row["fleet"])) for entry, row in rows}
+    except FileNotFoundError:
+        return {}
+    except (ValueError, KeyError, TypeError, AttributeError, OverflowError) as error:
+        raise TrustError(f"{path} is damaged: {error}.", "Remove it. No revocation is lost.") from error
+
+
+def _write_expiries(directory: Path, entries: _Entries) -> None:
+    rows = {entry.hex(): expiry._asdict() for entry, expiry in entries.items() if expiry}
+    replace_file(directory / EXPIRY_FILE, json.dumps(rows, indent=1).encode() + b"\n", 0o644)

@@ -10,15 +10,14 @@ import shutil
 from pathlib import Path
 
 from dsdproto.identity import JoinToken
-from reference_nodes.errors import NodeError
 from reference_nodes.joining.join import join
 from reference_nodes.paths import AlreadyThere, cluster_dir, node_dir
 from reference_nodes.process_file import process_of
 from reference_nodes.trust import NodeIdentity, TrustError, load_cluster, load_identity
+from reference_nodes.trust._home import ARCHIVE, archive, local_identities
 from reference_nodes.trust.members import founded_alone
 
-KEPT = "former"
-"""Directory of the data directory with a folder for each cluster that was left."""
+KEPT = ARCHIVE
 
 
 def is_alone(home: Path, name: str, token: JoinToken) -> bool:
@@ -50,13 +49,7 @@ async def move(home: Path, name: str, token: JoinToken) -> tuple[NodeIdentity, P
     try:
         await join(token, draft, name)
         old = load_cluster(cluster_dir(home)).cluster_id
-        kept = home / KEPT / old.hex()[:8]
-        while kept.exists():
-            kept = kept.with_name(f"{old.hex()[:8]}-{secrets.token_hex(2)}")
-        (kept / "nodes").mkdir(parents=True)
-        for directory in _nodes_of(home, old):
-            directory.rename(kept / "nodes" / directory.name)
-        cluster_dir(home).rename(kept / "cluster")
+        kept = archive(home, old.hex()[:8], [*_nodes_of(home, old), cluster_dir(home)])
         for directory in (draft / "nodes").iterdir():
             if not node_dir(home, directory.name).exists():
                 directory.rename(node_dir(home, directory.name))
@@ -67,11 +60,4 @@ async def move(home: Path, name: str, token: JoinToken) -> tuple[NodeIdentity, P
 
 def _nodes_of(home: Path, cluster: bytes) -> list[Path]:
     """This machine's identities in a cluster."""
-    found = []
-    for directory in sorted((home / "nodes").glob("[!.]*")):
-        try:
-            if load_identity(home, directory.name, check=False).cluster_id == cluster:
-                found.append(directory)
-        except NodeError:
-            continue
-    return found
+    return [identity.directory for identity in local_identities(home, cluster)]

@@ -68,7 +68,7 @@ def test_who_was_revoked_is_looked_up_again_later(tmp_path: Path, caplog: pytest
         revocation.look()
         revocation.look()
     said = [text for text in caplog.messages if "revoked.json cannot be read" in text]
-    assert len(said) == len(set(said)) == 2, "once for the node's copy, once for the authority's"
+    assert len(said) == len(set(said)) == 3, "once each for the store, the node's own copy and the authority's"
 
 
 def test_votes_are_stored_without_a_further_descriptor(tmp_path: Path) -> None:

@@ -3,23 +3,34 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 import trio
 
-from dsdproto.identity import node_id_text
-from dsdproto.registry import Role
+from dsdproto.identity import node_id_text, short_node_id
+from dsdproto.registry import ALPN, ALPN_STATE, Role
 from reference_nodes import revocation
+from reference_nodes.cli import _publishing
+from reference_nodes.cli._up_tokens import suggest_backup
+from reference_nodes.cli.asking import ask_status
+from reference_nodes.cli.diagnose import check_identity, probe
 from reference_nodes.cli.main import main as dsdp
+from reference_nodes.errors import NodeError
 from reference_nodes.joining.join import join, offer
-from reference_nodes.node import Node, open_node
+from reference_nodes.network._known import Known, keep_known
+from reference_nodes.node import open_node
 from reference_nodes.trust import NodeIdentity, create_identity, init_cluster
+from reference_nodes.trust._limits import fleet_of
+from reference_nodes.trust._store import NodeRevoked
 from reference_nodes.trust.members import Member, members
-from reference_nodes.trust.revoked import FILE, Revoked, genuine, keep_revoked, read_revoked, revoke
+from reference_nodes.trust.revoked import FILE, Revoked, genuine, read_revoked, revoke
 from tests.live import Town, in_trio
+from tests.support.membership import fleet_machine, join_machine, new_fleet
 
 
 @pytest.fixture
@@ -38,43 +49,140 @@ async def until(condition: Callable[[], bool]) -> None:
         await trio.sleep(0.005)
 
 
+@pytest.fixture
+def command(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch):
+    """Run a command on a machine; return its exit code and its JSON."""
+    monkeypatch.setattr(_publishing, "COLLECT_S", 0)
+    monkeypatch.setattr(_publishing, "CONFIRM_S", 30)
+
+    async def run(home, *words):
+        code = await trio.to_thread.run_sync(dsdp, [*map(str, words), "--home", str(home), "--json"])
+        return code, json.loads(capsys.readouterr().out)
+
+    return run
+
+
+async def ignoring_revocation(config, task_status):
+    """Run a node that goes on although it is revoked, as one on a stolen machine may."""
+    store = config.identity.trust_store
+    store.add = lambda edition: None
+    async with open_node(config) as node:
+        task_status.started(node)
+        await trio.sleep_forever()
+
+
 @in_trio
-async def test_peers_part_with_a_revoked_node_for_good(town: Town, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_revoked_node_stops_until_it_is_reinstated(town, caplog, monkeypatch) -> None:
     lost, middle = elsewhere(town, "lost"), elsewhere(town, "middle")
-    leading = town.config(Role.LEADER, identity=middle)
-
-    def met(node: Node, other: NodeIdentity) -> bool:
-        return node.peers.linked(other.node_id)
-
-    async with open_node(leading) as leader:
-        asking = town.config(Role.CLIENT, identity=lost, host=None, peers=(leader.address,))
-        async with open_node(asking) as thief:
-            await thief.wait_for(Role.LEADER)
-            async with open_node(town.config(Role.VERIFIER, peers=(leader.address,))) as home:
-                await home.wait_for(Role.LEADER)
-                revoke(town.cluster, lost.node_id)  # on the disk of that machine alone
-                await until(lambda: not met(leader, lost))
-            await until(
-                lambda: any("revoked by the cluster's authority: this node itself" in t for t in caplog.messages)
-            )
-    again = replace(leading, identity=middle)
-    async with open_node(again) as leader, open_node(replace(asking, peers=(leader.address or "",))) as thief:
-        await until(lambda: any(f"refused {node_id_text(lost.node_id)}" in text for text in caplog.messages))
-        assert not leader.peers.links
+    async with (
+        open_node(town.config(Role.LEADER, identity=middle)) as leader,
+        open_node(town.config(Role.VERIFIER, peers=(leader.address,))),
+    ):
+        config = town.config(Role.VOTER, identity=lost, peers=(leader.address,))
+        with pytest.raises(NodeRevoked, match=r"this machine was revoked.*dsdp leave"):
+            async with open_node(config):
+                await leader.wait_for(Role.VOTER)
+                revoke(town.cluster, lost.node_id)
+                await trio.sleep_forever()
+        with monkeypatch.context() as patch, pytest.raises(NodeRevoked):
+            patch.setattr(revocation, "REINSTATE_WAIT_S", 0.05)
+            async with open_node(config):
+                pytest.fail("a revoked node has started")
+        assert check_identity(town.home / "lost", "lost")[1][0].code == "revoked"
+        assert caplog.text.count(f"lost ({short_node_id(lost.node_id)})") == 1
         revoke(town.cluster, lost.node_id, undo=True)
-        keep_revoked(middle.directory, read_revoked(town.cluster.directory))
-        await thief.wait_for(Role.LEADER)
+        async with open_node(config) as back:
+            await back.wait_for(Role.LEADER)
 
 
-def test_a_long_list_is_one_line_in_the_log(town: Town, caplog: pytest.LogCaptureFixture) -> None:
-    identity = elsewhere(town, "here")
-    for number in range(6):
-        revoke(town.cluster, bytes([number]) * 32)
-    revoke(town.cluster, identity.node_id)
-    keep_revoked(identity.directory, read_revoked(town.cluster.directory))
-    revocation.Revocation(None, identity)  # type: ignore[arg-type]
-    said = [text.partition("authority: ")[2] for text in caplog.messages]
-    assert said == ["this node itself", "6 nodes"]
+@in_trio
+async def test_every_identity_of_a_machine_refuses_what_one_has_learned(town, caplog) -> None:
+    lost, (node, client) = elsewhere(town, "lost"), join_machine(town.cluster, town.home / "two")
+    node.trust_store.add(revoke(town.cluster, lost.node_id))
+    async with trio.open_nursery() as nursery:
+        thief = await nursery.start(ignoring_revocation, town.config(Role.LEADER, Role.VERIFIER, identity=lost))
+        async with open_node(town.config(Role.CLIENT, identity=client, host=None, peers=(thief.address,))) as asker:
+            await until(lambda: "revoked" in str(asker.peers.dialing()))
+            assert not asker.links_to()
+        with pytest.raises(NodeRevoked, match="the node at"):
+            await ask_status(thief.address, client)
+        assert (await probe("127.0.0.1", thief.port, client)).code == "peer-revoked"
+        assert not caplog.messages
+        async with open_node(town.config(Role.VOTER, identity=node)) as voter:
+            for _ in range(3):
+                with pytest.raises(NodeError):
+                    await ask_status(voter.address, lost)
+        assert len(caplog.messages) == 1 and "refused lost" in caplog.text
+        nursery.cancel_scope.cancel()
+
+
+@in_trio
+async def test_a_fleet_is_revoked_on_open_links_after_its_seats_have_expired(town, command, caplog) -> None:
+    fleet = new_fleet(town.cluster)[1]
+    pod = fleet_machine(fleet, town.home / "pod")
+    config = town.config(Role.LEADER, Role.VERIFIER, identity=elsewhere(town, "two"))
+    async with open_node(config) as two, trio.open_nursery() as nursery:
+        config = town.config(Role.VERIFIER, identity=pod, peers=(two.address,))
+        rented = await nursery.start(ignoring_revocation, config)
+        await rented.wait_for(Role.LEADER)
+        rented.host.reach(two.node_id)
+        await until(lambda: {link.alpn for link in two.peers.open_links() if link.up} == {ALPN, ALPN_STATE})
+        assert not fleet.seats(time.time() + 1000)
+        code, report = await command(town.home, "revoke", "--fleet", fleet.id, "--peer", two.address)
+        assert code == 0 and [each["name"] for each in report["confirmed"]] == ["two"]
+        await until(lambda: not any(link.up for link in two.peers.open_links()))
+        with pytest.raises(NodeError):
+            await ask_status(two.address, pod)
+        assert caplog.text.count("pod (") == 1
+        nursery.cancel_scope.cancel()
+
+
+@in_trio
+async def test_another_member_takes_over_from_a_backup(town, command) -> None:
+    backup, second = town.home / "backup", town.home / "second"
+    heir, early, third = (join_machine(town.cluster, town.home / name)[0] for name in ("second", "early", "third"))
+    token, fleet = new_fleet(town.cluster)
+    assert (await command(town.home, "backup", backup))[0] == 0
+    late, late_client = join_machine(town.cluster, town.home / "late")
+    third.trust_store.add(revoke(town.cluster, early.node_id))
+    async with open_node(town.config(Role.LEADER, identity=third)) as node:
+        assert (await command(second, "restore", backup, "--peer", node.address))[0] == 0
+        assert heir.trust_store.is_revoked(early.certificate)
+        keep_known(heir.directory, Known(nodes={node_id_text(late.node_id): ()}))
+        code, report = await command(second, "revoke", short_node_id(late.node_id), "--peer", node.address)
+        assert (code, report["told"], report["unreached"]) == (0, 1, [])
+        for identity in (early, late_client):
+            with pytest.raises(NodeRevoked, match="this machine"):
+                await ask_status(node.address, identity)
+        assert (await command(town.home / "late", "status", "--no-mdns"))[1]["error"]["code"] == "revoked"
+    async with open_node(town.config(Role.LEADER, identity=heir)) as node:
+        pod = await join(replace(token, addresses=(node.address,)), town.home / "pod")
+        assert fleet_of(pod.certificate) == fleet.id
+
+
+@in_trio
+async def test_the_command_names_who_was_not_reached_and_fails_without_an_effect(town, command) -> None:
+    for name in ("lost", "asleep"):
+        join_machine(town.cluster, town.home / name)
+    code, report = await command(town.home, "revoke", "lost", "--no-mdns")
+    assert (code, report["confirmed"], [each["name"] for each in report["unreached"]]) == (0, [], ["asleep"])
+    for words in (["lost"], ["asleep", "--undo"]):
+        code, report = await command(town.home, "revoke", *words, "--no-mdns")
+        assert (code, report["error"]["code"], report["number"]) == (1, "no-effect", 1)
+    unknown = "revoke", "--fleet", "0" * 16, "--no-mdns"
+    assert [(await command(town.home, *unknown, *more))[0] for more in ([], ["--force"], [])] == [2, 0, 1]
+
+
+@in_trio
+async def test_a_backup_is_suggested_once_when_a_second_machine_connects(town, capsys) -> None:
+    async with open_node(town.config(Role.LEADER)) as first, trio.open_nursery() as nursery:
+        nursery.start_soon(suggest_backup, town.cluster, first)
+        for identity, notes in ((town.identity(), 0), (elsewhere(town, "two"), 1)):
+            async with open_node(town.config(Role.CLIENT, identity=identity, peers=(first.address,))):
+                await until(partial(first.link_to, identity.node_id))
+            assert capsys.readouterr().err.count("dsdp backup") == notes
+        await suggest_backup(town.cluster, first)
+        assert not capsys.readouterr().err
 
 
 def test_only_the_authority_makes_a_list(town: Town, tmp_path: Path) -> None:

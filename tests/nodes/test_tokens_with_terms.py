@@ -20,7 +20,7 @@ from dsdproto.wire.messages import Join, Renew
 from reference_nodes.cli.main import main
 from reference_nodes.client import open_session
 from reference_nodes.joining._reception import Reception, invite
-from reference_nodes.joining.join import JoinRefused, _proof, join
+from reference_nodes.joining.join import JoinRefused, join
 from reference_nodes.joining.join_service import MAX_WRONG
 from reference_nodes.node import open_node
 from reference_nodes.paths import CLIENT_NAME
@@ -28,11 +28,14 @@ from reference_nodes.receipts import BadReceipt, check_signatures, receipt_of
 from reference_nodes.renewal import Renewal, rejoined
 from reference_nodes.trust import NodeIdentity, create_identity, issue, load_identity, new_key, renew_identity, utc_now
 from reference_nodes.trust._limits import RoleNotCertified
+from reference_nodes.trust._lists import fleet_entry
 from reference_nodes.trust._tokens import Terms, keep_token, kept_tokens, new_token
+from reference_nodes.trust.certificates import Expired
 from reference_nodes.trust.members import founded_alone
 from reference_nodes.trust.revoked import read_revoked
 from reference_nodes.up._hearing import _believed
 from tests.live import Town, contract, drafter, in_trio
+from tests.support.membership import join_request as request
 
 DRAFTER = frozenset({Role.DRAFTER})
 FLEET = Terms(DRAFTER, 2, timedelta(seconds=900))
@@ -42,11 +45,6 @@ def stored(town: Town, terms: Terms, address: str = "a:1", ttl: float = 3000) ->
     token = new_token(town.cluster, [address], time.time() + ttl)
     keep_token(town.cluster, token, terms, time.time())
     return token
-
-
-def request(token: JoinToken, key: Any = None) -> Join:
-    public, proof = _proof(token, key or new_key())
-    return Join(secret_id=token.secret_id, secret=token.secret, public_key=public, proof=proof, name="pod")
 
 
 def limited(town: Town, identity: NodeIdentity, **terms: Any) -> NodeIdentity:
@@ -121,9 +119,9 @@ def test_a_fleet_has_so_many_places_for_so_long_and_outlives_restarts_and_guesse
         with pytest.raises(PeerError, match="not known here"):
             guessed.decide(request(replace(token, secret=bytes(16))))
     assert [at(0, request(token, key)), at(0, request(token))] == ["in", "in"]
-    assert "is for 2 machine(s)" in at(800, request(token))
+    assert "limit of 2 machine(s)" in at(800, request(token))
     assert at(800, request(token, key)) == at(902, request(token)) == "in"
-    assert "is for 2 machine(s)" in at(903, request(token))
+    assert "limit of 2 machine(s)" in at(903, request(token))
     assert "expired" in at(3001, request(token))
     assert not founded_alone(town.cluster)
 
@@ -178,6 +176,14 @@ async def test_a_machine_of_a_fleet_is_renewed_joins_again_and_is_put_out_with_i
             assert Renewal(first, print).take(node.node_id, asked).certificate is None
             terms_file.rename(kept.directory / "terms.json")
         await dsdp("revoke", "--fleet", made["fleet"][:4], "--no-mdns")
-        assert read_revoked(town.cluster.directory).nodes == (identity.node_id,)
+        assert set(read_revoked(town.cluster.directory).nodes) == {identity.node_id, fleet_entry(made["fleet"])}
         with pytest.raises(JoinRefused, match="not known here"):
             await join(made["token"], tmp_path / "another")
+
+
+@in_trio
+async def test_a_clock_that_outruns_the_certificate_is_named(tmp_path: Path) -> None:
+    town = Town.found(tmp_path / "first")
+    async with open_node(town.config(Role.LEADER)) as first:
+        with pytest.raises(Expired, match=r"clock is 1\d{3} s ahead"):
+            await join(stored(town, FLEET, str(first.address)), tmp_path / "pod", clock=lambda: time.time() + 17 * 60)

@@ -1,0 +1,127 @@
+"""Changes the revocation list while connected to the cluster, and reports which machines confirmed the change."""
+
+from __future__ import annotations
+
+import argparse
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any
+
+import trio
+
+from dsdproto.identity import IdentityError, node_id_text, parse_node_id, short_node_id
+from dsdproto.registry import Role
+from reference_nodes.cli.network import client_config
+from reference_nodes.network._known import known_here, recall_known
+from reference_nodes.node import open_node
+from reference_nodes.paths import CLIENT_NAME, node_dir
+from reference_nodes.plain import plain
+from reference_nodes.renewal import renew_here
+from reference_nodes.revocation import Revocation
+from reference_nodes.trust import Cluster, NodeIdentity, NoIdentity, create_identity
+from reference_nodes.trust._home import local_identities
+from reference_nodes.trust._lists import fleet_entry
+from reference_nodes.trust._tokens import fleet_tokens
+from reference_nodes.trust.members import Member, members
+from reference_nodes.trust.revoked import EPOCH_FILE
+
+COLLECT_S = 2.0
+"""Time for finding the nodes and receiving their lists, before a new one is signed."""
+CONFIRM_S = 3.0
+POLL_S = 0.05
+
+
+@dataclass(frozen=True, slots=True)
+class Delivery:
+    """The result of :func:`publish`. Each table has machine names by node id."""
+
+    changed: bool
+    confirmed: dict[bytes, str]
+    unconfirmed: dict[bytes, str]
+    """connected, but did not send the list back"""
+    unreached: dict[bytes, str]
+
+    def document(self) -> dict[str, Any]:
+        tables = {"confirmed": self.confirmed, "unconfirmed": self.unconfirmed, "unreached": self.unreached}
+        return {
+            key: [{"name": name, "node": node_id_text(node)} for node, name in table.items()]
+            for key, table in tables.items()
+        }
+
+    def text(self) -> str:
+        lines = [f"confirmed:   {_names(self.confirmed) or 'no running node'}"]
+        if self.unconfirmed:
+            lines.append(f"no answer:   {_names(self.unconfirmed)}. Version 0.1.0 ignores revocations.")
+        if self.unreached:
+            lines.append(f"not reached: {_names(self.unreached)}")
+            lines.append("These machines are updated as soon as they connect to a member that has the list.")
+        return "\n".join(lines)
+
+
+def known_machines(cluster: Cluster) -> list[Member]:
+    """Return the machines that joined, those of fleets, and peers of this machine that joined after its backup."""
+    found = {member.node: member for member in members(cluster.directory)}
+    store = cluster.trust_store
+    store.refresh()
+    for token in fleet_tokens(cluster):
+        for seat in () if fleet_entry(token.id) in store.entries else token.seats(time.time()):
+            found.setdefault(seat.node_id, Member(seat.node_id, None, seat.name, seat.address, f"fleet {token.id}"))
+    own = local_identities(cluster.directory.parent, cluster.cluster_id)
+    for identity in own if (cluster.directory / EPOCH_FILE).exists() else ():
+        for text, addresses in recall_known(identity.directory).nodes.items():
+            with suppress(IdentityError):
+                node = parse_node_id(text)
+                found.setdefault(node, Member(node, None, short_node_id(node), ", ".join(addresses), "not in backup"))
+    return list(found.values())
+
+
+async def publish(args: argparse.Namespace, cluster: Cluster, change: Callable[[], bool]) -> Delivery:
+    """Collect the members' lists, apply ``change``, and wait for confirmations.
+
+    :param change: signs the new list and returns whether it had an effect. It is repeated if another list arrives late.
+    """
+    identity, store = _client_identity(cluster), cluster.trust_store
+    config, _ = await client_config(args, identity)
+    config = replace(config, roles=identity.asking_roles, known=known_here(identity)[0])
+    online = config.interfaces is not None or config.peers or config.known
+    own = {each.node_id: "this machine" for each in local_identities(cluster.directory.parent)}
+    reached: dict[bytes, str] = {}
+    confirmed: set[bytes] = set()
+    async with open_node(config) as node:
+        revocation = node.peers.barred
+        assert isinstance(revocation, Revocation)
+        node.peers.take_roles(tuple(Role))  # A client would dial only leaders and voters.
+        await trio.sleep(COLLECT_S if online else 0)
+        changed, signed = change(), store.editions
+        revocation.enforce()
+        names = {member.node: member.name for member in known_machines(cluster)}
+        expected = names.keys() - own.keys()
+        with trio.move_on_after(CONFIRM_S if online else 0):
+            while True:
+                await trio.sleep(POLL_S)
+                if store.editions != signed:
+                    changed, signed, confirmed = change() or changed, store.editions, set()
+                    revocation.enforce()
+                reached |= {link.peer_id: link.name for link in node.links_to()}
+                confirmed |= {peer for peer in reached if not signed or revocation.confirmed_by(peer)}
+                if confirmed and confirmed >= (expected | reached.keys()) - store.entries:
+                    break
+    names = reached | names | own
+    groups = confirmed, reached.keys() - confirmed, expected - reached.keys()
+    return Delivery(changed, *({peer: names[peer] for peer in sorted(group - store.entries)} for group in groups))
+
+
+def _client_identity(cluster: Cluster) -> NodeIdentity:
+    """Return an identity to connect with. The authority is here, so a missing or expired one is no obstacle."""
+    home = cluster.directory.parent
+    if not node_dir(home, CLIENT_NAME).exists():
+        return create_identity(cluster, home, CLIENT_NAME)
+    for identity in sorted(local_identities(home, cluster.cluster_id), key=lambda each: each.name != CLIENT_NAME):
+        return renew_here(cluster, identity) if identity.expires_soon() else identity
+    raise NoIdentity(f"{node_dir(home, CLIENT_NAME)} is not an identity of this cluster.", "Move it away.")
+
+
+def _names(machines: dict[bytes, str]) -> str:
+    return ", ".join(sorted(f"{plain(name)} ({short_node_id(node)})" for node, name in machines.items()))

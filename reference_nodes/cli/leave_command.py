@@ -1,0 +1,74 @@
+"""``dsdp leave``: take this machine out of its cluster, so that it can join another."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from typing import Any
+
+from reference_nodes.cli._home_option import add_home
+from reference_nodes.cli.commands import COMMANDS
+from reference_nodes.cli.options import add_command, add_json, home_of
+from reference_nodes.errors import NodeError
+
+
+def add(parsers: Any) -> None:
+    parser = add_command(
+        parsers,
+        "leave",
+        run,
+        COMMANDS["leave"],
+        "Take this machine out of its cluster. All of its identities, with their saved options, move to former/ in the "
+        "data directory. Nothing is deleted, and models stay. No other machine has to be reachable.",
+        "dsdp leave",
+    )
+    parser.add_argument(
+        "--force", action="store_true", help="leave even if other machines depend on the certificate authority here"
+    )
+    add_home(parser)
+    add_json(parser)
+
+
+def run(args: argparse.Namespace) -> int:
+    from dsdproto.identity import node_id_text
+    from reference_nodes.paths import CLIENT_NAME, cluster_dir
+    from reference_nodes.process_file import process_of
+    from reference_nodes.trust import NoIdentity, TrustError, load_cluster
+    from reference_nodes.trust._home import archive, identity_directories, local_identities
+    from reference_nodes.trust.members import founded_alone
+
+    home = home_of(args)
+    directories, identities = identity_directories(home), local_identities(home)
+    names = [directory.name for directory in directories]
+    for directory in directories:
+        if (process := process_of(directory)) is not None:
+            raise NodeError(
+                f"node {directory.name!r} is running (process {process}).", "Stop it with Ctrl-C or `dsdp drain` first."
+            )
+    if has_authority := cluster_dir(home).exists():
+        try:
+            in_use = not founded_alone(load_cluster(cluster_dir(home)))
+        except TrustError:  # A damaged or expired authority serves nobody.
+            in_use = False
+        if in_use and not args.force:
+            raise NodeError(
+                "this machine holds the certificate authority, which the others need to join, renew and revoke.",
+                "Move it to another member with `dsdp backup FILE` and `dsdp restore FILE`, then add --force here.",
+            )
+        directories.append(cluster_dir(home))
+    if not directories:
+        raise NoIdentity(f"this machine is not in a cluster: {home} holds no identity.")
+    # The check also copies an older version's list into the trust store, which stays in case the machine returns.
+    valid = [each for each in identities if not each.trust_store.is_revoked(each.certificate)]
+    clusters = sorted({identity.cluster_id.hex() for identity in identities})
+    folder = archive(home, clusters[0][:8] if clusters else "unknown", directories)
+    if args.json:
+        left = {"clusters": clusters, "identities": names, "authority": has_authority}
+        print(json.dumps(left | {"archive": str(folder)}))
+        return 0
+    print(f"This machine has left its cluster. Its keys and saved options are now in {folder}.")
+    for identity in valid:
+        if identity.name != CLIENT_NAME and not has_authority:
+            print(f"To invalidate them, run on the first machine: dsdp revoke {node_id_text(identity.node_id)}")
+    print("Next: `dsdp up TOKEN` joins a cluster, and `dsdp up` starts a new one.")
+    return 0

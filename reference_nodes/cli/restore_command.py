@@ -1,0 +1,49 @@
+"""``dsdp restore``: make this machine the cluster's certificate authority, from a backup."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import time
+from pathlib import Path
+from typing import Any
+
+from reference_nodes.cli._home_option import add_home
+from reference_nodes.cli.commands import COMMANDS
+from reference_nodes.cli.options import add_command, add_json, add_network, home_of
+from reference_nodes.cli.runner import run_trio
+
+
+def add(parsers: Any) -> None:
+    parser = add_command(
+        parsers,
+        "restore",
+        run,
+        COMMANDS["restore"],
+        "Install the certificate authority from a backup, on a member of the cluster or on a new machine. That machine "
+        "then makes tokens, renews certificates and revokes. Revocations made after the backup stay in force.",
+        "dsdp restore cluster.backup",
+    )
+    parser.add_argument("file", type=Path, metavar="FILE", help="a file that `dsdp backup` wrote")
+    add_home(parser)
+    add_network(parser)
+    add_json(parser)
+
+
+def run(args: argparse.Namespace) -> int:
+    from reference_nodes.cli._publishing import publish
+    from reference_nodes.cli.network import looking_places
+    from reference_nodes.trust._backup import restore
+    from reference_nodes.trust.revoked import revoke_nodes
+
+    looking_places(args)  # Reject a wrong --interface before anything changes.
+    cluster = restore(args.file, home_of(args))
+    delivery = run_trio(publish, args, cluster, lambda: revoke_nodes(cluster, (), time.time()))
+    if args.json:
+        restored = {"cluster": cluster.cluster_id.hex(), "authority": str(cluster.directory)}
+        print(json.dumps(restored | delivery.document()))
+    else:
+        print(f"This machine now holds the certificate authority of cluster {cluster.cluster_id.hex()[:8]}.")
+        print(f"Revocation lists were exchanged with the members in reach.\n{delivery.text()}")
+        print("Next: start or restart `dsdp up` here, so that new machines can join.")
+    return 0

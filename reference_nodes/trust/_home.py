@@ -1,0 +1,42 @@
+"""The identities of one machine as a whole: listing them, and archiving them when the machine leaves its cluster."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from reference_nodes.errors import NodeError
+from reference_nodes.paths import make_directory
+from reference_nodes.trust.identity import NodeIdentity, read_identity
+
+ARCHIVE = "former"
+"""Directory in a home with one folder for each cluster that was left."""
+
+
+def identity_directories(home: Path) -> list[Path]:
+    return sorted(path for path in home.glob("nodes/[!.]*") if path.is_dir())
+
+
+def local_identities(home: Path, cluster_id: bytes | None = None) -> list[NodeIdentity]:
+    """Return the readable identities, expired ones included, of one cluster or of all."""
+    found = []
+    for directory in identity_directories(home):
+        with suppress(NodeError):
+            found.append(read_identity(directory, check=False))
+    return [identity for identity in found if cluster_id in (None, identity.cluster_id)]
+
+
+def archive(home: Path, label: str, directories: Sequence[Path]) -> Path:
+    """Move all of these directories of ``home`` into a new folder, or none; return the folder. Raises OSError."""
+    folder = home / ARCHIVE / label
+    while folder.exists():
+        folder = folder.with_name(f"{label}-{secrets.token_hex(2)}")
+    make_directory(folder / "nodes")
+    with ExitStack() as rollback:
+        for directory in directories:
+            moved = directory.rename(folder / directory.relative_to(home))
+            rollback.callback(moved.rename, directory)
+        rollback.pop_all()
+    return folder
