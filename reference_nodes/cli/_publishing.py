@@ -16,7 +16,7 @@ from dsdproto.registry import Role
 from reference_nodes.cli.network import client_config
 from reference_nodes.network._known import known_here, recall_known
 from reference_nodes.node import open_node
-from reference_nodes.paths import CLIENT_NAME, node_dir
+from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, node_dir
 from reference_nodes.plain import plain
 from reference_nodes.renewal import renew_here
 from reference_nodes.revocation import Revocation
@@ -73,7 +73,7 @@ def known_machines(cluster: Cluster) -> list[Member]:
         for text, addresses in recall_known(identity.directory).nodes.items():
             with suppress(IdentityError):
                 node = parse_node_id(text)
-                found.setdefault(node, Member(node, None, short_node_id(node), ", ".join(addresses), "not in backup"))
+                found.setdefault(node, Member(node, None, "unknown", ", ".join(addresses), "not in backup"))
     return list(found.values())
 
 
@@ -108,7 +108,7 @@ async def publish(args: argparse.Namespace, cluster: Cluster, change: Callable[[
                 confirmed |= {peer for peer in reached if not signed or revocation.confirmed_by(peer)}
                 if confirmed and confirmed >= (expected | reached.keys()) - store.entries:
                     break
-    names = reached | names | own
+    names = names | {peer: name for peer, name in reached.items() if name != DEFAULT_NAME or peer not in names} | own
     groups = confirmed, reached.keys() - confirmed, expected - reached.keys()
     return Delivery(changed, *({peer: names[peer] for peer in sorted(group - store.entries)} for group in groups))
 

@@ -23,6 +23,7 @@ from reference_nodes.text.parsing import Call, Kind
 from reference_nodes.text.pieces import Part, Piece, pieces_of
 from reference_nodes.text.reading import Reading
 from reference_nodes.text.request import Request
+from reference_nodes.trust import TrustError
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,6 +170,13 @@ class Answer:
                     usage = _usage(answer.usage(), answer.timings())
                     drafted_by = await _drafted_by(thread.node, answer)
                     last = _End(target.name, answer.finish or "", usage, receipt, answer.calls, drafted_by)
+        except trio.Cancelled:
+            try:  # A revoked node stops, and its answers must not look complete.
+                if thread.node.identity is not None:
+                    thread.node.identity.check_membership()
+            except TrustError as error:
+                last = error
+            raise
         except Exception as error:
             last = error
             await explain(thread.node, error, self._request.model or thread.model())

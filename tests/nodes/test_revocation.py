@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from dsdp import connect
 from dsdproto.identity import node_id_text, short_node_id
 from dsdproto.registry import ALPN, ALPN_STATE, Role
 from reference_nodes import revocation
@@ -25,11 +26,12 @@ from reference_nodes.joining.join import join, offer
 from reference_nodes.network._known import Known, keep_known
 from reference_nodes.node import open_node
 from reference_nodes.trust import NodeIdentity, create_identity, init_cluster
+from reference_nodes.trust._backup import back_up, restore
 from reference_nodes.trust._limits import fleet_of
 from reference_nodes.trust._store import NodeRevoked
 from reference_nodes.trust.members import Member, members
 from reference_nodes.trust.revoked import FILE, Revoked, genuine, read_revoked, revoke
-from tests.live import Town, in_trio
+from tests.live import TARGET, Town, in_trio
 from tests.support.membership import fleet_machine, join_machine, new_fleet
 
 
@@ -142,6 +144,7 @@ async def test_another_member_takes_over_from_a_backup(town, command) -> None:
     backup, second = town.home / "backup", town.home / "second"
     heir, early, third = (join_machine(town.cluster, town.home / name)[0] for name in ("second", "early", "third"))
     token, fleet = new_fleet(town.cluster)
+    revoke(town.cluster, bytes(32))
     assert (await command(town.home, "backup", backup))[0] == 0
     late, late_client = join_machine(town.cluster, town.home / "late")
     third.trust_store.add(revoke(town.cluster, early.node_id))
@@ -225,3 +228,20 @@ async def test_a_machine_is_revoked_with_its_client(town: Town, capsys: pytest.C
     assert set(read_revoked(town.cluster.directory).nodes) == {member.node, member.client}
     assert await trio.to_thread.run_sync(run, "laptop", "--undo") == 0
     assert read_revoked(town.cluster.directory).nodes == ()
+
+
+@in_trio
+async def test_an_answer_that_a_revocation_cuts_off_does_not_look_complete(town) -> None:
+    node, _ = join_machine(town.cluster, town.home / "lost")
+    async with open_node(town.config(Role.LEADER, Role.VERIFIER, target=f"{TARGET}@20,1,0")) as leader:
+
+        def read():
+            with connect(leader.address, home=town.home / "lost") as cluster:
+                for _ in cluster.stream("hi", max_tokens=4000):
+                    node.trust_store.add(edition)
+
+        # The leader must not hear of it, or it would end the answer first.
+        back_up(town.cluster, town.home / "backup")
+        edition = revoke(restore(town.home / "backup", town.home / "second"), node.node_id)
+        with pytest.raises(NodeRevoked):
+            await trio.to_thread.run_sync(read)
