@@ -13,16 +13,18 @@ import pytest
 import trio
 
 from dsdp import connect
+from dsdproto.connection import Connection, Side
 from dsdproto.identity import node_id_text, short_node_id
 from dsdproto.registry import ALPN, ALPN_STATE, Role
 from reference_nodes import revocation
 from reference_nodes.cli import _publishing
 from reference_nodes.cli._up_tokens import suggest_backup
-from reference_nodes.cli.asking import ask_status
+from reference_nodes.cli.asking import Asker, ask_status
 from reference_nodes.cli.diagnose import check_identity, probe
 from reference_nodes.cli.main import main as dsdp
 from reference_nodes.errors import NodeError
 from reference_nodes.joining.join import join, offer
+from reference_nodes.network import tls
 from reference_nodes.network._known import Known, keep_known
 from reference_nodes.node import open_node
 from reference_nodes.trust import NodeIdentity, create_identity, init_cluster
@@ -127,12 +129,18 @@ async def test_a_fleet_is_revoked_on_open_links_after_its_seats_have_expired(tow
         config = town.config(Role.VERIFIER, identity=pod, peers=(two.address,))
         rented = await nursery.start(ignoring_revocation, config)
         await rented.wait_for(Role.LEADER)
-        rented.host.reach(two.node_id)
+        # By hand, because a node closes a state link that it does not need.
+        stream = await tls.connect("127.0.0.1", two.port, pod, alpn=ALPN_STATE)
+        state = Connection(Side.DIALER, rented.hello, two.node_id, bytes(64), trio.current_time(), alpn=ALPN_STATE)
+        await Asker(stream, state, "two")._up()
         await until(lambda: {link.alpn for link in two.peers.open_links() if link.up} == {ALPN, ALPN_STATE})
+        links = two.peers.open_links()
         assert not fleet.seats(time.time() + 1000)
         code, report = await command(town.home, "revoke", "--fleet", fleet.id, "--peer", two.address)
         assert code == 0 and [each["name"] for each in report["confirmed"]] == ["two"]
-        await until(lambda: not any(link.up for link in two.peers.open_links()))
+        await until(lambda: not any(link.up for link in links))
+        assert all("revoked" in link.reason for link in links)
+        await trio.aclose_forcefully(stream)
         with pytest.raises(NodeError):
             await ask_status(two.address, pod)
         assert caplog.text.count("pod (") == 1

@@ -21,7 +21,7 @@ import pytest
 from cryptography import x509
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 from dsdpmodels import disk
 from dsdproto.errors import PeerError
@@ -248,6 +248,16 @@ class Cluster(RuleBasedStateMachine):
             self.cluster.directory.rename(self.root / f"lost-{next(NUMBERS)}")
             self.first, self.cluster = machine, restore(self.root / "backup", machine.home)
             machine.heard |= self.backed_up
+
+    @initialize(forked=st.booleans(), order=st.permutations([1, 2, 3]))
+    def revoke_on_both_sides_of_a_restore(self, forked, order):
+        """Random steps rarely lead to two lists that do not know of each other, so some runs start there."""
+        if forked:
+            early, heir, late = order
+            self.revoke(early, False)
+            self.restore(heir)
+            self.revoke(late, False)
+            self.revoke(4, False)
 
     @rule(index=INDEX)
     def connect(self, index):
