@@ -18,7 +18,6 @@ from dsdproto.identity import node_id_text
 from reference_nodes.paths import cluster_dir
 from reference_nodes.trust import create_identity, load_cluster
 from reference_nodes.trust.members import Member, remember
-from reference_nodes.trust.revoked import revoke
 from tests.lan.lan import namespaces_fault
 from tests.lan.namespaces import run
 from tests.lan.terminals import Machines, Terminal
@@ -71,8 +70,6 @@ class Homes:
         home = self._folder / f"home{self._count}"
         if name in ("token", "revoke", "renew", "backup"):
             shutil.copytree(self._authority, home)
-            if "--undo" in line:
-                revoke(load_cluster(cluster_dir(home)), LAPTOP)
         elif name not in ("init", "join") and "dsdp-join-" not in line and "TOKEN" not in line:
             shutil.copytree(self._joined, home)
         return home
@@ -103,6 +100,8 @@ def test_they_work_as_printed(machines: Machines) -> None:
         typed = re.split(r" \| ", known(line))[0].replace("/var/lib/dsdp", str(home))
         typed = typed.replace(" key.txt", f" {machines.folder}/key.txt")
         typed = typed.replace(" cluster.backup", f" {machines.folder}/cluster.backup")
+        if line == "dsdp revoke aebagb":  # The next line revokes the same machine, and the cluster remembers.
+            typed += f" && {typed} --undo"
         if "TOKEN" in line or "dsdp-join-" in line:
             typed = re.sub(r"TOKEN|dsdp-join-\S+", token(), typed)
         environment = {
