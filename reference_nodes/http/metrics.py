@@ -21,12 +21,15 @@ from reference_nodes.text.answer import Answer
 
 SECONDS = (0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 60.0, 300.0)
 TOKENS = tuple(1 << power for power in range(18))
+MAX_MODEL_LABELS = 64
+"""Model names come from peers. Further ones are counted as ``other``."""
 
 
 class Metrics:
     """All figures of one node's HTTP side."""
 
     def __init__(self, node: Node) -> None:
+        self._models: set[str] = set()
         self._registry = CollectorRegistry()
         self._registry.register(NodeFigures(node))
         by_model: dict[str, Any] = {"labelnames": ["model_name"], "registry": self._registry}
@@ -64,9 +67,14 @@ class Metrics:
         """A request got an error instead of an answer."""
         self._refused.labels(code or "other").inc()
 
+    def _model_label(self, name: str) -> str:
+        if len(self._models) < MAX_MODEL_LABELS:
+            self._models.add(name)
+        return name if name in self._models else "other"
+
     def ended(self, answer: Answer) -> None:
         """An answer is over, or its reader has gone."""
-        model, prompt = answer.target.name, len(answer.session.contract.prompt)
+        model, prompt = self._model_label(answer.target.name), len(answer.session.contract.prompt)
         self._prompt.labels(model).inc(prompt)
         self._said.labels(model).inc(answer.tokens)
         self._stalls.labels(model).inc(answer.stalls)
@@ -98,9 +106,10 @@ class NodeFigures:
             wire.add_metric([direction], count)
         yield wire
         links = GaugeMetricFamily("dsdp_link_round_trip_seconds", "Last measured.", labels=["node"])
-        for link in document["links"]:
-            if link["rtt_ms"] is not None:
-                links.add_metric([short(link["node"])], link["rtt_ms"] / 1000)
+        # A node may have several links, and a series must appear only once.
+        rtts_ms = {short(link["node"]): link["rtt_ms"] for link in document["links"] if link["rtt_ms"] is not None}
+        for peer, rtt_ms in rtts_ms.items():
+            links.add_metric([peer], rtt_ms / 1000)
         yield links
         if (identity := self._node.identity) is not None:
             days = (identity.expires.timestamp() - time.time()) / 86400

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dsdproto.effects import CancelTimer, Key, Persist, Send
+from dsdproto.policy._bounds import MAX_DEPARTED, forget_departed
 from dsdproto.registry import DetachReason, DismissReason, Finish
 from dsdproto.roles.leader import audits, changing_over, shared_prefixes
 from dsdproto.roles.leader.receipts import receipt_of
@@ -41,6 +42,7 @@ def drop(leader: LeaderState, session: Session, reason: DismissReason = DismissR
     let_go(leader, session)
     audits.ended(leader, session)
     leader.totals.add(session)
+    _forget_departed_peers(leader)
 
 
 def client_gone(leader: LeaderState, session: Session) -> None:
@@ -101,3 +103,16 @@ def _end_of(session: Session, finish: Finish) -> End:
         stats=session.stats(),
         receipt=receipt_of(session),
     )
+
+
+def _forget_departed_peers(leader: LeaderState) -> None:
+    """Bound the statistics by peer, to which each session can add entries."""
+    book = leader.audits
+    if max(len(leader.totals.drafters), len(book.verifiers), len(book.full), len(book.unable)) <= MAX_DEPARTED:
+        return
+    linked = {neighbour.node_id for neighbour in leader.links.values()}
+    audited = {part.said_by for part in (*book.waiting, *(each.part for each in book.running.values()))}
+    forget_departed(leader.totals.drafters, linked)
+    forget_departed(book.verifiers, linked | audited)
+    forget_departed(book.full, linked, keep=0)
+    book.unable &= linked

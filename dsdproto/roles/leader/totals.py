@@ -43,7 +43,7 @@ class Totals:
     """rounds by how many drafted tokens they accepted"""
     waste: Counter[Waste] = field(default_factory=Counter)
     drafters: dict[bytes, Share] = field(default_factory=dict)
-    """by node id; of guests only the :data:`MOST_GUESTS` that came last"""
+    """by node id; a leader keeps those of linked drafters and of the latest that left"""
 
     def add(self, session: Session) -> None:
         """Count one session in, as far as it has come."""

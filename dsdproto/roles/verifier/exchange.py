@@ -411,6 +411,7 @@ class Exchange(Speaker):
     def _shun(self, nodes: Iterable[bytes], now: float) -> None:
         """They gave wrong state."""
         self.counters.refused += 1
+        self.shunned = {node: until for node, until in self.shunned.items() if now < until}
         for node in nodes:
             self.shunned[node] = now + SHUNNED
 

@@ -1,0 +1,28 @@
+"""Two rules for resources that peers share: how much one peer may take, and what is kept of peers that left."""
+
+from __future__ import annotations
+
+from collections.abc import Container, MutableMapping
+from typing import Any, TypeVar
+
+K = TypeVar("K")
+
+MAX_DEPARTED = 64
+"""Departed peers whose entries a table keeps."""
+GATEWAY_RATIO = 16
+"""The ``ratio`` for a peer that may act for many users, such as a reverse proxy. It can take 16/17 of a pool."""
+
+
+def within_share(held: int, free: int, ratio: int = 1) -> bool:
+    """Return whether a peer that holds ``held`` slots of a pool may take one of the ``free`` ones.
+
+    The threshold falls as the pool fills. Heavy users are therefore refused first, and nobody has to be evicted.
+    """
+    return held < ratio * free
+
+
+def forget_departed(table: MutableMapping[K, Any], present: Container[K], keep: int = MAX_DEPARTED) -> None:
+    """Remove the entries whose keys are not ``present``, except for the ``keep`` that were inserted last."""
+    departed = [key for key in table if key not in present]
+    for key in departed[: max(len(departed) - keep, 0)]:
+        del table[key]
