@@ -13,8 +13,8 @@ BALLOT = "dsdproto.commit.ballot"
 COMMIT = "dsdproto.roles.leader.commit"
 CONNECTION = "dsdproto.connection"
 REPLACE = Patch(VOTER, "import dataclass, field", "import dataclass, field, replace")
-SMALL = Patch(VOTER, "max_sessions: int = 1024", "max_sessions: int = 24")
-"""Within the rules: it is full sooner."""
+SMALL = Patch(VOTER, "max_sessions: int = 1024", "max_sessions: int = 16")
+"""Within the rules: it is full sooner, and small enough for one leader to fill it."""
 
 
 def _alike(contract: str, group: str) -> Patch:

@@ -39,6 +39,7 @@ from dsdproto.effects import (
     TimerFired,
 )
 from dsdproto.errors import LocalError, PeerError
+from dsdproto.policy._bounds import GATEWAY_RATIO, within_share
 from dsdproto.registry import DismissReason, ErrorCode, Role, Scope
 from dsdproto.roles.leader.session import Answers, Key, Note, TakeOver
 from dsdproto.roles.readers import Readers
@@ -223,14 +224,27 @@ class Voter:
         return group
 
     def _found(self, message: Enlist, group: tuple[bytes, ...], now: float, effects: list[Effect]) -> Seat:
-        if len(self.seats) >= self.config.max_sessions and not self._make_room(effects):
-            text = f"{len(self.seats)} sessions that go on, which is this voter's limit"
+        if text := self._overload(group[leader_of(message.view, len(group))], effects):
             raise PeerError(ErrorCode.OVERLOADED, "Q-63", text, scope=Scope.SESSION)
         record = Founded(session=message.session, contract=message.contract, group=message.group)
         seat = self.seats[message.session] = Seat(Ledger.founded(record, group), group.index(self.node_id))
         effects.append(Persist(record, ()))
         effects.append(SetTimer(("forget", message.session), now + self.config.retention))
         return seat
+
+    def _overload(self, leader: bytes, effects: list[Effect]) -> str:
+        """Make room for a session of ``leader``. Return why there is none, or an empty string.
+
+        The last free sessions are kept for other leaders. The voter's own node may take them all.
+        """
+        active = [seat.ledger for seat in self.seats.values() if seat.leader is not None or not seat.ledger.finished]
+        held = sum(each.group[leader_of(each.promised, len(each.group))] == leader for each in active)
+        free = self.config.max_sessions - len(active)
+        if leader != self.node_id and free > 0 and not within_share(held, free, GATEWAY_RATIO):
+            return f"this leader has {held} sessions, which is its share of this voter's limit"
+        if len(self.seats) >= self.config.max_sessions and not self._make_room(effects):
+            return f"{len(self.seats)} sessions that go on, which is this voter's limit"
+        return ""
 
     def _make_room(self, effects: list[Effect]) -> bool:
         """Let go of the session that ended first, before its retention is over; False: all go on, or are read."""

@@ -385,6 +385,13 @@ def test_q63_no_room_for_one_more_session():
     assert refusal(bench.say(ADA, 3, enlist(0, session=b"\x08" * 16))) == (ErrorCode.OVERLOADED, "Q-63")
 
 
+def test_q63_one_leader_leaves_room_for_another():
+    bench = Bench(config=VoterConfig(max_sessions=17))
+    replies = [bench.say(ADA, number, enlist(0, session=bytes([number]) * 16)) for number in range(20, 37)]
+    assert len(bench.voter.seats) == 16 and refusal(replies[-1]) == (ErrorCode.OVERLOADED, "Q-63")
+    assert isinstance(bench.say(CID, 1, enlist(2))[-1], Enlisted)
+
+
 def test_q63_sessions_that_have_ended_make_room_the_first_one_first():
     bench = Bench(config=VoterConfig(max_sessions=2))
     for number in (1, 2):

@@ -6,8 +6,9 @@ from __future__ import annotations
 
 from hashlib import sha256
 
-from dsdproto.effects import Key
+from dsdproto.effects import LOCAL_FAR, LOCAL_NEAR, Key
 from dsdproto.errors import PeerError
+from dsdproto.policy._bounds import GATEWAY_RATIO, within_share
 from dsdproto.registry import CommitProfile, ErrorCode, Feature, Role
 from dsdproto.roles.leader import choosing, commit, shared_prefixes, workers
 from dsdproto.roles.leader.session import Session, TakeOver
@@ -22,8 +23,7 @@ def open_session(leader: LeaderState, key: Key, message: Open, now: float) -> No
         raise PeerError(ErrorCode.SESSION_EXISTS, "S-1", "this channel holds a session already")
     if leader.leaves:
         raise PeerError(ErrorCode.OVERLOADED, "L-2", "this leader is about to leave and takes no more sessions")
-    if len(leader.sessions) >= leader.config.max_sessions:
-        text = f"{len(leader.sessions)} sessions, which is this leader's limit"
+    if text := _overload(leader, key[0]):
         raise PeerError(ErrorCode.OVERLOADED, "L-2", text, retry=leader.turnover.come_back(now, len(leader.sessions)))
     if message.session in leader.sessions:
         raise PeerError(ErrorCode.SESSION_EXISTS, "S-1", f"session {message.session.hex()} is open already")
@@ -63,6 +63,29 @@ def open_session(leader: LeaderState, key: Key, message: Open, now: float) -> No
         _keep(leader, session)
     workers.assign(leader, session, now, link=link)
     workers.attach_drafters(leader, session)
+
+
+def sessions_of(leader: LeaderState, client: bytes) -> list[Session]:
+    """Return the sessions that the node ``client`` has open, on any of its links."""
+    links = {link for link, neighbour in leader.links.items() if neighbour.node_id == client}
+    return [each for each in leader.sessions.values() if each.client is not None and each.client[0] in links]
+
+
+def _overload(leader: LeaderState, link: int) -> str:
+    """Return why the client on ``link`` gets no further session, or an empty string.
+
+    The last free sessions are kept for other clients. The leader's own node may take them all.
+    """
+    count = len(leader.sessions)
+    free = leader.config.max_sessions - count
+    if free <= 0:
+        return f"{count} sessions, which is this leader's limit"
+    if link in (LOCAL_NEAR, LOCAL_FAR) or within_share(count, free, GATEWAY_RATIO):
+        return ""
+    held = len(sessions_of(leader, leader.links[link].node_id))
+    if within_share(held, free, GATEWAY_RATIO):
+        return ""
+    return f"this client has {held} sessions, which is its share of this leader's limit"
 
 
 def take_over(leader: LeaderState, event: TakeOver, now: float) -> None:
