@@ -17,6 +17,7 @@ from dsdproto.identity import node_id_text, short_node_id
 from dsdproto.registry import Role
 from dsdproto.wire.messages import DrafterEntry
 from reference_nodes._told import Told, names_in
+from reference_nodes.network._link_limits import prune_names
 from reference_nodes.network.link import Link
 from reference_nodes.paths import DEFAULT_NAME, name_of_host
 from reference_nodes.running import Node
@@ -82,6 +83,7 @@ async def learn_name(node: Node, link: Link, *others: bytes) -> None:
 
 async def drafter_names(node: Node, drafters: Mapping[int, DrafterEntry]) -> dict[int, str]:
     """The machine of each drafter of a session. A client has no links to drafters, so its leaders tell."""
+    prune_names(node.peers.names, node.peers.links.values())
     for link in node.links_to(Role.LEADER) if drafters else ():
         await learn_name(node, link, *(entry.node_id for entry in drafters.values()))
     for entry in drafters.values():

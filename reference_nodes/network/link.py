@@ -91,6 +91,8 @@ class Link:
         self.name = opened.name
         """in the peer's certificate"""
         self.certificate = opened.certificate
+        self.certified_id = opened.node_id
+        """the node id that TLS proved, known before HELLO; None without TLS"""
         self.certified = None if opened.certificate is None else certified_roles(opened.certificate)
         """the roles to which that limits the peer; None: it may have all"""
         self.since = trio.current_time()
