@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 import socket
 from typing import Any
 
@@ -23,11 +22,13 @@ from dsdproto.roles.leader import Leader
 from dsdproto.roles.leader._drafting import speedups_by_node
 from dsdproto.roles.leader._need import drafters_needed, verifiers_needed
 from dsdproto.roles.leader.audit_book import Contradiction
+from dsdproto.roles.leader.opening import sessions_of
 from dsdproto.roles.leader.session import WASTE_CAUSES
 from dsdproto.roles.leader.session import Session as LeaderSession
 from dsdproto.roles.stage import Stage
 from dsdproto.roles.voter import Seat, Voter
 from reference_nodes._names import machine_name
+from reference_nodes.network._status_size import fit, keep_entries
 from reference_nodes.network.link import Link
 from reference_nodes.notices import notices
 from reference_nodes.running import Node
@@ -167,18 +168,28 @@ def _stage(stage: Stage) -> dict[str, Any]:
     }
 
 
-def status_text(node: Node) -> str:
-    """The document as STATUS carries it. Sessions and links are cut where it would not fit."""
+def status_text(node: Node, viewer: bytes | None = None) -> str:
+    """Return the document as STATUS carries it, in at most :data:`MAX_DOCUMENT` bytes.
+
+    :param viewer: node id of a peer that may see only the sessions that it opened or votes on; None: show all.
+    """
     document = status_document(node)
-    text = json.dumps(document, separators=(",", ":"))
-    for section, key in (("leader", "sessions"), ("voter", "sessions"), (None, "links")):
-        if len(text) <= MAX_DOCUMENT:
-            return text
-        holder = document.get(section, {}) if section else document
-        holder[f"{key}_left_out"] = len(holder.get(key, ()))
-        holder[key] = []
-        text = json.dumps(document, separators=(",", ":"))
-    return text
+    if viewer is not None:
+        _hide_other_sessions(document, node, viewer)
+    return fit(document, MAX_DOCUMENT)
+
+
+def _hide_other_sessions(document: dict[str, Any], node: Node, viewer: bytes) -> None:
+    leader = node.host.machine.roles.get(Role.LEADER)
+    own: set[str] = set()
+    if isinstance(leader, Leader):
+        own = {session.id.hex() for session in sessions_of(leader, viewer)}
+        keep_entries(document["leader"], "sessions", lambda entry: entry["session"] in own)
+        keep_entries(document["leader"]["audits"], "contradictions", lambda entry: entry["session"] in own)
+        keep_entries(document, "notices", lambda entry: entry["code"] != "verifiers-disagree")  # It quotes a token.
+    if "voter" in document:
+        name = node_id_text(viewer)
+        keep_entries(document["voter"], "sessions", lambda entry: entry["session"] in own or name in entry["group"])
 
 
 def paces(leader: Leader) -> list[dict[str, Any]]:

@@ -45,7 +45,7 @@ def cluster_view(status: Mapping[str, Any], here: str) -> dict[str, Any]:
     return {
         "leader": short(status["node"]),
         "nodes": list(nodes.values()),
-        "sessions": len(leader.get("sessions", ())),
+        "sessions": len(leader.get("sessions", ())) + leader.get("sessions_left_out", 0),
         "tokens": tokens,
         "takeovers": totals.get("takeovers", 0),
         "tokens_per_s": pace.get("tokens_per_s"),
