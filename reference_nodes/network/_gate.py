@@ -102,12 +102,12 @@ class Gate:
     async def receive(self, transport: trio.SocketStream, meet: Callable[[Arrival], Awaitable[T]]) -> T | None:
         """What ``meet`` makes of a connection. With None, also after a NodeError, the connection is closed."""
         where = peer_name(transport)
-        visit, met, arrival = _Visit(_source(where)), None, None
+        visit, met, arrival = _Visit(source_of(where)), None, None
         try:
             if self._make_room(visit):
                 with visit.scope:
                     if isinstance(arrival := await _arrive(transport, where, self._guests), Arrival):
-                        visit.source = _source(arrival.address)
+                        visit.source = source_of(arrival.address)
                         met = await self._meet(visit.source, arrival, meet)
             if callable(arrival) and not visit.scope.cancel_called:
                 self._visits.remove(visit)  # Guests have bounds of their own, and take no member's place.
@@ -183,7 +183,12 @@ def _host(address: str) -> str:
     return address.removeprefix("ws://").rpartition(":")[0].strip("[]")
 
 
-def _source(address: str) -> str:
+def _forwarded_ip(entry: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    """Parse an entry of X-Forwarded-For. Some proxies, such as Azure's Application Gateway, append a port."""
+    return _ip(entry.strip("[]")) or _ip(_host(entry))
+
+
+def source_of(address: str) -> str:
     """Who is behind an address. In IPv6 one machine has a whole network."""
     ip = _ip(_host(address))
     if ip is None or ip.version == 4 or ip.is_loopback:
@@ -208,7 +213,7 @@ async def _arrive(transport: trio.SocketStream, where: str, guests: Guests | Non
             if begun[:1] == b"G":
                 tunnel, passed = await websockets().accept(transport, begun, where)
                 # Only a proxy of one's own is believed, and that is not out on the internet.
-                proxy, visitor = _ip(_host(where)), _ip(passed)
+                proxy, visitor = _ip(_host(where)), _forwarded_ip(passed)
                 host = visitor if visitor and proxy and not proxy.is_global else _host(where)
                 where = address_text(f"ws://{host}", where.rpartition(":")[2])
                 stream, begun = CountingStream(tunnel), b""

@@ -6,6 +6,7 @@ What travels in it is a connection between nodes with its own TLS, so whoever en
 from __future__ import annotations
 
 import base64
+import ipaddress
 import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -175,15 +176,27 @@ async def dial(host: str, port: int, reach: Reach) -> WebSocketStream:
 
 
 def _proxy_for(name: str, port: int, scheme: str) -> SplitResult | None:
-    named = getproxies().get(scheme)
-    if not named or proxy_bypass(address_text(name, port)):
+    proxies = getproxies()
+    variable = scheme if scheme in proxies else "all"
+    named = proxies.get(variable)
+    if not named or proxy_bypass(address_text(name, port)) or _in_networks(name, proxies.get("no", "")):
         return None
     with suppress(ValueError):
         proxy = urlsplit(named if "://" in named else f"http://{named}")
         if proxy.scheme in ("http", "https") and proxy.hostname and proxy.port != 0:
             return proxy
     # The value stays out of the message, since it may hold a password.
-    raise NoTunnel(f"${scheme.upper()}_PROXY names no HTTP proxy.", "Write http://HOST:PORT there, or unset it.")
+    advice = f"Write http://HOST:PORT there, unset it, or add {name} to $NO_PROXY."
+    raise NoTunnel(f"${variable.upper()}_PROXY names no HTTP proxy.", advice)
+
+
+def _in_networks(host: str, no_proxy: str) -> bool:
+    """Match an IP address against the addresses and CIDR ranges of $NO_PROXY, as curl does and urllib does not."""
+    for entry in no_proxy.split(","):
+        with suppress(ValueError):
+            if ipaddress.ip_address(host) in ipaddress.ip_network(entry.strip(), strict=False):
+                return True
+    return False
 
 
 async def _reach_proxy(proxy: SplitResult, reach: Reach) -> trio.SocketStream:

@@ -111,6 +111,18 @@ def test_probes_cost_no_line_and_only_a_near_proxy_is_believed(caplog: pytest.Lo
     assert not caplog.records
 
 
+@pytest.mark.parametrize(
+    ("entry", "host"),
+    [("192.0.2.9:51234", "192.0.2.9"), ("[fd00::1]:443", "[fd00::1]"), ("fd00::1:2", "[fd00::1:2]"), ("x", "10.0.0.1")],
+)
+def test_a_forwarded_address_may_have_a_port(entry: str, host: str) -> None:
+    async def main() -> None:
+        request = UPGRADE.replace(b"9.9.9.9", entry.encode()) + MASKED
+        assert (await Port().visit("10.0.0.1", request, member=True)).address == f"ws://{host}:4000"
+
+    run(main)
+
+
 @settings(max_examples=60, deadline=None)
 @given(st.sampled_from([HELLO, UPGRADE + MASKED]), st.integers(0, 260), st.binary(max_size=6), st.integers(0, 4))
 @example(UPGRADE, UPGRADE.index(b"dsdp.tls"), b"\xff", 0)
