@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,6 +16,7 @@ FIELDS = ("prompt", "question", "instruction", "text", "query", "input", "conten
 """Names under which a prompt is looked for. ``prompt`` is the one, whatever else there is; of the others only one."""
 KINDS = ("class", "category")
 SHOWN = 60
+_FENCE = re.compile(r"\s*(`{3,}|~{3,})[ \w-]*$", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,12 +54,21 @@ def read_prompts(path: Path, limit: int = 0) -> list[Prompt]:
 
 def _entries(path: Path, text: str) -> Iterator[tuple[str, Any]]:
     """(where it stands, what it is) of each prompt."""
-    suffix = path.suffix.lower()
+    suffix, text = path.suffix.lower(), _unfenced(text)
     if suffix in (".csv", ".tsv", ".tab"):
         return _rows(path, text)
     if suffix == ".txt" and not text.lstrip().startswith(("{", "[")):
         return ((f"line {number}", line.strip()) for number, line in enumerate(lines(text), 1) if line.strip())
     return _objects(text)
+
+
+def _unfenced(text: str) -> str:
+    """Remove a Markdown code fence around the whole text. Line numbers stay the same."""
+    content, _, last = text.rstrip().rpartition("\n")
+    opening = _FENCE.match(content)
+    if opening is None or last.strip() != opening[1]:
+        return text
+    return content[: opening.start(1)] + content[opening.end() :]
 
 
 def _objects(text: str) -> Iterator[tuple[str, Any]]:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import gzip
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from reference_nodes.http.chat._attached import text_of_file
 from reference_nodes.http.refusals import ApiError
@@ -25,7 +27,11 @@ def test_a_text_is_the_same_however_it_was_saved(encoding: str) -> None:
         (b"PK\x03\x04\x14\0\x06\0", "no text file"),
         (gzip.compress(b"text", mtime=0), "no text file"),
         (bytes(8), "no text file"),
-        ("a\nGrüße".encode("cp1252"), "not UTF-8: byte 0xfc in line 2 after 'Gr'. Save it as UTF-8"),
+        ("a\nGrüße".encode() + b"\xfc", "not UTF-8: byte 0xfc in line 2 after 'Grüße'. Save it as UTF-8"),
+        ("Say: Привет".encode("cp1251"), "not UTF-8"),
+        ("Dzień dobry, proszę o pomoc. Był mały.".encode("cp1250"), "not UTF-8"),
+        ("これはテスト".encode("cp932"), "not UTF-8"),
+        ("你好世界".encode("gbk"), "not UTF-8"),
         ("cut".encode("utf-16")[:-1], "not UTF-16"),
         (b"\xef\xbb\xbf\r\n", "empty"),
     ],
@@ -33,3 +39,18 @@ def test_a_text_is_the_same_however_it_was_saved(encoding: str) -> None:
 def test_what_cannot_be_read_is_refused_with_the_reason(data: bytes, why: str) -> None:
     with pytest.raises(ApiError, match=why):
         text_of_file(data)
+
+
+@pytest.mark.parametrize("text", ["„Grüße“ für 5 €", "«\xa0Été\xa0»… l\u2019œuvre", "¿Qué? Ação, 3 m³", "Hyvää yötä"])
+def test_windows_1252_is_read(text: str) -> None:
+    assert text_of_file(f"{text}\r\n".encode("cp1252")) == f"{text}\n"
+
+
+@given(st.binary(max_size=32))
+def test_no_byte_is_replaced_silently(data: bytes) -> None:
+    try:
+        text = text_of_file(b"text " + data)
+    except ApiError as error:
+        assert error.status == 400
+    else:
+        assert text.count("\ufffd") == data.count("\ufffd".encode())

@@ -10,7 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsdplab.simulator.plan.workload import read_trace
+from reference_nodes.config import ConfigError
 from reference_nodes.errors import UsageError
+from reference_nodes.http import find_key
 from reference_nodes.text.prompt_files import Prompt, conversation, read_prompts
 from reference_nodes.textfiles import TextError, decode, from_json, lines, typed
 
@@ -123,3 +125,23 @@ def test_a_trace_may_begin_with_a_mark(tmp_path: Path) -> None:
     file = tmp_path / "trace.jsonl"
     file.write_text('{"arrival_ms": 5, "prompt_tokens": 3, "target_tokens": 2}\r\n', "utf-8-sig", newline="")
     assert [(line.prompt, line.output) for line in read_trace(file)] == [(3, 2)]
+
+
+@pytest.mark.parametrize("encoding", [*ENCODINGS, "cp1252"])
+def test_a_key_file_is_read_however_it_was_saved(tmp_path: Path, encoding: str) -> None:
+    (tmp_path / "key").write_bytes("s3cret\r\n".encode(encoding))
+    assert find_key(None, tmp_path / "key", {}) == "s3cret"
+
+
+def test_an_unreadable_key_is_not_quoted(tmp_path: Path) -> None:
+    (tmp_path / "key").write_bytes(b"s3cret\xe9")
+    with pytest.raises(ConfigError, match="not ASCII") as caught:
+        find_key(None, tmp_path / "key", {})
+    assert "s3cret" not in str(caught.value)
+
+
+@pytest.mark.parametrize("fence", ["```", "~~~~"])
+@pytest.mark.parametrize(("suffix", "content"), [("csv", "prompt\na"), ("txt", "a"), ("jsonl", '{"prompt": "a"}')])
+def test_a_markdown_fence_is_no_prompt(tmp_path: Path, fence: str, suffix: str, content: str) -> None:
+    (path := tmp_path / f"p.{suffix}").write_text(f"\n{fence}{suffix}\n{content}\n{fence}\n")
+    assert read_prompts(path) == [Prompt("a")]

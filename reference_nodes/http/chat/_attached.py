@@ -1,4 +1,4 @@
-"""Files that somebody attaches on the page become text here, by the rules for all files that people give us."""
+"""Files that somebody attaches on the page become text here."""
 
 from __future__ import annotations
 
@@ -14,16 +14,28 @@ from reference_nodes.textfiles import TextError, decode
 
 BINARY = re.compile(r"\A%PDF-|[\x00-\x06\x0e-\x19]")
 """The other control characters occur in logs of terminals and in files of DOS. A PDF may hold none at all."""
-MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
+MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
+NOT_WINDOWS_1252 = re.compile(
+    rb"""
+    [\x81\x8d\x8f\x90\x9d]                                # undefined in that code page
+    | [\xc2-\xc5][\x80-\xbf] | \xe2[\x80-\xbf]{2}         # UTF-8 that is damaged elsewhere
+    | [\xe3-\xf0][\x80-\xbf]{2,3}[\xe3-\xf0][\x80-\xbf]
+    | [\xa1-\xaa\xac-\xb6\xb8-\xba\xbc-\xff]{4}           # whole words: Cyrillic, Greek, Chinese, Korean
+    | (?:[\x82\x83].){2}                                  # kana in Shift JIS
+    | [a-z][\x9f\xa5\xb3\xb9\xbe\xbf][a-z]                # symbols within words: Windows-1250
+    """,
+    re.VERBOSE,
+)
+"""Almost any bytes decode as Windows-1252. These signs of another encoding keep garbled text from the model."""
 
 
 def text_of_file(data: bytes) -> str:
-    """Raises :class:`ApiError` for what is no text, or in an encoding that would have to be guessed."""
+    """Decode UTF-8, UTF-16, UTF-32 or Windows-1252. Raises :class:`ApiError` for other encodings and binary files."""
     try:
         text = decode(data, "It")
     except TextError as error:
-        text = data.decode("latin-1")
-        if data.startswith(MARKS) or not BINARY.search(text):
+        text = data.decode("cp1252", "replace").replace("\r\n", "\n").replace("\r", "\n")
+        if data.startswith(MARKS) or (NOT_WINDOWS_1252.search(data) and not BINARY.search(text)):
             raise ApiError(400, str(error), code="unknown_encoding") from error
     if BINARY.search(text):
         why = "It is no text file. The model reads plain text only: no pictures, PDFs or office documents."
