@@ -112,12 +112,12 @@ class Connection:
             if self._whole or isinstance(event, h11.Data):
                 data = b"" if self._whole else bytes(event.data)
                 return {"type": "http.request", "body": data, "more_body": not self._whole}
-        ahead = 0
-        while not self._over and (data := await self._read()):
+        ahead = len(self._http.trailing_data[0])  # What was read ahead during earlier requests counts too.
+        while not self._over and ahead <= MOST_AHEAD and (data := await self._read()):
             self._http.receive_data(data)
             ahead += len(data)
-            if ahead > MOST_AHEAD:
-                await trio.sleep_forever()
+        if not self._over and ahead > MOST_AHEAD:
+            await trio.sleep_forever()
         self._over = True
         return {"type": "http.disconnect"}
 

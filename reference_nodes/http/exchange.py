@@ -13,6 +13,7 @@ from starlette.requests import Request as Http
 from starlette.responses import JSONResponse, Response
 from starlette.types import Message, Receive, Send
 
+from reference_nodes.http._body_budget import SCOPE_KEY, SMALL_BODY, Reservation
 from reference_nodes.http.refusals import ApiError
 
 MAX_BODY = 4 << 20
@@ -107,14 +108,24 @@ async def while_connected(receive: Receive, work: Callable[[], Awaitable[None]])
         nursery.cancel_scope.cancel()
 
 
-async def read_body(http: Http) -> bytes:
-    """The whole body. Raises :class:`ApiError` for one that is too large or stops coming, :class:`ClientGone`."""
-    announced = http.headers.get("content-length", "0")
-    too_large = ApiError(413, f"The body is larger than {MAX_BODY} bytes, the limit here.", code="too_large")
-    if len(announced) > 18 or int(announced) > MAX_BODY:
+async def read_body(http: Http, limit: int | None = None) -> bytes:
+    """Read the whole body. A large one first waits for room in the memory budget.
+
+    :param limit: in bytes; :data:`MAX_BODY` by default.
+
+    Raises :class:`ApiError` for a body that is too large, gets no room or stops coming, and :class:`ClientGone`.
+    """
+    limit = MAX_BODY if limit is None else limit
+    # Chunked encoding overrides Content-Length (RFC 9112, section 6.3).
+    announced = "0" if "transfer-encoding" in http.headers else http.headers.get("content-length", "0")
+    too_large = ApiError(413, f"The body is larger than {limit} bytes, the limit here.", code="too_large")
+    if len(announced) > 18 or int(announced) > limit:
         raise too_large
+    reservation: Reservation | None = http.scope.get(SCOPE_KEY)
     body, more = bytearray(), True
     while more:
+        if reservation is not None and max(int(announced), len(body)) > SMALL_BODY:
+            await reservation.acquire(int(announced) or limit)
         message: Message | None = None
         with trio.move_on_after(BODY_SECONDS):
             message = await http.receive()
@@ -124,6 +135,8 @@ async def read_body(http: Http) -> bytes:
             raise ClientGone
         body += message.get("body", b"")
         more = message.get("more_body", False)
-        if len(body) > MAX_BODY:
+        if len(body) > limit:
             raise too_large
+    if reservation is not None:
+        reservation.release(keep=len(body))
     return bytes(body)

@@ -7,17 +7,34 @@ client that takes nothing, and shields that wait from being cancelled.
 from __future__ import annotations
 
 import logging
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
 
 import trio
-from starlette.types import ASGIApp
+from starlette.types import ASGIApp, Receive, Scope, Send
 
+from dsdproto.policy._bounds import GATEWAY_RATIO, within_share
 from reference_nodes.config import ConfigError
+from reference_nodes.http._body_budget import SCOPE_KEY, Reservation
 from reference_nodes.http.connection import Connection
+from reference_nodes.http.exchange import answer_to
+from reference_nodes.http.refusals import ApiError
+from reference_nodes.network._gate import source_of
 from reference_nodes.network.accepting import accept_all
+from reference_nodes.network.transport import peer_name
+from reference_nodes.text._callers import OWNER, Caller, current_caller
 
 log = logging.getLogger("dsdp.http")
 
 MAX_CONNECTIONS = 512
+"""Connections with an authorized request in progress."""
+OWNER_CONNECTIONS = 16
+"""Further ones, for the owner alone."""
+SPARE_CONNECTIONS = 48
+"""Further ones that authorized requests cannot take, so that health probes and new requests are always read."""
 SEND_SECONDS = 30.0
 """Within which a client has to take the next piece of what it is sent."""
 PIECE = 1 << 14
@@ -67,29 +84,81 @@ async def open_listeners(host: str, port: int) -> list[trio.SocketListener]:
     return listeners[:1] if port == 0 else listeners
 
 
-class Connections:
-    """Serves each connection that it is called with, and closes it. ``begun``: what was read of it already."""
+Identify = Callable[[Scope, str], Caller | None]
+"""Maps a request and its source address to its caller; None for a request that has no valid key or needs none."""
 
-    def __init__(self, app: ASGIApp) -> None:
-        self._app, self._open = app, 0
+
+def _by_address(scope: Scope, source: str) -> Caller:
+    return Caller("client", source)
+
+
+@dataclass(eq=False, slots=True)
+class _Slot:
+    source: str
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    used: bool = False
+    """it has carried a request"""
+
+
+class Connections:
+    """Serves each connection that it is called with, and closes it. ``begun``: what was read of it already.
+
+    When the port is full, a new connection evicts an idle or anonymous one. Authorized requests are never evicted.
+    """
+
+    def __init__(self, app: ASGIApp, identify: Identify = _by_address) -> None:
+        self._app, self._identify = app, identify
+        self._evictable: dict[_Slot, None] = {}
+        """oldest first"""
+        self._requests = Counter[Caller]()
 
     async def __call__(self, stream: trio.SocketStream, begun: bytes = b"") -> None:
-        if self._open >= MAX_CONNECTIONS:
-            async with stream:
-                with trio.move_on_after(1.0):
-                    await stream.send_all(FULL)
-            return
-        self._open += 1
+        self._make_room()
+        slot = _Slot(source_of(peer_name(stream)))
+        self._evictable[slot] = None
         try:
-            await Connection(self._app, Patient(stream), IDLE_SECONDS, begun).run()
+            with slot.scope:
+                await Connection(partial(self._serve, slot), Patient(stream), IDLE_SECONDS, begun).run()
+            if slot.scope.cancelled_caught and not slot.used:
+                with trio.move_on_after(1.0), suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+                    await stream.send_all(FULL)
         except Exception:
             log.exception("a connection ended by a bug")
         finally:
-            self._open -= 1
+            self._evictable.pop(slot, None)
             await trio.aclose_forcefully(stream)
 
+    def _make_room(self) -> None:
+        """If the port is full, evict the oldest evictable connection of the address that has most of them."""
+        if len(self._evictable) + self._requests.total() >= MAX_CONNECTIONS + OWNER_CONNECTIONS + SPARE_CONNECTIONS:
+            counts = Counter(slot.source for slot in self._evictable)
+            oldest = max(self._evictable, key=lambda slot: counts[slot.source])
+            del self._evictable[oldest]
+            oldest.scope.cancel()
 
-async def serve_app(app: ASGIApp, listeners: list[trio.SocketListener]) -> None:
+    async def _serve(self, slot: _Slot, scope: Scope, receive: Receive, send: Send) -> None:
+        await trio.lowlevel.checkpoint_if_cancelled()  # It may have been evicted just as its request arrived.
+        slot.used = True
+        if (caller := self._identify(scope, slot.source)) is None:
+            return await self._app(scope, receive, send)
+        free = MAX_CONNECTIONS + (OWNER_CONNECTIONS if caller == OWNER else 0) - self._requests.total()
+        if not within_share(self._requests[caller], free, GATEWAY_RATIO):
+            error = ApiError(503, "Too many requests are in progress. Try again later.", code="overloaded", retry=1)
+            return await answer_to(error)(scope, receive, send)
+        del self._evictable[slot]
+        self._requests[caller] += 1
+        reservation = scope[SCOPE_KEY] = Reservation(caller)
+        token = current_caller.set(caller)
+        try:
+            await self._app(scope, receive, send)
+        finally:
+            current_caller.reset(token)
+            reservation.release()
+            self._requests -= Counter([caller])
+            self._evictable[slot] = None
+
+
+async def serve_app(app: ASGIApp, listeners: list[trio.SocketListener], identify: Identify = _by_address) -> None:
     """Serve until cancelled; then all connections end at once."""
     async with trio.open_nursery() as nursery:
-        await accept_all(listeners, Connections(app), nursery)
+        await accept_all(listeners, Connections(app, identify), nursery)

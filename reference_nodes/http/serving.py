@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 import trio
+from starlette.datastructures import Headers
+from starlette.types import Scope
 
 from dsdproto.registry import Role
 from reference_nodes.config import ConfigError
@@ -14,10 +17,12 @@ from reference_nodes.http.app import make_app
 from reference_nodes.http.guests import Reception
 from reference_nodes.http.metrics import Metrics
 from reference_nodes.http.options import EVERYWHERE, LOOPBACK, HttpOptions, usual_addresses
+from reference_nodes.http.refusals import ApiError
 from reference_nodes.http.server import open_listeners, serve_app
 from reference_nodes.http.service import Service
 from reference_nodes.network.interfaces import InterfaceError
 from reference_nodes.running import Node
+from reference_nodes.text._callers import OWNER, Caller
 from reference_nodes.text.catalogue import Catalogue
 
 
@@ -42,9 +47,21 @@ async def serve(node: Node, options: HttpOptions, ready: Callable[[str], None]) 
             nursery.start_soon(catalogue.watch)
             if options.host in EVERYWHERE:
                 nursery.start_soon(_follow_address, node, options.host, port)
-            await serve_app(make_app(service, guests), listeners)
+            await serve_app(make_app(service, guests), listeners, partial(_identify, service.access))
     finally:
         node.api = node.guests.page = None
+
+
+def _identify(access: Access, scope: Scope, source: str) -> Caller | None:
+    """Return whose share a request counts against. Health probes and the web UI's files count against none."""
+    if scope["path"] in ("/", "/health") or scope["path"].startswith("/page/"):
+        return None
+    headers = Headers(scope=scope)
+    for check, caller in ((access.check_change, OWNER), (access.check, Caller("client", source))):
+        with suppress(ApiError):
+            check(headers)
+            return caller
+    return None
 
 
 async def _follow_address(node: Node, host: str, port: int) -> None:

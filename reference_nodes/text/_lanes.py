@@ -10,8 +10,7 @@ import enum
 from collections.abc import Callable
 from typing import TypeVar
 
-import trio
-
+from reference_nodes.text._callers import FairThreads
 from reference_nodes.text._nesting import size_of
 from reference_nodes.text.request import Request
 
@@ -28,7 +27,7 @@ class Lane(enum.Enum):
     GRAMMAR = enum.auto()
 
 
-_limiters = trio.lowlevel.RunVar[dict[Lane, trio.CapacityLimiter]]("lanes")
+_pools = {lane: FairThreads(THREADS) for lane in Lane}
 
 
 def lane_for(size: int, grammar: bool = False) -> Lane:
@@ -44,6 +43,4 @@ def size_of_request(request: Request) -> int:
 
 async def in_lane(lane: Lane, work: Callable[[], Result]) -> Result:
     """Run ``work`` in a thread, when its turn has come."""
-    if not (limiters := _limiters.get({})):
-        _limiters.set(limiters := {each: trio.CapacityLimiter(THREADS) for each in Lane})
-    return await trio.to_thread.run_sync(work, limiter=limiters[lane])
+    return await _pools[lane].run(work)

@@ -191,6 +191,16 @@ def test_a_broken_list_of_guests_is_named_and_kept(tmp_path: Path, text: str) ->
         _book.Book(tmp_path)
 
 
+@pytest.mark.parametrize("blank", ["\u200b", "\u202e", "\u3164", "\ufe0f", "\u2800"])
+@in_trio
+async def test_invisible_characters_make_no_name(tmp_path: Path, blank: str) -> None:
+    book = _book.Book(tmp_path)
+    with pytest.raises(ApiError, match="visible"):
+        await book.enter(book.ticket(), blank)
+    names = [(await book.enter(book.ticket(), name))[0].name for name in ("Ada", f"Ada{blank}", "👩\u200d💻")]
+    assert names == ["Ada", f"Ada{blank} 2", "👩\u200d💻"]
+
+
 @in_trio
 async def test_who_is_put_out_loses_link_answer_and_page_at_once(town: Town) -> None:
     config = town.config(*ROLES)
@@ -349,14 +359,15 @@ async def test_a_guest_has_limits_of_its_own(town: Town, monkeypatch: pytest.Mon
     async with house(town.config(*ROLES)) as home:
         phone, other = await home.client(await home.key()), await home.client(await home.key())
         assert (await chat(phone, "x", max_tokens=999))["done"]["usage"]["total_tokens"] == 16
-        assert (await chat(phone, "x" * 20))["error"]["code"] == "context_length_exceeded"
+        error = (await chat(phone, "x" * 20))["error"]
+        assert error["code"] == "context_length_exceeded" and "--max-context" not in error["message"]
         assert "done" in await chat(await home.owner(), "x" * 20)
 
         first, second = await chat(phone, "x"), await chat(phone, "y")
         assert [(await phone.get(f"/dsdp/chat/{each['answer']}")).status_code for each in (first, second)] == [404, 200]
 
         for _ in range(_visits.OF_A_GUEST):
-            assert (await home.stack.enter_async_context(phone.stream("GET", "/dsdp/cluster"))).is_success
+            assert (await home.stack.enter_async_context(phone.stream("POST", "/dsdp/cluster"))).is_success
         assert code_of(await phone.get("/dsdp/cluster")) == (429, "too_many_requests")
         assert "done" in await chat(other, "x") and (await (await home.client()).get("/")).is_success
 

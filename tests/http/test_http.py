@@ -422,15 +422,6 @@ async def test_a_client_that_asks_nothing_is_hung_up_on(town: Town, monkeypatch:
 
 
 @in_trio
-async def test_who_finds_all_connections_taken_is_told_to_come_again(
-    town: Town, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(server, "MAX_CONNECTIONS", 1)
-    async with served(town) as (_, side), await dial(side):
-        assert (await rest_of(await dial(side))).startswith(b"HTTP/1.1 503 ")
-
-
-@in_trio
 async def test_a_client_that_reads_nothing_does_not_keep_the_node_from_ending(
     town: Town, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
-import trio
+from reference_nodes.text._callers import FairThreads
 
 log = logging.getLogger("dsdp.http")
 
@@ -35,7 +35,7 @@ class Apart:
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
         self._lock = threading.Lock()
-        self._limiter = trio.lowlevel.RunVar[trio.CapacityLimiter | None]("limiter", None)
+        self._thread = FairThreads(1)
         atexit.register(self.close)
 
     async def in_turn(self, work: Callable[..., Result], *arguments: Any) -> Result:
@@ -43,9 +43,7 @@ class Apart:
 
         Who is cancelled while others have their turn begins nothing.
         """
-        limiter = self._limiter.get() or trio.CapacityLimiter(1)
-        self._limiter.set(limiter)
-        return await trio.to_thread.run_sync(work, *arguments, limiter=limiter)
+        return await self._thread.run(work, *arguments)
 
     def call(self, characters: int, function: Callable[..., Result], *arguments: Any) -> Result | None:
         """Blocks until the process has called a function that reads so many characters. None: it passed a cap."""
@@ -76,3 +74,5 @@ class Apart:
 
 RUNNING, STORED = Apart(), Apart()
 """For answers while they are written, and for texts that a page has kept: the second never holds up the first."""
+STORED_BY_GUESTS = Apart()
+"""One text can take seconds, so the stored chats of guests do not share a process with the owner's."""

@@ -19,7 +19,7 @@ from starlette.types import Receive, Scope, Send
 
 from reference_nodes.http.answering import QUIET_SECONDS, Answering
 from reference_nodes.http.api import Api
-from reference_nodes.http.chat._apart import STORED
+from reference_nodes.http.chat._apart import STORED, STORED_BY_GUESTS
 from reference_nodes.http.chat._attached import read_file
 from reference_nodes.http.chat._fitting import fit
 from reference_nodes.http.chat.answers import Answers
@@ -31,6 +31,7 @@ from reference_nodes.http.forms import WAITING, event
 from reference_nodes.http.refusals import ApiError, invalid
 from reference_nodes.http.requests import read_chat
 from reference_nodes.http.service import Service
+from reference_nodes.text._callers import OWNER, current_caller
 from reference_nodes.text.answer import Answer
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.request import Request
@@ -120,13 +121,14 @@ async def markdown(http: Http) -> Response:
     except ClientGone:
         return Response()
     found: list[bytes] = []
+    worker = STORED_BY_GUESTS if current_caller.get().kind == "guest" else STORED
 
     async def read() -> None:
         characters, size, given_up = 0, 0, False
         for text in texts:
             characters += len(text)
             given_up = given_up or characters > MOST_CHARACTERS or size > MOST_BYTES
-            units = None if given_up else await STORED.in_turn(STORED.call, len(text), as_json, text)
+            units = None if given_up else await worker.in_turn(worker.call, len(text), as_json, text)
             given_up = units is None
             found.append(units or as_json(text, plain=True))
             size += len(found[-1])
@@ -148,14 +150,16 @@ class _Typesetting:
     """Answers few requests for Markdown at a time: each holds its texts and their trees until these are sent."""
 
     def __init__(self, service: Service) -> None:
-        self._service, self._under_way = service, trio.CapacityLimiter(AT_ONCE)
+        self._service = service
+        self._of_owner, self._of_others = trio.CapacityLimiter(AT_ONCE), trio.CapacityLimiter(AT_ONCE)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         http = Http(scope, receive)
         self._service.access.check(http.headers)
-        if not self._under_way.available_tokens:
+        in_progress = self._of_owner if current_caller.get() == OWNER else self._of_others
+        if not in_progress.available_tokens:
             raise ApiError(503, f"{AT_ONCE} requests for Markdown are under way: ask again.", code="overloaded")
-        async with self._under_way:
+        async with in_progress:
             response = await markdown(http)
             await response(scope, receive, send)
 

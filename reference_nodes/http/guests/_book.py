@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import secrets
 import time
 import unicodedata
@@ -23,6 +24,10 @@ FILE = "guests.json"
 MOST_TICKETS = 64
 """That are good at one time; then the one goes that would end first."""
 LONGEST_NAME = 40
+MAX_FORM_BYTES = 4096
+"""The largest request body with a ticket or a name."""
+BLANKS = re.compile(r"[\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u2800\ufe00-\ufe0f\U000e0100-\U000e01ef]")
+"""Invisible characters outside Unicode's category Cf: fillers and variation selectors."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,10 +94,11 @@ class Book:
     def _own_name(self, text: str, guest: bytes | None = None) -> str:
         """With a number where another guest has that name: the owner has to tell two phones of one make apart."""
         wanted = name = " ".join(text.split())
-        if not 0 < len(name) <= LONGEST_NAME or any(unicodedata.category(each) in ("Cc", "Cs") for each in name):
-            raise invalid("name", f"has to be 1 to {LONGEST_NAME} characters, without control characters.")
-        taken, number = {other.name for other in self.guests.values() if other.id != guest}, 1
-        while name in taken:
+        controls = any(unicodedata.category(each) in ("Cc", "Cs") for each in name)
+        if controls or len(name) > LONGEST_NAME or not _visible(name):
+            raise invalid("name", f"has to be 1 to {LONGEST_NAME} visible characters, without control characters.")
+        taken, number = {_visible(other.name) for other in self.guests.values() if other.id != guest}, 1
+        while _visible(name) in taken:
             number += 1
             name = f"{wanted[: LONGEST_NAME - 3]} {number}"
         return name
@@ -105,6 +111,12 @@ class Book:
             text = f"The machine cannot write its list of guests ({error.strerror}), so nothing was changed."
             raise ApiError(507, text, code="not_stored") from error
         self.guests = guests
+
+
+def _visible(name: str) -> str:
+    """Return what a reader sees of a name. The stored name keeps its joiners, which emoji and Persian need."""
+    shown = "".join(each for each in name if unicodedata.category(each) != "Cf")
+    return " ".join(BLANKS.sub("", unicodedata.normalize("NFKC", shown)).split())
 
 
 def _read(path: Path) -> list[Guest]:

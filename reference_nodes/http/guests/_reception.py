@@ -17,7 +17,7 @@ from reference_nodes.addresses import TUNNELS, address_text, split_way
 from reference_nodes.config import parse_address
 from reference_nodes.http.exchange import read_body
 from reference_nodes.http.fields import Fields, read_json
-from reference_nodes.http.guests._book import Book, Guest
+from reference_nodes.http.guests._book import MAX_FORM_BYTES, Book, Guest
 from reference_nodes.http.guests._offering import Offering
 from reference_nodes.http.guests._room import Room
 from reference_nodes.http.guests._visits import Visitor, Visits, guest_at, strangers_at
@@ -44,7 +44,8 @@ class Reception:
         self._rooms: dict[bytes, Room] = {}
         self._visitors: dict[bytes, Visitor] = {}
         lobby = strangers_at([*page_routes(), Route("/dsdp/guest/enter", self._enter, methods=["POST"])], service)
-        self._page = Connections(Visits(lobby, self._visitors))
+        visits = Visits(lobby, self._visitors)
+        self._page = Connections(visits, visits.identify)
         self._standing: str | None = None
         """the ticket of ``on_code``"""
         self.routes = [
@@ -121,7 +122,7 @@ class Reception:
     # ------------------------------------------------------------ coming and going
 
     async def _enter(self, http: Http) -> Response:
-        fields = Fields(read_json(await read_body(http)))
+        fields = Fields(read_json(await read_body(http, MAX_FORM_BYTES)))
         ticket, name = fields.need("ticket", str), fields.take("name", str)
         fields.end()
         guest, key = await self._book.enter(ticket, name or "guest")

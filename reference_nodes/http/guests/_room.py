@@ -19,11 +19,12 @@ from reference_nodes.http.chat.answers import Answers
 from reference_nodes.http.chat.api import Chatting, routes_of
 from reference_nodes.http.exchange import Sender, read_body
 from reference_nodes.http.fields import Fields, read_json
-from reference_nodes.http.guests._book import Book
+from reference_nodes.http.guests._book import MAX_FORM_BYTES, Book
 from reference_nodes.http.guests._offering import Offering
 from reference_nodes.http.live import Watching
 from reference_nodes.http.refusals import ApiError
 from reference_nodes.http.service import Service
+from reference_nodes.text._prompt import TOO_LONG
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.request import Request
@@ -52,7 +53,14 @@ class _Chatting(Chatting):
         return replace(target, max_context=min(target.max_context, CONTEXT))
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
-        await super().answer(api, replace(request, guest=self._guest), target, sender)
+        try:
+            await super().answer(api, replace(request, guest=self._guest), target, sender)
+        except RequestError as error:
+            if error.code != TOO_LONG:
+                raise
+            # The usual message advises --max-context, which does not raise a guest's limit.
+            text = f"A guest's chat is limited to {target.max_context} tokens, the answer included. Shorten it."
+            raise RequestError(text, code=error.code, param=error.param) from error
 
 
 class Room:
@@ -64,7 +72,7 @@ class Room:
         self.answers = Answers(service.node, single=True)
         self.routes = [
             *routes_of(self.service, self.answers, _Chatting(self.service, self.answers, guest, offering)),
-            Route("/dsdp/cluster", Watching(self._view), methods=["GET"]),
+            Route("/dsdp/cluster", Watching(self._view), methods=["GET", "POST"]),
             Route("/dsdp/guest", self._rename, methods=["POST"]),
             Route("/dsdp/guest/draft/{digest}/{part}", self._part, methods=["GET"]),
         ]
@@ -87,7 +95,7 @@ class Room:
         return {"cluster": None, "offered": [], "up": None, "guest": said}
 
     async def _rename(self, http: Http) -> Response:
-        fields = Fields(read_json(await read_body(http)))
+        fields = Fields(read_json(await read_body(http, MAX_FORM_BYTES)))
         name = fields.need("name", str)
         fields.end()
         if (guest := await self._book.rename(self._guest, name)) is not None:

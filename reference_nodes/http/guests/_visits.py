@@ -20,9 +20,10 @@ from reference_nodes.http.access import key_of
 from reference_nodes.http.exchange import ClientGone, Sender, answer_to
 from reference_nodes.http.refusals import ApiError
 from reference_nodes.http.service import Service
+from reference_nodes.text._callers import Caller
 
-OF_A_GUEST, OF_STRANGERS = 8, 64
-"""Requests under way at one time."""
+OF_A_GUEST = 8
+"""Requests in progress. Those without a key are bounded by the server, which evicts them by address."""
 STRANGER_SECONDS = 10.0
 """For a request without a key: the page's files are small, and so is a ticket."""
 
@@ -32,7 +33,7 @@ class Visitor:
     """One guest, or all who have no key."""
 
     app: Starlette
-    most: int = OF_A_GUEST
+    most: float = OF_A_GUEST
     seconds: float = math.inf
     """for each request"""
     under_way: set[trio.CancelScope] = field(default_factory=set)
@@ -48,7 +49,7 @@ def guest_at(routes: Sequence[Route], service: Service) -> Visitor:
 
 def strangers_at(routes: Sequence[Route], service: Service) -> Visitor:
     nothing = ApiError(401, "This is for guests: ask the owner for a new code, and scan it.", code="guest_key_needed")
-    return Visitor(_app(routes, service, nothing), OF_STRANGERS, STRANGER_SECONDS)
+    return Visitor(_app(routes, service, nothing), math.inf, STRANGER_SECONDS)
 
 
 def _app(routes: Sequence[Route], service: Service, nothing: ApiError) -> Starlette:
@@ -68,6 +69,11 @@ class Visits:
 
     def __init__(self, strangers: Visitor, guests: Mapping[bytes, Visitor]) -> None:
         self._strangers, self._guests = strangers, guests
+
+    def identify(self, scope: Scope, source: str) -> Caller | None:
+        """Return the guest whose key a request carries, if any."""
+        guest = guest_id(key_of(Headers(scope=scope)))
+        return Caller("guest", guest) if guest in self._guests else None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         visitor = self._guests.get(guest_id(key_of(Headers(scope=scope))), self._strangers)

@@ -50,7 +50,7 @@ export async function* chunks(path, body, signal, patient = false) {
   if (signal?.aborted) abort();
   signal?.addEventListener("abort", abort);
   try {
-    if (body === undefined) expect(); // a question may wait for its model before the response begins
+    if (!body) expect(); // a question may wait for its model before the response begins
     const reader = (await ask(path, body, request.signal)).body.getReader();
     for (;;) {
       expect();

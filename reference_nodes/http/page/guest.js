@@ -23,6 +23,8 @@ if (keys.length || ticket) beGuest();
 if (keys.length) useKey(keys[0]);
 if (inBrowser.get(ID)) nameProposers(inBrowser.get(ID)); // an answer may be read on before the first event
 
+export const isGuest = () => keys.length > 0;
+
 // Before the page asks for the cluster's events.
 export async function enter() {
   if (keys.length || !ticket) return;

@@ -5,7 +5,7 @@ import { happened, showCluster } from "./cluster.js";
 import { onLinkLost } from "./drafting.js";
 import { byId } from "./element.js";
 import { events, pause } from "./events.js";
-import { enter, isShutOut, showGuest, tryAnotherWay } from "./guest.js";
+import { enter, isGuest, isShutOut, showGuest, tryAnotherWay } from "./guest.js";
 import { leave, running } from "./hearing.js";
 import "./invitation.js";
 import { keepKey } from "./keys.js";
@@ -65,7 +65,8 @@ async function watch() {
     watching = new AbortController();
     try {
       await enter();
-      for await (const event of events("/dsdp/cluster", undefined, watching.signal)) {
+      // Guests use POST, because Cloudflare's quick tunnels buffer the event stream of a GET.
+      for await (const event of events("/dsdp/cluster", isGuest() ? null : undefined, watching.signal)) {
         if (lost) happened("This page is connected again.");
         lost = false;
         compare(event.page);
