@@ -6,11 +6,14 @@ ends nothing but its own answer. :mod:`dsdpmodels.grammar.trial` is the workers'
 
 A worker holds nothing that cannot be made again from the grammar and the stream. That is why one may be given to the
 next matcher, or be ended to make room.
+
+Without ``fork`` each worker would load the tokenizer for itself, so all matchers share one (:class:`_SharedWorker`).
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import pickle
 import socket
@@ -64,6 +67,10 @@ class Question(NamedTuple):
     stream: tuple[int, ...]
     seconds: float
     """of processor time, after which the worker ends"""
+    slot: int = 0
+    """which of the worker's matchers is meant"""
+    closed: tuple[int, ...] = ()
+    """slots whose matchers the worker can drop"""
 
 
 class Reply(NamedTuple):
@@ -96,6 +103,14 @@ class _Worker:
     def matcher(self) -> WorkerMatcher | None:
         return None if self.owner is None else self.owner()
 
+    def ask(self, question: Question) -> Reply | None:
+        """Return the reply, or None if the process ended at work. Raises OSError if it had ended before."""
+        pickle.dump(question, self.writing)
+        self.writing.flush()
+        with contextlib.suppress(EOFError, OSError, pickle.UnpicklingError):
+            return pickle.load(self.reading)
+        return None
+
     def end(self) -> None:
         """It ends when it finds its input closed."""
         for file in (self.reading, self.writing):
@@ -122,6 +137,9 @@ class Workers:
         self._workers: list[_Worker] = []
         """those that are not at work; the one that was asked last comes last"""
         weakref.finalize(self, _end, self._workers, self._starter)
+        self._shared = None if FORKS else _SharedWorker(self._starter, open_seconds)
+        if self._shared is not None:
+            weakref.finalize(self, self._shared.end)
 
     def open(self, kind: int, grammar: bytes, stop_tokens: Sequence[int]) -> WorkerMatcher:
         """A place before the first token, whose first mask is made. Raises GrammarError."""
@@ -136,19 +154,17 @@ class Workers:
 
         :param seconds: of processor time. A worker that has to compile the grammar first gets ``open_seconds``.
         """
+        if self._shared is not None:
+            return self._shared.ask(matcher, forced, stream, seconds)
         while True:
             worker = self._take(matcher)
             known = worker.matcher is matcher
             source, seconds = (None, seconds) if known else (matcher.source, self.open_seconds)
             reply: Reply | None = None
             try:
-                pickle.dump(Question(source, forced, stream, seconds), worker.writing)
-                worker.writing.flush()
+                reply = worker.ask(Question(source, forced, stream, seconds))
             except OSError:
                 continue  # Something else ended it before it got the question, so the grammar is not at fault.
-            else:
-                with contextlib.suppress(EOFError, OSError, pickle.UnpicklingError):
-                    reply = pickle.load(worker.reading)
             finally:
                 self._put_back(worker, matcher, reply)
             return reply
@@ -193,6 +209,84 @@ class Workers:
             gone.append(max(left[:-1], key=lambda worker: worker.size // BARE_BYTES))
             left.remove(gone[-1])
         return gone
+
+
+@dataclass(slots=True)
+class _Tenant:
+    """A matcher's account with the shared worker."""
+
+    slot: int
+    size: int = 0
+    """bytes by which the current process grew while it worked for this matcher"""
+    evicted: bool = False
+
+
+class _SharedWorker:
+    """One process for all matchers of a vocabulary, capped at :data:`ALL_BYTES` beyond its tokenizer.
+
+    It is restarted whenever less than :data:`OWN_BYTES` is left, so only a grammar over its own limit can hit the cap.
+    After a restart the other matchers are rebuilt on demand.
+    """
+
+    def __init__(self, starter: _Starter, open_seconds: float) -> None:
+        self._starter, self._open_seconds = starter, open_seconds
+        self._lock, self._slots = threading.Lock(), itertools.count()
+        self._tenants = weakref.WeakKeyDictionary[WorkerMatcher, _Tenant]()
+        self._worker: _Worker | None = None
+        self._loaded: set[int] = set()
+        self._grown = 0
+
+    def ask(self, matcher: WorkerMatcher, forced: bool, stream: tuple[int, ...], seconds: float) -> Reply | None:
+        """See :meth:`Workers.ask`. Raises :class:`OverBudget` for a matcher that was evicted."""
+        with self._lock:
+            first = matcher not in self._tenants
+            tenant = self._tenants.setdefault(matcher, _Tenant(next(self._slots)))
+            if tenant.evicted:
+                raise OverBudget("the open grammars take too much memory together, and this is one of the largest")
+            reply = None
+            try:
+                reply = self._exchange(Question(matcher.source, forced, stream, seconds, tenant.slot), first)
+            finally:
+                if reply is None:
+                    self.end()
+            return reply if reply is not None and self._charge(tenant, reply.grown) else None
+
+    def _exchange(self, question: Question, first: bool) -> Reply | None:
+        while True:
+            self._worker = self._worker or self._starter.start()
+            loaded = question.slot in self._loaded
+            closed = self._loaded - {tenant.slot for tenant in self._tenants.values()}
+            self._loaded = (self._loaded - closed) | {question.slot}
+            source, seconds = (None, question.seconds) if loaded else (question.source, self._open_seconds)
+            try:
+                reply = self._worker.ask(question._replace(source=source, seconds=seconds, closed=tuple(closed)))
+            except OSError:
+                self.end()
+                continue
+            # A rebuild costs the matcher no credit, since another grammar may have caused the restart.
+            return reply if reply is None or loaded or first else reply._replace(seconds=0.0)
+
+    def _charge(self, tenant: _Tenant, grown: int) -> bool:
+        """Attribute the process's growth to ``tenant``, and return whether that is still within its limit."""
+        tenant.size, self._grown = max(tenant.size + grown - self._grown, 0), grown
+        if tenant.size > OWN_BYTES:
+            self.end()
+            return False
+        if grown > (room := ALL_BYTES - OWN_BYTES):
+            # Without some slack, rebuilding the same matchers would cause the next restart.
+            tenants = sorted(self._tenants.values(), key=lambda each: each.size)
+            while sum(each.size for each in tenants) > room * 3 // 4:
+                tenants.pop().evicted = True
+            self.end()
+        return True
+
+    def end(self) -> None:
+        """End the process. The next question starts another."""
+        if self._worker is not None:
+            self._worker.end()
+        self._worker, self._loaded, self._grown = None, set(), 0
+        for tenant in self._tenants.values():
+            tenant.size = 0
 
 
 class WorkerMatcher:

@@ -1,4 +1,4 @@
-"""A worker's side of :mod:`dsdpmodels.grammar._workers`: it follows one grammar at a time, and ends at its caps.
+"""A worker's side of :mod:`dsdpmodels.grammar._workers`: it answers one question at a time, and ends at its caps.
 
 Its argument is a model's directory, or empty for a vocabulary of bytes. Where standard input is a socket, a connection
 comes over it for each worker that is wanted. Else this process is the worker, on standard input and output.
@@ -29,7 +29,7 @@ from dsdpsystem._limits import cap_memory, end_after
 from dsdpsystem._memory import writable
 
 from ._matcher import STACK_BYTES, LibraryMatcher, build
-from ._workers import BYTES, OWN_BYTES, Question, Reply, Source
+from ._workers import ALL_BYTES, BYTES, OWN_BYTES, Question, Reply, Source
 from .digits import Digits
 from .heavy import writes_json
 from .words import Words
@@ -69,7 +69,7 @@ def main() -> None:
     if stat.S_ISSOCK(os.fstat(0).st_mode):
         _fork_workers(vocabulary, socket.socket(fileno=0))
     else:
-        _work(vocabulary, sys.stdin.buffer, sys.stdout.buffer)
+        _work(vocabulary, sys.stdin.buffer, sys.stdout.buffer, ALL_BYTES)
 
 
 def _fork_workers(vocabulary: _Vocabulary, control: socket.socket) -> None:
@@ -81,36 +81,37 @@ def _fork_workers(vocabulary: _Vocabulary, control: socket.socket) -> None:
             if os.fork() == 0:
                 control.close()
                 try:
-                    _work(vocabulary, link.makefile("rb"), link.makefile("wb"))
+                    _work(vocabulary, link.makefile("rb"), link.makefile("wb"), OWN_BYTES)
                 finally:
                     os._exit(0)
 
 
-def _work(vocabulary: _Vocabulary, reading: IO[bytes], writing: IO[bytes]) -> None:
+def _work(vocabulary: _Vocabulary, reading: IO[bytes], writing: IO[bytes], max_bytes: int) -> None:
     # A thread has the large stack. With glibc it also has a heap of its own, whose growth is the grammar's.
-    thread = threading.Thread(target=_serve, args=(vocabulary, reading, writing))
+    thread = threading.Thread(target=_serve, args=(vocabulary, reading, writing, max_bytes))
     thread.start()
     thread.join()
 
 
-def _serve(vocabulary: _Vocabulary, reading: IO[bytes], writing: IO[bytes]) -> None:
+def _serve(vocabulary: _Vocabulary, reading: IO[bytes], writing: IO[bytes], max_bytes: int) -> None:
     begun = writable()
     if begun:
-        cap_memory(begun + OWN_BYTES)
+        cap_memory(begun + max_bytes)
     writing.write(b"+")
-    matcher: LibraryMatcher | None = None
+    matchers: dict[int, LibraryMatcher] = {}
     with contextlib.suppress(EOFError):
         while True:
             writing.flush()
             question: Question = pickle.load(reading)
+            for slot in question.closed:
+                matchers.pop(slot, None)
             before = time.process_time()
             end_after(question.seconds, PATIENCE)
             found: Any
             try:
                 if question.source is not None:
-                    matcher = vocabulary.open(question.source)
-                assert matcher is not None
-                found = _answer(matcher, question)
+                    matchers[question.slot] = vocabulary.open(question.source)
+                found = _answer(matchers[question.slot], question)
             except GrammarError as error:
                 found = error
             end_after(0, PATIENCE)

@@ -91,17 +91,53 @@ def test_matchers_beyond_the_memory_of_all_take_turns(workers: Workers, monkeypa
     assert following(matchers["a"], "") == b"x"
 
 
-def test_without_fork_each_worker_is_started_and_one_that_was_killed_is_replaced(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+@pytest.fixture
+def without_fork(monkeypatch: pytest.MonkeyPatch) -> Workers:
     monkeypatch.setattr(_workers, "FORKS", False)
-    workers = Workers(None, BYTES, 0.4)
-    matcher = regex(workers, "x[yz]")
-    (worker,) = workers._workers
-    assert worker.process is not None
-    worker.process.kill()
-    worker.process.wait()
-    assert following(matcher, "x") == b"yz"
+    return Workers(None, BYTES, 0.4)
+
+
+def test_without_fork_matchers_share_one_process_and_outlive_it(without_fork: Workers) -> None:
+    matchers = [regex(without_fork, f"x[{letter}z]{letter}") for letter in "abc"]
+    shared = without_fork._shared
+    matchers.pop()
+    assert [following(matcher, "x") for matcher in matchers] == [b"az", b"bz"]
+    assert len(shared._loaded) == 2 and not without_fork._workers
+    shared._worker.process.kill()
+    shared._worker.process.wait()
+    assert [following(matcher, "xz") for matcher in matchers] == [b"a", b"b"]
+
+
+@pytest.mark.slow
+def test_without_fork_a_greedy_grammar_ends_alone(without_fork: Workers) -> None:
+    test_a_grammar_that_turns_greedy_in_mid_text_ends_alone(without_fork)
+    other = regex(without_fork, "x[yz]")
+    with pytest.raises(OverBudget):
+        regex(without_fork, GREEDY)
+    assert following(other, "x") == b"yz"
+
+
+def test_without_fork_the_largest_grammars_give_way(without_fork: Workers, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Growing:
+        """A worker that grows by as many MiB as a grammar's text says."""
+
+        grown = 0
+
+        def ask(self, question):
+            self.grown += int(question.source.grammar) << 20 if question.source else 0
+            return _workers.Reply(b"\xff" * 33, 0.0, self.grown)
+
+        def end(self):
+            pass
+
+    monkeypatch.setattr(without_fork._starter, "start", Growing)
+    with pytest.raises(OverBudget, match="96 MiB"):
+        regex(without_fork, "97")
+    largest, *others = [regex(without_fork, size) for size in ("90", "1", "80")]
+    with pytest.raises(OverBudget, match="too much memory together"):
+        largest.allowed(b"a")
+    assert all(matcher.allowed(b"a").all() for matcher in others)
+    assert without_fork._shared._worker.grown == 81 << 20
 
 
 def test_a_tokenizer_that_has_gone_is_an_error_of_the_grammar(tmp_path: Path) -> None:
