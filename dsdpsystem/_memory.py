@@ -39,7 +39,10 @@ def taken() -> int:
 
     try:
         if sys.platform == "darwin":
-            return psutil.Process().memory_full_info().uss
+            try:
+                return psutil.Process().memory_full_info().uss
+            except psutil.AccessDenied:  # macOS may deny this even for one's own process.
+                return psutil.Process().memory_info().rss
         mine = psutil.Process().memory_info()
     except (OSError, psutil.Error):
         return 0

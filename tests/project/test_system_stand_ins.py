@@ -102,6 +102,16 @@ def test_memory_is_what_the_system_has_left(pretend: Pretend, monkeypatch, syste
     assert (memory.free_bytes(), memory.reachable_bytes()) == (5 * GB, reachable * GB)
 
 
+def test_macos_may_deny_the_full_memory_figures(pretend: Pretend, monkeypatch: pytest.MonkeyPatch) -> None:
+    def denied(process):
+        raise psutil.AccessDenied
+
+    pretend(_memory, "darwin")
+    monkeypatch.setattr(psutil.Process, "memory_full_info", denied)
+    monkeypatch.setattr(psutil.Process, "memory_info", lambda process: SimpleNamespace(rss=GB))
+    assert _memory.taken() == GB
+
+
 def test_adapters_of_windows(pretend: Pretend, monkeypatch: pytest.MonkeyPatch) -> None:
     described = {
         "Wi-Fi": "Intel(R) Wi-Fi 6 AX201 160MHz",
