@@ -39,6 +39,7 @@ from reference_nodes.leaving import SIGNALS, farewell
 from reference_nodes.network._gate import Arrival, Gate
 from reference_nodes.network._guests import GuestLinks
 from reference_nodes.network._key_log import key_log
+from reference_nodes.network._link_limits import has_all_roles
 from reference_nodes.network.connect_errors import NoGuest
 from reference_nodes.network.interfaces import choose_interfaces, is_loopback, present_interfaces
 from reference_nodes.network.link import Link, LinkOptions
@@ -116,7 +117,8 @@ async def open_node(
 
     def make_link(number: int, opened: Opened, dialer: bool, address: str) -> Link:
         now = replace(options, hello=node.hello)  # its models may have changed
-        return Link(number, opened, dialer, address, host, now, lambda: status_text(node))
+        status = partial(status_text, node) if has_all_roles(opened) else partial(status_text, node, opened.node_id)
+        return Link(number, opened, dialer, address, host, now, status)
 
     node.peers = Peers(
         node.node_id,

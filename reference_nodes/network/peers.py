@@ -23,6 +23,7 @@ from dsdproto.identity import node_id_text, short_node_id
 from dsdproto.registry import ALPN_STATE, Role
 from reference_nodes.addresses import EACH, address_text, split_way
 from reference_nodes.errors import NodeError
+from reference_nodes.network._link_limits import link_refusal, prune_names
 from reference_nodes.network._lookup import follow
 from reference_nodes.network.accepting import accept_all
 from reference_nodes.network.connect_errors import AWAY, explain
@@ -300,8 +301,7 @@ class Peers:
     # ------------------------------------------------------------ accepting
 
     async def _accepted(self, transport: trio.SocketStream) -> None:
-        if self._closing or len(self._open) >= self._max_links:
-            self._tell("", f"turning away connections: {self._max_links} links are the most of a node")
+        if self._closing:
             await trio.aclose_forcefully(transport)
             return
         try:
@@ -310,7 +310,11 @@ class Peers:
             host = peer_name(transport).rpartition(":")[0]
             self._tell(host, f"refused a connection from {host}: {error}", error.code not in AWAY)
             return
-        if opened is not None:
+        # The limit applies after the gate, so that probes, guests and the owner still reach a full node.
+        if opened is not None and (why := link_refusal(opened, transport, self._open, self._max_links)):
+            self._tell("", f"turning away connections: {why}")
+            await trio.aclose_forcefully(opened.stream)
+        elif opened is not None:
             await self.run_link(opened, False, opened.address or peer_name(transport))
 
     # ------------------------------------------------------------ dialing
@@ -457,6 +461,7 @@ class Peers:
             self._open.discard(link)
             self._ended = tuple(map(sum, zip(self._ended, _wire_bytes(link))))
             self.links.pop(link.number, None)
+            prune_names(self.names, self.links.values(), opened.node_id)
             await self._notify()
         return link
 

@@ -12,6 +12,7 @@ import trio
 
 from dsdpmodels.base import BackendError
 from dsdpmodels.files.models_store import ModelError, meant
+from dsdproto.policy._bounds import forget_departed
 from dsdproto.registry import Role
 from dsdproto.sampling.grammar import TableEngine
 from dsdproto.wire.messages import ModelOffer
@@ -25,6 +26,8 @@ UNKNOWN_CONTEXT = 1 << 18
 """Where nobody says how much a target holds: the longest stream that can be handed over."""
 AGAIN_SECONDS = 60.0
 """After which a tokenizer that could not be had is looked for again: a hub may have been out of reach."""
+MAX_IDLE_TOKENIZERS = 8
+"""Tokenizers that stay loaded for targets that no verifier announces."""
 
 DEFAULT_SECONDS = 2.0
 """For which a client believes what it has heard of the cluster's model."""
@@ -63,8 +66,8 @@ class Catalogue:
         self._missing: dict[tuple[str, bytes], tuple[str, float]] = {}
         """why, and until when nobody looks again"""
         self._reading = trio.Lock()
-        self._seen: set[str] = set()
-        """names of targets that were ever announced"""
+        self._seen: dict[str, None] = {}
+        """names of targets that are announced, or were recently"""
         self._default: tuple[str | None, float] = (None, -math.inf)
         """the cluster's model as other machines said it, and until when that counts"""
 
@@ -83,7 +86,11 @@ class Catalogue:
         for offer in self._announced():
             other = found.get(offer.name)
             found[offer.name] = offer if other is None or offer.max_context < other.max_context else other
-        self._seen.update(found)
+        self._seen.update(dict.fromkeys(found))
+        announced = set(map(_key, self._announced()))
+        forget_departed(self._seen, found)
+        forget_departed(self._missing, announced)
+        forget_departed(self._known, announced, MAX_IDLE_TOKENIZERS)
         return found
 
     def _announced(self) -> Iterator[ModelOffer]:

@@ -224,12 +224,12 @@ def _seat_drafters(leader: LeaderState, session: Session) -> list[DrafterSeat]:
                 release_drafter(leader, session, least, "makes room for the session's guest")
             # When it goes, the seat is for a member, or for its own next link, which may be up already.
             session.passed_over = True
-            seated.add(neighbour.node_id)
         elif neighbour.drafts >= DRAFTED and _has_member_with(session, entry.model):
             # If each session took every replica, all would be full at once, and a further one would bring no room.
             session.passed_over = True
             continue
         key = (link, leader.open_channel(link))
+        seated.add(neighbour.node_id)  # One seat for each identity, however many links it has.
         session.entries[number] = entry
         session.drafters[key] = DrafterSeat(key, entry, credit=0, guest=guest)
         leader.seats[key] = Seat(Role.DRAFTER, session)
