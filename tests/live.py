@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections import deque
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -224,6 +224,8 @@ class Brake:
         leading = host.machine.roles[Role.LEADER]
         assert isinstance(leading, Leader)
         self.leader = leading
+        if wait_for_drafts:  # The cost model would time the brake, and pause the drafters that it waits for.
+            leading.config = replace(leading.config, never_slower=False)
         self._handle = host._handle
         host._handle = self._watch  # type: ignore[method-assign]
         self.seen: list[Received] = []

@@ -133,10 +133,11 @@ class DraftPlanner:
             option, speedup = scored
             if option is None or speedup < SWITCH_MARGIN:
                 return float(option is None)
-            if option.mode is Mode.REMOTE and any(each.mode is Mode.TURNS for each in options):
-                # A near drafter leaves the target's cores alone, so the node's own has to be better beyond doubt.
-                near = option.costs.rtt < max(NEAR_RTT_S, 0.1 * rounds[0])
-                return score(option, 1.5) * SWITCH_MARGIN if near else max(score(option, -1.0), SWITCH_MARGIN)
+            if option.mode is Mode.REMOTE and (own := [each for each in options if each.mode is Mode.TURNS]):
+                # Doubt favours a near drafter, which leaves the target's cores alone, and counts against a far one.
+                if _is_near(option, rounds):
+                    return score(option, 1.5) * SWITCH_MARGIN
+                return speedup if score(option, -1.0) > score(own[0], 1.5) else SWITCH_MARGIN
             return speedup * SWITCH_MARGIN if option.mode is self.mode else speedup
 
         scores = [(option, score(option, 0.0)) for option in (None, *options)]
@@ -147,6 +148,8 @@ class DraftPlanner:
         for option, expected in scores if explore else ():
             if option is None or option.mode is self.mode:
                 continue
+            if option.mode is Mode.REMOTE and best is not None and not _is_near(option, rounds):
+                continue  # Its trial would pause the node's own drafter for several rounds without drafts.
             loss = TRIAL_ROUNDS * max(1.0 - expected / speedup, self._worst_loss(option, rounds))
             loss = max(loss + self._prefill(option) / rounds[0], MIN_TRIAL_COST)
             # Half a pass stays in reserve for timing the target alone.
@@ -169,6 +172,10 @@ class DraftPlanner:
         if option.mode is Mode.TURNS:
             return option.costs.step_seconds(rounds[0]) / rounds[0]
         return self.forward.slowdown(Contender.REMOTE if option.mode is Mode.REMOTE else Contender.COLOCATED) - 1.0
+
+
+def _is_near(option: Option, rounds: Sequence[float]) -> bool:
+    return option.costs.rtt < max(NEAR_RTT_S, 0.1 * rounds[0])
 
 
 def update_redundancy(active: Sequence[tuple[DrafterCosts, int]], paused: Sequence[DrafterCosts]) -> None:

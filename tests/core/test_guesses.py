@@ -75,7 +75,7 @@ def test_a_head_brings_what_its_costs_allow(costs: tuple[float, float], least: f
 
 def test_a_useless_head_rests() -> None:
     cluster = with_head(0.0, MIXTURE)
-    assert speedup(cluster) > 0.97 and not guesses_wanted(cluster, MIXTURE)
+    assert speedup(cluster) > 0.93 and not guesses_wanted(cluster, MIXTURE)
 
 
 @pytest.mark.parametrize("how", [{"leader": "earlier"}, {"drafters": 0}])

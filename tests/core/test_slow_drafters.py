@@ -73,12 +73,12 @@ def test_a_far_drafter_does_not_put_the_servers_own_to_rest(one_core: bool, gues
     assert without / Home(LARGE, NATIVE, one_core=one_core).join("far", TAB, 0.1, guest).ask(200, "far") > 0.98
 
 
-@pytest.mark.parametrize("one_core", [True, False])
-def test_of_two_that_guess_alike_the_servers_own_rests_if_it_takes_from_the_target(one_core: bool) -> None:
-    home = Home(LARGE_QUICK, NATIVE, one_core=one_core).join("near", TAB, guest=False)
-    home.ask(130)  # The first rest is not over by then.
+@pytest.mark.parametrize("remote", [NATIVE, SLOW_TAB])
+def test_of_two_that_guess_alike_the_servers_own_rests_unless_it_is_faster(remote: Device) -> None:
+    home = Home(LARGE_QUICK, NATIVE, one_core=True).join("near", remote, guest=False)
+    home.ask(130)
     resting = [link for link, each in home.leader.links.items() if each.worth and each.worth.resting]
-    assert resting == [LOCAL_NEAR if one_core else home.links["near"].ends[1][1]]
+    assert resting == [LOCAL_NEAR if remote is NATIVE else home.links["near"].ends[1][1]]
 
 
 def test_the_servers_own_drafter_stands_in_while_the_phone_reads_a_long_prompt() -> None:
@@ -95,7 +95,10 @@ def test_a_useless_drafter_rests_alone(guest: bool) -> None:
     home.ask(30, "good", drafters=1)
     home.ask(40, "bad", drafters=1)
     assert [advance.credit for advance in sent(home, "bad", Advance) if advance.credit is not None][-1] == 0
-    assert LARGE.step / home.ask(40, "good", drafters=1) > 1.5
+    control = Home(LARGE).join("good", TAB, guest=guest)
+    control.ask(30, "good", drafters=1)
+    control.ask(40, drafters=0)
+    assert home.ask(40, "good", drafters=1) < 1.01 * control.ask(40, "good", drafters=1) < LARGE.step / 1.4
 
 
 def test_unlocking_a_phone_begins_no_new_trial() -> None:

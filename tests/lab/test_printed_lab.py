@@ -29,6 +29,7 @@ LINES = [
     each
     for each in sorted(PRINTED, key=lambda each: each.line)
     if runner_of(each.line) == LAB and (each.whole or (each.where.endswith(".md") and not GAP.search(each.line)))
+    if "--cluster" not in each.line  # It needs a running cluster.
     if not AN_HOUR.search(each.line) and len(each.line.split()) > 2  # else a sentence speaks of all commands of a kind
 ]
 LONG = re.compile(r"dsdp (bench|profile|sim (swarm|explore|mutants))\b|times=1,10,100")

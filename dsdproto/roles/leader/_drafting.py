@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 
 from dsdproto.effects import LOCAL_NEAR, Key
 from dsdproto.policy._forward_time import Contender
@@ -179,10 +180,16 @@ def _options(session: Session) -> list[Option]:
     for drafter in session.drafters.values():
         if _contender(session, drafter) is Contender.COLOCATED:
             unread = max(drafter.unread - session.cached, 0) if drafter.rests else 0
+            costs = drafter.costs
+            for other in _remote(session):
+                # Measured on different text, one model would seem better on one node than on another.
+                better = other.costs.acceptance.estimate() > costs.acceptance.estimate()
+                if other.entry.model == drafter.entry.model and better and not other.rests:
+                    costs = replace(costs, acceptance=other.costs.acceptance)
             # Turns are scheduled inside a node. A fixed window is the user's own schedule.
             if drafter.key[0] == LOCAL_NEAR and isinstance(session.window, Adaptive):
-                options.append(Option(Mode.TURNS, drafter.costs, unread))
-            options.append(Option(Mode.CONCURRENT, drafter.costs, unread))
+                options.append(Option(Mode.TURNS, costs, unread))
+            options.append(Option(Mode.CONCURRENT, costs, unread))
     return options
 
 

@@ -49,7 +49,8 @@ def cancel(leader: LeaderState) -> None:
 def timer_fired(leader: LeaderState, now: float) -> None:
     """Start the replay, or give up on a drafter that has stopped proposing."""
     replay, node = leader.replay, leader.links[LOCAL_NEAR]
-    busy = leader.sessions or (node.load is not None and node.load.sessions)
+    # The verifier's last report may still count the session that has just ended.
+    busy = leader.sessions or (node.load is not None and node.load.sessions > 1)
     if replay is None or replay.key is not None or busy or not node.offers(Role.DRAFTER):
         cancel(leader)
         return

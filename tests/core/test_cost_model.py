@@ -1,0 +1,34 @@
+"""The cost model on the simulated clock: never slower than no drafts, and close to the best fixed setting."""
+
+import statistics
+from dataclasses import replace
+
+import pytest
+
+from dsdproto.policy._lookup import Lookup
+from tests.core.drawn_machines import draw
+from tests.core.phones import LARGE, NATIVE, Home
+
+
+@pytest.mark.parametrize("count", [12, pytest.param(1000, marks=pytest.mark.slow)])
+def test_the_first_answer_on_random_machines(count):
+    speedups = {setup: setup.speedup() for setup in map(draw, range(count))}
+    assert {setup.seed: speedup for setup, speedup in speedups.items() if speedup < 0.97} == {}
+    assert statistics.median(speedup / setup.best_fixed() for setup, speedup in speedups.items()) >= 0.95
+
+
+def test_a_paused_drafter_is_scored_while_the_node_is_idle():
+    home = Home(LARGE, replace(NATIVE, step=LARGE.step), one_core=True)
+    home.ask(60)
+    (costs,) = [costs for planner in home.leader.planners.values() for costs in planner.drafters.values()]
+    before = costs.acceptance.trials
+    assert home.world.run(lambda: home.leader.replay is None)
+    assert costs.acceptance.trials > before + 30
+
+
+def test_lookup_continues_the_longest_match():
+    lookup = Lookup()
+    lookup.extend([1, 2, 3, 4, 5, 9, 2, 3, 7])
+    assert lookup.propose() == []
+    lookup.extend([1, 2, 3])
+    assert [token for token, _ in lookup.propose()][:2] == [4, 5]
