@@ -146,7 +146,7 @@ def explain(where: str, fault: BaseException) -> ConnectError:
         if isinstance(cause, ssl.SSLCertVerificationError):
             return _verification(where, cause)
     for cause in causes:
-        if isinstance(cause, ssl.SSLEOFError | ssl.SSLZeroReturnError):
+        if isinstance(cause, ssl.SSLEOFError | ssl.SSLZeroReturnError | ssl.SSLSyscallError):
             return _hung(where)
         if isinstance(cause, ssl.SSLError):
             return _tls(where, cause)
