@@ -17,6 +17,7 @@ from dsdproto.commit.ledger import Ledger
 from dsdproto.commit.records import Accepted, Promised, VoterRecord
 from dsdproto.effects import Effect, Event, Key, Received, Send
 from dsdproto.prefix import PrefixChain
+from dsdproto.roles._turns import TurnDone
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.leader.session import Session, TakeOver
 from dsdproto.roles.voter import Voter
@@ -169,7 +170,7 @@ class _Recorder:
             if ballot.adopted:
                 self.histories[session.id].led(session, ballot)
 
-    def said(self, name: str, event: Event | TakeOver, effects: list[Effect]) -> None:
+    def said(self, name: str, event: Event | TakeOver | TurnDone, effects: list[Effect]) -> None:
         """Take in what a machine says to clients. ``name`` is that of a voter's node, and empty for a leader."""
         if isinstance(event, Received) and isinstance(event.message, Open | Resume):
             self._asked[event.link, event.channel] = event.message
@@ -188,7 +189,7 @@ def record(scenario: Scenario) -> tuple[Outcome, list[History]]:
     recorder = _Recorder()
 
     class RecordedLeader(Leader):
-        def handle(self, event: Event | TakeOver, now: float) -> list[Effect]:
+        def handle(self, event: Event | TakeOver | TurnDone, now: float) -> list[Effect]:
             recorder.read_disks()
             before = dict(self.sessions)  # a session is forgotten in the event that commits its end
             effects = super().handle(event, now)

@@ -11,6 +11,7 @@ from dsdplab.simulator.violation import Violation
 from dsdplab.simulator.world import World
 from dsdproto.effects import LOCAL_FAR, LOCAL_NEAR, Compute, Effect, Event, Key, LinkDown, Received, Refuse, Send
 from dsdproto.registry import Role
+from dsdproto.roles._turns import TurnDone
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.leader.session import Session, TakeOver
 from dsdproto.roles.verifier import Verifier
@@ -49,7 +50,7 @@ class WatchedLeader(Leader):
     _targets: dict[Key, tuple[str, bytes]] = field(default_factory=dict)
     _released: set[Key] = field(default_factory=set)
 
-    def handle(self, event: Event | TakeOver, now: float) -> list[Effect]:
+    def handle(self, event: Event | TakeOver | TurnDone, now: float) -> list[Effect]:
         """See :meth:`Leader.handle`. Raises Violation."""
         match event:
             case Received(link, channel, Assigned() as said) if (link, channel) in self._verifiers:

@@ -83,7 +83,8 @@ class DraftPlanner:
 
     def costs_of(self, drafter: DrafterId) -> DrafterCosts:
         """Return a drafter's measurements, evicting those of the least recently used one if necessary."""
-        costs = self.drafters[drafter] = self.drafters.pop(drafter, None) or DrafterCosts()
+        costs = self.drafters.pop(drafter) if drafter in self.drafters else DrafterCosts()
+        self.drafters[drafter] = costs
         if len(self.drafters) > MAX_DRAFTERS:
             del self.drafters[next(iter(self.drafters))]
         return costs
@@ -192,7 +193,7 @@ def update_redundancy(active: Sequence[tuple[DrafterCosts, int]], paused: Sequen
         costs.unique.observe(tokens, decay=0.97)
     if spare := [costs for costs, _ in active if costs.unique.estimate(PRIOR_UNIQUE) < MIN_UNIQUE]:
         # One at a time, the slowest first: a token that two drafters proposed was unique to neither.
-        max(spare, key=lambda costs: costs.lag.lag).redundant = True
+        max(spare, key=lambda costs: costs.rtt + costs.step.seconds).redundant = True
         for costs, _ in active:
             if not costs.redundant:
                 costs.unique.age(0.0)

@@ -31,7 +31,7 @@ from reference_nodes.cli.options import (
 from reference_nodes.cli.output import Painter, figures, say
 from reference_nodes.cli.runner import run_trio
 
-PROMPT = "Explain step by step how to find the average of the numbers 12, 15 and 21."
+PROMPT = "Write a Python function that checks whether a number is even."
 
 
 def add(parsers: Any) -> None:

@@ -48,7 +48,7 @@ async def keep_looking(
     :param drafts: the model that drafts now.
     :param keep: takes what was found, and the model that drafts then, each time that something changes.
     """
-    known: list[Candidate] | None = None
+    known: list[Candidate] = []
     while True:
         await trio.sleep(LOOK_SECONDS)
         if computes(node) or not _speedups(node, drafts, ()):

@@ -116,7 +116,8 @@ def test_the_same_files_give_the_same_report(folder: Callable[..., Path], capsys
     assert found["engine"] == "vLLM 0.32.0" and found["mean_error"]["ttft"] == 0.5
     assert "t in vLLM 0.32.0 and d" in fidelity_text(found)
     assert main(["bench", "fidelity", "--again", str(where), "--json"]) == 0
-    assert json.loads(capsys.readouterr().out) == found
+    printed = json.loads(capsys.readouterr().out)
+    assert printed.pop("machine_load") and printed == found
 
 
 # ---------------------------------------------------------------- what is asked of a real one

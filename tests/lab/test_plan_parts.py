@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 import random
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -104,7 +105,7 @@ def test_rounds_know_how_long_open_and_attach_are(number: int, prompt: int, outp
     opening = Open(session=session, contract=contract, max_drafters=1, origins=0)
     attaching = Attach(session=session, contract=contract, committed=(), credit=0, window=1, width=1)
     assert OPEN_BYTES + longer(request) == size_of(opening)
-    assert ATTACH_BYTES + longer(request) == size_of(attaching)
+    assert ATTACH_BYTES + longer(request) == size_of(replace(attaching, cache_domain=bytes(32)))
 
 
 # ---------------------------------------------------------------- sketch and series

@@ -15,10 +15,13 @@ import trio
 from dsdproto.registry import CommitProfile, Role
 from dsdproto.wire.codec import encode_payload
 from reference_nodes.cli.main import main
+from reference_nodes.http.guests._book import Book
 from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.receipts import Receipt
 from reference_nodes.text.generation import generate
 from reference_nodes.trust import load_cluster, load_identity
+from reference_nodes.up._options import read_options
+from reference_nodes.up._wish import Wish
 from reference_nodes.up.found import Draft, Found
 from reference_nodes.up.memory import FILE, recall
 from reference_nodes.up.part import Part
@@ -61,6 +64,13 @@ def test_what_up_kept(tmp_path: Path) -> None:
     assert kept.part == Part(roles, "smollm2-1.7b", "smollm2:q4", "it has room for some layers", "0:12")
     assert kept.peers == ("192.0.2.1:7171", "[2001:db8::1]:7171")
     assert kept.found == Found("smollm2-1.7b", (Draft("smollm2:q4", 2.1, True, 1.9), Draft("ngram", 1.2)))
+
+
+def test_options_model_and_guests_of_0_4_0() -> None:
+    folder = SAMPLES / "node-0.4.0"
+    assert read_options(folder) == {"model": "smollm2-1.7b:q4", "max-context": 4096, "no-mdns": True}
+    assert recall(folder).wish == Wish(7, "smollm2-1.7b:q4")
+    assert [guest.name for guest in Book(folder).guests.values()] == ["phone"]
 
 
 FIRST_VERSION = f"""

@@ -34,7 +34,7 @@ def planner_of(leader: LeaderState, session: Session) -> DraftPlanner:
     if verifier is None:
         return session.drafting.planner or DraftPlanner()
     key = verifier.node_id, session.model or session.contract.model or verifier.default_target
-    planner = leader.planners[key] = leader.planners.pop(key, None) or DraftPlanner()
+    planner = leader.planners[key] = leader.planners.pop(key) if key in leader.planners else DraftPlanner()
     if len(leader.planners) > MAX_TARGETS:
         del leader.planners[next(iter(leader.planners))]
     if planner is not session.drafting.planner:
@@ -54,8 +54,14 @@ def _bind(planner: DraftPlanner, session: Session, drafter: DrafterSeat) -> None
 def recall_lag(leader: LeaderState, session: Session, drafter: DrafterSeat) -> None:
     """Start a newly attached drafter from what was measured in earlier sessions."""
     _bind(planner_of(leader, session), session, drafter)
-    drafter.lag = drafter.costs.lag = drafter.costs.lag.for_next_session()
+    drafter.lag = drafter.costs.lag.for_next_session()
     drafter.unread = session.chain.position
+
+
+def keep_lags(session: Session) -> None:
+    """Keep the drafters' response times of a finished session for the next one."""
+    for drafter in session.drafters.values():
+        drafter.costs.lag = drafter.lag
 
 
 def give_way(leader: LeaderState, session: Session) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dsdproto.effects import CancelTimer, Key, Persist, Send
 from dsdproto.policy._bounds import MAX_DEPARTED, forget_departed
 from dsdproto.registry import DetachReason, DismissReason, Finish
-from dsdproto.roles.leader import audits, changing_over, shared_prefixes
+from dsdproto.roles.leader import _drafting, audits, changing_over, shared_prefixes
 from dsdproto.roles.leader.receipts import receipt_of
 from dsdproto.roles.leader.session import EndRecord, Session
 from dsdproto.roles.leader.state import LeaderState
@@ -57,6 +57,7 @@ def client_gone(leader: LeaderState, session: Session) -> None:
 
 def let_go(leader: LeaderState, session: Session) -> None:
     """Release verifier and drafters (clause L-13)."""
+    _drafting.keep_lags(session)
     session.trie.close()
     session.in_flight = None
     changing_over.release_all(leader, session)
