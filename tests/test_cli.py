@@ -330,8 +330,8 @@ def test_models_on_one_machine_share_its_cores(monkeypatch: pytest.MonkeyPatch) 
     assert cores_each(members_for("smollm2", ["ngram", "ngram:3-1"])) == ()
 
 
-@pytest.mark.parametrize("drafter, threads", [("ngram", None), ("smollm2:q4", "1")])
-def test_a_target_that_computes_alone_may_use_every_core(
+@pytest.mark.parametrize("drafter, threads", [("ngram", None), ("smollm2:q4", None)])
+def test_the_target_may_use_every_core(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, drafter: str, threads: str | None
 ) -> None:
     found: list[dict[str, str]] = []

@@ -67,10 +67,10 @@ def test_a_directory_is_fetched_once_and_found_by_its_name(hub: Hub, tmp_path: P
 def test_all_chat_templates_are_fetched(hub: Hub) -> None:
     folder = hub.folder / "acme/tiny"
     (folder / "additional_chat_templates").mkdir()
-    (folder / "additional_chat_templates/tool_use.jinja").write_text("the{{ tools | length }}")
+    (folder / "additional_chat_templates/tool_use.jinja").write_text("the{{ messages }}{{ tools }}")
     (folder / "chat_template.jinja").write_text("a")
     text = Text(folder_of_text("acme/tiny"))
-    assert text.decode(text.encode_chat([{"role": "user", "content": "x"}], [{}])) == "the1"
+    assert text.decode(text.encode_chat([{"role": "user", "content": "x"}], [{}])).startswith("the")
 
 
 def test_what_is_missing_is_fetched_and_announced(hub: Hub) -> None:

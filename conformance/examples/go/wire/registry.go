@@ -404,13 +404,14 @@ type Wait struct {
 
 // Attach is the message ATTACH.
 type Attach struct {
-	Session   []byte   `dsdp:"1,16..16"`
-	Contract  Contract `dsdp:"2,0..0"`
-	Committed Tokens   `dsdp:"3,0..262144"`
-	Credit    uint64   `dsdp:"4,0..65535"`
-	Window    uint64   `dsdp:"5,1..255"`
-	Width     uint64   `dsdp:"6,1..16"`
-	Domain    []byte   `dsdp:"9,32..32,optional"`
+	Session     []byte   `dsdp:"1,16..16"`
+	Contract    Contract `dsdp:"2,0..0"`
+	Committed   Tokens   `dsdp:"3,0..262144"`
+	Credit      uint64   `dsdp:"4,0..65535"`
+	Window      uint64   `dsdp:"5,1..255"`
+	Width       uint64   `dsdp:"6,1..16"`
+	Domain      []byte   `dsdp:"9,32..32,optional"`
+	CacheDomain []byte   `dsdp:"11,32..32,optional"`
 }
 
 // Attached is the message ATTACHED.
