@@ -141,12 +141,13 @@ def explain(where: str, fault: BaseException) -> ConnectError:
     """The :class:`ConnectError` for what :mod:`trio`, :mod:`ssl` or the operating system raised about
     ``where``.
     """
-    causes = list(_causes(fault))
+    # A socket error during a handshake has the request for more bytes as its context, which is no TLS failure.
+    causes = [cause for cause in _causes(fault) if not isinstance(cause, ssl.SSLWantReadError)]
     for cause in causes:
         if isinstance(cause, ssl.SSLCertVerificationError):
             return _verification(where, cause)
     for cause in causes:
-        if isinstance(cause, ssl.SSLEOFError | ssl.SSLZeroReturnError | ssl.SSLSyscallError):
+        if isinstance(cause, ssl.SSLEOFError | ssl.SSLZeroReturnError):
             return _hung(where)
         if isinstance(cause, ssl.SSLError):
             return _tls(where, cause)
