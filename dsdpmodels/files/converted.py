@@ -26,7 +26,7 @@ from .scratch import scratch
 FORMAT = 3  # of a folder made from a GGUF file; raise it when the conversion changes
 PULLED = (1, 2, FORMAT)  # formats in which a pulled model is as it would be made today
 JUDGED = 4
-"""Of the refusals and stop tokens that are derived from a file's keys; raise it when their rules change."""
+"""Version of the rules that derive refusals and stop tokens from a file's keys. Raise it when they change."""
 MARK = "dsdp-model.json"
 WEIGHTS = "model.safetensors"
 BLOB = re.compile("(?:sha256-)?([0-9a-f]{64})")
