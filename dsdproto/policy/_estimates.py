@@ -14,6 +14,9 @@ PRIOR_STEP = 0.1
 """A draft step before any is timed, as a share of the target's forward pass."""
 PRIOR_PREFILL = 0.25
 """A drafter's prefill of one token before any is timed, as a share of its step."""
+PRIOR_UNIQUE = 0.5
+MIN_UNIQUE, RETRY_UNIQUE = 0.12, 0.3
+"""Unique tokens per round below which a drafter pauses, and the value at which its aging estimate resumes it."""
 EXPLORATION_SHARE = 0.01
 INITIAL_BUDGET, MAX_BUDGET = 2.0, 8.0
 """In forward passes of the target."""
@@ -58,12 +61,29 @@ class Duration:
 
 
 @dataclass(slots=True)
+class UniqueTokens:
+    """Accepted tokens per round that no other drafter proposed (clause L-21)."""
+
+    rate: HitRate = field(default_factory=HitRate)
+
+    def observe(self, tokens: int) -> bool:
+        """Record a round beside other drafters. Return whether this one adds too little to keep running."""
+        self.rate.observe(tokens, decay=0.97)
+        return self.rate.estimate(PRIOR_UNIQUE) < MIN_UNIQUE
+
+    def skip_round(self) -> bool:
+        """Record a round for which the drafter was paused. Return whether it is due for another trial."""
+        self.rate.age(0.985)
+        return self.rate.estimate(PRIOR_UNIQUE) >= RETRY_UNIQUE
+
+
+@dataclass(slots=True)
 class DrafterCosts:
     """Measurements of one draft model on one node, for one target."""
 
     acceptance: HitRate = field(default_factory=HitRate)
     second: HitRate = field(default_factory=HitRate)
-    """how often another of its choices was right where the first was wrong"""
+    """how often its second choice was right where the first was wrong"""
     step: Duration = field(default_factory=Duration)
     """time to draft one token"""
     prefill: Duration = field(default_factory=Duration)
@@ -72,8 +92,7 @@ class DrafterCosts:
     replayed: bool = False
     """its latest steps were timed on an idle machine"""
     lag: LagEstimator = field(default_factory=LagEstimator)
-    unique: HitRate = field(default_factory=HitRate)
-    """accepted tokens per round that no other drafter proposed"""
+    unique: UniqueTokens = field(default_factory=UniqueTokens)
     redundant: bool = False
     """paused, because other drafters propose the same tokens (clause L-21)"""
 

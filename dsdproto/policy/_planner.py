@@ -6,12 +6,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 
-from dsdproto.policy._estimates import PRIOR_SECOND, DrafterCosts, ExplorationBudget
+from dsdproto.policy._estimates import PRIOR_SECOND, DrafterCosts, ExplorationBudget, UniqueTokens
 from dsdproto.policy._forward_time import Contender, ForwardTime
 from dsdproto.policy._speedup import MAX_DEPTH, plan_concurrent, plan_sequential
 
 MAX_DRAFTERS = 64
 """Drafters whose measurements are kept for one target."""
+HORIZON_TOKENS = 256
+"""Expected remaining length of an answer, over which a drafter's prefill has to pay off."""
 SWITCH_MARGIN = 1.02
 """Speedup over the current mode that justifies a change."""
 CONCURRENT_MARGIN = 1.1
@@ -25,9 +27,6 @@ MIN_TRIAL_COST = 0.5
 MAX_BASELINE_AGE = 48
 """Forward passes after which the target alone is timed again, unless drafts gain at least CLEAR_SPEEDUP."""
 CLEAR_SPEEDUP = 1.5
-MIN_UNIQUE, RETRY_UNIQUE = 0.12, 0.3
-"""Unique tokens per round below which a drafter pauses, and the value at which its aging estimate resumes it."""
-PRIOR_UNIQUE = 0.5
 
 DrafterId = tuple[bytes, str]
 """Node id and draft model."""
@@ -185,15 +184,12 @@ def update_redundancy(active: Sequence[tuple[DrafterCosts, int]], paused: Sequen
     :param active: each drafter of a round, with the accepted tokens that only it proposed.
     """
     for costs in paused:
-        costs.unique.age(0.985)
-        costs.redundant = costs.unique.estimate(PRIOR_UNIQUE) < RETRY_UNIQUE
+        costs.redundant = not costs.unique.skip_round()
     if len(active) < 2:
         return
-    for costs, tokens in active:
-        costs.unique.observe(tokens, decay=0.97)
-    if spare := [costs for costs, _ in active if costs.unique.estimate(PRIOR_UNIQUE) < MIN_UNIQUE]:
+    if spare := [costs for costs, tokens in active if costs.unique.observe(tokens)]:
         # One at a time, the slowest first: a token that two drafters proposed was unique to neither.
         max(spare, key=lambda costs: costs.rtt + costs.step.seconds).redundant = True
         for costs, _ in active:
             if not costs.redundant:
-                costs.unique.age(0.0)
+                costs.unique = UniqueTokens()

@@ -1,52 +1,28 @@
-"""Whether drafts pay: a verifier's pace with its drafters beside its pace alone, both as they were measured.
+"""A verifier's speed with its drafters and without them (clause L-19).
 
-Leaders decide with the cost model (:mod:`dsdproto.policy._planner`), and only record both speeds here.
-:meth:`Pace.observe` remains for programs that time whole rounds themselves, and works as follows.
-
-A drafter on the target's own machine takes processor and memory from it, and no message says how much.
-So drafters rest for a few rounds now and then, and the tokens per second of both ways are compared::
-
-    DRAFTING -- TRIAL rounds --> is the target alone known to be slower? -- yes --> DRAFTING
-       ^                                     | no
-       |                                     v
-       +------ drafts were faster -------- RESTING (a few rounds; if it is faster so, many)
-
-A loss that a hard stretch of text may explain is not believed at once: the trial goes on, APPEALS times at most.
-
-One object serves one verifier with one set of drafters, over all sessions that have these: what one session showed
-spares the next the trial.
+Leaders record both speeds here for status, and decide with :mod:`dsdproto.policy._planner`. :meth:`Pace.observe` gives
+the same planner to programs that time whole rounds themselves.
 """
 
 from __future__ import annotations
 
 from collections.abc import Hashable
-from dataclasses import dataclass, replace
-from math import sqrt
+from dataclasses import dataclass, field, replace
+
+from dsdproto.policy._estimates import DrafterCosts
+from dsdproto.policy._forward_time import Contender
+from dsdproto.policy._planner import BASELINE, HORIZON_TOKENS, TRIAL_ROUNDS, DraftPlanner, Mode, Option
 
 GAIN = 0.1
-"""Weight of a new round in a pace."""
-TRIAL = 12
-"""Rounds with drafts before they are judged."""
-APPEALS = 2
-"""Further trials before a long rest, for drafters that may only have been unlucky."""
+"""Weight of a new round in a mean."""
 READY = 16
-"""Rounds that drafters may take to read a prompt before their trial begins without drafts."""
-PROBE = 4
-"""Rounds without, where the target's own pace is not known well enough."""
-SETTLED = 2
-"""Rounds after which drafters that were sent to rest have ended what they were at."""
-LEAST_REST, LONGEST_REST = 64, 1024
-"""Rounds that drafters rest where the target is faster alone; four times as many after each trial in vain."""
-MARGIN = 1.03
-"""Paces nearer than this are the same."""
-CLEAR = 1.5
-"""A speed-up from which on an old measurement of the target alone need not be renewed."""
-STALE = 384
-"""Rounds after which it is old: contexts grow, and machines get other work."""
+"""Rounds that drafters may take to read a prompt before rounds without drafts count against them."""
 QUICK = 0.003
-"""Seconds of a forward below which there is nothing to compare: messages take as long."""
+"""Seconds of a forward pass below which there is nothing to compare: messages take as long."""
 CROWD = 0.2
-"""Share of a verifier in the hands of others from which on a session's pace says nothing about its drafters."""
+"""Share of a verifier used by other sessions above which a session's speed says nothing about its drafters."""
+TRIAL, APPEALS, PROBE, SETTLED, LEAST_REST, LONGEST_REST, MARGIN, CLEAR, STALE = 12, 2, 4, 2, 64, 1024, 1.03, 1.5, 384
+"""Unused, and kept for programs that import them."""
 
 
 @dataclass(slots=True)
@@ -71,43 +47,44 @@ class Mean:
 
 @dataclass(slots=True)
 class Pace:
-    """``observe`` each verdict; while ``resting``, drafters get no credit and the target goes on alone."""
+    """Call :meth:`observe` for each verdict. While ``resting``, give the drafters no credit."""
 
     resting: bool = False
     judged: bool = False
-    """of a rest: the target was found to be faster so, and it is a long one"""
+    """the pause is because the target is faster alone, and not just to time it"""
     drafted: Mean | None = None
     alone: Mean | None = None
-    left: int = TRIAL
-    """rounds until the next judgement"""
+    left: int = TRIAL_ROUNDS
+    """rounds until the next decision"""
     rest: int = LEAST_REST
+    """unused, like ``age`` and ``appeals``; kept for programs written against 0.4.0"""
     still: int = 0
-    """rounds for which no drafter has worked"""
+    """rounds for which no drafter has run"""
     age: int = 0
-    """rounds since the target alone was measured"""
     fresh: int = READY
-    """rounds within which drafters may still be reading the prompt; 0: they have begun"""
+    """rounds within which drafters may still be reading the prompt; 0 once they have proposed"""
     met: frozenset[Hashable] = frozenset()
-    """the drafters that had their trial"""
+    """the drafters seen so far"""
     appeals: int = APPEALS
-    """that are left"""
+    _planner: DraftPlanner = field(default_factory=DraftPlanner, init=False, repr=False)
+    _costs: DrafterCosts = field(default_factory=DrafterCosts, init=False, repr=False)
 
     def for_other_drafters(self) -> Pace:
-        """What holds of the verifier whoever drafts."""
-        return Pace(alone=self.alone and replace(self.alone), age=self.age)
+        """Return a copy with only what is known about the target."""
+        return Pace(alone=self.alone and replace(self.alone))
 
     @property
     def speedup(self) -> float | None:
-        """Tokens per second with drafts over those of the target alone; None: not known yet.
+        """Tokens per second with drafts over those of the target alone; None until both are known.
 
-        At most what a round brings: a forward that checks drafts takes no less time than one without.
+        It is at most the tokens per round: a pass that checks drafts takes no less time than one without.
         """
         if self.drafted is None or self.alone is None or not self.drafted.value:
             return None
         return min(self.alone.value / self.drafted.value, self.drafted.tokens)
 
     def begin(self) -> None:
-        """Another session: drafters have its prompt to read."""
+        """Start another session, whose prompt the drafters have to read."""
         self.fresh = READY
 
     def observe(
@@ -119,68 +96,45 @@ class Pace:
         forward: float,
         crowd: float,
     ) -> None:
-        """A round brought ``tokens`` tokens ``seconds`` after the one before; None: it was not timed.
+        """Record a round that yielded ``tokens`` tokens in ``seconds`` (None if not timed), and update ``resting``.
 
         :param drafts: nodes that were verified in it.
-        :param drafters: names of those that are attached to its session.
-        :param forward: seconds of a forward of one row.
-        :param crowd: share of the verifier that other sessions have, 0 to 1.
+        :param drafters: names of the drafters that are attached to its session.
+        :param forward: seconds of a forward pass of one row.
+        :param crowd: share of the verifier that other sessions use, 0 to 1.
         """
-        working = bool(drafters) and not self.resting
+        planner, working = self._planner, bool(drafters) and not self.resting
         self.still = 0 if working else self.still + 1
-        self.age += 1
-        if not drafters <= self.met:
-            # What was measured without them says nothing about these, and they are not to wait for the end of a rest.
-            self.met |= drafters
-            self.rest = LEAST_REST
-            self._try()
-        elif crowd > CROWD or forward < QUICK:
-            self._try()
-        elif working:
-            self.fresh = 0 if drafts else max(self.fresh - 1, 0)
-            if not self.fresh and seconds is not None:
-                self.drafted = self.drafted or Mean()
-                self.drafted.add(seconds, tokens)
-                self._count()
-        else:
-            if self.still > SETTLED and seconds is not None:
-                self.alone, self.age = self.alone or Mean(), 0
-                self.alone.add(seconds, tokens)
-            if self.resting:  # else it is a session that wants no drafters
-                self._count()
-
-    def _count(self) -> None:
-        self.left -= 1
-        if self.left > 0:
+        self.fresh = 0 if drafts else max(self.fresh - working, 0)
+        if not drafters <= self.met or crowd > CROWD or forward < QUICK:
+            planner.forward.forget(Contender.REMOTE)
+            self.met, self._costs, self.drafted = self.met | drafters, DrafterCosts(), None
+            self.resting, self.judged, self.left, self.fresh = False, False, TRIAL_ROUNDS, READY
             return
-        speedup = self.speedup
-        if not self.resting:
-            if speedup is None or (self.age > STALE and speedup < CLEAR):
-                self.resting, self.judged, self.left = True, False, PROBE
-            elif speedup * MARGIN >= 1.0:
-                self.left, self.rest, self.appeals = TRIAL, LEAST_REST, APPEALS
-            elif self._appeal(speedup):
-                self.left = TRIAL
-            else:
-                self.resting, self.judged, self.left = True, False, PROBE
-        elif self.judged:
-            self._try()
-        elif speedup is not None and speedup < 1.0 and not self._appeal(speedup):
-            self.judged, self.left, self.rest = True, self.rest, min(4 * self.rest, LONGEST_REST)
+        # A paused drafter finishes its step first, and one that resumes has text to read.
+        if not seconds or self.still == 1 or (working and self.fresh):
+            return
+        self._record(tokens, drafts, seconds, working)
+        self.left -= 1
+        if drafters and self.left <= 0:
+            decision = planner.decide([Option(Mode.REMOTE, self._costs)], HORIZON_TOKENS)
+            self.resting, self.judged = decision.mode is Mode.NONE, planner.mode is Mode.NONE
+            self.left, self.fresh = 1 if decision is BASELINE else TRIAL_ROUNDS, 0 if working else READY
+
+    def _record(self, tokens: int, drafts: int, seconds: float, working: bool) -> None:
+        planner = self._planner
+        planner.forward.observe(1 + drafts, seconds, (Contender.REMOTE,) if working else ())
+        planner.budget.earn(seconds / planner.forward.single_row)
+        if working:
+            if planner.mode is Mode.NONE and self.alone is not None:
+                # The caller picks the number of drafts, so a trial can lose more than the planner charged for it.
+                planner.budget.balance -= max(seconds / self.alone.value - tokens, 0.0)
+            self.drafted = self.drafted or Mean()
+            self.drafted.add(seconds, tokens)
+            self._costs.step.observe(0.0)  # The time for drafting is part of the round.
+            for depth in range(1, min(tokens, drafts) + 1):
+                self._costs.acceptance.observe(depth < tokens)
         else:
-            self.resting, self.left, self.fresh = False, TRIAL, READY
-
-    def _appeal(self, speedup: float) -> bool:
-        """Take an appeal, if the loss lies within the standard error of a trial. The tokens of a round are about
-        geometric, so drafters that are never right have no such error.
-        """
-        assert self.drafted is not None
-        error = sqrt(max(1.0 - 1.0 / self.drafted.tokens, 0.0) / TRIAL)
-        if not self.appeals or speedup * (1.0 + error) < 1.0:
-            return False
-        self.appeals -= 1
-        return True
-
-    def _try(self) -> None:
-        """Drafters work, and are judged by what comes from here on."""
-        self.resting, self.drafted, self.left, self.fresh = False, None, TRIAL, READY
+            self.alone = self.alone or Mean()
+            self.alone.add(seconds, tokens)
+            self._costs.acceptance.age(0.999)

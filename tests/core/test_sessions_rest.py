@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from dsdproto.policy.worth import LEAST_REST, LONGEST_REST, TRIAL, Worth
 from dsdproto.registry import Role
 from dsdproto.roles.drafter import Drafter
 from dsdproto.roles.leader import Leader
@@ -54,7 +53,7 @@ def test_of_two_that_guess_alike_one_rests() -> None:
         few, many = sorted(sent(each, name, Propose) for name in ("one", "two"))
         shares.append(few / many)
     assert max(shares) < 0.7 and sum(shares) / len(shares) < 0.6
-    # The first rest lasts for 48 rounds, to beyond position 250. Another trial follows it.
+    # The first pause lasts beyond position 250. Another trial follows it.
     early = [node for _, node, _, said in cluster.world.log if isinstance(said, Propose) and said.position < 250]
     few, many = sorted(early.count(name) for name in ("one", "two"))
     assert few < many / 2
@@ -92,25 +91,3 @@ def test_who_adds_something_works_on() -> None:
     cluster.drafter("two", 0.7, number=2)
     ask(cluster)
     assert not any(each.worth.resting for each in leader.links.values() if each.worth)
-
-
-def test_one_poor_trial_after_a_good_one_is_forgiven_and_two_are_not() -> None:
-    worth = Worth()
-    assert [any(worth.observe(added) for _ in range(TRIAL)) for added in (1, 0, 0)] == [False, False, True]
-
-
-def test_rests_grow_with_trials_in_vain() -> None:
-    worth, rests = Worth(), []
-    for _ in range(5):
-        while not worth.observe(0):
-            pass
-        assert worth.rounds == TRIAL
-        worth.sleep()
-        rests.append(0)
-        while worth.resting:
-            worth.rested()
-            rests[-1] += 1
-    assert rests[0] == LEAST_REST and rests[1] == 4 * LEAST_REST and rests[-1] == LONGEST_REST
-    for _ in range(TRIAL):
-        assert not worth.observe(1)
-    assert worth.rest == LEAST_REST

@@ -7,7 +7,16 @@ from dataclasses import replace
 
 from dsdproto.effects import LOCAL_NEAR, Key
 from dsdproto.policy._forward_time import Contender
-from dsdproto.policy._planner import BASELINE, TRIAL_ROUNDS, Decision, DraftPlanner, Mode, Option, update_redundancy
+from dsdproto.policy._planner import (
+    BASELINE,
+    HORIZON_TOKENS,
+    TRIAL_ROUNDS,
+    Decision,
+    DraftPlanner,
+    Mode,
+    Option,
+    update_redundancy,
+)
 from dsdproto.policy.lag import GIVE_UP
 from dsdproto.policy.pace import QUICK, Mean, Pace
 from dsdproto.policy.windows import Adaptive
@@ -19,8 +28,6 @@ from dsdproto.wire.messages import Verdict
 
 MAX_TARGETS = 64
 """Pairs of verifier and target whose measurements are kept."""
-HORIZON_TOKENS = 256
-"""Expected remaining length of an answer, over which a drafter's prefill has to pay off."""
 REPLAN_ROUNDS = 4
 WARM_UP_PASSES = 24
 """Until then estimates move quickly, and every round is planned."""
