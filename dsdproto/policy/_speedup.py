@@ -47,7 +47,7 @@ def plan_sequential(rounds: Sequence[float], acceptance: Sequence[float], step: 
 
     :param acceptance: by depth, given that the earlier drafts were accepted.
     :param step: time to draft one token.
-    :param second: probability that another of its choices is right where the first is wrong.
+    :param second: probability that its second choice is right where the first is wrong.
     """
     best = NO_DRAFTS
     for depth, tokens, seconds in _trees(rounds, acceptance, second):

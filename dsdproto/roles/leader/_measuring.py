@@ -27,7 +27,7 @@ def proposal(session: Session, seat: DrafterSeat, message: Propose, parents: Seq
 
 
 def verified(session: Session, tokens: Sequence[int]) -> None:
-    """Score each drafter's first choices against newly verified tokens. Call it before the trie moves its root."""
+    """Score each drafter's drafts against newly verified tokens. Call it before the trie moves its root."""
     for seat in session.drafters.values():
         children, unread = session.trie.children(None), len(tokens)
         for token in tokens:
@@ -35,9 +35,13 @@ def verified(session: Session, tokens: Sequence[int]) -> None:
             if not own:
                 break
             unread -= 1
-            first = min(own, key=lambda node: seat.known[node.id][0])
-            seat.costs.acceptance.observe(first.token == token)
-            if first.token != token:
-                seat.costs.second.observe(any(node.token == token for node in own))
+            # Drafts that were not verified count too, or a score that once looked poor would never be corrected.
+            for node in own:
+                _, score, first = seat.known[node.id]
+                seat.acceptance.observe(score, node.token == token, first)
+            right = [node.token == token for node in sorted(own, key=lambda node: seat.known[node.id][0])]
+            seat.costs.acceptance.observe(right[0])
+            if not right[0]:
+                seat.costs.second.observe(any(right[1:2]))
             children = children[token].children if token in children else {}
         seat.unread = seat.unread + unread if seat.rests or seat.takes_turns else 0

@@ -303,23 +303,18 @@ def _observe_round(session: Session, subtree: Subtree, path: list[int], verdict:
 
 
 def observe_trials(session: Session, subtree: Subtree, path: list[int]) -> None:
-    """Feed what a verdict showed to the estimators of those who drafted.
+    """Record how many accepted tokens each drafter contributed to a verdict.
 
     :param path: numbers of the accepted nodes, root side first.
     """
-    visited = {0, *path}
     hits = set(path)
     brought: Counter[int] = Counter()
     took_part: set[int] = set()
-    for number, (node_id, parent) in enumerate(zip(subtree.nodes, subtree.parents), start=1):
+    for number, node_id in enumerate(subtree.nodes, start=1):
         for seat in session.drafters.values():
-            known = seat.known.get(node_id)
-            if known is None:
-                continue
-            took_part.add(seat.entry.number)
-            brought[seat.entry.number] += number in hits
-            if parent in visited:
-                seat.acceptance.observe(known[1], number in hits, known[2])
+            if node_id in seat.known:
+                took_part.add(seat.entry.number)
+                brought[seat.entry.number] += number in hits
     for seat in session.drafters.values():
         tokens = brought[seat.entry.number]
         if seat.entry.number in took_part:
