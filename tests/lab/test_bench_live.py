@@ -1,0 +1,86 @@
+"""`dsdp bench speed --live` and `--cluster`: their arithmetic, the load meter, and real nodes with the test model."""
+
+import json
+import os
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from dsdplab.bench import _live, _machine_load
+from dsdplab.bench._live import Setup, decode_rate, summarize
+from dsdplab.bench._machine_load import LoadMeter, load_text
+from dsdplab.bench._up_cluster import DSDP, cores, open_up_cluster
+from reference_nodes.cli.main import main
+from reference_nodes.errors import UsageError
+
+MODEL = "tm-1@14,2,0.5"
+
+
+def answer(seconds, origins=bytes(9), tokens=range(9)):
+    return SimpleNamespace(tokens=list(tokens), origins=origins, first=1.0, last=1.0 + seconds, rate=9 / (1 + seconds))
+
+
+def row(answers, alone):
+    return summarize(Setup("drafts", None, None, answers=answers), Setup("alone", None, None, answers=alone))
+
+
+@pytest.fixture
+def no_drafter_list(monkeypatch):
+    monkeypatch.setattr(_live, "drafter_list", lambda answers: [])
+
+
+def test_drafts_in_the_first_block_do_not_count_as_decoding():
+    assert decode_rate(answer(2.0)) == 4.0
+    assert decode_rate(answer(2.0, origins=b"\1\1\0" + bytes(6))) == 3.0
+
+
+def test_the_speedup_is_the_geometric_mean_over_questions(no_drafter_list):
+    found = row([answer(0.25), answer(1.0)], [answer(1.0), answer(1.0)])
+    assert (found["speedup"], found["speedups"], found["identical"]) == (2.0, [4.0, 1.0], True)
+    assert not row([answer(1.0, tokens=range(1, 10))], [answer(1.0)])["identical"]
+
+
+def test_answers_of_one_block_are_refused(no_drafter_list):
+    with pytest.raises(UsageError, match="too short to time"):
+        row([answer(0.0)], [answer(1.0)])
+
+
+@pytest.mark.parametrize(("other_seconds", "share", "fit"), [(1.0, 0.025, True), (4.0, 0.1, False)])
+def test_a_busy_machine_makes_a_result_unfit_to_publish(monkeypatch, other_seconds, share, fit):
+    monkeypatch.setattr(_machine_load, "time", SimpleNamespace(monotonic=iter([100.0, 110.0]).__next__))
+    monkeypatch.setattr(_machine_load, "_other_seconds", iter([7.0, 7.0 + other_seconds]).__next__)
+    monkeypatch.setattr(_machine_load.psutil, "cpu_count", lambda: 4)
+    load = LoadMeter().read()
+    assert load == {"other_work": share, "fit_to_publish": fit}
+    assert load_text(load).startswith("unfit to publish") != fit
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(len(cores()) < 2, reason="two machines need two cores")
+def test_live_measures_every_layout(monkeypatch, tmp_path, capsys):
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path))
+    monkeypatch.setattr(_live, "SETTLE_S", 0.0)
+    assert main(["bench", "speed", "--live", "--model", MODEL, "--max-prompts", "2", "--json"]) == 0
+    report = json.loads(capsys.readouterr().out)
+    layouts = [each["setup"] for each in report["rows"]]
+    assert layouts == ["target alone", "one machine", "target alone", "one machine", "two machines"]
+    assert [bool(each["drafters"]) for each in report["rows"]] == [each != "target alone" for each in layouts]
+    assert report["identical"] and report["prompts"] == 2 and "other_work" in report["machine_load"]
+
+
+@pytest.mark.slow
+def test_cluster_prints_a_table_for_a_running_node(monkeypatch, tmp_path):
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path))
+
+    async def measure():
+        async with open_up_cluster(tmp_path, [cores()], ["--model", MODEL]) as (client, _):
+            (peer,) = client.config.peers
+            command = [*DSDP, "bench", "speed", "--cluster", "--max-prompts", "2", "--peer", peer, "--no-mdns"]
+            environment = os.environ | {"DSDP_HOME": str(tmp_path / "first")}
+            return await trio.run_process(command, env=environment, capture_stdout=True)
+
+    lines = trio.run(measure).stdout.decode().splitlines()
+    assert "2 questions" in lines[0] and "other work took" in lines[-1]
+    alone, drafted = (next(line for line in lines if name in line) for name in ("target alone", "with drafts"))
+    assert alone.split()[-2:] == ["yes", "-"] and "yes" in drafted and "tm-1" in drafted
