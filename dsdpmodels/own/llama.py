@@ -8,8 +8,6 @@ alone.
 
 from __future__ import annotations
 
-import math
-import time
 from collections.abc import Mapping
 from dataclasses import replace
 
@@ -29,11 +27,9 @@ from .packing import FOUR, Packing, Place, packing_of
 from .panels import GROUP, padded
 from .team import Team
 
-WORTH = 1.4
-"""How much faster several threads must be to be used unasked: a core brings more, a core's second thread less."""
 MOST_STRETCHES = 32  # of a head that are computed one by one: each takes some microseconds
-LOOKS = 6  # at each, of which the fastest counts
-TRIAL_ROWS = TRIAL_COLUMNS = 1024  # of the product that threads are tried with: time for each to find a processor
+WORTH, LOOKS, TRIAL_ROWS, TRIAL_COLUMNS = 1.4, 6, 1024, 1024
+"""Unused, and kept for programs that import them."""
 
 
 class Head:
@@ -92,7 +88,7 @@ class Llama:
     ) -> None:
         """`slots`: positions that the key/value pool holds; memory is used as slots are. `q4`: quantise the matrices to
         four bits (see `quantised`); else they stay as they are (see `packing`). `threads`: at work in a forward
-        (None: as many as pay here); the bits don't depend on them. `place`: where the matrices are packed already.
+        (None: one for each core); the bits don't depend on them. `place`: where the matrices are packed already.
         `part`: neighbouring layers that this one computes (None: all). Tensors of others are not read; the embedding
         and the last norm go with the first layer.
 
@@ -110,8 +106,6 @@ class Llama:
         self._team = Team(usual_threads() if threads is None else threads)
         self._buffers: tuple[np.ndarray, np.ndarray, np.ndarray] | None = None
         self.make_room(slots, max_context)
-        if threads is None and self._team.threads > 1:
-            self._team = self._measured(self._team)
 
     def _load(self, weights: Mapping[str, Matrix], place: Place | None) -> None:
         c = self.config
@@ -137,28 +131,6 @@ class Llama:
     def _library(self, layers: int) -> Library:
         shape, bits = replace(self._shape, layers=layers), tuple(packing.bits for packing in self.packings)
         return compile_forward(shape) if bits == (16,) else compile_forward(shape, bits=bits)
-
-    def _measured(self, team: Team) -> Team:
-        """`team`, if it is worth its cores. Some virtual machines show a core's two threads as two cores: they
-        share what computes, so the second is better left to a drafter.
-
-        Many rows tell, as of a prompt. A single row waits for memory, which one core may read almost as fast as two.
-        """
-        packing, depth = self.packings[0], self.config.hidden
-        weights = aligned((packing.size(TRIAL_COLUMNS, depth),), np.uint8)
-        weights.fill(0)
-        given, out = np.ones((TRIAL_ROWS, depth), np.float32), aligned((TRIAL_ROWS, TRIAL_COLUMNS), np.float32)
-        least = {team: math.inf, Team(1): math.inf}
-        for _ in range(LOOKS):
-            for self._team in least:
-                begin = time.perf_counter()
-                self.product(
-                    packing, given.ctypes.data, depth, TRIAL_ROWS, weights.ctypes.data, depth, TRIAL_COLUMNS // GROUP,
-                    out.ctypes.data, TRIAL_COLUMNS, 0, self.scratch.ctypes.data,
-                )  # fmt: skip
-                least[self._team] = min(least[self._team], time.perf_counter() - begin)
-        alone = self._team
-        return team if least[alone] > WORTH * least[team] else alone
 
     @property
     def threads(self) -> int:

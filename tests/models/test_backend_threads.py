@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import threading
-from collections.abc import Callable
 
 import numpy as np
 import pytest
@@ -40,37 +39,11 @@ def test_the_bits_are_the_same_for_any_number_of_threads(q4: bool, rows: int) ->
         assert np.array_equal(logits(shape, q4, threads, rows).view(np.uint32), alone.view(np.uint32)), threads
 
 
-@pytest.mark.parametrize(("speeds", "kept"), [((1.0, 0.6), 3), ((1.0, 0.8), 1)], ids=["cores", "threads of a core"])
-def test_threads_that_bring_little_are_not_used_unasked(
-    monkeypatch: pytest.MonkeyPatch, speeds: tuple[float, float], kept: int
-) -> None:
-    """On a clock that runs at one speed for the caller alone and at another for three threads."""
-    clock = [0.0]
-
-    class Timed(Team):
-        def run(self, function: Callable[..., None], *arguments: int) -> None:
-            clock[0] += speeds[self.threads > 1]
-            super().run(function, *arguments)
-
-    monkeypatch.setattr(llama, "Team", Timed)
+@pytest.mark.parametrize(("asked", "used"), [(None, 3), (2, 2)])
+def test_a_model_uses_all_cores_unless_a_number_is_given(monkeypatch, asked, used):
     monkeypatch.setattr(llama, "usual_threads", lambda: 3)
-    monkeypatch.setattr(llama.time, "perf_counter", lambda: clock[0])
-    parsed = parse_config(config_of(SMALL), "config")
-    assert Llama(parsed, random_weights(SMALL, 1), 64, 64, threads=None).threads == kept
-    assert Llama(parsed, random_weights(SMALL, 1), 64, 64, threads=2).threads == 2
-
-
-def test_threads_are_used_where_they_help_with_prompts_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a clock by which a product waits for memory as long as for eight rows, however many threads share them."""
-    clock = [0.0]
-
-    def product(model: Llama, packing: object, x: int, stride: int, rows: int, *more: int) -> None:
-        clock[0] += max(8.0, rows / model.threads)
-
-    monkeypatch.setattr(Llama, "product", product)
-    monkeypatch.setattr(llama, "usual_threads", lambda: 2)
-    monkeypatch.setattr(llama.time, "perf_counter", lambda: clock[0])
-    assert Llama(parse_config(config_of(SMALL), "config"), random_weights(SMALL, 1), 64, 64, threads=None).threads == 2
+    model = Llama(parse_config(config_of(SMALL), "config"), random_weights(SMALL, 1), 64, 64, threads=asked)
+    assert model.threads == used
 
 
 def counting() -> Library:
