@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from dsdproto.policy._estimates import DrafterCosts
 from dsdproto.policy._forward_time import Contender
 from dsdproto.policy._planner import BASELINE, HORIZON_TOKENS, TRIAL_ROUNDS, DraftPlanner, Mode, Option
+from dsdproto.policy._speedup import MAX_DEPTH
 
 GAIN = 0.1
 """Weight of a new round in a mean."""
@@ -114,25 +115,28 @@ class Pace:
         # A paused drafter finishes its step first, and one that resumes has text to read.
         if not seconds or self.still == 1 or (working and self.fresh):
             return
-        self._record(tokens, drafts, seconds, working)
+        self._record(tokens, seconds, working)
         self.left -= 1
         if drafters and self.left <= 0:
             decision = planner.decide([Option(Mode.REMOTE, self._costs)], HORIZON_TOKENS)
             self.resting, self.judged = decision.mode is Mode.NONE, planner.mode is Mode.NONE
             self.left, self.fresh = 1 if decision is BASELINE else TRIAL_ROUNDS, 0 if working else READY
 
-    def _record(self, tokens: int, drafts: int, seconds: float, working: bool) -> None:
+    def _record(self, tokens: int, seconds: float, working: bool) -> None:
         planner = self._planner
-        planner.forward.observe(1 + drafts, seconds, (Contender.REMOTE,) if working else ())
+        # The caller picks the number of drafts, so their whole cost counts as a slowdown, and rows as free.
+        for rows in (1, 1 + MAX_DEPTH) if working else (1,):
+            planner.forward.observe(rows, seconds, (Contender.REMOTE,) if working else ())
         planner.budget.earn(seconds / planner.forward.single_row)
         if working:
             if planner.mode is Mode.NONE and self.alone is not None:
-                # The caller picks the number of drafts, so a trial can lose more than the planner charged for it.
+                # A trial can lose more than the planner expected.
                 planner.budget.balance -= max(seconds / self.alone.value - tokens, 0.0)
             self.drafted = self.drafted or Mean()
             self.drafted.add(seconds, tokens)
             self._costs.step.observe(0.0)  # The time for drafting is part of the round.
-            for depth in range(1, min(tokens, drafts) + 1):
+            self._costs.second.observe(False)  # Its second choices are among the accepted tokens already.
+            for depth in range(1, tokens + 1):
                 self._costs.acceptance.observe(depth < tokens)
         else:
             self.alone = self.alone or Mean()
