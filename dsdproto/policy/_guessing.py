@@ -10,7 +10,9 @@ from dsdproto.policy._speedup import plan_sequential
 from dsdproto.policy.acceptance import AcceptanceEstimator
 from dsdproto.registry import MAX_GUESSES
 
-DECAY = 0.98
+DECAY = 0.99
+CAUTION_SIGMAS = 1.0
+"""Acceptance counts for this much less, or a lucky run would keep a head at work that does not pay."""
 
 
 @dataclass(slots=True)
@@ -44,9 +46,9 @@ class Guessing:
         """
         acceptance = [PRIOR_ACCEPTANCE]
         for rate in self._by_depth:
-            acceptance.append(rate.estimate(acceptance[-1]))
+            acceptance.append(rate.estimate(acceptance[-1], -CAUTION_SIGMAS))
         step = self.step.estimate(PRIOR_STEP * rounds[0])
         # Only the guesses that no drafter proposes can pay for the head's time.
         depth = plan_sequential(rounds, acceptance[1:], step / self._unique.estimate(1.0) + price).depth
-        # The target's own token scores a guess even if it is not verified, so a probe costs one step.
-        return depth or int(budget.spend(max(step / rounds[0], PRIOR_STEP)))
+        # A probe costs one step, and one row if its guess looks good enough to be verified.
+        return depth or int(budget.spend(max((step + rounds[1]) / rounds[0] - 1.0, PRIOR_STEP)))

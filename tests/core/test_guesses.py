@@ -73,9 +73,10 @@ def test_a_head_brings_what_its_costs_allow(costs: tuple[float, float], least: f
     assert {*next(iter(cluster.origins.values()))} == {0, 1}
 
 
-def test_a_useless_head_rests() -> None:
-    cluster = with_head(0.0, MIXTURE)
-    assert speedup(cluster) > 0.93 and not guesses_wanted(cluster, MIXTURE)
+@pytest.mark.parametrize(("right", "costs"), [(0.0, MIXTURE), (0.2, MIXTURE), (0.0, DENSE)])
+def test_a_useless_head_rests(right: float, costs: tuple[float, float]) -> None:
+    cluster = with_head(right, costs)
+    assert speedup(cluster) > 0.97 * speedup(with_head(right, costs), drafters=0) and not guesses_wanted(cluster, costs)
 
 
 @pytest.mark.parametrize("how", [{"leader": "earlier"}, {"drafters": 0}])
