@@ -5,7 +5,9 @@ from dataclasses import replace
 
 import pytest
 
+from dsdplab.simulator.plan import oracle
 from dsdproto.policy._lookup import Lookup
+from tests.core import phones
 from tests.core.drawn_machines import draw
 from tests.core.phones import LARGE, NATIVE, Home
 
@@ -32,3 +34,14 @@ def test_lookup_continues_the_longest_match():
     assert lookup.propose() == []
     lookup.extend([1, 2, 3])
     assert [token for token, _ in lookup.propose()][:2] == [4, 5]
+
+
+def test_lookup_speeds_up_a_repeating_text_where_no_draft_model_pays(monkeypatch):
+    def speedup():
+        return LARGE.step / Home(LARGE, replace(NATIVE, rates=(0.0,)), one_core=True).ask(120)
+
+    assert 0.97 < speedup() <= 1.0
+    token_at = oracle.token_at
+    for module in (oracle, phones):
+        monkeypatch.setattr(module, "token_at", lambda position: token_at(position % 40))
+    assert speedup() > 2.0

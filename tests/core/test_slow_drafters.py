@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from statistics import geometric_mean
 from typing import Any
 
 import pytest
@@ -99,6 +100,18 @@ def test_a_useless_drafter_rests_alone(guest: bool) -> None:
     control.ask(30, "good", drafters=1)
     control.ask(40, drafters=0)
     assert home.ask(40, "good", drafters=1) < 1.01 * control.ask(40, "good", drafters=1) < LARGE.step / 1.4
+
+
+@pytest.mark.slow
+def test_a_short_later_answer_with_a_phone_is_no_slower_than_in_0_4_0() -> None:
+    """One answer of 40 tokens gains between 1.45 and over 2 by luck. On these 24, version 0.4.0 averages 1.86."""
+    speedups = []
+    for number in range(24):
+        home = Home(LARGE, luck=1 + 7919 * number).join("phone", TAB)
+        home.ask(30, "phone", drafters=1)
+        home.ask(40, drafters=0)
+        speedups.append(LARGE.step / home.ask(40, "phone", drafters=1))
+    assert geometric_mean(speedups) > 1.86
 
 
 def test_unlocking_a_phone_begins_no_new_trial() -> None:
