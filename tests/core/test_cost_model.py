@@ -7,6 +7,7 @@ import pytest
 
 from dsdplab.simulator.plan import oracle
 from dsdproto.policy._lookup import Lookup
+from dsdproto.policy.windows import Sized
 from tests.core import phones
 from tests.core.drawn_machines import draw
 from tests.core.phones import LARGE, NATIVE, Home
@@ -17,6 +18,14 @@ def test_the_first_answer_on_random_machines(count):
     speedups = {setup: setup.speedup() for setup in map(draw, range(count))}
     assert {setup.seed: speedup for setup, speedup in speedups.items() if speedup < 0.97} == {}
     assert statistics.median(speedup / setup.best_fixed() for setup, speedup in speedups.items()) >= 0.95
+
+
+@pytest.mark.parametrize("seed", [5, 9])
+def test_the_replay_of_a_fixed_window_agrees_with_the_role_machines(seed):
+    setup = draw(seed)
+    setup = replace(setup, drafter=replace(setup.drafter, rates=setup.drafter.rates[:1]))
+    measured = setup.speedup(never_slower=False, window_policy=lambda: Sized(2))
+    assert setup.fixed(2, 1, ahead=False) == pytest.approx(measured, rel=0.02)
 
 
 def test_a_paused_drafter_is_scored_while_the_node_is_idle():
