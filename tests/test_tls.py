@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import errno
+import os
 import socket
 import ssl
+import struct
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -333,6 +335,29 @@ async def test_a_server_that_hangs_up(bob):
     async with serving(handler) as port:
         with pytest.raises(Hung):
             await tls.connect(HOST, port, bob)
+
+
+async def reset_after_first_bytes(transport):
+    """Close with RST while the other side waits for the next flight of the handshake."""
+    await transport.receive_some()
+    transport.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("HH" if os.name == "nt" else "ii", 1, 0))
+    await transport.aclose()
+
+
+@pytest.mark.trio
+async def test_a_reset_during_the_handshake_is_no_tls_failure(alice, bob):
+    async with serving(reset_after_first_bytes) as port:
+        with pytest.raises(Hung):
+            await tls.connect(HOST, port, bob)
+
+    acceptor, hello = Acceptor(tls.server_context(alice)), ssl.MemoryBIO()
+    with pytest.raises(ssl.SSLWantReadError):
+        tls.client_context(bob).wrap_bio(ssl.MemoryBIO(), hello).do_handshake()
+    async with serving(acceptor) as port:
+        transport = await trio.open_tcp_stream(HOST, port)
+        await transport.send_all(hello.read())
+        await reset_after_first_bytes(transport)
+        assert isinstance(await acceptor.results.receive(), Hung)
 
 
 @pytest.mark.trio
