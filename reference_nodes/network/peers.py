@@ -24,6 +24,7 @@ from dsdproto.registry import ALPN_STATE, Role
 from reference_nodes.addresses import EACH, address_text, split_way
 from reference_nodes.errors import NodeError
 from reference_nodes.network._link_limits import link_refusal, prune_names
+from reference_nodes.network._log_once import MAX_MESSAGES, LogOnce
 from reference_nodes.network._lookup import follow
 from reference_nodes.network.accepting import accept_all
 from reference_nodes.network.connect_errors import AWAY, explain
@@ -47,7 +48,8 @@ MAX_HANDSHAKES = 64
 TWINS = "a second link between the same two nodes"
 PATIENT = 3
 """Attempts in a row after which it is worth a word that nobody answers: nodes of a cluster start in any order."""
-MAX_TOLD = 256
+MAX_TOLD = MAX_MESSAGES
+"""Its name up to version 0.4.0."""
 GRACE = 0.5
 """Seconds that the node with the higher id leaves to the other one before it dials a discovered peer itself."""
 
@@ -143,7 +145,7 @@ class Peers:
         self.barred: Barred | None = None
         self.announced: dict[str, PeerAddress] = {}
         """what mDNS says there is, useful to this node or not, by service"""
-        self._told: set[tuple[str, str, bool]] = set()
+        self._log_once = LogOnce(log)
         self._dial = dial
         self._accept = accept
         self._make_link = make_link
@@ -443,10 +445,7 @@ class Peers:
 
     def _tell(self, whom: str, text: str, loud: bool = True) -> None:
         """Say it once, ``loud`` so that the default log has it: who tries again and again does not fill the log."""
-        if (whom, text, loud) in self._told or len(self._told) >= MAX_TOLD:
-            return
-        self._told.add((whom, text, loud))
-        log.log(logging.WARNING if loud else logging.INFO, "%s", text)
+        self._log_once(logging.WARNING if loud else logging.INFO, text, whom)
 
     # ------------------------------------------------------------ links
 
