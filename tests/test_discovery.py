@@ -212,6 +212,29 @@ async def test_a_flood_of_names_is_bounded():
         assert not events._known
 
 
+@pytest.mark.trio
+async def test_one_address_cannot_fill_the_table(monkeypatch, caplog, autojump_clock):
+    monkeypatch.setattr(discovery, "MAX_SERVICES", 4)
+    cluster, hosts, events = secrets.token_bytes(16), {}, []
+
+    class Cached(ServiceInfo):
+        def load_from_cache(self, zc):
+            txt = encode_txt(node(cluster))
+            self.__init__(SERVICE_TYPE, self.name, 4711, properties=txt, parsed_addresses=[hosts[self.name]])
+            return True
+
+    monkeypatch.setattr(discovery, "ServiceInfo", Cached)
+    browser = discovery.Browser(None, cluster, b"", False)
+    for label in ("a1", "b1", "b2", "b3", "b4", "b5", "c1", "c2", "d1", "e1"):
+        hosts[name := f"{label}.{SERVICE_TYPE}"] = f"127.0.0.{ord(label[0])}"
+        browser._note(name, discovery.ServiceStateChange.Added)
+        with trio.move_on_after(1):
+            async for event in browser:
+                events.append("+-"[isinstance(event, Lost)] + event.peer.service[:2])
+    assert " ".join(events) == "+a1 +b1 +b2 +b3 -b1 +c1 -b2 +d1"
+    assert len(caplog.messages) == 1
+
+
 @pytest.mark.parametrize("label", ["plain", "ünïcode " * 20, "dots.and.dots", "\x00\x07", ""])
 def test_service_names_are_valid_labels(label):
     name = service_name(label, bytes(8))

@@ -22,7 +22,7 @@ import asyncio
 import errno
 import logging
 import socket
-from collections import deque
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -39,13 +39,14 @@ except ModuleNotFoundError:  # a node whose peers are named needs none
 
 from dsdproto.registry import SERVICE_TYPE, VERSION
 from reference_nodes.errors import NodeError
+from reference_nodes.network._log_once import LogOnce
 from reference_nodes.network.interfaces import Interface
 from reference_nodes.network.txt import Description, TxtError, decode_txt, encode_txt
 
 log = logging.getLogger("dsdp.discovery")
 
 MAX_SERVICES = 1024
-"""Services that one browser keeps in mind; further ones are ignored until others leave."""
+"""Services that one browser keeps in mind. Beyond that, the address with the most gives up its oldest."""
 MAX_RESOLVING = 32
 MAX_ADDRESSES = 16
 RESOLVE_MS = 3000
@@ -240,6 +241,7 @@ class Browser:
         self._known: dict[str, PeerAddress] = {}
         self._ignored: dict[str, Ignored] = {}
         self._ready: deque[Event] = deque()
+        self._log_once = LogOnce(log)
 
     # ---- on zeroconf's threads
 
@@ -256,8 +258,8 @@ class Browser:
     # ---- on Trio's thread
 
     def _note(self, name: str, change: ServiceStateChange) -> None:
-        if name not in self._changed and len(self._changed) >= MAX_SERVICES:
-            log.warning("more than %d services changed at once; ignoring %s", MAX_SERVICES, name)
+        if name not in self._changed and name not in self._known and len(self._changed) >= MAX_SERVICES:
+            self._log_once(logging.WARNING, f"more than {MAX_SERVICES} services changed at once; ignoring the rest")
             return
         self._changed[name] = change
         try:
@@ -314,19 +316,31 @@ class Browser:
         peer = PeerAddress(name, description, addresses, info.port)
         if self._known.get(name) == peer:
             return None
-        if name not in self._known and len(self._known) >= MAX_SERVICES:
-            log.warning("more than %d nodes announce themselves; ignoring %s", MAX_SERVICES, name)
+        if name not in self._known and len(self._known) >= MAX_SERVICES and not self._make_room(peer):
             return None
         self._known[name] = peer
         self._ignored.pop(name, None)
         return Found(peer)
 
+    def _make_room(self, peer: PeerAddress) -> bool:
+        """Drop the oldest service of the address that has the most, if that has more than ``peer``'s would."""
+        self._log_once(logging.WARNING, f"more than {MAX_SERVICES} nodes announce themselves; ignoring some")
+        held = Counter(each.addresses[0] for each in self._known.values())
+        ((address, count),) = held.most_common(1)
+        if count <= held[peer.addresses[0]] + 1:
+            return False
+        oldest = next(each for each in self._known.values() if each.addresses[0] == address)
+        self._ready.append(Lost(self._known.pop(oldest.service)))
+        return True
+
     def _ignore(self, event: Ignored) -> Event | None:
         """Say it once, not at each refresh."""
-        if self._ignored.get(event.service) == event or len(self._ignored) >= MAX_SERVICES:
+        if self._ignored.get(event.service) == event:
             return None
         self._ignored[event.service] = event
-        log.info("ignored: %s", event.text)
+        if len(self._ignored) > MAX_SERVICES:
+            del self._ignored[next(iter(self._ignored))]
+        self._log_once(logging.INFO, f"ignored: {event.text}")
         return event if self._report_ignored else None
 
     def _resolve(self, info: ServiceInfo) -> None:
@@ -341,7 +355,7 @@ class Browser:
     def _resolved(self, name: str, done: Any) -> None:
         self._resolving.discard(name)
         if done.cancelled() or done.exception() is not None or not done.result():
-            log.info("ignored: %r does not say where it is", name)
+            self._log_once(logging.INFO, f"ignored: {name!r} does not say where it is")
         elif name not in self._changed:
             self._note(name, ServiceStateChange.Updated)
 
