@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 SHORTEST = 6
 """Characters of a node id that may stand for it."""
+PENDING_FILE = "revoked-pending"
+"""Next to the authority: one line for each change that no node has confirmed."""
 
 
 def add(parsers: Any) -> None:
@@ -33,7 +35,8 @@ def add(parsers: Any) -> None:
         run,
         COMMANDS["revoke"],
         "On the first machine: remove a lost or stolen machine from the cluster, and report which nodes confirmed it. "
-        "The others learn of it from the first member that they connect to. The exit code is 1 if nothing changed. "
+        "The others learn of it from the first member that they connect to. "
+        "The exit code is 1 if nothing changed, or if no node confirmed the change. "
         "Without NODE, list the machines that joined.",
         "dsdp revoke                  who joined, and when\n"
         "dsdp revoke aebagb           by its id, or the beginning of it\n"
@@ -77,6 +80,7 @@ def run(args: argparse.Namespace) -> int:
     if not args.undo:
         _spare_this_machine(args, nodes)
     delivery = run_trio(publish, args, cluster, lambda: revoke_nodes(cluster, nodes, time.time(), undo=args.undo))
+    delivery.unreached.pop(nodes[0], None)  # A machine that is being reinstated has stopped.
     name = next((member.name for member in joined if member.node == nodes[0]), "node")
     fields = {"revoked": [] if args.undo else [node_id_text(node) for node in nodes]}
     return _report(args, cluster, f"{name} ({short_node_id(nodes[0])})", delivery, fields)
@@ -105,13 +109,23 @@ def _revoke_fleet(args: argparse.Namespace, cluster: Cluster, fleets: Sequence[K
 
 
 def _report(args: argparse.Namespace, cluster: Cluster, who: str, delivery: Delivery, fields: dict[str, Any]) -> int:
+    from reference_nodes.paths import replace_file
     from reference_nodes.trust.revoked import read_revoked
 
+    # A change that reached nobody is remembered, so that repeating the command can succeed.
+    pending, change = cluster.directory / PENDING_FILE, json.dumps([who, args.undo]).encode()
+    earlier = pending.read_bytes().splitlines() if pending.exists() else []
     failure = ""
-    if not delivery.changed:
+    if not delivery.changed and change not in earlier:
         failure = f"nothing changed: {who} {'is not' if args.undo else 'was already'} revoked"
-    elif delivery.unconfirmed and not delivery.confirmed:
-        failure = "the change is saved on this machine, but none of the connected nodes confirmed it"
+    elif not delivery.confirmed and (delivery.unconfirmed or delivery.unreached):
+        replace_file(pending, b"\n".join(dict.fromkeys([*earlier, change])), 0o644)
+        failure = (
+            "the change is saved on this machine, but no node confirmed it, so the other machines do not enforce it "
+            "yet. Start `dsdp up` here, or repeat the command with --peer HOST:PORT of a running member."
+        )
+    else:
+        pending.unlink(missing_ok=True)
     if args.json:
         counts = {"number": read_revoked(cluster.directory).number, "told": len(delivery.confirmed)}
         error = {"error": {"code": "no-effect", "text": failure}} if failure else {}

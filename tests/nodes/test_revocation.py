@@ -100,7 +100,7 @@ async def test_a_revoked_node_stops_until_it_is_reinstated(town, caplog, monkeyp
 
 
 @in_trio
-async def test_every_identity_of_a_machine_refuses_what_one_has_learned(town, caplog) -> None:
+async def test_every_identity_of_a_machine_refuses_what_one_has_learned(town, command, caplog) -> None:
     lost, (node, client) = elsewhere(town, "lost"), join_machine(town.cluster, town.home / "two")
     node.trust_store.add(revoke(town.cluster, lost.node_id))
     async with trio.open_nursery() as nursery:
@@ -111,6 +111,8 @@ async def test_every_identity_of_a_machine_refuses_what_one_has_learned(town, ca
         with pytest.raises(NodeRevoked, match="the node at"):
             await ask_status(thief.address, client)
         assert (await probe("127.0.0.1", thief.port, client)).code == "peer-revoked"
+        code, status = await command(town.home / "two", "status", "--peer", thief.address)
+        assert (code, [each["error"]["code"] for each in status["nodes"]]) == (1, ["revoked"])
         assert not caplog.messages
         async with open_node(town.config(Role.VOTER, identity=node)) as voter:
             for _ in range(3):
@@ -173,13 +175,23 @@ async def test_another_member_takes_over_from_a_backup(town, command) -> None:
 
 @in_trio
 async def test_the_command_names_who_was_not_reached_and_fails_without_an_effect(town, command) -> None:
-    for name in ("lost", "asleep"):
-        join_machine(town.cluster, town.home / name)
-    code, report = await command(town.home, "revoke", "lost", "--no-mdns")
-    assert (code, report["confirmed"], [each["name"] for each in report["unreached"]]) == (0, [], ["asleep"])
-    for words in (["lost"], ["asleep", "--undo"]):
-        code, report = await command(town.home, "revoke", *words, "--no-mdns")
-        assert (code, report["error"]["code"], report["number"]) == (1, "no-effect", 1)
+    lost, asleep = (join_machine(town.cluster, town.home / name)[0] for name in ("lost", "asleep"))
+    for _ in range(2):
+        code, report = await command(town.home, "revoke", "lost", "--no-mdns")
+        assert (code, report["confirmed"], [each["name"] for each in report["unreached"]]) == (1, [], ["asleep"])
+        assert "no node confirmed" in report["error"]["text"] and town.cluster.trust_store.is_revoked(lost.certificate)
+    async with open_node(town.config(Role.LEADER, identity=asleep)) as awake:
+        for words, expected in ((["asleep", "--undo"], 1), (["lost"], 0), (["lost"], 1)):
+            code, report = await command(town.home, "revoke", *words, "--peer", awake.address)
+            assert (code, report["number"], report["told"]) == (expected, 1, 1)
+            assert ("nothing changed" in str(report.get("error"))) == bool(expected)
+    assert asleep.trust_store.is_revoked(lost.certificate)
+
+
+@in_trio
+async def test_the_command_needs_no_confirmation_where_no_other_machine_is_left(town, command) -> None:
+    join_machine(town.cluster, town.home / "lost")
+    assert (await command(town.home, "revoke", "lost", "--no-mdns"))[0] == 0
     unknown = "revoke", "--fleet", "0" * 16, "--no-mdns"
     assert [(await command(town.home, *unknown, *more))[0] for more in ([], ["--force"], [])] == [2, 0, 1]
 
