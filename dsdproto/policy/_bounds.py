@@ -1,8 +1,9 @@
-"""Two rules for resources that peers share: how much one peer may take, and what is kept of peers that left."""
+"""Rules for resources that peers share: how much one may take, who gives way, and what is kept of those that left."""
 
 from __future__ import annotations
 
-from collections.abc import Container, MutableMapping
+from collections import Counter
+from collections.abc import Container, Iterable, MutableMapping
 from typing import Any, TypeVar
 
 K = TypeVar("K")
@@ -19,6 +20,14 @@ def within_share(held: int, free: int, ratio: int = 1) -> bool:
     The threshold falls as the pool fills. Heavy users are therefore refused first, and nobody has to be evicted.
     """
     return held < ratio * free
+
+
+def largest_holder(holdings: Iterable[tuple[K, int]]) -> K:
+    """Return the peer whose amounts add up to the most, the first one in a tie. ``holdings`` must not be empty."""
+    totals: Counter[K] = Counter()
+    for peer, amount in holdings:
+        totals[peer] += amount
+    return totals.most_common(1)[0][0]
 
 
 def forget_departed(table: MutableMapping[K, Any], present: Container[K], keep: int = MAX_DEPARTED) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 
+from dsdproto.policy._bounds import GATEWAY_RATIO, within_share
 from dsdproto.policy.acceptance import AcceptanceEstimator
 
 MOST_TOKENS = 8192
@@ -37,8 +38,9 @@ class Remembered:
     shelves: dict[Owner, Shelf] = field(default_factory=dict)
 
     def keep(self, owner: Owner, answer: tuple[int, ...], acceptance: AcceptanceEstimator, now: float) -> None:
-        """The owner's oldest answers make room. Where there are too many owners, a new one's is not kept."""
-        if not answer or (owner not in self.shelves and len(self.shelves) >= MOST_OWNERS):
+        """The owner's oldest answers make room. A new owner's is not kept once its leader has its share of owners."""
+        held, free = sum([leader == owner[0] for leader, _ in self.shelves]), MOST_OWNERS - len(self.shelves)
+        if not answer or not (owner in self.shelves or within_share(held, free, GATEWAY_RATIO)):
             return
         answers = self.shelves.setdefault(owner, Shelf(acceptance=acceptance)).answers
         answers.append((now + KEPT, answer[:MOST_TOKENS]))

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort, insort_left
 from collections import deque
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar
 
@@ -96,6 +96,30 @@ class Admission(Generic[T]):
             return True
         insort(self.waiting, tenant, key=_since)
         return False
+
+    def displaced_by(self, tenant: T, owner: Callable[[T], bytes], exempt: Callable[[T], bool]) -> list[T]:
+        """Return the sessions that have to leave so that ``tenant`` fits, or none if it has no claim to their room.
+
+        They are the latest of the owners that hold at least twice as much as its own would. The factor keeps two busy
+        owners from displacing each other in turn. Every owner keeps one session.
+        """
+        leaving: list[T] = []
+        while not self._fits(tenant, without=leaving):
+            held: dict[bytes, list[T]] = {}
+            for each in self.inside.values():
+                if each not in leaving and not exempt(each):
+                    held.setdefault(owner(each), []).append(each)
+            claim = self._share([*held.pop(owner(tenant), []), tenant])
+            largest = max([each for each in held.values() if len(each) > 1], key=self._share, default=[])
+            if self._share(largest) < 2 * claim:
+                return []
+            leaving.append(largest[-1])
+        return leaving
+
+    def _share(self, tenants: list[T]) -> float:
+        """Return the fraction that they take of the sessions or of the positions, whichever is larger."""
+        positions = sum([tenant.size for tenant in tenants]) / self.positions if self.positions else 0.0
+        return max(len(tenants) / max(self.sessions, 1), positions)
 
     def leave(self, tenant: T) -> None:
         """It is over, or goes elsewhere. Unknown ones are fine."""

@@ -17,6 +17,7 @@ class DraftSession(Protocol):
     """A drafter's session, as the cache sees it."""
 
     key: Key
+    leader: bytes
     contract: Contract
     tokens: tuple[int, ...]
     cache_domain: bytes | None
@@ -49,8 +50,8 @@ class DraftCache:
     def keep(self, session: DraftSession, now: float) -> None:
         """Cache the prefix of a session that ends in order, if it has a domain. :meth:`end` must follow."""
         domain, computed = session.cache_domain, session.tokens[: session.cached]
-        prompt = len(session.contract.prompt)
-        if domain is not None and self.memory.cache.keep(session.key, domain, computed, now, prompt=prompt):
+        cache, prompt = self.memory.cache, len(session.contract.prompt)
+        if domain is not None and cache.keep(session.key, domain, computed, now, prompt=prompt, leader=session.leader):
             self._ended.append(session.key)
 
     def end(self, key: Key) -> None:

@@ -119,6 +119,8 @@ class _Session:
     """the leader's node id and ``cache_domain`` of ATTACH; None: it shares no prefix"""
     cached: int = 0
     """leading tokens that the model has computed, or is computing"""
+    leader: bytes = b""
+    """node id"""
 
     @property
     def size(self) -> int:
@@ -255,10 +257,6 @@ class Drafter(Speaker):
         contract, offer = attach.contract, self.config.offer
         check_vocabulary(contract, offer, "drafter")
         check_method(contract)
-        if len(self.sessions) >= self.config.max_sessions:
-            raise PeerError(
-                ErrorCode.OVERLOADED, "D-2", f"{len(self.sessions)} sessions, which is this drafter's limit"
-            )
         check_token_ids(attach.committed, contract, "ATTACH.committed", "D-1")
         chain = chain_of(contract, attach.committed)
         if chain.position >= offer.max_context:
@@ -284,9 +282,16 @@ class Drafter(Speaker):
             parameters=_told(contract),
             idle_since=None if attach.credit else now,
             acceptance=self.acceptance,
+            leader=self._leaders.get(key[0], b""),
         )
         if attach.domain is not None and key[0] in self._leaders:
             self._recall(session, (self._leaders[key[0]], attach.domain))
+        for other in self.admission.displaced_by(session, lambda each: each.leader, _is_own):
+            self._detach_overloaded(other)
+        if len(self.sessions) >= self.config.max_sessions:
+            raise PeerError(
+                ErrorCode.OVERLOADED, "D-2", f"{len(self.sessions)} sessions, which is this drafter's limit"
+            )
         if not self.admission.arrive(session):
             self.admission.leave(session)
             text = f"the cache holds {self.config.positions} positions, too few for one more of {chain.position}"
@@ -354,8 +359,11 @@ class Drafter(Speaker):
     def _make_room(self, now: float) -> None:
         """Prefixes have grown: who no longer fits is let go, as computing one after the other anew helps nobody."""
         for session in self.admission.settle(now)[1]:
-            self._drop(session.key)
-            self.out.append(Send(*session.key, Detach(reason=int(DetachReason.OVERLOADED))))
+            self._detach_overloaded(session)
+
+    def _detach_overloaded(self, session: _Session) -> None:
+        self._drop(session.key)
+        self.out.append(Send(*session.key, Detach(reason=int(DetachReason.OVERLOADED))))
 
     # ------------------------------------------------------------ remembering
 
@@ -537,6 +545,10 @@ class Drafter(Speaker):
             node.children[child.token] = below
             tree.add(below)
         node.spare = tuple(spare)
+
+
+def _is_own(session: _Session) -> bool:
+    return session.key[0] == LOCAL_FAR
 
 
 def _told(contract: Contract) -> Parameters | None:

@@ -137,6 +137,7 @@ def test_a_drafter_shares_only_within_one_leader_and_domain(tmp_path, detach):
     for who in ({}, {"link": 2}, {"domain": b"e" * 32}, {"domain": None}, {"domain": None}):
         assert driver.turn(prompt, detach=detach, **who) >= 100
     assert driver.turn(prompt) <= 3
+    assert len({left.leader for left in driver.drafter.cache.memory.cache.kept}) == 1 + detach
 
 
 @in_trio

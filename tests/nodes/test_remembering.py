@@ -121,9 +121,10 @@ def test_an_answer_is_forgotten_after_its_time_even_if_nobody_asks() -> None:
 
 def test_the_oldest_answers_make_room_and_no_owner_pushes_out_another() -> None:
     kept, scores = Remembered(), AcceptanceEstimator()
-    for number in range(MOST_OWNERS + 1):
-        kept.keep((b"", bytes([number])), (number,), scores, 0.0)
-    assert list(kept.shelves) == [(b"", bytes([number])) for number in range(MOST_OWNERS)]
+    owners = [(b"\1" * (number // 2), bytes([number])) for number in range(MOST_OWNERS + 1)]
+    for number, owner in enumerate(owners):
+        kept.keep(owner, (number,), scores, 0.0)
+    assert list(kept.shelves) == owners[:MOST_OWNERS]
     for token, size in ((1, MOST_TOKENS // 2), (2, MOST_TOKENS // 2), (3, 2)):
         kept.keep((b"", b"\0"), (token,) * size, scores, 0.0)
     assert [answer[0] for _, answer in kept.shelves[b"", b"\0"].answers] == [2, 3]

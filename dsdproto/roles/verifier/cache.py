@@ -10,6 +10,7 @@ from bisect import insort
 from dataclasses import dataclass, field, replace
 
 from dsdproto.effects import Key
+from dsdproto.policy._bounds import largest_holder
 
 KEPT_SECONDS = 600.0
 RETURN_SECONDS = 10.0
@@ -37,6 +38,8 @@ class Left:
     """length of that session's prompt; None: unknown"""
     superseded: bool = False
     """its chat has probably gone on in another branch, so it is evicted first"""
+    leader: bytes = b""
+    """node id of that session's leader"""
 
     def is_continued_by(self, length: int) -> bool:
         """Whether a text with ``length`` tokens in common makes the rest useless: it is short, or a replaced answer."""
@@ -58,15 +61,17 @@ class PrefixCache:
         seconds: float = KEPT_SECONDS,
         shares: bool = False,
         prompt: int | None = None,
+        leader: bytes = b"",
     ) -> bool:
         """Whether a prefix is worth keeping; then the model must not forget it yet.
 
         :param shares: others can read along in it: one that is short is kept if none begins alike.
         :param prompt: length of the session's prompt.
+        :param leader: node id of the leader whose share of the cache it takes.
         """
         if len(tokens) < LEAST and not (shares and len(tokens) >= FEW > self.nearest(domain, tokens)[0]):
             return False
-        insort(self.kept, Left(key, domain, tokens, now + seconds, prompt), key=lambda left: left.until)
+        insort(self.kept, Left(key, domain, tokens, now + seconds, prompt, leader=leader), key=lambda left: left.until)
         return True
 
     @property
@@ -109,9 +114,14 @@ class PrefixCache:
         if left.prompt is not None and length >= max(LEAST, left.prompt - TEMPLATE_TAIL):
             self.kept[self.kept.index(left)] = replace(left, superseded=True)
 
-    def evict(self) -> Key:
-        """Remove the oldest superseded prefix, or else the oldest one, and return its key."""
-        return self.kept.pop(next((at for at, left in enumerate(self.kept) if left.superseded), 0)).key
+    def evict(self, too_many: bool = False) -> Key:
+        """Remove the oldest superseded prefix, or else the oldest of the leader that holds most, and return its key.
+
+        :param too_many: the number of prefixes is at its limit, not the number of their positions.
+        """
+        leader = largest_holder([(left.leader, 1 if too_many else len(left.tokens)) for left in self.kept])
+        oldest = next(at for at, left in enumerate(self.kept) if left.leader == leader)
+        return self.kept.pop(next((at for at, left in enumerate(self.kept) if left.superseded), oldest)).key
 
     def drop(self, key: Key) -> bool:
         """Whether something was kept under this key. It is no more."""
@@ -124,7 +134,7 @@ class PrefixCache:
         while self.kept and self.next <= now:
             gone.append(self.kept.pop(0).key)
         while len(self.kept) > MOST or (self.kept and positions is not None and self.positions > positions):
-            gone.append(self.evict())
+            gone.append(self.evict(len(self.kept) > MOST))
         return gone
 
 

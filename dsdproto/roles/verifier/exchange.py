@@ -20,9 +20,10 @@ from dsdproto.effects import AfterSent, CloseLink, Key, LinkUp, Reach, Received,
 from dsdproto.errors import PeerError
 from dsdproto.policy.transfer import Transferring
 from dsdproto.prefix import PrefixChain
-from dsdproto.registry import DIGEST_BYTES, NODE_ID_BYTES, STATE_BLOCK
+from dsdproto.registry import DIGEST_BYTES, NODE_ID_BYTES, STATE_BLOCK, ErrorCode
 from dsdproto.roles.work import ExportItem
 from dsdproto.state.holder import IDLE, Holder
+from dsdproto.state.holder import MOST as MAX_TRANSFERS
 from dsdproto.state.names import Form, block_names
 from dsdproto.state.taker import Portion, Taker
 from dsdproto.wire.messages import Done, Error, Fetch, Grant, Held, Part
@@ -157,12 +158,19 @@ class Exchange(Speaker):
         for taking in [each for each in self._takings.values() if each.node == node and not each.portions]:
             self._next_source(taking, now)
 
+    def _check_share(self, link: int) -> None:
+        """Keep the last transfer for other verifiers (clause ST-5)."""
+        taker = self.links[link].peer.node_id
+        if sum([self.links[each].peer.node_id == taker for each, _ in self.holder.transfers]) >= MAX_TRANSFERS - 1:
+            raise PeerError(ErrorCode.OVERLOADED, "ST-5", "this verifier has its share of the transfers of state")
+
     def received(self, event: Received, prefixes: Iterable[Prefix], now: float) -> None:
         """Take a message; ``prefixes``: what the model has computed. Refuses by effect."""
         key, message = (event.link, event.channel), event.message
         try:
             match message:
                 case Fetch():
+                    self._check_share(event.link)
                     self.holder.fetch(key, message, now)
                     self._items[key] = self._find(message, prefixes)
                     self.out.append(SetTimer(LATE, now + IDLE))

@@ -90,6 +90,7 @@ class Verifier(VerifierState):
                 for key in [key for key in self.sessions if key[0] == event.link]:
                     leaving.link_lost(self, key, now)
                 self.queue.features.pop(event.link, None)
+                self.node_ids.pop(event.link, None)
                 self.announcer.leaders.discard(event.link)
                 self.pipeline.down(event.link)
             case Computed(job=(kind, key)) if kind == GRAMMAR:
@@ -113,6 +114,7 @@ class Verifier(VerifierState):
                 self.exchange.up(event, now)
             case LinkUp():
                 self.queue.features[event.link] = event.features
+                self.node_ids[event.link] = event.peer.node_id
                 self.pipeline.up(event)
                 self.announcer.meet(event, self._load(), now, self.out)
                 return self.taken()

@@ -113,7 +113,7 @@ class Memory:
             too_many = layout.max_sequences is not None and running + len(self.cache.kept) > layout.max_sequences
             if not too_many and (free is None or self.cache.positions <= free or self.used(layout) <= free):
                 break
-            self._evict(self.cache.evict())
+            self._evict(self.cache.evict(too_many))
 
     def _evict(self, key: Key) -> None:
         """A session that was about to fork the prefix takes it over instead."""
@@ -151,8 +151,8 @@ class Memory:
         """Put what is computed of a session in the cache, for others that know ``name``; returns whether it is worth
         that. `shares` as of :meth:`PrefixCache.keep`.
         """
-        computed = session.chain.tokens[: session.cached]
-        session.kept = self.cache.keep(session.key, name, computed, now, seconds, shares, len(session.contract.prompt))
+        computed, prompt = session.chain.tokens[: session.cached], len(session.contract.prompt)
+        session.kept = self.cache.keep(session.key, name, computed, now, seconds, shares, prompt, session.leader)
         return session.kept
 
     def doubt(self, key: Key, sessions: Mapping[Key, Session]) -> None:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dsdproto.effects import Computed, Key, Send
+from dsdproto.effects import LOCAL_FAR, Computed, Key, Send
 from dsdproto.errors import PeerError
+from dsdproto.policy._bounds import GATEWAY_RATIO, within_share
 from dsdproto.registry import ErrorCode, Method, Scope
 from dsdproto.roles.signing import check_notary
 from dsdproto.roles.verifier.checks import (
@@ -34,6 +35,9 @@ def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -
     if count >= verifier.config.max_sessions + verifier.config.max_waiting:
         text = f"{count} sessions, which is this verifier's limit"
         raise PeerError(ErrorCode.OVERLOADED, "V-9", text, retry=verifier.queue.turnover.come_back(now, count))
+    leader = verifier.node_ids.get(key[0], b"")
+    if audit is None and key[0] != LOCAL_FAR:
+        _check_share(verifier, leader, bool(assign.follow), now)
     if audit is not None and not verifier.config.checks:
         text = "this verifier's target does not promise equal bits, so it cannot judge what others say"
         raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "V-25", text)
@@ -43,6 +47,7 @@ def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -
     session = Session(key, assign.contract, chain, since, nodes, idle_since=now, domain=assign.domain)
     session.sources, session.parameters, session.logprobs = assign.sources, parameters, assign.logprobs
     session.notary = verifier.config.notary if assign.receipt else None
+    session.leader = leader
     work = opening(session)
     session.opening = bool(work)
     if audit is not None:
@@ -54,6 +59,21 @@ def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -
         welcome(verifier, session, now)
     verifier.sessions[key] = session
     verifier.out += work
+
+
+def _check_share(verifier: VerifierState, leader: bytes, follow: bool, now: float) -> None:
+    """Keep the last places for other leaders. Idle sessions that gave up their room still count."""
+    own = [key for key, session in verifier.sessions.items() if session.leader == leader]
+    served = sum([key not in verifier.followers.all for key in own])
+    # Followed sessions yield to served ones, but a VERIFY makes them served without another check.
+    held = len(own) if follow else served
+    free = verifier.config.max_sessions + verifier.config.max_waiting - verifier.served - (held - served)
+    if (places := verifier.queue.free_places) > 0:  # A full queue gives its own refusal.
+        free = min(free, places)
+    if not within_share(held, free, GATEWAY_RATIO):
+        text = f"this leader has {held} sessions, which is its share of this verifier's limit"
+        retry = verifier.queue.turnover.come_back(now, len(verifier.queue.admission.inside))
+        raise PeerError(ErrorCode.OVERLOADED, "V-9", text, retry=retry)
 
 
 def grammar_opened(verifier: VerifierState, key: Key, event: Computed, now: float) -> None:

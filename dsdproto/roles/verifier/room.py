@@ -66,6 +66,15 @@ class AdmissionQueue(Generic[S]):
     _told: float = 0.0
     """when anybody was told something last"""
 
+    @property
+    def free_places(self) -> int:
+        """How many more sessions would get room, or a place in the queue that is served within ``max_wait``."""
+        admission, inside, places = self.admission, len(self.admission.inside), self.max_waiting
+        if between := self.turnover.between(inside):
+            places = int(min(places, self.max_wait / between))
+        # While sessions wait, nobody gets in at once: the KV cache may be full before the sessions are used up.
+        return places - len(admission.waiting) + (0 if admission.waiting else admission.sessions - inside)
+
     def enter(self, guest: S, now: float, effects: list[Effect]) -> bool:
         """A session comes; whether it has room at once.
 

@@ -71,6 +71,8 @@ class Session:
     """positions that prefills have computed for it here; the rest of ``cached`` came from others (clause V-26)"""
     piped: int = 0
     """positions that stages have helped to compute, and that it has yet to take over"""
+    leader: bytes = b""
+    """node id"""
 
     def asked(self, now: float) -> None:
         """A VERIFY came."""

@@ -57,6 +57,8 @@ class VerifierState(Speaker):
     """when the model's last result came"""
     pieces: Pieces = field(default_factory=Pieces)
     pipeline: Pipeline = field(default_factory=Pipeline)
+    node_ids: dict[int, bytes] = field(default_factory=dict)
+    """by link"""
 
     def __post_init__(self) -> None:
         config = self.config

@@ -1,0 +1,152 @@
+"""What one leader can take of a verifier or a drafter."""
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from dsdproto.effects import LOCAL_FAR, LinkDown, LinkUp, Received, Refuse, Send
+from dsdproto.policy._remembered import MOST_OWNERS, Remembered
+from dsdproto.policy.admission import IDLE_AFTER
+from dsdproto.registry import DetachReason, ErrorCode, Feature, Role
+from dsdproto.roles.drafter import Drafter, DrafterConfig
+from dsdproto.roles.verifier import Verifier, VerifierConfig, cache
+from dsdproto.wire.messages import Assign, Attach, Detach, Fetch
+from tests.cluster import contract, hello, offer
+
+HOG, HOG_AGAIN, OTHER = 1, 2, 3
+"""Links. The first two are of one identity."""
+NAMES = {HOG: "hog", HOG_AGAIN: "hog", OTHER: "other", 4: "fourth", LOCAL_FAR: "own"}
+
+
+class Worker:
+    """A role machine whose model never finishes a job."""
+
+    def __init__(self, machine, **link):
+        self.machine, self.channel, self.detached, self.now = machine, 0, [], 0.0
+        for number, name in NAMES.items():
+            peer = hello(name, [Role.LEADER], [])
+            machine.handle(LinkUp(number, peer, frozenset({Feature.PROGRESS}), False, **link), 0.0)
+
+    def take(self, link, message, times):
+        """Send the message on so many new channels, and return how many were not refused."""
+        effects = []
+        for _ in range(times):
+            self.channel += 2
+            effects += self.machine.handle(Received(link, self.channel, message), self.now)
+        self.detached += [each for each in effects if isinstance(each, Send) and isinstance(each.message, Detach)]
+        refusals = [each.error.code for each in effects if isinstance(each, Refuse)]
+        assert set(refusals) <= {ErrorCode.OVERLOADED}
+        return times - len(refusals)
+
+    def held(self):
+        return Counter(NAMES[link] for link, _ in self.machine.sessions)
+
+
+def verifier(**limits):
+    return Worker(Verifier(VerifierConfig(offer(Role.VERIFIER, "target"), **limits)))
+
+
+def drafter(**limits):
+    return Worker(Drafter(DrafterConfig(offer(Role.DRAFTER, "draft"), **limits)))
+
+
+def attach(tokens=5):
+    terms = contract((1,) * tokens, max_tokens=1)
+    return Attach(session=bytes(16), contract=terms, committed=(), credit=0, window=1, width=1)
+
+
+ASSIGN = Assign(session=bytes(16), contract=contract(), committed=())
+
+
+@pytest.mark.parametrize(
+    ("limits", "session_seconds", "share", "total"),
+    [
+        ({"max_waiting": 256}, 0, 302, 320),
+        ({"max_waiting": 0}, 0, 61, 64),
+        ({"max_waiting": 256, "positions": 1100}, 0, 249, 264),
+        ({"max_waiting": 256, "positions": 1100}, 120, 46, 48),
+    ],
+    ids=["sessions", "no queue", "KV cache", "waiting time"],
+)
+def test_a_leader_leaves_places_at_a_verifier_whichever_limit_applies(limits, session_seconds, share, total):
+    worker, alone = verifier(**limits), verifier(**limits)
+    worker.machine.queue.turnover.took = alone.machine.queue.turnover.took = session_seconds
+    assert [worker.take(link, ASSIGN, total) for link in (HOG, HOG_AGAIN)] == [share, 0]
+    assert worker.take(OTHER, ASSIGN, 1) == 1
+    assert alone.take(LOCAL_FAR, ASSIGN, total + 1) == total
+    for link in NAMES:
+        worker.machine.handle(LinkDown(link, "gone"), 0.0)
+    assert not worker.machine.node_ids
+
+
+def test_idle_sessions_that_gave_up_their_room_count_against_their_leader():
+    worker = verifier(max_sessions=8, max_waiting=26)
+    for _ in range(8):
+        worker.take(HOG, ASSIGN, 8)
+        worker.now += IDLE_AFTER
+        worker.machine.queue.settle(worker.now, [])
+    assert worker.machine.queue.displaced and worker.held() == {"hog": 32}
+    assert worker.take(OTHER, ASSIGN, 1) == 1
+
+
+def test_followed_sessions_have_a_share_but_yield_to_served_ones():
+    worker = verifier(max_waiting=0)
+    assert worker.take(HOG, replace(ASSIGN, follow=1), 64) == 61
+    assert worker.take(HOG, ASSIGN, 1) == 1
+
+
+def test_a_verifier_leaves_a_state_transfer_for_others():
+    worker = Worker(verifier().machine, state=True)
+    fetch = Fetch(names=bytes(32), until=0)
+    assert [worker.take(link, fetch, 9) for link in (HOG, HOG_AGAIN, OTHER)] == [7, 0, 1]
+
+
+@pytest.mark.parametrize("limits", [{"max_sessions": 12}, {"positions": 12 * 101}], ids=["sessions", "KV cache"])
+def test_a_full_drafter_takes_sessions_from_the_leader_that_has_most(limits):
+    worker = drafter(**limits)
+    assert [worker.take(link, attach(100), 6) for link in (HOG, HOG_AGAIN, HOG)] == [6, 6, 0]
+    assert worker.take(OTHER, attach(100), 12) == 4 and worker.held() == {"hog": 8, "other": 4}
+    latest = [Send(HOG_AGAIN, channel, Detach(reason=int(DetachReason.OVERLOADED))) for channel in (24, 22, 20, 18)]
+    assert worker.detached == latest
+    assert worker.take(HOG, attach(100), 1) == 0
+
+
+def test_a_drafter_displaces_neither_its_own_sessions_nor_many_small_ones_for_a_large_one():
+    for link, tokens in ((LOCAL_FAR, 100), (HOG, 1000)):
+        worker = drafter(positions=12 * 101)
+        worker.take(link, attach(100), 12)
+        assert worker.take(OTHER, attach(tokens), 1) == 0 and not worker.detached
+
+
+@settings(max_examples=40, deadline=None)
+@given(st.lists(st.tuples(st.sampled_from(list(NAMES)), st.sampled_from([5, 50, 300])), max_size=40))
+def test_a_drafter_displaces_only_for_a_session_that_then_fits(arrivals):
+    worker = drafter(max_sessions=6, positions=700)
+    for link, tokens in arrivals:
+        before = worker.held()
+        taken, sessions = worker.take(link, attach(tokens), 1), worker.machine.sessions.values()
+        assert taken or worker.held() == before
+        assert before.keys() <= worker.held().keys() and worker.held()[NAMES[link]] == before[NAMES[link]] + taken
+        assert len(sessions) <= 6 and sum(each.size for each in sessions) <= 700
+
+
+def test_a_leader_leaves_room_for_the_remembered_answers_of_others():
+    kept = Remembered()
+    for leader in (b"hog", b"other"):
+        for number in range(MOST_OWNERS):
+            kept.keep((leader, bytes([number])), (1,), None, 0.0)
+    assert Counter(leader for leader, _ in kept.shelves) == {b"hog": 61, b"other": 3}
+
+
+@pytest.mark.parametrize(("length", "positions"), [(64, None), (3000, 20_000)], ids=["prefixes", "positions"])
+def test_a_leader_evicts_its_own_cached_prefixes(length, positions):
+    kept = cache.PrefixCache()
+    for channel in range(8):
+        kept.keep((OTHER, channel), b"d", (1,) * 1000, 0.0, leader=b"other")
+    for channel in range(2 * cache.MOST):
+        kept.keep((HOG, channel), b"e", (2,) * length, 1.0, leader=b"hog")
+        assert all(link == HOG for link, _ in kept.shrink(positions, 1.0))
+    assert len(kept.kept) == (cache.MOST if positions is None else 8 + 4)
