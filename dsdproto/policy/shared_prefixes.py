@@ -8,7 +8,9 @@ to domain (SPEC.md, clause V-20).
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from itertools import islice
 
+from dsdproto.policy._bounds import largest_holder
 from dsdproto.registry import STATE_BLOCK
 from dsdproto.state.names import names_from
 
@@ -26,14 +28,34 @@ class SharedPrefixes:
 
     _seen: dict[bytes, dict[bytes, float]] = field(default_factory=dict)
     """digest of a text up to the end of a block -> node id -> when it had that last"""
+    _clients: dict[bytes, bytes] = field(default_factory=dict)
+    """digest -> node id of the client that used it last"""
+    _shares: dict[bytes, dict[bytes, None]] = field(default_factory=dict)
+    """the same by client, each in the order of ``_seen``"""
 
-    def note(self, node: bytes, domain: bytes, tokens: tuple[int, ...], now: float) -> None:
-        """``node`` has read ``tokens``, or is about to."""
+    def note(self, node: bytes, domain: bytes, tokens: tuple[int, ...], now: float, client: bytes = b"") -> None:
+        """``node`` has read ``tokens`` for ``client``, or is about to.
+
+        A full index drops what has expired, and then the oldest blocks of the client that has most.
+        """
         for name in reversed([*names_from(domain, tokens[:LONGEST])]):  # of a text the end is forgotten first
-            nodes = self._seen.pop(name, {})
+            nodes = self._remove(name)
             self._seen[name] = {other: at for other, at in nodes.items() if now < at + KEPT} | {node: now}
+            self._clients[name] = client
+            self._shares.setdefault(client, {})[name] = None
+        while len(self._seen) > MOST and now >= max(self._seen[oldest := next(iter(self._seen))].values()) + KEPT:
+            self._remove(oldest)
         while len(self._seen) > MOST:
-            del self._seen[next(iter(self._seen))]
+            largest = largest_holder([(each, len(names)) for each, names in self._shares.items()])
+            for name in [*islice(self._shares[largest], len(self._seen) - MOST)]:
+                self._remove(name)
+
+    def _remove(self, name: bytes) -> dict[bytes, float]:
+        if (client := self._clients.pop(name, None)) is not None:
+            del self._shares[client][name]
+            if not self._shares[client]:
+                del self._shares[client]
+        return self._seen.pop(name, {})
 
     def held(self, domain: bytes, tokens: tuple[int, ...], now: float) -> dict[bytes, int]:
         """How many leading positions of a text each node has, by node id; whole blocks alone count."""

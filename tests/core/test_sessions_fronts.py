@@ -160,6 +160,15 @@ def test_what_nobody_uses_is_forgotten_and_the_rest_is_bounded(monkeypatch: pyte
     assert known.held(b"d", SYSTEM, 302.0) == {b"n": 320, b"m": 320}, "the end of a text is forgotten first"
 
 
+def test_prefixes_count_against_their_client_and_their_leader() -> None:
+    here = StateTown("one", **ROOM)
+    here.finish(here.open(contract(question(1), max_tokens=4), leader="leader"))
+    here.finish(until=lambda: not here.verifier("one").sessions)
+    (client,) = here.leader.shared_prefixes._shares
+    assert client in {each.node_id for each in here.leader.links.values() if each.does(Role.CLIENT)}
+    assert [left.leader for left in here.verifier("one").memory.cache.kept] == [b"leader".ljust(32, b"\0")]
+
+
 def test_a_session_that_runs_for_long_is_not_forgotten() -> None:
     here = StateTown("one", "two", **ROOM)
     first = here.open(contract(question(1), max_tokens=4000), leader="leader")

@@ -41,5 +41,7 @@ def read(leader: LeaderState, session: Session, now: float) -> None:
     seat = session.verifier
     neighbour = None if seat is None else leader.links.get(seat.key[0])
     if session.domain is not None and neighbour is not None:
-        leader.shared_prefixes.note(neighbour.node_id, session.domain, session.chain.tokens, now)
+        client = None if session.client is None else leader.links.get(session.client[0])
+        asker = b"" if client is None else client.node_id
+        leader.shared_prefixes.note(neighbour.node_id, session.domain, session.chain.tokens, now, asker)
         session.noted = now
