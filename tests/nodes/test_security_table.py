@@ -46,7 +46,8 @@ ASKED = contract(12, 0.8)
 TESTS = Path(__file__).parents[1]
 CELLS = {
     "somebody on the network": (
-        "test_the_network_cannot_read_change_replay_or_pose",
+        "test_the_network_cannot_read_change_replay_or_pose test_tls.py::test_a_client_without_a_certificate "
+        "test_tls.py::test_a_client_of_another_cluster_is_told_so test_tls.py::test_a_server_of_another_cluster",
         "test_the_network_sees_sizes_and_can_cut_links test_discovery.py::test_two_nodes_find_and_lose_each_other",
     ),
     "a drafter": (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 from contextlib import nullcontext
 from dataclasses import replace
@@ -9,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from dsdpmodels import disk
 from dsdpmodels.base import ModelError
 from dsdproto.registry import Role
 from reference_nodes.cli._up_before import names_another_model
@@ -48,6 +50,19 @@ async def test_the_first_machine_keeps_its_model_until_another_is_named(tmp_path
     keep_option(node_dir(tmp_path, "default"), "model", OTHER)  # as a person edits the file
     edited, _ = await start(tmp_path)
     assert edited.part and edited.wish and edited.wish > first.wish and edited.part.model == edited.wish.model == OTHER
+
+
+@in_trio
+async def test_a_full_disk_allows_a_restart_but_no_new_roles(tmp_path, monkeypatch, capsys) -> None:
+    def disk_full(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    first, _ = await start(tmp_path, "--model", TARGET)
+    monkeypatch.setattr(disk, "write_new", disk_full)
+    assert (await start(tmp_path))[0] == first
+    assert f"warning: cannot write {node_dir(tmp_path, 'default') / FILE}: No space left" in capsys.readouterr().err
+    with pytest.raises(OSError, match=FILE):
+        await start(tmp_path, "--roles", "leader,verifier")
 
 
 @in_trio
