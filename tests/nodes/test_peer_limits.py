@@ -16,18 +16,25 @@ import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from dsdpmodels.files.models_store import locate
+from dsdpmodels.loading import load_draft
+from dsdproto.effects import Compute, Computed, Send, SetTimer, TimerFired
 from dsdproto.policy._bounds import MAX_DEPARTED, forget_departed
+from dsdproto.policy._planner import MAX_DRAFTERS
 from dsdproto.registry import Role
+from dsdproto.roles.drafter import Drafter, DrafterConfig
 from dsdproto.roles.leader.config import LeaderConfig
 from dsdproto.roles.leader.totals import Share
 from dsdproto.wire.messages import ModelOffer
 from reference_nodes.cli.asking import ask_status, open_asker
 from reference_nodes.client import open_session
+from reference_nodes.draft_models import _store
 from reference_nodes.errors import NodeError
 from reference_nodes.http.metrics import MAX_MODEL_LABELS, Metrics
 from reference_nodes.network import _link_limits
 from reference_nodes.network._status_size import fit
 from reference_nodes.node import open_node
+from reference_nodes.runtime.executors import DraftExecutor
 from reference_nodes.sessions import SessionFailed
 from reference_nodes.text.catalogue import Catalogue
 from reference_nodes.trust import create_identity
@@ -165,14 +172,30 @@ def test_one_peers_long_texts_push_nobody_else_out_of_the_status():
     assert json.loads(fit(document, 5000)) == {"leader": {"sessions": [1]}, "links": [{}], "links_left_out": 1}
 
 
+async def draft_over(peer, machine):
+    """Run a drafter's role machine on a bare link: a whole node for each of 5,000 would take minutes."""
+    executor, events = DraftExecutor(load_draft(locate(drafter(1)))), []
+    while True:
+        event = events.pop() if events else await peer.event()
+        for effect in machine.handle(event, trio.current_time()):
+            match effect:
+                case Compute(job, work):
+                    events.append(Computed(job, executor.run(work)))
+                case SetTimer(key, at):
+                    await trio.sleep_until(at)
+                    events.insert(0, TimerFired(key))
+                case Send(_, channel, message) if channel in peer.connection.channels.open:
+                    await peer.send(channel, message)
+
+
 @pytest.mark.slow
 @pytest.mark.trio
 async def test_a_leader_is_no_larger_after_5000_drafters_than_after_500(town, monkeypatch):
     size, digest = vocabulary()
     offer = ModelOffer(role=Role.DRAFTER, name="draft", vocabulary_size=size, vocabulary_digest=digest, max_context=99)
-    create_identity(town.cluster, town.home)
+    identity, target = create_identity(town.cluster, town.home), f"{TARGET}@5,0.1,0"  # slow enough to be planned for
     monkeypatch.setenv("DSDP_HOME", str(town.home))
-    command = f"serve --roles leader,verifier --model {TARGET} --interface 127.0.0.1 --no-mdns --port 0 --http 0 --json"
+    command = f"serve --roles leader,verifier --model {target} --interface 127.0.0.1 --no-mdns --port 0 --http 0 --json"
     program = [sys.executable, "-c", "from reference_nodes.cli.main import main; main()", *command.split()]
     async with AsyncExitStack() as outer:
         leader = outer.enter_context(subprocess.Popen(program, stdout=subprocess.PIPE))
@@ -181,17 +204,26 @@ async def test_a_leader_is_no_larger_after_5000_drafters_than_after_500(town, mo
         threading.Thread(target=leader.stdout.read, daemon=True).start()
         address, api, sizes = f"127.0.0.1:{ready['port']}", ready["api"].removesuffix("/v1"), []
         http = await outer.enter_async_context(httpx.AsyncClient(base_url=api, trust_env=False, timeout=60))
-        port = SimpleNamespace(port=ready["port"])
+        port, drafted = SimpleNamespace(port=ready["port"]), 0
         for count in range(5, 5001, 5):
             async with AsyncExitStack() as stack:
-                for _ in range(5):
-                    # Bare links: starting a whole node for each drafter would take minutes.
-                    peer = await Stranger.connect(limited(town, Role.DRAFTER), port, Role.DRAFTER, (offer,))
-                    stack.push_async_callback(trio.aclose_forcefully, peer.stream)
-                (await http.post("/v1/completions", json={"prompt": [1, 2], "max_tokens": 2})).raise_for_status()
+                machines = [Drafter(DrafterConfig(replace(offer, name=f"draft-{count - n:04}"))) for n in range(5)]
+                async with trio.open_nursery() as nursery:
+                    for machine in machines:
+                        models = (machine.config.offer,)
+                        peer = await Stranger.connect(limited(town, Role.DRAFTER), port, Role.DRAFTER, models)
+                        stack.push_async_callback(trio.aclose_forcefully, peer.stream)
+                        nursery.start_soon(draft_over, peer, machine)
+                    question = {"prompt": [1, count % 500], "max_tokens": 12}
+                    (await http.post("/v1/completions", json=question)).raise_for_status()
+                    nursery.cancel_scope.cancel()
+                drafted += sum(machine.counters.proposed > 0 for machine in machines)
             if count in (500, 5000):
                 status, metrics = await ask_status(address, town.identity()), await http.get("/metrics")
-                assert len(status["leader"]["totals"]["drafters"]) >= MAX_DEPARTED
+                shares = status["leader"]["totals"]["drafters"]
+                assert len(shares) >= MAX_DEPARTED and any(share["accepted"] for share in shares)
                 sizes.append((len(json.dumps(status)), len(metrics.text), psutil.Process(leader.pid).memory_info().rss))
-    print("bytes of status, metrics and memory:", sizes)
+    print(f"{drafted} drafted; bytes of status, metrics and memory: {sizes}")
+    assert drafted > 2500
+    assert [len(each.drafters) for each in _store.load(identity.directory / _store.FILE).values()] == [MAX_DRAFTERS]
     assert sizes[1] == pytest.approx(sizes[0], rel=0.1)
