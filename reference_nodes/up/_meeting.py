@@ -11,6 +11,7 @@ import logging
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -94,9 +95,11 @@ class _Meeting:
         own = tuple(address_text(host, node.port) for host in hosts if node.port is not None)
         nodes = {name: addresses for name, addresses in self._known.nodes.items() if not self._barred(name)}
         self._known = known = replace(self._known, own=own, nodes=nodes)
-        told = [item for link, said in self.hearsay.items() if link.up for item in said.items()]
         linked = {node_id_text(each) for each in (node.node_id, *(link.peer_id for link in node.links_to()))}
-        strangers = joined(addresses for name, addresses in told if name not in linked)[: MOST_NODES * MOST_ADDRESSES]
+        reports = [said for link, said in self.hearsay.items() if link.up]
+        told = [joined(addresses for name, addresses in said.items() if name not in linked) for said in reports]
+        # Peers take turns, so that one peer's list cannot crowd out the others'.
+        strangers = joined(filter(None, turn) for turn in zip_longest(*told))[: MOST_NODES * MOST_ADDRESSES]
         wanted = joined([*known.nodes.values(), strangers])
         node.peers.dial_known(filter(None, (peer_address(each) for each in wanted if each not in own)))
         if known != self._written:

@@ -14,6 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -34,7 +35,7 @@ from reference_nodes.network._known import Known, keep_known, known_here, recall
 from reference_nodes.node import Node, NodeConfig, open_node
 from reference_nodes.trust import create_identity, init_cluster
 from reference_nodes.up import desk
-from reference_nodes.up._meeting import MOST_ADDRESSES, MOST_NODES, hearsay, keep_in_touch, listens
+from reference_nodes.up._meeting import MOST_ADDRESSES, MOST_NODES, _Meeting, hearsay, keep_in_touch, listens
 from reference_nodes.up.admission import Place
 from reference_nodes.up.memory import keep, recall
 from tests.live import Town, in_trio
@@ -209,3 +210,13 @@ def test_an_address_that_has_gone_gives_no_traceback(caplog: pytest.LogCaptureFi
     for fault in (OSError(errno.ENETUNREACH, "gone"), OSError(errno.EPERM, "a firewall"), KeyError("a bug")):
         logging.getLogger("zeroconf").warning("Error with socket: %s", fault, exc_info=fault)
     assert [bool(record.exc_info) for record in caplog.records] == [False, True]
+
+
+def test_one_peer_cannot_crowd_out_the_addresses_that_others_report(tmp_path) -> None:
+    node = Mock(node_id=bytes(32), presence=None, links_to=list)
+    meeting = _Meeting(node, tmp_path, Known())
+    meeting.hearsay[Mock()] = {str(n): (f"127.0.0.1:{n + 1}", f"127.0.0.2:{n + 1}") for n in range(MOST_NODES)}
+    meeting.hearsay[Mock()] = {"other": ("127.0.0.3:1",)}
+    meeting.update()
+    dialed = list(node.peers.dial_known.call_args.args[0])
+    assert ("127.0.0.3", 1) in dialed and len(dialed) == MOST_NODES * MOST_ADDRESSES
