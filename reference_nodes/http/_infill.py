@@ -108,4 +108,5 @@ def _last(answer: Answer, text: str, limited: bool) -> dict[str, Any]:
         "tokens_predicted": usage["completion_tokens"],
         "tokens_cached": usage["prompt_tokens_details"]["cached_tokens"],
         "timings": answer.timings(),
+        "generation_settings": {"n_ctx": answer.target.max_context},  # llama.vscode's status bar fails without it.
     }

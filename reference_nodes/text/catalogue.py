@@ -33,6 +33,8 @@ DEFAULT_SECONDS = 2.0
 """For which a client believes what it has heard of the cluster's model."""
 AWAY_SECONDS = 5
 """After which a target that restarts may be back."""
+PLACEHOLDER_NAMES = ("", "google/gemini-2.5-flash")
+"""What llama.vim and llama.vscode send as the model when their user has named none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,7 +148,7 @@ class Catalogue:
 
         :param load: where a machine of ``dsdp up`` has it on its disk, wait until that has loaded it.
         """
-        name = name or None  # llama.vim sends an empty name.
+        name = None if name in PLACEHOLDER_NAMES else name
         wanted = name or await self._cluster_model()
         if wanted is not None and meant(wanted, self.offers()) is None and load:
             await have_loaded(self._node, wanted, self.offers)

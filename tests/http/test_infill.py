@@ -67,8 +67,10 @@ def test_the_default_fields_of_llama_vim_and_llama_vscode(coder: Actor) -> None:
     vim = infill(coder, model="", id_slot=0, response_fields=["content", "timings/predicted_n"]).json()
     assert (vim["content"], vim["timings/predicted_n"]) == ("a + b", vim["tokens_predicted"])
     for count, ignored in ((1, None), (3, "n_cmpl")):
-        answer = infill(coder, n_cmpl=count)
+        answer = infill(coder, n_cmpl=count, model="google/gemini-2.5-flash")
         assert (answer.json()["content"], answer.headers.get("dsdp-ignored")) == ("a + b", ignored)
+        assert answer.json()["generation_settings"] == {"n_ctx": 4096}
+    assert infill(coder, model="other").status_code == 404
     assert infill(coder, n_cmpl=0).json()["error"]["param"] == "n_cmpl"
 
 
