@@ -87,7 +87,7 @@ class ChatTemplate:
         def render(messages: Sequence[Message], tools: Sequence[Tool]) -> str:
             given = {
                 "messages": [_with_reasoning(message) for message in messages],
-                "tools": tools or None,
+                "tools": tools or variables.get("tools"),
                 "documents": None,
                 "add_generation_prompt": True,
             }

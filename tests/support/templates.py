@@ -50,6 +50,8 @@ RESTRICTED = {
     "object arguments": TOOLS + each(TEXT + CALLS.replace("| tojson", "| dictsort")),
     "content parts": each("<{{ m.role }}>{% for part in m.content %}{{ part.text }}{% endfor %}"),
     "needs reasoning": TOOLS + each(refuse("m.role == 'assistant' and m.thinking is undefined") + TEXT + CALLS),
+    "needs tools": "{% for t in tools %}{{ t | tojson }}{% endfor %}" + each(TEXT + CALLS),
+    "needs functions and a date": "{{ '' + functions + datetime[:0] }}" + each(TEXT + CALLS),
     "walks schemas": (
         "{% macro show(s) %}(type {{ s.type }} {{ s.enum | join('|') if s.type == 'string' }}"
         "{{ ' = ' + s.default if s.enum and s.default }}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any
 
 from . import adapt
@@ -78,9 +79,13 @@ class Capabilities:
     """it renders every keyword of a tool's schema"""
     efforts: tuple[str, ...]
     """those of `EFFORTS` that it accepts"""
+    needs_defaults: bool
+    """it fails without `default_variables`"""
 
     def adapt_variables(self, variables: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Replace a reasoning effort that the template refuses with the nearest one; of two, with the higher."""
+        """Add missing variables, and replace a refused reasoning effort with the nearest one; of two, the higher."""
+        if self.needs_defaults:
+            variables = {**default_variables(), **variables}
         effort = variables.get("reasoning_effort")
         if effort not in EFFORTS or not self.efforts:
             return variables
@@ -88,26 +93,35 @@ class Capabilities:
         return {**variables, "reasoning_effort": nearest}
 
 
+def default_variables() -> dict[str, Any]:
+    """Return what some tool-use templates read without testing for it. Other templates test whether it is defined."""
+    return {"tools": [], "functions": "[]", "datetime": datetime.now().strftime("%b %d %Y")}
+
+
 def probe(renderer: Callable[[Mapping[str, Any]], Render], with_tools: bool) -> Capabilities:
     """Probe a template. `renderer` binds its variables. Many templates take other branches `with_tools`."""
+    defaults: dict[str, Any] = {}
 
-    def passes(sample: Sequence[Message], adapters: Collection[Adapter], tools: Sequence[Tool], **more: str) -> bool:
+    def passes(sample: Sequence[Message], adapters: Collection[Adapter], tools: Sequence[Tool], /, **more: Any) -> bool:
         try:
-            check(renderer(more), adapt.adapt(normalize(sample), adapters), tools)
+            check(renderer(defaults | more), adapt.adapt(normalize(sample), adapters), tools)
         except Exception:  # A template is untrusted code, and may raise anything.
             return False
         return True
 
+    if not passes([USER], (), []) and passes([USER], (), [], **default_variables()):
+        defaults = default_variables()
     lists_tools = with_tools and any(passes([USER], each, [TOOL]) for each in ((), [adapt.content_as_parts]))
     tools, adapters = [TOOL] if lists_tools else [], frozenset[Adapter]()
     for samples, remedies in PROBES:
         candidates = (adapters.union(remedy) for remedy in ((), *remedies))
         working = (each for each in candidates if all(passes(sample, each, tools) for sample in samples))
         adapters = next(working, adapters)
-    if _late_system_changes_prefix(renderer({}), adapters, tools):
+    if _late_system_changes_prefix(renderer(defaults), adapters, tools):
         adapters |= {adapt.late_system_as_user}
     efforts = tuple(effort for effort in EFFORTS if passes([USER], adapters, tools, reasoning_effort=effort))
-    return Capabilities(adapters, lists_tools, lists_tools and renders_whole_schemas(renderer({}), adapters), efforts)
+    whole_schemas = lists_tools and renders_whole_schemas(renderer(defaults), adapters)
+    return Capabilities(adapters, lists_tools, whole_schemas, efforts, bool(defaults))
 
 
 def _late_system_changes_prefix(render: Render, adapters: Collection[Adapter], tools: Sequence[Tool]) -> bool:
