@@ -126,6 +126,12 @@ class Text:
         return template is not None and re.search(r"\btools\b", template.source) is not None
 
     @cached_property
+    def has_thinking_switch(self) -> bool:
+        """Whether the chat template reads `enable_thinking`."""
+        template = self._template_for(True)
+        return template is not None and "enable_thinking" in template.source
+
+    @cached_property
     def written(self) -> str:
         """All that the chat template, or that for tools, can write by itself; pieces parted by a zero character."""
         template = self._template_for(True)

@@ -26,13 +26,13 @@ DEEP = 64
 
 def read_tools(fields: Fields) -> tuple[tuple[Tool, ...], Wanted]:
     """``tools`` as chat templates take them, and what ``tool_choice`` says. Raises :class:`ApiError`."""
-    given, strict = fields.take("tools", list) or [], set[str]()
-    read = (_tool(Fields(item, f"tools[{number}]"), strict) for number, item in enumerate(given))
+    given, strict, eager = fields.take("tools", list) or [], set[str](), set[str]()
+    read = (_tool(Fields(item, f"tools[{number}]"), strict, eager) for number, item in enumerate(given))
     tools, choice = tuple(tool for tool in read if tool), fields.raw("tool_choice")
     if choice == "none":
         return (), Wanted()
     if choice in (None, "auto"):
-        return tools, Wanted(strict=frozenset(strict))
+        return tools, Wanted(strict=frozenset(strict), eager=frozenset(eager))
     only = None if choice in ("required", "any") else _named(choice)
     names = [tool["function"]["name"] for tool in tools]
     if not names or only not in (None, *names):
@@ -51,8 +51,8 @@ def _named(choice: object) -> str:
     return function.need("name", str)
 
 
-def _tool(fields: Fields, strict: set[str]) -> Tool | None:
-    """None: one of a kind that is not known, which the model then does not call. ``strict`` gets its name if it is."""
+def _tool(fields: Fields, strict: set[str], eager: set[str]) -> Tool | None:
+    """None: one of an unknown kind, which the model then does not call. Adds its name to the sets that apply."""
     if (fields.take("type", str) or "function") != "function":
         return None
     # Some programs leave out the object in between, as newer endpoints do.
@@ -62,6 +62,8 @@ def _tool(fields: Fields, strict: set[str]) -> Tool | None:
         raise invalid(function.name("name"), f"is {name!r}; 1 to 128 letters, digits and _ . : / - are taken.")
     if function.take("strict", bool):
         strict.add(name)
+    if function.take("eager_input_streaming", bool):
+        eager.add(name)
     found = {
         "name": name,
         "description": function.take("description", str) or "",

@@ -15,7 +15,7 @@ from reference_nodes.http.history import is_text
 from reference_nodes.http.refusals import ApiError, invalid
 from reference_nodes.http.requests import Request, read_chat, read_completion
 
-FUNCTION = ("name", "description", "parameters", "strict")
+FUNCTION = ("name", "description", "parameters", "strict", "eager_input_streaming")
 PLACE = re.compile(r"[.\[]|$")
 """Where the name of a field ends, or that of one which holds it."""
 

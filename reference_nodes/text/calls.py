@@ -26,6 +26,8 @@ class Wanted:
     """the one tool that may be called"""
     strict: frozenset[str] = frozenset()
     """tools whose arguments fit their schemas in any case; those of the others do where a call is demanded"""
+    eager: frozenset[str] = frozenset()
+    """tools whose arguments are streamed even without a grammar, at the risk of invalid JSON"""
 
     @property
     def binds(self) -> bool:

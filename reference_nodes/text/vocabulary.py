@@ -66,6 +66,11 @@ class Vocabulary:
         return self._text is not None and self._text.takes_tools
 
     @property
+    def has_thinking_switch(self) -> bool:
+        """Whether the model's chat template reads ``enable_thinking``."""
+        return self._text is not None and self._text.has_thinking_switch
+
+    @property
     def template(self) -> str:
         """All that the model's chat template can write by itself, in pieces."""
         return "" if self._text is None else self._text.written

@@ -6,7 +6,7 @@ import json
 import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -149,6 +149,20 @@ def test_a_call_that_is_only_thought_of_is_never_delivered(qwen: Clients) -> Non
     assert [api(qwen, CHAT["tools"], True) for api in APIS] == [(f"I could: {CALL}", "No.", [])] * 4
 
 
+def test_a_thought_without_its_opening_tag_is_no_text(tmp_path: Path) -> None:
+    with clients_of(tmp_path, replace(FAMILIES["Qwen 3"], opened="{{ '' if enable_thinking }}")) as clients:
+        clients.actor.will_say(f"Hm.</think>Yes, it will.{DONE}")
+        assert [api(clients, CHAT["tools"], False) for api in APIS] == [("Hm.", "Yes, it will.", [])] * 4
+
+        def texts(**more: Any) -> list[str]:
+            deltas = (event["choices"][0]["delta"] for event in clients.events("/v1/chat/completions", CHAT, **more))
+            return [delta["content"] for delta in deltas if delta.get("content")]
+
+        assert "".join(texts(enable_thinking=True)) == "Yes, it will."
+        clients.actor.will_say(f"Yes, it will.{DONE}")
+        assert len(texts()) > 1, "an answer without a thought is still streamed"
+
+
 def test_a_stop_string_ends_the_text_and_neither_thought_nor_call(qwen: Clients) -> None:
     qwen.actor.will_say(f"One time.</think>{CALL}So. In time.{DONE}")
     message = qwen.post("/v1/chat/completions", CHAT, stop=" time")["choices"][0]["message"]
@@ -189,16 +203,26 @@ def test_an_answer_that_fits_has_its_thought_apart_and_logprobs_of_its_text(qwen
 
 def test_arguments_come_while_they_are_written(qwen: Clients) -> None:
     qwen.actor.will_say(f"</think>{CALL}{DONE}")
-    chunks = [event["choices"][0]["delta"] for event in qwen.events("/v1/chat/completions", CHAT)]
+    chat, messages, responses = (
+        {**body, "tools": [{**tool, "eager_input_streaming": True}]}
+        for body, tool in ((CHAT, WRITE), (MESSAGES, *MESSAGES["tools"]), (RESPONSES, *RESPONSES["tools"]))
+    )
+    chunks = [event["choices"][0]["delta"] for event in qwen.events("/v1/chat/completions", chat)]
     for pieces in (
         [call["function"]["arguments"] for delta in chunks for call in delta.get("tool_calls", ())],
         [
             event.get("delta", {}).get("partial_json", "")
-            for event in qwen.events("/v1/messages", MESSAGES, max_tokens=999)
+            for event in qwen.events("/v1/messages", messages, max_tokens=999)
         ],
-        [event.get("delta", "") for event in qwen.events("/v1/responses", RESPONSES)],
+        [event.get("delta", "") for event in qwen.events("/v1/responses", responses)],
     ):
         assert "".join(pieces) == '{"text": "Once upon a time"}' and not any("upon a time" in each for each in pieces)
+
+
+def test_a_malformed_call_is_text_in_every_stream(qwen: Clients) -> None:
+    call = CALL.replace("</function>", "x\n</parameter>\n</function>")
+    qwen.actor.will_say(f"Hm.</think>{call}{DONE}")
+    assert [api(qwen, CHAT["tools"], True) for api in APIS] == [("Hm.", call, [])] * 4
 
 
 def test_a_stream_shows_life_while_nothing_of_a_call_can_be_sent(

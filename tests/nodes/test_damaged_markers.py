@@ -15,9 +15,12 @@ from tests.support.families import DONE, FAMILIES
 from tests.support.said import QUESTION
 
 MARKER = re.compile(r"<[^<>\n]+>|\[/?[A-Z_]+\]|to=(functions\.)?|call:|\"(name|arguments|parameters|args)\":")
-TYPES = {"path": "string", "text": "string", "size": "integer", "tags": "array"}
-SCHEMA = {"type": "object", "properties": {key: {"type": kind} for key, kind in TYPES.items()}}
-TOOLS = [{"type": "function", "function": {"name": name, "parameters": SCHEMA}} for name in ("write", "append")]
+TYPES = {"path": "string", "text": "string", "size": "integer", "tags": "array", "undeclared": "string"}
+DECLARED = {"write": ("path", "text", "size", "tags"), "append": ("path",), "log": ()}
+TOOLS = [
+    {"function": {"name": name, "parameters": {"properties": {key: {"type": TYPES[key]} for key in keys}}}}
+    for name, keys in DECLARED.items()
+]
 REASONING = "Secret."
 
 
@@ -29,24 +32,23 @@ def random_calls(family, rng):
         text = rng.choice(["{}.txt", "one\n  {}", "a, b: {}", "{} > 1"]).format(number)
         return {"string": text, "integer": number, "array": [text]}[TYPES[key]]
 
-    names = rng.choices(["write", "append"], k=1 if family.between is None else rng.randint(1, 3))
+    names = rng.choices(list(DECLARED), k=1 if family.between is None else rng.randint(1, 3))
     return [(name, {key: value(key) for key in rng.sample(list(TYPES), rng.randint(1, 3))}) for name in names]
 
 
 def mutations(text, rng):
-    """Yield each damaged text, and whether most of the marker that it began with is gone."""
     for found in MARKER.finditer(text):
         before, marker, after = text[: found.start()], found[0], text[found.end() :]
         own_line = before.endswith("\n") and after.startswith("\n")
         if own_line:
-            yield before + after[1:], False
+            yield before + after[1:]
         for new in ("", marker + "\n" * own_line + marker, marker[: rng.randrange(1, len(marker))]):
-            yield before + new + after, not before.strip() and len(new) < len(marker) // 2
+            yield before + new + after
 
 
-def read(dialect, begun, pieces, atomic):
-    thoughts = [dialect.thought] if dialect.thought else []
-    reader, calls = Reader(thoughts, begun, dialect.forms(), TOOLS, atomic=atomic), Calls()
+def read(dialect, begun, pieces, streamed=()):
+    thoughts, calls = [dialect.thought] if dialect.thought else [], Calls()
+    reader = Reader(thoughts, begun, dialect.forms(), TOOLS, streamed=streamed, expect_thought=True)
     spans = [*(span for piece in pieces for span in reader.push(piece)), *reader.finish()]
     for span in spans:
         calls.add(span.kind, span.text)
@@ -75,17 +77,17 @@ def test_a_damaged_marker_never_gives_a_wrong_call(name, seeds):
             "tool_calls": [{"function": {"name": tool, "arguments": arguments}} for tool, arguments in intended],
         }
         intact = template.as_it_is([QUESTION, turn], TOOLS).removeprefix(prompt).partition(DONE)[0]
-        assert list(valid(read(dialect, begun, [intact], True)[2])) == intended
-        for text, opener_lost in mutations(intact, rng):
+        assert list(valid(read(dialect, begun, [intact])[2])) == intended
+        for text in mutations(intact, rng):
             where = f"seed {seed}: {text!r}"
-            thought, content, calls = read(dialect, begun, [text], atomic=True)
+            thought, content, calls = read(dialect, begun, [text])
             delivered = list(valid(calls))
             assert len(delivered) == len(calls) and delivered == [each for each in intended if each in delivered], where
             for number in re.findall(r"7\d{3}", intact):
                 assert number in f"{thought}{content}{delivered}", f"a value vanished; {where}"
-            # A stream cannot take a call back, so there a malformed one ends as invalid JSON.
-            streamed = read(dialect, begun, re.findall(f"(?s).{{1,{rng.randint(1, 9)}}}", text), atomic=False)
-            assert streamed == read(dialect, begun, [text], atomic=False), where
-            assert all(call in intended for call in valid(streamed[2])), where
-            # Without its opening tag, nothing marks reasoning as such when it is sent.
-            assert REASONING not in content + streamed[1] or (opener_lost and family.form != "Harmony"), where
+            pieces = re.findall(f"(?s).{{1,{rng.randint(1, 9)}}}", text)
+            assert read(dialect, begun, pieces) == (thought, content, calls), where
+            # With eager_input_streaming, a malformed call has already begun, and ends as invalid JSON.
+            _, eager_content, eager_calls = read(dialect, begun, pieces, streamed=None)
+            assert all(call in intended for call in valid(eager_calls)), where
+            assert REASONING not in content + eager_content, where

@@ -143,7 +143,7 @@ def test_under_a_grammar_nothing_is_recovered() -> None:
 
 @pytest.mark.parametrize("said", [xml(s="a", n="b").replace("=n", "=s"), hermes('{"s": a b}')])
 def test_a_malformed_call_is_text_unless_it_is_streamed(said: str) -> None:
-    assert read(*said, atomic=True) == ("", said, [])
+    assert read(*said, streamed=()) == ("", said, [])
     with pytest.raises(json.JSONDecodeError):
         json.loads(read(said)[2][0].arguments)
 
@@ -155,6 +155,30 @@ def test_a_call_in_a_thought_counts_only_at_the_end_of_an_unclosed_one() -> None
     assert read(*f"<think>Hm.{call}</think>Yes.") == (f"Hm.{call}", "Yes.", [])
     assert read(*f"<think>Hm.{call} Or") == (f"Hm.{call} Or", "", [])
     assert read(*f"<think>Hm.{call}", cut=True) == (f"Hm.{call}", "", [])
+
+
+@pytest.mark.parametrize("properties", [{"s": {}}, {"s": {}, "n": {}}, {}])
+def test_an_undeclared_argument_is_never_merged_into_a_value(properties: dict[str, Any]) -> None:
+    tools = [{"function": {"name": "f", "parameters": {"properties": properties}}}]
+    for tag in ("</parameter>\n", "<parameter=z>\n"):
+        said = xml(s="a", z="b").replace(tag, "", 1)
+        reader = Reader((), False, CALLS, tools, streamed=())
+        spans = [*reader.push(said), *reader.finish()]
+        recovered = not properties and tag.startswith("</")
+        assert "".join(span.text for span in spans) == ('f{"s": "a", "z": "b"}' if recovered else said)
+
+
+def test_an_end_tag_alone_closes_a_thought_unless_it_is_only_mentioned() -> None:
+    def unopened(text: str) -> tuple[str, str, int]:
+        reader = Reader(THOUGHTS[-1:], False, CALLS, TOOLS, streamed=(), expect_thought=True)
+        spans = [*(span for letter in text for span in reader.push(letter)), *reader.finish()]
+        return *thought_and_text(spans), sum(span.kind is Kind.CALL for span in spans)
+
+    assert unopened("Hm.</think>\n\nYes.") == ("Hm.", "Yes.", 0)
+    assert unopened(f"Hm.{xml(n='1')}</think>No.") == (f"Hm.{xml(n='1')}", "No.", 0)
+    assert unopened(f"So.{xml(s='a</think>b')}") == ("", "So.", 1)
+    for text in ("Yes.", "Use <think> and </think>.", "It ends with `</think>`."):
+        assert unopened(text) == ("", text, 0)
 
 
 def test_harmony_headers_do_not_leak() -> None:
@@ -172,9 +196,9 @@ PARTS = st.sampled_from([*MARKS, *"f{}[](),:=\"'\\\n 1s", '<|"|>', '{"name": "f"
 
 
 @settings(deadline=None, max_examples=150)
-@given(st.lists(PARTS, max_size=14), st.booleans(), st.booleans())
-def test_any_text_is_read_alike_in_any_pieces(parts: list[str], cut: bool, atomic: bool) -> None:
-    text, how = "".join(parts), {"cut": cut, "atomic": atomic}
+@given(st.lists(PARTS, max_size=14), st.booleans(), st.booleans(), st.booleans())
+def test_any_text_is_read_alike_in_any_pieces(parts: list[str], cut: bool, atomic: bool, expect: bool) -> None:
+    text, how = "".join(parts), {"cut": cut, "streamed": () if atomic else None, "expect_thought": expect}
     assert read(text, **how) == read(*text, **how) == read(*parts, **how)
 
 

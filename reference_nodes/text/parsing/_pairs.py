@@ -45,9 +45,7 @@ class PairReader:
         out("{")
         while key := (yield from self._key()):
             # A truncated tag runs on into its value, up to the next ">".
-            self._ambiguous |= (
-                self._cursor.lenient and " " in key and bool(self._declared) and key not in self._declared
-            )
+            self._ambiguous |= self._cursor.lenient and " " in key and key not in self._declared
             if not (yield from self._copy_argument(key, out)):
                 return False
         if self._ambiguous or self._maybe_swallowed - self._values.keys() or not (yield from self._end_of_call()):
@@ -124,17 +122,18 @@ class PairReader:
         cursor, start = self._cursor, self._cursor.at
         if not cursor.lenient:
             return (yield from cursor.through(self._close, sink, self._value_ends))
-        tag, nested = self._close.strip(), 0
+        tag, nested, inner_key = self._close.strip(), 0, False
         while (yield from cursor.until(("\n<", "<"), sink)):
             at = cursor.at
             if cursor.text[at] == "<" or self._close.startswith("\n"):
                 if (yield from cursor.mark(self._close)) and (yield from self._value_ends()):
+                    # This tag may close an undeclared argument, after a value that lacks its own end tag.
+                    self._ambiguous |= inner_key and nested > 0
                     return True
                 cursor.at, passed = at, cursor.at
                 if cursor.text.startswith(self._close, at, passed) and (nested := nested - 1) < 0:
                     # An end tag that closes nothing in the value: the next key's tag may be damaged.
-                    self._maybe_swallowed |= self._declared
-                    self._ambiguous |= not self._declared
+                    self._ambiguous = True
                 if passed > at:
                     cursor.skip(len(cursor.text[at:passed].rstrip()), sink)
                     continue
@@ -148,7 +147,9 @@ class PairReader:
                 return True
             if key := (yield from cursor.ahead(self._key())):
                 self._maybe_swallowed |= self._declared & {key}
-                self._ambiguous |= key in self._values and (cursor.text[at] == "\n" or "\n" not in self._close)
+                own_line = at == start or cursor.text[at] == "\n" or "\n" not in self._close
+                self._ambiguous |= own_line and key in self._values
+                inner_key |= own_line
             nested += yield from cursor.ahead(cursor.take(tag.replace("/", "").removesuffix(">")))
             cursor.skip(1, sink)
         return False

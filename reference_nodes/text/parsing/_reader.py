@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
@@ -89,8 +89,10 @@ class Reader:
     :param one: only the first call is wanted.
     :param words: False where the answer consists of calls: text can then only be the beginning of one that was cut.
     :param lenient: recover from missing, repeated and truncated tags. False where a grammar rules them out.
-    :param atomic: hold each call back until it is complete, and return a malformed one as text. Otherwise arguments
-        are streamed, and those of a malformed call are not valid JSON.
+    :param streamed: tools whose arguments come out while they are written; None: all. A malformed call of one ends
+        as invalid JSON. Other calls are held back until they are complete, and a malformed one is text.
+    :param expect_thought: a thought of the first form may lack its opening tag. Text at the start is then held back
+        until an end tag shows that it was one, or the answer ends.
     """
 
     def __init__(
@@ -103,14 +105,16 @@ class Reader:
         one: bool = False,
         words: bool = True,
         lenient: bool = True,
-        atomic: bool = False,
+        streamed: Container[str] | None = None,
+        expect_thought: bool = False,
     ) -> None:
         self._tools = list(tools)
         self._schemas = {tool["function"]["name"]: tool["function"].get("parameters") for tool in self._tools}
         if lenient:
             forms = list(dict.fromkeys([*forms, *filter(None, (form.without_lead() for form in forms))]))
         self._thoughts, self._forms = thoughts, forms if self._schemas else ()
-        self._one, self._words, self._atomic = one, words, atomic
+        self._one, self._words, self._expect_thought = one, words, expect_thought and bool(thoughts)
+        self._streamed = self._schemas if streamed is None else streamed
         self._frames = tuple(mark for form in thoughts if form.opener for mark in (form.end, form.opener))
         self._prefaces = tuple(mark for form in thoughts for mark in form.words)
         self._leads = tuple(dict.fromkeys(words_of(form.lead)[0] for form in self._forms if not form.anchored))
@@ -164,6 +168,9 @@ class Reader:
                 if recover and (thought := (yield from self._damaged_header())):
                     yield from cursor.run(LINE_ENDS)
                     yield from self._thought(thought)
+                    continue
+                if recover and cursor.at == 0 and self._expect_thought and (yield from self._is_unopened_thought()):
+                    yield from self._thought(self._thoughts[0])
                     continue
                 if cursor.at == self._read:
                     cursor.skip(reached - cursor.at, partial(self._say, Kind.TEXT))
@@ -235,7 +242,7 @@ class Reader:
 
     def _trailing_calls(self, text: str) -> None:
         """Deliver the calls at the end of an unclosed thought. ``text``: its rest, which the cursor has passed."""
-        reader = Reader((), False, self._forms, self._tools, atomic=True)
+        reader = Reader((), False, self._forms, self._tools, streamed=())
         spans = [*reader.push(text), *reader.finish()]
         count = max((n for n, span in enumerate(spans, 1) if span.kind is Kind.TEXT), default=0)
         if count:
@@ -243,6 +250,22 @@ class Reader:
             self._out.append(Span(Kind.THOUGHT, text[: last.at + len(last.text)], self._cursor.at - len(text)))
         for span in spans[count:]:
             self._tell(span.kind, span.text)
+
+    def _is_unopened_thought(self) -> Waits[bool]:
+        """Whether an end tag shows that the answer began with a thought. The cursor stays at the start."""
+        cursor, form, held = self._cursor, self._thoughts[0], list[str]()
+        end = form.end.strip()
+        yield from cursor.until((end, *self._leads), held.append)
+        self._calling = True
+        closed = yield from cursor.until((end,), held.append)
+        self._calling = False
+        closed = closed and (yield from cursor.mark(f"{end} {form.opener}"))
+        cursor.at, text = 0, "".join(held)
+        # The tag is only mentioned if it has its opening tag, or stands in Markdown code or in a call's arguments.
+        if not closed or form.begin.strip() in text or text.count("`") % 2:
+            return False
+        reader = Reader((), False, self._forms, self._tools)
+        return all(span.kind is not Kind.CUT for span in (*reader.push(text), *reader.finish(cut=True)))
 
     def _opener(self) -> Waits[None]:
         """Pass the opener of the next message, even a damaged one."""
@@ -271,6 +294,7 @@ class Reader:
         if not matches:
             return None
         end, is_thought, form = max(matches, key=lambda match: match[:2])
+        is_thought |= form.begin.startswith(cursor.text[start:end])  # Truncated, both headers may look alike.
         # Where text has no header, only an end tag proves that this was a thought.
         if form.opener or (yield from cursor.ahead(cursor.until((form.end.strip(),), lambda text: None))):
             cursor.at = end
@@ -323,16 +347,16 @@ class Reader:
 
     def _deliver(self, name: str, copy: Callable[[Sink], Waits[bool]]) -> Waits[bool]:
         """Deliver a call, whose arguments ``copy`` reads. False: it is malformed and stays text."""
-        cursor, held = self._cursor, list[str]()
-        if not self._atomic:
+        cursor, held, atomic = self._cursor, list[str](), name not in self._streamed
+        if not atomic:
             self._tell(Kind.CALL, name)
         self._calling = True
-        complete = yield from copy(held.append if self._atomic else partial(self._tell, Kind.ARGUMENTS))
+        complete = yield from copy(held.append if atomic else partial(self._tell, Kind.ARGUMENTS))
         self._calling = False
         if unfinished := not complete and cursor.starved:
             cursor.at = len(cursor.text)
         cut = unfinished and cursor.cut
-        if self._atomic and not self._deliver_whole(name, "".join(held), cut):
+        if atomic and not self._deliver_whole(name, "".join(held), cut):
             return False
         if cut:
             self._tell(Kind.CUT, "")
