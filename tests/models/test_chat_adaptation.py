@@ -117,6 +117,10 @@ def test_what_a_template_drops_from_a_schema_goes_into_the_description(propertie
     assert note in render_schema(properties)
 
 
+def test_a_template_that_needs_the_value_type_of_an_object_gets_the_tool():
+    assert "postcode" in render_schema({"to": {"type": "object", "properties": {"postcode": {}}}}, "needs value types")
+
+
 def test_references_do_not_expand_exponentially():
     levels = {f"d{n}": {"properties": {key: {"$ref": f"#/$defs/d{n + 1}"} for key in "ab"}} for n in range(40)}
     prompt = render_schema({"a": {"$ref": "#/$defs/d0"}}, **{"$defs": levels | {"d40": {"enum": ["leaf"]}}})

@@ -51,6 +51,10 @@ RESTRICTED = {
     "content parts": each("<{{ m.role }}>{% for part in m.content %}{{ part.text }}{% endfor %}"),
     "needs reasoning": TOOLS + each(refuse("m.role == 'assistant' and m.thinking is undefined") + TEXT + CALLS),
     "needs tools": "{% for t in tools %}{{ t | tojson }}{% endfor %}" + each(TEXT + CALLS),
+    "needs value types": TOOLS + each(TEXT + CALLS) + (
+        "{% for t in tools or [] %}{% for p in t.function.parameters.properties.values() if p.type == 'object' %}"
+        + refuse("p.additionalProperties.type == 'any'") + "{% endfor %}{% endfor %}"
+    ),
     "needs functions and a date": "{{ '' + functions + datetime[:0] }}" + each(TEXT + CALLS),
     "walks schemas": (
         "{% macro show(s) %}(type {{ s.type }} {{ s.enum | join('|') if s.type == 'string' }}"

@@ -32,6 +32,7 @@ SAMPLE = {
         "type": {"type": "integer", "enum": [17, 19], "default": 17, "description": "Size."},
         "stops": {"type": "array", "items": {"$ref": "#/$defs/Stop"}, "maxItems": 23},
         "speed": {"anyOf": [{"const": "express"}, {"type": ["number", "null"], "minimum": 29}]},
+        "labels": {"type": "object"},
     },
     "required": ["undeclared"],
     "$defs": {"Stop": {"type": "object", "properties": {"postcode": {"type": "string", "x-note": "digits"}}}},
@@ -56,7 +57,10 @@ def _adapt(comparison: _Comparison, function: Mapping[str, Any]) -> Mapping[str,
         return function
     shown = rest = _simplify(schema)
     if (missing := comparison.missing(shown)) is None:
-        shown = _outline(shown)
+        # Some templates need a type for every value, and others fail on a type that they do not know.
+        shown = _outline(rest, {"type": "any"})
+        if comparison.missing(shown) is None:
+            shown = _outline(rest, {})
     else:
         rest = _select(shown, missing)
     note = f"JSON Schema details: {json.dumps(rest, ensure_ascii=False)}" if rest else ""
@@ -68,7 +72,7 @@ class _Comparison:
 
     def __init__(self, render: Render, adapters: Collection[Adapter]) -> None:
         self._render, self._messages = render, adapt([{"role": "user", "content": "Text."}], adapters)
-        self._baseline = self._rendered(_outline({})) or Counter()
+        self._baseline = self._rendered(_outline({}, {})) or Counter()
 
     def _rendered(self, schema: Schema) -> Counter[str] | None:
         tool = {"type": "function", "function": {"name": "f", "description": "", "parameters": schema}}
@@ -198,12 +202,14 @@ def _merge(inner: Schema, outer: Schema) -> dict[str, Any]:
     return {**inner, **outer} | ({"description": " ".join(descriptions)} if descriptions else {})
 
 
-def _outline(schema: Schema) -> Schema:
-    """Reduce a schema to the names and types of its properties, which any template accepts."""
+def _outline(schema: Schema, unknown: Schema) -> Schema:
+    """Reduce a schema to the names and types of its properties. `unknown` stands for a value of any type."""
     properties: dict[str, Schema] = {}
     for name, inner in _properties(schema).items():
         kind = inner.get("type") if isinstance(inner, Mapping) else None
-        properties[name] = {"type": kind if isinstance(kind, str) else "any", "description": ""}
+        properties[name] = {**({"type": kind} if isinstance(kind, str) else unknown), "description": ""}
+        if kind == "object":  # Command R+ reads the type of its values without a test.
+            properties[name] = {**properties[name], "additionalProperties": unknown}
     required = schema.get("required")
     declared = [name for name in required if str(name) in properties] if isinstance(required, list) else []
     return {"type": "object", "properties": properties, "required": declared}
