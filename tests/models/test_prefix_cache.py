@@ -89,7 +89,8 @@ async def take_turns(path, compute, chats):
                 answers[at], cached = await ask(chats[at])
                 assert cached >= len(history) - 16 and counters.rows - before <= 16 + 30 + 2 * 20, (turn, at)
         assert counters.evictions == 0, "the verifier asked for more than the model's memory"
-        assert await ask(chats[-1], domain=bytes(32)) == (answers[-1], 0)
+        for chat, answer in zip(chats, answers):
+            assert await ask(chat, domain=bytes(32)) == (answer, 0)
 
 
 @pytest.mark.parametrize(("engine", "name"), MODELS)
