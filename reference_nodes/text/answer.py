@@ -159,8 +159,9 @@ def reader_for(request: Request, vocabulary: Vocabulary, prompt: Sequence[int]) 
     # A stream cannot take a malformed call back, and clients complete partial JSON. A grammar rules such calls out.
     streamed = () if request.whole_calls or not request.stream else None if bound else request.calls.eager
     # Waiting for an end tag delays all text, so a stream does that only where a thought is due.
+    # It would also let the model run past a stop string.
     due = request.variables.get("enable_thinking") is True and vocabulary.has_thinking_switch
-    expect_thought = bool(request.messages) and thinking is False and (due or not request.stream)
+    expect_thought = bool(request.messages) and thinking is False and not request.stop and (due or not request.stream)
     return Reader(
         thoughts, begun, forms, request.tools, one=request.one_call, words=words, lenient=not bound, streamed=streamed,
         expect_thought=expect_thought,

@@ -162,6 +162,10 @@ def test_a_thought_without_its_opening_tag_is_no_text(tmp_path: Path) -> None:
         clients.actor.will_say(f"Yes, it will.{DONE}")
         assert len(texts()) > 1, "an answer without a thought is still streamed"
 
+        tokens = clients.actor.will_say(f"Yes, it will.{' Again.' * 20}{DONE}")
+        usage = clients.post("/v1/chat/completions", CHAT, stop=",")["usage"]
+        assert usage["completion_tokens"] <= len("Yes,") < len(tokens), "a stop string still ends the generation"
+
 
 def test_a_stop_string_ends_the_text_and_neither_thought_nor_call(qwen: Clients) -> None:
     qwen.actor.will_say(f"One time.</think>{CALL}So. In time.{DONE}")
