@@ -53,7 +53,7 @@ conformance/IMPLEMENTERS.md takes you from nothing to the first rung in ten minu
 TESTEES = ("exec", "dial", "token_command", "join_command", "fleet_command")
 """Options of `run`, one of which has to be there."""
 RUN_EXAMPLES = """\
-exit status: 0 nothing failed; 1 FAIL, XPASS or ERROR; 2 the run could not begin; 130 interrupted.
+exit status: 0 nothing failed; 1 FAIL, XPASS, INCONCLUSIVE or ERROR; 2 the run could not begin; 130 interrupted.
 
 examples:
   dsdp-conformance run --exec 'python testee.py' --rung 1 --rung 2

@@ -5,7 +5,7 @@ side (:mod:`conformance.lanes`). What a case raises decides its verdict (:mod:`c
 those exceptions is a defect of the suite and comes out as ERROR, with a trace.
 
 A case that may say nothing about the testee because of time is asked once more, with more patience and with nothing
-beside it: a live one that was INCONCLUSIVE, and any whose failure rests on time (:mod:`conformance._second_try`).
+beside it: one that was INCONCLUSIVE, and any whose failure rests on time (:mod:`conformance._second_try`).
 """
 
 from __future__ import annotations
@@ -303,7 +303,7 @@ class Runner:
         if first:
             self._unconfirmed.pop(case.id, None)
             self._confirmed = self._confirmed + 1 if outcome.verdict is Verdict.FAIL else 0
-        elif case.is_async and outcome.verdict is Verdict.INCONCLUSIVE:
+        elif outcome.verdict is Verdict.INCONCLUSIVE:
             self._asked[case.id] = f"it was inconclusive: {outcome.reason}"
             return
         elif outcome.verdict in BROKEN and excuse and self.options.confirm:

@@ -44,7 +44,7 @@ class Verdict(StrEnum):
 
 DOOR = "door"
 """In place of a clause id: the testee broke the rules of the door (:mod:`conformance.door`), not those of DSDP."""
-FAILS_THE_RUN = frozenset({Verdict.FAIL, Verdict.XPASS, Verdict.ERROR})
+FAILS_THE_RUN = frozenset({Verdict.FAIL, Verdict.XPASS, Verdict.INCONCLUSIVE, Verdict.ERROR})
 """With one of these a run does not exit with 0."""
 
 

@@ -180,13 +180,14 @@ def test_a_badge_for_a_page_is_a_picture_that_escapes_its_texts() -> None:
 def test_junit_counts_and_names() -> None:
     root = ElementTree.fromstring(xml(sample()))
     assert root.attrib["tests"] == str(len(VERDICTS))
-    assert (root.attrib["failures"], root.attrib["errors"], root.attrib["skipped"]) == ("3", "1", "4")
+    assert (root.attrib["failures"], root.attrib["errors"], root.attrib["skipped"]) == ("3", "2", "3")
     cases = {f"{case.attrib['classname']}/{case.attrib['name']}": case for case in root.iter("testcase")}
     assert cases.keys() == VERDICTS.keys()
     outcome = {name: [child.tag for child in case] for name, case in cases.items()}
     assert outcome["prefix/empty"] == []
     assert outcome["verify/truncated"] == ["failure"]
     assert outcome["replay/broken-suite"] == ["error"]
+    assert outcome["heartbeat/pong-at-once"] == ["error"]
     assert outcome["coupled/ties"] == ["skipped"]
     failure = cases["verify/truncated"].find("failure")
     assert failure is not None
@@ -208,7 +209,8 @@ def test_the_summary_says_what_went_wrong_and_how_to_repeat_it() -> None:
     assert "rung 1  static vectors       failed" in said
     assert "V-6: a truncated VERIFY was answered with the wrong code" in said
     assert "again: dsdp-conformance run --exec './testee --strict' --seed 4711 --case verify/truncated" in said
-    assert said.rstrip().endswith("2 failed, 1 passed against expectation, 1 broke the suite; 8 cases judged")
+    headline = "2 failed, 1 passed against expectation, 1 broke the suite, 1 inconclusive; 8 cases judged"
+    assert said.rstrip().endswith(headline)
     assert "\x1b" not in said
     assert "\x1b[1;31m" in summary(sample(), colour=True)
 

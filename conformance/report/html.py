@@ -116,6 +116,7 @@ def headline(report: Report) -> str:
     judged = sum(count for verdict, count in report.summary.items() if Verdict(verdict).ran)
     bad = [f"{report.summary[v]} {word}" for v, word in (
         ("FAIL", "failed"), ("XPASS", "passed against expectation"), ("ERROR", "broke the suite"),
+        ("INCONCLUSIVE", "inconclusive"),
     ) if report.summary.get(v)]  # fmt: skip
     if report.run.interrupted:
         return f"Not finished: {report.run.interrupted}" + (f"; {', '.join(bad)}" if bad else "")

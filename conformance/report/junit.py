@@ -9,13 +9,14 @@ from conformance.case import Rung
 from conformance.report.model import CaseReport, Report
 from conformance.verdict import Verdict
 
-SKIPPED = (Verdict.SKIP, Verdict.UNSUPPORTED, Verdict.XFAIL, Verdict.INCONCLUSIVE)
+SKIPPED = (Verdict.SKIP, Verdict.UNSUPPORTED, Verdict.XFAIL)
 FAILED = (Verdict.FAIL, Verdict.XPASS)
+ERRORS = (Verdict.ERROR, Verdict.INCONCLUSIVE)
 NOT_XML = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 
 
 def xml(report: Report) -> str:
-    """The document. WARN and INFO pass with a note; UNSUPPORTED, XFAIL and INCONCLUSIVE are skipped with the reason."""
+    """The document. WARN and INFO pass with a note; UNSUPPORTED and XFAIL are skipped; INCONCLUSIVE is an error."""
     root = tree.Element("testsuites", name=report.suite.name, time=f"{report.run.seconds:.3f}", **_counts(report.cases))
     for rung in Rung:
         cases = [case for case in report.cases if case.rung == rung]
@@ -36,7 +37,7 @@ def _counts(cases: list[CaseReport]) -> dict[str, str]:
     return {
         "tests": str(len(cases)),
         "failures": str(sum(case.verdict in FAILED for case in cases)),
-        "errors": str(sum(case.verdict is Verdict.ERROR for case in cases)),
+        "errors": str(sum(case.verdict in ERRORS for case in cases)),
         "skipped": str(sum(case.verdict in SKIPPED for case in cases)),
     }
 
@@ -57,7 +58,7 @@ def _case(suite: tree.Element, case: CaseReport) -> None:
     element = tree.SubElement(suite, "testcase", classname=case.family, name=name, time=f"{case.seconds:.3f}")
     if case.verdict in FAILED:
         _detail(element, "failure", case)
-    elif case.verdict is Verdict.ERROR:
+    elif case.verdict in ERRORS:
         _detail(element, "error", case)
     elif case.verdict in SKIPPED:
         tree.SubElement(element, "skipped", message=clean(f"{case.verdict}: {case.reason}"))

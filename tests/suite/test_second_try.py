@@ -21,12 +21,12 @@ from conformance.live.cases_lives.leader import LeaderLife
 from conformance.live.joining import Line
 from conformance.live.sessions import Model, make_session
 from conformance.live.story import Life, act, tell
-from conformance.report.html import page
+from conformance.report.html import headline, page
 from conformance.report.make import report
 from conformance.report.terminal import summary
 from conformance.runner import Options, Result, Runner
 from conformance.trial import Trial
-from conformance.verdict import Failed, Finding, Gone, Silence, Verdict, Wrong
+from conformance.verdict import Failed, Finding, Gone, Inconclusive, Silence, Verdict, Wrong
 from dsdproto.registry import Role
 from tests.suite_samples import FakeDoor
 
@@ -99,6 +99,17 @@ def test_what_did_not_come_is_awaited_again_with_more_patience(rung: Rung) -> No
     assert (slow.outcome.verdict, mute.outcome.verdict) == (Verdict.PASS, Verdict.FAIL)
     assert sorted(trial.patience for trial in bench.trials) == [2.0, 2.0, 6.0, 6.0]
     assert "nothing came" in slow.again and "nothing came" in mute.outcome.notes[-1]
+
+
+@pytest.mark.parametrize("rung", [Rung.STATIC, Rung.LIVE])
+@pytest.mark.parametrize("twice", [False, True])
+def test_a_case_that_stays_inconclusive_fails_the_run(rung: Rung, twice: bool) -> None:
+    late = raises(Inconclusive("late"))
+    bench = Bench().add("late", late, late if twice else passes, rung=rung)
+    made = report(bench.run(), FakeDoor().about(), bench.options, started="", seconds=1, command="", platform="")
+    assert bench.order == ["late", "late"]
+    assert made.passed is not twice
+    assert headline(made).startswith("1 inconclusive" if twice else "All 1 judged cases are in order")
 
 
 def test_the_second_try_waits_for_the_other_cases() -> None:
