@@ -290,6 +290,7 @@ class Runner:
             clock=self._clock,
             stalled=lambda: self._stalls.total,
             slowness=self._slowness.factor,
+            starved=self._slowness.starved,
         )
 
     def _finish(self, case: Case, trial: Trial, error: BaseException | None, asked: bool) -> None:

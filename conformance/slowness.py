@@ -55,6 +55,11 @@ class Slowness:
             self._found.popleft()
         return min(MOST, max((factor for _, factor in self._found), default=1.0))
 
+    def starved(self) -> float:
+        """Seconds for which this process has waited for a core so far; 0.0 where the system does not say."""
+        reading = self._reading()
+        return 0.0 if reading is None else reading[1]
+
     def _look(self, now: float) -> None:
         fresh = self._reading()
         assert self._last is not None

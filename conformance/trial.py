@@ -40,6 +40,7 @@ class Trial:
     :param clock: monotonic seconds.
     :param stalled: how many seconds the suite itself has stood still up to now; the end of the case moves by them.
     :param slowness: how much slower than alone the machine is now: another factor on the limits of steps.
+    :param starved: how many seconds the suite has waited for a core up to now.
     """
 
     def __init__(
@@ -53,6 +54,7 @@ class Trial:
         clock: Callable[[], float] = time.monotonic,
         stalled: Callable[[], float] = lambda: 0.0,
         slowness: Callable[[], float] = lambda: 1.0,
+        starved: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self.case = case
         self.seed = seed
@@ -72,7 +74,7 @@ class Trial:
         self.delays: list[str] = []
         """Signs that the testee was kept waiting, each as a part of a sentence."""
         self._clock = clock
-        self._stalled, self._slowness = stalled, slowness
+        self._stalled, self._slowness, self._starved = stalled, slowness, starved
         self._start, self._stalled_before = clock(), stalled()
         self.limit = case.timeout * patience * slowness()
         """Seconds for the whole case."""
@@ -100,6 +102,11 @@ class Trial:
     def stood_still(self) -> float:
         """Seconds for which the suite itself has stood still since the case began, in all."""
         return self._stalled() - self._stalled_before
+
+    def own_delay(self) -> Callable[[], float]:
+        """Return a meter of the seconds that the suite itself loses from now on, stalled or waiting for a core."""
+        stalled, starved = self._stalled(), self._starved()
+        return lambda: max(self._stalled() - stalled, self._starved() - starved)
 
     @property
     def elapsed(self) -> float:

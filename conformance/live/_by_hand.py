@@ -27,8 +27,8 @@ A_WHILE = 0.15
 """Seconds in which a node that is going to do something too early has done it."""
 KEPT_WAITING = 1.5
 """Seconds after ENLIST from which on a leader may be tired of a voter: its patience is 2 s by default (clause Q-44)."""
-AT_ONCE = 0.5
-"""Seconds that a leader may need for a step, so that being tired can come first."""
+OWN_DELAY = 1.0
+"""Seconds of measured delay in the suite itself from which a leader's timeout is blamed on the suite."""
 
 
 def group_case(role: Role, name: str, title: str, *clauses: str, **more: Any) -> Callable[[CheckFunction], Any]:
@@ -118,6 +118,9 @@ class Asked:
     committed: int = 0
     """height of the last COMMIT"""
 
+    def __post_init__(self) -> None:
+        self._own_delay = self.peer.trial.own_delay()
+
     def report_of(self, log: Log, **changes: Any) -> Enlisted:
         whole = self.session.prompt + log.tokens
         right = Enlisted(
@@ -136,8 +139,9 @@ class Asked:
         if self.channel in self.peer.channels.open:
             await self.peer.send(message, self.channel)
             await self.peer.alive("H-2")
-        else:
+        elif self.waited > KEPT_WAITING:
             self._check_own_pace()
+            raise Inconclusive(f"the leader dropped {self.peer.name} after {self.waited:.1f} s, before it could answer")
 
     async def report(self, log: Log | None = None) -> None:
         await self.say(self.report_of(log or Log()))
@@ -147,14 +151,14 @@ class Asked:
 
     async def hears(self, kind: type[M], clause: str) -> M:
         """The next message, which must be a ``kind``. A COMMIT may come in between."""
-        trial = self.peer.trial
-        soon = trial.elapsed + AT_ONCE * trial.slowness
         while True:
             message = (await self.peer.anything(self.channel, clause, name_of(kind))).message
             if isinstance(message, Commit):
                 self.committed = message.height
             tired = isinstance(message, Error) and message.code == ErrorCode.COMPUTE_FAILED
-            if trial.elapsed < soon and (tired or (isinstance(message, Dismiss) and kind is not Dismiss)):
+            # A leader that has had no majority for its resignation time resigns by right (clause Q-43).
+            tired |= isinstance(message, Dismiss) and kind is not Dismiss and self.waited > KEPT_WAITING
+            if tired:
                 self._check_own_pace()
             if isinstance(message, kind):
                 return message
@@ -178,10 +182,14 @@ class Asked:
         got = (await self.hears(Dismiss, clause)).reason
         self.peer.trial.expect(clause, f"{self.peer.name} is dismissed for another reason", reason, got)
 
+    @property
+    def waited(self) -> float:
+        """Seconds for which the leader may have waited for this voter."""
+        return self.peer.trial.elapsed - self.since
+
     def _check_own_pace(self) -> None:
-        waited = self.peer.trial.elapsed - self.since
-        if waited > KEPT_WAITING:
-            raise Inconclusive(f"the suite was slow, and the leader gave {self.peer.name} up after {waited:.1f} s")
+        if self.waited > KEPT_WAITING and (lost := self._own_delay()) > OWN_DELAY:
+            raise Inconclusive(f"the suite itself was delayed by {lost:.1f} s, and the leader dropped {self.peer.name}")
 
 
 async def asked(peer: Peer, session: Session, clause: str, *, within: float | None = None) -> Asked:

@@ -1,0 +1,41 @@
+"""Who is blamed when a leader times out on one of the suite's voters."""
+
+import sys
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from conformance.case import load
+from conformance.door.exec import ExecDoor
+from conformance.live._by_hand import Asked
+from conformance.runner import Options, Runner
+from conformance.trial import Trial
+from conformance.verdict import Failed, Inconclusive, Verdict
+from dsdproto.registry import DismissReason, ErrorCode
+from dsdproto.wire.messages import Dismiss, Error
+
+TIMEOUT = Error(code=int(ErrorCode.COMPUTE_FAILED), clause="Q-44", text="no answer in 2 s")
+
+
+@pytest.mark.parametrize("message", [TIMEOUT, Dismiss(reason=DismissReason.RESIGNED)])
+@pytest.mark.parametrize("delay", [None, "stalled", "starved"])
+def test_the_suite_blames_itself_only_for_a_measured_delay(message, delay):
+    """The leader never sends COMMIT, and drops the voter after 2 s. The machine is busy in every case."""
+    meters = {"clock": 50.0, "stalled": 20.0, "starved": 30.0}
+
+    async def anything(*_):
+        meters["clock"] += 2.0
+        if delay:
+            meters[delay] += 1.8
+        return SimpleNamespace(message=message)
+
+    readers = {name: lambda name=name: meters[name] for name in meters}
+    trial = Trial(load()["leader/quorum-voter-returns"], seed=1, slowness=lambda: 8.0, **readers)
+    voter = Asked(SimpleNamespace(name="voter", trial=trial, anything=anything), 2, None, None, since=0.0)
+    with pytest.raises(Inconclusive if delay else Failed) as caught:
+        trio.run(voter.told, 1, "Q-39")
+    if delay:
+        assert "delayed by 1.8 s" in str(caught.value)
+    else:
+        assert (caught.value.finding.clause, caught.value.finding.timed) == ("Q-39", True)
