@@ -13,6 +13,7 @@ from conformance.live._by_hand import (
     A_WHILE,
     ANOTHER_PROFILE,
     BOTH,
+    KEPT_WAITING,
     AnyGroup,
     Asked,
     Log,
@@ -32,7 +33,7 @@ from conformance.live.peer import Peer
 from conformance.live.sessions import Session
 from conformance.live.testee import LiveTestee
 from conformance.live.voting import Group, Leading, Reading, make_group, resume
-from conformance.verdict import Failed
+from conformance.verdict import Failed, Inconclusive
 from dsdproto.prefix import PrefixChain
 from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
 from dsdproto.wire.messages import MAX_PROMPT, Commit, Dismiss, Enlist, Enlisted, Error, Prepare, Verdict, Verify, Vote
@@ -45,6 +46,7 @@ computes tokens anew, where it has to adopt them, is found out."""
 FIRST = Log(0, 1, KNOWN, committed=2)
 LONGER = Log(0, 2, (*KNOWN, 7, 8), committed=2)
 LEAST_PAYLOAD = 1 << 16
+TAKEOVER_ATTEMPTS = 3
 
 
 @dataclass
@@ -323,6 +325,25 @@ async def long_prompt(t: LiveTestee) -> None:
     t.trial.expect("Q-33", "a channel is opened with more than the peer takes", False, small.unread)
 
 
+async def _enlisted_in_time(t: LiveTestee, peer: Peer, session: Session) -> Asked:
+    """Answer ENLIST until a takeover outlasts the leader's own timers, and return that voter.
+
+    A leader may start its timers before it reads a long log. On a busy machine they then expire right after ENLIST,
+    however fast the voter is. The leader gives up (clauses Q-43, Q-44) and tries again (clause Q-42).
+    """
+    for _ in range(TAKEOVER_ATTEMPTS):
+        began = t.trial.elapsed
+        voter = await asked(peer, session, "Q-41", within=TURN)
+        await voter.report()
+        arrival = await peer.anything(voter.channel, "Q-33", "ERROR")
+        answer = arrival.message
+        gave_up = isinstance(answer, Dismiss) or (isinstance(answer, Error) and answer.code == ErrorCode.COMPUTE_FAILED)
+        if not (gave_up and voter.waited < KEPT_WAITING < t.trial.elapsed - began):
+            peer.put_back(arrival)
+            return voter
+    raise Inconclusive(f"the leader's timers expired while it read its log, in {TAKEOVER_ATTEMPTS} takeovers")
+
+
 @group_case(
     VOTER, "takeover-long-log", "A member that lacks more tokens than a PREPARE holds is told so", "Q-33",
     since="draft-4",
@@ -330,8 +351,7 @@ async def long_prompt(t: LiveTestee) -> None:
 async def long_log(t: LiveTestee) -> None:
     group, leading = await _finished(t, (*[MAX_PROMPT // 16] * 16, 1))
     await leading.dismiss(RESIGNED)
-    voter = await asked(leading.peer, group.session, "Q-41", within=TURN)
-    await voter.report()
+    voter = await _enlisted_in_time(t, leading.peer, group.session)
     error = await voter.hears(Error, "Q-33")
     t.trial.expect("Q-33", "the channel is ended with another code", ErrorCode.CONTEXT_TOO_LONG, error.code)
 

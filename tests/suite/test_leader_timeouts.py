@@ -39,3 +39,24 @@ def test_the_suite_blames_itself_only_for_a_measured_delay(message, delay):
         assert "delayed by 1.8 s" in str(caught.value)
     else:
         assert (caught.value.finding.clause, caught.value.finding.timed) == ("Q-39", True)
+
+
+SLOW_READER = """
+import time
+from conformance.examples.python import __main__
+from dsdproto.roles.leader import opening
+chain_of, delays = opening.chain_of, [2.2]
+def slow(contract, committed):
+    if len(committed) > 100_000 and delays:
+        time.sleep(delays.pop())
+    return chain_of(contract, committed)
+opening.chain_of = slow
+__main__.main()
+"""
+
+
+@pytest.mark.slow
+def test_a_leader_that_times_out_while_it_reads_a_long_log_may_try_again():
+    with ExecDoor([sys.executable, "-c", SLOW_READER]) as door:
+        (result,) = Runner(door, Options(seed=1)).run([load()["voter/takeover-long-log"]])
+    assert (result.outcome.verdict, result.again) == (Verdict.PASS, ""), result.outcome
