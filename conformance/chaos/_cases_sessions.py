@@ -11,7 +11,8 @@ from conformance.chaos.town import Node, Town
 from conformance.live._scenes import last_bit
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
-from conformance.verdict import DOOR, Failed, Inconclusive
+from conformance.reach._answers import outcomes_of
+from conformance.verdict import Failed, Inconclusive
 from dsdproto.registry import ErrorCode, Finish, Role
 from dsdproto.wire.messages import Block, End, Error, Open, Opened
 
@@ -88,9 +89,7 @@ async def client_tells_the_end(t: Town) -> None:
         t.trial.expect("S-10", f"the client says something to a stream with {how}", [], peer.waiting(channel))
         await peer.hang_up()
     answer = await client.stop(wait=5.0)
-    if not isinstance(answer.get("sessions"), list):
-        raise Failed(DOOR, "stop of a client says how its sessions went", "sessions", answer)
-    outcomes: dict[str, Any] = {outcome.get("session"): outcome for outcome in answer["sessions"]}
+    outcomes: dict[str, Any] = {outcome.get("session", ""): outcome for outcome in outcomes_of(answer)}
     for session_id, how in told.items():
         outcome = outcomes.get(session_id, {})
         if ("finish" in outcome) != (how == RIGHT):

@@ -9,7 +9,8 @@ import trio
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Node, Town
 from conformance.live.sessions import Session
-from conformance.verdict import DOOR, Failed, Inconclusive
+from conformance.reach._answers import outcomes_of
+from conformance.verdict import Failed, Inconclusive
 from dsdproto.registry import Finish, Role
 
 LATE = 0.03
@@ -37,10 +38,7 @@ async def judged(client: Node, session: Session) -> list[dict[str, Any]]:
 
     Raises Failed, or Inconclusive where it had no session at all.
     """
-    answer = await client.stop(wait=ENOUGH)
-    outcomes = answer.get("sessions")
-    if not isinstance(outcomes, list):
-        raise Failed(DOOR, "stop of a client says how its sessions went", "sessions", answer)
+    outcomes = outcomes_of(await client.stop(wait=ENOUGH))
     stream, finish = session.stream()
     for outcome in outcomes:
         tokens = tuple(outcome.get("tokens", ()))

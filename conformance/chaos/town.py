@@ -27,7 +27,8 @@ from conformance.live.hello import hello_of
 from conformance.live.peer import Peer
 from conformance.live.sessions import Model, Session, make_session
 from conformance.live.settling import settled, tell
-from conformance.reach.dial import Dial, Refused, Unreachable, parse_address
+from conformance.reach._answers import started
+from conformance.reach.dial import Dial, Refused, Unreachable
 from conformance.reach.pki import Identity, key_pem, pem
 from conformance.reach.process import SHOWN_STDERR, START_SECONDS, DoorBroken, DoorSilent
 from conformance.trial import Trial
@@ -81,11 +82,7 @@ class Node:
         if self.process is None:
             self.process = self.town.process(self.stock, self.shared)
         answer = await self.town.ask(self.process, "start", **self.request())
-        self.handle = answer["node"]
-        try:
-            self.address = parse_address(answer["address"])
-        except (KeyError, ValueError) as error:
-            raise Failed(DOOR, f"start of {self.name} gave no address", "an address", answer) from error
+        self.handle, self.address = started(answer, self.name)
         if self.killed:
             self.away = max(self.away, self.town.trial.elapsed - self.killed)
         self.town.tell(self.name, f"started ({', '.join(role.name.lower() for role in self.roles)})")

@@ -15,6 +15,7 @@ from conformance.case import WELCOME, Case, Rung
 from conformance.chaos.pool import Pool, Stock
 from conformance.chaos.town import chaos_trial
 from conformance.live.testee import HELLO_SECONDS, Site, ask, live_trial, shut_out
+from conformance.reach._answers import started
 from conformance.reach.dial import Dial, Refused, Unreachable
 from conformance.reach.exec import ExecTestee
 from conformance.reach.pki import Authority, key_pem, pem
@@ -208,9 +209,10 @@ class ExecDoor:
             raise Failed(DOOR, said, "an address", "none", timed=isinstance(error, DoorSilent)) from error
         if answer.unsupported is not None:
             raise Unsupported(answer.unsupported)
-        if answer.ok is None or not isinstance(answer.ok.get("address"), str):
-            said = answer.ok if answer.refusal is None else f"{answer.refusal} {answer.refusal.text}"
+        if answer.ok is None:
+            said = answer.refusal and f"{answer.refusal} {answer.refusal.text}"
             raise Failed(DOOR, f"start of a {role.name.lower()} gave no address", "an address", said)
+        started(answer.ok, f"a {role.name.lower()}")
         return answer.ok
 
     def __enter__(self) -> ExecDoor:

@@ -137,6 +137,6 @@ def parse_address(text: str) -> tuple[str, int]:
             host = ""
     elif ":" in host:
         host = ""
-    if not colon or not host or not port.isdigit() or not 0 < int(port) < 65536:
+    if not colon or not host or not port.isdecimal() or not 0 < int(port) < 65536:
         raise AddressError(f"{text!r} is no address; write HOST:PORT, or [ADDRESS]:PORT for IPv6")
     return host, int(port)

@@ -1,0 +1,46 @@
+"""A malformed answer to `start` or `stop` fails the testee, and does not break the suite."""
+
+import sys
+
+import pytest
+
+from conformance.case import load
+from conformance.door.exec import ExecDoor
+from conformance.reach._answers import outcomes_of, started
+from conformance.runner import Options, Runner
+from conformance.verdict import DOOR, Failed, Verdict
+
+TESTEE = """
+import json, sys
+roles = ["client", "leader", "drafter", "verifier", "voter"]
+for line in sys.stdin:
+    request = json.loads(line)
+    about = {"door": 1, "spec": 1, "roles": roles, "supports": ["start"]}
+    answer = about if request["verb"] == "describe" else json.loads(sys.argv[1])
+    print(json.dumps({"id": request["id"], "ok": answer}), flush=True)
+"""
+
+
+@pytest.mark.parametrize("answer", ["{}", '{"node": "a", "address": "no port"}'])
+@pytest.mark.parametrize("name", ["voter/promise", "chaos/verifier-killed"])
+def test_a_malformed_start_fails_the_case(name, answer):
+    with ExecDoor([sys.executable, "-c", TESTEE, answer]) as door:
+        (result,) = Runner(door, Options(seed=1)).run([load()[name]])
+    assert result.outcome.verdict is Verdict.FAIL, result.outcome
+    assert result.outcome.findings[0].clause == DOOR and "gave no address" in result.outcome.reason
+
+
+@pytest.mark.parametrize("change", [{"node": None}, {"node": 7}, {"address": 7}, {"address": "127.0.0.1:²"}])
+def test_start_needs_a_name_and_an_address(change):
+    good = {"node": "a", "address": "127.0.0.1:7"}
+    assert started(good, "a voter") == ("a", ("127.0.0.1", 7))
+    with pytest.raises(Failed, match="start of a voter"):
+        started(good | change, "a voter")
+
+
+@pytest.mark.parametrize("sessions", [None, {}, [7], [{"tokens": 7}], [{"session": []}]])
+def test_stop_needs_a_list_of_outcomes(sessions):
+    good = [{"session": "00", "tokens": [4]}, {}]
+    assert outcomes_of({"sessions": good}) == good
+    with pytest.raises(Failed, match="stop of a client"):
+        outcomes_of({"sessions": sessions})
