@@ -23,9 +23,12 @@ from conformance.live.voting import make_group
 from conformance.reach.dial import why
 from conformance.reach.pki import Flaw, Identity
 from conformance.verdict import Failed, Skipped
+from dsdproto.errors import PeerError
 from dsdproto.registry import GREASE_FEATURES, GREASE_KEYS, GREASE_TYPES, ErrorCode, MessageType, Role
 from dsdproto.wire import cbor
-from dsdproto.wire.messages import Goodbye, Hello, Ready
+from dsdproto.wire.codec import decode_message
+from dsdproto.wire.frames import FrameDecoder
+from dsdproto.wire.messages import Error, Goodbye, Hello, Ready
 
 PEERS = ("peers",)
 """The testee has to dial."""
@@ -37,7 +40,7 @@ NOTICED = 0.3
 
 
 async def not_trusted(t: LiveTestee, identity: Identity, clause: str, what: str, **context: Any) -> None:
-    """The testee says nothing to an acceptor that it must not trust."""
+    """The testee says nothing to an acceptor that it must not trust. Under clause T-4 it may send one ERROR."""
     stream = trio.SSLStream(await t.knock(), identity.context(True, **context), server_side=True, https_compatible=True)
     t.trial.wire.event("acceptor", f"was dialed, shows: {what}")
     try:
@@ -46,7 +49,11 @@ async def not_trusted(t: LiveTestee, identity: Identity, clause: str, what: str,
             # In TLS 1.3 both sides may believe that they are done; what counts is that nothing is said.
             hello = Peer("acceptor", t.trial, stream, identity, _hello(t, identity), dialer=False)
             await hello.say_hello()
-            if data := await stream.receive_some(CHUNK):
+            data = b""
+            while more := await stream.receive_some(CHUNK):
+                data += more
+                if clause == "T-4" and _may_be_a_refusal(data):
+                    continue
                 raise Failed(
                     clause, f"the testee speaks to an acceptor that it must refuse ({what})", "nothing", data[:32]
                 )
@@ -54,6 +61,19 @@ async def not_trusted(t: LiveTestee, identity: Identity, clause: str, what: str,
         t.trial.wire.event("acceptor", why(error)[0])
     finally:
         await trio.aclose_forcefully(stream)
+
+
+def _may_be_a_refusal(data: bytes) -> bool:
+    """Whether the bytes are one ERROR with IDENTITY_MISMATCH on channel 0, or not a whole frame yet (clause E-1)."""
+    decoder = FrameDecoder()
+    try:
+        said = [(frame.channel, decode_message(frame)) for frame in decoder.feed(data)]
+    except PeerError:
+        return False
+    match said:
+        case [(0, Error(code=ErrorCode.IDENTITY_MISMATCH))]:
+            return not decoder.buffered
+    return not said
 
 
 def _hello(t: LiveTestee, identity: Identity) -> Hello:

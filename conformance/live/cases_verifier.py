@@ -10,7 +10,7 @@ from conformance.live.peer import Peer
 from conformance.live.sessions import NO_PROFILE, Session
 from conformance.live.testee import LiveTestee
 from conformance.live.verifying import Assignment, assign
-from conformance.verdict import Failed, Skipped
+from conformance.verdict import Failed, Skipped, Unsupported
 from dsdproto.registry import Role
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Error
@@ -296,8 +296,10 @@ async def assign_any_model(t: LiveTestee) -> None:
     "assign-with-profile", "A contract that names the target's numeric profile is taken", "S-6", "S-16", "S-2", "S-4"
 )
 async def assign_with_profile(t: LiveTestee) -> None:
-    peer = await t.connect(Role.LEADER)
     model = await t.model()
+    if model.profile == NO_PROFILE:
+        raise Unsupported("the target claims no numeric profile, so no contract can name it (S-16)")
+    peer = await t.connect(Role.LEADER)
     await decode(await assign(peer, await t.session(profile=model.profile, max_tokens=4)))
 
 

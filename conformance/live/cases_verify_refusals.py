@@ -14,8 +14,8 @@ from conformance.live.cases_verifier_refusals import assign_of, with_bystander
 from conformance.live.peer import Peer
 from conformance.live.testee import LiveTestee
 from conformance.live.verifying import Assignment, assign
-from conformance.verdict import Failed, Unsupported
-from dsdproto.registry import ErrorCode, Feature, MessageType, Role
+from conformance.verdict import Failed, Info, Unsupported
+from dsdproto.registry import MAX_NODES, ErrorCode, Feature, MessageType, Role
 from dsdproto.wire import cbor
 from dsdproto.wire.codec import encode_message, encode_payload
 from dsdproto.wire.messages import Error, Verdict, Verify
@@ -126,13 +126,15 @@ _verify_refused(
     PROPOSAL,
     more=("S-SAMP-12",),
 )
-_verify_refused(
-    "too-many-nodes",
-    "More nodes than max_nodes are refused",
-    "V-5",
-    lambda w: w.request(tuple(4 + i for i in range(min(w.answer.max_nodes + 1, 255)))),
-    PROPOSAL,
-)
+
+
+def _too_many(work: Assignment) -> Verify:
+    if work.answer.max_nodes == MAX_NODES:
+        raise Info(f"max_nodes is {MAX_NODES}, and no VERIFY can hold more")
+    return work.request(tuple(4 + i for i in range(work.answer.max_nodes + 1)))
+
+
+_verify_refused("too-many-nodes", "More nodes than max_nodes are refused", "V-5", _too_many, PROPOSAL)
 
 
 def _tree_spoilt(name: str, title: str, clause: str, tokens: tuple[int, ...], parents: bytes) -> None:

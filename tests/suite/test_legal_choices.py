@@ -1,0 +1,43 @@
+"""Choices that the specification leaves to a node fail no case."""
+
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from conformance.case import load
+from conformance.live.cases_dialer import _may_be_a_refusal
+from conformance.live.cases_verify_refusals import _too_many
+from conformance.live.foreign import Foreign
+from conformance.verdict import Info, Unsupported
+from dsdproto.registry import ErrorCode, Role
+from dsdproto.wire.codec import encode_message
+from dsdproto.wire.messages import Error, ModelOffer, Ping
+
+
+def test_a_verifier_may_take_as_many_nodes_as_verify_holds():
+    def request(max_nodes):
+        return _too_many(SimpleNamespace(answer=SimpleNamespace(max_nodes=max_nodes), request=list))
+
+    assert len(request(254)) == 255
+    with pytest.raises(Info):
+        request(255)
+
+
+def test_a_verifier_may_claim_no_profile():
+    async def model():
+        vocabulary = {"vocabulary_size": 9, "vocabulary_digest": bytes(32)}
+        return Foreign.of(ModelOffer(role=int(Role.VERIFIER), name="m", max_context=64, **vocabulary))
+
+    with pytest.raises(Unsupported, match="no numeric profile"):
+        trio.run(load()["verifier/assign-with-profile"].check, SimpleNamespace(model=model))
+
+
+def test_a_dialer_may_refuse_a_certificate_with_one_error():
+    def error(channel=0, code=ErrorCode.IDENTITY_MISMATCH):
+        return encode_message(channel, Error(code=int(code), clause="T-4", text="a key of P-384"))
+
+    refusal, ping = error(), encode_message(0, Ping(sequence=1))
+    assert all(_may_be_a_refusal(refusal[:end]) for end in range(len(refusal) + 1))
+    others = [ping, ping + refusal, refusal + ping[:1], error(channel=1), error(code=ErrorCode.OVERLOADED), b"\xff" * 9]
+    assert not any(map(_may_be_a_refusal, others))
