@@ -184,7 +184,17 @@ def names() -> list[Vector]:
         request = compute("vocabulary", entries=entries)
         title = f"the digest of a vocabulary: {name.replace('-', ' ')}"
         out.append(vector(f"vocabulary/{name}", title, "S-11", request, ok={"digest": vocabulary_digest(entries)}))
-    return out
+    return [*out, _padded_gguf()]
+
+
+def _padded_gguf() -> Vector:
+    """The example of S-11. The keys of the file are the intermediates; the request has the entries that they give."""
+    tokens = ["a", "[PAD1]", "bc", "[PAD3]", "<unused0>", "[unused 5]", "[PAD6]"]
+    keys = {"tokenizer.ggml.tokens": tokens, "tokenizer.ggml.token_type": [1, 5, 1, 3, 5, 5, 4]}
+    entries = [b"a", b"", b"bc", b"[PAD3]", b"<unused0>"]
+    title = "the digest of a GGUF file's vocabulary: padding in the middle is empty, and at the end is left out"
+    request, answer = compute("vocabulary", entries=entries), {"digest": vocabulary_digest(entries)}
+    return vector("vocabulary/gguf-padded", title, "S-11", request, ok=answer, intermediates=keys, since="draft-5")
 
 
 def vocabulary_digest(entries: list[bytes]) -> str:

@@ -12,12 +12,15 @@ from typing import Any
 
 import pytest
 
+from conformance.static import vectors
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files.gguf_export import write_gguf as write_real_gguf
+from dsdpmodels.files.gguf_tokenizer import write_tokenizer
 from dsdpmodels.files.hf_files import FIRST
 from dsdpmodels.files.models_store import locate, locate_text
 from dsdpmodels.files.splitters import SPLITTERS, splitter_of
 from dsdpmodels.files.tokens import Text, vocabulary
+from tests.spec_text import ROOT, spec
 from tests.support.llama_tokens import LlamaTokens
 from tests.support.tiny_gguf import byte_letters, llama_tensors, write_gguf
 
@@ -120,6 +123,19 @@ def compare(path: Path, samples: tuple[str, ...] = SAMPLES) -> None:
     for sample in samples:
         assert ours.decode(ours.encode(sample)).lstrip(" ") == sample.lstrip(" ")
     theirs.close()
+
+
+def test_the_vocabulary_digests_are_those_of_the_specification(tmp_path: Path) -> None:
+    """The examples of clause S-11: a padded file, and SmolLM2."""
+    (padded,) = [each for each in vectors.load("testmodel") if each["id"] == "vocabulary/gguf-padded"]
+    fields = {**padded["intermediates"], "tokenizer.ggml.merges": []}
+    fields |= {"tokenizer.ggml.model": "gpt2", "tokenizer.ggml.pre": "gpt-2"}
+    write_tokenizer(fields | {"general.architecture": "llama", "llama.context_length": 64}, tmp_path)
+    size, digest = vocabulary(tmp_path)
+    assert (size, digest.hex()) == (5, padded["expect"]["ok"]["digest"])
+    assert digest.hex() in spec()
+    size, digest = vocabulary(ROOT / "dsdpmodels" / "shipped" / "smollm2-135m-instruct")
+    assert size == 49152 and digest.hex() in spec()
 
 
 @pytest.mark.parametrize("splitter", sorted(SPLITTERS.keys() - NEWER.keys() - UNCASED))
