@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 from conformance.static import (
     _make_guests,
+    _make_wide,
     make_cbor,
     make_commit,
     make_drafts,
@@ -39,6 +40,7 @@ MAKERS: dict[str, Callable[[], list[Vector]]] = {
     "prefix": make_sampling.prefix,
     "fixed": make_sampling.fixed,
     "coupled": make_sampling.coupled,
+    "wide": _make_wide.make,
     "parameters": make_parameters.make,
     "testmodel": make_testmodel.testmodel,
     "identity": make_identity.make,

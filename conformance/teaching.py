@@ -18,7 +18,7 @@ VECTORS = {
     Role.DRAFTER: ("drafter", "propose"),
     Role.VERIFIER: (
         *("choice", "siblings", "score", "fixed", "philox", "tm1", "vocabulary", "verify", "verdict"),
-        *("parameters", "state"),
+        *("wide", "parameters", "state"),
     ),
     Role.VOTER: ("voter", "commit"),
     Role.STAGE: ("tm1",),

@@ -27,7 +27,7 @@ TESTEE = [sys.executable, "-m", "conformance.examples.python"]
 @pytest.fixture(scope="module")
 def cases() -> list[Case]:
     load()
-    return [case for case in CASES if case.rung is Rung.STATIC]
+    return [case for case in CASES if case.rung is Rung.STATIC and case.family != "wide"]
 
 
 @pytest.fixture
@@ -65,6 +65,17 @@ def test_the_example_testee_passes_every_vector(cases: list[Case]) -> None:
     results = run(TESTEE, cases)
     wrong = {name: each.outcome for name, each in results.items() if each.outcome.verdict is not Verdict.PASS}
     assert not wrong
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kept", [None, 1024])
+def test_wide_rows_fail_a_sampler_that_keeps_only_the_best_tokens(kept, script):
+    # The bits of positive floats sort as the floats do.
+    cut = f"given['row'] = sorted(sorted(given['row'], key=lambda entry: entry[1], reverse=True)[:{kept}])"
+    command = script(f"if given := request.get('input'): {cut}", "said = answer(request)", REPLY)
+    results = run(command, [case for case in load() if case.family == "wide"])
+    sampled = dict.fromkeys(("wide/plain", "wide/top-k", "wide/top-p"), Verdict.FAIL if kept else Verdict.PASS)
+    assert {name: each.outcome.verdict for name, each in results.items()} == {"wide/greedy": Verdict.PASS, **sampled}
 
 
 @pytest.mark.slow

@@ -32,7 +32,10 @@ def asked(file: str, function: str) -> list[dict[str, Any]]:
     return [each for each in vectors.load(file) if each["request"].get("function") == function]
 
 
-@pytest.mark.parametrize("name", sorted(MAKERS))
+FILES = [pytest.param(name, marks=[pytest.mark.slow] * (name == "wide")) for name in sorted(MAKERS)]
+
+
+@pytest.mark.parametrize("name", FILES)
 def test_the_generator_still_writes_the_published_file(name: str) -> None:
     assert (vectors.VECTORS / f"{name}.json").read_text() == vectors.document(name, MAKERS[name]())
 
@@ -41,7 +44,7 @@ def test_every_file_is_made() -> None:
     assert vectors.files() == sorted(MAKERS)
 
 
-@pytest.mark.parametrize("name", sorted(MAKERS))
+@pytest.mark.parametrize("name", FILES)
 def test_the_package_answers_as_published(name: str) -> None:
     wrong = {}
     for each in vectors.load(name):
@@ -57,6 +60,23 @@ def test_vectors_are_well_made(name: str) -> None:
         assert each["revision"] >= 1 and each["title"], each["id"]
         assert each["clauses"] and not set(each["clauses"]) - set(known()), each["id"]
         assert len(each["expect"]) == 1, each["id"]
+
+
+def test_wide_rows_defeat_a_sampler_that_takes_shortcuts() -> None:
+    """Each winner ranks far down, and is another token than without top-k or top-p."""
+    sampled = [each for each in vectors.load("wide") if each["request"]["input"]["temperature"]]
+    assert len(sampled) == 3
+    logits = np.frombuffer(bytes.fromhex("".join(bits for _, bits in sampled[0]["request"]["input"]["row"])), ">f4")
+    logits = logits.astype(np.float32)
+    assert len(logits) == 250_000
+    for each in sampled:
+        given, token = each["request"]["input"], each["expect"]["ok"]["token"]
+        assert (logits > logits[token]).sum() > 16_384, each["id"]
+        parameters = SamplingParameters(given["temperature"], given["top_k"], given["top_p"])
+        choice = CoupledSampler(parameters, given["seed"]).choose(logits, given["position"])
+        assert choice._asdict() == each["expect"]["ok"], each["id"]
+        uncut = CoupledSampler(SamplingParameters(given["temperature"], 0, 65536), given["seed"])
+        assert (uncut.choose(logits, given["position"])[0] == token) == (each["id"] == "wide/plain"), each["id"]
 
 
 def test_ids_are_used_once() -> None:

@@ -43,6 +43,10 @@ class ExecTestee:
             raise Failed(DOOR, f"{verb}: the testee failed: {answer.refusal.text}", "an answer", str(answer.refusal))
         return answer
 
+    def allow(self, seconds: float) -> None:
+        """Wait at least this long for each further answer of this case, before patience."""
+        self._seconds = max(self._seconds, seconds)
+
     def seconds(self, fresh: bool = False) -> float:
         """How long an answer may take."""
         return self.trial.seconds(max(self._seconds, START_SECONDS) if fresh else self._seconds)

@@ -18,6 +18,8 @@ _JOINING = (MessageType.JOIN, MessageType.JOINED)
 _VOTING = (MessageType.RESUME, *range(MessageType.ENLIST, MessageType.DISMISS + 1, 2))
 _OF_A_GROUP = frozenset({5, 7})
 """The keys of `group` and `view` in OPENED."""
+_WIDE_ROW_TIMEOUT_S = 30.0
+"""A literal implementation in an interpreted language needs several seconds for a seeded row."""
 
 
 def needs(each: Vector) -> str:
@@ -44,7 +46,10 @@ def extension(each: Vector) -> str:
 
 def check_of(each: Vector) -> Callable[[ExecTestee], None]:
     def check(t: ExecTestee) -> None:
-        request = dict(each["request"])
+        full = vectors.with_row(each)
+        if full is not each:
+            t.allow(_WIDE_ROW_TIMEOUT_S)
+        request = dict(full["request"])
         found = difference(each, t.ask(request.pop("verb"), **request))
         if found is not None:
             said, wanted, got = found
@@ -56,7 +61,7 @@ def check_of(each: Vector) -> Callable[[ExecTestee], None]:
 
 
 for name in vectors.files():
-    for each in vectors.load(name):
+    for each in vectors.stored(name):
         case(
             each["id"],
             each["title"],

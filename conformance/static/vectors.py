@@ -3,7 +3,8 @@
 A vector has ``id`` (permanent), ``revision``, ``clauses``, ``title``, ``request`` (without its number), ``expect``
 (``ok`` or ``error`` with ``layer`` and ``code``), sometimes ``intermediates``, ``level``, ``since`` and ``compare``. In
 files a long value may be written as ``{"$repeat": [value, n]}`` (a string n times over, or a list of n equal values)
-and ``{"$join": [parts]}`` (strings or lists, one behind the other).
+and ``{"$join": [parts]}`` (strings or lists, one behind the other). A row of logits may be
+``{"$logits": [seed, n]}``: see :func:`seeded_row`.
 """
 
 from __future__ import annotations
@@ -11,7 +12,9 @@ from __future__ import annotations
 import json
 import re
 from functools import cache
+from hashlib import shake_128
 from pathlib import Path
+from struct import pack, unpack
 from typing import Any
 
 from conformance.static.wirebytes import number_json
@@ -123,6 +126,21 @@ def expand(value: Any) -> Any:
     return value
 
 
+@cache
+def seeded_row(seed: str, width: int) -> list[list[Any]]:
+    """Return [token, float32 bits] for each token: its logit is its u16be of SHAKE-128(seed), divided by 4096."""
+    draws = unpack(f">{width}H", shake_128(seed.encode()).digest(2 * width))
+    return [[token, pack(">f", draw / 4096).hex()] for token, draw in enumerate(draws)]
+
+
+def with_row(each: Vector) -> Vector:
+    """Return the vector with its seeded row written out, if it has one."""
+    given = each.get("request", {}).get("input", {})
+    if not isinstance(given.get("row"), dict):
+        return each
+    return each | {"request": each["request"] | {"input": given | {"row": seeded_row(*given["row"]["$logits"])}}}
+
+
 # ---------------------------------------------------------------- files
 
 
@@ -136,6 +154,12 @@ def document(name: str, vectors: list[Vector], kind: str = "vectors") -> str:
 @cache
 def load(name: str, directory: Path = VECTORS, kind: str = "vectors") -> tuple[Vector, ...]:
     """The vectors of one file, in full."""
+    return tuple(map(with_row, stored(name, directory, kind)))
+
+
+@cache
+def stored(name: str, directory: Path = VECTORS, kind: str = "vectors") -> tuple[Vector, ...]:
+    """As :func:`load`, but seeded rows stay short: writing them out would slow down every start of the suite."""
     return tuple(expand(json.loads((directory / f"{name}.json").read_text("utf-8"))[kind]))
 
 
