@@ -21,7 +21,7 @@ from conformance.live.joining import join_case
 from conformance.live.newcomer import AuthorityTestee, NoService, new_key, public_bytes, request
 from conformance.live.peer import ticket_of
 from conformance.reach.pki import TLS_NAME
-from conformance.verdict import Failed, Inconclusive, Info
+from conformance.verdict import Failed, Info, Skipped
 from dsdproto.identity import JOIN_CONTEXT, JoinToken, join_payload, sign, statement
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Error, Join, Joined
@@ -196,7 +196,7 @@ async def guesses_beside(t: AuthorityTestee) -> None:
             line = await t.visit(token)
         except NoService:
             if not number:
-                raise Inconclusive("the authority talks to one newcomer at a time") from None
+                raise Skipped("the authority talks to one newcomer at a time") from None
             break
         await line.send(wrong_secret(t, token), "a wrong secret")
         await t.refused(line, "J-4", "a wrong secret is not refused")
@@ -308,7 +308,7 @@ async def once_of_two(t: AuthorityTestee) -> None:
     try:
         lines.append(await t.visit(token))
     except NoService:
-        raise Inconclusive("the authority talks to one newcomer at a time") from None
+        raise Skipped("the authority talks to one newcomer at a time") from None
     for line in lines:
         await line.send(request(token), "two at once")
     answers = [await line.next("J-3", 10.0) for line in lines]

@@ -26,7 +26,7 @@ from conformance.reach.dial import why
 from conformance.reach.pki import Identity
 from conformance.referee import Judge, Party
 from conformance.trial import Trial
-from conformance.verdict import Failed, Inconclusive, Silence
+from conformance.verdict import Failed, Inconclusive, Silence, Skipped
 from conformance.wording import name_of, shown
 from dsdproto.channels import PLANES, Channels
 from dsdproto.errors import PeerError
@@ -372,7 +372,7 @@ class Peer:
                     no_room = arrival.message.code == ErrorCode.OVERLOADED
                     if no_room and told == "ENLIST":
                         # Sessions stay at a voter for its retention time, so earlier cases may have filled it by right.
-                        raise Inconclusive("the voter is full, as it may be (Q-63): a run leaves some 300 sessions")
+                        raise Skipped("the voter is full, as it may be (Q-63): a run leaves some 300 sessions")
                     full = self.site.full() if self.site and no_room else ""
                     said += f"; {full}" if full else ""
                 raise Failed(binding(clause), said, name_of(kind), described(arrival.message))
