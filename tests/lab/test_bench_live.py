@@ -11,6 +11,7 @@ from dsdplab.bench import _live, _machine_load
 from dsdplab.bench._live import Setup, decode_rate, summarize
 from dsdplab.bench._machine_load import LoadMeter, load_text
 from dsdplab.bench._up_cluster import DSDP, cores, open_up_cluster
+from dsdpmodels.cores import physical_cores
 from reference_nodes.cli.main import main
 from reference_nodes.errors import UsageError
 
@@ -57,9 +58,10 @@ def test_a_busy_machine_makes_a_result_unfit_to_publish(monkeypatch, other_secon
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(len(cores()) < 2, reason="two machines need two cores")
+@pytest.mark.skipif(physical_cores() < 2, reason="two machines need two cores")
 def test_live_measures_every_layout(monkeypatch, tmp_path, capsys):
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))
+    monkeypatch.setenv("OMP_NUM_THREADS", "2")
     monkeypatch.setattr(_live, "SETTLE_S", 0.0)
     assert main(["bench", "speed", "--live", "--model", MODEL, "--max-prompts", "2", "--json"]) == 0
     report = json.loads(capsys.readouterr().out)
