@@ -263,7 +263,7 @@ class Leader:
         if seat is not None:
             if known == step:
                 _weigh(seat, session)
-            _learn(seat, session.scores, nodes, path)
+            _learn(seat, session.scores[: min(known + 1, step)], known, nodes, path)
         self._commit(session, path, step, known)
         if session.position == session.end:
             self._end(session, before, step)
@@ -339,13 +339,15 @@ def _weigh(seat: Seat, session: Session) -> None:
         session.costs += fresh if session.counts else [cost(score) for score in fresh]
 
 
-def _learn(seat: Seat, scores: list[int], nodes: int, path: int) -> None:
-    """What a verdict showed of the drafter whose ``nodes`` first drafts were verified."""
+def _learn(seat: Seat, scores: list[int], right: int, nodes: int, path: int) -> None:
+    """Record a verdict that accepted ``path`` of a drafter's first ``nodes`` drafts.
+
+    :param scores: of the drafts that the new tokens judge, verified or not. The first ``right`` of them are correct.
+    """
+    if not seat.session.counts:
+        for index, score in enumerate(scores):
+            seat.acceptance.first.observe(score, index < right)
     if nodes:
-        if not seat.session.counts:
-            learn = seat.acceptance.first.observe
-            for index in range(min(nodes, path + 1)):
-                learn(scores[index], index < path)
         seat.lag.brought(path)
     if nodes or seat.spoke:
         seat.rounds += 1
