@@ -24,7 +24,7 @@ PYTEST := PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest -n auto --maxprocesse
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | awk -F'\t' '{printf "  make %-15s %s\n", $$1, $$2}'
 
-demo: $(VENV)/.nodes ## a cluster on this machine: watch a model being sped up (ARGS="--prompt ...")
+demo: $(VENV)/.nodes ## a cluster on this machine: run a model with and without drafts (ARGS="--prompt ...")
 	@$(BIN)/dsdp demo $(ARGS)
 
 test: $(VENV)/.tests ## the tests, in nine to eleven minutes on two cores (ARGS="tests/test_cli.py")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 COMMANDS = {
     "up": "begin a cluster or join one, and serve: one command a machine",
-    "demo": "a cluster on this machine: watch a model being sped up",
+    "demo": "a cluster on this machine: run a model with and without drafts",
     "init": "begin a cluster: an authority and this machine's identity",
     "token": "make a join token and wait for the node that brings it",
     "join": "join a cluster with a token",

@@ -25,7 +25,7 @@ from reference_nodes.plain import plain
 
 EXAMPLES = """\
 first steps:
-  dsdp demo                              watch a model being sped up by draft nodes on this machine
+  dsdp demo                              run a model with and without draft nodes on this machine
 
 a cluster of two machines:
   one$ dsdp up                           begins a cluster, serves, prints the line for the next machine
