@@ -40,10 +40,9 @@ from dsdproto.roles.client import (
 from dsdproto.sampling import SamplingParameters
 from dsdproto.wire.messages import Contract, Sampling
 from dsdproto.wire.parameters import Parameters, encode_parameters
-from reference_nodes._reopening import leader_again, rest_of
 from reference_nodes.resume import keep_going
 from reference_nodes.running import Node
-from reference_nodes.sessions import Item, NoLeader, Session, SessionBook, SessionFailed
+from reference_nodes.sessions import Item, NoLeader, Session, SessionBook, SessionFailed, rest_of
 
 __all__ = [
     "LEADER_WAIT",
@@ -235,7 +234,7 @@ async def _outlast_cuts(node: Node, session: Session, leader: bytes, seconds: fl
                 continue
             old, contract, link = session.client, session.contract, None
             with trio.move_on_after(seconds):
-                link = await leader_again(node, leader, session.opened, _needed(contract, old.logprobs, old.receipt))
+                link = await node.leader_again(leader, session.opened, _needed(contract, old.logprobs, old.receipt))
             if session.cut is None:  # Its reader wants no more.
                 return
             if link is None:

@@ -19,7 +19,7 @@ from dsdproto.roles.head import Head
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.leader.audits import judges_at_all
 from dsdproto.wire.messages import ModelOffer
-from reference_nodes._names import machine_name, with_names
+from reference_nodes._display.names import machine_name, with_names
 from reference_nodes.network import _key_log
 from reference_nodes.running import Node
 from reference_nodes.trust.certificates import utc_now

@@ -14,6 +14,7 @@ import trio
 from dsdproto._verifiers import Verifiers
 from dsdproto.node import LOCAL_NEAR
 from dsdproto.registry import Feature, Role
+from dsdproto.roles.client import Started
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.signing import Notary
 from dsdproto.roles.verifier import Verifier
@@ -153,6 +154,23 @@ class Node:
             f"({tried or 'no peer is known'}).",
             "Is `dsdp up` running on a machine with the model? Then see `dsdp doctor`, or give its --peer HOST:PORT.",
         )
+
+    async def leader_again(self, lost: bytes, started: Started | None, features: Collection[Feature]) -> int:
+        """Wait for the link to the leader ``lost``, or to one with a bit-identical target, and return its number."""
+
+        def alike(hello: Hello | None) -> bool:
+            if hello is None or started is None or not any(started.profile) or Role.LEADER not in hello.roles:
+                return False
+            wanted = Role.VERIFIER, started.model, started.profile
+            return any((offer.role, offer.name, offer.profile) == wanted for offer in hello.models)
+
+        while True:
+            for link in self.nearest(Role.LEADER):
+                if (link.peer_id == lost or alike(link.peer)) and set(features) <= set(link.features):
+                    return link.number
+            if alike(self.hello):
+                return LOCAL_NEAR
+            await self.peers.wait_for_change()
 
     def _leaves(self, link: Link) -> bool:
         """Whether a leader has said that it is about to leave."""

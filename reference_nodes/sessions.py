@@ -32,6 +32,27 @@ def _is_cut(reason: str) -> bool:
     return "H-3" in reason or "this machine slept" in reason
 
 
+def rest_of(contract: Contract, started: Started, tokens: tuple[int, ...], signed: bool) -> Contract:
+    """Return the contract that continues a `solo` session after ``tokens``, once its link was lost.
+
+    The stream depends only on the contract and the position, so the new session says what the old one would have said.
+
+    :param signed: a receipt is wanted.
+    """
+    # Grammars and penalties count from the end of the prompt, and a receipt covers the whole stream of one contract.
+    if signed or contract.parameters is not None:
+        return contract
+    if tokens and (len(tokens) == contract.max_tokens or tokens[-1] in contract.stop_tokens):
+        tokens = tokens[:-1]  # Only END was lost, and the last token brings it again.
+    return replace(
+        contract,
+        prompt=contract.prompt + tokens,
+        max_tokens=contract.max_tokens - len(tokens),
+        model=started.model,
+        profile=started.profile if any(started.profile) else None,
+    )
+
+
 class NoLeader(NodeError):
     """No leader is connected."""
 

@@ -27,7 +27,7 @@ from dsdproto.roles.leader.session import WASTE_CAUSES
 from dsdproto.roles.leader.session import Session as LeaderSession
 from dsdproto.roles.stage import Stage
 from dsdproto.roles.voter import Seat, Voter
-from reference_nodes._names import machine_name
+from reference_nodes._display.names import machine_name
 from reference_nodes.network._status_size import fit, keep_entries
 from reference_nodes.network.link import Link
 from reference_nodes.notices import notices

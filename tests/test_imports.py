@@ -74,26 +74,25 @@ reference_nodes.healing reference_nodes.plain
 reference_nodes._moved reference_nodes.about reference_nodes.addresses reference_nodes.errors
 reference_nodes.locks
 reference_nodes.paths reference_nodes.process_file reference_nodes.textfiles
-reference_nodes._told reference_nodes.trust reference_nodes.votes
-reference_nodes._overview
+reference_nodes._display reference_nodes.trust reference_nodes.votes
 reference_nodes.runtime
 reference_nodes.draft_models
 reference_nodes.network reference_nodes.sessions
 reference_nodes.config reference_nodes.joining reference_nodes.receipts
 reference_nodes.assembly reference_nodes.running
-reference_nodes._names
+reference_nodes._display.names
 reference_nodes.leaving reference_nodes.notices reference_nodes.redrafting reference_nodes.renewal
     reference_nodes.revocation
-reference_nodes._recasting reference_nodes._reopening reference_nodes.resume reference_nodes.status
+reference_nodes.resume reference_nodes.status
 reference_nodes.client reference_nodes.node
 reference_nodes.text
-reference_nodes.cli._details reference_nodes.cli._screen
+reference_nodes._display.fetching reference_nodes.cli._details reference_nodes.cli._screen
+reference_nodes.up
 reference_nodes.cli.commands reference_nodes.cli.packages reference_nodes.cli.runner reference_nodes.http
 reference_nodes.cli.options reference_nodes.cli.output reference_nodes.cli.processes
-reference_nodes.cli.asking reference_nodes.cli.fetching reference_nodes.cli.network reference_nodes.door
+reference_nodes.cli.asking reference_nodes.cli.network reference_nodes.door
 reference_nodes.cli.local reference_nodes.engine
 reference_nodes.embedded reference_nodes.vllm
-reference_nodes.up
 reference_nodes.cli
 
 dsdplab.bench.relay dsdplab.distill dsdplab.simulator

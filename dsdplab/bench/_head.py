@@ -19,7 +19,7 @@ from dsdplab.bench.cluster import contracts, open_bench, require_whole, shortene
 from dsdplab.bench.spread import spread, spread_text
 from dsdplab.profile.measure import machine
 from dsdproto.wire.messages import Contract
-from reference_nodes.cli.fetching import ensure_model
+from reference_nodes._display.fetching import ensure_model
 from reference_nodes.cli.local import LocalCluster
 from reference_nodes.cli.options import Prompt, UsageError
 from reference_nodes.cli.output import Progress, table

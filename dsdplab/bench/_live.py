@@ -24,7 +24,7 @@ from dsdplab.profile.measure import machine
 from dsdproto.roles.client import NOBODY
 from dsdproto.roles.leader._idle_scoring import IDLE_DELAY_S
 from dsdproto.wire.messages import Contract
-from reference_nodes._overview import Overview
+from reference_nodes._display.overview import Overview
 from reference_nodes.about import agent
 from reference_nodes.cli.leader import Leader, leader_status
 from reference_nodes.cli.options import UsageError

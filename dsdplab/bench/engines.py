@@ -20,7 +20,7 @@ from dsdplab.profile.measure import machine
 from dsdpmodels.cores import physical_cores
 from dsdpmodels.files.models_store import ModelFiles, locate
 from dsdpmodels.files.tokens import vocabulary_of
-from reference_nodes.cli.fetching import ensure_model
+from reference_nodes._display.fetching import ensure_model
 from reference_nodes.cli.options import UsageError
 from reference_nodes.cli.output import Progress, table
 

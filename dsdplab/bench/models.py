@@ -21,7 +21,7 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.cores import usual_threads
 from dsdpmodels.files.models_store import ModelError, ModelFiles, locate
 from dsdpmodels.loading import load_target
-from reference_nodes.cli.fetching import ensure_model
+from reference_nodes._display.fetching import ensure_model
 from reference_nodes.cli.output import Progress
 
 WEIGHTS = "smollm2"

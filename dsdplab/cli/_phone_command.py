@@ -54,7 +54,7 @@ def run(args: argparse.Namespace) -> int:
     from dsdplab.bench._phone.questions import EVERYDAY
     from dsdplab.bench._phone.report import faults, phone_text
     from dsdplab.bench.chromium import needed
-    from reference_nodes.cli.fetching import ensure_model
+    from reference_nodes._display.fetching import ensure_model
 
     chromium = needed()
     prompts = read_prompts(args.prompts, args.max_prompts) if args.prompts else EVERYDAY[: args.max_prompts or None]

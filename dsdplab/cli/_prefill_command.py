@@ -34,7 +34,7 @@ def add(kinds: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     from dsdplab.bench._prefill import bench_prefill, prefill_text
-    from reference_nodes.cli.fetching import ensure_model
+    from reference_nodes._display.fetching import ensure_model
 
     ensure_model(args.model)
     report = bench_prefill(args.model, args.tokens, args.machines, args.megabits / 1e3, say)

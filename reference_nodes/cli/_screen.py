@@ -9,9 +9,9 @@ import stat
 import threading
 from typing import TextIO
 
+from reference_nodes._display.progress import COLOUR
 from reference_nodes.text.waiting import CLEAR
 
-COLOUR = re.compile(r"(\x1b\[\d*m)")
 UNCERTAIN = re.compile("[^ -~\xa1-\xac\xae-\u02ff\u0370-\u0482\u2010-\u2027]")
 """Characters that terminals give other widths than one column, or may: all but Latin, Greek, Cyrillic, punctuation."""
 BELOW = "\x1bD\x1b[A\x1b7\x1b[B\r{}\x1b8"

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import trio
 
-from reference_nodes._told import Told
+from reference_nodes._display.status_view import StatusView
 from reference_nodes.cli.network import client_config
 from reference_nodes.cli.output import say, say_in_silence
 from reference_nodes.cli.serving import json_line
@@ -61,7 +61,7 @@ async def change_model(args: argparse.Namespace, directory: Path) -> None:
         print(f"model    {name} answers now")
 
 
-def _answers(sections: list[Told], name: str) -> bool:
+def _answers(sections: list[StatusView], name: str) -> bool:
     if name in names(sections, "served"):
         return True
     if sections and all(each["trouble"] for each in sections):

@@ -74,7 +74,7 @@ def _prepare(args: argparse.Namespace) -> None:
 
     A machine that joins learns from the cluster what the rest is.
     """
-    from reference_nodes.cli.fetching import ensure_models
+    from reference_nodes._display.fetching import ensure_models
     from reference_nodes.paths import cluster_dir, node_dir
     from reference_nodes.up.layers import whole_or_first
     from reference_nodes.up.memory import keep, recall
@@ -236,7 +236,7 @@ async def _part(
     draft models that it may go on with.
     """
     from dsdpmodels.own.portion import left_beside
-    from reference_nodes.cli.fetching import ensure_layers, ensure_model
+    from reference_nodes._display.fetching import ensure_layers, ensure_model
     from reference_nodes.cli.status_command import nodes_found
     from reference_nodes.up.layers import missing_part, spare_part, told, whole_or_first
     from reference_nodes.up.part import FOUNDER, Part, chosen

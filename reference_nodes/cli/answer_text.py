@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from reference_nodes._overview import share_text
+from reference_nodes._display.overview import share_text
 from reference_nodes.cli._details import in_words
 from reference_nodes.cli.output import Painter, figures, say
 from reference_nodes.plain import plain

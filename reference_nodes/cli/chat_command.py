@@ -12,7 +12,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING, Any, BinaryIO
 
-from reference_nodes._overview import share_text
+from reference_nodes._display.overview import share_text
 from reference_nodes.cli._details import with_details
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, home_of, sampling_of

@@ -45,8 +45,8 @@ def add(parsers: Any) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
+    from reference_nodes._display.fetching import ensure_model, read_vocabulary
     from reference_nodes.cli._checked import content_lines, content_of, same_text
-    from reference_nodes.cli.fetching import ensure_model, read_vocabulary
     from reference_nodes.receipts import BadReceipt, Receipt, check_profile, check_signatures, forced_tokens
     from reference_nodes.runtime.offers import load_verifier
 

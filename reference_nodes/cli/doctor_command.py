@@ -8,7 +8,7 @@ import json
 import re
 from typing import TYPE_CHECKING, Any
 
-from reference_nodes._told import Told, names_in, short
+from reference_nodes._display.status_view import StatusView, names_in, short
 from reference_nodes.cli._computing import gpu_findings
 from reference_nodes.cli._details import with_details
 from reference_nodes.cli.commands import COMMANDS
@@ -62,7 +62,7 @@ def run(args: argparse.Namespace) -> int:
     return run_trio(_diagnose, args)
 
 
-async def _notices(args: argparse.Namespace, host: str, port: int, documents: list[Told]) -> list[Finding]:
+async def _notices(args: argparse.Namespace, host: str, port: int, documents: list[StatusView]) -> list[Finding]:
     """What a node says is wrong around it; nothing from one that does not tell. Its document joins ``documents``."""
     from reference_nodes.cli.asking import ask_status
     from reference_nodes.cli.diagnose import Finding, Severity
@@ -71,7 +71,7 @@ async def _notices(args: argparse.Namespace, host: str, port: int, documents: li
     where = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     name = CLIENT_NAME if node_dir(home_of(args), CLIENT_NAME).exists() else args.name
     try:
-        document = Told(await ask_status(where, load_identity(home_of(args), name)))
+        document = StatusView(await ask_status(where, load_identity(home_of(args), name)))
     except NodeError:
         return []
     documents.append(document)
@@ -94,7 +94,7 @@ async def _diagnose(args: argparse.Namespace) -> int:
 
     if not args.json:
         say(f"listening for about {2 * args.seconds:g} s ...")
-    documents: list[Told] = []
+    documents: list[StatusView] = []
     findings = await diagnose(
         home_of(args),
         args.name,

@@ -19,10 +19,10 @@ from dsdpmodels.files._context import remedy
 from dsdpmodels.files.models_store import meant
 from dsdproto.registry import ErrorCode, Role
 from dsdpsystem._processes import quoted
-from reference_nodes._names import drafter_names
-from reference_nodes._told import Told
+from reference_nodes._display.fetching import read_vocabulary
+from reference_nodes._display.names import drafter_names
+from reference_nodes._display.status_view import StatusView
 from reference_nodes.cli.answer_text import document, summary_text, tell_stall, wire_bytes
-from reference_nodes.cli.fetching import read_vocabulary
 from reference_nodes.cli.network import client_config
 from reference_nodes.cli.options import CLIENT_NAME, Prompt, UsageError, client_name
 from reference_nodes.cli.output import Painter, WholeAnswer, say
@@ -211,13 +211,13 @@ async def leader_status(link: Link) -> dict[str, Any]:
 
 async def tell_passed(link: Link) -> None:
     """Say why nobody drafted, where the leader knows."""
-    for notice in Told(await leader_status(link))["notices"]:
+    for notice in StatusView(await leader_status(link))["notices"]:
         if notice["code"].text == "other-vocabulary":
             say(f"note: {notice['text'].text} {notice['advice'].text}")
 
 
 async def estimated_speedup(link: Link) -> float | None:
     """What a leader says of its drafters: tokens per second over those of the target alone; None: it cannot tell."""
-    paces = Told(await leader_status(link))["leader"]["paces"]
+    paces = StatusView(await leader_status(link))["leader"]["paces"]
     known = [pace["speedup"].number for pace in paces if pace["speedup"].number]
     return statistics.median(known) if known else None

@@ -20,8 +20,8 @@ from dsdpmodels.cores import usual_threads
 from dsdpmodels.room import DEFAULT, check_room, wanted
 from dsdproto.identity import parse_node_id
 from dsdproto.registry import Role
+from reference_nodes._display.fetching import ensure_model
 from reference_nodes.cli.asking import ask_status
-from reference_nodes.cli.fetching import ensure_model
 from reference_nodes.cli.network import LOOPBACK, loopback_fault
 from reference_nodes.cli.options import UsageError
 from reference_nodes.cli.output import say

@@ -4,13 +4,20 @@ from __future__ import annotations
 
 import os
 import sys
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, redirect_stderr
 from types import TracebackType
 from typing import Any, TextIO, cast
 
-from reference_nodes.cli._screen import COLOUR as COLOUR
+from reference_nodes._display.progress import BAR as BAR
+from reference_nodes._display.progress import COLOUR as COLOUR
+from reference_nodes._display.progress import LOG_SECONDS as LOG_SECONDS
+from reference_nodes._display.progress import REDRAW_SECONDS as REDRAW_SECONDS
+from reference_nodes._display.progress import SILENCE_SECONDS as SILENCE_SECONDS
+from reference_nodes._display.progress import Progress as Progress
+from reference_nodes._display.progress import coloured
+from reference_nodes._display.progress import say as say
+from reference_nodes._display.progress import say_in_silence as say_in_silence
 from reference_nodes.cli._screen import Screen, same_place
 from reference_nodes.plain import plain
 
@@ -19,13 +26,6 @@ DIM = "\x1b[2m"
 BOLD = "\x1b[1m"
 DRAFTER_COLOURS = ("\x1b[32m", "\x1b[36m", "\x1b[35m", "\x1b[33m", "\x1b[34m", "\x1b[31m")
 """Drafter number k has colour k - 1, round about; the target's own tokens have none."""
-BAR = 24
-REDRAW_SECONDS = 0.1
-LOG_SECONDS = 15.0
-"""Between lines about one stage, where there is no terminal."""
-SILENCE_SECONDS = 10.0
-_heard = [0.0]
-"""when something was last told"""
 
 
 def colours_wanted(stream: TextIO, environment: Mapping[str, str] = os.environ) -> bool:
@@ -113,71 +113,10 @@ class WholeAnswer:
             self._screen.end(line_end=self._screen.begun or error is None)
 
 
-class Progress:
-    """``bar(stage, done, total)`` on stderr: a bar on a terminal; elsewhere a line per stage, and one now and then."""
-
-    def __init__(self, unit: str = "", stream: TextIO | None = None) -> None:
-        self._stream = stream or sys.stderr
-        self._unit = unit
-        self._stage = ""
-        self._drawn = 0.0
-        self._open = False
-
-    def __call__(self, stage: str, done: int, total: int) -> None:
-        _heard[0] = time.monotonic()
-        new, self._stage = stage != self._stage, stage
-        now = time.monotonic()
-        if not self._stream.isatty():
-            if new or now - self._drawn >= LOG_SECONDS:
-                self._drawn = now
-                text = f"{stage} ..." if new else f"{stage}: {self._share(done, total)}"
-                print(text, file=self._stream, flush=True)
-            return
-        if not new and done < total and now - self._drawn < REDRAW_SECONDS:
-            return
-        self._drawn = now
-        if new and self._open:
-            self._stream.write("\n")
-        filled = round(BAR * min(done / total, 1.0)) if total > 0 else 0
-        self._stream.write(f"\r{stage:<12} [{'#' * filled}{'.' * (BAR - filled)}] {self._share(done, total)}   ")
-        self._stream.flush()
-        self._open = True
-
-    def _share(self, done: int, total: int) -> str:
-        share = min(done / total, 1.0) if total > 0 else 0.0
-        count = f"{done / 1e6:.0f} of {total / 1e6:.0f} MB" if total > 10_000_000 else f"{done} of {total}{self._unit}"
-        return f"{100 * share:3.0f} % {count}"
-
-    def finish(self) -> None:
-        """End the line that the bar is on."""
-        if self._open:
-            self._stream.write("\n")
-            self._stream.flush()
-        self._open = False
-        self._stage = ""
-
-
-def say(text: str) -> None:
-    """One line about what goes on, for people: on stderr, so that it never mixes with results."""
-    _heard[0] = time.monotonic()
-    print(_coloured(text), file=sys.stderr, flush=True)
-
-
-def say_in_silence(text: str) -> None:
-    """:func:`say`, unless a line came or a bar moved a moment ago."""
-    if time.monotonic() - _heard[0] > SILENCE_SECONDS:
-        say(text)
-
-
 def figures(rows: Mapping[str, Any]) -> str:
     """Aligned ``name  value`` lines."""
     width = max(map(len, rows), default=0)
-    return "\n".join(f"  {plain(name):<{width}}  {_coloured(value)}" for name, value in rows.items())
-
-
-def _coloured(value: Any) -> str:
-    """As :func:`~reference_nodes.plain.plain`, with colours."""
-    return "".join(part if COLOUR.fullmatch(part) else plain(part) for part in COLOUR.split(str(value)))
+    return "\n".join(f"  {plain(name):<{width}}  {coloured(value)}" for name, value in rows.items())
 
 
 def table(head: tuple[str, ...], rows: list[tuple[Any, ...]]) -> str:

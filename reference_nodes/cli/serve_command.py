@@ -220,7 +220,7 @@ def odd(text: str) -> int:
 
 def run(args: argparse.Namespace) -> int:
     begin_log(args.log.upper(), "%(asctime)s %(levelname)s %(name)s: %(message)s")
-    from reference_nodes.cli.fetching import ensure_models
+    from reference_nodes._display.fetching import ensure_models
 
     identity = None
     if args.layers == "auto":
@@ -254,7 +254,7 @@ def _identity(args: argparse.Namespace) -> NodeIdentity:
 
 def _missing_layers(args: argparse.Namespace, identity: NodeIdentity) -> str | None:
     """Those that no machine of the cluster has, as many as fit here; None: all of them."""
-    from reference_nodes.cli.fetching import ensure_layers
+    from reference_nodes._display.fetching import ensure_layers
     from reference_nodes.cli.status_command import nodes_found
     from reference_nodes.up.layers import layers_here
 

@@ -156,7 +156,7 @@ async def _report_links(node: Node, as_json: bool, clients: bool, http: bool) ->
     """One line for each link that comes or goes, and for other models of this node, for ever. A node that serves
     ``http`` also tells the context of each target that comes: its programs depend on it.
     """
-    from reference_nodes._names import learn_name, machine_name
+    from reference_nodes._display.names import learn_name, machine_name
 
     known: dict[int, tuple[Link, str]] = {}
     models, context = node.hello.models, context_of(node)

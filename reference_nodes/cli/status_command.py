@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from reference_nodes._overview import Overview
-from reference_nodes._told import Told, names_in
+from reference_nodes._display.overview import Overview
+from reference_nodes._display.status_view import StatusView, names_in
 from reference_nodes.cli._details import in_words
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, add_network, add_node, client_name, home_of
@@ -63,7 +63,7 @@ async def _status(args: argparse.Namespace) -> int:
     identity = load_identity(home_of(args), client_name(args))
     nodes = await nodes_found(args, identity)
     identity.check_membership()
-    failed = any(node["error"] and node["error"]["code"].text != "own-node" for node in map(Told, nodes))
+    failed = any(node["error"] and node["error"]["code"].text != "own-node" for node in map(StatusView, nodes))
     own = {
         "node": node_id_text(identity.node_id),
         "name": identity.name,
@@ -100,7 +100,7 @@ async def nodes_found(args: argparse.Namespace, identity: NodeIdentity) -> list[
     async def asked() -> list[dict[str, Any]]:
         addresses = list(args.peer) or ([] if args.no_mdns else await _announced(args, identity))
         found = [await _ask(address, identity) for address in addresses]
-        return [each for each in found if args.peer or Told(each)["error"]["code"].text != "revoked"]
+        return [each for each in found if args.peer or StatusView(each)["error"]["code"].text != "revoked"]
 
     return await (asked() if args.peer else with_known(identity, asked, LISTEN_SECONDS))
 
@@ -143,7 +143,8 @@ def _counters(node: dict[str, Any]) -> str:
     try:
         return _text(node)
     except (LookupError, TypeError, ValueError, AttributeError, OverflowError):
-        return f"\n{Told(node)['asked_at'].text}\n  its document has a form that is not known here; --json shows it"
+        address = StatusView(node)["asked_at"].text
+        return f"\n{address}\n  its document has a form that is not known here; --json shows it"
 
 
 def _text(node: dict[str, Any]) -> str:
@@ -182,9 +183,9 @@ def _text(node: dict[str, Any]) -> str:
         rows[f"dialing {peer['peer']}"] = peer["error"] or "no answer yet"
     for number, notice in enumerate(node.get("notices", ()), 1):
         rows[f"notice {number}"] = f"{notice['text']} {notice['advice']}"
-    if why := Told(node)["up"]["why"].text:
+    if why := StatusView(node)["up"]["why"].text:
         rows["why this part"] = why
-    name = names_in(Told(node)).get(node["node"], node["name"])
+    name = names_in(StatusView(node)).get(node["node"], node["name"])
     return plain(f"\n{name} at {node['asked_at']}\n") + figures(rows)
 
 

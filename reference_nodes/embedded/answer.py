@@ -11,7 +11,7 @@ from typing import Any
 
 import trio
 
-from reference_nodes._names import drafter_names
+from reference_nodes._display.names import drafter_names
 from reference_nodes.embedded.mailbox import Mailbox, in_thread
 from reference_nodes.embedded.thread import NodeThread
 from reference_nodes.errors import UsageError

@@ -137,7 +137,7 @@ class Peers:
         self.links: dict[int, Link] = {}
         """by number, from the end of the HELLO exchange to the end of the link"""
         self.names: dict[bytes, str] = {}
-        """by node id, of all but mere clients that have had a link; read by :mod:`reference_nodes._names`"""
+        """by node id, of all but mere clients that have had a link; read by :mod:`reference_nodes._display.names`"""
         self.changed = trio.Condition()
         """notified when ``links`` changes"""
         self.own: frozenset[tuple[str, int]] = frozenset()

@@ -9,7 +9,7 @@ import trio
 
 from dsdpmodels.files.models_store import meant
 from dsdproto.registry import Role
-from reference_nodes._told import Told
+from reference_nodes._display.status_view import StatusView
 from reference_nodes.network.link import Link
 from reference_nodes.running import Node
 from reference_nodes.text.errors import RequestError
@@ -24,15 +24,15 @@ PATIENCE = 600.0
 """Seconds that a request waits for a model, which in turn may wait for another one's answers to end."""
 
 
-async def told(node: Node) -> list[Told]:
+async def told(node: Node) -> list[StatusView]:
     """The section ``up`` of this node's status document, or of those of its peers that have one."""
     if node.upkeep is not None:
-        return [Told(node.upkeep.document())]
-    found: list[Told] = []
+        return [StatusView(node.upkeep.document())]
+    found: list[StatusView] = []
 
     async def ask(link: Link) -> None:
         with suppress(trio.EndOfChannel, ValueError):
-            if section := Told(from_json(await link.ask_status()))["up"]:
+            if section := StatusView(from_json(await link.ask_status()))["up"]:
                 found.append(section)
 
     with trio.move_on_after(STATUS_SECONDS):
@@ -87,7 +87,7 @@ async def have_loaded(
     return name
 
 
-def names(sections: list[Told], *keys: str) -> list[str]:
+def names(sections: list[StatusView], *keys: str) -> list[str]:
     """The models that these fields name: one, a list, or the keys of an object."""
     values = [section[key].value for section in sections for key in keys]
     found = [each for value in values for each in (value if isinstance(value, list | dict) else [value])]

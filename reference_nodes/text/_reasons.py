@@ -8,8 +8,8 @@ import trio
 
 from dsdpmodels.disk import from_json
 from dsdproto.registry import ErrorCode, Role
-from reference_nodes._names import PATIENCE
-from reference_nodes._overview import Overview
+from reference_nodes._display.names import PATIENCE
+from reference_nodes._display.overview import Overview
 from reference_nodes.running import Node
 from reference_nodes.sessions import SessionFailed
 from reference_nodes.text.errors import RequestError

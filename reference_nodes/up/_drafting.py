@@ -13,7 +13,7 @@ from dsdpmodels.own.portion import left_beside
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
 from dsdproto.wire.messages import ModelOffer
-from reference_nodes._overview import Overview
+from reference_nodes._display.overview import Overview
 from reference_nodes.draft_models import is_here, usual
 from reference_nodes.healing import SETTLE, Reason
 from reference_nodes.runtime.offers import LoadedDraft, load_drafter

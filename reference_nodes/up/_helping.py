@@ -13,7 +13,7 @@ from dsdpmodels.files.hf_files import read_config
 from dsdpmodels.files.models_store import Q4, ModelFiles
 from dsdpmodels.loading import fitting, layers_of, name_of
 from dsdproto.registry import Role
-from reference_nodes.cli.fetching import ensure_layers
+from reference_nodes._display.fetching import ensure_layers
 from reference_nodes.draft_models import is_here, judged, size_of, text_of
 from reference_nodes.up.layers import layers_held
 from reference_nodes.up.part import AS_ASKED, Part

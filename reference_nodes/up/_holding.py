@@ -8,7 +8,7 @@ import trio
 
 from dsdpmodels import memory
 from dsdproto.roles.head import Head
-from reference_nodes._told import Told
+from reference_nodes._display.status_view import StatusView
 from reference_nodes.draft_models import is_here
 from reference_nodes.healing import GRACE, Change, Room, answers
 from reference_nodes.up._facts import ALL
@@ -66,7 +66,7 @@ def _lacks_stages(site: Site) -> bool:
     head = site.cast.verifiers.get(site.model or "")
     if not isinstance(head, Head) or head.group.layout is None or head.group.ready:
         return False
-    groups = [Told(peer.document)["group"] for peer in site.hearing.peers]
+    groups = [StatusView(peer.document)["group"] for peer in site.hearing.peers]
     return not any(group["whole"] and group["model"].value == site.model for group in groups)
 
 

@@ -19,12 +19,12 @@ from dsdpmodels.files.scratch import silent, size_text
 from dsdpmodels.obtaining import obtain_layers
 from dsdpmodels.room import NoRoom
 from dsdproto.registry import Role
-from reference_nodes._recasting import Loaded, Target, collect, name_of, role_of
 from reference_nodes.draft_models import is_here
 from reference_nodes.healing import Span
 from reference_nodes.runtime.holding import LoadedHead, LoadedStage, load_some
 from reference_nodes.runtime.offers import LoadedDraft, load_verifier
 from reference_nodes.up._facts import ALL
+from reference_nodes.up._models import Loaded, Target, collect, name_of, role_of
 from reference_nodes.up._site import TICK, Site
 from reference_nodes.up._stock import CANNOT, SHARED, bytes_of, capacity
 

@@ -7,12 +7,12 @@ from functools import partial
 
 import trio
 
-from reference_nodes._recasting import is_needed
 from reference_nodes.draft_models import is_here
 from reference_nodes.healing import SETTLE
 from reference_nodes.up._facts import ALL, loader_of
 from reference_nodes.up._hearing import EVERY
 from reference_nodes.up._loading import in_thread, load, refuse, unload
+from reference_nodes.up._models import is_needed
 from reference_nodes.up._site import TICK, Site
 from reference_nodes.up._stock import CANNOT, on_disk
 

@@ -12,13 +12,13 @@ from dsdpmodels.compute import Compute
 from dsdproto.identity import node_id_text
 from dsdproto.registry import Role
 from dsdproto.wire.messages import ModelOffer
-from reference_nodes._recasting import Cast, Loaded, is_needed
 from reference_nodes.healing import Machine, Reason, Room, Span, Speed, Steward, plan
 from reference_nodes.running import Node
 from reference_nodes.runtime.holding import LoadedHead, LoadedStage
 from reference_nodes.runtime.offers import Say
 from reference_nodes.up._facts import ALL, Facts, asks_in, shown
 from reference_nodes.up._hearing import Hearing, Peer
+from reference_nodes.up._models import Loaded, LoadedModels, is_needed
 from reference_nodes.up._options import keep_option
 from reference_nodes.up._stock import known_everywhere
 from reference_nodes.up._wish import Wish
@@ -51,7 +51,7 @@ class Site:
         assert memory.part is not None and node.identity is not None
         self.directory = node.identity.directory
         self.node, self.terms, self.say = node, terms, say
-        self.me, self.cast, self.hearing = node_id_text(node.node_id), Cast(node), Hearing(node)
+        self.me, self.cast, self.hearing = node_id_text(node.node_id), LoadedModels(node), Hearing(node)
         self.part: Part = memory.part
         self.wish, self.sources, self.found = memory.wish, dict(memory.sources), memory.found
         self.keeps, self.asked_with = memory.keeps, memory.asked

@@ -8,7 +8,7 @@ from typing import Any
 from dsdproto.identity import node_id_text, parse_node_id
 from dsdproto.registry import Role
 from dsdproto.roles.stage import said
-from reference_nodes._names import machine_name
+from reference_nodes._display.names import machine_name
 from reference_nodes.healing import Reason, answers, copies, plan, survival
 from reference_nodes.up._facts import ALL
 from reference_nodes.up._site import Site

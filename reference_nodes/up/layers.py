@@ -14,7 +14,7 @@ from dsdpmodels.room import DEFAULT, NoRoom
 from dsdproto.policy.splitting import gaps
 from dsdproto.registry import Role
 from dsdproto.roles.stage import said
-from reference_nodes.cli.fetching import ensure_layers, ensure_model
+from reference_nodes._display.fetching import ensure_layers, ensure_model
 from reference_nodes.up.part import Part
 
 

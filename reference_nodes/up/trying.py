@@ -15,8 +15,8 @@ from dsdpmodels.files.models_store import locate
 from dsdpmodels.room import BESIDE_FOUR, DEFAULT, check_room, wanted
 from dsdproto.registry import Role
 from dsdproto.wire.messages import ModelOffer
-from reference_nodes.cli.fetching import ensure_model, read_vocabulary
-from reference_nodes.cli.output import Progress, say
+from reference_nodes._display.fetching import ensure_model, read_vocabulary
+from reference_nodes._display.progress import Progress, say
 from reference_nodes.client import make_contract
 from reference_nodes.draft_models import (
     Forward,

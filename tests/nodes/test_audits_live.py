@@ -12,7 +12,7 @@ import trio
 from dsdproto.identity import node_id_text
 from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
-from reference_nodes._names import machine_name
+from reference_nodes._display.names import machine_name
 from reference_nodes.cli.main import main
 from reference_nodes.cli.options import share
 from reference_nodes.cli.status_command import _text

@@ -6,7 +6,7 @@ import pytest
 
 from dsdproto import madeup
 from dsdproto.identity import node_id_text
-from reference_nodes._overview import Overview
+from reference_nodes._display.overview import Overview
 from reference_nodes.draft_models import Candidate, Size
 from reference_nodes.draft_models._comparing import speedups
 from reference_nodes.status import paces

@@ -12,10 +12,10 @@ from dsdproto.registry import Role
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.wire.messages import Contract
 from dsdproto.wire.parameters import encode_parameters
-from reference_nodes._reopening import rest_of
 from reference_nodes.client import Committed, Interrupted, Resumed, SessionFailed, Started, end_session, open_session
 from reference_nodes.node import Node, open_node
 from reference_nodes.receipts import check_signatures, receipt_of
+from reference_nodes.sessions import rest_of
 from tests.live import PROMPT, Brake, Guest, Town, alone, contract, drafter, in_trio
 
 WARM = contract(30, temperature=0.9)

@@ -10,7 +10,7 @@ from dsdplab.bench._random_qwen import Widths, write_qwen
 from dsdpmodels.compute import Compute
 from dsdproto.registry import Role
 from dsdproto.sampling import SamplingParameters
-from reference_nodes._overview import Overview
+from reference_nodes._display.overview import Overview
 from reference_nodes.client import make_contract
 from reference_nodes.node import open_node
 from reference_nodes.status import status_document

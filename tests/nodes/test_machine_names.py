@@ -10,7 +10,7 @@ import trio
 
 from dsdproto.identity import short_node_id
 from dsdproto.registry import Role
-from reference_nodes._names import learn_name, machine_name
+from reference_nodes._display.names import learn_name, machine_name
 from reference_nodes.config import NodeConfig
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
@@ -61,7 +61,7 @@ async def test_machines_of_one_name_are_told_apart_while_both_are_there(town: To
 @in_trio
 async def test_the_first_machine_is_asked_for_its_name(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "gethostname", lambda: "kitchen.local")
-    monkeypatch.setattr("reference_nodes._names.PATIENCE", 60.0)
+    monkeypatch.setattr("reference_nodes._display.names.PATIENCE", 60.0)
     async with (
         open_node(called(town, "default", Role.LEADER)) as leader,
         open_node(called(town, "two", Role.VERIFIER, leader)) as other,

@@ -15,7 +15,7 @@ import dsdp
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import DrafterEntry
-from reference_nodes._told import Told, names_in
+from reference_nodes._display.status_view import StatusView, names_in
 from reference_nodes.cli import chat_command, status_command
 from reference_nodes.cli._details import with_details
 from reference_nodes.cli.answer_text import document, summary_text
@@ -165,7 +165,10 @@ def test_an_answer_outlives_a_machine_of_three_that_vote(released: list[Any]) ->
     second, third = one | {"node": "second"}, two | {"node": "third", "roles": ["voter"]}
     assert overview_text([one, second, third]).endswith("an answer outlives any one machine.")
     assert overview_text([one, second]).endswith("it needs: three voters.")
-    assert list(names_in(Told(one), Told(second)).values()) == [f"one ({one['node'][:6]}f6)", "one (second)"]
+    assert list(names_in(StatusView(one), StatusView(second)).values()) == [
+        f"one ({one['node'][:6]}f6)",
+        "one (second)",
+    ]
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from collections.abc import Container
 from typing import TYPE_CHECKING
 
 from dsdproto.registry import Role
-from reference_nodes.cli.output import Progress, say
+from reference_nodes._display.progress import Progress, say
 
 if TYPE_CHECKING:
     from dsdpmodels.compute import Compute

@@ -14,16 +14,16 @@ LARGEST = 1 << 63
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class StatusView:
     """A JSON value. What is missing, or has another type than the reader expects, reads as empty."""
 
     value: object
 
-    def __getitem__(self, key: str) -> Told:
-        return Told(self.value.get(key) if isinstance(self.value, dict) else None)
+    def __getitem__(self, key: str) -> StatusView:
+        return StatusView(self.value.get(key) if isinstance(self.value, dict) else None)
 
-    def __iter__(self) -> Iterator[Told]:
-        return map(Told, self.value if isinstance(self.value, list | tuple) else ())
+    def __iter__(self) -> Iterator[StatusView]:
+        return map(StatusView, self.value if isinstance(self.value, list | tuple) else ())
 
     def __bool__(self) -> bool:
         return bool(self.value)
@@ -44,7 +44,7 @@ def short(node: str) -> str:
     return node.replace("-", "")[:SHORT_CHARACTERS]
 
 
-def names_in(*documents: Told) -> dict[str, str]:
+def names_in(*documents: StatusView) -> dict[str, str]:
     """Names of machines by the text of their node ids. What a node says of itself goes before what others say of it.
 
     Where two have one name, the short node id follows in brackets.
@@ -57,7 +57,7 @@ def names_in(*documents: Told) -> dict[str, str]:
     return {node: f"{name} ({short(node)})" if called.count(name) > 1 else name for node, name in names.items()}
 
 
-def _released_name(document: Told) -> str:
+def _released_name(document: StatusView) -> str:
     """Version 0.3.0 tells the name of its identity and its host name."""
     name = document["name"].text
     return name_of_host(document["machine"].text) if name == DEFAULT_NAME else name

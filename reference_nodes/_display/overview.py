@@ -6,13 +6,13 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from reference_nodes._told import Told, names_in, short
+from reference_nodes._display.status_view import StatusView, names_in, short
 
 NOBODY = "Run `dsdp up` on a machine of the cluster. If it runs, `dsdp doctor` says why it is not found."
 NO_LEADER = "No machine in reach takes questions. Run `dsdp up` on one that has the model."
 GETTING_READY = "The machines that hold its layers are getting ready. Ask again in a moment."
 HEALING = "A machine that has room takes it over by itself. Ask again in a minute."
-NOTHING = Told(None)
+NOTHING = StatusView(None)
 NOTICEABLE = 1.05
 """The smallest speedup that is reported as one."""
 QUORUM = 3
@@ -27,7 +27,7 @@ class _Machine:
     name: str
     roles: set[str]
     targets: list[str]
-    document: Told = NOTHING
+    document: StatusView = NOTHING
     """empty: it was not asked"""
     linked: set[str] = field(default_factory=set)
 
@@ -45,7 +45,7 @@ class Overview:
     """
 
     def __init__(self, documents: Iterable[object]) -> None:
-        told = [Told(each) for each in documents]
+        told = [StatusView(each) for each in documents]
         self._errors = [_unread(each) for each in told if not each["node"].text]
         self._documents = list({each["node"].text: each for each in told if each["node"].text}.values())
         self._machines = _machines(self._documents)
@@ -167,7 +167,7 @@ class Overview:
                 lines += self._contributions(machine, pace["by_drafter"])
         return lines
 
-    def _contributions(self, verifier: _Machine, speedups: Told) -> Iterator[str]:
+    def _contributions(self, verifier: _Machine, speedups: StatusView) -> Iterator[str]:
         """Say what each further machine adds to the best that the cluster could do without it."""
         for other in self._machines:
             gain = speedups[other.node].number
@@ -206,17 +206,17 @@ def share_text(share: float) -> str:
     return "under 1 %" if 0 < share < 0.01 else f"{100 * min(share, 1):.0f} %"
 
 
-def _unread(document: Told) -> str:
+def _unread(document: StatusView) -> str:
     """Why a node that was asked is not among the machines."""
     foreign = f"{document['asked_at'].text} answers in a form that is not known here: see `dsdp status --json`."
     return document["error"]["text"].text or foreign
 
 
-def _machines(documents: list[Told]) -> list[_Machine]:
+def _machines(documents: list[StatusView]) -> list[_Machine]:
     names = names_in(*documents)
     found: dict[str, _Machine] = {}
 
-    def note(entry: Told, targets: list[str]) -> _Machine:
+    def note(entry: StatusView, targets: list[str]) -> _Machine:
         node = entry["node"].text
         roles = {role.text for role in entry["roles"]}
         return found.setdefault(node, _Machine(node, names.get(node, short(node)), roles, targets))
@@ -233,11 +233,11 @@ def _machines(documents: list[Told]) -> list[_Machine]:
     return list(found.values())
 
 
-def _offered(document: Told, role: str) -> list[str]:
+def _offered(document: StatusView, role: str) -> list[str]:
     return [offer["name"].text for offer in document["models"] if offer["role"].text == role]
 
 
-def _targets(link: Told) -> list[str]:
+def _targets(link: StatusView) -> list[str]:
     """Version 0.3.0 lists a peer's models without their roles; it has one draft model at most, which comes last."""
     if link["targets"].value is not None:
         return [name.text for name in link["targets"]]
@@ -249,7 +249,7 @@ def _said(names: list[str], one: str, several: str) -> str:
     return f"{' and '.join(names)} {one if len(names) == 1 else several}" if names else ""
 
 
-def _layers(span: Told) -> str:
+def _layers(span: StatusView) -> str:
     """Documents leave out the last number of a range."""
     match [int(each.number) for each in span]:
         case [first, end]:

@@ -16,7 +16,7 @@ from dsdpmodels.disk import from_json
 from dsdproto.identity import node_id_text, short_node_id
 from dsdproto.registry import Role
 from dsdproto.wire.messages import DrafterEntry
-from reference_nodes._told import Told, names_in
+from reference_nodes._display.status_view import StatusView, names_in
 from reference_nodes.network._link_limits import prune_names
 from reference_nodes.network.link import Link
 from reference_nodes.paths import DEFAULT_NAME, name_of_host
@@ -37,7 +37,7 @@ def machine_name(node: Node, node_id: bytes) -> str:
     Where two have one name, the short node id follows in brackets. Where no name is known, it is the short node id.
     """
     if node_id in node.guests.known:  # It must not pass for a machine of the cluster.
-        return Told(f"guest {node.guests.known[node_id] or short_node_id(node_id)}").text
+        return StatusView(f"guest {node.guests.known[node_id] or short_node_id(node_id)}").text
     names = node.peers.names | {node.node_id: _own_name(node)}
     name = names.get(node_id, DEFAULT_NAME)
     if name in ("", DEFAULT_NAME):
@@ -47,7 +47,7 @@ def machine_name(node: Node, node_id: bytes) -> str:
         namesakes.discard(node.node_id)
     if node.link_to(node_id) is not None:  # a machine that was set up anew takes its name back
         namesakes = {other for other in namesakes if node.link_to(other) is not None}
-    shown = Told(name).text[:LONGEST]
+    shown = StatusView(name).text[:LONGEST]
     return f"{shown} ({short_node_id(node_id)})" if namesakes else shown
 
 
@@ -68,7 +68,7 @@ async def learn_name(node: Node, link: Link, *others: bytes) -> None:
 
     async def ask() -> None:
         with suppress(trio.EndOfChannel, ValueError):
-            document = Told(from_json(await link.ask_status()) if link.up else None)
+            document = StatusView(from_json(await link.ask_status()) if link.up else None)
             told = names_in(document)
             names.update({each: name for each in unknown if (name := told.get(node_id_text(each)))})
             if names.get(link.peer_id) == DEFAULT_NAME:

@@ -60,7 +60,7 @@ class _Executors:
         return self.members[work.member].run(work.inner) if isinstance(work, Of) else self.members[0].run(work)
 
 
-class Cast:
+class LoadedModels:
     """The models of one node. Nobody else may change them, but for :func:`reference_nodes.redrafting.draft_with`."""
 
     def __init__(self, node: Node) -> None:

@@ -1,0 +1,1 @@
+"""What people read about a cluster: machine names, the status overview, and progress on stderr."""

@@ -1,0 +1,80 @@
+"""Progress bars and status lines on stderr."""
+
+from __future__ import annotations
+
+import re
+import sys
+import time
+from typing import Any, TextIO
+
+from reference_nodes.plain import plain
+
+COLOUR = re.compile(r"(\x1b\[\d*m)")
+BAR = 24
+REDRAW_SECONDS = 0.1
+LOG_SECONDS = 15.0
+"""Between lines about one stage, where there is no terminal."""
+SILENCE_SECONDS = 10.0
+_heard = [0.0]
+"""when something was last told"""
+
+
+class Progress:
+    """``bar(stage, done, total)`` on stderr: a bar on a terminal; elsewhere a line per stage, and one now and then."""
+
+    def __init__(self, unit: str = "", stream: TextIO | None = None) -> None:
+        self._stream = stream or sys.stderr
+        self._unit = unit
+        self._stage = ""
+        self._drawn = 0.0
+        self._open = False
+
+    def __call__(self, stage: str, done: int, total: int) -> None:
+        _heard[0] = time.monotonic()
+        new, self._stage = stage != self._stage, stage
+        now = time.monotonic()
+        if not self._stream.isatty():
+            if new or now - self._drawn >= LOG_SECONDS:
+                self._drawn = now
+                text = f"{stage} ..." if new else f"{stage}: {self._share(done, total)}"
+                print(text, file=self._stream, flush=True)
+            return
+        if not new and done < total and now - self._drawn < REDRAW_SECONDS:
+            return
+        self._drawn = now
+        if new and self._open:
+            self._stream.write("\n")
+        filled = round(BAR * min(done / total, 1.0)) if total > 0 else 0
+        self._stream.write(f"\r{stage:<12} [{'#' * filled}{'.' * (BAR - filled)}] {self._share(done, total)}   ")
+        self._stream.flush()
+        self._open = True
+
+    def _share(self, done: int, total: int) -> str:
+        share = min(done / total, 1.0) if total > 0 else 0.0
+        count = f"{done / 1e6:.0f} of {total / 1e6:.0f} MB" if total > 10_000_000 else f"{done} of {total}{self._unit}"
+        return f"{100 * share:3.0f} % {count}"
+
+    def finish(self) -> None:
+        """End the line that the bar is on."""
+        if self._open:
+            self._stream.write("\n")
+            self._stream.flush()
+        self._open = False
+        self._stage = ""
+
+
+def say(text: str) -> None:
+    """One line about what goes on, for people: on stderr, so that it never mixes with results."""
+    _heard[0] = time.monotonic()
+    print(coloured(text), file=sys.stderr, flush=True)
+
+
+def say_in_silence(text: str) -> None:
+    """:func:`say`, unless a line came or a bar moved a moment ago."""
+    if time.monotonic() - _heard[0] > SILENCE_SECONDS:
+        say(text)
+
+
+def coloured(value: Any) -> str:
+    """As :func:`~reference_nodes.plain.plain`, with colours."""
+    return "".join(part if COLOUR.fullmatch(part) else plain(part) for part in COLOUR.split(str(value)))
