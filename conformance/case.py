@@ -64,7 +64,7 @@ _EXTENSIONS: dict[str | Role | None, str] = {
     "FOLLOWERS": "followers", "AUDITS": "followers", "STATE": "state", "LAYERS": "layers", "PARAMETERS": "parameters",
     "LOGPROBS": "parameters", "RECEIPTS": "receipts", "RENEWAL": "cluster", TOKEN_COMMAND: "cluster",
     JOIN_COMMAND: "cluster", "ROLES": "roles", WELCOME: "guests", Role.VOTER: "quorum", Role.STAGE: "layers",
-    "REMEMBERING": "remembering", "PREFILL": "prefill", "GUESSES": "guesses",
+    "REMEMBERING": "remembering", "PREFILL": "prefill", "GUESSES": "guesses", "PLACEMENT": "placement",
 }  # fmt: skip
 """The document that a need or a role belongs to, where that is not the core."""
 

@@ -34,6 +34,7 @@ _SECTIONS = {
     "websocket": "4.3",
     "roles": "4.4",
     "fleets": "5.4",
+    "placement": "5.5",
     "guests": "4.5",
     "remembering": "12.3",
     "prefill": "14.11",

@@ -38,6 +38,7 @@ from enum import Enum
 from operator import attrgetter
 from typing import Any
 
+from dsdproto._placement import authorized
 from dsdproto.channels import OPENING, Channels
 from dsdproto.effects import CloseLink, Effect, Event, LinkDown, LinkUp, Received, Refuse, Send
 from dsdproto.errors import LocalError, PeerError
@@ -445,6 +446,9 @@ class Connection:
                 self._judge_certified(offer.role for offer in message.models)
                 self.peer = replace(self.peer, models=message.models)
                 events.append(self._link_up())
+            case m.PeerReport():
+                self._charge(now)
+                events.append(Received(self.link, 0, authorized(message, self._certified)))
             case m.StatusRequest() | m.Capacity() | m.Renew() | m.Renewed() | m.Revoked():
                 self._charge(now)
                 events.append(Received(self.link, 0, message))

@@ -74,6 +74,7 @@ FEATURE_MESSAGES: dict[type, Feature] = {
     **dict.fromkeys((m.Fetch, m.Held, m.Part, m.Grant, m.Done), Feature.STATE),
     **dict.fromkeys((m.Offers, m.Seat, m.Seated, m.Rows, m.Passed, m.Vacate), Feature.LAYERS),
     m.Kept: Feature.PREFILL,
+    m.PeerReport: Feature.PLACEMENT,
 }
 """Without the feature they are what a type is that nobody knows: an odd one is ignored, an even one refused (R-1)."""
 

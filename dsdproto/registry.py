@@ -70,6 +70,12 @@ MAX_ROWS = 4096
 """Positions that one ROWS asks a stage to compute."""
 UNANSWERED_ROWS = 4
 """ROWS that a stage takes in advance."""
+MAX_NEIGHBOURS = 64
+"""Addresses of other nodes in one PEER_REPORT."""
+MAX_LOCAL_MODELS = 128
+"""Models in one PEER_REPORT. A full report then fits the smallest ``max_payload``."""
+MAX_REASON = 256
+"""Bytes of the reason why a model could not be loaded."""
 FIRST_MANDATORY_PRIVATE_KEY = 64
 """Map keys 64 and above are for private use; the parity rule applies to them too."""
 
@@ -110,6 +116,7 @@ class MessageType(IntEnum):
     RENEWED = 0x15
     REVOKED = 0x17
     OFFERS = 0x19
+    PEER_REPORT = 0x1B
     # session plane, client and leader
     OPEN = 0x20
     OPENED = 0x22
@@ -204,6 +211,18 @@ class Feature(IntEnum):
     """Stages hand over what their layers keep: ``state`` of ROWS, and KEPT."""
     GUESSES = 33
     """A verifier's own draft head guesses what follows a verdict: ``guesses`` of VERIFY and of VERDICT."""
+    PLACEMENT = 35
+    """Nodes report what they hold and what they could hold: PEER_REPORT."""
+
+
+class ModelState(IntEnum):
+    """The state of one model on a machine that takes part in placement (clause PL-5)."""
+
+    STORED = 0
+    LOADING = 2
+    LOADED = 4
+    ACTIVE = 6
+    FAILED = 8
 
 
 class Method(IntEnum):

@@ -13,7 +13,6 @@ PACKAGES = {
     "dsdpmodels.files": "models_store backends.gguf_files backends.hf_files backends.tokens",
     "dsdpmodels.own": "backends.draft backends.engine backends.heads backends.jit backends.kernels backends.kv "
     "backends.llama backends.quantised backends.target",
-    "reference_nodes._display": "cli.fetching",
     "reference_nodes.cli": "diagnose",
     "reference_nodes.door": "testee",
     "reference_nodes.joining": "join join_service join_wire",

@@ -30,7 +30,7 @@ from dsdproto.errors import DsdpError
 from dsdproto.identity import node_id_text
 from dsdproto.registry import Role
 from dsdproto.roles.engine_seat import EngineSeats
-from dsdproto.wire.messages import Hello
+from dsdproto.wire.messages import Hello, PeerReport
 from reference_nodes.assembly import hello_of, load_models, machine_of, restore_votes, sink_of, wake_voter
 from reference_nodes.config import ConfigError, NodeConfig, config_of, parse_address
 from reference_nodes.errors import NodeError, leaves
@@ -40,6 +40,8 @@ from reference_nodes.network._gate import Arrival, Gate
 from reference_nodes.network._guests import GuestLinks
 from reference_nodes.network._key_log import key_log
 from reference_nodes.network._link_limits import has_all_roles
+from reference_nodes.network._own_report import own_report
+from reference_nodes.network._peer_reports import PeerReports
 from reference_nodes.network.connect_errors import NoGuest
 from reference_nodes.network.interfaces import choose_interfaces, is_loopback, present_interfaces
 from reference_nodes.network.link import Link, LinkOptions
@@ -116,9 +118,15 @@ async def open_node(
         options = replace(options, aside=beside(revocation, renewal.take))
 
     def make_link(number: int, opened: Opened, dialer: bool, address: str) -> Link:
-        now = replace(options, hello=node.hello)  # its models may have changed
+        def aside(peer_id: bytes, message: Any) -> Any:
+            if isinstance(message, PeerReport):
+                return node.reports.take(link, message)
+            return options.aside(peer_id, message)
+
+        now = replace(options, hello=node.hello, aside=aside)  # its models may have changed
         status = partial(status_text, node) if has_all_roles(opened) else partial(status_text, node, opened.node_id)
-        return Link(number, opened, dialer, address, host, now, status)
+        link = Link(number, opened, dialer, address, host, now, status)
+        return link
 
     node.peers = Peers(
         node.node_id,
@@ -129,6 +137,7 @@ async def open_node(
         redial=config.redial,
         rng=random.Random(config.seed),
     )
+    node.reports = PeerReports(node.peers, partial(_report, node))
     node.guests = GuestLinks(host, node.peers.numbers)
     if revocation is not None:
         node.peers.barred = revocation
@@ -149,6 +158,7 @@ async def open_node(
         if node.votes is not None:
             await host.call(wake_voter)
         await nursery.start(node.peers.run)
+        nursery.start_soon(node.reports.run)
         if isinstance(transport, TlsTransport):
             host.reach = StateLinks(node.peers, transport.dial_state, host.post, nursery).reach
         for peer in config.peers:
@@ -215,6 +225,12 @@ async def _appear(node: Node, nursery: trio.Nursery) -> None:
         listeners = await _open_listeners(config)
     node.presence = Presence(node.peers, partial(places_of, config), _description(node), config.name)
     await nursery.start(node.presence.run, listeners)
+
+
+def _report(node: Node) -> PeerReport:
+    """Return what the node has to report to its peers now (clause PL-1)."""
+    leader = node.host.machine.roles.get(Role.LEADER)
+    return own_report(node.address, node.links_to(), node.asks, node.verifiers, leader, node.placement)
 
 
 def _description(node: Node) -> Description:

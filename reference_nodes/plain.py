@@ -15,6 +15,11 @@ def plain(text: str) -> str:
     return OBEYED.sub(_picture, text.replace("\r\n", "\n"))
 
 
+def clipped(text: str, size: int) -> str:
+    """Return the longest prefix of the text that has at most ``size`` bytes of UTF-8."""
+    return text.encode(errors="replace")[:size].decode(errors="ignore")
+
+
 def _picture(found: re.Match[str]) -> str:
     code = ord(found[0])
     return chr(0x2400 + code) if code < 0x20 else "␡" if code == 0x7F else f"\\x{code:02x}"

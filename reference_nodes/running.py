@@ -18,9 +18,10 @@ from dsdproto.roles.client import Started
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.signing import Notary
 from dsdproto.roles.verifier import Verifier
-from dsdproto.wire.messages import Hello
+from dsdproto.wire.messages import Hello, NodeReport
 from reference_nodes.config import NodeConfig
 from reference_nodes.network._guests import GuestLinks
+from reference_nodes.network._peer_reports import PeerReports
 from reference_nodes.network.link import Link
 from reference_nodes.network.peers import Peers
 from reference_nodes.network.presence import Presence
@@ -57,6 +58,9 @@ class Node:
         """with the certificate that it has now"""
         self.peers: Peers
         self.guests: GuestLinks
+        self.reports: PeerReports
+        self.placement: NodeReport | None = None
+        """what it reports as a member, under ``dsdp up``"""
         self.presence: Presence | None = None
         """where it listens and is announced"""
         self.votes: SqliteJournal | None = None

@@ -402,7 +402,7 @@ def test_progress_is_a_bar_on_a_terminal_and_lines_elsewhere() -> None:
 
 def test_a_log_hears_of_a_long_stage_now_and_then(monkeypatch: pytest.MonkeyPatch) -> None:
     now = [1000.0]
-    monkeypatch.setattr("reference_nodes.cli.output.time", SimpleNamespace(monotonic=lambda: now[0]))
+    monkeypatch.setattr("reference_nodes._display.progress.time", SimpleNamespace(monotonic=lambda: now[0]))
     log = io.StringIO()
     progress = Progress(stream=log)
     for step in range(41):
@@ -417,7 +417,7 @@ def test_signs_of_life_do_not_get_into_a_bar(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     now = [1000.0]
-    monkeypatch.setattr("reference_nodes.cli.output.time", SimpleNamespace(monotonic=lambda: now[0]))
+    monkeypatch.setattr("reference_nodes._display.progress.time", SimpleNamespace(monotonic=lambda: now[0]))
     progress = Progress(stream=io.StringIO())
     for seconds in (1, 9, 11):
         progress("downloading", 1, 2)

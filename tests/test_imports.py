@@ -45,7 +45,7 @@ FLOORS = (
     ("dsdproto.errors",),
     ("dsdproto.wire",),
     ("dsdproto.effects", "dsdproto.identity", "dsdproto.versions", "dsdproto.phases", "dsdproto.channels"),
-    ("dsdproto.grease",),
+    ("dsdproto.grease", "dsdproto._placement"),
     ("dsdproto.connection",),
 )
 """Each floor imports from floors below it and from itself, and from nothing else of the package."""
@@ -55,7 +55,7 @@ dsdproto.old_paths dsdproto.registry
 dsdproto.errors
 dsdproto.wire
 dsdproto.channels dsdproto.effects dsdproto.grease dsdproto.identity dsdproto.phases dsdproto.prefix dsdproto.sampling
-    dsdproto.versions
+    dsdproto.versions dsdproto._placement
 dsdproto.connection dsdproto.madeup dsdproto.session dsdproto.testmodel dsdproto.trie_types
 dsdproto.commit dsdproto.node dsdproto.state dsdproto.trie
 dsdproto.policy

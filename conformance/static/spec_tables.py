@@ -30,6 +30,8 @@ LATER = {
     "Stats": ("cached",),
     **dict.fromkeys(("CAPACITY", "FOLLOW", "FOLLOWED", "OFFERS", "PROGRESS", "WAIT"), ()),
     **dict.fromkeys(("RENEW", "RENEWED", "REVOKED"), ()),
+    **dict.fromkeys(("PEER_REPORT", "Addresses", "Neighbour", "ModelName", "HeadReport", "NodeReport"), ()),
+    **dict.fromkeys(("DesiredModel", "MemoryFit", "LocalModel", "LeaderLoad"), ()),
     **dict.fromkeys(("FETCH", "HELD", "PART", "GRANT", "DONE"), ()),
     **dict.fromkeys(("SEAT", "SEATED", "ROWS", "PASSED", "VACATE", "KEPT"), ()),
 }

@@ -20,10 +20,13 @@ from dsdproto.registry import (
     MAX_GUESSES,
     MAX_LAYERS,
     MAX_LIKELIEST,
+    MAX_LOCAL_MODELS,
     MAX_LOGPROBS,
+    MAX_NEIGHBOURS,
     MAX_NODES,
     MAX_PARAMETERS,
     MAX_PART,
+    MAX_REASON,
     MAX_REVOKED,
     MAX_ROWS,
     MAX_STRETCHES,
@@ -196,6 +199,132 @@ class Offers:
     """What the sender drafts or verifies with now, in place of what its HELLO said (clause C-18)."""
 
     models: tuple[ModelOffer, ...] = array(1, ModelOffer, max_items=MAX_MODELS)
+
+
+@record
+class Neighbour:
+    """One address of a node that the sender is linked to."""
+
+    node_id: bytes = bstr(1, size=NODE_ID_BYTES)
+    address: str = tstr(2, max=64)
+
+
+@record
+class Addresses:
+    """Where the sender and its peers accept links, as HOST:PORT (clause PL-7)."""
+
+    own: str | None = tstr(1, max=64, default=None)
+    neighbours: tuple[Neighbour, ...] = array(2, Neighbour, max_items=MAX_NEIGHBOURS, default=())
+
+
+@record
+class ModelName:
+    """The name under which a model is offered."""
+
+    name: str = tstr(1, max=128)
+
+
+@record
+class HeadReport:
+    """The split model of which the sender holds the first layers. HELLO does not show these."""
+
+    model: str = tstr(1, max=128)
+    layers: int = uint(2, min=1, max=MAX_LAYERS)
+    own: int = uint(3, min=1, max=MAX_LAYERS)
+    """number of layers that the sender holds"""
+    complete: int = uint(4, max=1)
+    """1: stages compute all other layers for it"""
+    others: tuple[int, ...] = uints(5, max=MAX_LAYERS, max_items=2 * MAX_NEIGHBOURS, default=())
+    """ranges that its linked stages offer, in pairs of first layer and end"""
+
+
+@record
+class DesiredModel:
+    """The model that a cluster should serve (clause PL-4)."""
+
+    stamp: int = uint(1, max=U64)
+    """the highest one wins; 0: the sender's guess, which no other node adopts"""
+    name: str = tstr(2, max=128)
+    weights: bytes | None = bstr(3, size=DIGEST_BYTES, default=None)
+    """digest of its files; absent: the name identifies it"""
+
+
+@record
+class MemoryFit:
+    """What a machine could hold of the desired model if it held nothing else."""
+
+    whole: int = uint(1, max=1)
+    head: int = uint(2, max=MAX_LAYERS)
+    """number of first layers"""
+    stage: int = uint(3, max=MAX_LAYERS)
+    """number of later layers"""
+
+
+@record
+class LocalModel:
+    """A model on the sender's disk or in its memory."""
+
+    name: str = tstr(1, max=128)
+    state: int = uint(2, max=U16)
+    """a :class:`~dsdproto.registry.ModelState`"""
+    reason: str | None = tstr(3, max=MAX_REASON, default=None)
+
+
+@record
+class NodeReport:
+    """The state of a machine that takes part in placement. Keys 5 to 12 are about ``desired`` (clause PL-5)."""
+
+    desired: DesiredModel | None = sub(1, DesiredModel, default=None)
+    follows: int = uint(2, max=1)
+    """1: it adopts a desired model of another name"""
+    pinned: int = uint(3, max=1)
+    """1: its operator chose its roles"""
+    busy: int = uint(4, max=1)
+    """1: an answer is running there"""
+    layers: int = uint(5, min=1, max=MAX_LAYERS)
+    """of the model; 1 if the sender has no need to know"""
+    holds: tuple[int, ...] | None = uints(6, max=MAX_LAYERS, max_items=2, default=None)
+    """first layer and end of what it holds or is loading; 0, 0: the whole model"""
+    ready: int = uint(7, max=1)
+    """1: it has loaded that"""
+    room: MemoryFit | None = sub(8, MemoryFit, default=None)
+    """absent: not known yet"""
+    keeps: int = uint(9, max=1)
+    """1: it keeps what it holds even if other machines make that unnecessary"""
+    drafts: int = uint(10, max=1)
+    """1: it has a useful draft model"""
+    stored: int = uint(11, max=1)
+    """1: all files are on its disk"""
+    forward_us: int | None = uint(12, max=U32, default=None)
+    """microseconds of one forward pass of the whole model; absent: not known yet; 0: it does not measure"""
+    models: tuple[LocalModel, ...] = array(13, LocalModel, max_items=MAX_LOCAL_MODELS, default=())
+    api: str | None = tstr(14, max=256, default=None)
+    """URL of its HTTP API, for display"""
+
+
+@record
+class LeaderLoad:
+    """What a leader has measured, so that a new machine can judge how it would help most."""
+
+    drafters: tuple[ModelName, ...] = array(1, ModelName, max_items=MAX_MODELS, default=())
+    """draft models of its linked drafters"""
+    crowd: int = uint(2, max=100)
+    """percent of its verifier that a session leaves to other sessions"""
+    forward_us: tuple[int, ...] = uints(3, max=U32, max_items=16, default=())
+    """microseconds of a forward pass of 1, 2, ... rows; 0: not measured"""
+
+
+@message(MessageType.PEER_REPORT, plane="connection", senders=ANY)
+class PeerReport:
+    """What peers need to know of the sender to place models. It replaces the previous report (clause PL-1)."""
+
+    addresses: Addresses | None = sub(1, Addresses, default=None)
+    """absent: as in the previous report"""
+    wanted: tuple[ModelName, ...] = array(3, ModelName, max_items=MAX_MODELS, default=())
+    head: HeadReport | None = sub(5, HeadReport, default=None)
+    node: NodeReport | None = sub(7, NodeReport, default=None)
+    load: LeaderLoad | None = sub(9, LeaderLoad, default=None)
+    """in the first report on a link only"""
 
 
 # ---------------------------------------------------------------- the session contract

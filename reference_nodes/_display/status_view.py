@@ -28,6 +28,14 @@ class StatusView:
     def __bool__(self) -> bool:
         return bool(self.value)
 
+    def items(self) -> list[tuple[str, StatusView]]:
+        return [(key, StatusView(value)) for key, value in self.value.items()] if isinstance(self.value, dict) else []
+
+    @property
+    def string(self) -> str:
+        """The text as it was sent, for comparing names. It is not safe to print."""
+        return self.value if isinstance(self.value, str) else ""
+
     @property
     def text(self) -> str:
         """One line that is safe to print."""

@@ -107,7 +107,7 @@ async def open_asker(address: str, identity: NodeIdentity, *, seconds: float = S
         instance=os.urandom(8),
         roles=tuple(map(int, identity.asking_roles)),
         cluster=identity.cluster_id,
-        features=tuple(sorted(int(feature) for feature in Feature)),
+        features=tuple(sorted(int(feature) for feature in Feature if feature is not Feature.PLACEMENT)),
         limits=Limits(max_payload=MAX_PAYLOAD, max_channels=16, heartbeat_ms=HEARTBEAT_MS),
         models=(),
         nonce=os.urandom(16),

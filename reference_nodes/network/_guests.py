@@ -16,7 +16,7 @@ import trio
 from dsdproto.effects import Event, LinkUp, Received
 from dsdproto.errors import PeerError
 from dsdproto.identity import guest_id
-from dsdproto.registry import GUEST_PROTOCOL, TUNNEL_PROTOCOL, ErrorCode, Role, Scope
+from dsdproto.registry import GUEST_PROTOCOL, TUNNEL_PROTOCOL, ErrorCode, Feature, Role, Scope
 from dsdproto.versions import KNOWN_ROLES
 from dsdproto.wire.messages import Hello, Limits, StatusRequest
 from reference_nodes.addresses import TUNNEL_PATH
@@ -123,4 +123,5 @@ class GuestLinks:
 
 def _for_guests(hello: Hello) -> Hello:
     """A guest does not learn what else this node is or has (clause G-3)."""
-    return replace(hello, roles=(int(Role.LEADER),), models=(), limits=LIMITS)
+    features = tuple(feature for feature in hello.features if feature != Feature.PLACEMENT)  # Clause PL-1.
+    return replace(hello, roles=(int(Role.LEADER),), models=(), limits=LIMITS, features=features)

@@ -74,7 +74,7 @@ class Node:
             instance=os.urandom(8),
             roles=tuple(sorted(int(role) for role in roles)),
             cluster=cluster_of(identity["authority"]),
-            features=tuple(int(feature) for feature in Feature if feature not in (Feature.STATE, Feature.ROLES)),
+            features=tuple(sorted(map(int, set(Feature) - {Feature.STATE, Feature.ROLES, Feature.PLACEMENT}))),
             limits=Limits(max_payload=1 << 20, max_channels=64, heartbeat_ms=config.get("heartbeat_ms", 1000)),
             models=tuple(offers.values()),
             nonce=os.urandom(16),

@@ -39,6 +39,7 @@ const (
 	FeatureRemembering uint64 = 29
 	FeaturePrefill     uint64 = 31
 	FeatureGuesses     uint64 = 33
+	FeaturePlacement   uint64 = 35
 )
 
 // Verification methods (20.6).
@@ -172,6 +173,12 @@ var namesCode = map[Code]string{
 	GrammarInvalid:           "GRAMMAR_INVALID",
 }
 
+// Addresses is the record of that name.
+type Addresses struct {
+	Own        *string     `dsdp:"1,0..64,optional"`
+	Neighbours []Neighbour `dsdp:"2,0..64,optional"`
+}
+
 // Contract is the record of that name.
 type Contract struct {
 	Prompt           Tokens   `dsdp:"1,1..262144"`
@@ -186,6 +193,13 @@ type Contract struct {
 	Parameters       []byte   `dsdp:"11,1..262144,optional"`
 }
 
+// DesiredModel is the record of that name.
+type DesiredModel struct {
+	Stamp   uint64 `dsdp:"1,0..18446744073709551615"`
+	Name    string `dsdp:"2,0..128"`
+	Weights []byte `dsdp:"3,32..32,optional"`
+}
+
 // DrafterEntry is the record of that name.
 type DrafterEntry struct {
 	Number uint64 `dsdp:"1,1..255"`
@@ -193,11 +207,46 @@ type DrafterEntry struct {
 	Model  string `dsdp:"3,0..128"`
 }
 
+// HeadReport is the record of that name.
+type HeadReport struct {
+	Model    string   `dsdp:"1,0..128"`
+	Layers   uint64   `dsdp:"2,1..512"`
+	Own      uint64   `dsdp:"3,1..512"`
+	Complete uint64   `dsdp:"4,0..1"`
+	Others   []uint64 `dsdp:"5,0..128,0..512,optional"`
+}
+
+// LeaderLoad is the record of that name.
+type LeaderLoad struct {
+	Drafters  []ModelName `dsdp:"1,0..16,optional"`
+	Crowd     uint64      `dsdp:"2,0..100"`
+	ForwardUs []uint64    `dsdp:"3,0..16,0..4294967295,optional"`
+}
+
 // Limits is the record of that name.
 type Limits struct {
 	MaxPayload  uint64 `dsdp:"1,65536..16777215"`
 	MaxChannels uint64 `dsdp:"2,1..65535"`
 	HeartbeatMs uint64 `dsdp:"3,50..600000"`
+}
+
+// LocalModel is the record of that name.
+type LocalModel struct {
+	Name   string  `dsdp:"1,0..128"`
+	State  uint64  `dsdp:"2,0..65535"`
+	Reason *string `dsdp:"3,0..256,optional"`
+}
+
+// MemoryFit is the record of that name.
+type MemoryFit struct {
+	Whole uint64 `dsdp:"1,0..1"`
+	Head  uint64 `dsdp:"2,0..512"`
+	Stage uint64 `dsdp:"3,0..512"`
+}
+
+// ModelName is the record of that name.
+type ModelName struct {
+	Name string `dsdp:"1,0..128"`
 }
 
 // ModelOffer is the record of that name.
@@ -214,6 +263,30 @@ type ModelOffer struct {
 	Digests          []byte   `dsdp:"13,32..16384,optional"`
 	Slots            *uint64  `dsdp:"15,1..16777216,optional"`
 	Guesses          *uint64  `dsdp:"19,1..15,optional"`
+}
+
+// Neighbour is the record of that name.
+type Neighbour struct {
+	NodeID  []byte `dsdp:"1,32..32"`
+	Address string `dsdp:"2,0..64"`
+}
+
+// NodeReport is the record of that name.
+type NodeReport struct {
+	Desired   *DesiredModel `dsdp:"1,0..0,optional"`
+	Follows   uint64        `dsdp:"2,0..1"`
+	Pinned    uint64        `dsdp:"3,0..1"`
+	Busy      uint64        `dsdp:"4,0..1"`
+	Layers    uint64        `dsdp:"5,1..512"`
+	Holds     []uint64      `dsdp:"6,0..2,0..512,optional"`
+	Ready     uint64        `dsdp:"7,0..1"`
+	Room      *MemoryFit    `dsdp:"8,0..0,optional"`
+	Keeps     uint64        `dsdp:"9,0..1"`
+	Drafts    uint64        `dsdp:"10,0..1"`
+	Stored    uint64        `dsdp:"11,0..1"`
+	ForwardUs *uint64       `dsdp:"12,0..4294967295,optional"`
+	Models    []LocalModel  `dsdp:"13,0..128,optional"`
+	Api       *string       `dsdp:"14,0..256,optional"`
 }
 
 // Parameters is the record of that name.
@@ -341,6 +414,15 @@ type Revoked struct {
 // Offers is the message OFFERS.
 type Offers struct {
 	Models []ModelOffer `dsdp:"1,0..16"`
+}
+
+// PeerReport is the message PEER_REPORT.
+type PeerReport struct {
+	Addresses *Addresses  `dsdp:"1,0..0,optional"`
+	Wanted    []ModelName `dsdp:"3,0..16,optional"`
+	Head      *HeadReport `dsdp:"5,0..0,optional"`
+	Node      *NodeReport `dsdp:"7,0..0,optional"`
+	Load      *LeaderLoad `dsdp:"9,0..0,optional"`
 }
 
 // Open is the message OPEN.
@@ -694,6 +776,8 @@ var Messages = map[byte]*Info{
 		Senders: everyone, Receivers: []Role{}, sample: Revoked{}},
 	0x19: {Type: 0x19, Name: "OFFERS", Plane: "connection", Opens: false,
 		Senders: everyone, Receivers: []Role{}, sample: Offers{}},
+	0x1b: {Type: 0x1b, Name: "PEER_REPORT", Plane: "connection", Opens: false,
+		Senders: everyone, Receivers: []Role{}, sample: PeerReport{}},
 	0x20: {Type: 0x20, Name: "OPEN", Plane: "session", Opens: true,
 		Senders: []Role{RoleClient}, Receivers: []Role{RoleLeader}, sample: Open{}},
 	0x2a: {Type: 0x2a, Name: "RESUME", Plane: "session", Opens: true,

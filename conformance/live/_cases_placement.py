@@ -1,0 +1,132 @@
+"""Section 5.5: placement reports. And clause C-12: nothing depends on the content of STATUS."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import pairwise
+
+import trio
+
+from conformance.live.every_role import every_role, link_case
+from conformance.live.peer import Peer
+from conformance.live.testee import LiveTestee
+from conformance.verdict import Failed
+from dsdproto.registry import MAX_LAYERS, MAX_LOCAL_MODELS, MAX_NEIGHBOURS, MAX_REASON, Feature, ModelState
+from dsdproto.wire import messages as m
+
+NEEDS = ("PLACEMENT",)
+FEATURES = (int(Feature.PLACEMENT),)
+QUIET_S = 1.5
+DOCUMENTS = (
+    "[]",
+    "null",
+    "",
+    "no JSON",
+    '{"leader": 1, "links": {}, "group": "x", "stage": [], "up": {"facts": 0}, "asks": 7, "address": []}',
+    "[" * 100_000,
+)
+"""Each is a legal document of STATUS."""
+MEMBER = m.NodeReport(follows=1, pinned=0, busy=0, layers=1, ready=1, keeps=0, drafts=0, stored=0)
+
+
+def _reports(peer: Peer) -> list[m.PeerReport]:
+    return [arrival.message for arrival in peer.arrivals if isinstance(arrival.message, m.PeerReport)]
+
+
+async def _connect(t: LiveTestee, *, limited: bool = False) -> Peer:
+    """Link with the feature, exchange the first reports, and leave later ones to :func:`_reports`."""
+    identity = t.site.dial.authority.limited(t.usual_role.name.lower()) if limited else None
+    peer = await t.connect(features=FEATURES, identity=identity)
+    await peer.send(m.PeerReport())
+    await peer.expect(m.PeerReport, 0, "PL-1")
+    return peer
+
+
+async def _alive(peer: Peer, clause: str) -> None:
+    """As :meth:`Peer.alive`, on a link where reports may arrive at any time."""
+    await peer.send(m.Ping(sequence=len(peer.arrivals)))
+    while isinstance(message := (await peer.anything(0, clause, "PONG")).message, m.PeerReport):
+        pass
+    if not isinstance(message, m.Pong):
+        raise Failed(clause, "a legal report is refused", "PONG", repr(message))
+
+
+@every_role("first-report", "A report follows the handshake, and only with the feature", "PL-1", needs=NEEDS)
+async def first_report(t: LiveTestee) -> None:
+    without = await t.connect()
+    await _connect(t)
+    await without.alive("PL-1")
+
+
+@link_case("largest-report", "A report with every field at its bound is accepted", "PL-1", needs=NEEDS)
+async def largest_report(t: LiveTestee) -> None:
+    name = "\x1b[8m".ljust(128, "x")
+    failed = m.LocalModel(name=name, state=int(ModelState.FAILED), reason="\n" * MAX_REASON)
+    neighbour = m.Neighbour(node_id=bytes(32), address="x" * 64)
+    peer = await _connect(t)
+    await peer.send(
+        m.PeerReport(
+            addresses=m.Addresses(own="x" * 64, neighbours=(neighbour,) * MAX_NEIGHBOURS),
+            wanted=(m.ModelName(name=name),) * m.MAX_MODELS,
+            head=m.HeadReport(model=name, layers=1, own=MAX_LAYERS, complete=1, others=(MAX_LAYERS,) * 127),
+            node=replace(
+                MEMBER,
+                desired=m.DesiredModel(stamp=0, name=name, weights=bytes(32)),
+                holds=(MAX_LAYERS, 1),
+                room=m.MemoryFit(whole=1, head=MAX_LAYERS, stage=MAX_LAYERS),
+                forward_us=m.U32,
+                models=(failed,) * MAX_LOCAL_MODELS,
+                api="x" * 256,
+            ),
+        )
+    )
+    await _alive(peer, "PL-1")
+
+
+@link_case("no-repeated-report", "An unchanged report is not sent again", "PL-2", needs=NEEDS, waits=QUIET_S)
+async def no_repeats(t: LiveTestee) -> None:
+    peer = await _connect(t)
+    await trio.sleep(QUIET_S)
+    reports = _reports(peer)
+    for before, report in pairwise(reports):
+        if report in (before, replace(before, load=None), replace(before, addresses=None, load=None)):
+            raise Failed("PL-2", "a report changes nothing", "no report", repr(report))
+
+
+@link_case(
+    "report-beyond-certificate",
+    "A limited node's desired model and neighbours are ignored, and its link stays",
+    "PL-3",
+    needs=(*NEEDS, "ROLES"),
+    waits=QUIET_S,
+)
+async def beyond_certificate(t: LiveTestee) -> None:
+    desired = m.DesiredModel(stamp=1 << 40, name="chosen-by-a-limited-node")
+    peer = await _connect(t, limited=True)
+    await peer.send(m.PeerReport(node=replace(MEMBER, desired=desired)))
+    await trio.sleep(QUIET_S)
+    await _alive(peer, "PL-3")
+    if any(report.node and report.node.desired == desired for report in _reports(peer)):
+        raise Failed("PL-3", "a limited node's desired model is adopted", "another model", desired.name)
+
+
+@every_role("any-status", "Whatever a peer's STATUS holds, the node keeps running", "C-12", waits=QUIET_S)
+async def any_status(t: LiveTestee) -> None:
+    async def answer(peer: Peer, document: str) -> None:
+        with trio.move_on_after(QUIET_S):
+            while (arrival := await peer.next(0)) is not None:
+                if isinstance(arrival.message, m.StatusRequest):
+                    await peer.send(m.Status(document=document))
+                elif isinstance(arrival.message, m.Ping):
+                    await peer.send(m.Pong(sequence=arrival.message.sequence))
+        peer.manual = False
+
+    peers = []
+    async with trio.open_nursery() as nursery:
+        for document in DOCUMENTS:
+            peers.append(peer := await t.connect(greet=False))
+            peer.manual = True
+            await peer.greet()
+            nursery.start_soon(answer, peer, document)
+    for peer in peers:
+        await peer.alive("C-12")

@@ -1,0 +1,5 @@
+"""Models for commands: found here or fetched, with a progress bar on stderr."""
+
+from reference_nodes._display.fetching import ensure_layers, ensure_model, ensure_models, read_vocabulary
+
+__all__ = ["ensure_layers", "ensure_model", "ensure_models", "read_vocabulary"]

@@ -1,0 +1,59 @@
+"""Compose a node's PEER_REPORT from its links and role machines."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from dsdproto.node import RoleMachine
+from dsdproto.registry import MAX_NEIGHBOURS, Role
+from dsdproto.roles.head import Head
+from dsdproto.roles.leader import Leader
+from dsdproto.wire import messages as m
+from reference_nodes.network.link import Link
+
+
+def own_report(
+    address: str | None,
+    links: Sequence[Link],
+    wanted: Iterable[str],
+    verifiers: Iterable[RoleMachine],
+    leader: RoleMachine | None,
+    member: m.NodeReport | None,
+) -> m.PeerReport:
+    """Return the report of a node that listens at ``address``, cut to the bounds of its fields."""
+    neighbours = [m.Neighbour(node_id=link.peer_id, address=each) for link in links for each in link.listens]
+    own = address if len((address or "").encode()) <= 64 else None
+    return m.PeerReport(
+        addresses=m.Addresses(own=own, neighbours=tuple(neighbours[:MAX_NEIGHBOURS])),
+        wanted=tuple(m.ModelName(name=name) for name in dict.fromkeys(wanted))[: m.MAX_MODELS],
+        head=head_report(verifiers),
+        node=member,
+        load=_load(leader, links) if isinstance(leader, Leader) else None,
+    )
+
+
+def head_report(verifiers: Iterable[RoleMachine]) -> m.HeadReport | None:
+    """Return the report on the split model whose first layers one of the verifiers holds, if any."""
+    group = next((each.group for each in verifiers if isinstance(each, Head)), None)
+    if group is None or (own := group.config.own).layers is None:
+        return None
+    layers = group.config.layers
+    others = tuple(min(layer, layers) for span in group.elsewhere[:MAX_NEIGHBOURS] for layer in span)
+    return m.HeadReport(model=own.name, layers=layers, own=own.layers[1], complete=int(group.ready), others=others)
+
+
+def _load(leader: Leader, links: Sequence[Link]) -> m.LeaderLoad:
+    offers = [offer for link in links if link.peer for offer in link.peer.models if offer.role == Role.DRAFTER]
+    costs = [each.cost for each in leader.links.values() if each.pace is not None and each.cost is not None]
+    seen = max((cost.seen for cost in costs), key=len, default={})
+    seconds = {rows: total / weight for rows, (weight, total) in seen.items() if weight}
+    return leader_load([offer.name for offer in offers], max((cost.crowd for cost in costs), default=0.0), seconds)
+
+
+def leader_load(drafters: Iterable[str], crowd: float, seconds: dict[int, float]) -> m.LeaderLoad:
+    """Return the record for these draft models, this share of 1, and these seconds by number of rows."""
+    return m.LeaderLoad(
+        drafters=tuple(m.ModelName(name=name) for name in dict.fromkeys(drafters))[: m.MAX_MODELS],
+        crowd=round(100 * min(crowd, 1.0)),
+        forward_us=tuple(min(round(1e6 * seconds.get(rows, 0.0)), m.U32) for rows in range(1, 17)),
+    )

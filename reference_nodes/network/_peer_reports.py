@@ -1,0 +1,142 @@
+"""Send this node's PEER_REPORT when it changes, and keep the latest report of each peer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass, replace
+from math import inf
+from typing import Any
+
+import trio
+
+from dsdproto.registry import Feature, ModelState, Role
+from dsdproto.wire.messages import Hello, NodeReport, PeerReport
+from reference_nodes.network import _legacy_reports as _legacy
+from reference_nodes.network.link import Link
+from reference_nodes.network.peers import Peers
+
+MIN_INTERVAL_S = 0.125
+"""Between two reports on one link (clause PL-2)."""
+RECHECK_S = 1.0
+"""How often the report is compared with the last one sent. Nothing signals a new address."""
+GATHER_TIMEOUT_S = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class Peer:
+    """A linked node. ``report`` has only what its certificate allows, and is None until the first one arrives."""
+
+    hello: Hello
+    report: PeerReport | None
+    limited: bool = False
+    """its certificate limits its roles"""
+
+
+class PeerReports:
+    """The reports of one node. ``compose`` returns its own current report."""
+
+    def __init__(self, peers: Peers, compose: Callable[[], PeerReport]) -> None:
+        self._peers, self._compose = peers, compose
+        self._received: dict[Link, PeerReport] = {}
+        self._sent: dict[Link, tuple[PeerReport, float]] = {}
+        self._wake, self._arrived = trio.Event(), trio.Event()
+        self._polled: set[Link] = set()
+        self.polls_legacy = False
+        """whether to keep polling peers of version 0.4.0, as a member has to"""
+
+    def of(self, link: Link) -> PeerReport | None:
+        """Return the latest report on a link, or None if one is still expected."""
+        expected = Feature.PLACEMENT in link.features or _legacy.speaks(link)
+        return self._received.get(link, None if expected else PeerReport())
+
+    def peers(self) -> tuple[Peer, ...]:
+        """Return one entry for each link. A machine's commands share one node id, so an id may repeat."""
+        return tuple(Peer(link.peer, self.of(link), link.certified is not None) for link in self._links() if link.peer)
+
+    async def gather(self) -> tuple[Peer, ...]:
+        """Return :meth:`peers` once every serving peer has a current report, or after :data:`GATHER_TIMEOUT_S`."""
+        links = [link for link in self._links() if not _is_client(link)]
+        with trio.move_on_after(GATHER_TIMEOUT_S):
+            async with trio.open_nursery() as nursery:
+                for link in filter(_legacy.speaks, () if self.polls_legacy else links):
+                    nursery.start_soon(_legacy.ask, link, self.take)
+            while any(link.up and self.of(link) is None for link in links):
+                await self._arrived.wait()
+        return self.peers()
+
+    def take(self, link: Link, report: PeerReport) -> None:
+        """Store a report that has passed :func:`dsdproto._placement.authorized`."""
+        last = self._received.get(link, report)
+        self._received[link] = replace(
+            report, addresses=report.addresses or last.addresses, load=report.load or last.load
+        )
+        self._arrived.set()
+        self._arrived = trio.Event()
+
+    async def wait_for_report(self) -> None:
+        """Wait until any peer has sent a report."""
+        await self._arrived.wait()
+
+    def publish(self) -> None:
+        """Send this node's report now if it has changed, instead of at the next check."""
+        self._wake.set()
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._watch_links)
+            while True:
+                self._wake, links = trio.Event(), self._links()
+                for link in links:
+                    if self.polls_legacy and link not in self._polled and _legacy.speaks(link):
+                        self._polled.add(link)
+                        nursery.start_soon(_legacy.poll, link, self.take)
+                self._polled = {link for link in self._polled if link.up}
+                self._received = {link: report for link, report in self._received.items() if link.up}
+                with trio.move_on_at(self._send([link for link in links if Feature.PLACEMENT in link.features])):
+                    await self._wake.wait()
+
+    async def _watch_links(self) -> None:
+        async with self._peers.changed:  # Holding the lock between waits means that no change is missed.
+            while True:
+                self.publish()
+                await self._peers.changed.wait()
+
+    def _send(self, links: Collection[Link]) -> float:
+        """Send what has changed, and return when to look again."""
+        now, first = trio.current_time(), self._compose()
+        again, full, brief = now + RECHECK_S, replace(first, load=None), replace(first, load=None, addresses=None)
+        self._sent = {link: sent for link, sent in self._sent.items() if link.up}
+        for link in links:
+            report = brief if _is_client(link) else full
+            last, not_before = self._sent.get(link, (None, -inf))
+            if report != last and now < not_before:
+                again = min(again, not_before)
+            elif report != last:
+                changes = brief if last and last.addresses == report.addresses else report
+                link.send(0, changes if last else replace(report, load=first.load))
+                self._sent[link] = report, now + MIN_INTERVAL_S
+        return again
+
+    def _links(self) -> list[Link]:
+        return [link for link in self._peers.links.values() if link.up]
+
+
+def model_listing(members: Iterable[NodeReport], served: Collection[str]) -> dict[str, Any]:
+    """Return the cluster's model and the state of all others, as the section ``up`` of STATUS shows them."""
+    members = list(members)
+    models = [model for member in members for model in member.models]
+    desired = max((member.desired for member in members if member.desired), key=lambda x: x.stamp, default=None)
+    loadable = {model.name for model in models if model.state == ModelState.STORED} - set(served)
+    failed = {model.name: model.reason or "unknown error" for model in models if model.state == ModelState.FAILED}
+    return {
+        "model": desired and desired.name,
+        "served": list(served),
+        "loadable": sorted(loadable),
+        "loading": sorted({model.name for model in models if model.state == ModelState.LOADING}),
+        "refused": {name: reason for name, reason in failed.items() if name not in loadable and name not in served},
+    }
+
+
+def _is_client(link: Link) -> bool:
+    return link.peer is not None and set(link.peer.roles) <= {Role.CLIENT}
