@@ -1,29 +1,40 @@
-"""``dsdp up --model OTHER`` while this machine's node runs: the node is told, and this command waits for the model."""
+"""``dsdp up`` beside a running node: pass it a new model and wait for the outcome, or say where it is."""
 
 from __future__ import annotations
 
 import argparse
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import trio
 
+from dsdproto.registry import ModelState, Role
+from dsdproto.wire.messages import NodeReport
 from reference_nodes._display.status_view import StatusView
 from reference_nodes.cli.network import client_config
 from reference_nodes.cli.output import say, say_in_silence
 from reference_nodes.cli.serving import json_line
 from reference_nodes.errors import NodeError
-from reference_nodes.node import open_node
+from reference_nodes.healing import Machine, answers
+from reference_nodes.node import Node, open_node
+from reference_nodes.plain import plain
 from reference_nodes.runtime.patience import still
-from reference_nodes.text._asking import EVERY, names, told
+from reference_nodes.textfiles import from_json
 from reference_nodes.trust import read_identity
-from reference_nodes.up._stock import checked, lasting
-from reference_nodes.up._wish import REQUEST, hand_over, handed
+from reference_nodes.up._cluster_view import desired_of, machines_of
+from reference_nodes.up._controller import LIMITED
+from reference_nodes.up._desired import REQUEST_FILE, write_request
+from reference_nodes.up._events import Source
+from reference_nodes.up._local_models import identify
+from reference_nodes.up._settings import UpSettings
+from reference_nodes.up.memory import recall
 from reference_nodes.up.trying import asking_identity
 
-TAKEN_WITHIN = 10.0
-"""Seconds."""
-HEARD_WITHIN = 60.0
-"""Seconds for which the cluster may say nothing of the model."""
+POLL_INTERVAL_S = 0.4
+ACCEPT_TIMEOUT_S = 10.0
+LINK_TIMEOUT_S = 60.0
+ADDRESS_TIMEOUT_S = 3.0
 
 
 class NotChanged(NodeError):
@@ -32,38 +43,80 @@ class NotChanged(NodeError):
     code = "model-not-changed"
 
 
-async def change_model(args: argparse.Namespace, directory: Path) -> None:
-    """Returns when the model answers. Raises :class:`NotChanged`, ModelError, BackendError."""
-    name = await trio.to_thread.run_sync(checked, args.model, abandon_on_cancel=True)
-    hand_over(directory, lasting(args.model))
-    with trio.move_on_after(TAKEN_WITHIN):
-        while (directory / REQUEST).exists():
-            await trio.sleep(EVERY)
-    if handed(directory) is not None:
-        raise NotChanged(
-            "the node that runs under this name does not take another model.",
-            "If it is still starting, wait for it. One of `dsdp serve` or of an earlier version has to be ended first.",
-        )
-    say(f"the node that runs here changes to {name}; Ctrl-C ends this waiting, not the change")
-    config, _ = await client_config(args, asking_identity(read_identity(directory)))
-    async with open_node(config) as node:
-        heard, doing = trio.current_time(), list[str]()
-        with still(f"waiting for {name}", lambda text: say_in_silence(": ".join([text, *doing]))):
-            while not _answers(sections := [each for each in await told(node) if each["model"].value == name], name):
-                doing = [each["doing"].text for each in sections if each["doing"]]
-                heard = trio.current_time() if sections else heard
-                if trio.current_time() > heard + HEARD_WITHIN:
-                    raise NotChanged(f"no machine says that it takes {name}.", "The node's terminal says why.")
-                await trio.sleep(EVERY)
+async def talk_to_node(args: argparse.Namespace, settings: UpSettings, directory: Path) -> None:
+    """Return once a requested model answers. Raises :class:`NotChanged`, ModelError, BackendError."""
+    identity = read_identity(directory)
+    source = await _request(settings, directory, identity.roles is not None) if "model" in args.typed else None
+    config, _ = await client_config(args, asking_identity(identity))
+    async with open_node(replace(config, roles=identity.asking_roles)) as node:
+        if source is not None:
+            await _wait_for(node, identity.node_id, source)
+            return (
+                json_line(event="model", model=source.name)
+                if args.json
+                else print(f"model    {source.name} answers now")
+            )
+        with trio.move_on_after(ADDRESS_TIMEOUT_S):
+            while _report(node, identity.node_id) is None:
+                await node.reports.gather()
+                await trio.sleep(POLL_INTERVAL_S)
+        api = (report := _report(node, identity.node_id)) and report.api
     if args.json:
-        json_line(event="model", model=name)
-    else:
-        print(f"model    {name} answers now")
+        return json_line(event="running", api=api)
+    addresses = f"\npage          {api.removesuffix('/v1')}/\nAPI           {api}" if api else ""
+    print(plain(f"dsdp up is already running on this machine{addresses}"))
 
 
-def _answers(sections: list[StatusView], name: str) -> bool:
-    if name in names(sections, "served"):
-        return True
-    if sections and all(each["trouble"] for each in sections):
-        raise NotChanged(f"{sections[0]['trouble'].text}.", "The model before still answers to its name.")
-    return False
+async def _request(settings: UpSettings, directory: Path, limited: bool) -> Source:
+    if limited:
+        raise NotChanged(f"{LIMITED}.")
+    compute = settings.compute if recall(directory).keeps else None
+    source = await trio.to_thread.run_sync(identify, settings.model or "", compute, abandon_on_cancel=True)
+    write_request(directory, source.location)
+    with trio.move_on_after(ACCEPT_TIMEOUT_S):
+        while (directory / REQUEST_FILE).exists():
+            await trio.sleep(POLL_INTERVAL_S)
+        say(f"the node that runs here changes to {source.name}; Ctrl-C ends this waiting, not the change")
+        return source
+    (directory / REQUEST_FILE).unlink(missing_ok=True)
+    raise NotChanged(
+        "the node that runs under this name does not take another model.",
+        "If it is still starting, wait for it. One of `dsdp serve` or of an earlier version has to be ended first.",
+    )
+
+
+def _report(node: Node, node_id: bytes) -> NodeReport | None:
+    return next((x.report.node for x in node.reports.peers() if x.hello.node_id == node_id and x.report), None)
+
+
+async def _wait_for(node: Node, node_id: bytes, source: Source) -> None:
+    began = heard = trio.current_time()
+    doing = ""
+    with still(f"waiting for {source.name}", lambda text: say_in_silence(f"{text}: {doing}" if doing else text)):
+        while trio.current_time() < heard + LINK_TIMEOUT_S:
+            await trio.sleep(POLL_INTERVAL_S)
+            peers = await node.reports.gather()
+            if (report := _report(node, node_id)) is None or (desired := desired_of(report)) is None:
+                continue
+            reasons = [x.reason for x in report.models if x.name == source.name and x.state == ModelState.FAILED]
+            if desired.model != source.name or desired.weights not in ("", source.weights):
+                if reasons or trio.current_time() > began + ACCEPT_TIMEOUT_S:  # Version 0.4.0 checks after accepting.
+                    reason = reasons[0] if reasons else "its terminal says why the node has not taken it"
+                    raise NotChanged(
+                        f"{StatusView(reason).text.rstrip('.')}.", f"The cluster keeps {plain(desired.model)}."
+                    )
+                continue
+            offered = any((x.role, x.name) == (Role.VERIFIER, source.name) for peer in peers for x in peer.hello.models)
+            if offered and answers(*machines_of(Machine(""), 1, peers, desired)):
+                return
+            heard, doing = trio.current_time(), await _activity(node, node_id)
+    raise NotChanged(f"the node has not been reachable for {LINK_TIMEOUT_S:.0f} s.", "See its terminal.")
+
+
+async def _activity(node: Node, node_id: bytes) -> str:
+    """Return what the node is fetching or loading, for display."""
+    with suppress(trio.EndOfChannel, ValueError, KeyError):
+        return StatusView(from_json(await node.peers.links[node.link_to(node_id) or -1].ask_status()))["up"][
+            "doing"
+        ].text
+    return ""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-from typing import TYPE_CHECKING
 
 from dsdpsystem._processes import quoted
 from reference_nodes.cli._computing import promise_text
@@ -11,15 +10,15 @@ from reference_nodes.cli._context import context_text
 from reference_nodes.cli._reach import tell_of_vpn, unused_vpns
 from reference_nodes.cli.output import say
 from reference_nodes.cli.serving import json_line, json_ready
+from reference_nodes.http import HttpSide
+from reference_nodes.network.interfaces import is_loopback
+from reference_nodes.node import Node, announced_hosts
 from reference_nodes.paths import DEFAULT_NAME
 from reference_nodes.plain import plain
-
-if TYPE_CHECKING:
-    from reference_nodes.http import HttpSide
-    from reference_nodes.node import Node
-    from reference_nodes.up.admission import Place
-    from reference_nodes.up.advice import Advice
-    from reference_nodes.up.part import Part
+from reference_nodes.status import role_names
+from reference_nodes.up.admission import Place
+from reference_nodes.up.advice import Advice
+from reference_nodes.up.part import Part
 
 
 def tell_ready(
@@ -32,10 +31,6 @@ def tell_ready(
     rows: dict[str, str],
     last_rows: dict[str, str],
 ) -> None:
-    from reference_nodes.network.interfaces import is_loopback
-    from reference_nodes.node import announced_hosts
-    from reference_nodes.status import role_names
-
     names = role_names(part.roles)
     page = side and (side.address if args.unattended else side.page)
     where = announced_hosts(node.config)
@@ -62,7 +57,7 @@ def tell_ready(
             **last_rows,
         )
         return
-    tell_part(part, False)
+    tell_news(part, False)
     for name, text in rows.items():
         print(f"{name.replace('gpu', 'GPU'):14}{text}")
     if context := context_text(node):
@@ -90,20 +85,19 @@ def tell_ready(
         print("Ctrl-C leaves; `dsdp up` comes back.", flush=True)
 
 
-def tell_part(part: Part, as_json: bool) -> None:
-    from reference_nodes.status import role_names
-
-    names = role_names(part.roles)
-    if as_json:
-        known = {"model": part.model, "draft_model": part.draft_model, "layers": part.layers, "why": part.why}
-        return json_line(event="part", roles=names, **known)
-    model = f": {part.model}" if part.model else ""
-    drafts = f", drafts with {part.draft_model}" if part.draft_model else ""
-    print(plain(f"this machine  {', '.join(names) or 'client'}{model}{drafts}"))
-    print(plain(f"because       {part.why}"), flush=True)
-
-
-def tell_survival(safe: bool, text: str, as_json: bool) -> None:
-    if as_json:
-        return json_line(event="survival", safe=safe, text=text)
-    print(plain(f"{'safe' if safe else 'not safe':8} {text}"), flush=True)
+def tell_news(news: str | Part | tuple[bool, str], as_json: bool) -> None:
+    """Print a line of text, the machine's part, or whether answers survive the loss of a machine."""
+    if isinstance(news, str):
+        say(plain(news))
+    elif isinstance(news, tuple) and as_json:
+        json_line(event="survival", safe=news[0], text=news[1])
+    elif isinstance(news, tuple):
+        print(plain(f"{'safe' if news[0] else 'not safe':8} {news[1]}"), flush=True)
+    elif as_json:
+        known = {"model": news.model, "draft_model": news.draft_model, "layers": news.layers, "why": news.why}
+        json_line(event="part", roles=role_names(news.roles), **known)
+    else:
+        model = f": {news.model}" if news.model else ""
+        drafts = f", drafts with {news.draft_model}" if news.draft_model else ""
+        print(plain(f"this machine  {', '.join(role_names(news.roles)) or 'client'}{model}{drafts}"))
+        print(plain(f"because       {news.why}"), flush=True)

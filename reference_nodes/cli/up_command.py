@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import argparse
 import os
+from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from reference_nodes.cli._reach import add_advertise
-from reference_nodes.cli._up_start import MODEL, start
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import (
     UsageError,
@@ -27,10 +27,12 @@ from reference_nodes.cli.options import (
 from reference_nodes.cli.output import say
 from reference_nodes.cli.serve_command import add_http, http_options
 from reference_nodes.plain import begin_log
+from reference_nodes.up._settings import DEFAULT_MODEL
 
 if TYPE_CHECKING:
     from reference_nodes.http import HttpOptions
 
+MODEL = DEFAULT_MODEL
 PORT = 7171
 HTTP_PORT = 7180
 
@@ -102,6 +104,13 @@ def run(args: argparse.Namespace) -> int:
     with options.tried():
         _tell_unused_key(args)
         return start(args, _http(args), options.took)
+
+
+def start(args: argparse.Namespace, http: HttpOptions | None, took: Callable[[], None]) -> int:
+    """Serve until stopped, and return the exit code. The import is deferred to keep ``--help`` quick."""
+    from reference_nodes.cli import _up_start
+
+    return _up_start.start(args, http, took)
 
 
 def _check(args: argparse.Namespace) -> None:

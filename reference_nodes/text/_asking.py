@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from contextlib import suppress
 
 import trio
 
 from dsdpmodels.files.models_store import meant
 from dsdproto.registry import Role
 from reference_nodes._display.status_view import StatusView
-from reference_nodes.network.link import Link
+from reference_nodes.network._peer_reports import model_listing
 from reference_nodes.running import Node
 from reference_nodes.text.errors import RequestError
-from reference_nodes.textfiles import from_json
 
-STATUS_SECONDS = 1.0
 EVERY = 0.4
 """Seconds from one question how far a model is to the next."""
 GONE = 10.0
@@ -25,22 +22,13 @@ PATIENCE = 600.0
 
 
 async def told(node: Node) -> list[StatusView]:
-    """The section ``up`` of this node's status document, or of those of its peers that have one."""
+    """Return the state of the cluster's models, as the section ``up`` of a status document has it; empty if unknown."""
     if node.upkeep is not None:
         return [StatusView(node.upkeep.document())]
-    found: list[StatusView] = []
-
-    async def ask(link: Link) -> None:
-        with suppress(trio.EndOfChannel, ValueError):
-            if section := StatusView(from_json(await link.ask_status()))["up"]:
-                found.append(section)
-
-    with trio.move_on_after(STATUS_SECONDS):
-        async with trio.open_nursery() as nursery:
-            for link in node.links_to(Role.CLIENT):  # Every node of `dsdp up` has that role.
-                if link.certified is None:  # A machine with limited roles does not speak for the cluster.
-                    nursery.start_soon(ask, link)
-    return found
+    peers = await node.reports.gather()
+    members = [peer.report.node for peer in peers if peer.report and peer.report.node]
+    served = {offer.name: None for peer in peers for offer in peer.hello.models if offer.role == Role.VERIFIER}
+    return [StatusView(model_listing(members, served))] if members else []
 
 
 async def cluster_model(node: Node) -> str | None:
@@ -70,6 +58,7 @@ async def have_loaded(
     if name in names(sections, "loadable", "loading"):
         say(f"loading {name}")
     node.asks.append(name)
+    node.reports.publish()
     begin = known = trio.current_time()
     try:
         while name not in offered():

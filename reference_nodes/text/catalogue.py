@@ -67,6 +67,8 @@ class Catalogue:
         """by name and digest: models of one vocabulary may have templates of their own"""
         self._missing: dict[tuple[str, bytes], tuple[str, float]] = {}
         """why, and until when nobody looks again"""
+        self._files: bytes | None = None
+        """digest of the cluster's model, when this node last had it loaded"""
         self._reading = trio.Lock()
         self._seen: dict[str, None] = {}
         """names of targets that are announced, or were recently"""
@@ -119,6 +121,7 @@ class Catalogue:
 
     async def all(self) -> list[Target]:
         """Every target that can be asked for by name."""
+        self._forget_replaced()
         offers = self.offers()
         targets = []
         for offer in offers.values():
@@ -132,6 +135,14 @@ class Catalogue:
             if vocabulary.digest not in served and own in (None, name):
                 targets.append(Target(name, vocabulary, UNKNOWN_CONTEXT, False))
         return targets
+
+    def _forget_replaced(self) -> None:
+        """Other files under the same name may have another tokenizer or template (clause PL-5)."""
+        report = self._node.placement
+        if report and report.holds and report.ready and (desired := report.desired) and desired.weights != self._files:
+            self._files = desired.weights
+            self._named.pop(desired.name, None)
+            self._known = {key: each for key, each in self._known.items() if key[0] != desired.name}
 
     async def loadable(self) -> list[str]:
         """Names of models that nobody serves now, and that a machine of the cluster loads when a request names them."""

@@ -1,8 +1,9 @@
-"""From nothing to a node that serves: what ``dsdp up`` does before and beside :func:`reference_nodes.node.open_node`.
+"""The control plane of ``dsdp up``. CONTRIBUTING.md has a diagram.
 
-In order: :mod:`.admission` founds a cluster or joins one, :mod:`.trying` asks it for a text and how it fares
-(:mod:`.cluster`), :mod:`.trial` measures beside that what this machine would be good for, :mod:`.part` decides,
-:mod:`.memory` keeps the decision for the next start. While the node serves, :mod:`.desk` lets further machines in, and
-:mod:`._upkeep` keeps its part in line with what the cluster lacks: the share of the model (:mod:`._holding`), models
-that requests name (:mod:`._requested`), and drafts (:mod:`._drafting`, :mod:`.watching`).
+:mod:`._reconciler` decides and does no I/O: it takes the events of :mod:`._events` and returns actions. Its jobs are in
+:mod:`._startup`, :mod:`._targets` and :mod:`._drafting`, and its data in :mod:`._state`. :mod:`._controller` feeds it
+from a real node, and :mod:`._runner` carries out its actions.
+
+:mod:`.admission` and :mod:`.desk` let machines into the cluster, :mod:`._first_part` and :mod:`.trying` choose a new
+machine's first roles, and :mod:`.memory` saves the state for the next start.
 """

@@ -1,143 +1,83 @@
-"""Keeps this machine's drafts in line with the model that people ask."""
+"""The Reconciler's jobs that keep a draft model loaded for the target in use. No I/O."""
 
 from __future__ import annotations
 
-import re
-from math import inf
-
-import trio
+from dataclasses import replace
 
 from dsdpmodels.base import ModelError
-from dsdpmodels.files.models_store import locate
-from dsdpmodels.own.portion import left_beside
-from dsdproto.registry import Role
-from dsdproto.roles.leader import Leader
+from dsdproto.registry import ModelState, Role
 from dsdproto.wire.messages import ModelOffer
-from reference_nodes._display.overview import Overview
-from reference_nodes.draft_models import is_here, usual
-from reference_nodes.healing import SETTLE, Reason
-from reference_nodes.runtime.offers import LoadedDraft, load_drafter
-from reference_nodes.status import status_document
-from reference_nodes.up._facts import ALL
-from reference_nodes.up._loading import fits, in_thread, put
-from reference_nodes.up._site import TICK, Site
-from reference_nodes.up._stock import CANNOT, bytes_of, capacity
-from reference_nodes.up.found import Found
-from reference_nodes.up.trying import first_draft, read_text
-from reference_nodes.up.watching import keep_looking
+from reference_nodes.healing import Reason
+from reference_nodes.up._events import ALL, ChooseDrafter, CompareDrafters, EstimateSize, LoadDrafter, Steps
+from reference_nodes.up._state import NodeState
+from reference_nodes.up._targets import fits, install
 
-REPORT_INTERVAL_S = 5.0
-FOLLOW = 10.0
-"""Seconds for which nobody must have asked the model that it drafts for, before it turns to another."""
-LIGHT = "ngram"
-"""Drafts for any model, and takes no memory."""
+FALLBACK_DRAFTER = "ngram"
+"""It drafts for any model, and takes no memory."""
 
 
-async def keep_drafting(site: Site) -> None:
-    """Until cancelled."""
-    again = -inf
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(_look_on, site)
-        nursery.start_soon(_report_speed, site)
-        while True:
-            await trio.sleep(TICK)
-            if trio.current_time() < again or (offer := due(site)) is None or not site.quiet():
-                continue
-            try:
-                await _draft_for(site, offer)
-            except CANNOT as error:
-                if again == -inf:
-                    site.say(f"note: no drafts for {offer.name} from this machine: {error}")
-                again = trio.current_time() + SETTLE
-                continue
-            again = -inf
-            if offer.name == site.model:
-                nursery.start_soon(_look_on, site)
-
-
-async def _report_speed(site: Site) -> None:
-    """Print what drafts and further machines contribute, after the first answer and when the verdict changes."""
-    answers, reported = 0, list[str]()
-    while True:
-        await trio.sleep(REPORT_INTERVAL_S)
-        leader = site.node.host.machine.roles.get(Role.LEADER)
-        if isinstance(leader, Leader) and not leader.sessions and leader.finished != answers:
-            answers, lines = leader.finished, Overview([status_document(site.node)]).speed()
-            previous, reported = reported, [re.sub(r" [\d.]+ ", " ", line) for line in lines]
-            for line in lines if reported != previous else ():
-                site.say(f"speed    {line}")
-
-
-def due(site: Site) -> ModelOffer | None:
-    """The target for which it should load a draft model now, if any."""
-    offers, draft = site.offers(), site.cast.draft
-    if site.lock.locked() or site.loading or (site.holds != site.loaded_span() and not site.cast.targets):
+def due_target(state: NodeState) -> ModelOffer | None:
+    """Return the target for which a draft model should be loaded now, if any."""
+    offers, drafters = state.offers(trusted=True), state.having(Role.DRAFTER)
+    if state.holds != state.loaded_span() and not state.having(Role.VERIFIER):
         return None
-    if draft is None or site.redraft:
-        return offers.get(site.model or "") if _may_draft(site) else None
-    idle = {name: min(facts.idle.get(name, inf) for _, facts in site.everybody()) for name in offers}
-    spoken = [name for name, offer in offers.items() if offer.vocabulary_digest == draft.offer.vocabulary_digest]
-    latest = min(offers, key=lambda name: idle[name], default=None)
-    if latest is None or idle[latest] == inf or any(not FOLLOW <= idle[name] < inf for name in spoken):
+    if not drafters or state.redraft:
+        return offers.get(state.model or "") if state.serving_since is not None and _may_draft(state) else None
+    matching = {name for name, offer in offers.items() if offer.vocabulary_digest == drafters[0].vocabulary}
+    if len(matching) == len(offers) or not state.follows:
         return None
-    return None if latest in spoken or not site.follows else offers[latest]
+    models = [model for report in state.members().values() for model in report.models]
+    active = {model.name for model in models if model.state == ModelState.ACTIVE} & offers.keys()
+    idle = {model.name for model in models if model.state == ModelState.LOADED} - active
+    if matching - idle:  # Nodes that are no members do not report whether their models are in use.
+        return None
+    return offers.get(min(active) if active else "" if matching else state.model or "")
 
 
-def _may_draft(site: Site) -> bool:
-    if site.terms.roles is not None:
-        return Role.DRAFTER in site.terms.roles
-    if not site.facts().drafts or site.cast.stage is not None:
+def _may_draft(state: NodeState) -> bool:
+    if state.saved.pinned:
+        return Role.DRAFTER in state.part.roles
+    if not state.machine().drafts or state.having(Role.STAGE):
         return False
-    if site.holds is None or site.cast.draft is not None or site.terms.first:
+    if state.holds is None or state.having(Role.DRAFTER) or state.settings.first:
         return True
-    # A machine that was taken for faster begins to draft once it is known that it merely stands by.
-    return site.measured_reason() is Reason.STANDS_BY
+    return state.measured_reason() is Reason.STANDS_BY
 
 
-async def _draft_for(site: Site, offer: ModelOffer) -> None:
-    wished, wish = offer.name == site.model, site.wish
-    known = site.draft_for if wished and not site.redraft and site.cast.draft is None else None
-    _, target = await in_thread(read_text, site.sources.get(offer.name) or known, [offer])
-    name, found = await in_thread(_choose, site, target, wished)
-    async with site.lock:
-        site.looking.cancel()
-        loaded, name = await in_thread(_load, site, name, target)
-        await put(site, loaded)
-    site.say(f"drafts for {offer.name} with {name}")
-    if wished and wish == site.wish:
-        site.draft_model, site.draft_for, site.found, site.redraft = name, target, found, False
+def draft_for(state: NodeState, offer: ModelOffer) -> Steps[None]:
+    """Load a draft model. One is downloaded only for the desired model, never for a request. Raises ModelError."""
+    desired, wish = offer.name == state.model, state.saved.wish
+    known = state.draft_target if desired and not state.redraft and not state.having(Role.DRAFTER) else None
+    chosen = state.settings.draft_model or (state.draft_model if desired and not state.redraft else None)
+    location, remote = state.saved.sources.get(offer.name) or known, not state.having(Role.VERIFIER)
+    target, name, found = yield ChooseDrafter(offer, location, chosen, desired, state.holds, remote)
+    name = yield from _load(state, name, target, FALLBACK_DRAFTER if state.settings.draft_model is None else None)
+    state.say(f"drafts for {offer.name} with {name}")
+    if desired and wish == state.saved.wish:
+        state.draft_model, state.draft_target, state.redraft = name, target, False
+        state.saved = replace(state.saved, found=state.saved.found if chosen else found)
 
 
-def _choose(site: Site, target: str, wished: bool) -> tuple[str, Found | None]:
-    """A draft model that is on the disk. One is fetched for the cluster's model alone, never for a request."""
-    if site.terms.draft_model is not None:
-        return site.terms.draft_model, None
-    apart = not site.cast.targets
-    if not wished:
-        return next(filter(is_here, usual(target, apart=apart)), LIGHT), None
-    if site.draft_model is not None and not site.redraft:
-        return site.draft_model, site.found
-    room = capacity() if site.holds in (None, ALL) else left_beside()
-    return first_draft(target, room, site.terms.compute, apart=apart)
-
-
-def _load(site: Site, name: str, target: str) -> tuple[LoadedDraft, str]:
-    compute = site.terms.compute
-    size = bytes_of(locate(name), compute)
-    if not (fits(site, size, Role.DRAFTER) if site.holds in (None, ALL) else size <= max(left_beside(), 0)):
-        if site.terms.draft_model is not None:
+def _load(state: NodeState, name: str, target: str, fallback: str | None) -> Steps[str]:
+    size, capacity, free = yield EstimateSize(name)
+    if not (fits(state, size, capacity, Role.DRAFTER) if state.holds in (None, ALL) else size <= free):
+        if fallback is None:
             raise ModelError(f"{name} has no room beside what is loaded")
-        name = LIGHT
-    return load_drafter(name, target, compute=compute), name
+        name = fallback
+    yield from install(state, (yield LoadDrafter(name, target)))
+    return name
 
 
-async def _look_on(site: Site) -> None:
-    """For a better draft model than the one that it has, until it gets another by other ways."""
-
-    def kept(found: Found, drafts: str) -> None:
-        site.found, site.draft_model = found, drafts
-        site.remember()
-
-    if site.found is not None and site.draft_model is not None and site.cast.draft is not None:
-        with trio.CancelScope() as site.looking:
-            await keep_looking(site.node, site.found, site.draft_model, site.terms.compute, site.say, kept)
+def improve(state: NodeState) -> Steps[None]:
+    """Replace the draft model if the cost model expects another one to be clearly faster."""
+    assert state.saved.found is not None and state.draft_model is not None
+    wish = state.saved.wish
+    found, better, news = yield CompareDrafters(state.saved.found, state.draft_model)
+    try:
+        if better is not None:
+            state.draft_model = yield from _load(state, better, found.target, None)
+            state.say(news)
+    except ModelError:
+        found = found.noted(better, 0.0)
+    if found != state.saved.found and wish == state.saved.wish:
+        state.save(replace(state.saved, found=found))

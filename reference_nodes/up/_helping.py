@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
 
 from dsdpmodels import memory
 from dsdpmodels.base import ModelError
@@ -15,6 +14,7 @@ from dsdpmodels.loading import fitting, layers_of, name_of
 from dsdproto.registry import Role
 from reference_nodes._display.fetching import ensure_layers
 from reference_nodes.draft_models import is_here, judged, size_of, text_of
+from reference_nodes.network._peer_reports import Peer
 from reference_nodes.up.layers import layers_held
 from reference_nodes.up.part import AS_ASKED, Part
 
@@ -47,10 +47,8 @@ def _unfit(files: ModelFiles) -> str:
     return f"{files.name} has some" if stack and stack.delta else ""
 
 
-def helping(part: Part, model: str, nodes: Sequence[Mapping[str, Any]], compute: Compute) -> Part:
+def helping(part: Part, model: str, nodes: Sequence[Peer], compute: Compute) -> Part:
     """The part with some layers of ``model``, which are fetched. It then stays as it is.
-
-    :param nodes: status documents of the other machines.
 
     Raises ModelError, UnsupportedModel.
     """
@@ -67,7 +65,7 @@ def helping(part: Part, model: str, nodes: Sequence[Mapping[str, Any]], compute:
     return replace(part, roles=roles, model=model, why=AS_ASKED, layers=f"{first}:{last}")
 
 
-def offer(part: Part, nodes: Sequence[Mapping[str, Any]]) -> str:
+def offer(part: Part, nodes: Sequence[Peer]) -> str:
     """A sentence for the owner of a machine that could help; empty: it could not. Asks nobody."""
     if part.model is None or not _is_free(part):
         return ""

@@ -32,7 +32,7 @@ Loaded = Target | LoadedStage | LoadedDraft
 
 
 def name_of(loaded: Loaded) -> str:
-    """As peers hear it."""
+    """Return the name under which the model is offered."""
     return (loaded.plan if isinstance(loaded, LoadedHead) else loaded.offer).name
 
 
@@ -61,7 +61,7 @@ class _Executors:
 
 
 class LoadedModels:
-    """The models of one node. Nobody else may change them, but for :func:`reference_nodes.redrafting.draft_with`."""
+    """The owner of the models of a node under ``dsdp up``."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -72,22 +72,15 @@ class LoadedModels:
             self._executors.members[0] = node.host.executors[Role.VERIFIER]
 
     @property
-    def targets(self) -> dict[str, Target]:
-        """By name, whole or as a head."""
-        return {name_of(each): each for each in self._targets.values()}
-
-    @property
     def verifiers(self) -> dict[str, Verifier]:
         """By the name of their target."""
         return {name_of(each): self._verifiers.members[number] for number, each in self._targets.items()}
 
-    @property
-    def stage(self) -> LoadedStage | None:
-        return self._node.loaded.get(Role.STAGE)
+    def all(self) -> list[Loaded]:
+        return [*self._targets.values(), *self._node.loaded.values()]
 
-    @property
-    def draft(self) -> LoadedDraft | None:
-        return self._node.loaded.get(Role.DRAFTER)
+    def get(self, role: Role, name: str) -> Loaded:
+        return next(each for each in self.all() if (role_of(each), name_of(each)) == (role, name))
 
     @property
     def roles(self) -> set[Role]:
@@ -110,7 +103,7 @@ class LoadedModels:
     ) -> bool:
         """Make all of it at once, or nothing and give False: an answer would break, or a job is still running.
 
-        :param add: a draft model takes the place of the one that there is.
+        :param add: a draft model replaces the current one. A head that is in ``drop`` too starts again.
         :param roles: from now on, among them those of ``add``; None: as before.
         :param force: answers may break.
         """
@@ -215,7 +208,7 @@ def _seat(machine: NodeMachine, role: Role, made: RoleMachine, now: float) -> li
 
 
 def role_of(loaded: Loaded) -> Role:
-    """That computes with it."""
+    """Return the role that runs this model."""
     roles: Mapping[type, Role] = {LoadedStage: Role.STAGE, LoadedDraft: Role.DRAFTER}
     return roles.get(type(loaded), Role.VERIFIER)
 

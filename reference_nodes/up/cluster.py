@@ -1,12 +1,15 @@
-"""What a cluster's leader tells of itself that matters for the next machine. Its document is a stranger's text."""
+"""What a cluster's leader has measured that matters for the next machine."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from dsdproto.wire.messages import LeaderLoad
+from reference_nodes._display.status_view import StatusView
 from reference_nodes.draft_models import curve
+from reference_nodes.network._legacy_reports import from_status
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,52 +35,26 @@ class Account:
 
 
 def cluster_of(document: Mapping[str, Any], target: str) -> Cluster:
-    """From the status document of a leader that serves ``target``. What is not as expected is left out."""
-    leader = _map(document.get("leader"))
-    drafting = [
-        str(model)
-        for link in _maps(document.get("links"))
-        if "drafter" in _list(link.get("roles"))
-        for model in _list(link.get("models"))
-        if model != target
-    ]
-    paces = list(_maps(leader.get("paces")))
-    crowd = max((_number(pace.get("crowd")) for pace in paces), default=0.0)
-    return Cluster(tuple(dict.fromkeys(drafting)), crowd, next(filter(None, map(_rows, paces)), ()))
+    """From the status document of a leader up to version 0.4.0 that serves ``target``."""
+    return _from_load(from_status(document).load, target)
+
+
+def _from_load(load: LeaderLoad | None, target: str) -> Cluster:
+    if load is None:
+        return Cluster()
+    alone = load.forward_us[0] if load.forward_us else 0
+    # Rows that took longer together than one by one waited for something else, as a first forward does for its weights.
+    seen = {drafts: took / alone for drafts, took in enumerate(load.forward_us) if 0 < took <= (drafts + 1) * alone}
+    drafting = tuple(each.name for each in load.drafters if each.name != target)
+    return Cluster(drafting, load.crowd / 100, curve(seen) if max(seen, default=0) >= 4 else ())
 
 
 def account_of(document: Mapping[str, Any], node: str) -> Account | None:
-    """What a leader says of the drafter with this node id; None: it has not drafted there."""
-    leader = _map(document.get("leader"))
-    shares = [share for share in _maps(_map(leader.get("totals")).get("drafters")) if share.get("node") == node]
+    """What a leader's status says of the drafter with this node id; None: it has not drafted there."""
+    leader = StatusView(document)["leader"]
+    shares = [share for share in leader["totals"]["drafters"] if share["node"].text == node]
     if not shares:
         return None
-    known = [_number(pace["speedup"]) for pace in _maps(leader.get("paces")) if pace.get("speedup") is not None]
-    resting = any(each.get("node") == node and each.get("resting") is True for each in _maps(leader.get("drafters")))
-    return Account(int(_number(shares[0].get("drafted"))), max(known, default=None), resting)
-
-
-def _rows(pace: Mapping[str, Any]) -> tuple[float, ...]:
-    """Enough must have been measured: forwards without drafts, and others with several."""
-    seen = {int(rows): _number(took) for rows, took in _map(pace.get("forwards_ms")).items() if str(rows).isdigit()}
-    # Rows that took longer together than one by one waited for something else, as a first forward does for its weights.
-    seen = {rows: took for rows, took in seen.items() if took <= rows * seen.get(1, 0.0)}
-    if not seen.get(1) or max(seen) < 5:
-        return ()
-    return curve({rows - 1: took / seen[1] for rows, took in seen.items() if rows > 0})
-
-
-def _map(value: object) -> Mapping[str, Any]:
-    return value if isinstance(value, Mapping) else {}
-
-
-def _list(value: object) -> list[Any]:
-    return value if isinstance(value, list) else []
-
-
-def _maps(value: object) -> Iterable[Mapping[str, Any]]:
-    return (each for each in _list(value) if isinstance(each, Mapping))
-
-
-def _number(value: object) -> float:
-    return float(value) if isinstance(value, int | float) and value == value and value >= 0 else 0.0
+    known = [float(pace["speedup"].number) for pace in leader["paces"] if pace["speedup"].value is not None]
+    resting = any(each["node"].text == node and each["resting"].value is True for each in leader["drafters"])
+    return Account(int(shares[0]["drafted"].number), max(known, default=None), resting)

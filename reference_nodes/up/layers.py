@@ -14,18 +14,52 @@ from dsdpmodels.room import DEFAULT, NoRoom
 from dsdproto.policy.splitting import gaps
 from dsdproto.registry import Role
 from dsdproto.roles.stage import said
+from dsdproto.wire.messages import HeadReport
 from reference_nodes._display.fetching import ensure_layers, ensure_model
+from reference_nodes._display.status_view import StatusView
+from reference_nodes.network._legacy_reports import from_status
+from reference_nodes.network._peer_reports import Peer
+from reference_nodes.up._local_models import known_everywhere
 from reference_nodes.up.part import Part
 
+_Report = Peer | Mapping[str, Any]
+"""A linked node, or the status document of a node up to version 0.4.0."""
 
-def layers_held(model: str, nodes: Iterable[Mapping[str, Any]]) -> list[tuple[int, int]]:
-    """Layers of a model that nodes have, as their status documents tell."""
+
+def _head(node: _Report) -> HeadReport | None:
+    report = node.report if isinstance(node, Peer) else from_status(node)
+    return report.head if report else None
+
+
+def _split_model(nodes: Iterable[_Report], *, incomplete: bool) -> str | None:
+    """Return the name of a model that is split across machines. A limited node cannot name it (clause PL-3)."""
+    for head in (_head(node) for node in nodes if not (isinstance(node, Peer) and node.limited)):
+        if head and (not incomplete or (not head.complete and gaps(head.own, head.layers, _spans(head.others)))):
+            return head.model
+    return None
+
+
+def _spans(numbers: Sequence[int]) -> list[tuple[int, int]]:
+    return [(first, last) for first, last in zip(numbers[::2], numbers[1::2], strict=False) if first < last]
+
+
+def _files(model: str | None, name: str, compute: Compute) -> ModelFiles:
+    if model is None and not known_everywhere(name):  # A peer's name for a model is never a path (clause SEC-3).
+        raise ModelError(f"{name} is a file or folder on another machine; copy it here, and pass its path to --model")
+    return ensure_layers(model or name, compute=compute)
+
+
+def layers_held(model: str, nodes: Iterable[_Report]) -> list[tuple[int, int]]:
+    """Return the layers of a model that heads and stages have."""
     found = []
     for node in nodes:
-        for part, key in ((node.get("group"), "here"), (node.get("stage"), "layers")):
-            if part is not None and part["model"] == model:
-                found.append((part[key][0], part[key][1]))
-                found += [(first, last) for first, last in part.get("elsewhere", ())]
+        if (head := _head(node)) and head.model == model:
+            found += [(0, head.own), *_spans(head.others)]
+        if isinstance(node, Peer):
+            stages = [offer for offer in node.hello.models if offer.role == Role.STAGE and offer.name == model]
+            found += [span for offer in stages for span in _spans(offer.layers or ()) if span[0]]
+        elif (stage := StatusView(node)["stage"])["model"].string == model:
+            found += _spans([int(layer.number) for layer in stage["layers"]])
     return found
 
 
@@ -43,7 +77,7 @@ def choose(total: int, held: list[tuple[int, int]], fit: Callable[[int], int]) -
     return None
 
 
-def layers_here(files: ModelFiles, nodes: Iterable[Mapping[str, Any]], compute: Compute = DEFAULT) -> str | None:
+def layers_here(files: ModelFiles, nodes: Iterable[_Report], compute: Compute = DEFAULT) -> str | None:
     """The layers to take, as ``--layers`` has them; None: the whole model, which fits and which nobody has.
 
     :param compute: says how long texts may be for which there has to be room.
@@ -76,18 +110,17 @@ def whole_or_first(model: str, compute: Compute) -> tuple[ModelFiles, str | None
         return ensure_layers(model, layers, compute), layers
 
 
-def missing_part(nodes: Sequence[Mapping[str, Any]], model: str | None, compute: Compute, say: Say) -> Part | None:
+def missing_part(nodes: Sequence[_Report], model: str | None, compute: Compute, say: Say) -> Part | None:
     """What a machine does that comes to a cluster whose model lacks layers; None: it lacks none.
 
-    :param nodes: status documents. :param model: where its files are, if they cannot be had by the name that the
+    :param model: where its files are, if they cannot be had by the name that the
         cluster gives it.
     """
-    groups = [node["group"] for node in nodes if node.get("group")]
-    lacking = next((str(group["model"]) for group in groups if group["missing"]), None)
+    lacking = _split_model(nodes, incomplete=True)
     if lacking is None:
         return None
     try:
-        files = ensure_layers(model or lacking, compute=compute)
+        files = _files(model, lacking, compute)
         layers = layers_here(files, nodes, compute)
         if layers is not None:
             ensure_layers(model or lacking, layers, compute)
@@ -99,17 +132,15 @@ def missing_part(nodes: Sequence[Mapping[str, Any]], model: str | None, compute:
     return Part((Role.VOTER, Role.STAGE), model or lacking, None, f"the cluster lacked {told(layers, files)}", layers)
 
 
-def spare_part(
-    part: Part, nodes: Sequence[Mapping[str, Any]], model: str | None, compute: Compute, say: Say
-) -> Part:
+def spare_part(part: Part, nodes: Sequence[_Report], model: str | None, compute: Compute, say: Say) -> Part:
     """What a machine does that has nothing to compute in `part`: where layers of the cluster's model lie on others,
     it holds some of them too, and takes over when their machine leaves. Arguments as of :func:`missing_part`.
     """
-    shared = next((str(node["group"]["model"]) for node in nodes if node.get("group")), None)
+    shared = _split_model(nodes, incomplete=False)
     if shared is None or part.roles != (Role.VOTER,):
         return part
     try:
-        files = ensure_layers(model or shared, compute=compute)
+        files = _files(model, shared, compute)
         layers = layers_here(files, nodes, compute)
         if layers is None:
             return part

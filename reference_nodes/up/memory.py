@@ -12,9 +12,9 @@ from typing import Any
 from dsdproto.registry import Role
 from reference_nodes.network._known import known_section
 from reference_nodes.paths import node_dir, replace_file
-from reference_nodes.up._wish import Wish
+from reference_nodes.up._desired import DesiredModel, Rollback
 from reference_nodes.up.found import Draft, Found
-from reference_nodes.up.part import Part
+from reference_nodes.up.part import AS_ASKED, Part
 
 log = logging.getLogger("dsdp.up")
 
@@ -29,7 +29,7 @@ class Memory:
     """HOST:PORT of nodes that were reached: for networks without multicast"""
     found: Found | None = None
     """which draft models were tried; None: the user named one"""
-    wish: Wish | None = None
+    wish: DesiredModel | None = None
     """None: it has not heard of a model yet, or an earlier version kept this"""
     sources: Mapping[str, str] = field(default_factory=dict)
     """what its owner typed for a model, by the name under which that is served"""
@@ -37,6 +37,10 @@ class Memory:
     """it is there for the model, and gives back nothing of it"""
     asked: Mapping[str, str | None] | None = None
     """``--model``, ``--roles`` and ``--draft-model`` of the last start; None: an earlier version kept this"""
+    pinned: bool = False
+    """the operator chose its roles"""
+    rollback: Rollback | None = None
+    """set while a model change that began here is under way"""
 
 
 def recall(directory: Path) -> Memory:
@@ -46,15 +50,17 @@ def recall(directory: Path) -> Memory:
         if found["v"] != VERSION:
             return Memory()
         part = found["part"] and _part(found["part"])
-        wish, asked = found.get("wish"), found.get("asked")
+        wish, asked, rollback = found.get("wish"), found.get("asked"), found.get("rollback")
         return Memory(
             part,
             tuple(map(str, found["peers"])),
             _found(found.get("found")),
-            wish and Wish(int(wish["stamp"]), str(wish["model"])),
+            wish and _desired(wish),
             {name: str(model) for name, model in found.get("sources", {}).items()},
             bool(found.get("keeps")),
             asked and dict(asked),
+            bool(found.get("pinned", part and part.why == AS_ASKED)),  # Up to 0.4.0, only this text said so.
+            rollback and Rollback(_desired(rollback["desired"]), rollback["source"]),
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return Memory()
@@ -93,6 +99,10 @@ def _part(found: dict[str, Any]) -> Part:
     roles = tuple(Role[str(name).upper()] for name in found["roles"])
     layers = found.get("layers")  # earlier versions had none
     return Part(roles, found["model"], found["draft_model"], str(found["why"]), layers and str(layers))
+
+
+def _desired(found: dict[str, Any]) -> DesiredModel:
+    return DesiredModel(int(found["stamp"]), str(found["model"]), bytes.fromhex(found.get("weights", "")).hex())
 
 
 def _found(found: dict[str, Any] | None) -> Found | None:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from math import inf
+from pathlib import Path
 
 import trio
 
@@ -14,7 +15,7 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.room import BESIDE_FOUR, DEFAULT, check_room, wanted
 from dsdproto.registry import Role
-from dsdproto.wire.messages import ModelOffer
+from dsdproto.wire.messages import ModelOffer, PeerReport
 from reference_nodes._display.fetching import ensure_model, read_vocabulary
 from reference_nodes._display.progress import Progress, say
 from reference_nodes.client import make_contract
@@ -31,7 +32,8 @@ from reference_nodes.draft_models import (
     usual,
 )
 from reference_nodes.errors import UsageError
-from reference_nodes.network.link import Link
+from reference_nodes.network._known import known_here
+from reference_nodes.network._peer_reports import Peer
 from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.paths import CLIENT_NAME
 from reference_nodes.sessions import NoLeader
@@ -39,15 +41,17 @@ from reference_nodes.text._asking import cluster_model
 from reference_nodes.text.generation import generate
 from reference_nodes.text.usual_prompts import USUAL
 from reference_nodes.text.vocabulary import Vocabulary
-from reference_nodes.textfiles import from_json
 from reference_nodes.trust import NodeIdentity, NoIdentity, load_identity
-from reference_nodes.up.cluster import Cluster, cluster_of
+from reference_nodes.up._local_models import known_everywhere
+from reference_nodes.up.cluster import Cluster, _from_load
 from reference_nodes.up.found import Found
 from reference_nodes.up.part import Costs, Part, decide, gains_of
 from reference_nodes.up.trial import TOKENS, forward_here, seconds_per_token, weigh
 
 LEADER_SECONDS = 20.0
 STATUS_SECONDS = 5.0
+"""Unused, and kept for programs that import it."""
+_LISTEN_S = 2.0
 
 
 async def try_out(
@@ -122,9 +126,12 @@ async def explore(
             done = await generate(node, contract, max_drafters=0, leader=link.peer_id, show=heard)
         finally:
             heard.progress.finish()
-        cluster = await _look(link, served)
+        await node.reports.gather()
+        cluster = _from_load((node.reports.of(link) or PeerReport()).load, served)
     said = Said(contract, tuple(done.tokens))
-    trial = Trial(name, served, model is None and name != served, said, seconds_per_token(done), cluster, compute)
+    # A leader with limited roles does not choose which weights this machine loads (clause PL-3).
+    elsewhere = model is None and (name != served or link.certified is not None)
+    trial = Trial(name, served, elsewhere, said, seconds_per_token(done), cluster, compute)
     costs = await trio.to_thread.run_sync(trial.run, draft_model, drafts_only, abandon_on_cancel=True)
     gains = gains_of(costs)
     found = None if draft_model else Found.of(name, gains.items(), tried=True)
@@ -143,6 +150,21 @@ async def served_by_cluster(identity: NodeIdentity, peers: tuple[str, ...], inte
         if (name := await cluster_model(node) or next(iter(offered), None)) is None:
             raise NoLeader(f"the leader at {link.address} has no model of its own.", "Say which one to serve: --model.")
         return name
+
+
+async def _peers_in_reach(
+    identity: NodeIdentity, peers: tuple[str, ...], interfaces: tuple[str, ...] | None
+) -> list[Peer]:
+    """Return the nodes that this machine reaches within two seconds, with their reports."""
+    known = () if peers else known_here(identity)[0]
+    config = NodeConfig(
+        identity.asking_roles, asking_identity(identity), host=None, peers=peers, known=known, interfaces=interfaces
+    )
+    async with open_node(config) as node:
+        with trio.move_on_after(_LISTEN_S):
+            while not peers or len(node.links_to()) < len(peers):
+                await node.peers.wait_for_change()
+        return list(await node.reports.gather())
 
 
 class Heard:
@@ -212,15 +234,6 @@ class Trial:
         return weigh(self.there, here, tried, self.cluster)
 
 
-async def _look(link: Link, served: str) -> Cluster:
-    """What the leader tells of the cluster; nothing where it does not."""
-    try:
-        with trio.fail_after(STATUS_SECONDS):
-            return cluster_of(from_json(await link.ask_status()), served)
-    except (trio.TooSlowError, trio.EndOfChannel, ValueError):
-        return Cluster()
-
-
 def asking_identity(identity: NodeIdentity) -> NodeIdentity:
     """That of this machine's client, which can be linked to the node of ``identity``; where there is none, that."""
     try:
@@ -236,6 +249,8 @@ def read_text(model: str | None, offered: Sequence[ModelOffer]) -> tuple[Vocabul
     """
     name = model or offered[0].name
     try:
+        if model is None and Path(name).exists() and not known_everywhere(name):  # Clause SEC-3.
+            raise ModelError(f"{name} is a file or folder on another machine")
         return read_vocabulary(name), name
     except (ModelError, BackendError):
         # A directory or a file on another machine: a model with the same vocabulary can speak for it.

@@ -48,28 +48,31 @@ async def keep_looking(
     :param drafts: the model that drafts now.
     :param keep: takes what was found, and the model that drafts then, each time that something changes.
     """
-    known: list[Candidate] = []
     while True:
         await trio.sleep(LOOK_SECONDS)
-        if computes(node) or not _speedups(node, drafts, ()):
-            continue
-        known = known or await trio.to_thread.run_sync(candidates, found.target)
-        if not (expected := _speedups(node, drafts, known)):
-            continue
-        before, found = found, found.noted(drafts, expected[drafts])
-        # A model that has drafted here is judged by that, so a wrong estimate is acted on only once.
-        gains = {each.name: expected.get(each.name, 0.0) for each in found.drafts}
-        gains |= {each.name: each.brought for each in found.drafts if each.brought is not None}
-        best = max(gains, key=gains.__getitem__, default=drafts)
-        if best != drafts and gains[best] >= SWITCH_GAIN * expected[drafts]:
-            if await _change(node, best, found.target, compute):
-                say(f"now drafting with {best}: expected speedup {gains[best]:.1f}, up from {expected[drafts]:.1f}")
-                drafts = best
-                keep(found, drafts)
-                continue
-            found = found.noted(best, 0.0)
-        if found != before:
+        before, (found, better, news) = (found, drafts), await _better_drafter(node, found, drafts)
+        if better is not None and await _change(node, better, found.target, compute):
+            say(news)
+            drafts = better
+        elif better is not None:
+            found = found.noted(better, 0.0)
+        if (found, drafts) != before:
             keep(found, drafts)
+
+
+async def _better_drafter(node: Node, found: Found, drafts: str) -> tuple[Found, str | None, str]:
+    """Return the updated findings, a model that should be clearly faster if any, and what to say after the swap."""
+    if computes(node) or not _speedups(node, drafts, ()):
+        return found, None, ""
+    if not (expected := _speedups(node, drafts, await trio.to_thread.run_sync(candidates, found.target))):
+        return found, None, ""
+    found = found.noted(drafts, expected[drafts])
+    # A model that has drafted here is judged by that, so a wrong estimate is acted on only once.
+    gains = {each.name: expected.get(each.name, 0.0) if each.brought is None else each.brought for each in found.drafts}
+    best = max(gains, key=gains.__getitem__, default=drafts)
+    if best == drafts or gains[best] < SWITCH_GAIN * expected[drafts]:
+        return found, None, ""
+    return found, best, f"now drafting with {best}: expected speedup {gains[best]:.1f}, up from {expected[drafts]:.1f}"
 
 
 def _speedups(node: Node, drafts: str, known: Sequence[Candidate]) -> dict[str, float]:

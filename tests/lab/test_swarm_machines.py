@@ -13,12 +13,12 @@ from dsdplab.simulator.swarm import sweep
 from reference_nodes.cli.main import main
 
 CAUGHT = {
-    "lost-layers-are-not-taken": (1, "answers"),
+    "lost-layers-are-not-taken": (2, "answers"),
     "everybody-has-room": (1, "room"),
-    "nobody-stands-by": (8, "second-copy"),
-    "any-machine-may-die": (9, "survives"),
-    "plan-forgets-who-has-the-model": (8, "flap"),
-    "one-measurement-is-believed": (143, "flap"),
+    "nobody-stands-by": (6, "second-copy"),
+    "any-machine-may-die": (1, "survives"),
+    "plan-forgets-who-has-the-model": (51, "flap"),
+    "one-measurement-is-believed": (28, "flap"),
     "every-change-is-urgent": (28, "mid-answer"),
 }
 """Planted bugs, a seed that catches each, and the check."""
@@ -29,8 +29,9 @@ def test_a_sample() -> None:
     assert not swarm.found
     # Else nothing was tested.
     kinds = ("joins", "deaths", "returns", "changes of speed", "partitions and their ends", "changes")
-    for kind in (*kinds, "deaths in mid-answer", "answers across a change"):
+    for kind in (*kinds, "deaths in mid-answer", "answers across a change", "reports of limited nodes"):
         assert swarm.totals[kind] > 2, kind
+    assert swarm.totals["failed loads"]
     assert swarm.longest["without loading"] > 15.0
 
 
@@ -45,6 +46,11 @@ def test_a_broken_plan_is_caught(name: str) -> None:
     with planted(name):
         violation = play(seed).violation
     assert violation is not None and violation.check == check
+
+
+def test_believing_a_limited_node_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dsdplab.simulator._upkeep.limited.authorized", lambda report, roles: report)
+    assert play(1).violation.check == "limited"
 
 
 def test_the_command_replays_a_seed(capsys: pytest.CaptureFixture[str]) -> None:

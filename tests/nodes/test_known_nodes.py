@@ -23,6 +23,7 @@ from hypothesis import strategies as st
 
 from dsdproto.identity import JoinToken, node_id_text
 from dsdproto.registry import Role
+from dsdproto.wire.messages import Addresses, Neighbour, PeerReport
 from reference_nodes.addresses import peer_address
 from reference_nodes.cli import status_command
 from reference_nodes.cli._known_nodes import answering
@@ -35,7 +36,7 @@ from reference_nodes.network._known import Known, keep_known, known_here, recall
 from reference_nodes.node import Node, NodeConfig, open_node
 from reference_nodes.trust import create_identity, init_cluster
 from reference_nodes.up import desk
-from reference_nodes.up._meeting import MOST_ADDRESSES, MOST_NODES, _Meeting, hearsay, keep_in_touch, listens
+from reference_nodes.up._addresses import MAX_ADDRESSES, MAX_NODES, _AddressBook, keep_in_touch, listens
 from reference_nodes.up.admission import Place
 from reference_nodes.up.memory import keep, recall
 from tests.live import Town, in_trio
@@ -142,18 +143,28 @@ def test_what_a_released_version_stored_is_known_and_stays(tmp_path: Path) -> No
 
 
 def test_where_a_peer_listens() -> None:
-    assert listens("192.0.2.1:50000", False, {"address": "10.0.0.1:7171"}) == ("192.0.2.1:7171", "10.0.0.1:7171")
-    assert listens("2001:db8::1:7300", True, {"address": "127.0.0.1:7171"}) == ("[2001:db8::1]:7300",)
-    assert listens("192.0.2.1:50000", False, {"address": None}) == ()
-    links = [
-        {"node": "new", "listens": ["192.0.2.2:7171", "127.0.0.1:7171"]},
-        {"node": "old", "address": "192.0.2.3:7171", "dialed": True},
-        {"node": "a client", "address": "192.0.2.4:50000", "dialed": False, "listens": []},
-        {"node": "nowhere", "listens": ["example.org:80", "0.0.0.0:1"]},
-    ]
-    assert hearsay("192.0.2.1:7171", {"links": links}) == {"new": ("192.0.2.2:7171",), "old": ("192.0.2.3:7171",)}
-    crowd = hearsay("192.0.2.1:7171", {"links": [{"node": str(n), "listens": ["192.0.2.2:1"] * 9} for n in range(99)]})
-    assert len(crowd) == MOST_NODES and len(crowd["0"]) == MOST_ADDRESSES
+    assert listens("192.0.2.1:50000", False, "10.0.0.1:7171", True) == ("192.0.2.1:7171", "10.0.0.1:7171")
+    assert listens("192.0.2.1:50000", False, "10.0.0.1:7171", False) == ("192.0.2.1:7171",)
+    assert listens("2001:db8::1:7300", True, "127.0.0.1:7171", True) == ("[2001:db8::1]:7300",)
+    assert listens("192.0.2.1:50000", False, "", True) == ()
+
+
+def dialed_after(directory: Path, *lists: list[str]) -> list[tuple[str, int]]:
+    """What a node dials when each of its peers reports one list of neighbours."""
+    reports = {
+        Mock(peer_id=bytes([number]) * 32, address="192.0.2.1:50000", dialer=False): PeerReport(
+            addresses=Addresses(neighbours=tuple(Neighbour(node_id=b"n" * 32, address=each) for each in addresses))
+        )
+        for number, addresses in enumerate(lists, 1)
+    }
+    node = Mock(node_id=bytes(32), presence=None, links_to=reports.keys, reports=Mock(of=reports.get))
+    _AddressBook(node, directory, Known()).update()
+    return list(node.peers.dial_known.call_args.args[0])
+
+
+def test_only_addresses_of_single_remote_hosts_are_dialed(tmp_path: Path) -> None:
+    reported = ["192.0.2.2:7171", "127.0.0.1:7171", "example.org:80", "0.0.0.0:1", "224.0.0.1:1", "x"]
+    assert dialed_after(tmp_path, reported) == [("192.0.2.2", 7171)]
 
 
 KEYS = st.sampled_from(["links", "node", "listens", "address", "dialed", "network", "nodes", "own", "peers"])
@@ -171,7 +182,7 @@ def test_any_document_gives_addresses_or_none(
     folder = tmp_path_factory.getbasetemp()
     (folder / "up.json").write_text(json.dumps(document))
     known = recall_known(folder)
-    found = [listens("192.0.2.1:1", False, document), *hearsay("192.0.2.1:1", document).values()]
+    found = [listens("192.0.2.1:1", False, str(document.get("address")), True)]
     assert all(peer_address(each) for some in (*found, known.own, known.reached) for each in some)
 
 
@@ -213,10 +224,5 @@ def test_an_address_that_has_gone_gives_no_traceback(caplog: pytest.LogCaptureFi
 
 
 def test_one_peer_cannot_crowd_out_the_addresses_that_others_report(tmp_path) -> None:
-    node = Mock(node_id=bytes(32), presence=None, links_to=list)
-    meeting = _Meeting(node, tmp_path, Known())
-    meeting.hearsay[Mock()] = {str(n): (f"127.0.0.1:{n + 1}", f"127.0.0.2:{n + 1}") for n in range(MOST_NODES)}
-    meeting.hearsay[Mock()] = {"other": ("127.0.0.3:1",)}
-    meeting.update()
-    dialed = list(node.peers.dial_known.call_args.args[0])
-    assert ("127.0.0.3", 1) in dialed and len(dialed) == MOST_NODES * MOST_ADDRESSES
+    dialed = dialed_after(tmp_path, [f"192.0.2.2:{n + 1}" for n in range(64)], ["192.0.2.3:1"])
+    assert ("192.0.2.3", 1) in dialed and len(dialed) == MAX_NODES * MAX_ADDRESSES

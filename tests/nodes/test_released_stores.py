@@ -20,8 +20,8 @@ from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.receipts import Receipt
 from reference_nodes.text.generation import generate
 from reference_nodes.trust import load_cluster, load_identity
+from reference_nodes.up._desired import DesiredModel
 from reference_nodes.up._options import read_options
-from reference_nodes.up._wish import Wish
 from reference_nodes.up.found import Draft, Found
 from reference_nodes.up.memory import FILE, recall
 from reference_nodes.up.part import Part
@@ -69,7 +69,7 @@ def test_what_up_kept(tmp_path: Path) -> None:
 def test_options_model_and_guests_of_0_4_0() -> None:
     folder = SAMPLES / "node-0.4.0"
     assert read_options(folder) == {"model": "smollm2-1.7b:q4", "max-context": 4096, "no-mdns": True}
-    assert recall(folder).wish == Wish(7, "smollm2-1.7b:q4")
+    assert recall(folder).wish == DesiredModel(7, "smollm2-1.7b:q4")
     assert [guest.name for guest in Book(folder).guests.values()] == ["phone"]
 
 

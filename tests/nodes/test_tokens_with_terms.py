@@ -7,7 +7,6 @@ import time
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -33,7 +32,6 @@ from reference_nodes.trust._tokens import Terms, keep_token, kept_tokens, new_to
 from reference_nodes.trust.certificates import Expired
 from reference_nodes.trust.members import founded_alone
 from reference_nodes.trust.revoked import read_revoked
-from reference_nodes.up._hearing import _believed
 from tests.live import Town, contract, drafter, in_trio
 from tests.support.membership import join_request as request
 
@@ -95,12 +93,6 @@ async def test_a_drafter_that_calls_itself_a_verifier_gets_no_link_and_its_signa
             await session.finish()
     with pytest.raises(BadReceipt, match="may not verify"):
         check_signatures(receipt_of(session, town.cluster.certificate))
-
-
-def test_a_machine_with_limited_roles_does_not_speak_for_the_cluster() -> None:
-    said = {"up": {"facts": {}}, "group": {}, "asks": []}
-    for roles, believed in ((None, set(said)), (DRAFTER, set()), ({Role.CLIENT, Role.VERIFIER}, {"group", "asks"})):
-        assert set(_believed(said, SimpleNamespace(certified=roles))) == believed
 
 
 def test_a_fleet_has_so_many_places_for_so_long_and_outlives_restarts_and_guesses(tmp_path: Path) -> None:

@@ -14,16 +14,21 @@ from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import fitting, name_of
 from dsdpmodels.room import NoRoom
 from dsdproto.registry import Role
-from reference_nodes.cli import status_command
-from reference_nodes.cli._up_start import _part
+from dsdproto.wire.messages import HeadReport, PeerReport
 from reference_nodes.cli.main import make_parser
 from reference_nodes.cli.options import home_of
+from reference_nodes.network._peer_reports import Peer
+from reference_nodes.up import _first_part
+from reference_nodes.up._events import ChoosePart
+from reference_nodes.up._first_part import Preparation
+from reference_nodes.up._settings import UpSettings
 from reference_nodes.up.admission import enter
-from reference_nodes.up.layers import choose, layers_here, spare_part, whole_or_first
+from reference_nodes.up.layers import choose, layers_here, missing_part, spare_part, whole_or_first
 from reference_nodes.up.memory import Memory, keep, recall
 from reference_nodes.up.part import FOUNDER, Part
 from tests.backend_models import SMALL, free_memory, write_model
-from tests.live import in_trio
+from tests.live import TARGET, in_trio
+from tests.wire_samples import HELLO
 
 HEAD = {"group": {"model": "tm-1:v=512,s=7", "here": [0, 6]}}
 
@@ -84,7 +89,8 @@ def small_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
 async def test_the_first_machine_takes_what_fits(small_memory: str) -> None:
     args = up("--model", small_memory, "--draft-model", "ngram")
     place = await enter(home_of(args), args.name, None)
-    part, _ = await _part(args, place, Memory(), (), None)
+    settings = UpSettings(small_memory, "ngram", first=True)
+    part, _ = await Preparation(settings, place.identity, (), None).run(ChoosePart(""))
     assert (part.roles, part.layers) == (FOUNDER, "0:1")
     assert part.why.startswith("there is room for layer 0 of the 4 of ") and "other machines have the rest" in part.why
     keep(place.identity.directory, Memory(part))
@@ -98,13 +104,36 @@ async def test_the_next_one_takes_what_is_missing(small_memory: str, monkeypatch
     name = name_of(locate(small_memory))
     head = {"group": {"model": name, "here": [0, 1], "missing": "layers 1 to 2 are missing"}}
 
-    async def nodes_found(asked: argparse.Namespace, identity: object) -> list[dict[str, object]]:
-        assert asked.peer == ["10.0.0.1:7171"]
+    async def peers_in_reach(identity, peers, interfaces):
+        assert peers == ("10.0.0.1:7171",)
         return [head]
 
-    monkeypatch.setattr(status_command, "nodes_found", nodes_found)
-    part, _ = await _part(args, place, Memory(), ("10.0.0.1:7171",), None)
+    monkeypatch.setattr(_first_part, "_peers_in_reach", peers_in_reach)
+    part, _ = await Preparation(UpSettings(small_memory), place.identity, ("10.0.0.1:7171",), None).run(ChoosePart(""))
     assert (part.roles, part.layers) == ((Role.VOTER, Role.STAGE), "1:3")
+
+
+def test_a_peer_cannot_make_a_newcomer_load_a_path_or_a_limited_peers_model(small_memory: str) -> None:
+    def head(model: str, limited: bool) -> list[Peer]:
+        return [Peer(HELLO, PeerReport(head=HeadReport(model=model, layers=16, own=8, complete=0)), limited)]
+
+    assert missing_part(head(TARGET, False), None, Compute(), print).layers == "8:16"
+    assert missing_part(head(TARGET, True), None, Compute(), print) is None
+    assert missing_part(head(small_memory, False), None, Compute(), print).roles == (Role.VOTER,)
+    assert missing_part([{"group": "second floor"}], None, Compute(), print) is None
+
+
+@in_trio
+async def test_read_prompts_overrides_a_trial_that_chose_verifying(tmp_path, monkeypatch) -> None:
+    async def explore(*_):
+        return Part((Role.VERIFIER, Role.VOTER), TARGET, None, "it is as fast"), None
+
+    monkeypatch.setattr(_first_part, "explore", explore)
+    monkeypatch.setattr("reference_nodes.up.trying._LISTEN_S", 0)
+    monkeypatch.setattr("reference_nodes.up._helping._unfit", lambda files: "")
+    identity = (await enter(tmp_path, "default", None)).identity
+    part, _ = await Preparation(UpSettings(read_prompts=True), identity, (), None).run(ChoosePart(""))
+    assert (part.roles, part.layers) == ((Role.VOTER, Role.STAGE), "8:16")
 
 
 def test_who_has_nothing_to_compute_holds_spare_layers(small_memory: str) -> None:

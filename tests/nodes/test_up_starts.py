@@ -13,11 +13,12 @@ import pytest
 from dsdpmodels import disk
 from dsdpmodels.base import ModelError
 from dsdproto.registry import Role
-from reference_nodes.cli._up_before import names_another_model
 from reference_nodes.cli._up_options import Options
-from reference_nodes.cli._up_start import _config, _prepare
+from reference_nodes.cli._up_start import settings_of
 from reference_nodes.cli.main import make_parser
 from reference_nodes.paths import node_dir
+from reference_nodes.up._controller import Controller
+from reference_nodes.up._first_part import Preparation
 from reference_nodes.up._options import keep_option
 from reference_nodes.up.admission import enter
 from reference_nodes.up.memory import FILE, Memory, keep, recall
@@ -31,13 +32,12 @@ async def start(home: Path, *words: str, joined: bool = False) -> tuple[Memory, 
     """What it knows then, and whether it will ask the cluster for another model."""
     args = make_parser().parse_args(["up", "--home", str(home), "--no-http", "--no-mdns", *words])
     options = Options(args, lambda args: None)
-    place = await enter(home, args.name, None)
-    place = replace(place, cluster=None) if joined else place
-    wishes = names_another_model(args, recall(place.identity.directory), not joined)
-    config, part = await _config(args, place, None)
+    identity = (await enter(home, args.name, None)).identity
+    settings = replace(settings_of(args), first=not joined)
+    controller = Controller(identity, settings, print)
+    await controller.prepare(Preparation(settings, identity, (), None).run)
     options.took()
-    assert set(config.roles) == {Role.CLIENT, *part.roles} and config.draft == part.draft_model
-    return recall(place.identity.directory), wishes
+    return recall(identity.directory), controller._reconciler._requested is not None
 
 
 @in_trio
@@ -53,16 +53,15 @@ async def test_the_first_machine_keeps_its_model_until_another_is_named(tmp_path
 
 
 @in_trio
-async def test_a_full_disk_allows_a_restart_but_no_new_roles(tmp_path, monkeypatch, capsys) -> None:
+async def test_a_full_disk_allows_a_restart(tmp_path, monkeypatch, capsys) -> None:
     def disk_full(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
     first, _ = await start(tmp_path, "--model", TARGET)
     monkeypatch.setattr(disk, "write_new", disk_full)
     assert (await start(tmp_path))[0] == first
-    assert f"warning: cannot write {node_dir(tmp_path, 'default') / FILE}: No space left" in capsys.readouterr().err
-    with pytest.raises(OSError, match=FILE):
-        await start(tmp_path, "--roles", "leader,verifier")
+    assert f"warning: cannot write {node_dir(tmp_path, 'default') / FILE}: No space left" in capsys.readouterr().out
+    assert (await start(tmp_path, "--roles", "leader,verifier"))[0] == first
 
 
 @in_trio
@@ -86,10 +85,8 @@ async def test_a_machine_that_only_stood_by_starts_without_a_model_that_is_gone(
     directory = (await enter(tmp_path, "default", None)).identity.directory
     part = Part((Role.LEADER, Role.VERIFIER, Role.VOTER), str(tmp_path / "gone"), None, "it stands by")
     keep(directory, Memory(part, keeps=keeps, asked={"model": None}))
-    args = make_parser().parse_args(["up", "--home", str(tmp_path)])
-    Options(args, lambda args: None)
     with pytest.raises(ModelError) if keeps else nullcontext():
-        _prepare(args)
+        await start(tmp_path, joined=True)
     assert recall(directory).part.roles == (part.roles if keeps else (Role.VOTER,))  # type: ignore[union-attr]
 
 
@@ -113,7 +110,10 @@ async def test_what_version_0_3_0_kept_starts_as_it_did(
     before = recall(directory)
     memory, _ = await start(tmp_path, joined=joined)
     assert (memory.part, memory.peers, memory.found, memory.keeps) == (before.part, before.peers, before.found, keeps)
-    assert memory.wish and memory.wish.model == TARGET and bool(memory.wish.stamp) != joined
-    if joined:
+    if "drafter" in roles and joined:
+        assert memory.wish is None, "it learns the model from its peers"
+    else:
+        assert memory.wish and memory.wish.model == TARGET and bool(memory.wish.stamp) != joined
+    if joined and memory.wish:
         memory, wishes = await start(tmp_path, "--model", OTHER, joined=True)
         assert wishes and memory.part == before.part, "it serves as before until the other model answers"

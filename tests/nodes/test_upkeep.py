@@ -3,32 +3,37 @@
 from __future__ import annotations
 
 import gc
-import json
 import weakref
-from dataclasses import asdict, replace
+from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 import trio
-from hypothesis import given
-from hypothesis import strategies as st
 
 from dsdpmodels.base import ModelError
-from dsdproto.registry import CommitProfile, Role
+from dsdproto.registry import CommitProfile, Feature, Role
+from dsdproto.wire import messages
+from reference_nodes import assembly
 from reference_nodes.client import open_session
-from reference_nodes.healing import AGREE, GRACE, SETTLE, Room, plan
-from reference_nodes.node import open_node
+from reference_nodes.healing import AGREE, GRACE, SETTLE, Room
+from reference_nodes.network._legacy_reports import to_facts
+from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.text.catalogue import Catalogue
 from reference_nodes.text.errors import RequestError
-from reference_nodes.up import _loading, _requested
-from reference_nodes.up._facts import ALL, Facts, facts_in
-from reference_nodes.up._wish import Wish, hand_over
+from reference_nodes.trust import renew_identity
+from reference_nodes.trust.authority import issue
+from reference_nodes.trust.certificates import spki_of
+from reference_nodes.up import _runner, _targets
+from reference_nodes.up._desired import write_request
 from reference_nodes.up.found import Found
 from reference_nodes.up.memory import recall
 from reference_nodes.up.part import AS_ASKED, FOUNDER
 from tests.live import TARGET, alone, contract
 from tests.nodes.upkeep import DRAFTER, Swarm, in_swarm
+from tests.support.parrot import write_parrot
 
 OTHER, THIRD = "tm-1:v=256,s=3", "tm-1:v=512,s=4"
+DRAFT = f"{TARGET},a=52429,d=1"
 STAGE, VERIFIER = (Role.VOTER, Role.STAGE), (Role.LEADER, Role.VERIFIER, Role.VOTER)
 HEALS = GRACE + 10
 """Seconds from a death to the next answer."""
@@ -38,12 +43,12 @@ HEALS = GRACE + 10
 async def test_with_three_machines_another_one_leads_and_the_first_may_die(swarm: Swarm) -> None:
     one, two = await swarm.up(), await swarm.up(room=Room())
     await trio.sleep(GRACE + AGREE)
-    assert not two.parts and "it takes three machines" in one.keeper.document()["survival"]["text"]
+    assert not two.parts and "it takes three machines" in one.controller.document()["survival"]["text"]
     three = await swarm.up(seconds=(0.9,))
     await swarm.until(lambda: one.safe and two.safe, HEALS + AGREE)
     assert three.roles == set(FOUNDER) and "if the other machine with the model dies" in three.parts[0].why
     await swarm.ask(three, quorum=True)
-    assert not three.site.cast.verifiers[TARGET].counters.forwards, "a slow machine only stands by"
+    assert not three.models.verifiers[TARGET].counters.forwards, "a slow machine only stands by"
     asked = replace(contract(200), commit_profile=CommitProfile.QUORUM)
     async with open_session(two.node, asked, leader=one.node.node_id) as session:
         async for _ in session:
@@ -60,9 +65,9 @@ async def test_an_idle_machine_takes_lost_layers_and_gives_them_back(swarm: Swar
     room = Room(False, 8, 8)
     one, two = await swarm.up(room=room, layers="0:8"), await swarm.up(STAGE, room=room, layers="8:16")
     three = await swarm.up(room=room)
-    await swarm.until(lambda: one.serves and one.site.room, 5)
+    await swarm.until(lambda: one.serves and one.state.room, 5)
     await swarm.ask(three)
-    assert "no other machine can compute the model" in one.keeper.document()["survival"]["text"]
+    assert "no other machine can compute the model" in one.controller.document()["survival"]["text"]
     await swarm.kill(two)
     await swarm.until(lambda: three.parts, HEALS)
     assert (three.parts[0].roles, three.parts[0].layers) == (STAGE, "8:16")
@@ -81,7 +86,7 @@ async def test_the_head_dies_and_the_others_cut_the_model_anew(swarm: Swarm) -> 
     one = await swarm.up(room=Room(False, 10, 10), layers="0:10")
     two = await swarm.up(STAGE, room=Room(False, 10, 12), layers="10:16")
     three = await swarm.up(room=Room(False, 5, 6))
-    await swarm.until(lambda: one.serves and three.site.room, 5)
+    await swarm.until(lambda: one.serves and three.state.room, 5)
     await swarm.kill(one)
     await swarm.until(lambda: two.serves or three.serves, HEALS + AGREE)
     await trio.sleep(AGREE)
@@ -121,31 +126,31 @@ async def test_a_third_machine_that_was_taken_for_faster_stands_by_and_drafts(sw
 @in_swarm
 async def test_a_faster_machine_takes_the_model_but_not_in_mid_answer(swarm: Swarm) -> None:
     one, two = await swarm.up(), await swarm.up(seconds=(0.01,))
-    await swarm.until(lambda: two.site.speed.seconds and one.site.speed.seconds, 30)
+    await swarm.until(lambda: two.state.speed.seconds and one.state.speed.seconds, 30)
     async with open_session(one.node, contract()):
         await trio.sleep(SETTLE)
-        assert not two.parts and two.site.holds is None
+        assert not two.parts and two.state.holds is None
     await swarm.until(lambda: two.parts, AGREE)
     await trio.sleep(AGREE)
     await swarm.ask(one)
-    assert two.site.cast.verifiers[TARGET].counters.forwards, "the first machine's leader asks the faster one"
+    assert two.models.verifiers[TARGET].counters.forwards, "the first machine's leader asks the faster one"
 
 
 @in_swarm
 async def test_roles_that_were_asked_for_stay(swarm: Swarm) -> None:
     one, two = await swarm.up(), await swarm.up(why=AS_ASKED)
     other = await swarm.up(VERIFIER, why=AS_ASKED)
-    await swarm.until(lambda: two.site.wish == one.site.wish, 5)
+    await swarm.until(lambda: two.state.saved.wish == one.state.saved.wish, 5)
     await swarm.kill(one)
     await swarm.kill(other)
     await trio.sleep(HEALS)
-    assert two.roles == set(DRAFTER) and "cannot hold" in two.keeper.document()["trouble"]
+    assert two.roles == set(DRAFTER) and "cannot hold" in two.controller.document()["trouble"]
 
 
 @in_swarm
 async def test_a_verifier_that_was_asked_for_follows_the_clusters_model(swarm: Swarm) -> None:
     one = await swarm.up(why=AS_ASKED)
-    await one.keeper.wish(OTHER)
+    await one.controller.wish(OTHER)
     await swarm.until(lambda: one.serves == {OTHER}, 2 * SETTLE)
     assert [(part.roles, part.model, part.why) for part in one.parts] == [(FOUNDER, OTHER, AS_ASKED)]
 
@@ -154,8 +159,8 @@ async def test_a_verifier_that_was_asked_for_follows_the_clusters_model(swarm: S
 async def test_another_model_takes_the_place_of_the_first_on_all_machines(swarm: Swarm) -> None:
     one, two, three = await swarm.up(), await swarm.up(room=Room()), await swarm.up()
     await swarm.until(lambda: one.safe, HEALS + AGREE)
-    old = weakref.ref(one.site.cast.targets[TARGET].backend)  # type: ignore[union-attr]
-    hand_over(two.identity.directory, OTHER)
+    old = weakref.ref(one.models.get(Role.VERIFIER, TARGET).backend)
+    write_request(two.identity.directory, OTHER)
     await swarm.until(lambda: OTHER in one.serves, 10)
     await swarm.ask(two, OTHER)
     await swarm.until(lambda: one.serves == three.serves == {OTHER}, 2 * SETTLE)
@@ -171,7 +176,7 @@ async def test_another_model_takes_the_place_of_the_first_on_all_machines(swarm:
 
 @in_swarm
 async def test_a_request_loads_a_model_of_the_disk_for_a_while(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_requested, "KEPT", 30.0)
+    monkeypatch.setattr(_targets, "IDLE_UNLOAD_S", 30.0)
     one, two = await swarm.up(), await swarm.up(room=Room(), sources={OTHER: OTHER})
     async with open_node(swarm.town.config(Role.CLIENT, host=None, peers=(one.node.address, two.node.address))) as node:
         catalogue = Catalogue(node)
@@ -184,17 +189,17 @@ async def test_a_request_loads_a_model_of_the_disk_for_a_while(swarm: Swarm, mon
     await trio.sleep(1)
     for member in (one, two):
         await swarm.ask(member, OTHER)
-    await swarm.until(lambda: one.site.cast.draft.offer.vocabulary_size == 256, 20)  # type: ignore[union-attr]
+    await swarm.until(lambda: one.node.loaded[Role.DRAFTER].offer.vocabulary_size == 256, 20)
     await swarm.until(lambda: two.roles == set(DRAFTER), 40)
-    await swarm.until(lambda: one.site.cast.draft.offer.vocabulary_size == 512, 5)  # type: ignore[union-attr]
+    await swarm.until(lambda: one.node.loaded[Role.DRAFTER].offer.vocabulary_size == 512, 5)
     assert not one.parts and not two.parts, "the next start is as the last"
 
 
 @in_swarm
 async def test_the_model_that_nobody_asks_makes_room(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
     sizes = {"s=7": 40, "s=3": 30, "s=4": 30, "s=5": 101}
-    monkeypatch.setattr(_loading, "bytes_of", lambda files, compute: sizes.get(files.options[-3:], 0))
-    monkeypatch.setattr(_loading, "capacity", lambda: 100)
+    monkeypatch.setattr(_runner, "bytes_of", lambda files, compute: sizes.get(files.options[-3:], 0))
+    monkeypatch.setattr(_runner, "capacity", lambda: 100)
     large = "tm-1:v=512,s=5"
     one = await swarm.up(sources={name: name for name in (TARGET, OTHER, THIRD, large)})
     catalogue = Catalogue(one.node)
@@ -217,28 +222,104 @@ async def test_a_model_that_cannot_be_had_changes_nothing(swarm: Swarm, monkeypa
     one = await swarm.up(sources={OTHER: OTHER})
     for model in ("no-such-model", "ngram"):
         with pytest.raises(ModelError):
-            await one.keeper.wish(model)
-    assert one.site.model == TARGET
-    monkeypatch.setattr(_loading, "load_verifier", lambda model, compute: 1 / 0)
+            await one.controller.wish(model)
+    assert one.state.model == TARGET
+    monkeypatch.setattr(_runner, "load_verifier", lambda model, compute: 1 / 0)
     await trio.sleep(1)
     with pytest.raises(RequestError, match="cannot be loaded: ZeroDivisionError"):
         await Catalogue(one.node).find(OTHER)
     await swarm.ask(one)
 
 
-SAID = asdict(Facts(Wish(3, TARGET), holds=ALL, idle={TARGET: 1.5}, shelf=(OTHER,), refused={THIRD: "no"}))
-ODD = st.recursive(
-    st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=3),
-    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.sampled_from(["stamp", "model", "whole"]), inner),
-    max_leaves=4,
-)
+@in_swarm
+async def test_a_change_that_fails_to_load_is_undone_on_all_machines(
+    swarm: Swarm, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one, two = await swarm.up(), await swarm.up(room=Room())
+    await swarm.until(lambda: two.state.saved.wish == one.state.saved.wish, 5)
+    monkeypatch.setattr(_runner, "load_verifier", lambda model, compute: 1 / 0)
+    await two.controller.wish(OTHER)
+    await swarm.until(lambda: one.state.model == OTHER, 5)
+    await swarm.kill(two)
+    await swarm.again(two)  # The machine that asked for the change still undoes it after a restart.
+    await swarm.until(lambda: one.state.model == two.state.model == TARGET, 3 * AGREE)
+    assert "ZeroDivisionError" in two.controller.document()["refused"][OTHER]
+    await trio.sleep(2 * SETTLE)
+    await swarm.ask(two)
+    assert not one.parts and not two.parts and recall(two.identity.directory).rollback is None
 
 
-@given(st.sampled_from(sorted(SAID)), ODD)
-def test_facts_are_read_as_written_and_odd_ones_are_no_facts(key: str, value: object) -> None:
-    said = json.loads(json.dumps(SAID))
-    facts = facts_in({"up": {"facts": said}})
-    assert facts is not None and asdict(facts) == SAID
-    if (odd := facts_in({"up": {"facts": said | {key: value}}})) is not None:
-        json.dumps(asdict(odd), allow_nan=False)
-        assert plan([odd.machine("odd", 1 << 16), facts.machine("plain", 1 << 16)], 1 << 16)
+@in_swarm
+async def test_roles_do_not_change_under_a_request_that_began_during_a_load(swarm: Swarm) -> None:
+    one, two = await swarm.up(), await swarm.up(room=Room())
+    await swarm.until(lambda: two.node.links_to(Role.LEADER), 5)
+    async with open_session(two.node, contract()) as session:
+        assert not await two.models.change(roles={Role.CLIENT, Role.VOTER})
+        await session.finish()
+    assert tuple(session.tokens) == alone(contract()) and one.serves == {TARGET}
+    assert await two.models.change(roles={Role.CLIENT, Role.VOTER})
+
+
+@pytest.mark.parametrize("released", [False, True], ids=["report", "status"])
+@pytest.mark.parametrize("limited", [False, True], ids=["member", "limited"])
+def test_only_a_member_with_all_roles_changes_the_model(tmp_path, monkeypatch, limited: bool, released: bool) -> None:
+    @in_swarm
+    async def run(swarm: Swarm) -> None:
+        one, town = await swarm.up(), swarm.town
+        identity = town.identity()
+        if limited:
+            spki = spki_of(identity.key.public_key())
+            identity = renew_identity(identity, issue(town.cluster, spki, "low", roles=frozenset({Role.DRAFTER})))
+        claim = replace(one.node.placement, desired=messages.DesiredModel(stamp=1 << 40, name=OTHER), holds=None)
+        if released:
+            features = assembly.features_of
+            monkeypatch.setattr(assembly, "features_of", lambda *x: tuple(set(features(*x)) - {Feature.PLACEMENT}))
+        config = NodeConfig((Role.DRAFTER,), identity, draft="ngram", draft_for=TARGET, peers=(one.node.address,))
+        async with open_node(config) as other:
+            other.placement, other.upkeep = claim, Mock(document=lambda: {"facts": to_facts(claim)})
+            await trio.sleep(AGREE)
+            assert [bool(peer.report) for peer in one.state.seen.peers] == [True]
+            assert one.state.model == (TARGET if limited else OTHER)
+
+    run(tmp_path, monkeypatch)
+
+
+@in_swarm
+async def test_a_better_draft_model_takes_over_and_is_saved(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def compare(node, found, current):
+        return found, None if current == DRAFT else DRAFT, "swapped"
+
+    monkeypatch.setattr(_runner, "_better_drafter", compare)
+    one = await swarm.up(found=Found.of(TARGET, [("ngram", 1.1), (DRAFT, 1.5)], tried=True))
+    await swarm.until(lambda: "swapped" in one.said, 40)
+    await swarm.ask(one)
+    assert one.node.loaded[Role.DRAFTER].offer.name == recall(one.identity.directory).part.draft_model == DRAFT
+
+
+@in_swarm
+async def test_idle_machines_send_no_reports_and_ask_for_no_status(swarm: Swarm) -> None:
+    members = [await swarm.up(why=AS_ASKED) for _ in range(3)]
+    await trio.sleep(SETTLE)
+    links = [link for member in members for link in member.node.links_to()]
+    before = [member.node.peers.wire_bytes()[1] for member in members]
+    await trio.sleep(20)
+    sent = [member.node.peers.wire_bytes()[1] - count for member, count in zip(members, before, strict=True)]
+    assert len(links) == 6 and not any(link.status_requests for link in links)
+    assert max(sent) / 2 / 20 < 300, "bytes a second on one link"
+
+
+@in_swarm
+async def test_a_folder_of_the_same_name_replaces_the_model_everywhere(swarm: Swarm) -> None:
+    old, new = (swarm.town.home / name / "parrot" for name in ("old", "new"))
+    for folder in (old, new):
+        folder.mkdir(parents=True)
+        write_parrot(folder, [f"I am {folder.parent.name}."])
+    one, two = await swarm.up(), await swarm.up(VERIFIER, why=AS_ASKED, sources={"parrot": str(old)})
+    catalogue = Catalogue(one.node)
+    await one.controller.wish(str(old))
+    await swarm.until(lambda: "parrot" in one.serves & two.serves, 5)
+    before = (await catalogue.find(None)).vocabulary.digest
+    await one.controller.wish(str(new))
+    await swarm.until(lambda: "parrot" not in two.serves, 5)
+    assert (await catalogue.find(None)).vocabulary.digest != before
+    assert any("not the cluster's" in line for line in two.said)

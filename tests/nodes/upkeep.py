@@ -19,11 +19,12 @@ from reference_nodes.client import make_contract, open_session
 from reference_nodes.healing import Room
 from reference_nodes.node import Node, NodeConfig, open_node
 from reference_nodes.trust import NodeIdentity
-from reference_nodes.up import _holding
-from reference_nodes.up._site import Site, Terms
-from reference_nodes.up._upkeep import Keeper
-from reference_nodes.up._wish import Wish
-from reference_nodes.up.memory import Memory, recall
+from reference_nodes.up import _runner
+from reference_nodes.up._controller import Controller, with_part
+from reference_nodes.up._desired import DesiredModel
+from reference_nodes.up._first_part import Preparation
+from reference_nodes.up._settings import UpSettings
+from reference_nodes.up.memory import Memory, keep
 from reference_nodes.up.part import AS_ASKED, FOUNDER, Part
 from tests.live import PROMPT, TARGET, Town, alone, vocabulary
 
@@ -50,12 +51,25 @@ class Member:
     safe: bool = False
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     node: Node = field(init=False)
-    site: Site = field(init=False)
-    keeper: Keeper = field(init=False)
+    controller: Controller = field(init=False)
+
+    @property
+    def state(self):
+        return self.controller.state
+
+    @property
+    def models(self):
+        return self.controller.runner.models
+
+    def tell(self, news) -> None:
+        if isinstance(news, tuple):
+            self.safe = news[0]
+        else:
+            (self.said if isinstance(news, str) else self.parts).append(news)
 
     @property
     def roles(self) -> set[Role]:
-        return self.site.cast.roles - {Role.CLIENT}
+        return self.models.roles - {Role.CLIENT}
 
     @property
     def serves(self) -> set[str]:
@@ -66,8 +80,8 @@ class Swarm:
     def __init__(self, home: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch) -> None:
         self.town, self.nursery = Town.found(home), nursery
         self.living: list[Member] = []
-        monkeypatch.setattr(_holding, "room_for", self._room)
-        monkeypatch.setattr(_holding, "seconds_here", self._seconds)
+        monkeypatch.setattr(_runner, "room_for", self._room)
+        monkeypatch.setattr(_runner, "seconds_here", self._seconds)
 
     def _of(self, compute: Compute) -> Member:
         return next(each for each in self.living if each.compute is compute)
@@ -96,42 +110,32 @@ class Swarm:
         part = Part(FOUNDER if first else roles, TARGET, None, why, layers)
         part = replace(part, draft_model="ngram" if Role.DRAFTER in part.roles else None)
         keeps = first or layers is not None or (why == AS_ASKED and Role.VERIFIER in roles)
-        memory = Memory(part, wish=Wish(int(first), TARGET), sources={TARGET: TARGET}, keeps=keeps, asked={})
-        await self.nursery.start(self._live, member, replace(memory, **more))
+        memory = Memory(part, wish=DesiredModel(int(first), TARGET), sources={TARGET: TARGET}, keeps=keeps, asked={})
+        keep(member.identity.directory, replace(memory, pinned=why == AS_ASKED, **more))
+        await self.again(member)
         return member
 
     async def again(self, member: Member) -> None:
         """Start it with what it remembers."""
-        await self.nursery.start(self._live, member, recall(member.identity.directory))
+        await self.nursery.start(self._live, member)
 
     async def kill(self, member: Member) -> None:
         member.scope.cancel()
         await self.until(lambda: member not in self.living, 5)
 
-    async def _live(self, member: Member, memory: Memory, task_status: trio.TaskStatus[None]) -> None:
-        part = memory.part
-        assert part is not None
-        config = NodeConfig(
-            roles=(Role.CLIENT, *part.roles),
-            identity=member.identity,
-            target=part.model if {Role.VERIFIER, Role.STAGE} & set(part.roles) else None,
-            layers=part.layers,
-            draft=part.draft_model,
-            draft_for=part.model,
-            peers=tuple(f"127.0.0.1:{each.node.port}" for each in self.living),
-            seed=1,
-            upkept=True,
-        )
-        terms = Terms(member.first, part.roles if part.why == AS_ASKED else None, None, member.compute)
+    async def _live(self, member: Member, task_status: trio.TaskStatus[None]) -> None:
+        settings = UpSettings(compute=member.compute, first=member.first, limited=member.identity.roles is not None)
+        member.controller = Controller(member.identity, settings, member.tell)
+        part = await member.controller.prepare(Preparation(settings, member.identity, (), None).run)
+        peers = tuple(f"127.0.0.1:{each.node.port}" for each in self.living)
+        config = with_part(NodeConfig((Role.CLIENT,), member.identity, peers=peers, seed=1, upkept=True), part)
         with trio.CancelScope() as member.scope:
             async with open_node(config) as member.node:
-                member.site = Site(member.node, terms, memory, member.said.append)
-                member.site.remember()
-                member.keeper = Keeper(member.site, member.parts.append, lambda safe, _: setattr(member, "safe", safe))
-                member.node.upkeep = member.keeper
                 self.living.append(member)
+                member.node.nursery.start_soon(member.controller.run, member.node)
+                await self.until(lambda: member.node.upkeep, 1)
                 task_status.started()
-                await member.keeper.run()
+                await trio.sleep_forever()
         self.living.remove(member)
 
     async def until(self, holds: Callable[[], object], seconds: float) -> None:
@@ -168,8 +172,8 @@ def in_swarm(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         clock = MockClock()
         monkeypatch.setenv("DSDP_HOME", str(tmp_path))
-        monkeypatch.setattr("reference_nodes.up._requested.on_disk", dict)
-        monkeypatch.setattr("reference_nodes.up._loading.collect", lambda: None)  # It would walk all of pytest.
+        monkeypatch.setattr("reference_nodes.up._controller.on_disk", dict)
+        monkeypatch.setattr("reference_nodes.up._runner.collect", lambda: None)  # It would walk all of pytest.
         more = {"monkeypatch": monkeypatch} if "monkeypatch" in test.__annotations__ else {}
 
         async def main() -> None:

@@ -1,8 +1,4 @@
-"""What ``dsdp up`` does on one machine: it hears the others, asks its steward, measures itself, loads, takes roles.
-
-Nothing is scheduled that could not change anything: a machine listens only after another has news, and looks only
-after it has heard some, or when something is due.
-"""
+"""One simulated machine of ``dsdp up``: the real Reconciler, with made-up disks, memory and delivery of reports."""
 
 from __future__ import annotations
 
@@ -13,26 +9,42 @@ from itertools import permutations
 from math import inf
 from typing import Any, Protocol
 
-from dsdplab.simulator._upkeep.nodes import NOTICE, WHOLE, Lan
+from dsdplab.simulator._upkeep.nodes import NOTICE, REDIAL, WHOLE, Lan
+from dsdplab.simulator.cluster import MODEL, _offer, node_id
+from dsdplab.simulator.violation import Violation
+from dsdpmodels.base import ModelError
+from dsdproto.registry import Role
 from dsdproto.testmodel import LAYERS
-from reference_nodes.healing import Change, Machine, Room, Span, Speed, Steward, answers
+from dsdproto.wire.messages import NodeReport, PeerReport
+from reference_nodes.healing import Machine, Room, Span
+from reference_nodes.network._own_report import head_report
+from reference_nodes.network._peer_reports import Peer
+from reference_nodes.up import _events as e
+from reference_nodes.up._cluster_view import id_text
+from reference_nodes.up._reconciler import Reconciler
+from reference_nodes.up._settings import UpSettings
+from reference_nodes.up._startup import HOLDING
+from reference_nodes.up._state import NodeState
+from reference_nodes.up.found import Found
+from reference_nodes.up.memory import Memory
+from reference_nodes.up.part import Part
 
-HEAR, LOOK = 2.0, 1.0
-"""Seconds from one time that a machine hears another to the next, and between two looks of its steward."""
-FINDS_ROOM = 8.0
-"""Seconds after its start by which a machine knows its room."""
-ANEW = 15.0
-"""Seconds after which a head starts anew whose group stays incomplete although all layers are ready."""
+OBSERVE_S = 0.5
+"""Within which a machine notices a change of its own node, or a peer's report."""
+PROBE_S = 8.0
+"""Within which a machine finds out what it has room for."""
 NOISE, DISTURBED = 0.03, 0.15
 """By how much a measurement is off, and the share of those that other work makes up to five times as long."""
+DRAFTER = "ngram"
 
 
 class Judge(Protocol):
     """Whoever watches the machines."""
 
-    def changes(self, computer: Computer, change: Change) -> None: ...
+    def changes(self, computer: Computer) -> None: ...
     def measured(self, computer: Computer) -> None: ...
     def loads(self, seconds: float) -> None: ...
+    def cooldown(self, computer: Computer) -> None: ...
     def before_roles(self, computer: Computer) -> float: ...
     def took_roles(self, computer: Computer, before: Span | None) -> None: ...
     def asked(self, at: float) -> bool: ...
@@ -46,6 +58,8 @@ class Site:
     rng: random.Random
     judge: Judge
     computers: dict[str, Computer] = field(default_factory=dict)
+    limited: tuple[Peer, ...] = ()
+    """nodes with limited certificates, which all machines hear"""
     skipped: float = 0.0
     """idle seconds that the machines' clocks have seen, and their nodes have not"""
     pending: int = 0
@@ -70,14 +84,15 @@ class Site:
         for computer, other in permutations(self.computers.values(), 2):
             if self.lan.reaches(computer.name, other.name) != (other.name in computer.near):
                 computer.near ^= {other.name}
-                computer.listen(other, 0.0 if other.name in computer.near else NOTICE)
+                computer.gone[other.name] = inf if other.name in computer.near else self.lan.now + NOTICE
+                self.later(0.0 if other.name in computer.near else NOTICE, computer.wake)
 
 
 @dataclass(eq=False, slots=True)
 class Computer:
-    """One machine through all its lives.
+    """One machine through all its restarts.
 
-    :param said: what it tells the others.
+    :param said: what it holds and is like; at first, what it joins with.
     :param seconds: that a forward takes in truth.
     :param loading: seconds in which it loads the whole model from its disk; fetching takes twice as long again.
     """
@@ -87,26 +102,30 @@ class Computer:
     room: Room
     seconds: float
     loading: float
+    first: bool
+    fails: bool = False
+    """its next load fails"""
     runs: Span | None = None
     """the layers that its node computes"""
-    speed: Speed = field(default_factory=Speed)
     near: set[str] = field(default_factory=set)
     """whom it can reach"""
-    _steward: Steward = field(init=False)
-    _heard: dict[str, Machine] = field(default_factory=dict)
-    _gone: dict[str, float] = field(default_factory=dict)
+    gone: dict[str, float] = field(default_factory=dict)
     """when it gives up those whom it cannot reach"""
-    _phases: dict[str, float] = field(default_factory=dict)
-    """when in each period it hears the others, and under its own name, when it looks"""
+    reconciler: Reconciler = field(init=False)
+    _saved: Memory = field(default_factory=Memory)
+    _stored: bool = False
+    _roles: frozenset[Role] = frozenset()
+    _drafts: bool = False
+    _report: NodeReport | None = None
+    _as_peer: Peer | None = None
+    _heard: dict[str, Peer] = field(default_factory=dict)
+    _requests: set[e.Request] = field(default_factory=set)
+    _relinked: float = -inf
+    """when its links are back after a change of roles"""
     _life: int = 0
-    _job: int = 0
-    """counts loadings; only the last one goes on"""
-    _looks: bool = False
+    _waking: bool = False
     _alarm: float = inf
-    """when it is woken for the change that its steward waits with"""
     _disturbed: bool = False
-    _incomplete: float = inf
-    """since when its group lacks layers that are ready"""
 
     @property
     def name(self) -> str:
@@ -116,17 +135,45 @@ class Computer:
     def alive(self) -> bool:
         return self.site.lan.nodes[self.name].alive
 
+    @property
+    def state(self) -> NodeState:
+        return self.reconciler.state
+
     def start(self) -> None:
-        """Start with what it held last."""
-        site = self.site
-        self._steward, self.speed = Steward(self.name, lost=site.now), Speed()
-        self.said = replace(self.said, room=None, seconds=None, ready=self.said.holds is None)
-        self._heard, self._looks, self._incomplete, self.runs = {}, False, inf, None
-        site.lan.take_roles(self.name, None, self.said.drafts)
+        """Run the Reconciler's start, and open the node with the part that comes out."""
+        site, self._stored = self.site, self._stored or self.said.stored or self.said.holds == WHOLE
+        roles = self._first_part().roles if self.said.fixed else None
+        if self._saved.asked and self._saved.part and roles:
+            roles = tuple(Role[name.upper()] for name in str(self._saved.asked["roles"]).split(","))
+        self.reconciler = Reconciler(
+            id_text(node_id(self.name)), UpSettings(MODEL, roles=roles, first=self.first), self._saved
+        )
+        actions = self.reconciler.handle(e.Start(), site.now)
+        while actions:
+            match action := actions.pop(0):
+                case e.Save(memory):
+                    self._saved = memory
+                case e.Restore(part) if self.fails and HOLDING & set(part.roles) and not self.said.keeps:
+                    self.fails = False
+                    actions += self.reconciler.handle(e.Done(action, error=ModelError("a file is damaged")), site.now)
+                case e.Identify() | e.Restore() | e.ChoosePart():
+                    actions += self.reconciler.handle(e.Done(action, self._result(action)), site.now)
+        part = self.state.part
+        first, end = map(int, (part.layers or f"0:{LAYERS}").split(":"))
+        self.runs = (first, end) if HOLDING & set(part.roles) else None
+        self._roles, self._drafts = frozenset({Role.CLIENT, *part.roles}), part.draft_model is not None
+        self._heard, self._requests, self._waking, self._alarm = {}, set(), False, inf
+        site.lan.take_roles(self.name, self.runs, self._drafts)
         site.rewired()
-        self._later(site.rng.uniform(1.0, FINDS_ROOM), self._found_room)
-        self._job += 1
-        self._load(self._job, False)
+        models = [_target(e.ALL if self.runs == WHOLE else self.runs)] if self.runs else []
+        self._handle(replace(self._observe(), initial=(*models, *[_DRAFT_MODEL] * self._drafts)), starting=True)
+
+    def _first_part(self) -> Part:
+        holds, drafts = self.said.holds, self.said.drafts and (self.said.holds is None or self.first)
+        roles = {Role.VOTER, *[Role.DRAFTER] * drafts, *[Role.LEADER] * self.first}
+        roles |= set() if holds is None else {Role.STAGE} if holds[0] else {Role.LEADER, Role.VERIFIER}
+        layers = None if holds is None or holds == WHOLE else f"{holds[0]}:{holds[1]}"
+        return Part(tuple(sorted(roles)), MODEL, DRAFTER if drafts else None, "it joins so", layers)
 
     def die(self, silent: bool) -> None:
         """:param silent: the power is lost, so no link is closed."""
@@ -141,135 +188,168 @@ class Computer:
         if life == self._life and self.alive:
             action(*args)
 
-    def _until(self, name: str, period: float, after: float = 0.0) -> float:
-        """Seconds to the next turn of something that it does once a period, at least ``after``."""
-        if name not in self._phases:
-            self._phases[name] = self.site.rng.random()
-        return after + period - (self.site.lan.now + after - self._phases[name] * period + 1e-6) % period + 1e-6
-
-    # ------------------------------------------------------------ hearing
-
-    def _say(self, **news: Any) -> None:
-        self.said = replace(self.said, **news)
-        self.wake()
-        for other in self.site.computers.values():
-            if self.name in other.near:
-                other.listen(self)
-
-    def listen(self, other: Computer, after: float = 0.0) -> None:
-        """Hear another machine at its next turn, or miss it at the first turn ``after`` so many seconds."""
-        self._gone[other.name] = self.site.lan.now + after
-        self._later(self._until(other.name, HEAR, after), self._hear, other)
-
-    def _hear(self, other: Computer) -> None:
-        if other.name in self.near:
-            self._heard[other.name] = other.said
-        elif self.site.lan.now >= self._gone[other.name]:
-            self._heard.pop(other.name, None)
-        self.wake()
-
-    # ------------------------------------------------------------ looking
+    # ------------------------------------------------------------ events
 
     def wake(self) -> None:
-        """Look at the next turn."""
-        if not self._looks:
-            self._looks = True
-            self._later(self._until(self.name, LOOK), self._look)
+        """Look at the node and its peers soon."""
+        if not self._waking and self.alive:
+            self._waking = True
+            self._later(OBSERVE_S * self.site.rng.random(), self._woken)
 
-    def _look(self) -> None:
-        site, self._looks = self.site, False
-        machines = [self.said, *self._heard.values()]
-        quiet = not site.judge.asked(site.lan.now + self._until(self.name, HEAR) - HEAR)
-        change = self._steward.look(machines, LAYERS, quiet, site.now)
-        if change is not None:
-            site.judge.changes(self, change)
-            self._job += 1
-            self._say(holds=None if change.share is None else change.share.layers, ready=change.share is None)
-            if self.runs is None:
-                self._load(self._job, change.urgent)
-            else:
-                self._later(site.judge.before_roles(self), self._switch, self._job, None, change.urgent)
-        elif self._stuck():
-            self._incomplete = min(self._incomplete, site.now)
-            if site.now >= self._incomplete + ANEW:
-                self._take_roles(self.runs)
-            self.wake()
-        else:
-            self._incomplete = inf
-        if self._steward.due <= site.now:
-            self.wake()
-        elif self._alarm != self._steward.due < inf:
-            self._alarm = self._steward.due
-            self._later(self._alarm - site.now, self.wake)
+    def _woken(self) -> None:
+        self._waking = False
+        self.refresh()
 
-    def _stuck(self) -> bool:
-        """Whether it is a head that has no group although all stages are ready and no other head has them."""
-        lan = self.site.lan
-        if lan.head(self.name) is None or lan.serves(self.name) or self.runs != self.said.holds:
-            return False
-        stages = [each for each in self._heard.values() if each.holds is not None and each.holds[0]]
-        taken = any(lan.head(name) is not None and lan.serves(name) for name in self.near)
-        return answers([self.said, *stages], LAYERS) and not taken
+    def refresh(self) -> None:
+        """Tell the Reconciler what has changed, or that its deadline has passed."""
+        seen, before, due = self._observe(), self.reconciler.observed, self.site.now >= self.reconciler.deadline
+        assert before is not None
+        if seen != before or due:
+            members = [replace(x, peers=tuple(p for p in x.peers if not p.limited), initial=()) for x in (seen, before)]
+            if (actions := self._handle(seen)) and not due and members[0] == members[1]:
+                raise Violation("limited", f"a limited node's report makes {self.name} act: {actions[0]}")
+        self._set_alarm()
 
-    # ------------------------------------------------------------ loading
-
-    def _load(self, job: int, urgent: bool) -> None:
-        holds = self.said.holds
-        if holds is not None:
-            seconds = self.loading * (1 if self.said.stored else 3) * (holds[1] - holds[0]) / LAYERS
-            self.site.judge.loads(seconds)
-            self._later(seconds, self._loaded, job, urgent)
-
-    def _loaded(self, job: int, urgent: bool) -> None:
-        if job == self._job:
-            self._later(self.site.judge.before_roles(self), self._switch, job, self.said.holds, urgent)
-
-    def _switch(self, job: int, layers: Span | None, urgent: bool) -> None:
-        if job != self._job:
-            return
-        if not urgent and self._busy():
-            self._later(LOOK, self._switch, job, layers, urgent)
-            return
-        self._take_roles(layers)
-        if layers is None:
-            self._load(job, urgent)
-        else:
-            self._say(ready=True, stored=self.said.stored or layers == WHOLE)
-
-    def _take_roles(self, layers: Span | None) -> None:
-        before, self.runs, self._incomplete = self.runs, layers, inf
-        self.site.lan.take_roles(self.name, layers, self.said.drafts)
-        self.site.judge.took_roles(self, before)
+    def _observe(self) -> e.Observed:
+        site = self.site
+        for name, other in site.computers.items():
+            if name in self.near and site.lan.now < max(self._relinked, other._relinked):
+                self._heard.pop(name, None)
+            elif name in self.near and other._as_peer is not None:
+                self._heard[name] = other._as_peer
+            elif site.lan.now >= self.gone.get(name, 0.0) - 1e-6:
+                self._heard.pop(name, None)
+        machine = site.lan.nodes[self.name].machine
+        hello = replace(machine.hello, roles=tuple(sorted(self._roles)))
+        head = head_report(filter(None, [site.lan.head(self.name)]))
+        return e.Observed(hello, (*self._heard.values(), *site.limited), self._busy(), head=head)
 
     def _busy(self) -> bool:
         """Whether a session runs through it."""
         lan = self.site.lan
         return self.site.judge.asked(lan.now) and bool(lan.nodes[self.name].machine.owners)
 
-    # ------------------------------------------------------------ measuring
-
-    def _found_room(self) -> None:
-        self._say(room=self.room)
-        self.measure_within(0.0)
-
-    def measure_within(self, seconds: float) -> None:
-        """Have it measure itself, if that is due so soon. Later measurements wait until idle time is skipped."""
-        wait = self.speed.due - self.site.now
-        if self.room.whole and wait <= seconds:
-            self._later(max(wait, 0.0) + 1e-3, self._measure)
-
-    def _measure(self) -> None:
-        site = self.site
-        if site.now < self.speed.due:
-            return
-        if self._busy():
-            self._later(LOOK, self._measure)
-            return
-        # What disturbs two measurements in a row is a change of speed, and an event of its own.
-        self._disturbed = not self._disturbed and site.rng.random() < DISTURBED
-        factor = site.rng.uniform(1.3, 5.0) if self._disturbed else site.rng.uniform(1 - NOISE, 1 + NOISE)
-        self.speed.measured(self.seconds * factor, site.now)
-        if self.speed.seconds != self.said.seconds:
+    def _handle(self, event: e.Event, *, starting: bool = False) -> list[e.Action]:
+        site, state = self.site, self.state
+        before, failed = self.said, bool(state.failures)
+        actions = self.reconciler.handle(event, site.now)
+        self.said = replace(state.machine(), id=self.name, holds=WHOLE if state.holds == e.ALL else state.holds)
+        if state.model not in (None, MODEL):
+            raise Violation("limited", f"{self.name} wants {state.model!r}, which no member has named")
+        if failed != bool(state.failures):
+            site.judge.cooldown(self)
+        if self.said.holds != before.holds and not starting and not state.failures:
+            site.judge.changes(self)
+        if self.said.seconds != before.seconds and not starting:
             site.judge.measured(self)
-            self._say(seconds=self.speed.seconds)
-        self.measure_within(60.0)
+        for action in actions:
+            self._perform(action)
+        if (peer := Peer(state.seen.hello, PeerReport(head=state.seen.head, node=self._report))) != self._as_peer:
+            self._as_peer = peer
+            for name in sorted(self.near):
+                site.computers[name].wake()
+        self._set_alarm()
+        return actions
+
+    def _set_alarm(self) -> None:
+        """An alarm does not keep the cluster from being at rest: some timers recur for ever."""
+        lan = self.site.lan
+        if (at := self.reconciler.deadline - self.site.skipped + 1e-6) < self._alarm or self._alarm <= lan.now:
+            self._alarm = at
+            if at < inf:
+                lan.at(max(at, lan.now), self._if_alive, self._life, self.refresh, ())
+
+    # ------------------------------------------------------------ actions
+
+    def _perform(self, action: e.Action) -> None:
+        match action:
+            case e.Save(memory):
+                self._saved = memory
+            case e.Publish(report):
+                self._report = report
+            case e.Cancel(request):
+                self._requests.remove(request)
+            case e.Say() | e.Discard():
+                pass
+            case _:
+                self._requests.add(action)
+                self._later(self._duration(action), self._finish, action)
+
+    def _duration(self, request: e.Request) -> float:
+        match request:
+            case e.Fetch(_, span) | e.Load(_, _, span):
+                whole = self.loading * ((span[1] - span[0]) / LAYERS or 1)
+                self.site.judge.loads(whole * (1 if self._stored else 3))
+                return whole if isinstance(request, e.Load) else 0.0 if self._stored else 2 * whole
+            case e.ProbeMemory() if self.state.room is None:
+                return self.site.rng.uniform(1.0, PROBE_S)
+            case e.Switch():
+                return self.site.judge.before_roles(self)
+        return 0.0
+
+    def _finish(self, request: e.Request) -> None:
+        if request not in self._requests:
+            return
+        done = e.Done(request, self._result(request))
+        if isinstance(request, e.Load) and self.fails:
+            self.fails, done = False, e.Done(request, error=ModelError("memory ran out"))
+        if isinstance(request, e.Switch):
+            self.refresh()
+        self._requests.remove(request)
+        self._handle(done)
+
+    def _result(self, request: e.Request) -> object:
+        match request:
+            case e.Identify():
+                return e.Source(MODEL, MODEL)
+            case e.ChoosePart():
+                return self._first_part(), Found.of(MODEL, [(DRAFTER, 1.5)], tried=True) if self.said.drafts else None
+            case e.ProbeMemory():
+                return self.room, 1 if self.room.whole else LAYERS, self._stored, ""
+            case e.MeasureSpeed():
+                # What disturbs two measurements in a row is a change of speed, and an event of its own.
+                rng = self.site.rng
+                self._disturbed = not self._disturbed and rng.random() < DISTURBED
+                return self.seconds * (rng.uniform(1.3, 5.0) if self._disturbed else rng.uniform(1 - NOISE, 1 + NOISE))
+            case e.Fetch(_, span):
+                self._stored = self._stored or span == e.ALL
+            case e.EstimateSize():
+                return 0, 0, 0
+            case e.Load(_, _, span):
+                return _target(span)
+            case e.ChooseDrafter():
+                return MODEL, DRAFTER, None
+            case e.LoadDrafter():
+                return _DRAFT_MODEL
+            case e.CompareDrafters(found):
+                return found, None, ""
+            case e.Switch():
+                return self._switch(request)
+        return None
+
+    def _switch(self, request: e.Switch) -> bool:
+        if not request.force and self._busy():
+            return False
+        if request.roles not in (None, self._roles):
+            self._relinked = self.site.lan.now + REDIAL * self.site.rng.random()
+            for each in (self, *(self.site.computers[name] for name in sorted(self.near))):
+                each.wake()
+                self.site.later(REDIAL, each.wake)
+        before, self._roles = self.runs, request.roles or self._roles
+        for model, added in (*((each, False) for each in request.drop), (request.add, True)):
+            if model is not None and model.role == Role.DRAFTER:
+                self._drafts = added
+            elif model is not None:
+                self.runs = None if not added else WHOLE if model.span == e.ALL else model.span
+        self.site.lan.take_roles(self.name, self.runs, self._drafts)
+        self.site.judge.took_roles(self, before)
+        return True
+
+
+def _target(span: Span) -> e.Model:
+    return e.Model(e.Source(MODEL, MODEL), Role.STAGE if span[0] else Role.VERIFIER, span)
+
+
+_DRAFT_MODEL = e.Model(
+    e.Source(DRAFTER, DRAFTER), Role.DRAFTER, vocabulary=_offer(Role.VERIFIER, MODEL, 0).vocabulary_digest
+)

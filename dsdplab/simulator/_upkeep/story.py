@@ -13,7 +13,8 @@ from math import inf
 from typing import Any
 
 from dsdplab.simulator._upkeep.asking import Answer, ask
-from dsdplab.simulator._upkeep.computer import ANEW, HEAR, LOOK, Computer, Site
+from dsdplab.simulator._upkeep.computer import OBSERVE_S, Computer, Site
+from dsdplab.simulator._upkeep.limited import arbitrary_peer
 from dsdplab.simulator._upkeep.nodes import NOTICE, REDIAL, STEP, WHOLE, Lan
 from dsdplab.simulator.checks import Checker
 from dsdplab.simulator.cluster import contract_of, name_of
@@ -23,9 +24,11 @@ from dsdplab.simulator.violation import Violation
 from dsdproto.policy.splitting import gaps
 from dsdproto.roles.group import SHUNNED
 from dsdproto.testmodel import LAYERS
-from reference_nodes.healing import AGREE, GRACE, Change, Machine, Room, Span, copies, survival
+from reference_nodes.healing import AGREE, GRACE, Machine, Room, Span, copies, survival
 
-HEALS = NOTICE + HEAR + GRACE + AGREE + ANEW + SHUNNED + 2 * (LOOK + REDIAL)
+HEAR, LOOK = 4 * OBSERVE_S, 1.0
+"""Seconds in which news and the replies to it have gone round, and between two tries of the client."""
+HEALS = NOTICE + HEAR + GRACE + AGREE + GRACE + SHUNNED + 2 * (LOOK + REDIAL)
 """Seconds after the last event within which the model answers again, loading not counted."""
 RESTS = 900.0
 """Seconds after which a cluster that has not come to rest never will."""
@@ -137,6 +140,7 @@ class Story:
                 self._run(lambda: self._answer is None or self._answer.done or not self._answer.quorum)
                 self._strike(at_rest=not number)
             self._rest()
+        self._intrude()
         self._skip(max(self._dues(), default=0.0))
         self._rest()
 
@@ -152,6 +156,19 @@ class Story:
             (self._partition, 4.0 if self.lan.away else 1.0),
         ]
         rng.choices([action for action, _ in choices], [weight for _, weight in choices])[0]()
+        if rng.random() < 0.2:
+            rng.choice([each for each in all_of if each.runs is None] or all_of).fails = True
+        self.site.later(GRACE * rng.random(), self._intrude)
+
+    def _intrude(self) -> None:
+        """A limited node sends a report. That is no event: nothing may come of it."""
+        self.site.limited = (arbitrary_peer(self.rng),)
+        self._note("reports of limited nodes", "a limited node sends an arbitrary report")
+        self._wake_all()
+
+    def _wake_all(self) -> None:
+        for computer in self.site.computers.values():
+            computer.wake()
 
     def _event(self, kind: str, text: str) -> None:
         self._note(kind, text)
@@ -169,15 +186,15 @@ class Story:
             first, last = gaps(behind, LAYERS, [span for span in held if span[0]])[0]
             last = min(last, first + (room.stage if first else room.head))
             holds = WHOLE if room.whole else (first, last) if first < last else None
-            said = replace(said, holds=holds, keeps=holds is not None or not site.computers)
+            said = replace(said, holds=holds)
         elif rng.random() < 0.1:
             first = rng.randrange(LAYERS)
             span = (first, rng.randint(first + 1, LAYERS)) if rng.random() < 0.7 else WHOLE
             said = replace(said, holds=span if room.takes(span, LAYERS) else None, fixed=True)
         elif room.whole and rng.random() < 0.25:
             said = replace(said, holds=WHOLE)
-        computer = Computer(site, said, room, rng.choice(SPEEDS), rng.choice((1.0, 5.0, 20.0)))
-        traits = [trait for trait in ("keeps", "fixed", "drafts", "stored") if getattr(said, trait)]
+        computer = Computer(site, said, room, rng.choice(SPEEDS), rng.choice((1.0, 5.0, 20.0)), not site.computers)
+        traits = [trait for trait in ("fixed", "drafts", "stored") if getattr(said, trait)]
         facts = [f"memory for {size} layers", f"{computer.seconds:.2f} s a forward", *traits]
         self._event("joins", f"{name} joins with {_said(said.holds)}: {', '.join(facts)}")
         self.lan.plug_in(name, self._checker.durable)
@@ -218,22 +235,32 @@ class Story:
         self._run(lambda: self.lan.now >= end)
 
     def _run(self, until: Callable[[], bool]) -> None:
-        lan, limit = self.lan, self.lan.now + RESTS
+        lan, began = self.lan, self.lan.now
         while not until():
             lan.step()
             if not self._judged:
                 self._judge()
-            if lan.now > limit:
+            if lan.now > max(began, self._struck) + RESTS:
                 raise Violation("rest", f"the cluster has not come to rest in {RESTS:g} s")
 
     def _dues(self) -> list[float]:
-        return [each.speed.due for each in self.site.computers.values() if each.alive and each.room.whole]
+        return [each.state.speed.due for each in self._measuring()]
+
+    def _measuring(self) -> list[Computer]:
+        """A machine measures itself only if it has room for the model, and others to compare with."""
+        able = [each for each in self.site.computers.values() if each.alive and each.room.whole and each.near]
+        return [each for each in able if not each.said.fixed]
+
+    def _at_rest(self) -> bool:
+        site = self.site
+        if site.pending or not self._judged or any(due < site.now + 60.0 for due in self._dues()):
+            return False
+        return all(each.reconciler.settled for each in site.computers.values() if each.alive)
 
     def _skip(self, to: float) -> None:
         """Let idle time pass, up to a moment on the machines' clocks."""
         self.site.skipped += max(0.0, to - self.site.now)
-        for computer in self.site.computers.values():
-            computer.measure_within(60.0)
+        self._wake_all()
 
     def _rest(self) -> None:
         """Wait for the answer after a burst, and until every machine has measured itself and has nothing more to do."""
@@ -241,11 +268,10 @@ class Story:
         if self._events:
             self._owe(self._struck, "an event")
         while True:
-            self._run(lambda: not site.pending and self._judged)
-            measuring = [each for each in site.computers.values() if each.alive and each.room.whole]
-            stale = [each for each in measuring if not 1 / OFF < (each.speed.seconds or 0.0) / each.seconds < OFF]
+            self._run(self._at_rest)
+            stale = [each for each in self._measuring() if not 1 / OFF < (each.said.seconds or 0) / each.seconds < OFF]
             if stale and self.lan.now < self._struck + RESTS:
-                self._skip(min(each.speed.due for each in stale))
+                self._skip(min(each.state.speed.due for each in stale))
             elif stale:
                 raise Violation("rest", f"{stale[0].name} never learns how fast it is")
             elif self._answer is None or self._switched < self._answer.began or not self._owe(self.lan.now, "rest"):
@@ -260,12 +286,11 @@ class Story:
 
     # ------------------------------------------------------------ what the machines do
 
-    def changes(self, computer: Computer, change: Change) -> None:
-        """A steward has told its machine to hold something else."""
-        name, share = computer.name, change.share
-        why = "" if share is None else f" ({share.reason.value}{', urgent' if change.urgent else ''})"
-        self._note("changes", f"{name} is to hold {_said(share.layers if share else None)}{why}")
-        if computer.said.fixed or (share is not None and not computer.room.takes(share.layers, LAYERS)):
+    def changes(self, computer: Computer) -> None:
+        """A Reconciler has decided that its machine should hold something else."""
+        name, holds = computer.name, computer.said.holds
+        self._note("changes", f"{name} is to hold {_said(holds)}{' (urgent)' if computer.state.urgent else ''}")
+        if computer.said.fixed or (holds is not None and not computer.room.takes(holds, LAYERS)):
             raise Violation("room", f"{name} is told to hold what it has no room for, or its owner did not choose")
         self._changes[name] += 1
         if self._changes[name] > self._events:
@@ -279,6 +304,12 @@ class Story:
         if computer.name in self._unmeasured:
             self._unmeasured.remove(computer.name)
             self._measured = self.lan.now
+
+    def cooldown(self, computer: Computer) -> None:
+        """A load has failed, or the machine is ready to try again."""
+        failed = bool(computer.state.failures)
+        self._event("failed loads" if failed else "retries", f"{computer.name} {'cannot' if failed else 'may'} load")
+        self._owe(self.lan.now, "an event")
 
     def loads(self, seconds: float) -> None:
         """A machine begins to fetch and load."""
@@ -298,7 +329,7 @@ class Story:
 
     def took_roles(self, computer: Computer, before: Span | None) -> None:
         """A node runs with other layers, or a head has started anew."""
-        self._switched, anew = self.lan.now, before == computer.runs
+        self._switched, anew = self.lan.now, before == computer.runs and self.lan.head(computer.name) is not None
         self.healed.counts["heads started anew"] += anew
         text = "starts anew" if anew else f"runs with {_said(computer.runs)}"
         self.healed.lines.append((self.site.now, f"{computer.name} {text}"))
@@ -312,8 +343,13 @@ class Story:
 
     def _observed(self, node: SimNode, event: Any) -> None:
         self._checker.observed(node, event)
-        if self.lan.head(node.name) is not None and not self.lan.serves(node.name):
+        if self.lan.head(node.name) is not None and self._lacks_news(self.site.computers[node.name]):
             self.site.computers[node.name].wake()
+
+    def _lacks_news(self, head: Computer) -> bool:
+        """Whether its group may have changed since its Reconciler last looked."""
+        seen = head.reconciler.observed.head if head.reconciler.observed else None
+        return seen is None or not seen.complete or not self.lan.serves(head.name)
 
     # ------------------------------------------------------------ answers
 
@@ -323,7 +359,8 @@ class Story:
 
     def _owe(self, since: float, after: str) -> bool:
         """If the machines can hold the model, ask until it answers."""
-        if not can_hold([replace(each, room=self.site.computers[each.id].room) for each in self._living()], LAYERS):
+        rooms = {name: Room() if each.state.failures else each.room for name, each in self.site.computers.items()}
+        if not can_hold([replace(each, room=rooms[each.id]) for each in self._living()], LAYERS):
             return False
         self._owed = since, after
         self.site.later(0.0, self._insist, self._owed)
@@ -349,6 +386,7 @@ class Story:
         self._calm = lan.now > max(self._struck + NOTICE + HEAR, self._switched + REDIAL)
         leader = at if at in leaders else self.rng.choice(leaders)
         self._answer = ask(lan, self._checker, self._sessions, leader, tokens, quorum)
+        self._wake_all()
         return self._answer
 
     def _judge(self) -> None:
@@ -361,6 +399,7 @@ class Story:
         if not answer.done:
             return
         self._judged = True
+        self._wake_all()
         if not answer.complete:
             self.healed.lines.append((self.site.now, f"no answer: {answer.broken}"))
             return

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import lru_cache
+from hashlib import sha256
 from pathlib import Path
 
 from dsdpmodels import memory, shelf
 from dsdpmodels.base import BackendError, ModelError
+from dsdpmodels.choice import served_by
 from dsdpmodels.compute import Compute
 from dsdpmodels.files import hub_layers
+from dsdpmodels.files._revision import weights_id
 from dsdpmodels.files.hub_cache import parse_name
 from dsdpmodels.files.models_store import Q4, ModelFiles, judged, locate, locate_some, locate_text, quiet
 from dsdpmodels.loading import fitting, layers_of, name_of
@@ -19,28 +22,45 @@ from dsdpmodels.room import wanted
 from reference_nodes.draft_models import is_here
 from reference_nodes.healing import Room
 from reference_nodes.runtime.offers import short
+from reference_nodes.up._events import Source
 from reference_nodes.up.trial import memory_for
 
 CANNOT = (ModelError, BackendError, OSError)
 """What finding, fetching and loading a model raise."""
-SHARED = 0.75
-"""Of the memory that several models may fill together: their KV caches grow into the rest."""
+TEXT_FILES = ("config.json", "tokenizer.json", "tokenizer_config.json", "chat_template.jinja")
 
 
-def served_name(model: str) -> str:
-    """What verifiers call the model that ``--model`` names. Fetches its tokenizer. Raises one of :data:`CANNOT`."""
-    files = locate_text(model)
+def source_at(location: str) -> Source:
+    """Identify the model that ``--model`` names. Fetches its tokenizer. Raises one of :data:`CANNOT`."""
+    files = locate_text(location)
     if files.kind in ("ngram", "draft", "server"):
-        raise ModelError(f"{model} only drafts; name a target model, for example smollm2")
-    return short(name_of(files))
+        raise ModelError(f"{location} only drafts; name a target model, for example smollm2")
+    available = can_be_had(location)
+    return Source(
+        lasting(location), short(name_of(files)), weights_at(lasting(location)) if available else "", available
+    )
 
 
-def checked(model: str) -> str:
-    """The same, for a model whose weights are here or can be fetched."""
-    name = served_name(model)
-    if not can_be_had(model):
-        locate(model)
-    return name
+def identify(location: str, compute: Compute | None) -> Source:
+    """As :func:`source_at`, and check that the weights can be had and, with ``compute``, that an engine runs them."""
+    source = source_at(location)
+    if not source.available:
+        locate(location)
+    if compute is not None and is_here(location):
+        served_by(locate(location), compute)
+    elif compute is not None:
+        memory_for(location, compute)
+    return source
+
+
+def weights_at(location: str) -> str:
+    """Return the digest in hex of the model at an absolute path (clause PL-5), and nothing for any other name."""
+    if not Path(location).is_absolute() or (files := locate_some(location)).path is None:
+        return ""
+    paths = [files.path / name for name in TEXT_FILES if files.gguf is None and (files.path / name).is_file()]
+    return sha256(
+        (weights_id(files) or b"") + b"".join(sha256(path.read_bytes()).digest() for path in paths)
+    ).hexdigest()
 
 
 def lasting(model: str) -> str:
@@ -89,6 +109,8 @@ def room_for(model: str, compute: Compute) -> tuple[Room, int]:
 
     Fetches configuration and headers, never weights. Raises one of :data:`CANNOT` where it cannot be computed here.
     """
+    if is_here(model):
+        served_by(locate(model), compute)
     needed = bytes_of(locate(model), compute) if is_here(model) else memory_for(model, compute)
     if not needed or needed <= capacity():
         return Room(whole=True), 1

@@ -1,0 +1,111 @@
+"""Connect the nodes of a cluster without multicast, from the addresses in their reports (clause PL-7)."""
+
+from __future__ import annotations
+
+import ipaddress
+import logging
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import zip_longest
+from pathlib import Path
+
+import trio
+
+from dsdproto.identity import IdentityError, node_id_text, parse_node_id
+from reference_nodes.addresses import address_text, peer_address
+from reference_nodes.network._known import Known, joined, keep_known, recall_known
+from reference_nodes.network.interfaces import is_loopback
+from reference_nodes.network.link import Link
+from reference_nodes.network.presence import LOOK_EVERY
+from reference_nodes.running import Node
+
+log = logging.getLogger("dsdp.up")
+
+MAX_NODES = 32
+"""That are remembered. As many again are dialed on a peer's word."""
+MAX_ADDRESSES = 2
+"""Of one node: where it was reached, and where it says that it listens."""
+
+
+async def keep_in_touch(node: Node, directory: Path, named: Sequence[str], interfaces: Sequence[str]) -> None:
+    """Runs until cancelled.
+
+    :param directory: of the node's identity.
+    :param named: its ``--peer``, and ``interfaces`` its ``--interface``: commands that ask here begin with them.
+    """
+    book = _AddressBook(node, directory, replace(recall_known(directory), named=(*named,), interfaces=(*interfaces,)))
+    while True:
+        book.update()
+        with trio.move_on_after(LOOK_EVERY):  # Nothing signals a change of its own addresses.
+            await node.reports.wait_for_report()
+
+
+class _AddressBook:
+    def __init__(self, node: Node, directory: Path, known: Known) -> None:
+        self._node, self._directory, self._known = node, directory, known
+        self._written: Known | None = None
+
+    def _meet(self, link: Link, addresses: tuple[str, ...]) -> None:
+        known, name = self._known, node_id_text(link.peer_id)
+        link.listens = addresses
+        if addresses and addresses != known.nodes.get(name):
+            # The machine that this one joined through may have moved, and one that joined anew has another id.
+            gone = set(known.nodes.get(name, ())) - set(addresses)
+            reached = joined([addresses[0] if each in gone else each] for each in known.reached)
+            nodes = [item for item in known.nodes.items() if item[0] != name and set(item[1]) != set(addresses)]
+            self._known = replace(known, nodes=dict([*nodes, (name, addresses)][-MAX_NODES:]), reached=reached)
+
+    def update(self) -> None:
+        """Dial all that is known now, and keep what has changed."""
+        node = self._node
+        reports = {link: x.addresses for link in node.links_to() if (x := node.reports.of(link)) and x.addresses}
+        for link, reported in reports.items():
+            self._meet(link, listens(link.address, link.dialer, reported.own or "", link.certified is None))
+        hosts = node.presence.hosts if node.presence is not None else ()
+        own = tuple(address_text(host, node.port) for host in hosts if node.port is not None)
+        nodes = {name: addresses for name, addresses in self._known.nodes.items() if not self._barred(name)}
+        self._known = known = replace(self._known, own=own, nodes=nodes)
+        linked = {node.node_id, *(link.peer_id for link in node.links_to())}
+        told = [
+            _usable([each.address for each in reported.neighbours if each.node_id not in linked], link.address)
+            for link, reported in reports.items()
+        ]
+        # Peers take turns, so that one peer's list cannot crowd out the others'.
+        strangers = joined(filter(None, turn) for turn in zip_longest(*told))[: MAX_NODES * MAX_ADDRESSES]
+        wanted = joined([*known.nodes.values(), strangers])
+        node.peers.dial_known(filter(None, (peer_address(each) for each in wanted if each not in own)))
+        if known != self._written:
+            self._written = known
+            try:
+                keep_known(self._directory, known)
+            except OSError as error:
+                log.warning("the next start will not know where the other nodes are: %s", error)
+
+    def _barred(self, name: str) -> bool:
+        """Whether the cluster has put this node out, or the file was damaged there."""
+        barred = self._node.peers.barred
+        try:
+            return barred is not None and bool(barred.refusal(parse_node_id(name)))
+        except IdentityError:
+            return True
+
+
+def listens(address: str, dialed: bool, reported: str, trusted: bool) -> tuple[str, ...]:
+    """Return where the peer of a link listens. A peer that is not ``trusted`` can name only a port on its own host."""
+    host, _, port = address.rpartition(":")
+    if not dialed:  # Then the link's port is arbitrary, but its host can be reached from here.
+        port = reported.rpartition(":")[2]
+    return joined([_usable([address_text(host.strip("[]"), port), *([reported] if trusted else [])], address)])
+
+
+def _usable(addresses: Iterable[str], teller: str) -> tuple[str, ...]:
+    """Those that mean one machine, and here the same as at ``teller``. Names are not looked up on a peer's word."""
+    near = is_loopback(teller.rpartition(":")[0].strip("[]"))
+    found = []
+    for host, port in filter(None, (peer_address(each) for each in addresses if len(each) < 64)):
+        with suppress(ValueError):
+            ip = ipaddress.ip_address(host)
+            if not (ip.is_unspecified or ip.is_multicast or "%" in host) and (near or not ip.is_loopback):
+                found.append(address_text(host, port))
+    return tuple(found)

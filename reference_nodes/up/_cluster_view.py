@@ -1,0 +1,70 @@
+"""What the reports of a node's peers say about the desired model. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import lru_cache
+
+from dsdproto.identity import node_id_text
+from dsdproto.registry import Role
+from dsdproto.wire.messages import NodeReport
+from reference_nodes.healing import Machine, Room, Span
+from reference_nodes.network._peer_reports import Peer
+from reference_nodes.up._desired import DesiredModel
+from reference_nodes.up._events import ALL
+
+id_text = lru_cache(maxsize=1024)(node_id_text)
+
+
+def desired_of(report: NodeReport) -> DesiredModel | None:
+    desired = report.desired
+    return DesiredModel(desired.stamp, desired.name, (desired.weights or b"").hex()) if desired else None
+
+
+def machines_of(me: Machine, layers: int, peers: Sequence[Peer], desired: DesiredModel) -> tuple[list[Machine], int]:
+    """Return the machines that vote or hold some of the model, ``me`` first, and the model's number of layers.
+
+    :param layers: that number as far as this machine knows; 1 if it does not.
+    """
+    seen = {id_text(peer.hello.node_id): (peer, *_machine(peer, desired)) for peer in peers}
+    layers = max([layers, *(me.holds or ALL), *(count for peer, _, count in seen.values() if not peer.limited)])
+    if layers == 1:  # Only a verifier may say how many there are, and only if no unrestricted machine knows (PL-3).
+        layers = max([1, *(count for _, each, count in seen.values() if each.holds and not each.holds[0])])
+    machines = [me]
+    for peer, machine, count in seen.values():
+        if machine.holds is not None and count > layers:
+            machine = replace(machine, holds=None)
+        if machine.holds is not None or Role.VOTER in peer.hello.roles:
+            machines.append(machine)
+    return [replace(each, holds=(0, layers)) if each.holds == ALL else each for each in machines], layers
+
+
+def _machine(peer: Peer, desired: DesiredModel) -> tuple[Machine, int]:
+    name, node = id_text(peer.hello.node_id), peer.report and peer.report.node
+    theirs = node and desired_of(node)
+    if not node or not theirs or theirs.model != desired.model:
+        # A member that is about to adopt the model will report its room soon. The others wait for that.
+        unknown = not peer.limited and (peer.report is None or bool(node and node.follows and desired.stamp))
+        holds, layers = _offered(peer, desired.model)
+        return Machine(name, holds, room=None if unknown else Room(), fixed=True, seconds=0.0), layers
+    if theirs.stamp != desired.stamp and theirs.weights != desired.weights and desired.stamp:
+        return Machine(name, fixed=True, seconds=0.0), 1  # It has other files of that name, and adopts ours next.
+    span = node.holds or ()
+    holds = (span[0], span[1]) if len(span) == 2 and (span[0] < span[1] or span == ALL) else None
+    room = Room(bool(node.room.whole), node.room.head, node.room.stage) if node.room else None
+    flags = bool(node.keeps), bool(node.pinned), bool(node.drafts), bool(node.stored)
+    seconds = None if node.forward_us is None else node.forward_us / 1e6
+    return Machine(name, holds, bool(node.ready), room, *flags, seconds), max(node.layers, *(holds or ALL))
+
+
+def _offered(peer: Peer, model: str) -> tuple[Span | None, int]:
+    """Return what a node that is no member holds of the model, and the least number of layers that this implies."""
+    if (head := peer.report and peer.report.head) and head.model == model and head.own < head.layers:
+        return (0, head.own), head.layers
+    for offer in peer.hello.models:
+        if offer.name == model and offer.role == Role.VERIFIER:
+            return ALL, 1
+        if offer.name == model and offer.role == Role.STAGE and offer.layers and 0 < offer.layers[0] < offer.layers[-1]:
+            return (offer.layers[0], offer.layers[-1]), offer.layers[-1]
+    return None, 1

@@ -1,0 +1,234 @@
+"""Connect the Reconciler to a real node: turn what happens into events, and start the actions that come back."""
+
+from __future__ import annotations
+
+import logging
+import re
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from dsdpmodels.base import BackendError, ModelError
+from dsdproto.identity import node_id_text, parse_node_id
+from dsdproto.registry import Role
+from dsdproto.roles.leader import Leader
+from reference_nodes._display.names import machine_name
+from reference_nodes._display.overview import Overview
+from reference_nodes.config import NodeConfig
+from reference_nodes.draft_models import is_here
+from reference_nodes.healing import SETTLE
+from reference_nodes.network._legacy_reports import to_facts
+from reference_nodes.network._own_report import head_report
+from reference_nodes.plain import clipped
+from reference_nodes.running import Node
+from reference_nodes.status import status_document
+from reference_nodes.trust import NodeIdentity
+from reference_nodes.up import _events as e
+from reference_nodes.up import _status
+from reference_nodes.up._desired import REQUEST_FILE, read_request
+from reference_nodes.up._local_models import identify, on_disk
+from reference_nodes.up._models import is_needed, role_of
+from reference_nodes.up._options import keep_option
+from reference_nodes.up._reconciler import ROLE_LINGER_S, Reconciler
+from reference_nodes.up._runner import Runner, in_thread
+from reference_nodes.up._settings import UpSettings
+from reference_nodes.up.memory import Memory, keep, recall
+from reference_nodes.up.part import Part
+
+log = logging.getLogger("dsdp.up")
+
+OBSERVE_INTERVAL_S = 0.5
+"""Nothing signals that a session has begun or ended."""
+SCAN_INTERVAL_S = 2.0
+DOCUMENT_TTL_S = 0.2
+"""Every HTTP response reads the document."""
+LIMITED = "this machine joined with limited roles; change the model on one that has all roles"
+
+Tell = Callable[[str | Part | tuple[bool, str]], None]
+"""Takes a line of text, a new part, or whether answers survive a machine with a sentence on it."""
+
+
+def with_part(config: NodeConfig, part: Part) -> NodeConfig:
+    """Return the configuration with the roles and models of a part added."""
+    target = part.model if {Role.VERIFIER, Role.STAGE} & set(part.roles) else None
+    roles = tuple(dict.fromkeys((*config.roles, *part.roles)))
+    return replace(config, roles=roles, target=target, layers=part.layers, draft=part.draft_model, draft_for=part.model)
+
+
+class Controller:
+    """The :class:`~reference_nodes.running.Upkeep` of a node. Call :meth:`prepare`, open the node, and :meth:`run`."""
+
+    def __init__(self, identity: NodeIdentity, settings: UpSettings, tell: Tell) -> None:
+        self._directory: Path = identity.directory
+        self._settings, self._tell, self._saved = settings, tell, recall(identity.directory)
+        epoch = time.time() - trio.current_time()
+        self._reconciler = Reconciler(node_id_text(identity.node_id), settings, self._saved, epoch)
+        self.state = self._reconciler.state
+        self._scopes: dict[e.Request, trio.CancelScope] = {}
+        self._forwards: dict[str, int] = {}
+        self._document: tuple[dict[str, Any], float] | None = None
+
+    async def prepare(self, run: Callable[[e.Request], Awaitable[Any]]) -> Part:
+        """Return the part to open the node with. ``run`` carries out the requests, and its errors end the start."""
+        actions = self._reconciler.handle(e.Start(), trio.current_time())
+        while actions:
+            if not isinstance(action := actions.pop(0), e.Request):
+                self._perform(action)
+                continue
+            try:
+                done = e.Done(action, await run(action))
+            except (ModelError, BackendError) as error:
+                done = e.Done(action, error=error)
+            actions += self._reconciler.handle(done, trio.current_time())
+        return self.state.part
+
+    async def run(self, node: Node) -> None:
+        """Run until cancelled."""
+        self._node, self.runner = node, Runner(node, self._settings.compute, self._tell)
+        locations = dict.fromkeys(Role, node.config.target) | {Role.DRAFTER: node.config.draft}
+        try:
+            initial = await trio.to_thread.run_sync(
+                lambda: tuple(self.runner.describe(x, locations[role_of(x)] or "") for x in self.runner.models.all())
+            )
+            (self._directory / REQUEST_FILE).unlink(missing_ok=True)  # It was meant for an earlier process.
+            async with trio.open_nursery() as self._nursery:
+                self._dispatch(replace(self._observe(), initial=initial))
+                node.upkeep, node.reports.polls_legacy = self, True
+                for task in (self._scan_disk, self._take_requests, self._report):
+                    self._nursery.start_soon(task)
+                while True:
+                    with trio.move_on_at(min(self._reconciler.deadline, trio.current_time() + OBSERVE_INTERVAL_S)):
+                        await node.reports.wait_for_report()
+                    self._refresh()
+        finally:
+            self.runner.models.close()
+
+    def document(self) -> dict[str, Any]:
+        """See :class:`~reference_nodes.running.Upkeep`."""
+        if self._document is None or trio.current_time() >= self._document[1]:
+            assert self._node.placement is not None
+            more = {"doing": next(iter(self.runner.activities.values()), None), "facts": to_facts(self._node.placement)}
+            self._document = _status.document(self.state, self._name) | more, trio.current_time() + DOCUMENT_TTL_S
+        return self._document[0]
+
+    async def wish(self, model: str) -> None:
+        """See :class:`~reference_nodes.running.Upkeep`."""
+        if self._settings.limited:
+            raise ModelError(LIMITED)
+        state = self.state
+        location = state.location(model)
+        elsewhere = {each.name for report in state.peer_members().values() for each in report.models if not each.reason}
+        if location in elsewhere:  # Another machine has it, perhaps as a folder of its own.
+            source = e.Source(location, location, available=False)
+        else:
+            source = await in_thread(identify, location, self._settings.compute if state.saved.keeps else None)
+        self._dispatch(e.ModelRequested(source))
+
+    def _observe(self) -> e.Observed:
+        node, verifiers = self._node, self.runner.models.verifiers
+        before, self._forwards = self._forwards, {name: each.counters.forwards for name, each in verifiers.items()}
+        active = {
+            name for name, each in verifiers.items() if each.sessions or each.counters.forwards != before.get(name, 0)
+        }
+        head = head_report(verifiers.values())
+        return e.Observed(node.hello, node.reports.peers(), is_needed(node), frozenset(active), tuple(node.asks), head)
+
+    def _refresh(self) -> None:
+        if (seen := self._observe()) != self._reconciler.observed or trio.current_time() >= self._reconciler.deadline:
+            self._dispatch(seen)
+
+    def _dispatch(self, event: e.Event) -> None:
+        self._document = None
+        for action in self._reconciler.handle(event, trio.current_time()):
+            self._perform(action)
+
+    def _perform(self, action: e.Action) -> None:
+        match action:
+            case e.Say(news):
+                if isinstance(news, Part):
+                    self._node.config = with_part(self._node.config, news)
+                self._tell(news)
+            case e.Save(memory):
+                self._save(memory)
+            case e.Publish(report, preferred):
+                self._node.placement = replace(report, api=self._node.api and clipped(self._node.api, 256))
+                self._node.reports.publish()
+                if isinstance(leader := self._node.host.machine.roles.get(Role.LEADER), Leader):
+                    leader.preferred = tuple(map(parse_node_id, preferred))
+            case e.Discard():
+                self.runner.discard()
+            case e.Cancel(request):
+                self._scopes.pop(request).cancel()
+            case _:
+                self._scopes[action] = trio.CancelScope()
+                self._nursery.start_soon(self._carry_out, action, self._scopes[action])
+
+    async def _carry_out(self, request: e.Request, scope: trio.CancelScope) -> None:
+        with scope:
+            try:
+                done = e.Done(request, await self.runner.run(request))
+            except ModelError as error:
+                done = e.Done(request, error=ModelError(str(error)))  # A traceback would keep a model in memory.
+            self._refresh()
+            if self._scopes.pop(request, None):
+                self._dispatch(done)
+
+    def _save(self, memory: Memory) -> None:
+        before, self._saved = (self._saved.asked or {}).get("model"), memory
+        if hasattr(self, "runner") and (model := (memory.asked or {}).get("model")) != before:
+            keep_option(self._directory, "model", model)
+        try:
+            keep(self._directory, replace(memory, peers=recall(self._directory).peers))
+        except OSError as error:
+            self._tell(
+                f"warning: cannot write {error.filename}: {error.strerror}. The next start will use older settings."
+            )
+
+    async def _scan_disk(self) -> None:
+        def scan(named: dict[str, str], known: dict[str, str]) -> dict[str, str]:
+            return on_disk() | {name: path for name, path in named.items() if known.get(name) == path or is_here(path)}
+
+        while True:
+            with suppress(ModelError):  # A model is being removed, or this machine has no packages for models.
+                if (
+                    found := await in_thread(scan, dict(self.state.saved.sources), dict(self.state.disk))
+                ) != self.state.disk:
+                    self._dispatch(e.DiskScanned(found))
+            await trio.sleep(SCAN_INTERVAL_S)
+            with trio.move_on_after(SETTLE):  # Walking a large cache would take time from answers.
+                while self.state.seen.busy:
+                    await trio.sleep(OBSERVE_INTERVAL_S)
+
+    async def _take_requests(self) -> None:
+        while True:
+            await trio.sleep(OBSERVE_INTERVAL_S)
+            if (model := read_request(self._directory)) is not None:
+                try:
+                    await self.wish(model)
+                except ModelError as error:
+                    self._tell(f"note: the cluster keeps its model: {error}")
+                (self._directory / REQUEST_FILE).unlink(missing_ok=True)
+
+    async def _report(self) -> None:
+        """Tell the operator when answers become safe or unsafe, and what drafts contribute."""
+        told = seen = (False, "")
+        answers, speeds = 0, list[str]()
+        while True:
+            await trio.sleep(ROLE_LINGER_S)  # A machine that changes roles is away for a moment, which is no news.
+            before, seen = seen, _status.survives(self.state, self._name)
+            if told != seen == before and (told[0] or len(self.state.machines()[0]) >= _status.VOTERS):
+                self._tell(told := seen)
+            leader = self._node.host.machine.roles.get(Role.LEADER)
+            if isinstance(leader, Leader) and not leader.sessions and leader.finished != answers:
+                answers, lines = leader.finished, Overview([status_document(self._node)]).speed()
+                previous, speeds = speeds, [re.sub(r" [\d.]+ ", " ", line) for line in lines]
+                for line in lines if speeds != previous else ():
+                    self._tell(f"speed    {line}")
+
+    def _name(self, node: str) -> str:
+        return machine_name(self._node, parse_node_id(node))

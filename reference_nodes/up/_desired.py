@@ -1,0 +1,44 @@
+"""The model that a cluster should serve, and how a second ``dsdp up --model`` passes one to the running node."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from reference_nodes.paths import replace_file
+
+REQUEST_FILE = "up.model"
+"""Beside an identity. It names a model as ``--model`` does, and the node removes it after accepting or refusing it."""
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class DesiredModel:
+    """The highest one wins, so all machines agree without a vote (clause PL-4)."""
+
+    stamp: int
+    """seconds since 1970, and above all earlier stamps; 0: this machine's guess, which no other adopts"""
+    model: str
+    """the name under which it is served"""
+    weights: str = ""
+    """digest in hex, for a model from a path; empty: the name identifies it"""
+
+
+@dataclass(frozen=True, slots=True)
+class Rollback:
+    """What to return to if a model change that began on this machine fails."""
+
+    desired: DesiredModel
+    source: str | None
+
+
+def write_request(directory: Path, model: str) -> None:
+    """Leave a request for the node of this identity. Raises OSError."""
+    replace_file(directory / REQUEST_FILE, model.encode("utf-8", "surrogateescape"), 0o600)
+
+
+def read_request(directory: Path) -> str | None:
+    """Return the model that is requested, if any."""
+    try:
+        return (directory / REQUEST_FILE).read_bytes().decode("utf-8", "surrogateescape")
+    except OSError:
+        return None

@@ -1,0 +1,368 @@
+"""The state machine of ``dsdp up``: events in, actions out. It does no I/O, so the simulator runs it too."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from math import inf
+from typing import Any
+
+from dsdpmodels.base import ModelError
+from dsdproto.registry import Role
+from dsdproto.wire.messages import ModelOffer
+from reference_nodes.healing import AGREE, GRACE, SETTLE, Reason, Room, answers, plan, preferred
+from reference_nodes.network._peer_reports import Peer
+from reference_nodes.up import _drafting, _startup, _status, _targets
+from reference_nodes.up import _events as e
+from reference_nodes.up._cluster_view import desired_of
+from reference_nodes.up._desired import DesiredModel, Rollback
+from reference_nodes.up._events import ALL, Steps
+from reference_nodes.up._settings import UpSettings
+from reference_nodes.up._state import NodeState
+from reference_nodes.up.memory import Memory
+from reference_nodes.up.part import Part
+
+ROLE_LINGER_S = 3.0
+"""For which a node keeps a role without a model. It may be about to load one, and a change drops its links."""
+RELINK_S = 2.0
+"""For which a member's last report counts after its link went down. Every change of roles drops links briefly."""
+MEMORY_RECHECK_S = 10.0
+"""While the model is down: other programs may have ended."""
+COMPARE_INTERVAL_S = 30.0
+MIN_FORWARD_S = 0.001
+"""Below this, no machine counts as faster than another."""
+
+
+@dataclass(slots=True)
+class _Job:
+    steps: Steps[Any]
+    valid: Callable[[], bool]
+    """once this is false, the job is cancelled"""
+    request: e.Request | None = None
+
+
+class Reconciler:
+    """Keeps one node's models and roles in line with what its cluster needs.
+
+    :param me: the node's id as text.
+    :param epoch: seconds since 1970 at time 0.
+
+    Every event is followed by a comparison of what is with what should be. A difference starts a job in one of three
+    lanes: ``models`` changes what is loaded, ``fetch`` downloads, and ``probe`` measures the machine.
+    """
+
+    def __init__(self, me: str, settings: UpSettings, saved: Memory, epoch: float = 0.0) -> None:
+        self.state = NodeState(me, settings, saved, epoch)
+        self._jobs: dict[str, _Job] = {}
+        self.observed: e.Observed | None = None
+        self._members: dict[bytes, tuple[Peer, float]] = {}
+        self._requested: e.Source | None = None
+        self._published: e.Publish | None = None
+        self._since: dict[str, float] = {}
+        self._fetched: object = None
+        self._previous: str | None = None
+        self._reason: Reason | None = None
+        self._probed = self._draft_failed = -inf
+
+    @property
+    def deadline(self) -> float:
+        """When to send a Tick, unless another event comes first."""
+        return self.state.deadline
+
+    @property
+    def settled(self) -> bool:
+        """Whether it has nothing to do but recurring measurements."""
+        times = self.state.steward.due, *(until for _, until in self._members.values())
+        return not (self._jobs or self._since.keys() - {"compare"} or self.state.failures or min(times) < inf)
+
+    def handle(self, event: e.Event, now: float) -> list[e.Action]:
+        """Return the actions that follow from an event. Raises the error of a request if the start cannot go on."""
+        state = self.state
+        state.now, state.deadline, state.actions = now, inf, []
+        match event:
+            case e.Start():
+                self._start("models", self._prepare())
+            case e.Observed():
+                self._observe(event)
+            case e.DiskScanned(models):
+                if state.room == Room() and models.get(state.model or "") != state.disk.get(state.model or ""):
+                    self._probed, state.room = -inf, None
+                state.disk = models
+            case e.ModelRequested(source):
+                self._request(source)
+            case e.Done(request, result, error):
+                for lane in [lane for lane, job in self._jobs.items() if job.request is request]:
+                    self._step(lane, result, error)
+        while self.observed is not None and self._reconcile():
+            pass
+        return state.actions
+
+    def _prepare(self) -> Steps[None]:
+        self._requested = yield from _startup.start(self.state)
+
+    def _observe(self, seen: e.Observed) -> None:
+        state, before, self.observed = self.state, self.observed, seen
+        used = [*(before.active if before else ()), *seen.active, *(model.source.name for model in seen.initial)]
+        state.last_used |= dict.fromkeys(used, state.now)
+        if before is None:
+            state.seen, state.models = seen, list(seen.initial)
+            state.reset()
+            state.steward.lost = state.now  # It cannot know yet which machines are about to connect.
+            if self._requested is not None:
+                self._request(self._requested)
+
+    def _bridge_relinks(self) -> None:
+        seen = self.observed
+        assert seen is not None
+        state, linked = self.state, {x.hello.node_id: (x, inf) for x in seen.peers if x.report and x.report.node}
+        away = {node: (x, min(until, state.now + RELINK_S)) for node, (x, until) in self._members.items()}
+        away = {node: each for node, each in away.items() if node not in linked and not state.reached(each[1])}
+        self._members = linked | away
+        peers = [*(peer for peer in seen.peers if peer.hello.node_id not in away), *(x for x, _ in away.values())]
+        state.seen = replace(seen, peers=tuple(peers))
+
+    # ------------------------------------------------------------ jobs
+
+    def _start(self, lane: str, steps: Steps[Any], valid: Callable[[], bool] = lambda: True) -> None:
+        self._jobs[lane] = _Job(steps, valid)
+        self._step(lane)
+
+    def _step(self, lane: str, result: object = None, error: Exception | None = None) -> None:
+        job = self._jobs.pop(lane)
+        try:
+            job.request = job.steps.send(result) if error is None else job.steps.throw(error)
+        except StopIteration:
+            return
+        self._jobs[lane] = job
+        self.state.actions += [job.request] if job.request else []
+
+    def _resume_jobs(self) -> None:
+        for lane, job in list(self._jobs.items()):
+            if not job.valid() and not isinstance(job.request, e.Switch):  # A Switch may already have happened.
+                self._jobs.pop(lane).steps.close()
+                self.state.actions += [e.Cancel(job.request)] if job.request else []
+            elif job.request is None:
+                self._step(lane)
+
+    def _goal(self) -> object:
+        return self.state.generation, self.state.holds
+
+    def _lasted(self, name: str, condition: object, seconds: float) -> bool:
+        """Return whether a condition has held for so long without a break."""
+        if not condition:
+            self._since.pop(name, None)
+            return False
+        return self.state.reached(self._since.setdefault(name, self.state.now) + seconds)
+
+    # ------------------------------------------------------------ the desired model
+
+    def _adopt(self, desired: DesiredModel) -> None:
+        self._previous = self._previous if desired.model == self.state.model else self.state.model
+        self._since.pop("failing", None)
+        self.state.adopt(desired)
+
+    def _request(self, source: e.Source) -> None:
+        state, old = self.state, self.state.saved
+        state.failures.pop(source.name, None)
+        if source.available:
+            state.saved = replace(old, sources={**old.sources, source.name: source.location})
+        self._adopt(state.next_desired(source.name, source.weights))
+        if state.holds != state.loaded_span() or state.room == Room():  # The location may be new.
+            state.reset()
+        if old.wish is not None:
+            rollback = old.rollback or Rollback(old.wish, old.sources.get(old.wish.model))
+            state.save(replace(state.saved, rollback=rollback))
+
+    def _follow(self) -> None:
+        """Adopt the highest desired model. If nobody has one, the model that answers is the cluster's."""
+        state, own = self.state, self.state.saved.wish
+        known = [each for each in (own, *map(desired_of, state.peer_members().values())) if each and each.stamp]
+        if known:
+            if (highest := max(known)) != own and (state.follows or highest.model == state.model):
+                self._adopt(highest)
+        elif (offers := state.offers(trusted=True)) and state.model not in offers and state.holds is None:
+            self._adopt(DesiredModel(0, min(offers)))
+
+    def _finish_change(self) -> None:
+        """Commit a model change once the model answers, or undo it if no machine can make it answer."""
+        state, saved = self.state, self.state.saved
+        state.serving_since = (state.serving_since or state.now) if state.serving() else None
+        if state.serving_since is not None and state.model is not None:
+            asked = dict(saved.asked or {})
+            if asked.get("model") is not None and (saved.rollback or state.redraft):
+                asked["model"] = state.location(state.model)  # Or a kept --model would bring the old one back.
+            if saved.rollback or asked != (saved.asked or {}):
+                state.save(replace(saved, rollback=None, asked=asked))
+        elif saved.rollback and self._lasted("failing", trouble := _status.trouble(state), AGREE):
+            name, old = state.model or "", saved.rollback.desired
+            sources = {key: path for key, path in saved.sources.items() if key not in (name, old.model)}
+            sources |= {old.model: saved.rollback.source} if saved.rollback.source else {}
+            state.saved = replace(saved, sources=sources)
+            self._adopt(state.next_desired(old.model, old.weights))
+            state.say(f"note: the cluster keeps {old.model}: {trouble}")
+            state.failures[name] = str(trouble), state.now + (AGREE if name == old.model else SETTLE)
+
+    # ------------------------------------------------------------ what should be
+
+    def _reconcile(self) -> bool:
+        """Return whether this machine's report has changed, from which more may follow."""
+        state = self.state
+        state.failures = {name: failure for name, failure in state.failures.items() if not state.reached(failure[1])}
+        self._bridge_relinks()
+        self._follow()
+        self._finish_change()
+        machines, layers = state.machines()
+        if state.model is not None:
+            if change := state.steward.look(machines, layers, state.quiet(), state.now):
+                span = change.share.layers if change.share else None
+                state.holds, state.urgent, state.evicted = ALL if span == (0, layers) else span, change.urgent, False
+            state.reached(state.steward.due)
+            # The model may have come back during a long download, and then answers are not to be broken.
+            heads = [state.seen.head, *(peer.report.head for peer in state.seen.peers if peer.report)]
+            whole = any(head and head.complete and head.model == state.model for head in heads)
+            state.urgent = state.urgent and not (change is None and (whole or answers(machines, layers)))
+        self._resume_jobs()
+        generation, goal = state.generation, self._goal()
+        if "probe" not in self._jobs and (probe := self._next_probe(answers(machines, layers), len(machines))):
+            self._start("probe", probe, lambda: state.generation == generation)
+        if "fetch" not in self._jobs and state.holds != state.loaded_span() and self._fetched != goal:
+            self._start("fetch", self._fetch(), lambda: self._goal() == goal)
+        self._change_models()
+        order = [*preferred(each for each in machines if not each.fixed), *(each.id for each in machines if each.fixed)]
+        if (news := e.Publish(state.report(), () if state.saved.pinned else tuple(order))) == self._published:
+            return False
+        self._published = news
+        state.actions.append(news)
+        return True
+
+    def _fetch(self) -> Steps[None]:
+        goal = self._goal()
+        self._fetched = goal if (yield from _targets.fetch_share(self.state)) else None
+
+    def _change_models(self) -> None:
+        """Start the most important job in the lane ``models``, if that is free."""
+        state, goal = self.state, self._goal()
+        pending, free = state.holds != state.loaded_span(), "models" not in self._jobs
+        waiting = not free or (pending and not state.having(Role.VERIFIER))
+        surplus = not waiting and state.roles_with() != set(state.seen.hello.roles)
+        lingered = self._lasted("roles", surplus, ROLE_LINGER_S)
+        stuck = self._lasted("stuck", free and self._lacks_stages(), GRACE)
+        if not free:
+            return
+        # A share that was evicted comes back when it is asked for, or when the other model has gone.
+        needed = not state.evicted or state.model in state.wanted() or not state.having(Role.VERIFIER)
+        if pending and needed and self._fetched == goal:
+            self._start("models", _targets.take_share(state), lambda: self._goal() == goal)
+        elif name := _targets.due_on_demand(state):
+            self._start("models", _targets.load_on_demand(state, name))
+        elif (model := _targets.unneeded(state, self._previous)) and model.source.name not in state.seen.active:
+            self._start("models", self._switch(_targets.unload(state, model)))
+        elif stuck and (head := state.share()):
+            # A head keeps the context length that its first stages allowed, and their successors may have less room.
+            self._start("models", self._switch(_once(e.Switch((head,), head, force=True))))
+        elif (offer := _drafting.due_target(state)) and state.quiet() and state.reached(self._draft_failed + SETTLE):
+            self._start("models", self._draft(offer), lambda: self._goal() == goal)
+        elif lingered and state.quiet():
+            self._start("models", self._switch(_once(e.Switch(roles=state.roles_with()))))
+        elif self._lasted("compare", self._may_compare(), COMPARE_INTERVAL_S) and not state.seen.busy:
+            del self._since["compare"]
+            self._start("models", _drafting.improve(state), lambda: self._goal() == goal)
+        elif not pending and not surplus:
+            self._record_part()
+
+    def _switch(self, attempt: Steps[bool]) -> Steps[None]:
+        if not (yield from attempt):
+            yield from self.state.sleep(_targets.RETRY_S)
+
+    def _draft(self, offer: ModelOffer) -> Steps[None]:
+        try:
+            yield from _drafting.draft_for(self.state, offer)
+            self._draft_failed = -inf
+        except ModelError as error:
+            if self._draft_failed == -inf:
+                self.state.say(f"note: no drafts for {offer.name} from this machine: {error}")
+            self._draft_failed = self.state.now
+
+    def _may_compare(self) -> bool:
+        state = self.state
+        drafters = [model.source.location for model in state.having(Role.DRAFTER)]
+        return bool(state.saved.found and state.holds and not state.redraft and drafters == [state.draft_model])
+
+    def _lacks_stages(self) -> bool:
+        """Return whether this is a head that is incomplete although its stages are ready and serve no other head."""
+        state, head = self.state, self.state.seen.head
+        if head is None or head.complete or head.model != state.model:
+            return False
+        others = [peer.report.head for peer in state.seen.peers if peer.report and peer.report.head]
+        (me, *machines), layers = state.machines()
+        ready = answers([me, *(each for each in machines if each.holds and each.holds[0])], layers)
+        return ready and not any(other.complete and other.model == head.model for other in others)
+
+    # ------------------------------------------------------------ measuring
+
+    def _next_probe(self, up: bool, machines: int) -> Steps[None] | None:
+        state = self.state
+        if state.model is None:
+            return None
+        if state.room is None or (state.holds is None and not up and state.reached(self._probed + MEMORY_RECHECK_S)):
+            return self._probe_memory(state.model)
+        idle = state.quiet() and not self._jobs
+        if machines > 1 and state.room.whole and not state.saved.pinned and idle and state.reached(state.speed.due):
+            return self._measure_speed(state.model)
+        return None
+
+    def _probe_memory(self, name: str) -> Steps[None]:
+        state, desired = self.state, self.state.saved.wish
+        room, layers, stored, unfit, self._probed = Room(state.holds == ALL), 1, state.holds == ALL, "", state.now
+        if state.holds != ALL and (state.saved.keeps or not state.saved.pinned):
+            known = name in state.saved.sources or name in state.disk
+            try:
+                room, layers, stored, weights = yield e.ProbeMemory(state.location(name), known)
+                if room != Room() and desired and desired.weights not in ("", weights):
+                    raise ModelError("its files here are not the cluster's. Copy those, and pass their path to --model")
+            except ModelError as error:
+                room, layers, stored, unfit = Room(), 1, False, str(error)
+                if unfit != state.unfit:
+                    state.say(f"note: this machine cannot serve {name}: {error}")
+        state.room, state.layers, state.stored, state.unfit = room, layers, stored, unfit
+
+    def _measure_speed(self, name: str) -> Steps[None]:
+        state = self.state
+        try:
+            if (seconds := (yield e.MeasureSpeed(state.location(name)))) is None:
+                state.speed.due = state.now + MEMORY_RECHECK_S
+            else:
+                state.speed.measured(max(seconds, MIN_FORWARD_S), state.now)
+        except ModelError:
+            state.speed.due = inf
+
+    # ------------------------------------------------------------ the next start
+
+    def _record_part(self) -> None:
+        """Save and announce the machine's part once it has settled."""
+        state, before, holds = self.state, self.state.part, self.state.holds
+        if state.model is None or state.serving_since is None:
+            return
+        due = _drafting.due_target(state)
+        if (state.redraft and due) or (holds is None and state.me in plan(*state.machines())):
+            return
+        roles, drafts = set(map(Role, state.seen.hello.roles)) - {Role.CLIENT}, bool(state.having(Role.DRAFTER))
+        if holds is None or holds[0]:  # What it has loaded on demand is no part of the next start.
+            roles -= {Role.VERIFIER} if state.settings.first or state.saved.pinned else {Role.VERIFIER, Role.LEADER}
+        if holds is None or not holds[0]:
+            roles -= {Role.STAGE}
+        model = state.location(state.model) if holds is not None else state.draft_target if drafts else before.model
+        layers = None if holds is None or holds == ALL else f"{holds[0]}:{holds[1]}"
+        part = Part(tuple(sorted(roles)), model, state.draft_model if drafts else None, before.why, layers)
+        # The reason that the first trial gave holds until the machines have measured themselves.
+        known, self._reason = self._reason, state.measured_reason() or self._reason
+        corrected = self._reason != known and not state.saved.keeps and not due and _status.why(state) != before.why
+        if corrected or replace(part, draft_model=before.draft_model) != before:
+            part = replace(part, why=_status.why(state))
+            state.actions.append(e.Say(part))
+        if part != before:
+            state.save(replace(state.saved, part=part))
+
+
+def _once(switch: e.Switch) -> Steps[bool]:
+    return bool((yield switch))

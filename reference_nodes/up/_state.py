@@ -1,0 +1,229 @@
+"""The placement state of one node, and what follows from it. No I/O. Times are in seconds."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from math import inf
+
+from dsdproto.registry import MAX_LAYERS, MAX_LOCAL_MODELS, MAX_REASON, ModelState, Role
+from dsdproto.wire import messages as m
+from reference_nodes.healing import Machine, Reason, Room, Span, Speed, Steward, answers, plan
+from reference_nodes.network._legacy_reports import ACTIVE_S
+from reference_nodes.plain import clipped
+from reference_nodes.up._cluster_view import id_text, machines_of
+from reference_nodes.up._desired import DesiredModel
+from reference_nodes.up._events import ALL, Action, Model, Observed, Save, Say, Steps
+from reference_nodes.up._settings import UpSettings
+from reference_nodes.up.memory import Memory
+from reference_nodes.up.part import Part
+
+
+class NodeState:
+    """Only the Reconciler and its jobs change it."""
+
+    def __init__(self, me: str, settings: UpSettings, saved: Memory, epoch: float) -> None:
+        self.me, self.settings, self.saved, self.epoch = me, settings, saved, epoch
+        self.now, self.deadline = 0.0, inf
+        self.actions: list[Action] = []
+        self.prepared = False
+        self.seen: Observed
+        self.models: list[Model] = []
+        self.disk: Mapping[str, str] = {}
+        self.last_used: dict[str, float] = {}
+        self.failures: dict[str, tuple[str, float]] = {}
+        """by model: why it could not be loaded, and when to try again"""
+        self.loading: str | None = None
+        """the model that is being loaded on demand"""
+        self.draft_model: str | None = None
+        """what it drafts with for the desired model, or would if it held no layers"""
+        self.draft_target: str | None = None
+        """where that model's tokenizer is"""
+        self.redraft = False
+        """a draft model has yet to be chosen for a new desired model"""
+        self.generation = 0
+        """counts desired models, so that jobs for an earlier one can be cancelled"""
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget all that was known about the previous desired model."""
+        self.generation += 1
+        self.holds = self.loaded_span()
+        """the layers that it has loaded or is going to load"""
+        self.urgent = self.evicted = self.stored = False
+        self.room: Room | None = None
+        self.unfit = ""
+        """why it cannot run the model at all"""
+        self.layers, self.speed, self.steward = 1, Speed(), Steward(self.me)
+        self.serving_since: float | None = None
+
+    def reached(self, time: float) -> bool:
+        """Return whether a time has come. If not, ask for a Tick then."""
+        if self.now < time:
+            self.deadline = min(self.deadline, time)
+        return self.now >= time
+
+    def sleep(self, seconds: float) -> Steps[None]:
+        end = self.now + seconds
+        while not self.reached(end):
+            yield None
+
+    def say(self, text: str) -> None:
+        self.actions.append(Say(text))
+
+    def save(self, memory: Memory) -> None:
+        self.saved = memory
+        self.actions.append(Save(memory))
+
+    def fail(self, name: str, error: object, cooldown: float) -> None:
+        """Report that a model cannot be loaded here, so that another machine may try."""
+        self.say(f"note: {name} cannot be served here: {error}")
+        self.failures[name] = str(error), self.now + cooldown
+
+    def next_desired(self, name: str, weights: str) -> DesiredModel:
+        """Return a desired model that supersedes the current one."""
+        stamp = max(int(self.epoch + self.now), self.saved.wish.stamp + 1 if self.saved.wish else 1)
+        return DesiredModel(min(stamp, m.U64), name, weights)
+
+    # ------------------------------------------------------------ this machine
+
+    @property
+    def part(self) -> Part:
+        assert self.saved.part is not None
+        return self.saved.part
+
+    @property
+    def model(self) -> str | None:
+        return None if self.saved.wish is None else self.saved.wish.model
+
+    @property
+    def follows(self) -> bool:
+        """A machine that was told to serve another model than its cluster's stays with that."""
+        return self.saved.wish is None or self.saved.wish.stamp > 0 or not self.saved.keeps or self.holds is None
+
+    def location(self, name: str) -> str:
+        """Return where this machine looks for a model."""
+        return self.saved.sources.get(name) or self.disk.get(name) or name
+
+    def having(self, *roles: Role) -> list[Model]:
+        return [model for model in self.models if model.role in roles]
+
+    def share(self) -> Model | None:
+        """Return what is loaded of the desired model. Other weights of the same name do not count (clause PL-5)."""
+        desired = self.saved.wish
+        for model in self.models:
+            source = model.source
+            if desired and model.role != Role.DRAFTER and source.name == desired.model:
+                same_path = not desired.weights and source.location == self.location(source.name)
+                if source.weights == desired.weights or same_path:
+                    return model
+        return None
+
+    def loaded_span(self) -> Span | None:
+        return share.span if (share := self.share()) else None
+
+    def roles_with(self, *more: Role) -> frozenset[Role]:
+        """Return the roles that its models call for. Every machine votes, and is a client so that it links to all."""
+        if self.saved.pinned:
+            return frozenset(map(Role, self.seen.hello.roles))
+        roles = frozenset({Role.CLIENT, Role.VOTER, *more, *(model.role for model in self.models)})
+        return roles | {Role.LEADER} if self.settings.first or Role.VERIFIER in roles else roles
+
+    def machine(self) -> Machine:
+        pinned, drafts = self.saved.pinned, self.redraft or self.draft_model is not None
+        room, ready = Room() if self.model in self.failures else self.room, self.holds == self.loaded_span()
+        seconds = 0.0 if pinned else self.speed.seconds
+        return Machine(self.me, self.holds, ready, room, self.saved.keeps, pinned, drafts, self.stored, seconds)
+
+    def report(self) -> m.NodeReport:
+        me, wish, desired = self.machine(), self.saved.wish, None
+        if wish is not None:
+            desired = m.DesiredModel(stamp=wish.stamp, name=wish.model, weights=bytes.fromhex(wish.weights) or None)
+        return m.NodeReport(
+            desired=desired,
+            follows=int(self.follows),
+            pinned=int(me.fixed),
+            busy=int(self.seen.busy),
+            layers=min(self._layers(), MAX_LAYERS),
+            holds=me.holds,
+            ready=int(me.ready),
+            room=m.MemoryFit(whole=int(me.room.whole), head=me.room.head, stage=me.room.stage) if me.room else None,
+            keeps=int(me.keeps),
+            drafts=int(me.drafts),
+            stored=int(me.stored),
+            forward_us=None if me.seconds is None else min(round(me.seconds * 1e6), m.U32),
+            models=self._local_models(),
+        )
+
+    def _layers(self) -> int:
+        """A head knows the number of layers even if it has room for all, and so never looked."""
+        head = self.seen.head
+        return head.layers if head and head.model == self.model and self.share() else self.layers
+
+    def _local_models(self) -> tuple[m.LocalModel, ...]:
+        failed = {name: reason for name, (reason, _) in self.failures.items()}
+        failed |= {self.model: self.unfit} if self.model and self.unfit else {}
+        states = [(name, ModelState.FAILED) for name in failed]
+        states += [(self.loading, ModelState.LOADING)] if self.loading else []
+        for name in (model.source.name for model in self.having(Role.VERIFIER)):
+            active = name in self.seen.active or not self.reached(self.last_used[name] + ACTIVE_S)
+            states.append((name, ModelState.ACTIVE if active else ModelState.LOADED))
+        if self.holds in (None, ALL) and (not self.saved.pinned or Role.VERIFIER in self.seen.hello.roles):
+            states += [(name, ModelState.STORED) for name in self.disk if name not in failed]
+        return tuple(
+            m.LocalModel(name=name, state=int(state), reason=clipped(failed.get(name, ""), MAX_REASON) or None)
+            for name, state in states[:MAX_LOCAL_MODELS]
+        )
+
+    # ------------------------------------------------------------ the cluster
+
+    def peer_members(self) -> dict[str, m.NodeReport]:
+        """Return the reports of the other machines of ``dsdp up``, by id."""
+        return {id_text(x.hello.node_id): x.report.node for x in self.seen.peers if x.report and x.report.node}
+
+    def members(self) -> dict[str, m.NodeReport]:
+        return {self.me: self.report(), **self.peer_members()}
+
+    def machines(self) -> tuple[list[Machine], int]:
+        """See :func:`machines_of`."""
+        return machines_of(self.machine(), self._layers(), self.seen.peers, self.saved.wish or DesiredModel(0, ""))
+
+    def offers(self, *, trusted: bool = False) -> dict[str, m.ModelOffer]:
+        """Return the targets that answer now. ``trusted``: of limited nodes, only the desired model (clause PL-3)."""
+        hellos = [(self.seen.hello, False), *((peer.hello, trusted and peer.limited) for peer in self.seen.peers)]
+        return {
+            offer.name: offer
+            for hello, limited in reversed(hellos)
+            for offer in hello.models
+            if offer.role == Role.VERIFIER and (not limited or offer.name == self.model)
+        }
+
+    def wanted(self) -> set[str]:
+        """Return the models that a request is waiting for."""
+        return {*self.seen.wanted, *(x.name for peer in self.seen.peers if peer.report for x in peer.report.wanted)}
+
+    def quiet(self) -> bool:
+        """Return whether no answer is running on any machine, as far as the reports say."""
+        return not self.seen.busy and not any(report.busy for report in self.peer_members().values())
+
+    def serving(self) -> bool:
+        return self.model in self.offers() and answers(*self.machines())
+
+    def measured_reason(self) -> Reason | None:
+        """Return why this machine holds the whole model, once the speed of all that do is known."""
+        if self.holds != ALL:
+            return None
+        machines, layers = self.machines()
+        share = plan(machines, layers).get(self.me)
+        measured = all(each.seconds is not None for each in machines if each.holds == (0, layers))
+        return share.reason if share is not None and measured else None
+
+    def adopt(self, desired: DesiredModel) -> None:
+        """Work towards another model. What is loaded of the previous one stays until the new one answers."""
+        before, self.saved = self.saved.wish, replace(self.saved, wish=desired, rollback=None)
+        if before is None or (before.model, before.weights) != (desired.model, desired.weights):
+            self.reset()
+            if before is not None and before.stamp:
+                keeps = self.saved.keeps and (self.settings.first or self.saved.pinned)
+                self.saved, self.redraft = replace(self.saved, keeps=keeps, found=None), True
+        self.save(self.saved)

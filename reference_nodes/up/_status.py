@@ -1,0 +1,88 @@
+"""What a machine of ``dsdp up`` tells people about its part and its cluster. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from dsdproto.registry import ModelState, Role
+from dsdproto.roles.stage import said
+from reference_nodes.healing import Reason, copies, plan, survival
+from reference_nodes.network._peer_reports import model_listing
+from reference_nodes.plain import plain
+from reference_nodes.up._cluster_view import id_text
+from reference_nodes.up._events import ALL
+from reference_nodes.up._state import NodeState
+
+VOTERS = 3
+Names = Callable[[str], str]
+"""Returns the name of the machine with a node id."""
+
+
+def document(state: NodeState, named: Names) -> dict[str, Any]:
+    """Return the fields of the status document's section ``up`` that follow from the state."""
+    listing, problem = model_listing(state.members().values(), state.offers()), trouble(state)
+    safe, text = survives(state, named)
+    others = state.peer_members()
+    return listing | {
+        "model": state.model,
+        "why": state.part.why,
+        "trouble": problem,
+        "survival": {"safe": safe, "text": text},
+        "loadable": [name for name in listing["loadable"] if not problem or name != state.model],
+        "elsewhere": [{"node": node, "machine": named(node), "api": others[node].api} for node in others],
+    }
+
+
+def trouble(state: NodeState) -> str | None:
+    """Return why the desired model will not answer unless somebody does something."""
+    machines, layers = state.machines()
+    if state.model is None or any(each.room is None for each in machines):
+        return None
+    if copies([share.layers for share in plan(machines, layers).values()], layers):
+        return None
+    for model in (model for report in state.members().values() for model in report.models):
+        if model.name == state.model and model.state == ModelState.FAILED:
+            return f"{state.model} could not be loaded: {' '.join(plain(model.reason or '').split())}"
+    return (
+        f"the machines that are here cannot hold {state.model} between them. Add a machine, or choose a smaller model "
+        "with `dsdp up --model`"
+    )
+
+
+def survives(state: NodeState, named: Names) -> tuple[bool, str]:
+    """Return whether an answer of the `quorum` profile survives the loss of any one machine, and a sentence on it."""
+    machines, layers = state.machines()
+    hellos = [state.seen.hello, *(peer.hello for peer in state.seen.peers)]
+    voters = {id_text(hello.node_id): hello for hello in hellos if Role.VOTER in hello.roles}
+    leaders = [node for node, hello in voters.items() if Role.LEADER in hello.roles]
+    if not state.serving():
+        return False, f"{state.model or 'The model'} does not answer now."
+    if len(voters) < VOTERS:
+        return False, f"For an answer to survive a machine it takes three machines; this cluster has {len(voters)}."
+    needed = survival(machines, layers) or (leaders if len(leaders) == 1 else [])
+    if not needed:
+        return True, f"With `--commit quorum`, an answer survives any one of the {len(voters)} machines."
+    lost = f"An answer is lost if {' or '.join(map(named, needed))} dies"
+    if copies([share.layers for share in plan(machines, layers).values()], layers) < 2:
+        return False, f"{lost}: no other machine can compute the model."
+    if not survival(machines, layers):
+        return False, f"{lost}: no other machine has the leader role."
+    return False, f"{lost}, until another machine has loaded the model."
+
+
+def why(state: NodeState) -> str:
+    """Return why this machine has its current part."""
+    share = plan(*state.machines()).get(state.me)
+    if state.saved.pinned or (share is None and state.holds is not None):
+        return state.part.why
+    if share is None or state.holds is None:
+        return "other machines compute the model"
+    what = state.model if state.holds == ALL else f"{said(*state.holds)} of {state.model}"
+    return {
+        Reason.OWN: "the first machine does everything" if state.settings.first else f"it is here for {what}",
+        Reason.FASTER: f"a token takes {1000 * (state.speed.seconds or 0):.0f} ms here, less than on any other machine",
+        Reason.IDLE: "it has no drafts to give, so it shares the load",
+        Reason.STANDS_IN: f"the cluster lacked {what}",
+        Reason.STANDS_BY: "answers go on here if the other machine with the model dies",
+    }[share.reason]

@@ -1,0 +1,177 @@
+"""``dsdp up`` as real processes on loopback: model changes, a rolling upgrade, and a large cluster."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import httpx
+import pytest
+import trio
+
+from reference_nodes.cli.asking import ask_status
+from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, node_dir
+from reference_nodes.trust import begin, create_identity, load_identity
+from tests.live import TARGET
+from tests.support.parrot import write_parrot
+from tests.support.releases import ROOT, unpack
+
+pytestmark = pytest.mark.slow
+DRAFTER = {"roles": ["drafter", "voter"], "model": TARGET, "draft_model": "ngram", "why": "a trial", "layers": None}
+
+
+def until(check, seconds=90):
+    end = time.monotonic() + seconds
+    while not (result := check()):
+        assert time.monotonic() < end
+        time.sleep(0.25)
+    return result
+
+
+class Machine:
+    def __init__(self, home: Path, *options: str) -> None:
+        self.home, self.process = home, None
+        with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as two:
+            port, self.http = one.getsockname()[1], two.getsockname()[1]
+        self.address = f"127.0.0.1:{port}"
+        self.options = ["--no-mdns", "--interface", "127.0.0.1", "--port", str(port), "--unattended", *options]
+        self.options += [] if "--no-http" in options else ["--http", str(self.http)]
+
+    def command(self, *words: str, source: Path = ROOT) -> dict:
+        env = os.environ | {"DSDP_HOME": str(self.home), "HF_HOME": str(self.home / "hf"), "HF_HUB_OFFLINE": "1"}
+        return {"args": [sys.executable, "-m", "reference_nodes.cli.main", *words], "cwd": source, "env": env}
+
+    def start(self, source: Path = ROOT) -> Machine:
+        with (self.home / "log").open("w") as log:
+            self.process = subprocess.Popen(**self.command("up", "--json", *self.options, source=source), stdout=log)
+        until(lambda: '"event": "ready"' in (self.home / "log").read_text() or self.process.poll() is not None)
+        assert self.process.poll() is None
+        return self
+
+    def up(self, *words: str) -> tuple[int, str]:
+        done = subprocess.run(**self.command("up", *words), capture_output=True, text=True, timeout=120, check=False)
+        return done.returncode, done.stdout + done.stderr
+
+    def status(self) -> dict:
+        return trio.run(ask_status, self.address, load_identity(self.home, CLIENT_NAME))
+
+    def answer(self) -> str | None:
+        body = {"messages": [{"role": "user", "content": "hi"}], "max_tokens": 8, "temperature": 0}
+        url = f"http://127.0.0.1:{self.http}/v1/chat/completions"
+        response = httpx.post(url, json=body, timeout=60, trust_env=False)
+        return response.json()["choices"][0]["message"]["content"] if response.is_success else None
+
+
+@pytest.fixture
+def machine(tmp_path: Path):
+    """Make machines of one cluster. All but the first have joined as drafters, and know only the first's address."""
+    cluster, _ = begin(tmp_path / "0", "dsdp", DEFAULT_NAME)
+    made: list[Machine] = []
+
+    def make(*options: str) -> Machine:
+        home = tmp_path / str(len(made))
+        create_identity(cluster, home, CLIENT_NAME)
+        if made:
+            create_identity(cluster, home, DEFAULT_NAME)
+            saved = {"v": 1, "part": DRAFTER, "peers": [made[0].address], "asked": {}}
+            (node_dir(home) / "up.json").write_text(json.dumps(saved))
+        made.append(Machine(home, *options))
+        return made[-1]
+
+    yield make
+    for each in made:
+        if each.process is not None:
+            each.process.kill()
+            each.process.wait()
+
+
+def holds_model(each: Machine) -> bool:
+    return any(model["role"] == "verifier" for model in each.status()["models"])
+
+
+def test_a_running_node_changes_its_model_completely_or_not_at_all(machine, tmp_path: Path) -> None:
+    old, new, broken = (tmp_path / name / "parrot" for name in ("old", "new", "broken"))
+    for folder in (old, new, broken):
+        folder.mkdir(parents=True)
+        write_parrot(folder, [f"I am {folder.parent.name}."])
+    config = json.loads((broken / "config.json").read_text())
+    (broken / "config.json").write_text(json.dumps(config | {"num_hidden_layers": config["num_hidden_layers"] + 1}))
+    one = machine("--model", str(old), "--draft-model", "ngram").start()
+    code, said = one.up("--max-context", "999")
+    assert code == 0 and "already running" in said and f":{one.http}/v1" in said and one.answer() == "I am old."
+    assert one.up("--model", str(new))[0] == 0 and one.answer() == "I am new."
+    code, said = one.up("--model", str(broken))
+    assert code == 1 and "Add a machine" not in said and one.answer() == "I am new.", said
+    options = (node_dir(one.home) / "options.toml").read_text()
+    assert str(new) in options and "max-context = 999" in options and one.status()["up"]["trouble"] is None
+
+
+def test_a_cluster_of_version_0_4_0_is_upgraded_while_it_answers(machine, tmp_path: Path) -> None:
+    released = unpack("0.4.0", tmp_path / "released")
+    machines = [machine("--model", TARGET, "--draft-model", "ngram"), machine(), machine(), machine()]
+    for each in machines:
+        each.start(released)
+    until(lambda: machines[0].status()["up"]["survival"]["safe"])
+    expected = machines[0].answer()
+    assert expected
+
+    def upgrade(one: Machine) -> None:
+        others = [each for each in machines if each is not one]
+        until(lambda: all(each.status()["up"]["survival"]["safe"] for each in machines))
+        one.process.terminate()
+        one.process.wait(70)
+        assert [each.answer() for each in others] == [expected] * 3
+        one.start()
+        until(lambda: len(one.status()["up"]["elsewhere"]) == 3)
+        assert [each.answer() for each in machines] == [expected] * 4
+
+    first, second = machines[0], next(each for each in machines if not holds_model(each))
+    upgrade(first)
+    upgrade(second)
+    lost = [each for each in machines if holds_model(each)]
+    left = [each for each in machines if each not in lost]
+    assert left
+    for each in lost:
+        each.process.kill()
+        each.process.wait()
+    until(lambda: all(each.answer() == expected for each in left))
+    for each in lost:
+        each.start(ROOT if each in (first, second) else released)
+    for each in machines:
+        if each not in (first, second):
+            upgrade(each)
+
+
+@pytest.mark.alone
+def test_thirty_machines_settle_and_are_quiet(machine) -> None:
+    machines = [machine("--model", TARGET, "--draft-model", "ngram").start()]
+    machines += [machine("--no-http").start() for _ in range(29)]
+
+    def changes() -> int:
+        return sum((each.home / "log").read_text().count('"event": "part"') for each in machines)
+
+    def snapshot() -> dict:
+        documents = [each.status() for each in machines]
+        return {(x["node"], link["link"]): link for x in documents for link in x["links"] if "voter" in link["roles"]}
+
+    def settled() -> bool:
+        views = [each.status()["up"] for each in machines]
+        return all(len(up["elsewhere"]) == 29 and up["facts"]["seconds"] and up["survival"]["safe"] for up in views)
+
+    until(settled, 240)
+    time.sleep(40)  # Longer than any machine waits before it acts on a plan.
+    before, changed = snapshot(), changes()
+    time.sleep(30)
+    after = snapshot()
+    assert after.keys() == before.keys() and len(after) == 30 * 29 and changes() == changed
+    rates = [
+        (after[key]["wire_bytes"]["sent"] - link["wire_bytes"]["sent"]) / (after[key]["age_s"] - link["age_s"])
+        for key, link in before.items()
+    ]
+    print(f"{changed} changes of roles; at most {max(rates):.0f} bytes a second on a link")
+    assert max(rates) < 300 and sum(map(holds_model, machines)) == 2 and machines[0].answer()
