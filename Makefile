@@ -50,6 +50,7 @@ lint: $(VENV)/.tests ## ruff over everything, Biome over the page's JavaScript, 
 
 docs: $(VENV)/.docs ## the manual as a site with search, in build/site; a broken link or anchor fails it
 	$(BIN)/python -m sphinx --quiet --fail-on-warning --fresh-env --conf-dir docs --doctree-dir build/doctrees . build/site
+	@echo "Open build/site/index.html in a browser."
 
 vllm: $(VLLM)/.made ## vLLM's CPU build in an environment of its own (2.5 GB), and drafts for it
 	$(VLLM)/bin/python -m pytest -n 0 -m vllm tests/nodes/test_vllm_engine.py $(ARGS)

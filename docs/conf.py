@@ -1,6 +1,6 @@
-"""Sphinx's settings for `make docs`. The pages are the repository's Markdown as it stands, so it reads well there too.
+"""Sphinx configuration for `make docs`. The site is built from the repository's Markdown files.
 
-What only a site has is added as a page is read: the table of contents, the commands' help and the API's docstrings.
+The table of contents, command help, API docstrings and old import paths are generated while the pages are read.
 """
 
 from __future__ import annotations
@@ -16,11 +16,13 @@ from pygments.lexers import TextLexer
 from sphinx.application import Sphinx
 
 from conformance.cli import parser as suite_parser
+from dsdproto import old_paths
+from reference_nodes import _moved
 from reference_nodes.cli.main import make_parser
 
 project = html_title = "DSDP"
 root_doc = "README"
-include_patterns = ["*.md", "docs/**.md", "spec/**.md", "conformance/**.md", "dsdplab/simulator/README.md"]
+include_patterns = ["*.md", "docs/*.md", "spec/**.md", "conformance/**.md", "dsdplab/simulator/*.md"]
 exclude_patterns = [".*", "build", "**/node_modules"]
 extensions = ["myst_parser", "sphinx.ext.autodoc"]
 myst_heading_anchors = 6
@@ -34,7 +36,9 @@ html_search_scorer = str(Path(__file__).with_name("search.js"))
 html_copy_source = html_show_copyright = False
 
 BELOW = {
-    "SPEC": ["spec/*", "spec/model/README", "docs/charts", "docs/generated/charts"],
+    "SPEC": ["spec/*", "spec/model/README"],
+    "dsdplab/simulator/README": ["dsdplab/simulator/planning*"],
+    "dsdplab/simulator/faults": ["dsdplab/simulator/charts"],
     "conformance/IMPLEMENTERS": ["conformance/**/README", "conformance/survivors"],
 }
 """Pages that the README does not list, by the page under which they stand."""
@@ -47,8 +51,8 @@ def contents(entries: list[str], caption: str = "") -> str:
 
 
 def manual(readme: str) -> Iterator[str]:
-    """The site's four parts are the rows of the README's last table."""
-    for part, cell in re.findall(r"^\| ([A-Z][a-z ]+) \| (.*) \|$", readme.partition("\n## Manual\n")[2], re.M):
+    """Yield a table of contents for each row of the README's last table."""
+    for part, cell in re.findall(r"^\| ([A-Z][a-z ]+) \| (\[.*) \|$", readme.partition("\n## Manual\n")[2], re.M):
         links = re.findall(r"\[([^]]+)\]\((\S+?)\.md\)", cell)
         yield contents([f"{title.strip('`')} <{page}>" for title, page in links], part)
 
@@ -70,13 +74,18 @@ def docstrings(page: str) -> Iterator[str]:
         yield "\n".join([f"\n## {module}\n", "```{eval-rst}", *lines, "```\n"])
 
 
+def moved_modules() -> str:
+    rows = [f"| `{old}` | `{new}` |\n" for old, new in sorted((old_paths.MOVED | _moved.MOVED).items())]
+    return "".join(["\n| Old path | Current path |\n|---|---|\n", *rows])
+
+
 def complete(app: Sphinx, name: str, source: list[str]) -> None:
     if name == root_doc:
         source[0] += "".join(manual(source[0]))
     elif name == "docs/commands":
         source[0] += "".join([*helps(make_parser()), *helps(suite_parser())])
     elif name == "docs/api":
-        source[0] += "".join(docstrings(source[0]))
+        source[0] += "".join([moved_modules(), *docstrings(source[0])])
     elif name in BELOW:
         listed = (Path(app.srcdir) / "README.md").read_text("utf-8").partition("\n## Manual\n")[2]
         pages = [page for pattern in BELOW[name] for page in sorted(Path(app.srcdir).glob(f"{pattern}.md"))]

@@ -20,6 +20,7 @@ from dsdpmodels.files.safetensors_files import bf16_bits, write_safetensors
 from tests.lan.lan import namespaces_fault
 from tests.lan.namespaces import open_namespaces, run
 from tests.lan.terminals import Machines
+from tests.support.manual import section
 from tests.support.tiny_hf import config_json, random_tensors
 
 pytestmark = [
@@ -29,7 +30,7 @@ pytestmark = [
 ]
 
 ROOT, MODEL = Path(__file__).parents[2], "qwen"
-PAGE = (ROOT / "docs" / "http.md").read_text("utf-8").partition("### Coding agents")[2].partition("\n## ")[0]
+PAGE = section("http.md", "Coding agents")
 SETTINGS = dict(re.findall(r"^```(\w+)\n(.*?)^```", PAGE.replace("MODEL=MODEL", f"MODEL={MODEL}"), re.M | re.S))
 FILES = {
     path: SETTINGS[kind].replace("MODEL", MODEL)

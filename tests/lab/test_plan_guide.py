@@ -18,7 +18,8 @@ from dsdplab.simulator.plan.keys import LEFT_OUT, markdown, sections
 from reference_nodes.cli.main import main, make_parser
 
 ROOT = Path(__file__).parents[2]
-GUIDE, REFERENCE = ROOT / "dsdplab" / "simulator" / "README.md", ROOT / "docs" / "planning-reference.md"
+GUIDE = ROOT / "dsdplab" / "simulator" / "README.md"
+REFERENCE = GUIDE.with_name("planning-reference.md")
 TEXT = GUIDE.read_text(encoding="utf-8") + REFERENCE.read_text(encoding="utf-8")
 MOST_WORDS = 2200
 """Of the guide's fifteen minutes, eleven are for reading, at 200 words a minute. Its commands take the others."""

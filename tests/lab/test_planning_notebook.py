@@ -1,4 +1,4 @@
-"""docs/planning.ipynb: each cell runs, in order, without Jupyter, and says what its text promises."""
+"""The planning notebook: each cell runs, in order, without Jupyter, and says what its text promises."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-PATH = Path(__file__).parents[2] / "docs" / "planning.ipynb"
+PATH = Path(__file__).parents[2] / "dsdplab" / "simulator" / "planning.ipynb"
 CELLS = json.loads(PATH.read_text(encoding="utf-8"))["cells"]
 
 

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.lan.namespaces import run
-from tests.support.printed import BLOCK, ROOT
+from tests.support.manual import section
+from tests.support.printed import BLOCK
 
 
 def needs(*programs: str) -> pytest.MarkDecorator:
@@ -27,7 +28,7 @@ def certificate(folder: Path, name: str) -> tuple[Path, Path]:
 
 def nginx_of_the_guide(folder: Path) -> tuple[str, Path]:
     """The command that runs nginx as docs/rented-machine.md sets it up for llm.example.com, and its certificate."""
-    guide = (ROOT / "docs" / "rented-machine.md").read_text("utf-8")
+    guide = section("networking.md", "HTTPS only")
     (server,) = (block for language, block in BLOCK.findall(guide) if language == "nginx")
     made, key = certificate(folder, "DNS:llm.example.com")
     server = re.sub(r"\S+/privkey.pem", str(key), re.sub(r"\S+/fullchain.pem", str(made), server))

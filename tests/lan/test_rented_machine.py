@@ -18,14 +18,14 @@ from tests.lan.lan import namespaces_fault
 from tests.lan.programs import needs, nginx_of_the_guide
 from tests.lan.terminals import DSDP, Streaming, Terminal
 from tests.live import TARGET, drafter
-from tests.support.printed import BLOCK, ROOT
+from tests.support import manual
+from tests.support.printed import BLOCK
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}"),
 ]
 
-GUIDE = (ROOT / "docs" / "rented-machine.md").read_text("utf-8")
 MODEL = f"{TARGET}@40,2,2.5 --draft-model {drafter(3, 0.3)}"
 """Slow enough for drafts from 40 ms away to be in time. The rented machine drafts too, and here worse than the laptop:
 of two drafters that guess alike one rests, and chance decides which.
@@ -38,7 +38,7 @@ class Section:
     """One of the guide."""
 
     def __init__(self, title: str) -> None:
-        self.blocks = BLOCK.findall(GUIDE.split(f"\n## {title}\n")[1].split("\n## ")[0])
+        self.blocks = BLOCK.findall(manual.section("networking.md", title))
 
     def line(self, machine: str, beginning: str) -> str:
         """The one command for this machine that begins so."""
@@ -50,7 +50,7 @@ class Section:
         return [block for its, block in self.blocks if its == language]
 
 
-PORT, NGINX, VPN, LESS = map(Section, ("One forwarded port", "Only port 443", "A VPN", "A token for less"))
+PORT, NGINX, VPN, LESS = map(Section, ("One forwarded port", "HTTPS only", "VPN", "Restrict the laptop"))
 Way = Callable[[Internet], tuple[Section, Terminal]]
 """Prepares the rented machine. Gives the section that the laptop follows, and `dsdp up` there."""
 

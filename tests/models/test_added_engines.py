@@ -15,9 +15,10 @@ import pytest
 from dsdpmodels.files.hf_files import from_bf16, read_weights
 from dsdpmodels.files.tokens import Text
 from reference_nodes.cli.main import main
+from tests.support.manual import section
 from tests.support.tiny_hf import write_folder
 
-PAGE = (Path(__file__).parents[2] / "docs" / "new-engine.md").read_text("utf-8")
+PAGE = section("extend.md", "Add an engine")
 HANG = 120.0
 
 

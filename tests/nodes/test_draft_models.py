@@ -189,12 +189,12 @@ def test_a_target_in_four_bits_is_promised_less() -> None:
 def test_the_guide_says_what_the_program_says() -> None:
     """docs/models.md has a table for people who look for a pair."""
     guide = (Path(__file__).parents[2] / "docs" / "models.md").read_text("utf-8")
-    rows = re.findall(r"^\| `(\S+)` \| `(\S+)` \| ([\d.]+) \| (counted|assumed) \|$", guide, re.MULTILINE)
+    rows = re.findall(r"^\| `(\S+)` \| `(\S+)` \| ([\d.]+) \| (measured|assumed) \|$", guide, re.MULTILINE)
     assert len(rows) == 12
     for target, name, gain, how in rows:
         first = max(candidates(target), key=lambda each: each.expected)
         assert (first.name, f"{first.expected:.1f}") == (name, gain)
-        assert (how == "counted") == ((published(target), name) in AGREEMENT)
+        assert (how == "measured") == ((published(target), name) in AGREEMENT)
 
 
 def test_a_round_bounds_the_speedup() -> None:

@@ -18,6 +18,7 @@ from dsdpsystem import _copy, _install
 from dsdpsystem._copy import origin
 from dsdpsystem._install import install_command, install_elsewhere, pip_command
 from reference_nodes.cli.packages import missing_text
+from tests.support.manual import section
 
 ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
@@ -60,14 +61,13 @@ def test_llvmlite_is_asked_for_where_it_has_wheels() -> None:
 @pytest.mark.parametrize(
     ("variable", "heading", "names"),
     [
-        ("CORE", "The core alone", {"cbor2", "cryptography", "numpy"}),
-        ("FOR_VLLM", "In vLLM's environment", {"cbor2", "cryptography", "numpy", "trio"}),
+        ("CORE", "Install only the core", {"cbor2", "cryptography", "numpy"}),
+        ("FOR_VLLM", "Install into vLLM's environment", {"cbor2", "cryptography", "numpy", "trio"}),
     ],
 )
 def test_the_short_lists_are_those_of_the_project(variable: str, heading: str, names: set[str]) -> None:
     """That these suffice is held by `test_imports.py` for the core, and by `test_vllm_plugin.py` for the plugin."""
-    section = (ROOT / "docs/install.md").read_text("utf-8").partition(f"## {heading}\n")[2]
-    documented = shlex.split(re.findall(r"^pip install (.*)$", section, re.M)[0])
+    documented = shlex.split(re.findall(r"^pip install (.*)$", section("install.md", heading), re.M)[0])
     assert documented == made(variable) == [each for each in PLAIN if Requirement(each).name in names]
 
 

@@ -45,30 +45,30 @@ ROLES = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
 ASKED = contract(12, 0.8)
 TESTS = Path(__file__).parents[1]
 CELLS = {
-    "somebody on the network": (
+    "Someone on the network": (
         "test_the_network_cannot_read_change_replay_or_pose test_tls.py::test_a_client_without_a_certificate "
         "test_tls.py::test_a_client_of_another_cluster_is_told_so test_tls.py::test_a_server_of_another_cluster",
         "test_the_network_sees_sizes_and_can_cut_links test_discovery.py::test_two_nodes_find_and_lose_each_other",
     ),
-    "a drafter": (
+    "A drafter": (
         "test_a_drafter_cannot_change_or_end_an_answer faults/test_drafter_faults.py::test_well_formed_lies",
         "test_a_drafter_reads_the_text_and_wastes_bounded_work",
     ),
-    "a verifier": (
+    "A verifier": (
         "test_a_member_cannot_touch_or_see_other_sessions",
         "test_a_verifier_decides_its_answers test_a_stage_decides_its_answers "
         "nodes/test_audits_live.py::test_a_verifier_that_lies_is_named_to_people_and_monitors",
     ),
-    "a leader": ("test_a_member_cannot_touch_or_see_other_sessions", "test_a_leader_decides_its_sessions"),
-    "a client": (
+    "A leader": ("test_a_member_cannot_touch_or_see_other_sessions", "test_a_leader_decides_its_sessions"),
+    "A client": (
         "test_a_member_cannot_touch_or_see_other_sessions test_a_voter_shows_a_session_only_to_its_client",
         "nodes/test_peer_limits.py::test_a_client_leaves_sessions_for_others_however_many_links_it_has",
     ),
-    "a [guest]": (
+    "A [guest]": (
         "http/test_guests.py::test_a_guest_reaches_the_chat_and_nothing_else",
         "http/test_guests.py::test_a_guest_is_attached_to_its_own_questions_and_shares_computed_text_with_nobody",
     ),
-    "a model's files": ("test_model_files_run_no_code", "test_model_files_decide_what_is_said"),
+    "A model file": ("test_model_files_run_no_code", "test_model_files_decide_what_is_said"),
 }
 """By the beginning of each row: the tests of what it cannot do, and of what it can."""
 

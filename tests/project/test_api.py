@@ -12,8 +12,6 @@ from pathlib import Path
 import pytest
 
 import dsdp
-from dsdproto import old_paths
-from reference_nodes import _moved
 
 ROOT = Path(__file__).parents[2]
 ROW = re.compile(r"^\| `([\w.]+)` \| (.*) \|$", re.M)
@@ -41,7 +39,7 @@ def test_all_of_dsdp_is_declared() -> None:
 def test_the_guides_import_only_what_is_declared() -> None:
     imported = {
         (node.module, each.name)
-        for page in (ROOT / "README.md", *(ROOT / "docs").glob("*.md"))
+        for page in (ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("dsdplab/simulator/*.md"))
         for program in re.findall(r"^```python\n(.*?)^```", page.read_text("utf-8"), re.M | re.S)
         for node in ast.walk(ast.parse(program))
         if isinstance(node, ast.ImportFrom) and (node.module or "").startswith(("dsdp", "reference_nodes"))
@@ -54,8 +52,3 @@ def test_its_packages_say_that_they_are_typed() -> None:
     shipped = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["setuptools"]["package-data"]
     for package in {module.partition(".")[0] for module, _ in ROWS} - {"dsdplab"}:
         assert (ROOT / package / "py.typed").exists() and "py.typed" in shipped[package]
-
-
-def test_the_table_of_old_paths_is_that_of_the_code() -> None:
-    listed = {old: now.strip("`") for old, now in ROW.findall((ROOT / "docs" / "old-paths.md").read_text("utf-8"))}
-    assert listed == old_paths.MOVED | _moved.MOVED

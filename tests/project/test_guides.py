@@ -17,9 +17,10 @@ import pytest
 from dsdproto.sampling import CoupledSampler, SamplingParameters
 from dsdproto.testmodel import TestModel, context_of
 from reference_nodes.cli.main import EXAMPLES, make_parser
+from tests.support.manual import section
 
 ROOT = Path(__file__).resolve().parents[2]
-GUIDES = (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))
+GUIDES = (ROOT / "README.md", *sorted(ROOT.glob("docs/*.md")), *sorted(ROOT.glob("dsdplab/simulator/*.md")))
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```", re.M | re.S)
 LINE = re.compile(r"^(?:\S+\$)?\s*((?:[A-Z_]+=\S+ )*dsdp .*)$")
 BUILDER = next((name for name in ("docker", "podman") if shutil.which(name)), None)
@@ -66,7 +67,7 @@ def test_python_of_the_guides_is_python(guide: Path) -> None:
 
 
 def test_the_node_of_the_guide_says_what_the_target_says_alone() -> None:
-    (program,) = [block for language, block in BLOCK.findall((ROOT / "docs/core.md").read_text("utf-8")) if language]
+    ((_, program),) = BLOCK.findall(section("extend.md", "Run the core in your event loop"))
     done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True)
     target = TestModel.parse("tm-1:v=4096,s=7").target
     rule, text = CoupledSampler(SamplingParameters(0, 0, 65536), seed=1), [11, 22, 33]
@@ -81,9 +82,7 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", head.strip().lower()).replace(" ", "-") for head in heads}
 
 
-@pytest.mark.parametrize(
-    "guide", [*GUIDES, ROOT / "CONTRIBUTING.md", ROOT / "dsdplab/simulator/README.md"], ids=lambda path: path.stem
-)
+@pytest.mark.parametrize("guide", [*GUIDES, ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md"], ids=lambda path: path.stem)
 def test_links_of_the_guides_lead_somewhere(guide: Path) -> None:
     for target in re.findall(r"\]\(([^) ]+)\)", BLOCK.sub("", guide.read_text("utf-8"))):
         name, _, anchor = target.partition("#")
@@ -93,11 +92,15 @@ def test_links_of_the_guides_lead_somewhere(guide: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "term", ["KV cache", "Prefill", "Prefix caching", "Pipeline parallelism", "Structured output", "Batch invariance"]
-)
-def test_the_words_of_the_field_are_titles(term: str) -> None:
-    """People search for them, and a title comes first in the site's search."""
-    assert sum(guide.read_text("utf-8").startswith(f"# {term}") for guide in GUIDES) == 1
+    "term",
+    [
+        "KV cache", "Prefill", "Prefix caching", "Pipeline parallelism", "Structured output", "Batch invariance",
+        "Troubleshooting", "Download a model",
+    ],
+)  # fmt: skip
+def test_the_words_of_the_field_are_headings(term: str) -> None:
+    """People search for them, and headings rank first in the site's search."""
+    assert sum(len(re.findall(rf"^#+ {term}", guide.read_text("utf-8"), re.M)) for guide in GUIDES) == 1
 
 
 def test_sources_name_documents_that_there_are() -> None:

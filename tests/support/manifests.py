@@ -9,10 +9,11 @@ from typing import Any
 
 import yaml
 
+from tests.support.manual import section
 from tests.support.printed import BLOCK, ROOT
 
 FOLDER = ROOT / "deploy" / "kubernetes"
-GUIDE = (ROOT / "docs" / "kubernetes.md").read_text("utf-8")
+GUIDE = section("deploy.md", "Kubernetes")
 STEPS = [block for language, block in BLOCK.findall(GUIDE) if language == "sh"]
 """Scripts: to set up, for the tokens of pods, and for that of a laptop."""
 POD_NAME = "statefulset.kubernetes.io/pod-name"

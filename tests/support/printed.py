@@ -17,7 +17,7 @@ GUIDES = (
     ROOT / "README.md",
     ROOT / "CONTRIBUTING.md",
     ROOT / "conformance" / "IMPLEMENTERS.md",
-    ROOT / "dsdplab" / "simulator" / "README.md",
+    *sorted(page for page in ROOT.glob("dsdplab/simulator/*.md") if page.name != "charts.md"),  # That is generated.
     *sorted((ROOT / "docs").glob("*.md")),
 )
 PACKAGES = ("dsdp", "dsdplab", "dsdpmodels", "dsdproto", "reference_nodes")
