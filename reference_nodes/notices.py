@@ -190,7 +190,7 @@ def _unchecked(node: Node) -> Iterable[Notice]:
             "answers-not-checked",
             f"no answer is checked: {', '.join(vague)} is computed by an engine that does not promise equal bits, so "
             "two machines may differ by right.",
-            "Leave --audit out, or serve the model with an engine that promises them (docs/batch-invariance.md).",
+            "Leave --audit out, or serve the model with an engine that promises them (docs/how-it-works.md).",
         )
     elif judges and all(len(nodes) < 2 for nodes in judges.values()):
         yield Notice(

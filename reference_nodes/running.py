@@ -37,7 +37,7 @@ class Upkeep(Protocol):
     """What changes the part of a node while it runs, under ``dsdp up``."""
 
     def document(self) -> dict[str, Any]:
-        """The section ``up`` of the node's status document (docs/operate.md)."""
+        """The section ``up`` of the node's status document (docs/cluster.md)."""
         ...
 
     async def wish(self, model: str) -> None:

@@ -138,7 +138,7 @@ def _agreeing(target: TargetBackend, stream: list[int], tokens: int) -> int:
 
 
 def models_text(found: dict[str, Any]) -> str:
-    """The table of docs/models.md, a line for each model and a column for each engine."""
+    """The accuracy table: a line for each model and a column for each engine."""
     cells = {(item["model"], item["engine"]): _cell(item) for item in found["models"]}
     engines = list(dict.fromkeys(engine for _, engine in cells))
     lines = [f"| model | {' | '.join(engines)} |", f"|---|{'---|' * len(engines)}"]

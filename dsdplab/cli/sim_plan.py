@@ -92,7 +92,7 @@ def add_keys(kinds: Any) -> None:
         "dsdp sim keys\ndsdp sim keys window\ndsdp sim keys fault --json",
     )
     keys.add_argument("table", nargs="?", default="", metavar="TABLE", help="only those of one table, as window")
-    keys.add_argument("--markdown", action="store_true", help="as in docs/planning-reference.md")
+    keys.add_argument("--markdown", action="store_true", help="as in dsdplab/simulator/planning-reference.md")
     add_json(keys)
 
 

@@ -1,7 +1,7 @@
 """The charts that stand in the specification: a normal case, the crash of a leader, a partition.
 
 They are runs like any other, so they show what the machines do, not what somebody thinks that they do. To make them
-again: ``dsdp sim chart NAME``, or ``dsdp sim chart all > docs/generated/charts.md`` for the page with all of them.
+again: ``dsdp sim chart NAME``, or ``dsdp sim chart all > dsdplab/simulator/charts.md`` for the page with all of them.
 """
 
 from __future__ import annotations
@@ -98,11 +98,11 @@ def example_chart(name: str) -> str:
 
 
 def page() -> str:
-    """All charts with what they show, in Markdown: docs/generated/charts.md."""
+    """All charts with what they show, in Markdown: dsdplab/simulator/charts.md."""
     parts = [
         "# Sequence charts of the `quorum` profile\n",
         "Printed by the simulator from runs of the reference machines; a test makes them again and compares. "
-        "`dsdp sim chart all > docs/generated/charts.md` replaces this page.\n",
+        "`dsdp sim chart all > dsdplab/simulator/charts.md` replaces this page.\n",
         "`o---->` is a message when it arrives, `#` a record that is durable, `*` what the client is given, `t` a "
         "timer, `X` a crash, `/` a link that is gone, `+` one that came up. `5+1` is one token at position 5. What "
         "roles of one node tell each other is not shown.\n",

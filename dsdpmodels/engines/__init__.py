@@ -1,4 +1,4 @@
-"""What an engine is to this package, and the table of those that there are. docs/new-engine.md tells how to add one."""
+"""What an engine is to this package, and the table of those that there are. docs/extend.md tells how to add one."""
 
 from __future__ import annotations
 

@@ -379,5 +379,5 @@ async def _finish(close: Any) -> None:
 def _unavailable(names: str, reason: str) -> MulticastUnavailable:
     return MulticastUnavailable(
         f"multicast DNS does not work on {names}: {reason}.",
-        'Nodes can be reached by address all the same: --peer HOST:PORT (docs/lan.md, "Without multicast").',
+        'Nodes can be reached by address all the same: --peer HOST:PORT (docs/networking.md, "Without multicast").',
     )

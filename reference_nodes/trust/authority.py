@@ -109,7 +109,7 @@ def init_cluster(directory: Path, name: str, *, now: datetime | None = None) -> 
     certificate = (
         certificate_builder(subject, subject, public, now - CLOCK_SLACK, now + LIFETIME)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        # digital_signature: the authority itself answers join requests over TLS (docs/lan.md, "How joining works")
+        # digital_signature: the authority itself answers join requests over TLS (docs/security.md, "Join tokens")
         .add_extension(key_usage(digital_signature=True, key_cert_sign=True, crl_sign=True), critical=True)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(public), critical=False)
         .sign(key, hashes.SHA256())

@@ -344,4 +344,4 @@ def test_the_charts_of_the_specification_show_what_they_say(name: str) -> None:
 def test_the_page_of_charts_is_what_the_machines_do() -> None:
     """If this fails, the protocol's course has changed: look whether it should have, then make the page again."""
     written = Path(__file__).resolve().parents[2] / "dsdplab" / "simulator" / "charts.md"
-    assert written.read_text() == page(), "dsdp sim chart all > docs/generated/charts.md"
+    assert written.read_text() == page(), "dsdp sim chart all > dsdplab/simulator/charts.md"

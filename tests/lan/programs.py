@@ -27,7 +27,7 @@ def certificate(folder: Path, name: str) -> tuple[Path, Path]:
 
 
 def nginx_of_the_guide(folder: Path) -> tuple[str, Path]:
-    """The command that runs nginx as docs/rented-machine.md sets it up for llm.example.com, and its certificate."""
+    """The command that runs nginx as docs/networking.md sets it up for llm.example.com, and its certificate."""
     guide = section("networking.md", "HTTPS only")
     (server,) = (block for language, block in BLOCK.findall(guide) if language == "nginx")
     made, key = certificate(folder, "DNS:llm.example.com")

@@ -1,4 +1,4 @@
-"""docs/rented-machine.md, typed as printed on two machines behind NAT. The test model stands in for the real one."""
+"""docs/networking.md, typed as printed on two machines behind NAT. The test model stands in for the real one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An engine of another package: the example of docs/new-engine.md, installed as its page says."""
+"""An engine of another package: the example of docs/extend.md, installed as its page says."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Guests: browsers that have scanned a code. They chat, and draft for their own questions (docs/phone.md).
+"""Guests: browsers that have scanned a code. They chat, and draft for their own questions (docs/web-ui.md).
 
 ::
 
