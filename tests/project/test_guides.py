@@ -105,9 +105,10 @@ def test_the_words_of_the_field_are_headings(term: str) -> None:
 
 def test_sources_name_documents_that_there_are() -> None:
     known = {path.name for path in ROOT.glob("*.md")} | {path.name for path in (ROOT / "conformance").rglob("*.md")}
+    known |= {f"docs/{path.name}" for path in ROOT.glob("docs/*.md")}
     for package in ("conformance", "dsdp", "dsdplab", "dsdpmodels", "dsdproto", "dsdpsystem", "reference_nodes"):
         for path in (ROOT / package).rglob("*.py"):
-            named = set(re.findall(r"\b[A-Z]{3,}\.md\b", path.read_text("utf-8")))
+            named = set(re.findall(r"\b(?:[A-Z]{3,}|docs/[\w/-]+)\.md\b", path.read_text("utf-8")))
             assert named <= known, f"{path.relative_to(ROOT)} names {named - known}"
 
 
