@@ -341,7 +341,7 @@ class Reconciler:
     def _record_part(self) -> None:
         """Save and announce the machine's part once it has settled."""
         state, before, holds = self.state, self.state.part, self.state.holds
-        if state.model is None or state.serving_since is None:
+        if state.serving_since is None or state.model is None or any(x < inf for _, x in self._members.values()):
             return
         due = _drafting.due_target(state)
         if (state.redraft and due) or (holds is None and state.me in plan(*state.machines())):
