@@ -38,7 +38,7 @@ def sample(cls: type, *, full: bool = False) -> Any:
     """A small valid instance: every field at its least value, optional ones absent unless ``full``."""
     values = {}
     for field in SPECS[cls].fields:
-        values[field.name] = _least(field.kind, full) if full or not field.optional else None
+        values[field.name] = _least(field.kind, full) if full or not field.optional else field.absent
     fix = _FIXES.get(cls)
     if fix is not None:
         fix(values, full)
@@ -103,7 +103,7 @@ def instances(cls: type) -> st.SearchStrategy[Any]:
         values = {}
         for field in spec.fields:
             absent = field.optional and draw(st.booleans())
-            values[field.name] = None if absent else draw(_values(field.kind))
+            values[field.name] = field.absent if absent else draw(_values(field.kind))
         repair = _REPAIRS.get(cls)
         if repair is not None:
             repair(draw, values)

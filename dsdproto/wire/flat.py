@@ -66,7 +66,7 @@ def flat_fields(cls: type) -> tuple[FlatField, ...]:
         elif isinstance(kind, Tokens):
             major, low, high = BYTES, TOKEN_BYTES * kind.min_items, TOKEN_BYTES * kind.max_items
             unpack = unpack_tokens
-        elif not field.optional:
+        elif field.absent is not None:  # It is mandatory, or its absence stands for an empty list.
             return ()
         fields.append(FlatField(field.key, major, low, high, unpack, put, field.optional))
     return tuple(fields)

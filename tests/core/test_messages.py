@@ -67,13 +67,13 @@ def test_missing_unknown_and_misplaced_keys(cls: type) -> None:
     for field in SPECS[cls].fields:
         without = {key: part for key, part in item.items() if key != field.key}
         if field.optional and field.name not in ("token", "finish"):
-            assert getattr(decode_payload(cls, cbor.encode(without)), field.name) is None
+            assert getattr(decode_payload(cls, cbor.encode(without)), field.name) == field.absent
         elif not field.optional:
             with pytest.raises(PeerError, match=rf"without the mandatory .*{field.name}") as caught:
                 decode_payload(cls, cbor.encode(without))
             assert caught.value.clause == "R-4"
         with pytest.raises(PeerError, match=field.name) as caught:
-            decode_payload(cls, cbor.encode({**item, field.key: {99: 0}}))
+            decode_payload(cls, cbor.encode({**item, field.key: {98: 0}}))
         error = caught.value
         assert error.code == ErrorCode.MESSAGE_INVALID and error.message_type == SPECS[cls].type
         assert error.offset is not None
@@ -283,7 +283,7 @@ def test_cddl_accepts_what_the_codec_makes(cls: type) -> None:
 def test_cddl_refuses_what_the_codec_refuses(cls: type) -> None:
     item = cbor.decode(encode_payload(sample(cls, full=True)))
     for field in SPECS[cls].fields:
-        wrong = cbor.encode({**item, field.key: {99: 0}})
+        wrong = cbor.encode({**item, field.key: {98: 0}})
         assert not VALIDATOR.validate(wrong, rule_name(cls)).valid, field.name
         if not field.optional:
             without = {key: part for key, part in item.items() if key != field.key}
