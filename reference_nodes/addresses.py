@@ -49,6 +49,13 @@ def peer_address(text: str) -> tuple[str, int] | None:
     return found if found and 0 < found[1] <= HIGHEST_PORT else None
 
 
+def peer_fault(text: str) -> str:
+    """Return why a peer cannot be dialed at this address, or an empty string."""
+    if not split_peer(text):
+        return f"{text!r} is no address; write HOST:PORT or [IPV6]:PORT, dns:NAME:PORT, or wss://HOST without a path"
+    return "" if peer_address(text) else f"{text!r}: the port must be in 1..65535"
+
+
 def split_way(host: str) -> tuple[str, str]:
     """(prefix or nothing, name or address) of the host of a pair."""
     way = next((way for way in (EACH, *TUNNELS) if host.startswith(way)), "")

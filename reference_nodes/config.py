@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -13,6 +13,8 @@ from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.voter import VoterConfig
 from reference_nodes.addresses import peer_address
 from reference_nodes.errors import NodeError
+from reference_nodes.network._browsing import asking_places, multicast_fault
+from reference_nodes.network._known import known_here
 from reference_nodes.network.link import MAX_OUTBOUND
 from reference_nodes.network.peers import Redial
 from reference_nodes.trust import NodeIdentity, load_identity
@@ -145,3 +147,28 @@ def parse_address(text: str) -> tuple[str, int]:
     if (found := peer_address(text)) is None:
         raise ConfigError(f"{text!r} is not an address.", "Write HOST:PORT, [IPV6]:PORT, dns:NAME:PORT or wss://HOST.")
     return found
+
+
+async def asking_config(
+    identity: NodeIdentity, peers: Sequence[str], wanted: Sequence[str], mdns: bool
+) -> tuple[NodeConfig, str]:
+    """Return the configuration of a client that does not listen, and why it goes without multicast DNS, if it does.
+
+    :param wanted: interfaces to look on.
+    """
+    interfaces: tuple[str, ...] | None = None
+    fault = ""
+    # An address that was given by hand is enough; looking around besides would only take time.
+    if mdns and not peers:
+        interfaces = asking_places(wanted, identity)
+        fault = await multicast_fault(interfaces)
+    config = NodeConfig(
+        roles=(Role.CLIENT,),
+        identity=identity,
+        name=identity.name,
+        host=None,
+        peers=tuple(peers),
+        known=() if peers else known_here(identity)[0],
+        interfaces=None if fault else interfaces,
+    )
+    return config, fault

@@ -59,6 +59,13 @@ def node_dir(base: Path, name: str = DEFAULT_NAME) -> Path:
     return base / "nodes" / check_name(name)
 
 
+def asking_name(base: Path, name: str | None) -> str:
+    """Return ``name``, or else the name of this machine's client identity if it has one."""
+    if name is not None:
+        return name
+    return CLIENT_NAME if node_dir(base, CLIENT_NAME).exists() else DEFAULT_NAME
+
+
 def check_name(name: str) -> str:
     """Return ``name`` if it may name a node: 1 to 48 of ``A-Z a-z 0-9 . _ -``, letter or digit first.
 

@@ -86,13 +86,17 @@ reference_nodes.leaving reference_nodes.notices reference_nodes.redrafting refer
 reference_nodes.resume reference_nodes.status
 reference_nodes.client reference_nodes.node
 reference_nodes.text
-reference_nodes._display.fetching reference_nodes.cli._details reference_nodes.cli._screen
+reference_nodes._display.fetching
 reference_nodes.up
-reference_nodes.cli.commands reference_nodes.cli.packages reference_nodes.cli.runner reference_nodes.http
-reference_nodes.cli.options reference_nodes.cli.output reference_nodes.cli.processes
-reference_nodes.cli.asking reference_nodes.cli.network reference_nodes.door
-reference_nodes.cli.local reference_nodes.engine
+reference_nodes.http
+reference_nodes.door
+reference_nodes.engine
 reference_nodes.embedded reference_nodes.vllm
+reference_nodes.cli._details reference_nodes.cli._screen
+reference_nodes.cli.commands reference_nodes.cli.packages reference_nodes.cli.runner
+reference_nodes.cli.options reference_nodes.cli.output reference_nodes.cli.processes
+reference_nodes.cli.asking reference_nodes.cli.network
+reference_nodes.cli.local
 reference_nodes.cli
 
 dsdplab.bench.relay dsdplab.distill dsdplab.simulator

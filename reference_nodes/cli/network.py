@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import argparse
 import os
-from collections.abc import Sequence
 
 import trio
 
 from dsdproto.registry import Role
 from reference_nodes.cli.options import UsageError, client_name, home_of
-from reference_nodes.network._known import known_here
+from reference_nodes.config import asking_config as asking_config
+from reference_nodes.network._browsing import asking_places as asking_places
+from reference_nodes.network._browsing import multicast_fault as multicast_fault
 from reference_nodes.network.discovery import Found, MulticastUnavailable, announce, browse, open_multicast
-from reference_nodes.network.interfaces import choose_interfaces, comes_late, list_interfaces, present_interfaces
+from reference_nodes.network.interfaces import choose_interfaces, comes_late
 from reference_nodes.network.txt import Description
 from reference_nodes.node import NodeConfig
 from reference_nodes.trust import NodeIdentity, load_identity
@@ -57,24 +58,6 @@ def looking_places(args: argparse.Namespace, identity: NodeIdentity | None = Non
     return asking_places(args.interface, identity)
 
 
-def asking_places(wanted: Sequence[str], identity: NodeIdentity | None = None) -> tuple[str, ...]:
-    """The same, from names or addresses. Raises InterfaceError."""
-    if wanted:
-        return tuple(item.name for item in choose_interfaces(wanted))
-    kept = known_here(identity)[1] if identity is not None else ()
-    named = {item.name for item in present_interfaces(kept)} if kept else set()
-    return tuple(item.name for item in list_interfaces() if not item.skip or item.loopback or item.name in named)
-
-
-async def multicast_fault(interfaces: tuple[str, ...]) -> str:
-    """Empty if multicast DNS sockets can be opened on ``interfaces``, else why not."""
-    try:
-        async with open_multicast(choose_interfaces(interfaces)):
-            return ""
-    except MulticastUnavailable as error:
-        return error.text
-
-
 async def loopback_fault(seconds: float = PROBE_SECONDS) -> str:
     """Empty if an announcement on the loopback interface is really seen by a listener there, else why not."""
     me = Description(os.urandom(32), os.urandom(8), os.urandom(16), (int(Role.LEADER),))
@@ -102,25 +85,3 @@ async def client_config(args: argparse.Namespace, identity: NodeIdentity | None 
     """
     identity = identity or load_identity(home_of(args), client_name(args))
     return await asking_config(identity, args.peer, args.interface, not args.no_mdns)
-
-
-async def asking_config(
-    identity: NodeIdentity, peers: Sequence[str], wanted: Sequence[str], mdns: bool
-) -> tuple[NodeConfig, str]:
-    """As :func:`client_config`, from plain values; ``wanted``: interfaces to look on."""
-    interfaces: tuple[str, ...] | None = None
-    fault = ""
-    # An address that was given by hand is enough; looking around besides would only take time.
-    if mdns and not peers:
-        interfaces = asking_places(wanted, identity)
-        fault = await multicast_fault(interfaces)
-    config = NodeConfig(
-        roles=(Role.CLIENT,),
-        identity=identity,
-        name=identity.name,
-        host=None,
-        peers=tuple(peers),
-        known=() if peers else known_here(identity)[0],
-        interfaces=None if fault else interfaces,
-    )
-    return config, fault

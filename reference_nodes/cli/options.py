@@ -14,10 +14,11 @@ from dsdpmodels.disk import as_home
 from dsdpmodels.memory import ROOM
 from dsdproto.errors import LocalError
 from dsdproto.registry import Role
-from reference_nodes.addresses import HIGHEST_PORT, split_peer
+from reference_nodes.addresses import peer_fault
 from reference_nodes.errors import UsageError as UsageError
 from reference_nodes.paths import CLIENT_NAME as CLIENT_NAME
-from reference_nodes.paths import DEFAULT_NAME, home, node_dir
+from reference_nodes.paths import DEFAULT_NAME, home
+from reference_nodes.paths import asking_name as asking_name
 from reference_nodes.text.prompt_files import Prompt as Prompt
 from reference_nodes.text.prompt_files import read_prompts as read_prompts
 
@@ -71,13 +72,6 @@ def home_of(args: argparse.Namespace) -> Path:
 def client_name(args: argparse.Namespace) -> str:
     """The identity for a command that only asks."""
     return asking_name(home_of(args), args.name)
-
-
-def asking_name(base: Path, name: str | None) -> str:
-    """``name``, else the identity for asking where there is one."""
-    if name is not None:
-        return name
-    return CLIENT_NAME if node_dir(base, CLIENT_NAME).exists() else DEFAULT_NAME
 
 
 def add_network(parser: argparse.ArgumentParser) -> None:
@@ -168,13 +162,8 @@ def add_settings(parser: argparse.ArgumentParser, over: str) -> None:
 
 def address(text: str) -> str:
     """That of a peer, as it is. Raises argparse's error with what to write instead."""
-    found = split_peer(text)
-    if not found:
-        raise argparse.ArgumentTypeError(
-            f"{text!r} is no address; write HOST:PORT or [IPV6]:PORT, dns:NAME:PORT, or wss://HOST without a path"
-        )
-    if not 1 <= found[1] <= HIGHEST_PORT:
-        raise argparse.ArgumentTypeError(f"{text!r}: the port must be in 1..65535")
+    if fault := peer_fault(text):
+        raise argparse.ArgumentTypeError(fault)
     return text
 
 

@@ -18,7 +18,7 @@ import trio
 from dsdproto.identity import node_id_text
 from dsdproto.registry import Role
 from dsdpsystem._stdin import stdin_ended
-from reference_nodes.cli.options import address
+from reference_nodes.addresses import peer_fault
 from reference_nodes.client import NoLeader, SessionFailed, open_session
 from reference_nodes.door.verbs import TARGET, contract_of, held, leaders
 from reference_nodes.errors import NodeError
@@ -67,8 +67,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--target", default=TARGET, help="TM-1 model of verifier and client (default: %(default)s)")
     parser.add_argument("--draft", default=f"{TARGET},a=52429,d=1", help="of a drafter (default: %(default)s)")
     parser.add_argument("--port", type=int, default=0, help="on 127.0.0.1; default: any free one")
-    parser.add_argument("--peer", action="append", default=[], type=address, help="HOST:PORT to dial; may be repeated")
+    parser.add_argument("--peer", action="append", default=[], help="HOST:PORT to dial; may be repeated")
     options = parser.parse_args(arguments)
+    for fault in filter(None, map(peer_fault, options.peer)):
+        parser.error(f"argument --peer: {fault}")
     try:
         roles = tuple(sorted({Role[name.strip().upper()] for name in options.roles.split(",")}))
     except KeyError as error:

@@ -13,13 +13,13 @@ from weakref import WeakSet
 from dsdproto.registry import MAX_FOLLOWERS
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.sampling.parameters import SamplingParameters
-from reference_nodes.cli.network import asking_config
-from reference_nodes.cli.options import asking_name
+from reference_nodes.config import asking_config
 from reference_nodes.embedded.answer import Answer
 from reference_nodes.embedded.mailbox import in_thread
 from reference_nodes.embedded.thread import NodeThread
 from reference_nodes.errors import UsageError
 from reference_nodes.node import NodeConfig
+from reference_nodes.paths import asking_name
 from reference_nodes.paths import home as usual_home
 from reference_nodes.text.calls import Wanted
 from reference_nodes.text.parsing import TOOL_NAME

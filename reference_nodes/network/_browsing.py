@@ -1,0 +1,32 @@
+"""Where a client looks for nodes, and whether multicast DNS works there."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from reference_nodes.network._known import known_here
+from reference_nodes.network.discovery import MulticastUnavailable, open_multicast
+from reference_nodes.network.interfaces import choose_interfaces, list_interfaces, present_interfaces
+from reference_nodes.trust import NodeIdentity
+
+
+def asking_places(wanted: Sequence[str], identity: NodeIdentity | None = None) -> tuple[str, ...]:
+    """Return the interfaces on which a client looks for leaders. Raises InterfaceError.
+
+    These are ``wanted`` (names or addresses), or else all real ones, loopback, and those that were named to this
+    machine's node in the cluster of ``identity``.
+    """
+    if wanted:
+        return tuple(item.name for item in choose_interfaces(wanted))
+    kept = known_here(identity)[1] if identity is not None else ()
+    named = {item.name for item in present_interfaces(kept)} if kept else set()
+    return tuple(item.name for item in list_interfaces() if not item.skip or item.loopback or item.name in named)
+
+
+async def multicast_fault(interfaces: tuple[str, ...]) -> str:
+    """Empty if multicast DNS sockets can be opened on ``interfaces``, else why not."""
+    try:
+        async with open_multicast(choose_interfaces(interfaces)):
+            return ""
+    except MulticastUnavailable as error:
+        return error.text
