@@ -68,7 +68,9 @@ log = logging.getLogger("dsdp.client")
 LEADER_WAIT = 10.0
 PATIENCE = 30.0
 CUT_PATIENCE = 4
-"""Times its patience that an answer waits for a link that was cut."""
+"""Times its patience that an answer waits for a link that fell silent."""
+MAX_RECONNECTS = 5
+"""In a row without a new token. A request that crashes its leader must not be sent for ever."""
 
 
 def make_contract(
@@ -154,7 +156,8 @@ async def open_session(
     :param receipt: have the verifiers sign the stream: what they signed is then in ``session.result.receipt``, and
         :func:`reference_nodes.receipts.receipt_of` makes a file of it (clause S-24). Not under `quorum`.
     :param cut_for: seconds to wait for a link that fell silent. The stream then goes on, between Interrupted and
-        Resumed; under `solo` its figures are those of the part behind the cut.
+        Resumed; under `solo` its figures are those of the part behind the cut. A link that was reset is waited for
+        too, but no longer than ``patience``: that is also how a leader's crash looks.
     :param guest: node id of a guest of the leader that may draft for this session, and so reads it (clause G-4).
     :param remember: drafters may keep the answer for an hour, and draft later sessions of its domain from it. Whoever
         opens one of those can find out what it said (clause RM-1).
@@ -181,7 +184,7 @@ async def open_session(
         if quorum:
             node.nursery.start_soon(_keep, node, session, patience, cut_for, keeper)
         elif far is not None and session.reopened:
-            node.nursery.start_soon(_outlast_cuts, node, session, far.peer_id, cut_for, keeper)
+            node.nursery.start_soon(_outlast_cuts, node, session, far.peer_id, patience, cut_for, keeper)
         yield session
     finally:
         keeper.cancel()
@@ -225,13 +228,21 @@ async def _keep(node: Node, session: Session, patience: float, cut_for: float, s
                 await session.change()
 
 
-async def _outlast_cuts(node: Node, session: Session, leader: bytes, seconds: float, scope: trio.CancelScope) -> None:
+async def _outlast_cuts(
+    node: Node, session: Session, leader: bytes, patience: float, cut_for: float, scope: trio.CancelScope
+) -> None:
     """As long as a `solo` session lasts: after each cut, the rest of it in a session of its own."""
+    received, reconnects = 0, 0
     with scope, suppress(trio.BrokenResourceError):  # The node has ended, which is told by whoever ended it.
         while not session.over:
             if (failure := session.cut) is None:
                 await session.change()
                 continue
+            if len(session.tokens) > received:
+                received, reconnects = len(session.tokens), 0
+            if (reconnects := reconnects + 1) > MAX_RECONNECTS:
+                return session.fail(replace(failure, text=f"{failure.text}, {reconnects} times without a new token"))
+            seconds = min(patience, cut_for) if session.silent_since is None else cut_for
             old, contract, link = session.client, session.contract, None
             with trio.move_on_after(seconds):
                 link = await node.leader_again(leader, session.opened, _needed(contract, old.logprobs, old.receipt))

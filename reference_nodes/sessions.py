@@ -27,9 +27,14 @@ from reference_nodes.errors import NodeError
 Item = Started | Committed | Interrupted | Resumed | Completed
 
 
-def _is_cut(reason: str) -> bool:
-    """Whether a link was lost although its peer neither left nor hung up, so that the peer may well be there."""
+def _fell_silent(reason: str) -> bool:
+    """Return whether a link timed out. Its peer may well be there, behind a network that is down for a while."""
     return "H-3" in reason or "this machine slept" in reason
+
+
+def _is_cut(reason: str) -> bool:
+    """Return whether a link ended without GOODBYE: it fell silent, or a proxy's restart or a crash has reset it."""
+    return _fell_silent(reason) or "connection lost" in reason
 
 
 def rest_of(contract: Contract, started: Started, tokens: tuple[int, ...], signed: bool) -> Contract:
@@ -85,9 +90,9 @@ class Session:
         self.client = client
         self.reopened = reopened
         self.cut: Failed | None = None
-        """a `solo` stream has lost its link to silence, and waits for :meth:`go_on`"""
+        """a `solo` stream has lost its link to silence or a reset, and waits for :meth:`go_on`"""
         self.silent_since: float | None = None
-        """on Trio's clock, when a cut interrupted it; None: tokens have come since"""
+        """on Trio's clock, when its link fell silent; None: tokens have come since"""
         self.opened: Started | None = None
         """as :attr:`started`, read from the iterator or not"""
         self._contract = client.contract
@@ -169,7 +174,7 @@ class Session:
         self.waiting = item if isinstance(item, Waiting) else None
         if isinstance(item, Committed):
             self.silent_since = None
-        elif isinstance(item, Interrupted) and _is_cut(item.reason):
+        elif isinstance(item, Interrupted) and _fell_silent(item.reason):
             self.silent_since = self.silent_since or trio.current_time()
         match item:
             case Started() if self.opened is not None:
@@ -178,8 +183,10 @@ class Session:
                 self.opened, self._begun = item, trio.current_time()
             case Committed() if self._drafters is not None:
                 item = self._spliced(item)
-            case Failed(clause="E-4") if self.reopened and _is_cut(item.text):
+            case Failed(code=None, clause="E-4") if self.reopened and _is_cut(item.text):
                 self.cut = item
+                if _fell_silent(item.text):
+                    self.silent_since = self.silent_since or trio.current_time()
                 item = Interrupted(item.text) if self.opened is not None else None
             case Committed() if self._begun is not None:
                 self.reading, self._begun = trio.current_time() - self._begun, None

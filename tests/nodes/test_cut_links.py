@@ -1,4 +1,4 @@
-"""An answer whose link falls silent goes on with the same text."""
+"""An answer whose link falls silent or is reset goes on with the same text."""
 
 from __future__ import annotations
 
@@ -8,11 +8,20 @@ from pathlib import Path
 import pytest
 import trio
 
-from dsdproto.registry import Role
+from dsdproto.registry import ErrorCode, Role
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.wire.messages import Contract
 from dsdproto.wire.parameters import encode_parameters
-from reference_nodes.client import Committed, Interrupted, Resumed, SessionFailed, Started, end_session, open_session
+from reference_nodes.client import (
+    MAX_RECONNECTS,
+    Committed,
+    Interrupted,
+    Resumed,
+    SessionFailed,
+    Started,
+    end_session,
+    open_session,
+)
 from reference_nodes.node import Node, open_node
 from reference_nodes.receipts import check_signatures, receipt_of
 from reference_nodes.sessions import rest_of
@@ -29,10 +38,17 @@ def fall_silent(node: Node) -> None:
         link._after(link._connection.tick(trio.current_time() + 200))
 
 
-@pytest.mark.usual("asked2-True")
+def reset(node: Node) -> None:
+    """Its links end as they do when a proxy restarts, or when the process at the other end is killed."""
+    for link in list(node.peers.links.values()):
+        link._abandon(link._connection.eof())
+
+
+@pytest.mark.usual("asked2-True-fall_silent", "asked0-False-reset")
+@pytest.mark.parametrize("cut", [fall_silent, reset])
 @pytest.mark.parametrize(("asked", "receipt"), [(WARM, False), (PENALISED, False), (WARM, True)])
 @in_trio
-async def test_the_text_is_the_same_after_two_cuts(tmp_path: Path, asked: Contract, receipt: bool) -> None:
+async def test_the_text_is_the_same_after_two_cuts(tmp_path: Path, asked: Contract, receipt: bool, cut) -> None:
     town = Town.found(tmp_path)
     async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as cloud:
         home = town.config(Role.CLIENT, Role.DRAFTER, draft=drafter(1), peers=(str(cloud.address),))
@@ -46,7 +62,7 @@ async def test_the_text_is_the_same_after_two_cuts(tmp_path: Path, asked: Contra
             async def cut_twice() -> None:
                 for then in (*stops, None):
                     await brake.stopped()
-                    fall_silent(laptop)
+                    cut(laptop)
                     await brake.until(lambda: not brake.leader.sessions)
                     brake.go(then)
 
@@ -96,6 +112,67 @@ async def test_a_leader_that_does_not_come_back(tmp_path: Path, ending: str) -> 
                     await end_session(laptop, session)
                 with pytest.raises(SessionFailed, match="did not come back" if ending == "nobody" else "was lost"):
                     await session.finish()
+
+
+@in_trio
+async def test_a_leader_that_died_is_waited_for_no_longer_than_the_patience(tmp_path: Path) -> None:
+    town = Town.found(tmp_path)
+    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader:
+        brake = Brake(leader, wait_for_drafts=False)
+        brake.stop(len(PROMPT) + 8)
+        async with (
+            open_node(town.config(Role.CLIENT, peers=(str(leader.address),))) as laptop,
+            open_session(laptop, WARM, patience=0.05, cut_for=600) as session,
+        ):
+            await brake.stopped()
+            leader.peers._closing = True
+            reset(leader)
+            brake.go()
+            with pytest.raises(SessionFailed, match=r"connection lost; it did not come back in 0\.05 s"):
+                await session.finish()
+
+
+@in_trio
+async def test_a_request_that_always_ends_its_link_is_given_up(tmp_path: Path) -> None:
+    town, opened = Town.found(tmp_path), []
+    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader:
+
+        def crash(*event):
+            opened.append(event)
+            reset(leader)
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("dsdproto.roles.leader.opening.open_session", crash)
+            async with (
+                open_node(town.config(Role.CLIENT, peers=(str(leader.address),))) as laptop,
+                open_session(laptop, WARM, cut_for=600) as session,
+            ):
+                with pytest.raises(SessionFailed, match="times without a new token"):
+                    await session.finish()
+    assert len(opened) == 1 + MAX_RECONNECTS
+
+
+@in_trio
+async def test_a_leader_that_is_back_with_other_weights_does_not_continue(tmp_path: Path) -> None:
+    town = Town.found(tmp_path)
+    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader:
+        brake = Brake(leader, wait_for_drafts=False)
+        brake.stop(len(PROMPT) + 8)
+        async with (
+            open_node(town.config(Role.CLIENT, peers=(str(leader.address),))) as laptop,
+            open_session(laptop, WARM, cut_for=600) as session,
+        ):
+            await brake.stopped()
+            while session.opened is None:
+                await session.change()
+            (verifier,) = leader.verifiers
+            verifier.config = replace(verifier.config, offer=replace(verifier.config.offer, profile=b"o" * 32))
+            reset(laptop)
+            await brake.until(lambda: not brake.leader.sessions)
+            brake.go()
+            with pytest.raises(SessionFailed) as caught:
+                await session.finish()
+    assert caught.value.failure.code == ErrorCode.PROFILE_MISMATCH
 
 
 @pytest.mark.parametrize("whole", [WARM, replace(WARM, stop_tokens=(alone(WARM)[9],))])
