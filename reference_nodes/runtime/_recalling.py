@@ -12,6 +12,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from dsdpmodels.base import Candidates
+from dsdpmodels.repeats import SHORTEST
 
 BEGIN = -1
 """Stands before each answer, so that first tokens have something to agree in."""
@@ -21,6 +22,8 @@ HALF, DOUBT, LEAST = 16.0, 0.4, 1e-3
 """A token of probability p with votes v gets p (1 + v / HALF / p^DOUBT), and p is LEAST more for it. Chosen along the
 tuning half of `dsdp bench speed`: one or two points more of a tool call's tokens are right, and other text loses
 next to none."""
+MATCH_SCORE = 10.0
+"""Logit for each token of a match, as in :mod:`dsdpmodels.ngram`."""
 
 
 class Recall:
@@ -32,9 +35,13 @@ class Recall:
 
     def mixed(self, answer: Sequence[int], found: Candidates) -> Candidates:
         """The candidates for what follows the session's ``answer`` so far, with the votes."""
-        tokens, votes = self._votes((BEGIN, *answer[-LONGEST:])[-LONGEST:])
-        if not len(tokens) or not len(found.logits) or not np.isfinite(top := found.logits.max()):
+        if not len(found.logits) or not np.isfinite(top := found.logits.max()):
+            return self.looked_up(answer, Candidates(np.empty(0, np.int32), np.empty(0, np.float32)))
+        followers, lengths = self._matches(answer)
+        if not len(followers):
             return found
+        tokens, which = np.unique(followers, return_inverse=True)
+        votes = np.bincount(which, lengths**2)
         if found.ids is None:
             ids, logits, places = None, found.logits.copy(), tokens
         else:
@@ -46,8 +53,23 @@ class Recall:
         logits[places] = certain + np.log(chance + votes / HALF * chance ** (1 - DOUBT))
         return Candidates(ids, logits)
 
-    def _votes(self, last: Sequence[int]) -> tuple[np.ndarray, np.ndarray]:
-        """Tokens, ascending, and for each the sum of the squares of its agreements."""
+    def looked_up(self, answer: Sequence[int], found: Candidates) -> Candidates:
+        """Return the candidates of a prompt lookup, extended by a lookup in the remembered answers.
+
+        A lookup's scores are no probabilities for votes to lift: the longest match wins, wherever it was found.
+        """
+        assert found.ids is not None
+        followers, lengths = self._matches(answer)
+        followers, lengths = followers[lengths >= SHORTEST], lengths[lengths >= SHORTEST]
+        ids = np.union1d(found.ids, followers).astype(np.int32)
+        logits = np.full(len(ids), -np.inf, np.float32)
+        np.logaddexp.at(logits, np.searchsorted(ids, followers), MATCH_SCORE * lengths)
+        np.logaddexp.at(logits, np.searchsorted(ids, found.ids), found.logits)
+        return Candidates(ids, logits)
+
+    def _matches(self, answer: Sequence[int]) -> tuple[np.ndarray, np.ndarray]:
+        """Return, for each place that ends like ``answer``, the token that followed and the length of the match."""
+        last = (BEGIN, *answer[-LONGEST:])[-LONGEST:]
         places = np.flatnonzero((self._text[:-1] == last[-1]) & self._follows)
         lengths, agree = np.ones(len(places)), np.ones(len(places), bool)
         for back, token in enumerate(reversed(last[:-1]), start=1):
@@ -56,5 +78,4 @@ class Recall:
             if not agree.any():
                 break
             lengths += agree
-        tokens, which = np.unique(self._text[places + 1], return_inverse=True)
-        return tokens, np.bincount(which, lengths**2)
+        return self._text[places + 1], lengths

@@ -31,6 +31,7 @@ from dsdpmodels.base import (
     TargetBackend,
     TreeRequest,
 )
+from dsdpmodels.ngram import NgramDraft
 from dsdpmodels.parts import TakesHelp
 from dsdproto.errors import LocalError
 from dsdproto.registry import STATE_BLOCK
@@ -308,7 +309,9 @@ class DraftExecutor:
         for node, found in zip(item.nodes, candidates, strict=True):
             position = len(item.prefix) + len(paths[node])
             if item.remembered:
-                found = self._recall(item).mixed(item.prefix[item.prompt :] + paths[node], found)
+                recall = self._recall(item)
+                mix = recall.looked_up if isinstance(self.backend, NgramDraft) else recall.mixed
+                found = mix(item.prefix[item.prompt :] + paths[node], found)
             found = self._followers.choosable(item, paths[node], found)
             if not len(found.logits):
                 answer.append(())

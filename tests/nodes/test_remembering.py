@@ -28,7 +28,7 @@ from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.node import open_node
 from reference_nodes.runtime._recalling import BEGIN, LONGEST, Recall
 from reference_nodes.runtime.offers import load_drafter
-from tests.live import Town, drafter, in_trio
+from tests.live import TARGET, Town, drafter, in_trio
 
 SEED = 5
 OURS, THEIRS = b"o" * 32, b"t" * 32
@@ -42,8 +42,8 @@ def secret(number: int) -> tuple[int, ...]:
 class Desk:
     """A drafter with TM-1 and two leaders, on a clock that only a test moves."""
 
-    def __init__(self) -> None:
-        self._loaded = load_drafter(drafter(1))
+    def __init__(self, model: str = drafter(1)) -> None:
+        self._loaded = load_drafter(model, TARGET)
         self.drafter, self.now, self._channel = Drafter(DrafterConfig(self._loaded.offer)), 0.0, 0
         self.done: list[Any] = []
         """messages and work"""
@@ -91,6 +91,14 @@ def test_a_form_is_learned_for_its_leader_and_domain_alone() -> None:
     assert desk.guesses(OURS, secret(0)) >= 12, f"seed {SEED}"
     others = desk.guesses(THEIRS, secret(0)), desk.guesses(None, secret(0)), desk.guesses(OURS, secret(0), OTHER)
     assert max(*others, desk.guesses(None, secret(1))) <= 2, f"seed {SEED}"
+
+
+@pytest.mark.parametrize("answer", [secret(0), (7, 8, 9, 7, 8, 10, 7, 8, 11, 7, 8, 12, 7, 8, 13)])
+def test_a_lookup_drafts_from_memory_where_it_finds_nothing_or_a_shorter_match(answer: tuple[int, ...]) -> None:
+    desk = Desk("ngram")
+    assert desk.guesses(OURS, answer) < len(answer) / 2
+    assert desk.guesses(OURS, answer) >= len(answer) - 1, f"seed {SEED}"
+    assert desk.guesses(THEIRS, answer) < len(answer) / 2
 
 
 def test_neither_drafts_nor_work_of_one_domain_depend_on_what_others_said() -> None:
