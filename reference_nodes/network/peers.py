@@ -325,7 +325,8 @@ class Peers:
         addresses = [(address, peer.port) for address in peer.addresses]
         if peer.node_id == self.node_id:
             assert self._nursery is not None
-            self._nursery.start_soon(self._check_double, addresses)
+            if not self._only_asks:
+                self._nursery.start_soon(self._check_double, addresses)
             return
         self.announced[_label(peer)] = peer
         # A node without any role has come to look, as a client does.
@@ -414,10 +415,17 @@ class Peers:
         elif node_id == self.node_id:
             if self._own_port(entry.addresses):
                 log.warning("%s is this node itself; not dialing it again", entry.label)
+            elif self._only_asks:
+                log.warning("%s is this machine's own node, which its own identity cannot ask", entry.label)
             else:
                 self._tell_double(entry.label)
             self._dialed.pop(entry.label, None)
         return True
+
+    @property
+    def _only_asks(self) -> bool:
+        """Whether this is a command such as ``dsdp run``. On a fleet's machine it shares its node's identity."""
+        return not self.own and set(self.roles) <= {Role.CLIENT}
 
     def _own_port(self, addresses: Iterable[tuple[str, int]]) -> bool:
         return bool({port for _, port in addresses} & {port for _, port in self.own})

@@ -6,12 +6,14 @@ import logging
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
 
 from dsdproto.registry import Role
 from reference_nodes.config import ConfigError, NodeConfig
+from reference_nodes.network.discovery import Found
 from reference_nodes.node import Node, open_node
 from reference_nodes.notices import notices
 from reference_nodes.status import status_document
@@ -137,3 +139,18 @@ async def test_two_nodes_of_one_identity_are_told_apart(town: Town, heard: Heard
         heard.records.clear()
         first.peers.dial_static("127.0.0.1", first.port or 0)
         await heard.saying("is this node itself")
+
+
+@in_trio
+async def test_a_command_with_the_identity_of_its_machine_s_node_is_no_double(town: Town, heard: Heard) -> None:
+    identity = town.identity()
+    async with (
+        open_node(NodeConfig(roles=(Role.LEADER,), identity=identity)) as own,
+        open_node(NodeConfig(roles=(Role.CLIENT,), identity=identity, host=None)) as command,
+    ):
+        announced = SimpleNamespace(node_id=own.node_id, addresses=["127.0.0.1"], port=own.port)
+        command.peers._check_double = pytest.fail
+        command.peers.discovered(Found(announced))
+        command.peers.dial_static("127.0.0.1", own.port)
+        await heard.saying("is this machine's own node")
+    assert not any("another node" in record.getMessage() for record in heard.records)
