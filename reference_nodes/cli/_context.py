@@ -22,9 +22,10 @@ def context_text(node: Node) -> str:
     from dsdpmodels.files.models_store import locate_some
 
     config, context = node.config, context_of(node)
-    if context is None or config.target is None:
+    if context is None:
         return ""
-    text, directory = f"{context:,} tokens", locate_some(config.target).path
+    # A machine that took the model over while it ran was configured without a target.
+    text, directory = f"{context:,} tokens", locate_some(config.target).path if config.target else None
     if directory is None:
         return text
     own, asked = own_context(directory), config.compute.max_context

@@ -66,6 +66,11 @@ def test_the_least_of_the_models_own_and_what_agents_need(long: str, tmp_path: P
     assert started("tm-1") == (16384, "16,384 tokens")
 
 
+def test_a_machine_that_took_the_model_over_tells_its_context() -> None:
+    hello = SimpleNamespace(models=[load_verifier("tm-1").offer])
+    assert context_text(SimpleNamespace(config=SimpleNamespace(target=None), hello=hello)) == "16,384 tokens"
+
+
 @pytest.mark.parametrize("engine", ["own", "llama.cpp"])
 def test_where_memory_is_short_the_option_that_is_named_helps(
     engine: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
