@@ -108,6 +108,8 @@ def test_what_a_broken_stage_gives_is_not_used(loaded: Loaded, fault: str, monke
     run = executor.run
 
     def broken(work: Any) -> Any:
+        if stage.counters.heads > 1:  # Otherwise the prompt would be tried there for ever.
+            pytest.fail("the broken stage was asked again")
         done = run(work)
         if not getattr(done, "state", b""):
             return done
@@ -116,10 +118,11 @@ def test_what_a_broken_stage_gives_is_not_used(loaded: Loaded, fault: str, monke
 
     monkeypatch.setattr(executor, "run", broken)
     machines = Machines(loaded.target, loaded.stages[:1], 1.0)
+    stage = machines.world.nodes["stage-0"].machine.roles[Role.STAGE]
     for _ in range(2):
         assert machines.ask(PROMPT)[1] == loaded.logits, f"seed {SEED}"
     assert machines.verifier.pipeline.positions == 0 and is_clean(loaded, machines)
-    assert machines.world.nodes["stage-0"].machine.roles[Role.STAGE].counters.heads == 1  # type: ignore[attr-defined]
+    assert stage.counters.heads == 1
 
 
 def test_a_stage_with_other_weights_is_not_asked(loaded: Loaded) -> None:
