@@ -20,6 +20,7 @@ from .files.hub_cache import HubName, cache_folder, cached_model, cached_names, 
 from .files.hub_layers import holes
 from .files.models_store import PULLABLE, Q4, ModelFiles, home, is_pulled
 from .files.safetensors_files import read_json
+from .files.served import path_of
 from .files.tokens import Text, vocabulary_of
 
 
@@ -123,17 +124,24 @@ def remove(name: str) -> Stored:
 
     Raises ModelError for files of the user's.
     """
-    hub = None if name.endswith(Q4) or Path(name).exists() else parse_name(name)
-    wanted = {name, str(Path(name).expanduser().absolute())} | ({str(hub)} if hub else set())
-    wanted |= {each + Q4 for each in wanted}
+    whole = name.removesuffix(Q4)
+    path = Path(whole).expanduser()
+    hub = None if path.exists() else parse_name(whole)
+    cached = None if hub is None else cached_model(hub)
+    spellings = {whole, str(path.absolute())}
+    if hub is not None:
+        spellings |= {str(hub), f"{hub.repository}:{cached.name}"} if cached else {str(hub)}
+    elif not path.exists() and whole not in PULLABLE and (own := path_of(whole)):
+        spellings.add(str(path := own))
+    wanted = {each + Q4 for each in spellings} | (spellings if name == whole else set())
     gone = [model for model in [*_pulled(), *_converted()] if model.name in wanted]
     for model in gone:
         shutil.rmtree(model.path)
-    if hub is not None and (path := cached_model(hub)) is not None:
-        gone.append(Stored(name, size_of(path), path))
-        _remove_from_cache(hub, path)
+    if hub is not None and cached is not None and name == whole:
+        gone.append(Stored(name, size_of(cached), cached))
+        _remove_from_cache(hub, cached)
     if not gone:
-        what = "is yours: delete it yourself" if Path(name).expanduser().exists() else "is not here; see `dsdp models`"
+        what = "is yours: delete it yourself" if path.exists() and name == whole else "is not here; see `dsdp models`"
         raise ModelError(f"{name} {what}")
     return Stored(name, sum(model.size for model in gone), gone[-1].path)
 

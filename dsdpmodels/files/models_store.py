@@ -141,7 +141,8 @@ def _shipped(directory: str) -> Path:
 
 def locate(name_or_path: str) -> ModelFiles:
     """The files behind "smollm2", "smollm2-draft", "tm-1[:options][@device]", "ngram[:options]", a directory, a
-    .gguf file, ORG/NAME[:FILE] in the cache of the Hugging Face hub, or ollama:NAME[:TAG].
+    .gguf file, ORG/NAME[:FILE] in the cache of the Hugging Face hub, ollama:NAME[:TAG], or the name under which
+    this machine has served a directory or a .gguf file.
 
     Raises ModelError and UnsupportedModel saying what to do.
     """
@@ -181,6 +182,10 @@ def locate(name_or_path: str) -> ModelFiles:
         return _files(path, path.resolve().name)
     if not path.exists() and (hub := parse_name(name_or_path)) is not None:
         return _cached(hub)
+    from .served import path_of
+
+    if not path.exists() and (own := path_of(name_or_path)) is not None:
+        return locate(str(own))
     known = ", ".join([*sorted(PULLABLE), *SHORT])
     what = "has no config.json" if path.is_dir() else "is neither a known model nor an existing path"
     if ggufs := model_files(file.name for file in path.glob("*.gguf")) if path.is_dir() else []:  # as in LM Studio

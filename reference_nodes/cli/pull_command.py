@@ -5,11 +5,15 @@ from __future__ import annotations
 import argparse
 import json
 from contextlib import suppress
-from typing import Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json
 from reference_nodes.cli.output import Progress, say
+
+if TYPE_CHECKING:
+    from dsdpmodels.files.models_store import ModelFiles
 
 
 def add(parsers: Any) -> None:
@@ -20,7 +24,8 @@ def add(parsers: Any) -> None:
         COMMANDS["pull"],
         "Fetch a model from the Hugging Face hub, unless it is there. `dsdp up` and others fetch what they need "
         "themselves. smollm2 is kept in the data directory (or $DSDP_HOME), ORG/NAME in the hub's cache. HF_HOME, "
-        "HF_ENDPOINT, HF_HUB_OFFLINE and the token of `hf auth login` count. What was cut off goes on where it ended.",
+        "HF_ENDPOINT, HF_HUB_OFFLINE and the token of `hf auth login` count. What was cut off goes on where it ended. "
+        "A folder or a .gguf file is only registered, so that commands here find its tokenizer by its name.",
         "dsdp pull smollm2                               SmolLM2-135M-Instruct, 269 MB to download\n"
         "dsdp pull Qwen/Qwen3-0.6B                       a directory with safetensors\n"
         "dsdp pull Qwen/Qwen2.5-0.5B-Instruct-GGUF       a GGUF file; Q4_K_M where there are several\n"
@@ -37,7 +42,7 @@ def run(args: argparse.Namespace) -> int:
     from dsdpmodels.base import BackendError, ModelError, UnsupportedModel
     from dsdpmodels.choice import served_by
     from dsdpmodels.compute import Compute
-    from dsdpmodels.files.models_store import ModelFiles, pull
+    from dsdpmodels.files.models_store import pull
     from dsdpmodels.obtaining import judge_download
 
     def judge(files: ModelFiles) -> None:
@@ -49,7 +54,8 @@ def run(args: argparse.Namespace) -> int:
 
     progress = Progress()
     try:
-        files = pull(args.model, progress, say, None if args.force else judge_download(args.model, judge))
+        look = None if args.force else judge_download(args.model, judge)
+        files = _register(args.model) or pull(args.model, progress, say, look)
     finally:
         progress.finish()
     place = files.gguf or files.path
@@ -62,3 +68,20 @@ def run(args: argparse.Namespace) -> int:
     except (ModelError, BackendError) as error:
         say(f"note: {error}")  # better now than when it is to be served
     return 0
+
+
+def _register(model: str) -> ModelFiles | None:
+    """Return the user's own model of this path or name, and record where it is; None: it is no such model."""
+    from dsdpmodels.files import served
+    from dsdpmodels.files.models_store import PULLABLE, Q4, locate
+    from dsdpmodels.files.ollama_models import PREFIX
+    from dsdpmodels.files.tokens import vocabulary_of
+
+    if (whole := model.removesuffix(Q4)) in PULLABLE:
+        return None
+    if not (Path(whole).expanduser().exists() or whole.startswith(PREFIX) or served.path_of(whole)):
+        return None
+    files = locate(whole)
+    if files.kind != "draft" and served.recall(files.name, digest := vocabulary_of(files)[1]) is None:
+        served.remember(files.name, digest, files)
+    return files

@@ -6,11 +6,12 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 
 from dsdpmodels import shelf
 from dsdpmodels.base import BackendError, ModelError
-from dsdpmodels.files.models_store import locate, meant
+from dsdpmodels.files.models_store import Q4, locate, meant
+from dsdpmodels.files.served import served_name
+from reference_nodes.draft_models.sizes import FOUR_BITS, size_of, size_of_files
 from reference_nodes.errors import UsageError
 from reference_nodes.http.service import Service
 from reference_nodes.text._asking import cluster_model
@@ -45,7 +46,7 @@ async def listed(service: Service) -> list[Listed]:
 
 async def look_at(service: Service, name: str | None) -> Listed:
     """The model that a request with this name would get. Raises :class:`RequestError`."""
-    name = name or await cluster_model(service.node)
+    name = await service.catalogue.served_name(name) or await cluster_model(service.node)
     try:
         target = await service.catalogue.find(name, load=False)
     except RequestError:
@@ -58,7 +59,7 @@ async def look_at(service: Service, name: str | None) -> Listed:
 def _from_disk(name: str) -> Target | None:
     """With the tokenizer alone, where this machine has the model. The name may be a peer's, so it is never a path."""
     for model in shelf.stored():
-        if served_as(model.name, [name]):
+        if served_as(model.name.removesuffix(Q4), [name.removesuffix(Q4)]):
             with suppress(ModelError, BackendError, UsageError, OSError):
                 locate(model.name)  # Else the tokenizer would be fetched.
                 return Target(name, Vocabulary(model.name), UNKNOWN_CONTEXT, False)
@@ -67,5 +68,18 @@ def _from_disk(name: str) -> Target | None:
 
 def served_as(stored: str, names: Iterable[str]) -> str | None:
     """Which of these a model of `dsdp models` is. A file or a folder is served under the end of its path."""
-    path = Path(stored)
-    return meant((path.stem if path.suffix == ".gguf" else path.name) if path.is_absolute() else stored, names)
+    return meant(served_name(stored), names)
+
+
+def weight_bytes(models: Iterable[Listed]) -> list[int]:
+    """Return the size of each model's weights, as its configuration tells it; 0: unknown. Reads files."""
+    stored = {served_name(each.name): each.name for each in shelf.stored()}
+
+    def bytes_of(model: Listed) -> int:
+        if model.target is not None:
+            size = size_of_files(model.target.vocabulary.files)
+        else:
+            size = size_of(source) if (source := stored.get(model.name.removesuffix(Q4))) else None
+        return round(size.parameters * (FOUR_BITS if model.name.endswith(Q4) else size.bits) / 8) if size else 0
+
+    return list(map(bytes_of, models))

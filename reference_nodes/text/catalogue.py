@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -12,6 +13,7 @@ import trio
 
 from dsdpmodels.base import BackendError
 from dsdpmodels.files.models_store import ModelError, meant
+from dsdpmodels.files.served import alias
 from dsdproto.policy._bounds import forget_departed
 from dsdproto.registry import Role
 from dsdproto.sampling.grammar import TableEngine
@@ -154,12 +156,19 @@ class Catalogue:
         found = {served for name in self._named if (served := meant(name, offers))}
         return found.pop() if len(found) == 1 else None
 
+    async def served_name(self, name: str | None) -> str | None:
+        """Return the served name for a path that `dsdp models` lists, or else ``name``. Raises RequestError."""
+        try:
+            return await trio.to_thread.run_sync(alias, name) if name and os.path.isabs(name) else name
+        except ModelError as error:
+            raise RequestError(f"{error}.", param="model", code="model_not_found") from error
+
     async def find(self, name: str | None, *, load: bool = True) -> Target:
         """The target of that name; None: the cluster's, or the only one. Raises :class:`RequestError`.
 
         :param load: where a machine of ``dsdp up`` has it on its disk, wait until that has loaded it.
         """
-        name = None if name in PLACEHOLDER_NAMES else name
+        name = None if name in PLACEHOLDER_NAMES else await self.served_name(name)
         wanted = name or await self._cluster_model()
         if wanted is not None and meant(wanted, self.offers()) is None and load:
             await have_loaded(self._node, wanted, self.offers)

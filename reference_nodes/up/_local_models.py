@@ -81,16 +81,27 @@ def known_everywhere(name: str) -> bool:
 
 def on_disk() -> dict[str, str]:
     """Targets that were fetched: by the name under which each is served, what `locate` takes."""
-    found = [(_target_name(each.name, each.size), each.name) for each in shelf.stored() if not each.in_part]
-    return {name: model for name, model in found if name is not None}
+    found: dict[str, set[str]] = {}
+    for each in shelf.stored():
+        for name, model in () if each.in_part else _target_names(each.name, each.size):
+            found.setdefault(name, set()).add(model)
+    # Two folders of one name hold different weights, and a request by that name would get either.
+    return {name: models.pop() for name, models in found.items() if len(models) == 1}
 
 
 @lru_cache(maxsize=1024)
-def _target_name(model: str, size: int) -> str | None:
-    """``size`` is part of the key alone: a model that grows may have become complete."""
+def _target_names(model: str, size: int) -> tuple[tuple[str, str], ...]:
+    """Return (served name, what `locate` takes) of a model, and of the four-bit form that loading can make of it.
+
+    ``size`` is part of the key alone: a model that grows may have become complete.
+    """
     with suppress(*CANNOT):
-        return None if (files := locate(model)).kind == "draft" else short(name_of(files))
-    return None
+        if (files := locate(model)).kind == "draft":
+            return ()
+        # A GGUF file is usually quantised already. Its four-bit form is offered once it has been made.
+        suffixes = ("", Q4) if files.kind == "llama" and not files.options and files.gguf is None else ("",)
+        return tuple((short(name_of(files) + suffix), model + suffix) for suffix in suffixes)
+    return ()
 
 
 def capacity() -> int:

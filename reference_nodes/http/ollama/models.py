@@ -6,11 +6,12 @@ from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from typing import Any
 
+import trio
 from starlette.requests import Request as Http
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from reference_nodes.http._listing import Listed, listed, look_at
+from reference_nodes.http._listing import Listed, listed, look_at, weight_bytes
 from reference_nodes.http.exchange import ClientGone, read_body
 from reference_nodes.http.fields import Fields, read_json
 from reference_nodes.http.ollama.reading import LATEST
@@ -29,13 +30,14 @@ def model_routes(service: Service) -> list[Route]:
 
     async def tags(http: Http) -> Response:
         service.access.check(http.headers)
-        return JSONResponse({"models": [_entry(service, model) for model in await listed(service)]})
+        return JSONResponse({"models": await _entries(service, await listed(service))})
 
     async def running(http: Http) -> Response:
         service.access.check(http.headers)
         until = {"expires_at": (datetime.now(UTC) + LOADED).isoformat()}
-        found = [{**_entry(service, model), "size_vram": 0, "context_length": model.target.max_context, **until}
-                 for model in await listed(service) if model.loaded and model.target]  # fmt: skip
+        loaded = [model for model in await listed(service) if model.loaded and model.target]
+        found = [{**entry, "size_vram": 0, "context_length": model.target.max_context, **until}
+                 for model, entry in zip(loaded, await _entries(service, loaded)) if model.target]  # fmt: skip
         return JSONResponse({"models": found})
 
     async def version(http: Http) -> Response:
@@ -50,7 +52,7 @@ def model_routes(service: Service) -> list[Route]:
             return Response()
         name = fields.take("model", str) or fields.take("name", str)
         model = await look_at(service, await listed_name(service, name))
-        entry, target = _entry(service, model), model.target
+        entry, target = _entry(service, model, 0), model.target
         context = {"dsdp.context_length": target.max_context} if target and model.loaded else {}
         return JSONResponse({
             "details": entry["details"],
@@ -82,15 +84,21 @@ def _abilities(vocabulary: Vocabulary) -> list[str]:
     return [name for name, has in able.items() if has]
 
 
-def _entry(service: Service, model: Listed) -> dict[str, Any]:
+async def _entries(service: Service, models: list[Listed]) -> list[dict[str, Any]]:
+    sizes = await trio.to_thread.run_sync(weight_bytes, models)
+    return [_entry(service, model, size) for model, size in zip(models, sizes)]
+
+
+def _entry(service: Service, model: Listed, size: int) -> dict[str, Any]:
     """``model`` is what ``/api/chat`` takes: Home Assistant fetches any other name first."""
-    # Ollama's own program cuts a digest short without asking whether there is one.
-    digest = model.target.vocabulary.digest if model.target else sha256(model.name.encode()).digest()
+    # Programs tell models apart by it. The profile of a loaded one names its weights.
+    offer = service.catalogue.offers().get(model.name)
+    digest = sha256(f"{model.name}\n{(offer and offer.profile_text) or ''}".encode()).digest()
     return {
         "name": model.name,
         "model": model.name,
         "modified_at": datetime.fromtimestamp(service.started, UTC).isoformat(),
-        "size": 0,
+        "size": size,
         "digest": digest.hex(),
         "details": {"parent_model": "", "format": "", "family": "", "families": [], "parameter_size": "",
                     "quantization_level": ""},

@@ -1,0 +1,151 @@
+"""Every name that a command or an API lists for a model works in all the others."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+import trio
+from huggingface_hub import constants
+
+from dsdpmodels import shelf
+from dsdpmodels.base import ModelError
+from dsdpmodels.files.hub_cache import SHORT
+from dsdpmodels.files.models_store import Q4, locate
+from dsdpmodels.files.served import alias, remember, served_name
+from dsdpmodels.files.tokens import vocabulary_of
+from dsdpmodels.loading import load_target
+from dsdproto.registry import Role
+from reference_nodes.cli.main import main
+from reference_nodes.http import HttpOptions, serve_http
+from reference_nodes.node import open_node
+from reference_nodes.trust import create_identity
+from reference_nodes.up._local_models import on_disk
+from tests.http.test_http_programs import ask
+from tests.live import Town, in_trio
+from tests.support.http_side import Kept
+from tests.support.tiny_gguf import write_gguf
+from tests.support.tiny_hf import write_folder
+
+KINDS = ["hub", "short", "hub-gguf", "folder", "gguf"]
+every_model = pytest.mark.parametrize("typed", [kind + form for kind in KINDS for form in ("", Q4)], indirect=True)
+
+
+def in_cache(cache: Path, repository: str) -> Path:
+    folder = cache / f"models--{repository.replace('/', '--')}"
+    (folder / "refs").mkdir(parents=True)
+    (folder / "refs" / "main").write_text("0" * 40)
+    (folder / "snapshots" / ("0" * 40)).mkdir(parents=True)
+    return folder / "snapshots" / ("0" * 40)
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path, monkeypatch):
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path))
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setattr("dsdpmodels.own.opening.WORTH_KEEPING", 0)
+
+
+def serve_once(name):
+    """Leave on the disk what a node leaves."""
+    load_target(files := locate(name))
+    remember(files.name, vocabulary_of(files)[1], files)
+
+
+@pytest.fixture
+def typed(request, tmp_path):
+    """What a user has typed for a model that this machine has served once."""
+    kind, cache = request.param.removesuffix(Q4), tmp_path / "cache"
+    if kind in ("hub", "short"):
+        name = "acme/tiny" if kind == "hub" else "smollm2-360m"
+        shutil.copytree(write_folder(tmp_path / "source"), in_cache(cache, SHORT.get(name, name)), dirs_exist_ok=True)
+    elif kind == "hub-gguf":
+        write_gguf(in_cache(cache, "acme/tiny-GGUF") / "tiny-F32.gguf")
+        name = "acme/tiny-GGUF:f32"
+    else:
+        name = str(write_folder(tmp_path / "my.model") if kind == "folder" else write_gguf(tmp_path / "my.model.gguf"))
+    name += Q4 * request.param.endswith(Q4)
+    serve_once(name)
+    return name
+
+
+def listed_with(typed):
+    """All spellings of that model: as typed, in `dsdp models`, and in `dsdp status` and the APIs."""
+    files = locate(typed)
+    stored = [each.name for each in shelf.stored() if served_name(each.name) == files.name]
+    return list(dict.fromkeys([typed, *stored, files.name]))
+
+
+@every_model
+def test_each_spelling_names_the_same_files_in_each_command(typed, tmp_path, capsys):
+    files, names = locate(typed), listed_with(typed)
+    untouched = Path(typed).is_dir()  # Nothing was made of the user's folder, so nothing is listed or removed.
+    assert untouched or locate(on_disk()[files.name]) == files
+    shutil.copytree(tmp_path, backup := tmp_path.with_name(f"{tmp_path.name}-backup"))
+    for name in names:
+        assert locate(name) == files
+        assert main(["models", name, "--json"]) == 0 and json.loads(capsys.readouterr().out)["model"] == files.name
+        assert main(["models", "--remove", name]) == int(untouched), capsys.readouterr()
+        assert ("is yours" in capsys.readouterr().err) == untouched
+        left = [served_name(each.name) for each in shelf.stored()]
+        assert set(left) <= {files.name.removesuffix(Q4)} - {files.name}, f"{name} removes itself and its four-bit form"
+        shutil.copytree(backup, tmp_path, dirs_exist_ok=True)
+
+
+@pytest.mark.usual("folder", "hub-gguf:q4")
+@every_model
+@in_trio
+async def test_each_spelling_gets_an_answer_in_each_api(typed, tmp_path):
+    town, served = Town.found(tmp_path), locate(typed).name
+    create_identity(town.cluster, tmp_path, "client")
+    async with open_node(town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=typed)) as node:
+        side = await node.nursery.start(serve_http, node, HttpOptions(port=0))
+        assert [each["id"] for each in (await ask(side, "GET", "/v1/models"))[2]["data"]] == [served]
+        for name in listed_with(typed):
+            chat = {"model": name, "messages": [{"role": "user", "content": "Hi"}]}
+            for path, body in {
+                "/v1/completions": {"model": name, "prompt": "Hi", "max_tokens": 1},
+                "/v1/chat/completions": chat | {"max_tokens": 1},
+                "/v1/messages": chat | {"max_tokens": 1},
+                "/v1/responses": {"model": name, "input": "Hi", "max_output_tokens": 16},
+                "/api/chat": chat | {"stream": False, "options": {"num_predict": 1}},
+            }.items():
+                status, _, answer = await ask(side, "POST", path, body)
+                assert (status, answer.get("model")) == (200, served), (path, name, answer)
+            assert (await ask(side, "POST", "/api/show", {"model": name}))[0] == 200
+            words = ["run", "Hi", "-n", "1", "--model", name, "--peer", node.address]
+            assert await trio.to_thread.run_sync(main, words) == 0, name
+
+
+@pytest.mark.parametrize("typed", ["folder", "gguf:q4"], indirect=True)
+def test_pulling_a_model_of_the_user_s_own_says_where_it_is(typed, capsys):
+    for name in listed_with(typed):
+        assert main(["pull", name]) == 0 and typed.removesuffix(Q4) in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("typed", ["hub"], indirect=True)
+@in_trio
+async def test_a_four_bit_form_is_offered_before_it_is_made_with_a_digest_and_size_of_its_own(typed, tmp_path):
+    assert on_disk() == {typed: typed, typed + Q4: typed + Q4}
+    async with open_node(Town.found(tmp_path).config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=typed)) as node:
+        side = await node.nursery.start(serve_http, node, HttpOptions(port=0))
+        node.upkeep = Kept(typed, [typed + Q4])
+        whole, packed = (await ask(side, "GET", "/api/tags"))[2]["models"]
+        (running,) = (await ask(side, "GET", "/api/ps"))[2]["models"]
+        assert (await ask(side, "POST", "/api/show", {"model": typed + Q4}))[0] == 200
+    assert running["digest"] == whole["digest"] != packed["digest"]
+    parameters = shelf.about(locate(typed), node.config.compute)["parameters"]
+    assert running["size"] == whole["size"] == pytest.approx(2 * parameters, rel=0.01)
+    assert packed["size"] == round(whole["size"] * 4.5 / 16)
+
+
+def test_a_name_that_two_folders_have_means_neither(tmp_path):
+    paths = [str(write_folder(tmp_path / place / "twin", seed)) for seed, place in enumerate("ab")]
+    for path in paths:
+        load_target(locate(path + Q4))
+    assert on_disk() == {}
+    for use in (lambda: locate("twin"), lambda: alias(paths[0]), lambda: shelf.remove("twin")):
+        with pytest.raises(ModelError, match="are both served as 'twin'; rename one"):
+            use()
