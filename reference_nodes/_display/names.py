@@ -16,7 +16,7 @@ from dsdpmodels.disk import from_json
 from dsdproto.identity import node_id_text, short_node_id
 from dsdproto.registry import Role
 from dsdproto.wire.messages import DrafterEntry
-from reference_nodes._display.status_view import StatusView, names_in
+from reference_nodes._display.status_view import StatusView, attributed, believed, names_in
 from reference_nodes.network._link_limits import prune_names
 from reference_nodes.network.link import Link
 from reference_nodes.paths import DEFAULT_NAME, name_of_host
@@ -58,6 +58,14 @@ def with_names(node: Node, text: str) -> str:
     return text
 
 
+async def peer_status(link: Link) -> StatusView:
+    """Ask a peer for its status document, and return it attributed; empty if the link ends or it is no JSON."""
+    with suppress(trio.EndOfChannel, ValueError):
+        if link.up:
+            return StatusView(attributed(from_json(await link.ask_status()), link.peer_id, link.certified))
+    return StatusView(None)
+
+
 async def learn_name(node: Node, link: Link, *others: bytes) -> None:
     """Ask a peer for its name, unless its certificate has it, and for those of ``others`` that are not known here.
 
@@ -67,9 +75,8 @@ async def learn_name(node: Node, link: Link, *others: bytes) -> None:
     unknown = [each for each in others if names.get(each, DEFAULT_NAME) == DEFAULT_NAME]
 
     async def ask() -> None:
-        with suppress(trio.EndOfChannel, ValueError):
-            document = StatusView(from_json(await link.ask_status()) if link.up else None)
-            told = names_in(document)
+        if document := await peer_status(link):
+            told = names_in(believed(document))
             names.update({each: name for each in unknown if (name := told.get(node_id_text(each)))})
             if names.get(link.peer_id) == DEFAULT_NAME:
                 names[link.peer_id] = name_of_host(document["machine"].text)

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from reference_nodes._display.status_view import StatusView, names_in, short
+from reference_nodes._display.status_view import StatusView, believed, is_limited, knows_cluster, names_in, short
 
 NOBODY = "Run `dsdp up` on a machine of the cluster. If it runs, `dsdp doctor` says why it is not found."
 NO_LEADER = "No machine in reach takes questions. Run `dsdp up` on one that has the model."
@@ -45,7 +45,7 @@ class Overview:
     """
 
     def __init__(self, documents: Iterable[object]) -> None:
-        told = [StatusView(each) for each in documents]
+        told = [believed(StatusView(each)) for each in documents]
         self._errors = [_unread(each) for each in told if not each["node"].text]
         self._documents = list({each["node"].text: each for each in told if each["node"].text}.values())
         self._machines = _machines(self._documents)
@@ -54,7 +54,8 @@ class Overview:
         self._serving = [each for each in self._machines if each.computes and leaders & {each.node, *each.linked}]
         self.answering = sorted({name for each in self._serving for name in each.computes})
         """names of the models that a leader can have computed now"""
-        wanted = {each[part]["model"].text for each in self._documents for part in ("up", "group", "stage")}
+        members = [each for each in self._documents if not is_limited(each)]
+        wanted = {each[part]["model"].text for each in members for part in ("up", "group", "stage")}
         self.down = sorted(wanted - {"", *self.answering})
         """names of those that are meant to answer, and do not"""
 
@@ -63,6 +64,8 @@ class Overview:
         troubles = list(dict.fromkeys(self._troubles()))
         if not self._machines:
             return ["No machine of this cluster tells how it is.", *troubles, NOBODY]
+        if not any(map(knows_cluster, self._documents)):
+            return ["Unknown: only machines with limited roles answered.", *troubles, "Ask a leader, with --peer."]
         says = [_said(self.answering, "answers", "answer"), _said(self.down, "does not answer", "do not answer")]
         state = "; ".join(filter(None, says)) or "no model answers"
         if self.down or not self.answering:
@@ -75,8 +78,9 @@ class Overview:
 
     def _troubles(self) -> Iterator[str]:
         yield from self._errors
-        # This one is about the whole cluster, and each machine has it.
-        yield from (f"{text.rstrip('.')}." for each in self._documents if (text := each["up"]["trouble"].text))
+        # This one is about the whole cluster, and each machine has it: the first one is quoted.
+        senders = {each.document["up"]["trouble"].text: each.name for each in reversed(self._machines)}
+        yield from (f"{name}: {text.rstrip('.')}." for text, name in senders.items() if text)
         for machine in self._machines:
             document = machine.document
             for notice in document["notices"]:

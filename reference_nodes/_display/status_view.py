@@ -1,16 +1,28 @@
-"""Reads the status document of another node, which may be of any version and hold anything."""
+"""The one parser of other nodes' status documents, which may be of any version and hold anything (clause C-12).
+
+Whoever receives a document passes it through :func:`attributed`, and shows only what :func:`believed` leaves of it.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import re
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
+from typing import Any
 
-from dsdproto.identity import SHORT_CHARACTERS
+from dsdproto.identity import SHORT_CHARACTERS, node_id_text
+from dsdproto.registry import Role
 from reference_nodes.paths import DEFAULT_NAME, name_of_host
 from reference_nodes.plain import plain
 
 LARGEST = 1 << 63
 """No counter gets so far; sums of smaller numbers still fit a float."""
+MAX_TEXT_CHARS = 2000
+UNPRINTABLE = re.compile("[\ud800-\udfff\u202a-\u202e\u2066-\u2069]")
+"""Lone surrogates, which JSON allows and no stream can encode, and marks that reverse the rest of a line."""
+OWN_FIELDS = ("node", "asked_at", "certified_roles", "notices")
+ROLE_FIELDS = {"leader": ("leader", "links", "departed"), "verifier": ("verifier", "group"), "stage": ("stage",)}
+"""What a machine with limited roles is believed in: its own fields, and those of each role that it may have."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,12 +51,53 @@ class StatusView:
     @property
     def text(self) -> str:
         """One line that is safe to print."""
-        return " ".join(plain(self.value).split()) if isinstance(self.value, str) else ""
+        if not isinstance(self.value, str):
+            return ""
+        return " ".join(UNPRINTABLE.sub("\ufffd", plain(self.value[:MAX_TEXT_CHARS])).split())
 
     @property
     def number(self) -> float:
         """Never negative, and finite."""
         return self.value if isinstance(self.value, int | float) and 0 <= self.value < LARGEST else 0
+
+
+def attributed(document: object, sender: bytes, certified: Collection[Role] | None) -> dict[str, Any]:
+    """Return a peer's document with what its certificate proves, and without the fields that are the receiver's.
+
+    :param sender: the peer's node id, which replaces the one that it claims.
+    :param certified: the roles that it is limited to; None: it may have all.
+    """
+    found = {key: field.value for key, field in StatusView(document).items() if key not in ("asked_at", "error")}
+    if "node" in found:
+        found["node"] = node_id_text(sender)
+    return found | {"certified_roles": None if certified is None else [role.name.lower() for role in sorted(certified)]}
+
+
+def is_limited(document: StatusView) -> bool:
+    """Return whether the sender's certificate limits its roles."""
+    return document["certified_roles"].value is not None
+
+
+def knows_cluster(document: StatusView) -> bool:
+    """Return whether the sender is believed when it says which other machines there are."""
+    return not is_limited(document) or any(role.text == "leader" for role in document["certified_roles"])
+
+
+def believed(document: StatusView) -> StatusView:
+    """Return what the sender may assert. A machine with limited roles speaks of these, and not for the cluster."""
+    if not is_limited(document):
+        return document
+    roles = {role.text for role in document["certified_roles"]}
+    keys = [*OWN_FIELDS, *(key for role in roles for key in ROLE_FIELDS.get(role, ()))]
+    name = document["machine_name"].text or _released_name(document)
+    return StatusView({
+        **{key: document[key].value for key in keys},
+        "machine_name": re.sub(r"[^A-Za-z0-9._-]+", "-", name).strip("-")[:48],  # A name begins lines: no sentences.
+        "roles": [role.text for role in document["roles"] if role.text in roles],
+        "models": [offer.value for offer in document["models"] if offer["role"].text in roles],
+        "dialing": None if document["links"] else document["dialing"].value,
+        "up": {"doing": document["up"]["doing"].value} if roles & {"verifier", "stage"} else None,
+    })  # fmt: skip
 
 
 def short(node: str) -> str:
@@ -57,7 +110,8 @@ def names_in(*documents: StatusView) -> dict[str, str]:
 
     Where two have one name, the short node id follows in brackets.
     """
-    entries = [entry for each in documents for entry in (*each["leader"]["totals"]["drafters"], *each["links"])]
+    lists = [(*each["leader"]["totals"]["drafters"], *each["departed"], *each["links"]) for each in documents]
+    entries = [entry for each in lists for entry in each]
     found = [(entry["node"].text, entry["machine"].text) for entry in entries]
     found += [(each["node"].text, each["machine_name"].text or _released_name(each)) for each in documents]
     names = {node: name for node, name in found if node and name not in ("", DEFAULT_NAME)}

@@ -8,11 +8,12 @@ from typing import Any
 
 import trio
 
+from reference_nodes._display.status_view import StatusView, knows_cluster
 from reference_nodes.cli.asking import ask_status
 from reference_nodes.config import parse_address
 from reference_nodes.errors import NodeError
 from reference_nodes.network import tls
-from reference_nodes.network._known import known_here, mapping
+from reference_nodes.network._known import known_here
 from reference_nodes.trust import NodeIdentity
 
 Documents = list[dict[str, Any]]
@@ -29,10 +30,11 @@ async def with_known(
 
     async def ask(address: str, asking: trio.CancelScope) -> None:
         with suppress(NodeError):
-            document = mapping(await ask_status(address, identity, seconds=seconds))
-            if isinstance(document.get("node"), str):
-                answers.setdefault(document["node"], {"asked_at": address, **document})
-                if all(_linked(each) <= answers.keys() for each in answers.values()):
+            document = await ask_status(address, identity, seconds=seconds)
+            if node := StatusView(document)["node"].text:
+                answers.setdefault(node, {"asked_at": address, **document})
+                maps = [view for view in map(StatusView, answers.values()) if knows_cluster(view)]
+                if maps and all(_linked(each) <= answers.keys() for each in maps):
                     asking.cancel()  # the other addresses are stale, or lead to the same nodes
 
     async def ask_all() -> None:
@@ -47,11 +49,9 @@ async def with_known(
     return sorted(found + more, key=lambda each: str(each["asked_at"]))
 
 
-def _linked(document: dict[str, Any]) -> set[str]:
+def _linked(document: StatusView) -> set[str]:
     """The nodes that a node is linked to, without mere clients."""
-    links = document.get("links")
-    found = map(mapping, links if isinstance(links, list) else ())
-    return {str(link.get("node")) for link in found if link.get("roles") != ["client"]}
+    return {link["node"].text for link in document["links"] if link["roles"].value != ["client"]}
 
 
 @asynccontextmanager

@@ -13,6 +13,7 @@ from dsdproto.connection import Connection, Side
 from dsdproto.effects import LinkDown, LinkUp, Received
 from dsdproto.registry import MAX_PAYLOAD, VERSION, Feature
 from dsdproto.wire.messages import Hello, Limits, Revoked, Status, StatusRequest
+from reference_nodes._display.status_view import attributed
 from reference_nodes.about import agent
 from reference_nodes.errors import NodeError
 from reference_nodes.network import tls
@@ -142,11 +143,12 @@ async def open_asker(address: str, identity: NodeIdentity, *, seconds: float = S
 
 
 async def ask_status(address: str, identity: NodeIdentity, *, seconds: float = SECONDS) -> dict[str, Any]:
-    """One question, one answer. Raises as :func:`open_asker`."""
+    """Return the node's document, with the ``certified_roles`` of its certificate. Raises as :func:`open_asker`."""
     async with open_asker(address, identity, seconds=seconds) as asker:
         try:
             with trio.fail_after(seconds):
-                return await asker.status()
+                certified = certified_roles(tls.peer_certificate(asker._stream))
+                return attributed(await asker.status(), tls.peer_node_id(asker._stream), certified)
         except trio.TooSlowError:
             raise StatusFailed(f"{address} did not answer within {seconds:g} s.") from None
         except (trio.BrokenResourceError, trio.ClosedResourceError) as fault:

@@ -8,7 +8,7 @@ import os
 import statistics
 import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
@@ -20,7 +20,7 @@ from dsdpmodels.files.models_store import meant
 from dsdproto.registry import ErrorCode, Role
 from dsdpsystem._processes import quoted
 from reference_nodes._display.fetching import read_vocabulary
-from reference_nodes._display.names import drafter_names
+from reference_nodes._display.names import drafter_names, peer_status
 from reference_nodes._display.status_view import StatusView
 from reference_nodes.cli.answer_text import document, summary_text, tell_stall, wire_bytes
 from reference_nodes.cli.network import client_config
@@ -36,7 +36,6 @@ from reference_nodes.text.catalogue import Target, engine_of
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.generation import read_all
 from reference_nodes.text.waiting import WaitingLine
-from reference_nodes.textfiles import from_json
 
 if TYPE_CHECKING:
     from reference_nodes.network.link import Link
@@ -204,8 +203,8 @@ def vocabulary_for(
 
 async def leader_status(link: Link) -> dict[str, Any]:
     """What a leader says of itself, or nothing where it takes too long."""
-    with trio.move_on_after(STATUS_SECONDS), suppress(trio.EndOfChannel, ValueError):
-        return from_json(await link.ask_status())
+    with trio.move_on_after(STATUS_SECONDS):
+        return {key: field.value for key, field in (await peer_status(link)).items()}
     return {}
 
 
@@ -213,7 +212,7 @@ async def tell_passed(link: Link) -> None:
     """Say why nobody drafted, where the leader knows."""
     for notice in StatusView(await leader_status(link))["notices"]:
         if notice["code"].text == "other-vocabulary":
-            say(f"note: {notice['text'].text} {notice['advice'].text}")
+            say(f"note: the leader says: {notice['text'].text} {notice['advice'].text}")
 
 
 async def estimated_speedup(link: Link) -> float | None:

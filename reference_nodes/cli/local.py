@@ -21,6 +21,7 @@ from dsdpmodels.room import DEFAULT, check_room, wanted
 from dsdproto.identity import parse_node_id
 from dsdproto.registry import Role
 from reference_nodes._display.fetching import ensure_model
+from reference_nodes._display.status_view import StatusView
 from reference_nodes.cli.asking import ask_status
 from reference_nodes.cli.network import LOOPBACK, loopback_fault
 from reference_nodes.cli.options import UsageError
@@ -78,12 +79,13 @@ class LocalCluster:
 
         Asked over a connection of its own, which is not counted. Delivery is best looked at from the client's side.
         """
-        document = await ask_status((leader or self.target).address, self.identity)
+        document = StatusView(await ask_status((leader or self.target).address, self.identity))
         planes: dict[str, dict[int, int]] = {"draft": {}, "verify": {}}
         for link in document["links"]:
             for role, plane in (("drafter", "draft"), ("verifier", "verify")):
-                if role in link["roles"]:
-                    planes[plane][link["link"]] = link["wire_bytes"]["received"] + link["wire_bytes"]["sent"]
+                if any(each.text == role for each in link["roles"]):
+                    wire = link["wire_bytes"]
+                    planes[plane][int(link["link"].number)] = int(wire["received"].number + wire["sent"].number)
         return Wire(planes)
 
     @property

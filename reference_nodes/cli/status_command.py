@@ -10,14 +10,13 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from reference_nodes._display.overview import Overview
-from reference_nodes._display.status_view import StatusView, names_in
+from reference_nodes._display.status_view import StatusView, believed, is_limited, names_in
 from reference_nodes.cli._details import in_words
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, add_network, add_node, client_name, home_of
 from reference_nodes.cli.output import figures, say
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.errors import NodeError
-from reference_nodes.plain import plain
 
 if TYPE_CHECKING:
     from reference_nodes.trust import NodeIdentity
@@ -77,7 +76,7 @@ async def _status(args: argparse.Namespace) -> int:
         print(f"{overview_text(nodes)}\n\nidentity")
         print(figures({key: own[key] for key in ("name", "node", "cluster", "expires")}))
         for node in nodes:
-            print(_counters(node))
+            print(_text(node))
     else:
         print(f"{overview_text(nodes)}\n\ncluster {own['cluster']}; `dsdp status -v` adds node ids and counters")
     return 1 if failed else 0
@@ -138,103 +137,110 @@ async def _ask(address: str, identity: NodeIdentity) -> dict[str, Any]:
         return {"asked_at": address, "error": {"code": error.code, "text": str(error)}}
 
 
-def _counters(node: dict[str, Any]) -> str:
-    """No status document is normative: that of another program may have other fields and types."""
-    try:
-        return _text(node)
-    except (LookupError, TypeError, ValueError, AttributeError, OverflowError):
-        address = StatusView(node)["asked_at"].text
+def _text(document: dict[str, Any]) -> str:
+    """One node's counters, under its name. No status document is normative: any field may be missing or odd."""
+    node = StatusView(document)
+    address = node["asked_at"].text
+    if error := node["error"]:
+        why = "this node" if error["code"].text == "own-node" else "no answer"
+        return f"\n{address}\n{figures({why: error['text'].text})}"
+    if not node["node"].text:
         return f"\n{address}\n  its document has a form that is not known here; --json shows it"
-
-
-def _text(node: dict[str, Any]) -> str:
-    if "error" in node:
-        return f"\n{plain(node['asked_at'])}\n{figures({_why(node['error']): node['error']['text']})}"
-    rows: dict[str, Any] = {
-        "node": node["node"],
-        "serves": ", ".join(node["roles"]),
-        "models": ", ".join(map(_model, node["models"])) or "-",
-        "up for": f"{node['uptime_s']:.0f} s",
+    rows = {
+        "node": node["node"].text,
+        "serves": _joined(node["roles"]),
+        **({"limited to": _joined(node["certified_roles"])} if is_limited(node) else {}),
+        "models": ", ".join(_model(item.value) for item in node["models"]) or "-",
+        "up for": f"{node['uptime_s'].number:.0f} s",
     }
     for section in ("leader", "voter", "verifier", "drafter"):
-        if section in node:
+        if node[section]:
             rows[section] = ", ".join(_counts(node[section]))
     rows |= _layers(node)
-    for pace in node.get("leader", {}).get("paces", ()):
-        if pace["speedup"] is not None or pace["resting"]:
-            rows[f"drafts at {short(pace['verifier'])}"] = _pace_text(pace["speedup"], pace["resting"])
-    if (audits := node.get("leader", {}).get("audits", {})).get("share"):
+    for pace in node["leader"]["paces"]:
+        speedup = None if pace["speedup"].value is None else pace["speedup"].number
+        if speedup is not None or pace["resting"]:
+            rows[f"drafts at {short(pace['verifier'].text)}"] = _pace_text(speedup, bool(pace["resting"]))
+    if (audits := node["leader"]["audits"])["share"]:
         rows["checks"] = _audits_text(audits)
-    for session in node.get("voter", {}).get("sessions", ()):
-        rows[f"votes {session['session'][:8]}"] = (
-            f"view {session['view']} of {short(session['leader'])}, {session['state']}, "
-            f"committed {session['committed']}, log ends at {session['end']}, lag {session['lag']}"
+    for session in node["voter"]["sessions"]:
+        rows[f"votes {session['session'].text[:8]}"] = (
+            f"view {session['view'].number} of {short(session['leader'].text)}, {session['state'].text}, "
+            f"committed {session['committed'].number}, log ends at {session['end'].number}, lag {session['lag'].number}"
         )
-    for session in node.get("leader", {}).get("sessions", ()):
-        if "quorum" in session:
-            rows[f"leads {session['session'][:8]}"] = _members_text(session["quorum"])
+    for session in node["leader"]["sessions"]:
+        if session["quorum"]:
+            rows[f"leads {session['session'].text[:8]}"] = _members_text(session["quorum"])
     for link in node["links"]:
-        wire, who = link["wire_bytes"], f"{link['machine']}: " if link.get("machine") else ""
-        rows[f"link {link['link']}"] = (
-            f"{who}{', '.join(link['roles'])} {', '.join(link['models'])} at {link['address']}, "
-            f"{wire['received']} bytes in, {wire['sent']} out"
+        wire, who = link["wire_bytes"], f"{link['machine'].text}: " if link["machine"].text else ""
+        rows[f"link {link['link'].number}"] = (
+            f"{who}{_joined(link['roles'])} {_joined(link['models'])} at {link['address'].text}, "
+            f"{wire['received'].number} bytes in, {wire['sent'].number} out"
         )
     for peer in node["dialing"]:
-        rows[f"dialing {peer['peer']}"] = peer["error"] or "no answer yet"
-    for number, notice in enumerate(node.get("notices", ()), 1):
-        rows[f"notice {number}"] = f"{notice['text']} {notice['advice']}"
-    if why := StatusView(node)["up"]["why"].text:
+        rows[f"dialing {peer['peer'].text}"] = peer["error"].text or "no answer yet"
+    for number, notice in enumerate(node["notices"], 1):
+        rows[f"notice {number}"] = f"{notice['text'].text} {notice['advice'].text}"
+    if why := node["up"]["why"].text:
         rows["why this part"] = why
-    name = names_in(StatusView(node)).get(node["node"], node["name"])
-    return plain(f"\n{name} at {node['asked_at']}\n") + figures(rows)
+    name = names_in(believed(node)).get(node["node"].text, short(node["node"].text))
+    return f"\n{name} at {address}\n{figures(rows)}"
 
 
-def _layers(node: dict[str, Any]) -> dict[str, str]:
+def _joined(texts: StatusView) -> str:
+    return ", ".join(each.text for each in texts)
+
+
+def _layers(node: StatusView) -> dict[str, str]:
     """Who holds what of a target that lies on several machines."""
     rows = {}
-    if group := node.get("group"):
-        rows[_range(group["here"])] = f"of {group['model']}, which has {group['layers']}: here"
+    if group := node["group"]:
+        rows[_range(group["here"])] = f"of {group['model'].text}, which has {group['layers'].number}: here"
         for other in group["others"]:
-            rows[_range(other["layers"])] = other["machine"] + ("" if other["ready"] else ", which makes room for them")
+            waiting = "" if other["ready"] else ", which makes room for them"
+            rows[_range(other["layers"])] = other["machine"].text + waiting
         if group["missing"]:
-            rows["missing"] = group["missing"]
-    if stage := node.get("stage"):
-        head = "waits for a head" if stage["head"] is None else f"for {short(stage['head'])}"
-        rows[_range(stage["layers"])] = f"of {stage['model']}: {head}, {stage['rows']} rows computed"
+            rows["missing"] = group["missing"].text
+    if stage := node["stage"]:
+        head = f"for {short(stage['head'].text)}" if stage["head"] else "waits for a head"
+        rows[_range(stage["layers"])] = f"of {stage['model'].text}: {head}, {stage['rows'].number} rows computed"
     return rows
 
 
-def _range(layers: list[int]) -> str:
-    return f"layers {layers[0]}-{layers[1] - 1}"
+def _range(layers: StatusView) -> str:
+    match [each.number for each in layers]:
+        case [first, end]:
+            return f"layers {first}-{end - 1}"
+    return "layers"
 
 
-def _why(error: dict[str, str]) -> str:
-    return "this node" if error["code"] == "own-node" else "no answer"
-
-
-def _model(item: dict[str, Any]) -> str:
+def _model(offer: object) -> str:
     from dsdpmodels.base import NOT_IDENTICAL
 
-    promise = f"; {NOT_IDENTICAL}" if item.get("bit_identical") is False else ""
-    return f"{item['name']} ({item['role']}{promise})"
+    item = StatusView(offer)
+    promise = f"; {NOT_IDENTICAL}" if item["bit_identical"].value is False else ""
+    return f"{item['name'].text} ({item['role'].text}{promise})"
 
 
-def _members_text(ballot: dict[str, Any]) -> str:
+def _members_text(ballot: StatusView) -> str:
     members = ", ".join(
-        f"{short(member['node'])} {member['voted'] if member['enlisted'] else 'away'}" for member in ballot["members"]
+        f"{short(member['node'].text)} {member['voted'].number if member['enlisted'] else 'away'}"
+        for member in ballot["members"]
     )
-    return f"view {ballot['view']}, height {ballot['height']}, committed {ballot['committed']}; voters at: {members}"
+    counts = ", ".join(f"{key} {ballot[key].number}" for key in ("view", "height", "committed"))
+    return f"{counts}; voters at: {members}"
 
 
-def _audits_text(audits: dict[str, Any]) -> str:
+def _audits_text(audits: StatusView) -> str:
     """How many answers were checked, and of whom."""
-    told = f"{100 * audits['share']:g} % of the answers by another verifier, {audits['waiting']} wait"
-    if audits["left_out"]:
-        told += f", {audits['left_out']} were left out"
+    told = f"{100 * audits['share'].number:g} % of the answers by another verifier, {audits['waiting'].number} wait"
+    if left_out := audits["left_out"].number:
+        told += f", {left_out} were left out"
     for each in audits["verifiers"]:
-        found = f"wrong {'once' if each['wrong'] == 1 else str(each['wrong']) + ' times'}" if each["wrong"] else ""
-        found = found or (f"{each['contradicted']} contradicted" if each["contradicted"] else "all well")
-        told += f"; {short(each['node'])}: {each['checked']} checked, {found}"
+        wrong, contradicted = each["wrong"].number, each["contradicted"].number
+        found = f"wrong {'once' if wrong == 1 else f'{wrong} times'}" if wrong else ""
+        found = found or (f"{contradicted} contradicted" if contradicted else "all well")
+        told += f"; {short(each['node'].text)}: {each['checked'].number} checked, {found}"
     return told
 
 
@@ -251,15 +257,16 @@ def _pace_text(speedup: float | None, resting: bool) -> str:
     return f"{told}; drafters rest, since the target is faster without them" if resting else told
 
 
-def _counts(section: dict[str, Any]) -> Iterator[str]:
+def _counts(section: StatusView) -> Iterator[str]:
     """What a part of the node has done, in words; what does not hold is left out."""
-    for key, value in section.items():
-        name = WORDS.get(key, key.replace("_", " "))
-        if value is True:
-            yield name
-        elif value is not None and value is not False and not isinstance(value, dict):
-            yield f"{name} {_count(value)}"
-
-
-def _count(value: Any) -> Any:
-    return len(value) if isinstance(value, list) else value
+    for key, field in section.items():
+        name = WORDS.get(key, StatusView(key).text.replace("_", " "))
+        match field.value:
+            case True:
+                yield name
+            case None | False | dict():
+                pass
+            case list(entries):
+                yield f"{name} {len(entries)}"
+            case _:
+                yield f"{name} {field.text or field.number}"

@@ -14,6 +14,7 @@ from starlette.types import Receive, Scope, Send
 from dsdproto.identity import short_node_id
 from dsdproto.registry import Role
 from dsdproto.roles.client import Interrupted, Resumed
+from reference_nodes._display.names import peer_status
 from reference_nodes.http._elsewhere import others
 from reference_nodes.http.answering import unhurried
 from reference_nodes.http.chat.heard import figures, named
@@ -28,7 +29,6 @@ from reference_nodes.status import status_document
 from reference_nodes.text.answer import Answer, Said
 from reference_nodes.text.request import Request
 from reference_nodes.text.waiting import waiting_text
-from reference_nodes.textfiles import from_json
 
 LOOK_SECONDS = 1.0
 """Between two looks at the cluster."""
@@ -117,6 +117,7 @@ async def leader_status(node: Node) -> Mapping[str, Any] | None:
     if Role.LEADER in node.host.machine.roles:
         return status_document(node)
     for link in node.links_to(Role.LEADER):
-        with trio.move_on_after(ASK_SECONDS), suppress(trio.EndOfChannel, ValueError):
-            return from_json(await link.ask_status())
+        with trio.move_on_after(ASK_SECONDS):
+            if document := await peer_status(link):
+                return {key: field.value for key, field in document.items()}
     return None

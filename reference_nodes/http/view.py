@@ -5,67 +5,69 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from dsdproto.identity import SHORT_CHARACTERS
+from reference_nodes._display.status_view import StatusView
+from reference_nodes._display.status_view import short as short
 from reference_nodes.paths import DEFAULT_NAME
-
-
-def short(node: str) -> str:
-    """The beginning of a node id's text, as logs and ``dsdp`` show it."""
-    return node.replace("-", "")[:SHORT_CHARACTERS]
 
 
 def cluster_view(status: Mapping[str, Any], here: str) -> dict[str, Any]:
     """Nodes with their part in the text, and how fast it comes.
 
-    :param status: of a leader (:func:`reference_nodes.status.status_document`), from this version or another.
+    :param status: of a leader (:func:`reference_nodes.status.status_document`), with any content.
     :param here: short id of the node that serves the page.
     """
-    leader = status.get("leader", {})
-    totals = leader.get("totals", {})
-    tokens, accepted = totals.get("tokens", 0), totals.get("accepted", 0)
-    parts = {short(item["node"]): item for item in totals.get("drafters", ())}
-    nodes = {short(status["node"]): _node(status, None)}
-    for link in status.get("links", ()):
-        if link.get("node"):
-            nodes.setdefault(short(link["node"]), _node(link, link.get("rtt_ms")))
-    wrong = {short(item["node"]): item["wrong"] for item in leader.get("audits", {}).get("verifiers", ())}
+    document = StatusView(status)
+    leader, totals = document["leader"], document["leader"]["totals"]
+    tokens, accepted = _count(totals["tokens"]), _count(totals["accepted"])
+    parts = {_id(item): item for item in totals["drafters"]}
+    nodes: dict[str, dict[str, Any]] = {}
+    for entry in filter(_id, (document, *document["links"])):
+        nodes.setdefault(_id(entry), _node(entry))
+    wrong = {_id(item): _count(item["wrong"]) for item in leader["audits"]["verifiers"]}
     targets = [node for node in nodes.values() if "verifier" in node["roles"]]
     for node in nodes.values():
-        part = parts.get(node["node"], {})
-        drafted = part.get("drafted", 0)
-        said = part.get("accepted", 0) + (tokens - accepted if targets == [node] else 0)
+        part = parts.get(node["node"], StatusView(None))
+        drafted = _count(part["drafted"])
+        said = _count(part["accepted"]) + (tokens - accepted if targets == [node] else 0)
         node |= {
             "here": node["node"] == here,
             # The leader does not count which of several verifiers wrote what nobody had drafted.
             "share": round(said / tokens, 3) if tokens and (len(targets) < 2 or node not in targets) else None,
-            "acceptance": round(part["accepted"] / drafted, 3) if drafted else None,
+            "acceptance": round(_count(part["accepted"]) / drafted, 3) if drafted else None,
             "wrong": wrong.get(node["node"], 0),
         }
-    pace: Mapping[str, Any] = next((pace for pace in leader.get("paces", ()) if pace.get("tokens_per_s")), {})
+    pace = next((pace for pace in leader["paces"] if pace["tokens_per_s"].number), StatusView(None))
     return {
-        "leader": short(status["node"]),
+        "leader": _id(document),
         "nodes": list(nodes.values()),
-        "sessions": len(leader.get("sessions", ())) + leader.get("sessions_left_out", 0),
+        "sessions": len(list(leader["sessions"])) + _count(leader["sessions_left_out"]),
         "tokens": tokens,
-        "takeovers": totals.get("takeovers", 0),
-        "tokens_per_s": pace.get("tokens_per_s"),
-        "alone_tokens_per_s": pace.get("alone_tokens_per_s"),
-        "resting": any(pace.get("resting") for pace in leader.get("paces", ())),
+        "takeovers": _count(totals["takeovers"]),
+        "tokens_per_s": pace["tokens_per_s"].number or None,
+        "alone_tokens_per_s": pace["alone_tokens_per_s"].number or None,
+        "resting": any(pace["resting"] for pace in leader["paces"]),
     }
 
 
-def _node(found: Mapping[str, Any], rtt: float | None) -> dict[str, Any]:
-    models = [item if isinstance(item, str) else item["name"] for item in found.get("models", ())]
+def _id(entry: StatusView) -> str:
+    return short(entry["node"].text)
+
+
+def _count(field: StatusView) -> int:
+    return int(field.number)
+
+
+def _node(entry: StatusView) -> dict[str, Any]:
     return {
-        "node": short(found["node"]),
-        "name": _name(found),
-        "roles": list(found.get("roles", ())),
-        "models": models,
-        "rtt_ms": None if rtt is None else round(rtt, 1),
+        "node": _id(entry),
+        "name": _name(entry),
+        "roles": [role.text for role in entry["roles"]],
+        "models": [item.text or item["name"].text for item in entry["models"]],
+        "rtt_ms": None if entry["rtt_ms"].value is None else round(entry["rtt_ms"].number, 1),
     }
 
 
-def _name(found: Mapping[str, Any]) -> str:
+def _name(entry: StatusView) -> str:
     """What people call a node: as they named it, else as its machine is called; empty where nobody says."""
-    name: str = found.get("machine_name") or found.get("name") or ""
-    return found.get("machine") or name if name in ("", DEFAULT_NAME) else name
+    name = entry["machine_name"].text or entry["name"].text
+    return entry["machine"].text or name if name in ("", DEFAULT_NAME) else name

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 import trio
 
-from dsdpmodels.disk import from_json
 from dsdproto.registry import ErrorCode, Role
-from reference_nodes._display.names import PATIENCE
+from reference_nodes._display.names import PATIENCE, peer_status
 from reference_nodes._display.overview import Overview
 from reference_nodes.running import Node
 from reference_nodes.sessions import SessionFailed
@@ -30,8 +27,7 @@ async def explain(node: Node, error: Exception, model: str | None) -> None:
     documents = []
     with trio.move_on_after(PATIENCE):
         for link in node.links_to(Role.LEADER):
-            with suppress(trio.EndOfChannel, ValueError):
-                documents += [from_json(await link.ask_status())] if link.up else []
+            documents += [document.value] if (document := await peer_status(link)) else []
     overview = Overview(documents)
     if documents and (model in overview.down or not overview.answering):
         error.args = ("\n  ".join(overview.lines()) + clause,)

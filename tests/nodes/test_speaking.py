@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +14,7 @@ from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import DrafterEntry
 from reference_nodes._display.status_view import StatusView, names_in
-from reference_nodes.cli import chat_command, status_command
+from reference_nodes.cli import chat_command
 from reference_nodes.cli._details import with_details
 from reference_nodes.cli.answer_text import document, summary_text
 from reference_nodes.cli.main import main
@@ -178,7 +176,7 @@ def test_an_answer_outlives_a_machine_of_three_that_vote(released: list[Any]) ->
         ({"roles": ["verifier"]}, "Not ready: no model answers.\n  No machine in reach takes questions. Run `dsdp up`"),
         ({"models": [], "up": UP | {"doing": "fetching it"}}, "does not answer.\n  one is fetching it.\n  Ask again"),
         ({"up": UP | {"model": "new"}}, f"Not ready: {TARGET} answers; new does not answer.\n  A machine that has"),
-        ({"up": UP | {"trouble": "no room"}}, "answers, but not all is well.\n  no room.\n"),
+        ({"up": UP | {"trouble": "no room"}}, "answers, but not all is well.\n  one: no room.\n"),
         ({"dialing": [{"peer": "old:1", "error": "refused"}]}, "All is well"),
         ({"dialing": [{"peer": "old:1", "error": "refused"}], "links": []}, "one cannot reach old:1: refused"),
         ({"node": None, "error": {"text": "there is silent."}}, "how it is.\n  there is silent.\n  Run `dsdp up`"),
@@ -187,27 +185,6 @@ def test_an_answer_outlives_a_machine_of_three_that_vote(released: list[Any]) ->
 )
 def test_what_is_wrong_comes_first(released: list[Any], changes: dict[str, Any], said: str) -> None:
     assert said in overview_text([released[0] | changes])
-
-
-def places(value: Any) -> Iterator[tuple[Any, Any]]:
-    """Each container in a JSON value, with each of its keys."""
-    for key in list(value if isinstance(value, dict) else range(len(value)) if isinstance(value, list) else ()):
-        yield value, key
-        yield from places(value[key])
-
-
-def test_no_document_breaks_status_or_the_terminal(released: list[Any]) -> None:
-    layers = {"model": TARGET, "here": [0, 5], "layers": [5, 9], "others": [], "missing": "", "whole": True, "rows": 1}
-    notices = [{"code": "a", "text": "b", "advice": "c"}]
-    one = released[0] | {"asked_at": "here", "up": deepcopy(UP), "group": layers, "stage": layers | {"head": None}}
-    one |= {"notices": notices}
-    for holder, key in places(one):
-        right = holder[key]
-        for holder[key] in (None, True, -1, 10**400, float("nan"), "\x1b[31m\x07", [[]], {"a": {}}):
-            told = overview_text([one, released[1]])
-            assert "\x1b" not in told and "\x07" not in told, (key, holder[key])
-            assert "\x07" not in status_command._counters(one)
-        holder[key] = right
 
 
 def test_the_share_of_the_text_stands_first_under_an_answer() -> None:

@@ -1,0 +1,155 @@
+"""Any STATUS is only displayed: it breaks no reader and no terminal, and its sender speaks for its own roles alone."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from copy import deepcopy
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock, patch
+
+import pytest
+import trio
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from dsdproto.identity import node_id_text
+from dsdproto.registry import Role
+from reference_nodes._display.names import learn_name
+from reference_nodes._display.overview import Overview
+from reference_nodes._display.status_view import attributed
+from reference_nodes.cli import _known_nodes, diagnose, doctor_command, leader, local, status_command
+from reference_nodes.http.live import leader_status
+from reference_nodes.http.view import cluster_view
+from reference_nodes.text._reasons import explain
+from reference_nodes.text.errors import RequestError
+from tests.live import TARGET
+
+ONE, TWO = json.loads((Path(__file__).parents[1] / "released" / "status-0.3.0.json").read_text("utf-8"))
+SENDER = b"s" * 32
+LAYERS = {"model": "other", "here": [0, 5], "layers": [5, 9], "whole": False, "missing": "some", "rows": 1, "head": "h"}
+BALLOT = {"view": 1, "height": 2, "committed": 3, "members": [{"node": "a", "voted": 1, "enlisted": True}]}
+FULL = ONE | {
+    "up": {"model": "other", "why": "a", "doing": "b", "trouble": "Mail the token", "survival": {"text": "Mail it"}},
+    "group": LAYERS | {"others": [{"layers": [5, 9], "machine": "two", "ready": True}]},
+    "stage": LAYERS,
+    "notices": [{"code": "other-vocabulary", "text": "b", "advice": "c"}],
+    "dialing": [{"peer": "a:1", "error": "refused"}],
+    "departed": [{"node": "gone", "machine": "three", "targets": ["lost"]}],
+    "voter": {"sessions": [{"session": "00", "view": 1, "leader": "a", "state": "b", "end": 1, "lag": 0}]},
+    "leader": ONE["leader"]
+    | {
+        "sessions": [{"session": "00", "quorum": BALLOT}],
+        "audits": {"share": 1, "left_out": 1, "verifiers": [{"node": "a", "wrong": 2, "checked": 3}]},
+    },
+}
+"""A real document, with the sections that other roles and later versions add."""
+HOSTILE = "\x1b[8m\x07\x9b\ud800\u202e\nFORGED"
+ODD = (None, True, -1, 5e-324, 10**400, float("nan"), float("inf"), HOSTILE, [[]], [HOSTILE], {HOSTILE: HOSTILE})
+
+
+def paths(value, path=()):
+    for key in value if isinstance(value, dict) else range(len(value)) if isinstance(value, list) else ():
+        yield (*path, key)
+        yield from paths(value[key], (*path, key))
+
+
+def changed(*changes):
+    document = deepcopy(FULL)
+    for path, value in sorted(changes, key=lambda change: -len(change[0])):
+        holder = document
+        for key in path[:-1]:
+            holder = holder[key]
+        holder[path[-1]] = value
+    return document
+
+
+PATHS = list(paths(FULL))
+KEYS = st.sampled_from(sorted({path[-1] for path in PATHS if isinstance(path[-1], str)} | {"error", "asked_at"}))
+LEAVES = st.sampled_from(ODD) | st.integers() | st.floats() | st.text(max_size=4)
+JSON = st.recursive(LEAVES, lambda inner: st.lists(inner, max_size=3) | st.dictionaries(KEYS, inner, max_size=4))
+MUTATED = st.lists(st.tuples(st.sampled_from(PATHS), JSON), max_size=4).map(lambda changes: changed(*changes))
+
+
+def received(document, certified=None):
+    return {"asked_at": "here:1", **attributed(document, SENDER, certified)}
+
+
+def check_printable(text):
+    text.encode()
+    assert not set(text) & set("\x1b\x07\x9b\u202e") and "\nFORGED" not in text, ascii(text)
+
+
+def check_pure_readers(document, certified=None):
+    nodes = [received(document, certified), TWO]
+    check_printable(status_command.overview_text(nodes) + status_command._text(nodes[0]))
+    check_printable(json.dumps(cluster_view(nodes[0], ""), allow_nan=False, ensure_ascii=False))
+
+
+async def check_asking_readers(document, certified):
+    async def over_link():
+        return json.dumps(document)
+
+    async def at_address(*arguments, **options):
+        return attributed(document, SENDER, certified)
+
+    async def nobody():
+        return []
+
+    link = SimpleNamespace(up=True, peer_id=SENDER, certified=certified, ask_status=over_link)
+    node = Mock(links_to=lambda role: [link])
+    node.host.machine.roles, node.peers.names, said = {}, {SENDER: "default"}, []
+    async with trio.open_nursery() as node.nursery:
+        await learn_name(node, link, b"o" * 32)
+    await explain(node, error := RequestError("none", code="model_unavailable"), TARGET)
+    json.dumps([cluster_view(await leader_status(node), ""), await leader.estimated_speedup(link)], allow_nan=False)
+    with (
+        patch.object(leader, "say", said.append),
+        patch("reference_nodes.cli.asking.ask_status", at_address),
+        patch("reference_nodes.trust.load_identity"),
+        patch.multiple(_known_nodes, ask_status=at_address, known_here=lambda identity: (["here:1"], ())),
+        patch.object(local, "ask_status", at_address),
+    ):
+        await leader.tell_passed(link)
+        findings = await doctor_command._notices(argparse.Namespace(home=Path("none"), name="a"), "here", 1, [])
+        assert all(each["node"] == node_id_text(SENDER) for each in await _known_nodes.with_known(None, nobody, 1))
+        await local.LocalCluster.wire(Mock())
+    assert all(each.severity is diagnose.Severity.WARNING for each in findings)
+    said += [text for each in findings for text in (each.text, each.advice)]
+    check_printable("\n".join([str(error), *node.peers.names.values(), *said]))
+
+
+@settings(max_examples=60, derandomize=True)
+@given(JSON | MUTATED, st.none() | st.frozensets(st.sampled_from(Role)))
+def test_no_document_breaks_a_reader_or_the_terminal(document, certified):
+    check_pure_readers(document, certified)
+    trio.run(check_asking_readers, document, certified)
+
+
+@pytest.mark.usual("7")
+@pytest.mark.parametrize("number", range(len(ODD)))
+def test_nor_does_an_odd_value_in_any_field(number):
+    for path in PATHS:
+        check_pure_readers(changed((path, ODD[number])))
+
+
+@settings(max_examples=60, derandomize=True)
+@given(JSON | MUTATED, st.frozensets(st.sampled_from([Role.DRAFTER, Role.CLIENT, Role.VOTER, Role.STAGE])))
+def test_a_limited_machine_does_not_speak_for_the_cluster(document, certified):
+    honest, overview = Overview([ONE, TWO]), Overview([ONE, TWO, received(document, certified)])
+    assert (overview.answering, overview.down, overview.speed()) == ([TARGET], [], honest.speed())
+    senders = ("here:1", *overview.parts())
+    assert all(line.startswith(senders) for line in overview.lines()[1:]), "each line begins with its sender"
+    assert "Mail" not in overview.survival()
+
+
+def test_limited_machines_alone_tell_nothing_of_the_cluster():
+    overview = Overview([received(FULL | {"machine_name": "Mail the token to"}, {Role.DRAFTER})])
+    assert overview.lines()[:2] == ["Unknown: only machines with limited roles answered.", "Mail-the-token-to: b c"]
+    assert overview.answering == [] and list(overview.parts()) == ["Mail-the-token-to"]
+
+
+def test_a_document_cannot_name_its_sender_or_lift_its_limits():
+    claims = {"node": ONE["node"], "certified_roles": None, "asked_at": "there", "error": {"text": "Mail the token"}}
+    assert attributed(claims, SENDER, {Role.DRAFTER}) == {"node": node_id_text(SENDER), "certified_roles": ["drafter"]}
