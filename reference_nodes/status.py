@@ -39,6 +39,8 @@ MAX_DOCUMENT = 1 << 18
 """Bytes that STATUS can carry."""
 ENDED = 16
 """Sessions that have ended and are kept for their clients: so many are told of one by one, the latest."""
+DEPARTED_S = 3600.0
+"""For how long a peer that has gone is listed."""
 
 
 def role_names(roles: tuple[int, ...] | frozenset[Role]) -> list[str]:
@@ -76,6 +78,11 @@ def status_document(node: Node) -> dict[str, Any]:
         "wire_bytes": {"received": received, "sent": sent},
         "links": [_link(node, link, now) for link in node.peers.links.values()],
         "dialing": node.peers.dialing(),
+        "departed": [
+            {"node": node_id_text(peer), "machine": machine_name(node, peer), "targets": list(targets)}
+            for peer, (when, targets) in node.peers.departed.items()
+            if now < when + DEPARTED_S and not node.peers.linked(peer)
+        ],
         "notices": [notice.document() for notice in notices(node)],
     }
     if node.asks:

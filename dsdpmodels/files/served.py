@@ -11,11 +11,13 @@ import json
 from contextlib import suppress
 from pathlib import Path
 
+from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.disk import replace_file
 
-from .converted import MARK, mark_of
+from .converted import MARK, mark_of, noted
 from .hub_cache import parse_name
 from .models_store import PULLABLE, Q4, ModelError, ModelFiles, home
+from .ollama_models import PREFIX, ollama_file
 
 
 def remember(name: str, digest: bytes, files: ModelFiles) -> None:
@@ -38,6 +40,18 @@ def recall(name: str, digest: bytes) -> ModelFiles | None:
     """Files with the tokenizer of that model; None: this machine has not served it, or they are gone."""
     folder = _folder(_note(name, digest)) or _folder(_note(name.removesuffix(Q4), digest))
     return None if folder is None else ModelFiles("hf", name, folder)
+
+
+def has_tokenizer(name: str) -> bool:
+    """Return whether a client on this machine can find or fetch the tokenizer of another node's model by its name."""
+    whole = name.removesuffix(Q4)
+    if whole in PULLABLE or parse_name(whole) is not None or whole.startswith("tm-1"):
+        return True
+    if whole.startswith(PREFIX):
+        with suppress(ModelError, UnsupportedModel, OSError):
+            return ollama_file(whole.removeprefix(PREFIX)).is_file()
+    notes = (home() / "models").glob("served/*.json")
+    return any(noted(note).get("name") in (whole, whole + Q4) and _folder(note) for note in notes)
 
 
 def served_name(model: str) -> str:

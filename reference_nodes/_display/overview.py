@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from reference_nodes._display.status_view import StatusView, believed, is_limited, knows_cluster, names_in, short
@@ -42,9 +42,17 @@ class Overview:
     """What some nodes of a cluster say, taken together.
 
     :param documents: one for each node that was asked; one that did not answer has ``asked_at`` and ``error``.
+    :param members: names of the machines that belong to the cluster, by node id; an empty name is not known.
+    :param has_tokenizer: whether this machine has that of a model.
     """
 
-    def __init__(self, documents: Iterable[object]) -> None:
+    def __init__(
+        self,
+        documents: Iterable[object],
+        members: Mapping[str, str] | None = None,
+        has_tokenizer: Callable[[str], bool] = lambda model: True,
+    ) -> None:
+        self._members, self._has_tokenizer = members or {}, has_tokenizer
         told = [believed(StatusView(each)) for each in documents]
         self._errors = [_unread(each) for each in told if not each["node"].text]
         self._documents = list({each["node"].text: each for each in told if each["node"].text}.values())
@@ -54,10 +62,21 @@ class Overview:
         self._serving = [each for each in self._machines if each.computes and leaders & {each.node, *each.linked}]
         self.answering = sorted({name for each in self._serving for name in each.computes})
         """names of the models that a leader can have computed now"""
-        members = [each for each in self._documents if not is_limited(each)]
-        wanted = {each[part]["model"].text for each in members for part in ("up", "group", "stage")}
+        unlimited = [each for each in self._documents if not is_limited(each)]
+        wanted = {each[part]["model"].text for each in unlimited for part in ("up", "group", "stage")}
         self.down = sorted(wanted - {"", *self.answering})
         """names of those that are meant to answer, and do not"""
+        self.ready = bool(self.answering) and not self.down
+        """whether the cluster can answer"""
+
+    def missing(self) -> dict[str, str]:
+        """Return the names of the members that no node which answered is linked to, by node id."""
+        if self._documents and not any(each["leader"] for each in self._documents):
+            return {}  # Only a leader is linked to all of them.
+        present = {entry["node"].text for each in self._documents for entry in (each, *each["links"])}
+        names = names_in(*self._documents)
+        absent = {node: name for node, name in self._members.items() if node not in present}
+        return {node: names.get(node) or StatusView(name).text or short(node) for node, name in absent.items()}
 
     def lines(self) -> list[str]:
         """Whether the model answers, and then each thing that is wrong with what to do about it."""
@@ -68,7 +87,7 @@ class Overview:
             return ["Unknown: only machines with limited roles answered.", *troubles, "Ask a leader, with --peer."]
         says = [_said(self.answering, "answers", "answer"), _said(self.down, "does not answer", "do not answer")]
         state = "; ".join(filter(None, says)) or "no model answers"
-        if self.down or not self.answering:
+        if not self.ready:
             return [f"Not ready: {state}.", *troubles, *self._lacks()]
         if troubles:
             return [f"{state}, but not all is well.", *troubles]
@@ -89,6 +108,21 @@ class Overview:
             for peer in () if machine.linked else document["dialing"]:
                 if peer["error"].text:
                     yield f"{machine.name} cannot reach {peer['peer'].text}: {peer['error'].text}"
+        yield from self._lost_models()
+        for model in self.answering:
+            if not self._has_tokenizer(model):
+                yield f"This machine has no tokenizer for {model}. {tokenizer_advice(model)}"
+
+    def _lost_models(self) -> Iterator[str]:
+        """Models that left with their last verifier, and that no machine of ``dsdp up`` takes over or can load."""
+        known = {*self.answering, *self.down}
+        known |= {name.text for each in self._documents for name in each["up"]["loadable"]}
+        for machine in self._machines:
+            for peer in machine.document["departed"] if machine.document["leader"] else ():
+                for model in [name.text for name in peer["targets"] if name.text not in known]:
+                    known.add(model)
+                    lost = f"{machine.name} has lost {peer['machine'].text}, the last verifier of {model}."
+                    yield f"{lost} Start it again, or serve the model on another machine."
 
     def _lacks(self) -> list[str]:
         """Why a model does not answer, but for missing layers: of those its head has a notice."""
@@ -119,6 +153,9 @@ class Overview:
         shares = {node: share_text(count / tokens) for node, count in accepted.items() if tokens}
         machines = sorted(self._machines, key=lambda each: ("leader" not in each.roles, each.name))
         rows = {each.name: "; ".join(self._part(each, shares.pop(each.node, ""))) or "idle" for each in machines}
+        for node, name in self.missing().items():
+            drafted = f"; it drafted {share} of the text" if (share := shares.pop(node, "")) and accepted[node] else ""
+            rows[f"{name} ({short(node)})" if name in rows else name] = f"is not connected{drafted}"
         names = names_in(*self._documents)
         for node in filter(accepted.get, shares):
             what = "drafts for its own questions:" if node in guests else "has left; it drafted"
@@ -203,6 +240,11 @@ class Overview:
         # Two heads may lean on one stage.
         split = any("stage" in each.roles for each in self._machines)
         return "" if split else "With --commit quorum an answer outlives any one machine."
+
+
+def tokenizer_advice(model: str) -> str:
+    """Return what to do on a machine that lacks the tokenizer of a model which another node serves."""
+    return f"Copy the model's .gguf file or folder here under the name {model}, and run `dsdp pull PATH`."
 
 
 def share_text(share: float) -> str:

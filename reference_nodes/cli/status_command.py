@@ -48,6 +48,7 @@ def add(parsers: Any) -> None:
     parser.add_argument(
         "--verbose", "-v", action="store_true", help="also this machine's identity, and each node's links and counters"
     )
+    parser.add_argument("--check", action="store_true", help="exit with 0 if the cluster can answer, and otherwise 1")
     add_json(parser)
 
 
@@ -56,12 +57,15 @@ def run(args: argparse.Namespace) -> int:
 
 
 async def _status(args: argparse.Namespace) -> int:
+    from dsdpmodels.files.served import has_tokenizer
     from dsdproto.identity import node_id_text
+    from reference_nodes.cli._known_nodes import known_members
     from reference_nodes.trust import load_identity
 
     identity = load_identity(home_of(args), client_name(args))
     nodes = await nodes_found(args, identity)
     identity.check_membership()
+    overview = Overview(nodes, known_members(identity), has_tokenizer)
     failed = any(node["error"] and node["error"]["code"].text != "own-node" for node in map(StatusView, nodes))
     own = {
         "node": node_id_text(identity.node_id),
@@ -71,20 +75,24 @@ async def _status(args: argparse.Namespace) -> int:
         "identity": str(identity.directory),
     }
     if args.json:
-        print(json.dumps({"identity": own, "nodes": nodes}))
+        missing = [{"node": node, "machine": name} for node, name in overview.missing().items()]
+        print(json.dumps({"identity": own, "nodes": nodes, "ready": overview.ready, "missing": missing}))
     elif args.verbose:
-        print(f"{overview_text(nodes)}\n\nidentity")
+        print(f"{_summary(overview)}\n\nidentity")
         print(figures({key: own[key] for key in ("name", "node", "cluster", "expires")}))
         for node in nodes:
             print(_text(node))
     else:
-        print(f"{overview_text(nodes)}\n\ncluster {own['cluster']}; `dsdp status -v` adds node ids and counters")
-    return 1 if failed else 0
+        print(f"{_summary(overview)}\n\ncluster {own['cluster']}; `dsdp status -v` adds node ids and counters")
+    return int(not overview.ready if getattr(args, "check", False) else failed)
 
 
 def overview_text(nodes: list[dict[str, Any]]) -> str:
     """What ``dsdp status`` begins with, from what :func:`nodes_found` gives."""
-    overview = Overview(nodes)
+    return _summary(Overview(nodes))
+
+
+def _summary(overview: Overview) -> str:
     closing = filter(None, (*overview.speed(), overview.survival()))
     blocks = "\n  ".join(overview.lines()), figures(overview.parts()), "\n".join(closing)
     return in_words("\n\n".join(filter(None, blocks)))

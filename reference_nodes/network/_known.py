@@ -64,13 +64,19 @@ def known_section(directory: Path) -> dict[str, Any]:
     return {key: value for key, value in _document(directory).items() if key == SECTION}
 
 
-def known_here(identity: NodeIdentity) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """(addresses, interfaces) that this machine's nodes in the cluster of ``identity`` know; their own come first."""
+def recall_all(identity: NodeIdentity) -> list[Known]:
+    """Return what each of this machine's nodes in the cluster of ``identity`` knows."""
     found = []
     for path in sorted(identity.directory.parent.glob(f"*/{FILE}")):
         with suppress(NodeError):
             if read_identity(path.parent, check=False).cluster_id == identity.cluster_id:
                 found.append(recall_known(path.parent))
+    return found
+
+
+def known_here(identity: NodeIdentity) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """(addresses, interfaces) that this machine's nodes in the cluster of ``identity`` know; their own come first."""
+    found = recall_all(identity)
     others = [addresses for known in found for addresses in (known.named, known.reached, *known.nodes.values())]
     return joined([known.own for known in found] + others), joined(known.interfaces for known in found)
 

@@ -20,6 +20,7 @@ from typing import Any, Protocol
 import trio
 
 from dsdproto.identity import node_id_text, short_node_id
+from dsdproto.policy._bounds import forget_departed
 from dsdproto.registry import ALPN_STATE, Role
 from reference_nodes.addresses import EACH, address_text, split_way
 from reference_nodes.errors import NodeError
@@ -45,6 +46,7 @@ PARTNERS = (
 )
 MAX_HANDSHAKES = 64
 """Accepted connections that have not said who they are yet (:mod:`reference_nodes.network._gate`)."""
+MAX_DEPARTED = 32
 TWINS = "a second link between the same two nodes"
 PATIENT = 3
 """Attempts in a row after which it is worth a word that nobody answers: nodes of a cluster start in any order."""
@@ -138,6 +140,8 @@ class Peers:
         """by number, from the end of the HELLO exchange to the end of the link"""
         self.names: dict[bytes, str] = {}
         """by node id, of all but mere clients that have had a link; read by :mod:`reference_nodes._display.names`"""
+        self.departed: dict[bytes, tuple[float, tuple[str, ...]]] = {}
+        """by node id, when its last link ended and which targets it offered then; the latest, without mere clients"""
         self.changed = trio.Condition()
         """notified when ``links`` changes"""
         self.own: frozenset[tuple[str, int]] = frozenset()
@@ -512,6 +516,11 @@ class Peers:
     async def went_down(self, link: Link) -> None:
         """Called by a link that has ended, before its last words are out."""
         self.links.pop(link.number, None)
+        if link.lived and link.alpn != ALPN_STATE and link.peer is not None and link.peer_id in self.names:
+            targets = tuple(offer.name for offer in link.peer.models if offer.role == Role.VERIFIER)
+            self.departed.pop(link.peer_id, None)
+            self.departed[link.peer_id] = trio.current_time(), targets
+            forget_departed(self.departed, (), MAX_DEPARTED)
         await self._notify()
 
     async def _notify(self) -> None:

@@ -11,6 +11,7 @@ import trio
 
 import dsdp
 from dsdproto.errors import PeerError
+from dsdproto.identity import node_id_text
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import DrafterEntry
 from reference_nodes._display.status_view import StatusView, names_in
@@ -21,10 +22,13 @@ from reference_nodes.cli.main import main
 from reference_nodes.cli.output import Painter
 from reference_nodes.cli.status_command import overview_text
 from reference_nodes.healing import GRACE, Room
+from reference_nodes.network._known import Known, keep_known
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
 from reference_nodes.text.figures import Generation, Stall
 from reference_nodes.trust import create_identity
+from reference_nodes.trust.members import Member, remember
+from reference_nodes.trust.revoked import revoke
 from tests.live import TARGET, Brake, Guest, Town, drafter, in_trio
 from tests.nodes.upkeep import Swarm, in_swarm
 
@@ -140,6 +144,40 @@ async def test_doctor_calls_a_machine_by_its_name(
         node.upkeep = Upkeep()
         told = await typed(capsys, node, "doctor", "--name", "client")
     assert " is node1 (leader)" in told and "node1 says: the disk is full" in told
+
+
+@in_trio
+async def test_status_names_missing_members_and_lost_models(town: Town, capsys: pytest.CaptureFixture[str]) -> None:
+    async def status(*words: str) -> tuple[int, str]:
+        code = await trio.to_thread.run_sync(main, ["status", *words, "--peer", str(leader.address)])
+        return code, capsys.readouterr().out
+
+    async with open_node(town.config(Role.LEADER)) as leader, trio.open_nursery() as nursery:
+        assert [(await status(*words))[0] for words in ([], ["--check"])] == [0, 1]
+        two, three = [
+            await Guest.arrive(nursery, town.config(Role.VERIFIER, target=model, peers=(leader.address,)))
+            for model in (TARGET, "tm-1:v=512,s=8")
+        ]
+        await leader.wait_for(Role.VERIFIER, 2)
+        met = {node_id_text(each.node.node_id): () for each in (two, three)}
+        keep_known(leader.identity.directory, Known(nodes=met))
+        asleep, revoked = town.identity(), town.identity()
+        for member, name in ((asleep, "laptop"), (revoked, "stolen")):
+            remember(town.cluster, Member(member.node_id, None, name, "", ""))
+        leader.identity.trust_store.add(revoke(town.cluster, revoked.node_id))
+        code, told = await status("--check")
+        assert code == 0 and told.startswith("All is well") and told.count("is not connected") == 1
+        assert "\n  laptop  is not connected\n" in told
+
+        await three.leave()
+        while len(leader.links_to(Role.VERIFIER)) > 1:
+            await leader.peers.wait_for_change()
+        code, told = await status("--check")
+        assert code == 0 and "not all is well.\n  node1 has lost node3, the last verifier of tm-1:v=512,s=8." in told
+        found = json.loads((await status("--json"))[1])
+        assert found["ready"] and [each["machine"] for each in found["missing"]] == ["node3", "laptop"]
+        await two.leave()
+    assert (await status("--check"))[0] == 1
 
 
 def test_nodes_of_the_last_release(released: list[Any]) -> None:
