@@ -18,6 +18,7 @@ from dsdproto.registry import Role
 from dsdproto.roles.head import Head
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.leader.audits import judges_at_all
+from dsdproto.roles.leader.choosing import weights_in_use, weights_of
 from dsdproto.wire.messages import ModelOffer
 from reference_nodes._display.names import machine_name, with_names
 from reference_nodes.network import _key_log
@@ -49,7 +50,7 @@ class Notice:
 def notices(node: Node) -> list[Notice]:
     """All that is wrong now."""
     found = [_certificate, _doubles, _passed_drafters, _passing_leaders, _missing_layers, _short_texts]
-    found += [_unchecked, _wrong_verifiers, _logged_secrets]
+    found += [_mixed_weights, _unchecked, _wrong_verifiers, _logged_secrets]
     return [notice for find in found for notice in find(node)]
 
 
@@ -173,6 +174,27 @@ def _short_texts(node: Node) -> Iterable[Notice]:
             f"With fewer layers on each, and so perhaps one more machine, it takes {most}: run `dsdp up --model "
             f"{node.config.target} --max-context {most}` here, then on the others.",
         )
+
+
+def _mixed_weights(node: Node) -> Iterable[Notice]:
+    """Verifiers that this leader does not use, because another one has different weights under the same name."""
+    leader = node.host.machine.roles.get(Role.LEADER)
+    if not isinstance(leader, Leader):
+        return
+    in_use = weights_in_use(leader)
+    offers = [(each, offer) for each in leader.links.values() for offer in each.offers(Role.VERIFIER)]
+    for (model, digest), weights in in_use.items():
+        holders: dict[bool, list[str]] = {True: [], False: []}
+        for each, offer in offers:
+            if (offer.name, offer.vocabulary_digest) == (model, digest) and not each.leaves:
+                holders[weights_of(offer) == weights].append(machine_name(node, each.node_id))
+        if holders[False]:
+            yield Notice(
+                "different-weights",
+                f"{model} on {' and '.join(holders[False])} is not used: its weights or its engine differ from those "
+                f"on {' and '.join(holders[True])}, so it would answer differently.",
+                "Serve the same files with the same --engine on each machine, or rename one model's file or folder.",
+            )
 
 
 def _unchecked(node: Node) -> Iterable[Notice]:

@@ -8,7 +8,7 @@ import os
 import statistics
 import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
@@ -16,17 +16,20 @@ import trio
 
 from dsdpmodels.base import BackendError
 from dsdpmodels.files._context import remedy
-from dsdpmodels.files.models_store import meant
+from dsdpmodels.files.models_store import ModelError, meant
+from dsdpmodels.files.served import alias
 from dsdproto.registry import ErrorCode, Role
 from dsdpsystem._processes import quoted
 from reference_nodes._display.fetching import read_vocabulary
 from reference_nodes._display.names import drafter_names, peer_status
+from reference_nodes._display.overview import tokenizer_advice
 from reference_nodes._display.status_view import StatusView
 from reference_nodes.cli.answer_text import document, summary_text, tell_stall, wire_bytes
 from reference_nodes.cli.network import client_config
 from reference_nodes.cli.options import CLIENT_NAME, Prompt, UsageError, client_name
 from reference_nodes.cli.output import Painter, WholeAnswer, say
 from reference_nodes.cli.question import gather_voters, request_of
+from reference_nodes.client import Started, make_contract, open_session
 from reference_nodes.node import open_node
 from reference_nodes.sessions import SessionFailed
 from reference_nodes.text._asking import cluster_model, have_loaded
@@ -88,10 +91,14 @@ class Leader:
                 raise error.__cause__ from None
             raise
         except SessionFailed as error:
+            name = self.vocabulary.name
+            if error.failure.code == ErrorCode.MODEL_UNAVAILABLE and self.offered and name not in self.offered:
+                served = f"this leader serves {' or '.join(self.offered)}, not {name}"
+                raise UsageError(f"{served} ({error.failure.text}): omit --model, or ask another --peer") from error
             if error.failure.code == ErrorCode.CONTEXT_TOO_LONG:
                 tokens = len(prompt_of(self._target(), request))
                 error.args = (f"{error}. {remedy(self.vocabulary.files.path, tokens, tokens)}",)
-            await explain(self.node, error, self.vocabulary.name)
+            await explain(self.node, error, name)
             raise
         delivery = None if done.stalls else wire_bytes(self.node, link.number) - before
         speedup = await estimated_speedup(link) if done.drafted and not done.stalls and not args.quiet else None
@@ -111,8 +118,7 @@ class Leader:
         peers = [self.link.peer, *(link.peer for link in self.node.links_to(Role.VERIFIER))]
         offers = [offer for peer in peers if peer is not None for offer in peer.models]
         name = self.vocabulary.name
-        named = bool(self.args.model) or name in self.offered
-        return Target(name, self.vocabulary, ANY_CONTEXT, named, engine_of(offers, name))
+        return Target(name, self.vocabulary, ANY_CONTEXT, True, engine_of(offers, name))
 
 
 @asynccontextmanager
@@ -130,6 +136,8 @@ async def open_leader(args: argparse.Namespace) -> AsyncIterator[Leader]:
                 say("note: this machine's own node is not seen by its own identity: join once more for another")
             raise
         link, offers = await _with_model(args, node, link, quorum)
+        if not offers and not args.model:
+            offers = await _model_behind(node, link)
         offered = tuple(offers)
         vocabulary = await trio.to_thread.run_sync(vocabulary_for, args.model, offered, offers)
         if quorum and not await gather_voters(node) and not args.quiet:
@@ -150,7 +158,7 @@ async def _with_model(args: argparse.Namespace, node: Node, link: Link, voting: 
         offers = [offer for hello in hellos for offer in hello.models if offer.role == Role.VERIFIER]
         return {offer.name: offer.vocabulary_digest for offer in offers}
 
-    text = args.model or await cluster_model(node)
+    text = await trio.to_thread.run_sync(_served_name, args.model) if args.model else await cluster_model(node)
     name = text and (meant(text, served()) or await have_loaded(node, text, served, _silent if args.quiet else say))
     if not name:
         return link, served(link)
@@ -159,6 +167,32 @@ async def _with_model(args: argparse.Namespace, node: Node, link: Link, voting: 
     if not having and not link.up:
         having = [node.peers.links[await node.leader_link(None, args.wait, voting=voting)]]
     return (*having, link)[0], {name: served()[name]}
+
+
+def _served_name(model: str) -> str:
+    with suppress(ModelError):  # The tokenizer is read from this very path, so its name need not be unique.
+        return alias(model)
+    return model
+
+
+async def _model_behind(node: Node, link: Link) -> dict[str, bytes]:
+    """Return the name and vocabulary digest of the target of a leader that has no verifier of its own.
+
+    A client learns these only by opening a session, for which it needs a vocabulary: that of the default model is
+    tried. Raises SessionFailed if the leader has no such target.
+    """
+    known = await trio.to_thread.run_sync(read_vocabulary, DEFAULT_MODEL)
+    probe = make_contract((known.size, known.digest), known.stop_tokens, max_tokens=1)
+    try:
+        async with open_session(node, probe, max_drafters=0, leader=link.peer_id) as session:
+            started = await anext(session)
+    except SessionFailed as error:
+        if error.failure.code == ErrorCode.VOCABULARY_MISMATCH:
+            raise UsageError("name the leader's model with --model; `dsdp status` says which it has") from error
+        await explain(node, error, None)
+        raise
+    assert isinstance(started, Started)
+    return {started.model: known.digest}
 
 
 def _silent(text: str) -> None:
@@ -170,18 +204,18 @@ def vocabulary_for(
 ) -> Vocabulary:
     """The tokenizer of the model that answers: the one that was asked for, else what the leader offers.
 
-    :param offered: targets that the leader says it has; empty: it may find one elsewhere.
+    :param offered: targets that the leader says it has. It may have others, at verifiers that a client does not see.
     :param digests: of their vocabularies.
 
-    Raises :class:`UsageError` where another model would answer; ModelError, BackendError.
+    Raises :class:`UsageError` where the model or its tokenizer is not known; ModelError, BackendError.
     """
     from dsdpmodels.files.hub_cache import parse_name
-    from dsdpmodels.files.models_store import ModelError
 
-    served = " or ".join(offered)
+    if wanted is None and len(offered) > 1 and DEFAULT_MODEL not in offered:
+        raise UsageError(f"this leader serves {' and '.join(offered)}: name one with --model")
+    name = wanted or (offered[0] if len(offered) == 1 else DEFAULT_MODEL)
     # The name of a folder on another machine may be typed here, where it is no path.
-    if len(offered) == 1 and (wanted is None or (wanted in offered and not os.path.exists(wanted))):
-        (name,) = offered
+    if name in offered and not (wanted and os.path.exists(wanted)):
         try:
             return read_vocabulary(name, served=(digests or {}).get(name))
         except ModelError as error:
@@ -191,13 +225,13 @@ def vocabulary_for(
                 f"the leader serves {name}, whose tokenizer is not on this machine: copy the model's folder without "
                 f"the weights (tokenizer.json, config.json and what lies beside them) and name it, --model PATH/{name}"
             ) from error
-    vocabulary = read_vocabulary(wanted or DEFAULT_MODEL)
-    if wanted and offered:
-        found = meant(vocabulary.name, offered) or meant(wanted, offered)
-        if found is None:
-            text = f"this leader serves {served}, not {vocabulary.name}: leave --model away, or ask another --peer"
-            raise UsageError(text)
-        vocabulary.name = found
+    try:
+        vocabulary = read_vocabulary(name)
+    except ModelError as error:
+        if parse_name(name) is None and not os.path.dirname(name):
+            error.args = (f"{error}.\n  If another machine serves it: {tokenizer_advice(name)}",)
+        raise
+    vocabulary.name = meant(vocabulary.name, offered) or meant(name, offered) or vocabulary.name
     return vocabulary
 
 

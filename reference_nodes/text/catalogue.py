@@ -12,12 +12,13 @@ from functools import partial
 import trio
 
 from dsdpmodels.base import BackendError
-from dsdpmodels.files.models_store import ModelError, meant
+from dsdpmodels.files.models_store import Q4, ModelError, meant
 from dsdpmodels.files.served import alias
 from dsdproto.policy._bounds import forget_departed
 from dsdproto.registry import Role
 from dsdproto.sampling.grammar import TableEngine
 from dsdproto.wire.messages import ModelOffer
+from reference_nodes._display.overview import tokenizer_advice
 from reference_nodes.errors import UsageError
 from reference_nodes.running import Node
 from reference_nodes.text._asking import cluster_model, have_loaded, loadable
@@ -185,7 +186,11 @@ class Catalogue:
             name = next(iter(offers), None)
         if name in offers:
             why, _ = self._missing.get(_key(offers[name]), ("name its files with --model", 0.0))
-            raise RequestError(f"{name!r} is served, but this node has not its tokenizer: {why}", code="no_tokenizer")
+            text = f"{name!r} is served, but this node has no tokenizer for it: {why}. {tokenizer_advice(name)}"
+            raise RequestError(text, code="no_tokenizer")
+        if name and self._node.config.host is None and (named := meant(name, self._named)):
+            # A mere client does not see the verifiers behind a leader. The leader refuses a name that none has.
+            return Target(named, self._named[named], UNKNOWN_CONTEXT, True)
         raise self._absent(name, ", ".join(map(repr, targets or offers)))
 
     async def _cluster_model(self) -> str | None:
@@ -194,17 +199,21 @@ class Catalogue:
         return self._default[0]
 
     async def _vocabulary(self, offer: ModelOffer) -> Vocabulary | None:
-        """Files that were named for this model go first, then what its name says, then any with its vocabulary."""
+        """Files that were named for this model go first, then what its name says.
+
+        Another model of the same vocabulary may have another chat template and other stop tokens. It stands in only if
+        it was named for no other purpose, which is never so under ``dsdp up``.
+        """
         key, offered = _key(offer), self.offers()
-        fitting = {name: each for name, each in self._named.items() if each.digest == offer.vocabulary_digest}
-        for name, vocabulary in fitting.items():
-            # Under `dsdp up` a name of the start may be that of the model before, which has a template of its own.
-            if name == offer.name or (name not in offered and self._node.upkeep is None):
+        for name, vocabulary in self._named.items():
+            same = name.removesuffix(Q4) == offer.name.removesuffix(Q4)
+            spare = name not in offered and self._node.upkeep is None
+            if vocabulary.digest == offer.vocabulary_digest and (same or spare):
                 return vocabulary
         if key not in self._known:
             async with self._reading:
                 await self._look_up(offer)
-        return self._known.get(key) or next(iter(fitting.values()), None)
+        return self._known.get(key)
 
     async def _look_up(self, offer: ModelOffer) -> None:
         key = _key(offer)

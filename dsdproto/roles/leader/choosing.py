@@ -27,6 +27,7 @@ def choose_verifier(
 ) -> tuple[int, Answers]:
     """Link of the best verifier for ``session`` and what it offers (clauses L-1, L-5, L-9).
 
+    Unless the session is bound to a profile, only verifiers with the :func:`weights_in_use` of their model are asked.
     Profile and room count first, then whether it stays and was never contradicted, then what the router says.
 
     :param any_profile: a leader that takes over may go on with another numeric profile of the same model (clause Q-45).
@@ -39,6 +40,7 @@ def choose_verifier(
     lacking: PeerError | None = None  # of a verifier that has the model: it tells more than the others' reasons
     found: list[tuple[bool, bool, bool, int, Answers]] = []
     names: list[str] = []
+    in_use = weights_in_use(leader)
     for link, neighbour in leader.links.items():
         if link in without or link in session.failed_verifiers or not neighbour.does(Role.VERIFIER):
             continue  # who offers a model without the role cannot be sent ASSIGN (clause C-9)
@@ -52,6 +54,8 @@ def choose_verifier(
                 check_vocabulary(contract, offer, "verifier")
             except PeerError as error:
                 refusal = error
+                continue
+            if not _is_bound_to(session, offer) and weights_of(offer) != in_use[offer.name, offer.vocabulary_digest]:
                 continue
             try:
                 check_wishes(session, neighbour, offer)
@@ -76,6 +80,36 @@ def choose_verifier(
     # A takeover only looks who is there: it chooses once a majority follows, and a router counts its turns.
     router = ShortestQueue() if any_profile else leader.config.router
     return fit[router.choose(candidates, _draw(session.id))]
+
+
+def weights_of(offer: ModelOffer) -> str:
+    """Return what identifies a target's weights (clause S-16): empty if its offer tells nothing of them."""
+    first = (offer.profile_text or "").partition("\n")[0]
+    if first.startswith("weights=") and first != "weights=none":
+        return first.removeprefix("weights=")
+    return "" if offer.profile is None else offer.profile.hex()
+
+
+def weights_in_use(leader: LeaderState) -> dict[tuple[str, bytes], str]:
+    """Return the weights from which new sessions are answered, by model name and vocabulary digest.
+
+    Where verifiers differ, the same request must not get one text or another by their load. Those of the first
+    verifier count: one that stays before one that leaves, then a preferred one, then the one that came first.
+    """
+    ranks = {node: rank for rank, node in enumerate(dict.fromkeys(leader.preferred))}
+    verifiers = [each for each in leader.links.values() if each.does(Role.VERIFIER)]
+    found: dict[tuple[str, bytes], str] = {}
+    for neighbour in sorted(verifiers, key=lambda each: (each.leaves, ranks.get(each.node_id, len(ranks)))):
+        for offer in neighbour.offers(Role.VERIFIER):
+            found.setdefault((offer.name, offer.vocabulary_digest), weights_of(offer))
+    return found
+
+
+def _is_bound_to(session: Session, offer: ModelOffer) -> bool:
+    """Return whether the stream so far, or else the contract, demands this very target."""
+    if session.answers is not None:
+        return same_target(session.answers, answers_of(offer))
+    return session.contract.profile is not None and session.contract.profile == offer.profile
 
 
 def check_wishes(session: Session, neighbour: Neighbour, offer: ModelOffer) -> None:
