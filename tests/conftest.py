@@ -41,6 +41,8 @@ LONG = (
     "nodes/test_engines_end_to_end.py",
 )
 """Files whose tests take minutes together. They begin first, so that no process is left alone with one at the end."""
+TIMEOUTS_S = {"campaign": 0, "vllm": 7200, "programs": 7200, "platforms": 7200, "slow": 3600}
+"""By mark, in place of ``timeout`` in pyproject.toml; 0: none."""
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
@@ -57,6 +59,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     missing = _mark_unusual_cases(items)
     if missing and not any("::" in argument for argument in config.args):
         raise pytest.UsageError(f"`usual` names cases that do not exist: {', '.join(sorted(missing))}")
+    for item in items if config.pluginmanager.hasplugin("timeout") else ():
+        if marks := [name for name in TIMEOUTS_S if item.get_closest_marker(name)]:
+            item.add_marker(pytest.mark.timeout(TIMEOUTS_S[marks[0]]))
 
 
 def _mark_unusual_cases(items: list[pytest.Item]) -> set[str]:
