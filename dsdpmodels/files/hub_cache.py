@@ -25,6 +25,7 @@ SHORT = {
 """Short names of models of the hub, for people. Between nodes the full ones are used."""
 USUAL = "Q4_K_M"
 """The quantisation that people who name none get, where a repository has it."""
+Q4 = ":q4"  # what follows a model's name to mean its four-bit copy
 BRANCH = "main"
 _COMPANION = re.compile(r"mmproj|imatrix|(^|/)(mtp|dspark|dflash|eagle3)-[^/]*$|(^|/)(mtp|dspark)/", re.IGNORECASE)
 """In the names of files that lie beside a model: its picture part, its draft heads, what it was quantised with."""

@@ -16,13 +16,14 @@ from typing import TYPE_CHECKING
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.disk import home
 
+from ._own_models import path_of
 from ._stacks import STACK_ARCHITECTURES
 from .converted import FORMAT, build, is_pulled, mark_of, open_gguf
 from .gguf_files import Progress
 from .gguf_reader import is_gguf
 from .hf_files import own_architecture, read_json, refusal
 from .hf_weights import check_folder, weight_files
-from .hub_cache import SHORT, HubName, cached_model, fitting, model_files, parse_name
+from .hub_cache import Q4, SHORT, HubName, cached_model, fitting, model_files, parse_name
 from .ollama_models import PREFIX, ollama_file
 from .rounded import Pullable as _Pullable
 from .rounded import write_rounded
@@ -80,7 +81,6 @@ PULLABLE = {
         needs=560_000_000,
     )
 }
-Q4 = ":q4"  # what follows a model's name to mean its four-bit copy
 SHIPPED = {"smollm2-draft": "smollm2-135m-draft"}
 
 
@@ -182,8 +182,6 @@ def locate(name_or_path: str) -> ModelFiles:
         return _files(path, path.resolve().name)
     if not path.exists() and (hub := parse_name(name_or_path)) is not None:
         return _cached(hub)
-    from .served import path_of
-
     if not path.exists() and (own := path_of(name_or_path)) is not None:
         return locate(str(own))
     known = ", ".join([*sorted(PULLABLE), *SHORT])

@@ -14,7 +14,9 @@ from pathlib import Path
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.disk import replace_file
 
-from .converted import MARK, mark_of, noted
+from ._own_models import noted_folder, own_models, path_of
+from ._own_models import served_name as served_name
+from .converted import noted
 from .hub_cache import parse_name
 from .models_store import PULLABLE, Q4, ModelError, ModelFiles, home
 from .ollama_models import PREFIX, ollama_file
@@ -30,7 +32,7 @@ def remember(name: str, digest: bytes, files: ModelFiles) -> None:
     with suppress(OSError):
         note.parent.mkdir(parents=True, exist_ok=True)
         for old in note.parent.glob("*.json"):
-            if _folder(old) is None:
+            if noted_folder(old) is None:
                 old.unlink(missing_ok=True)
         if not note.is_file() or note.read_text("utf-8") != text:
             replace_file(note, text.encode(), 0o644)
@@ -38,7 +40,7 @@ def remember(name: str, digest: bytes, files: ModelFiles) -> None:
 
 def recall(name: str, digest: bytes) -> ModelFiles | None:
     """Files with the tokenizer of that model; None: this machine has not served it, or they are gone."""
-    folder = _folder(_note(name, digest)) or _folder(_note(name.removesuffix(Q4), digest))
+    folder = noted_folder(_note(name, digest)) or noted_folder(_note(name.removesuffix(Q4), digest))
     return None if folder is None else ModelFiles("hf", name, folder)
 
 
@@ -51,32 +53,7 @@ def has_tokenizer(name: str) -> bool:
         with suppress(ModelError, UnsupportedModel, OSError):
             return ollama_file(whole.removeprefix(PREFIX)).is_file()
     notes = (home() / "models").glob("served/*.json")
-    return any(noted(note).get("name") in (whole, whole + Q4) and _folder(note) for note in notes)
-
-
-def served_name(model: str) -> str:
-    """Return the name under which a model that `dsdp models` lists is served."""
-    path = Path(model.removesuffix(Q4))
-    if not path.is_absolute():
-        return model
-    return (path.resolve().name if path.is_dir() else path.stem) + Q4 * model.endswith(Q4)
-
-
-def own_models() -> dict[str, str]:
-    """Return the served name of each file or folder of the user's that was served or converted here, by its path."""
-    models = home() / "models"
-    marks = [mark_of(mark.parent) for mark in models.glob(f"*/{MARK}")]
-    paths = [str(mark.get("gguf") or mark.get("packed_of") or "").removesuffix(Q4) for mark in marks]
-    paths += [str(mark_of(folder).get("gguf") or folder) for folder in map(_folder, models.glob("served/*")) if folder]
-    return {path: served_name(path) for path in sorted(paths) if Path(path).is_absolute() and Path(path).exists()}
-
-
-def path_of(name: str) -> Path | None:
-    """Return the one of :func:`own_models` that is served as `name`, or None. Raises ModelError if several are."""
-    paths = [path for path, served in own_models().items() if served == name]
-    if len(paths) > 1:
-        raise ModelError(f"{' and '.join(paths)} are both served as {name!r}; rename one of them")
-    return Path(paths[0]) if paths else None
+    return any(noted(note).get("name") in (whole, whole + Q4) and noted_folder(note) for note in notes)
 
 
 def alias(model: str) -> str:
@@ -86,15 +63,6 @@ def alias(model: str) -> str:
     """
     name = own_models().get(model.removesuffix(Q4))
     return name + Q4 * model.endswith(Q4) if name and path_of(name) else model
-
-
-def _folder(note: Path) -> Path | None:
-    """With a tokenizer; None: it is gone."""
-    try:
-        path = Path(json.loads(note.read_text("utf-8"))["path"])
-    except (OSError, ValueError, KeyError, TypeError):
-        return None
-    return path if (path / "tokenizer.json").is_file() else None
 
 
 def _note(name: str, digest: bytes) -> Path:
