@@ -12,6 +12,7 @@ from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.choice import served_by
 from dsdpmodels.compute import Compute
 from dsdpmodels.files import hub_layers
+from dsdpmodels.files._own_models import path_of
 from dsdpmodels.files._revision import weights_id
 from dsdpmodels.files.hub_cache import parse_name
 from dsdpmodels.files.models_store import Q4, ModelFiles, judged, locate, locate_some, locate_text, quiet
@@ -64,9 +65,11 @@ def weights_at(location: str) -> str:
 
 
 def lasting(model: str) -> str:
-    """The same name from any working directory."""
-    path = Path(model.removesuffix(Q4)).expanduser()
-    return f"{path.absolute()}{Q4 if model.endswith(Q4) else ''}" if path.exists() else model
+    """Return a name that means the same from any working directory: for the user's own files, their absolute path."""
+    whole = model.removesuffix(Q4)
+    typed = Path(whole).expanduser()
+    path = typed if typed.exists() else None if known_everywhere(whole) else path_of(whole)
+    return model if path is None else f"{path.absolute()}{model.removeprefix(whole)}"
 
 
 def can_be_had(model: str) -> bool:

@@ -169,7 +169,10 @@ class NodeState:
             active = name in self.seen.active or not self.reached(self.last_used[name] + ACTIVE_S)
             states.append((name, ModelState.ACTIVE if active else ModelState.LOADED))
         if self.holds in (None, ALL) and (not self.saved.pinned or Role.VERIFIER in self.seen.hello.roles):
-            states += [(name, ModelState.STORED) for name in self.disk if name not in failed]
+            # A client does not see verifiers that are no members, and would wait for a load that never comes.
+            others = [peer.hello for peer in self.seen.peers if not (peer.report and peer.report.node)]
+            served = {offer.name for hello in others for offer in hello.models if offer.role == Role.VERIFIER}
+            states += [(name, ModelState.STORED) for name in self.disk if name not in failed and name not in served]
         return tuple(
             m.LocalModel(name=name, state=int(state), reason=clipped(failed.get(name, ""), MAX_REASON) or None)
             for name, state in states[:MAX_LOCAL_MODELS]

@@ -25,6 +25,7 @@ from reference_nodes.trust.authority import issue
 from reference_nodes.trust.certificates import spki_of
 from reference_nodes.up import _runner, _targets
 from reference_nodes.up._desired import write_request
+from reference_nodes.up._local_models import identify
 from reference_nodes.up.found import Found
 from reference_nodes.up.memory import recall
 from reference_nodes.up.part import AS_ASKED, FOUNDER
@@ -196,6 +197,17 @@ async def test_a_request_loads_a_model_of_the_disk_for_a_while(swarm: Swarm, mon
 
 
 @in_swarm
+async def test_a_client_does_not_wait_for_a_model_that_a_plain_verifier_serves(swarm: Swarm) -> None:
+    one = await swarm.up(sources={OTHER: OTHER})
+    async with open_node(swarm.town.config(Role.CLIENT, host=None, peers=(one.node.address,))) as client:
+        await trio.sleep(AGREE)
+        assert await Catalogue(client).loadable() == [OTHER]
+        async with open_node(swarm.town.config(Role.VERIFIER, target=OTHER, peers=(one.node.address,))):
+            await trio.sleep(AGREE)
+            assert await Catalogue(client).loadable() == []
+
+
+@in_swarm
 async def test_the_model_that_nobody_asks_makes_room(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
     sizes = {"s=7": 40, "s=3": 30, "s=4": 30, "s=5": 101}
     monkeypatch.setattr(_runner, "bytes_of", lambda files, compute: sizes.get(files.options[-3:], 0))
@@ -319,6 +331,7 @@ async def test_a_folder_of_the_same_name_replaces_the_model_everywhere(swarm: Sw
     await one.controller.wish(str(old))
     await swarm.until(lambda: "parrot" in one.serves & two.serves, 5)
     before = (await catalogue.find(None)).vocabulary.digest
+    assert identify("parrot", None) == identify(str(old), None), "its served name means the same files"
     await one.controller.wish(str(new))
     await swarm.until(lambda: "parrot" not in two.serves, 5)
     assert (await catalogue.find(None)).vocabulary.digest != before
