@@ -147,6 +147,8 @@ async def test_what_cannot_be_had_is_refused_by_name(served: Serve, capsys: pyte
         for way, words in WAYS.items():
             assert await asked.command(*words, "--model", other) != 0
             assert other in capsys.readouterr().err, way
+            # Only the leader knows all of its verifiers, so the refusal comes from there.
+            assert asked.opens.pop().contract.model == other, way
         for option in RUN_ALONE.keys() - {"--prompts"}:
             assert await asked.command("run", option, *RUN_ALONE[option]) == 2
             assert option in capsys.readouterr().err
