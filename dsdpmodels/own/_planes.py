@@ -79,7 +79,7 @@ class Planes(Kind):
     streams, strip = 1, 2048
 
     def __init__(self, bits: int, isa: InstructionSet) -> None:
-        self.name, self.tallest = f"i{bits}", isa.tallest(bits)
+        self.name, self.tallest, self.streams = f"i{bits}", isa.tallest(bits), isa.streams()
         self._bits, self._isa = bits, isa
         self._zero = next(kind.zero for kind in K_QUANTS.values() if kind.bits == bits)
         self._words = (bits + 1) * LANES

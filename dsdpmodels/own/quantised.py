@@ -125,7 +125,7 @@ class Nibbles(Kind):
     ) -> None:
         """`isa`: None is x86 with the extensions that are named."""
         self._isa = isa or X86(avx2, f16c, fma)
-        self.tallest = self._isa.tallest(4)
+        self.tallest, self.streams = self._isa.tallest(4), self._isa.streams()
         self.record = self._isa.nibble_record(RECORD)
 
     def place(self, b: ir.IRBuilder, k: ir.Value) -> ir.Value:

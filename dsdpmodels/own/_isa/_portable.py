@@ -42,6 +42,10 @@ class InstructionSet:
         """The most rows of a tile, for weights of so many bits."""
         return TILE_ROWS
 
+    def streams(self) -> int:
+        """How many panels of three to six bits one or two rows read side by side: see `Kind.streams`."""
+        return 1
+
     def joined(self, panels: int) -> int:
         """How many of a tile's panels `nibble_sums` has in one vector."""
         return 1

@@ -39,6 +39,10 @@ class X86(InstructionSet):
             return AVX512_TILE_ROWS
         return TALL if bits == 4 and self.avx2 and self.f16c and self.fma else TILE_ROWS
 
+    def streams(self) -> int:
+        # One stream leaves a tenth of a Zen 3 core's bandwidth unused. A Zen 4 prefers one for 16-bit weights.
+        return 4 if self.avx2 and not (self.avx512 or self.vnni) else 1
+
     def joined(self, panels: int) -> int:
         return 2 if self.avx512 and panels % 2 == 0 else 1
 
