@@ -19,6 +19,11 @@ NO_GPU = "DSDP_NO_GPU"
 EQUAL_BITS = "DSDP_EQUAL_BITS"
 """Environment variable that has PyTorch compute attention on a GPU as on the CPU: slower, and perhaps with equal bits.
 """
+PACKING = "DSDP_PACKING"
+"""Environment variable that sets :attr:`Compute.packing` where that is None, in child processes too."""
+LATEST_PACKING = 2
+PACKING_CLASS = "dsdp-packing-2"
+"""Among the kernels of a numeric profile in which version 2 changes the bits."""
 PINNED = "2026.10.11549"
 """The version of `xllamacpp` that the extra `gguf` installs. It ends with llama.cpp's own build number."""
 PINNED_BUILD = int(PINNED.rpartition(".")[2])
@@ -46,6 +51,9 @@ class Compute:
     """positions that the model's cache holds, of all sessions together; None: from the memory that is free"""
     max_context: int | None = None
     """tokens of prompt and answer; None: the least of the model's own limit, :data:`CONTEXT` and what memory holds"""
+    packing: int | None = None
+    """how the built-in engine holds quantised weights. 1: as releases up to 0.4.0, with their numeric profiles.
+    2: `:q4` has fitted scales, and K-quants beside four-bit matrices keep their bits"""
 
     def __post_init__(self) -> None:
         if self.engine not in ENGINES and self.engine not in (added := added_engines()):
@@ -57,6 +65,8 @@ class Compute:
         for name in ("cache_tokens", "max_context"):
             if (value := getattr(self, name)) is not None and value < 2:
                 raise ValueError(f"{name} is {value}; a session needs more")
+        if self.packing not in (None, 1, LATEST_PACKING):
+            raise ValueError(f"no packing version {self.packing}; there are 1 and {LATEST_PACKING}")
 
 
 ONE_THREAD = Compute(threads=1)

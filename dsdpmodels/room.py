@@ -122,14 +122,14 @@ def listed(
 
 def own_bytes(weights: Mapping[str, int], four_bits: bool = False, beside: bool = True) -> int:
     """Memory that a model takes in the own engine, beside its cache. `beside`: with what loading it takes."""
-    total = 0.0
+    total, mixed = 0.0, any(kind in FOUR_BITS for kind in weights)
     for kind, count in weights.items():
         if four_bits or kind in FOUR_BITS:
             each, more = FOUR, BESIDE_FOUR
         elif kind in FLOATS:
             each, more = SIXTEEN, BESIDE
         else:
-            each, more = EIGHT, BESIDE_FOUR
+            each, more = held_bits(kind) / 8 if mixed else EIGHT, BESIDE_FOUR
         total += count * each * (more if beside else 1.0)
     return int(total)
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 import numpy as np
 
 from dsdpmodels.base import UnsupportedModel
+from dsdpmodels.compute import LATEST_PACKING
 from dsdpmodels.files._shipped_draft import read_shipped
 from dsdpmodels.files.gguf_blocks import Matrix, floats
 from dsdpmodels.files.hf_files import LlamaConfig, read_config, rope_tables
@@ -19,10 +20,10 @@ from dsdpmodels.files.tokens import vocabulary_of
 from dsdpmodels.own._isa import with_short_scales
 from dsdpmodels.own.heads import common_ids
 from dsdpmodels.own.jit import aligned
-from dsdpmodels.own.kernels import LAYER_FIELDS, MATRICES
-from dsdpmodels.own.layers import EMBEDDING, FINAL, HEAD, head_of, plan, tensor, vectors
+from dsdpmodels.own.kernels import LAYER_FIELDS
+from dsdpmodels.own.layers import EMBEDDING, FINAL, HEAD, head_of, head_packing, plan_layers, tensor, vectors
 from dsdpmodels.own.opening import open_model
-from dsdpmodels.own.packing import FOUR
+from dsdpmodels.own.packing import FOUR, Packing
 from dsdpmodels.own.panels import padded
 
 from ._image import KINDS, MOST_BYTES, PIECE, Image, Unfit, checksum
@@ -48,7 +49,7 @@ def make(files: ModelFiles, target: ModelFiles | None) -> Image:
     common = common_ids(size) if shortlist is None else shortlist[shortlist < size]
     tokens = np.concatenate((common, np.setdiff1d(np.arange(size, dtype=np.int32), common)))
     data = np.zeros(layout.sent, np.uint8)
-    for address, array in _contents(layout, c, weights, tokens):
+    for address, array in _contents(layout, c, weights, tokens, 1 if files.kind == "draft" else LATEST_PACKING):
         data[address - STACK :][: array.nbytes] = array.reshape(-1).view(np.uint8)
     pieces = [data[first : first + PIECE] for first in range(0, len(data), PIECE)]
     manifest: dict[str, Any] = {
@@ -98,25 +99,24 @@ def _open(files: ModelFiles, target: ModelFiles | None) -> tuple[Mapping[str, Ma
 
 
 def _contents(
-    layout: Layout, c: LlamaConfig, weights: Mapping[str, Matrix], tokens: np.ndarray
+    layout: Layout, c: LlamaConfig, weights: Mapping[str, Matrix], tokens: np.ndarray, version: int
 ) -> Iterator[tuple[int, np.ndarray]]:
     """All that is sent, with its address. `tokens`: the id of each column of head and embedding, common ones first."""
-    matrices = iter(plan(c, weights, q4=True))
-    for number, places in enumerate(layout.layers):
-        for name, (_, parts) in zip(MATRICES, matrices):
-            yield places[name], _packed(*parts)
+    for number, (places, matrices) in enumerate(zip(layout.layers, plan_layers(c, weights, True, version))):
+        for name, matrix in matrices.items():
+            yield places[name], _packed(*matrix)
         for name, vector in vectors(c, weights, number).items():
             yield places[name], vector
-    at = layout.at
-    yield at["head"], _packed(head_of(c, weights)[tokens])
+    at, head, final = layout.at, head_of(c, weights), floats(tensor(weights, FINAL, c.hidden))
+    yield at["head"], _packed(head_packing(head, True, version, lambda: final), [head[tokens]])
     if at["embedding"] != at["head"]:
-        yield at["embedding"], _packed(tensor(weights, EMBEDDING, c.vocab_rows, c.hidden)[tokens])
+        yield at["embedding"], _packed(FOUR, [tensor(weights, EMBEDDING, c.vocab_rows, c.hidden)[tokens]])
     yield at["tokens"], tokens
     yield at["columns"], np.argsort(tokens).astype(np.int32)
     yield from zip((at["cos"], at["sin"]), rope_tables(c, layout.positions))
-    yield at["final"], floats(tensor(weights, FINAL, c.hidden))
+    yield at["final"], final
     yield at["table"], np.array([[layer.get(name, 0) for name in LAYER_FIELDS] for layer in layout.layers], np.int64)
 
 
-def _packed(*parts: Matrix) -> np.ndarray:
-    return with_short_scales(FOUR.pack(parts, aligned))
+def _packed(packing: Packing, parts: Sequence[Matrix]) -> np.ndarray:
+    return with_short_scales(packing.pack(parts, aligned))

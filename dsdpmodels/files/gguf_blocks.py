@@ -2,8 +2,8 @@
 
 The products know two forms, of 32 weights each with d and m in half precision: d * q + m with q in four bits, and d * q
 with q in eight. Q4_0, Q4_1, Q8_0 and `WHOLE` have them. Q4_K has the first, but for its scales' last bits. Any other
-quantised matrix is given eight bits, which loses as little as bfloat16 does. The families of `_stacks` keep the other
-K-quants of three bits and more too.
+quantised matrix is given eight bits, which loses as little as bfloat16 does. The families of `_stacks`, and models
+with four-bit layers, keep the other K-quants of three bits and more too.
 """
 
 from __future__ import annotations

@@ -79,10 +79,13 @@ class Form:
     """four bits, whatever the weights have"""
     part: range | None = None
     """some layers; None: all, and the output head behind them, which else goes with the first"""
+    version: int = 1
+    """of the packing. Each has its own folder, since old receipts and old nodes need the old weights"""
 
     @property
     def folder(self) -> Path:
-        return self.models / f"packed-{self.weights[:16]}{'-q4' if self.q4 else ''}"
+        version = f"-v{self.version}" if self.version > 1 else ""
+        return self.models / f"packed-{self.weights[:16]}{version}{'-q4' if self.q4 else ''}"
 
     @property
     def _layers(self) -> str:
@@ -174,13 +177,14 @@ class Form:
                 os.fsync(file.fileno())  # a crash leaves no folder that only looks whole
             return {
                 "layout": LAYOUT, "packed_of": self.name, "weights": self.weights, "sha256": sha256.hexdigest(),
-                "head": head, "layers": self._layers,
+                "head": head, "layers": self._layers, "packing": self.version,
             }  # fmt: skip
 
         place(self.folder, fill)
         self._seen().keep(sha256.hexdigest())
         for other in self.models.glob("packed-*"):
-            mark = {"layers": ALL, **mark_of(other)}
-            if other != self.folder and (mark.get("packed_of"), mark["layers"]) == (self.name, self._layers):
+            mark = mark_of(other)
+            its = mark.get("packed_of"), mark.get("layers", ALL), mark.get("packing", 1)
+            if other != self.folder and its == (self.name, self._layers, self.version):
                 shutil.rmtree(other, ignore_errors=True)
         say(f"{self.name} is packed, in {time.monotonic() - begin:.0f} s")

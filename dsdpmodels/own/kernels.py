@@ -34,10 +34,12 @@ KERNEL_CLASS = "dsdp-llama-i16-192-8lane-1"
 KERNEL_CLASSES = {16: KERNEL_CLASS} | {bits: f"dsdp-llama-i{bits}-32-8lane-1" for bits in (8, 4, *PLANES)}
 """By the weights' bits. A class names one function: another order, rounding or quantisation is another class."""
 MATRICES = ("qkv", "output", "gate_up", "down")
+VALUE = "value"
+"""The value projection, where its packing differs from that of "qkv", which then ends with the keys."""
 LAYER_FIELDS = (
     "input_norm", "qkv", "output", "post_norm", "gate_up", "down", "keys", "values",
-    "qkv_bias", "query_norm", "key_norm",
-    *(f"{name}_kind" for name in MATRICES),
+    "qkv_bias", "query_norm", "key_norm", VALUE,
+    *(f"{name}_kind" for name in (*MATRICES, VALUE)),
 )  # fmt: skip
 """One layer in the table that `forward` takes: addresses (0: the family has no such thing), then which of the forward's
 kinds each matrix is, from 1."""
@@ -59,14 +61,16 @@ def _forward(module: ir.Module, shape: Shape, gemms: Sequence[ir.Function], shor
     b, attention = e.b, Attention(e, shape, short, [rows, positions, paths, ldp])
     with e.loop(i64(0), i64(shape.layers)) as layer:
         record = e.at(table, b.mul(layer, i64(len(LAYER_FIELDS))))
-        kinds = {"qkv": i32p, "output": i32p, "gate_up": i32p, "down": i32p}
+        kinds = dict.fromkeys((*MATRICES, VALUE), i32p)
         if short:
             kinds |= {"keys": i16p, "values": i16p}
         fields = {name: b.load(e.at(record, i)) for i, name in enumerate(LAYER_FIELDS)}
-        at = {name: b.inttoptr(fields[name], kinds.get(name, f32p)) for name in LAYER_FIELDS[: -len(MATRICES)]}
+        at = {name: b.inttoptr(fields[name], kinds.get(name, f32p)) for name in fields if not name.endswith("_kind")}
 
-        def product(source: ir.Value, lds: int, depth: int, name: str, out: ir.Value, ldo: int, add: int) -> None:
-            groups = i64(ldo // GROUP)
+        def product(
+            source: ir.Value, lds: int, depth: int, name: str, out: ir.Value, ldo: int, add: int, columns: int = 0
+        ) -> None:
+            groups = i64((columns or ldo) // GROUP)
             given = [source, i64(lds), rows, at[name], i64(depth), groups, out, i64(ldo), i64(add), scratch, team]
             if len(gemms) == 1:
                 b.call(gemms[0], given)
@@ -74,7 +78,13 @@ def _forward(module: ir.Module, shape: Shape, gemms: Sequence[ir.Function], shor
                 e.choose(fields[f"{name}_kind"], gemms, given)
 
         share(e, team, norm, [x, i64(hidden), at["input_norm"], normed, i64(hidden)], rows, MANY)
-        product(normed, hidden, shape.hidden, "qkv", wide, qkv_width, 0)
+        with b.if_else(b.icmp_signed("==", fields[VALUE], i64(0))) as (fused, split):
+            with fused:
+                product(normed, hidden, shape.hidden, "qkv", wide, qkv_width, 0)
+            with split:
+                first = (shape.heads + shape.kv_heads) * shape.head_dim
+                product(normed, hidden, shape.hidden, "qkv", wide, qkv_width, 0, first)
+                product(normed, hidden, shape.hidden, VALUE, e.at(wide, first), qkv_width, 0, shape.qkv - first)
         keys, values = at["keys"], at["values"]
         given = [wide, i64(qkv_width), positions, slots, cos, sin, keys, values, pool]
         given += [at[name] for name in ("qkv_bias", "query_norm", "key_norm")]

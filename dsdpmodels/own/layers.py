@@ -2,16 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 
 import numpy as np
 
 from dsdpmodels.base import UnsupportedModel
-from dsdpmodels.files.gguf_blocks import Matrix, floats
+from dsdpmodels.files._k_quants import K_QUANTS
+from dsdpmodels.files.gguf_blocks import Blocks, Matrix, floats
 from dsdpmodels.files.hf_files import LlamaConfig
 
-from .kernels import LAYER_FIELDS, MATRICES, Shape
-from .packing import FOUR, SIXTEEN, InMemory, Packing, Place, check_widths, is_matrix, packing_of
+from ._scale_search import row_norms
+from .kernels import LAYER_FIELDS, MATRICES, VALUE, Shape
+from .packing import (
+    FOUR,
+    SIXTEEN,
+    InMemory,
+    Packing,
+    Place,
+    check_widths,
+    closest_packing,
+    fitted,
+    is_matrix,
+    packing_of,
+)
+from .panels import GROUP
 from .pool import Pool
 
 PARTS = {
@@ -25,6 +40,8 @@ EMBEDDING, FINAL = "model.embed_tokens.weight", "model.norm.weight"
 HEAD, LAYER = "lm_head.weight", "model.layers."
 NORMS = {"input_norm": "input_layernorm", "post_norm": "post_attention_layernorm"}
 HEAD_NORMS = {"query_norm": "self_attn.q_norm", "key_norm": "self_attn.k_norm"}
+
+Packed = tuple[Packing, list[Matrix]]
 
 
 def tensor(weights: Mapping[str, Matrix], name: str, *expected: int) -> Matrix:
@@ -44,7 +61,7 @@ def head_of(c: LlamaConfig, weights: Mapping[str, Matrix]) -> Matrix:
 def plan(c: LlamaConfig, weights: Mapping[str, Matrix], q4: bool) -> list[tuple[Packing, list[Matrix]]]:
     """Every packed matrix of a model and what it is made of: `MATRICES` of each layer, then the head.
 
-    `q4`: all in four bits; else each as it comes. Raises UnsupportedModel.
+    `q4`: all in four bits; else each as it comes. This is packing version 1. Raises UnsupportedModel.
     """
     q_width, kv_width = c.heads * c.head_dim, c.kv_heads * c.head_dim
     shapes = {
@@ -67,6 +84,64 @@ def plan(c: LlamaConfig, weights: Mapping[str, Matrix], q4: bool) -> list[tuple[
 def of_part(matrices: list[tuple[Packing, list[Matrix]]], part: range) -> list[tuple[Packing, list[Matrix]]]:
     """What `plan` found of some neighbouring layers."""
     return matrices[part.start * len(MATRICES) : part.stop * len(MATRICES)]
+
+
+def version_in_effect(c: LlamaConfig, weights: Mapping[str, Matrix], q4: bool, version: int) -> int:
+    """The packing version of a model: 1 wherever a later one would change nothing, so that the model keeps its numeric
+    profile and its cached weights. Reads nothing. Raises UnsupportedModel.
+    """
+    if q4 or c.stack:
+        return version if q4 else 1
+    matrices = plan(c, weights, q4)
+    # K-quants in their own bits need the bfloat16 KV cache of a four-bit model. Others keep their float32 cache.
+    four_bits = any(packing == FOUR for packing, _ in matrices[:-1])
+    k_quants = any(isinstance(part, Blocks) and part.kind in K_QUANTS for _, parts in matrices for part in parts)
+    return version if four_bits and k_quants else 1
+
+
+def plan_layers(c: LlamaConfig, weights: Mapping[str, Matrix], q4: bool, version: int) -> list[dict[str, Packed]]:
+    """Each layer's matrices by their names in `LAYER_FIELDS`, in the order in which a forward reads them.
+
+    `version`: as of `version_in_effect`. Reads nothing. Raises UnsupportedModel.
+    """
+    matrices = plan(c, weights, q4)
+    layers = [dict(zip(MATRICES, of_part(matrices, range(layer, layer + 1)))) for layer in range(c.layers)]
+    if version == 1:
+        return layers
+    if not q4:
+        return [_with_k_quants(layer) for layer in layers]
+    return [_fitted(layer, partial(vectors, c, weights, number)) for number, layer in enumerate(layers)]
+
+
+def head_packing(weight: Matrix, q4: bool, version: int, final: Callable[[], np.ndarray]) -> Packing:
+    """For a Llama's output head. `final`: reads the weights of the last norm."""
+    if version == 1:
+        return FOUR if q4 else packing_of([weight])
+    return fitted(final) if q4 else closest_packing([weight])
+
+
+def _fitted(layer: Mapping[str, Packed], read_norms: Callable[[], Mapping[str, np.ndarray]]) -> dict[str, Packed]:
+    """A layer in four bits. Its own weights show which inputs of two of its matrices are large."""
+
+    def attention() -> np.ndarray:
+        norms = read_norms()  # The MLP's norm damps the outlier channels of the residual stream.
+        return np.divide(norms["input_norm"], norms["post_norm"])
+
+    def neurons() -> np.ndarray:
+        gate, up = (row_norms(part, read_norms()["post_norm"]) for part in layer["gate_up"][1])
+        return np.multiply(gate, up)
+
+    gains = {"qkv": attention, "down": neurons}
+    return {name: (fitted(gains.get(name)), parts) for name, (_, parts) in layer.items()}
+
+
+def _with_k_quants(layer: Mapping[str, Packed]) -> dict[str, Packed]:
+    """Q4_K_M gives the value projection more bits than queries and keys. It then becomes a matrix of its own."""
+    parts = {name: parts for name, (_, parts) in layer.items()}
+    *first, value = parts["qkv"]
+    if closest_packing(first) != closest_packing([value]) and not any(part.shape[0] % GROUP for part in parts["qkv"]):
+        parts = {"qkv": first, VALUE: [value]} | {name: parts[name] for name in MATRICES[1:]}
+    return {name: (closest_packing(each), each) for name, each in parts.items()}
 
 
 def _biases(c: LlamaConfig, weights: Mapping[str, Matrix], layer: int) -> np.ndarray:
@@ -95,30 +170,36 @@ class Layers:
     """Neighbouring layers, or all."""
 
     def __init__(
-        self, c: LlamaConfig, weights: Mapping[str, Matrix], q4: bool, place: Place | None, part: range
+        self,
+        c: LlamaConfig,
+        weights: Mapping[str, Matrix],
+        q4: bool,
+        place: Place | None,
+        part: range,
+        version: int = 1,
     ) -> None:
-        """`q4` as of `plan`; `place`: where the matrices are packed already; `part`: the layers, of which alone tensors
-        are read. Raises UnsupportedModel.
+        """`q4` and `version` as of `plan_layers`; `place`: where the matrices are packed already; `part`: the layers,
+        of which alone tensors are read. Raises UnsupportedModel.
         """
-        matrices = plan(c, weights, q4)[:-1]
+        layers = plan_layers(c, weights, q4, version)
         # Of the whole model, whatever the part: they choose the form of the cache, and so the bits.
-        packings = {packing for packing, _ in matrices} or {FOUR if q4 else SIXTEEN}
+        packings = {packing for layer in layers for packing, _ in layer.values()} or {FOUR if q4 else SIXTEEN}
         self.packings: tuple[Packing, ...] = tuple(sorted(packings, key=lambda packing: packing.bits))
         """that occur among the model's layers, the one of the fewest bits first"""
         self.shape = shape_of(c, len(part))
         self.cell = np.uint16 if FOUR in self.packings else np.float32
         """type of keys and values in the cache; 16-bit ones are the upper half of a float32"""
-        matrices = of_part(matrices, part)
+        matrices = [matrix for layer in part for matrix in layers[layer].values()]
         place = place or InMemory(sum(packing.size_of(parts) for packing, parts in matrices))
         self._first = part.start
         self._table, self._keep = np.zeros((len(part), len(LAYER_FIELDS)), np.int64), []
         for row, layer in enumerate(part):
-            own = matrices[row * len(MATRICES) :][: len(MATRICES)]
-            arrays = {name: place.matrix(*matrix) for name, matrix in zip(MATRICES, own)}
+            own = layers[layer]
+            arrays = {name: place.matrix(*matrix) for name, matrix in own.items()}
             arrays |= vectors(c, weights, layer)
             self._keep.append(arrays)
             fields = dict.fromkeys(LAYER_FIELDS, 0) | {name: array.ctypes.data for name, array in arrays.items()}
-            fields |= {f"{name}_kind": 1 + self.packings.index(packing) for name, (packing, _) in zip(MATRICES, own)}
+            fields |= {f"{name}_kind": 1 + self.packings.index(packing) for name, (packing, _) in own.items()}
             self._table[row] = [fields[name] for name in LAYER_FIELDS]
 
     def make_room(self, slots: int, part: range) -> tuple[np.ndarray, Pool]:

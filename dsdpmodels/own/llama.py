@@ -13,6 +13,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from dsdpmodels.compute import LATEST_PACKING, PACKING_CLASS
 from dsdpmodels.cores import usual_threads
 from dsdpmodels.files.gguf_blocks import Matrix, floats
 from dsdpmodels.files.hf_files import LlamaConfig, rope_tables
@@ -20,10 +21,10 @@ from dsdproto.state.names import kv_layout
 
 from .jit import Library, aligned
 from .kernels import compile_forward, compile_product
-from .layers import EMBEDDING, FINAL, Layers, head_of, tensor
+from .layers import EMBEDDING, FINAL, Layers, head_of, head_packing, tensor, version_in_effect
 from .matrix16 import scratch_bytes
 from .norms import compile_norm
-from .packing import FOUR, Packing, Place, packing_of
+from .packing import Packing, Place
 from .panels import GROUP, padded
 from .team import Team
 
@@ -85,16 +86,20 @@ class Llama:
         threads: int | None = 1,
         place: Place | None = None,
         part: range | None = None,
+        version: int = LATEST_PACKING,
     ) -> None:
         """`slots`: positions that the key/value pool holds; memory is used as slots are. `q4`: quantise the matrices to
         four bits (see `quantised`); else they stay as they are (see `packing`). `threads`: at work in a forward
         (None: one for each core); the bits don't depend on them. `place`: where the matrices are packed already.
         `part`: neighbouring layers that this one computes (None: all). Tensors of others are not read; the embedding
-        and the last norm go with the first layer.
+        and the last norm go with the first layer. `version`: see `Compute.packing`.
 
         Raises UnsupportedModel where a tensor is missing or has another shape than the configuration says.
         """
         self.config, self.q4 = config, q4
+        self.version = version_in_effect(config, weights, q4, version)
+        if self.version > 1:
+            self.more_kernels += (PACKING_CLASS,)
         c = config
         self.embedding = tensor(weights, EMBEDDING, c.vocab_rows, c.hidden)
         self._held = range(c.layers) if part is None else part
@@ -109,7 +114,7 @@ class Llama:
 
     def _load(self, weights: Mapping[str, Matrix], place: Place | None) -> None:
         c = self.config
-        self._layers = Layers(c, weights, self.q4, place, self._held)
+        self._layers = Layers(c, weights, self.q4, place, self._held, self.version)
         self.packings = self._layers.packings
         self.scratch = aligned((scratch_bytes(max(c.hidden, c.intermediate, c.heads * c.head_dim)),), np.uint8)
 
@@ -154,7 +159,7 @@ class Llama:
 
     def packing_of(self, weight: Matrix) -> Packing:
         """In which it holds an output head."""
-        return FOUR if self.q4 else packing_of([weight])
+        return head_packing(weight, self.q4, self.version, lambda: self._final)
 
     def product(self, packing: Packing, *arguments: int) -> None:
         """A matrix product; `arguments` as in `panels.PRODUCT`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -12,10 +13,10 @@ import numpy as np
 
 from dsdpmodels import memory
 from dsdpmodels.base import ModelError
-from dsdpmodels.compute import Compute
+from dsdpmodels.compute import LATEST_PACKING, PACKING, Compute
 from dsdpmodels.files._stack_files import stack_in_folder, stack_in_gguf
 from dsdpmodels.files._stack_names import DRAFT_HEAD
-from dsdpmodels.files.gguf_blocks import Matrix, read_blocks
+from dsdpmodels.files.gguf_blocks import Matrix, floats, read_blocks
 from dsdpmodels.files.gguf_reader import parts_of
 from dsdpmodels.files.hf_files import LlamaConfig, known_digest, read_config
 from dsdpmodels.files.hf_weights import INDEX, open_weights, weight_files
@@ -24,12 +25,12 @@ from dsdpmodels.files.layer_digests import joined, layer_digests
 from dsdpmodels.files.models_store import Q4, ModelFiles, home
 from dsdpmodels.files.scratch import Say, silent
 
-from ._blocks import StackModel, planned, session_size
+from ._blocks import StackModel, planned, quantising, session_size
 from ._trail import Trail
 from .kept import Form, made_earlier
-from .layers import head_of, of_part, plan
+from .layers import FINAL, head_of, head_packing, plan_layers, tensor, version_in_effect
 from .llama import Llama
-from .packing import FOUR, SIXTEEN, closest_packing
+from .packing import SIXTEEN, closest_packing
 from .portion import USEFUL, Matrices, budget, cache_tokens, cell_bytes, layers_within, number_bytes, places, size_of
 
 READ = "weights-layers.json"
@@ -97,14 +98,23 @@ def _with_draft_head(
     return Opened(c, {name: tensor for name, tensor in tensors.items() if name not in head}, files, part, head)
 
 
-def _by_layer(c: LlamaConfig, weights: Mapping[str, Matrix], q4: bool) -> tuple[list[Matrices], Matrices]:
+def _packing_version(compute: Compute) -> int:
+    """The one that is asked for, else the latest. Raises ModelError."""
+    version = str(compute.packing or os.environ.get(PACKING) or LATEST_PACKING)
+    if version not in ("1", str(LATEST_PACKING)):
+        raise ModelError(f"{PACKING} is {version!r}. Set it to 1 or {LATEST_PACKING}, or unset it")
+    return int(version)
+
+
+def _by_layer(c: LlamaConfig, weights: Mapping[str, Matrix], q4: bool, version: int) -> tuple[list[Matrices], Matrices]:
     """The packed matrices of each layer, and the output head. Reads nothing. Raises UnsupportedModel."""
-    if c.stack is None:
-        matrices = plan(c, weights, q4)
-        return [of_part(matrices, range(layer, layer + 1)) for layer in range(c.layers)], matrices[-1:]
     head = [head_of(c, weights)]
-    layers = [[each for block in blocks for each in block.matrices.values()] for blocks in planned(c, weights, q4)]
-    return [*layers], [(FOUR if q4 else closest_packing(head), head)]
+    if c.stack is None:
+        packing = head_packing(head[0], q4, version, lambda: floats(tensor(weights, FINAL, c.hidden)))
+        return [[*layer.values()] for layer in plan_layers(c, weights, q4, version)], [(packing, head)]
+    stack = planned(c, weights, q4, version)
+    layers = [[each for block in blocks for each in block.matrices.values()] for blocks in stack]
+    return [*layers], [(quantising(version) if q4 else closest_packing(head), head)]
 
 
 def build(
@@ -119,7 +129,9 @@ def build(
     `room`: positions of the cache (None: as many as memory allows), and of the longest path. Raises UnsupportedModel.
     """
     c, q4 = opened.config, files.options == "q4" or files.kind == "draft"
-    (layers, head), context = _by_layer(c, opened.weights, q4), min(room[1], c.max_positions)
+    # The shipped draft model was trained for the rounding of version 1.
+    version = 1 if files.kind == "draft" else version_in_effect(c, opened.weights, q4, _packing_version(compute))
+    (layers, head), context = _by_layer(c, opened.weights, q4, version), min(room[1], c.max_positions)
     part = range(c.layers) if opened.part is None else opened.part
     number = number_bytes([*chain(*layers), *head])
     matrices = [*chain(*layers[part.start : part.stop]), *(head if part.start == 0 else [])]
@@ -131,8 +143,9 @@ def build(
         slots, sessions = memory.cache_and_sessions(*each, context, room[0], free)
     kept = None
     if opened.files and size >= WORTH_KEEPING and any(packing is not SIXTEEN for packing, _ in matrices):
-        kept = _form(files, opened, part, q4).open(matrices, say)
-    model = (StackModel if c.stack else Llama)(c, opened.weights, slots, context, q4, compute.threads, kept, part)
+        kept = _form(files, opened, part, q4, version).open(matrices, say)
+    kind = StackModel if c.stack else Llama
+    model = kind(c, opened.weights, slots, context, q4, compute.threads, kept, part, version)
     if isinstance(model, StackModel) and model.recurs and sessions:
         model.trail = Trail(sessions)
     return model, None if kept is None else kept.head
@@ -145,7 +158,9 @@ def fitting(files: ModelFiles, first: int, compute: Compute = DEFAULT) -> int:
     Reads the files' headers. Raises UnsupportedModel.
     """
     opened = open_model(files, range(first, first + 1))
-    c, (layers, head) = opened.config, _by_layer(opened.config, opened.weights, files.options == "q4")
+    c, q4 = opened.config, files.options == "q4"
+    version = version_in_effect(c, opened.weights, q4, _packing_version(compute))
+    layers, head = _by_layer(c, opened.weights, q4, version)
     positions = compute.cache_tokens or min(compute.max_context or USEFUL, c.max_positions) + memory.ROOM
     positions = places(positions, range(first, c.layers))
     number, beside = number_bytes([*chain(*layers), *head]), cell_bytes(c, range(0))
@@ -156,14 +171,14 @@ def fitting(files: ModelFiles, first: int, compute: Compute = DEFAULT) -> int:
     return first + layers_within(budget() - (0 if first else size_of(head)), sizes, positions, 0, beside)
 
 
-def _form(files: ModelFiles, opened: Opened, part: range, q4: bool) -> Form:
+def _form(files: ModelFiles, opened: Opened, part: range, q4: bool, version: int) -> Form:
     """Where its packed weights are kept."""
     models, name = home() / "models", _name(files)
     if len(part) < opened.config.layers:
-        return Form(models, joined(opened.digests, part), name, q4, part)
-    form = Form(models, opened.digest, name, q4)
+        return Form(models, joined(opened.digests, part), name, q4, part, version)
+    form = Form(models, opened.digest, name, q4, version=version)
     seen = opened.seen(READ_EARLIER)
-    if seen is None or form.folder.exists() or not made_earlier(models):
+    if version > 1 or seen is None or form.folder.exists() or not made_earlier(models):
         return form
     earlier = replace(form, weights=known_digest(opened.weights, seen))
     return earlier if earlier.folder.exists() else form

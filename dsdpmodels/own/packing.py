@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Protocol
 
@@ -15,6 +15,7 @@ from dsdpmodels.files.gguf_blocks import FOUR_BITS, Blocks, Matrix
 
 from . import matrix8, matrix16, quantised
 from ._planes import PLANES, pack_planes, planes_bytes
+from ._scale_search import importance_of
 from .jit import Allocate, Arena
 from .panels import padded
 from .quantised import BLOCK
@@ -22,13 +23,13 @@ from .quantised import BLOCK
 
 @dataclass(frozen=True)
 class Packing:
-    """One of `SIXTEEN`, `EIGHT` and `FOUR`, or of those for K-quants."""
+    """One of `SIXTEEN`, `EIGHT` and `FOUR`, or of those for K-quants. Those with the same layout are equal."""
 
     bits: int
     """of a weight"""
-    size: Callable[[int, int], int]
+    size: Callable[[int, int], int] = field(compare=False)
     """bytes of a packed matrix [N, K]"""
-    pack: Callable[[Sequence[Matrix], Allocate], np.ndarray]
+    pack: Callable[[Sequence[Matrix], Allocate], np.ndarray] = field(compare=False)
     """some matrices of equal width, one below the other"""
     multiple: int = BLOCK
     """of which K must be one"""
@@ -38,14 +39,28 @@ class Packing:
         return self.size(sum(part.shape[0] for part in parts), parts[0].shape[1])
 
 
-def _four(parts: Sequence[Matrix], allocate: Allocate) -> np.ndarray:
-    return quantised.pack_together(parts, padded(sum(part.shape[0] for part in parts)), allocate)
+def _four(parts: Sequence[Matrix], allocate: Allocate, importance: np.ndarray | None = None) -> np.ndarray:
+    return quantised.pack_together(parts, padded(sum(part.shape[0] for part in parts)), allocate, importance)
 
 
 SIXTEEN = Packing(16, matrix16.packed_bytes, matrix16.pack_together, 8)
 EIGHT = Packing(8, matrix8.q8_bytes, matrix8.pack_together)
 FOUR = Packing(4, quantised.q4_bytes, _four)
 _IN_PLANES = {bits: Packing(bits, partial(planes_bytes, bits), partial(pack_planes, bits)) for bits in PLANES}
+
+
+def fitted(gains: Callable[[], np.ndarray] | None = None) -> Packing:
+    """`FOUR` with the scales of `_scale_search`.
+
+    `gains`: reads what `importance_of` takes, once the matrix is packed; None: all input channels count alike.
+    """
+
+    def pack(parts: Sequence[Matrix], allocate: Allocate) -> np.ndarray:
+        with np.errstate(all="ignore"):  # A norm's weight may be 0.
+            importance = importance_of(gains()) if gains else np.ones(parts[0].shape[1], np.float32)
+        return _four(parts, allocate, importance)
+
+    return replace(FOUR, pack=pack)
 
 
 class Place(Protocol):
@@ -75,9 +90,9 @@ def packing_of(parts: Sequence[Matrix]) -> Packing:
 
 
 def closest_packing(parts: Sequence[Matrix]) -> Packing:
-    """`packing_of` for parts of one tensor, but K-quants keep their bits. A Llama's get eight, as in every release."""
-    kind = K_QUANTS.get(parts[0].kind) if isinstance(parts[0], Blocks) else None
-    return packing_of(parts) if kind is None else _IN_PLANES[kind.bits]
+    """`packing_of`, but K-quants keep their bits where all parts have the same type."""
+    kind, *others = {K_QUANTS.get(part.kind) if isinstance(part, Blocks) else None for part in parts}
+    return packing_of(parts) if kind is None or others else _IN_PLANES[kind.bits]
 
 
 def is_matrix(value: Matrix) -> bool:

@@ -21,6 +21,7 @@ from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files.gguf_blocks import FOUR_BITS, Blocks, Matrix
 
 from ._isa import X86, InstructionSet
+from ._scale_search import search
 from .jit import LANES, Allocate, Emitter, aligned, f32, f32p, i32p, i32x8, i64
 from .panels import TILE, Kind, keep_sums, padded, product, sums_before
 from .rounding import GROUP, bounds, four_bits, in_panels, part_by_part, side_by_side, sizes
@@ -47,10 +48,13 @@ def pack_q4(weight: Matrix, columns: int, allocate: Allocate = aligned) -> np.nd
     return pack_together([weight], columns, allocate)
 
 
-def pack_together(weights: Sequence[Matrix], columns: int, allocate: Allocate = aligned) -> np.ndarray:
+def pack_together(
+    weights: Sequence[Matrix], columns: int, allocate: Allocate = aligned, importance: np.ndarray | None = None
+) -> np.ndarray:
     """`pack_q4` for matrices that lie one below the other; N of all but the last are multiples of 8.
 
-    Where all are four-bit blocks of a file, they stay as they are.
+    Where all are four-bit blocks of a file, they stay as they are. `importance`: of each k, for `_scale_search`; None:
+    each group's grid spans its range.
     """
     n, k = sum(weight.shape[0] for weight in weights), weights[0].shape[1]
     packed = allocate((columns // LANES, k // BLOCK, VECTORS, LANES), np.uint32)
@@ -64,7 +68,7 @@ def pack_together(weights: Sequence[Matrix], columns: int, allocate: Allocate = 
             _fill(panels, *_merged(*rows.four_bits()))
             return 0.0
         weight = in_panels(rows)
-        _fill(panels, *_four_bits(weight))
+        _fill(panels, *_four_bits(weight, importance))
         return float(sizes(weight).max())
 
     largest = np.max(part_by_part(weights, pack_rows))  # which keeps a NaN
@@ -86,12 +90,14 @@ def pack_blocks(
     return packed
 
 
-def _four_bits(weight: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+def _four_bits(weight: np.ndarray, importance: np.ndarray | None) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """A matrix [N, K] as words of eight q each, uint32 [N, K / 32, 4], and d and m, float16 [N, K / 32]."""
     least, largest = bounds(weight)
     with np.errstate(over="ignore", invalid="ignore"):  # the caller refuses such weights
         low = (least + 0).astype(np.float16)  # zero without a sign: which one a group has would depend on its order
         step = ((largest - low) / 15).astype(np.float16)
+    if importance is not None:
+        step, low = search(weight, importance, step, low)
     divisor = np.where(step > 0, step, 1).astype(np.float32)  # where the step is 0, q is too
     return four_bits(weight, low.astype(np.float32), divisor), step, low
 
@@ -136,7 +142,7 @@ class Nibbles(Kind):
 
     def rounding(self, module: ir.Module) -> ir.Function:
         """One row to bytes: q = rint(x * 127 / max|x|) per block; also its scale, and the sum of what it now holds."""
-        e = Emitter(module, f"round_row_{self.name}", [f32p, i64, i32p, i64])
+        e = Emitter(module, module.get_unique_name(f"round_row_{self.name}"), [f32p, i64, i32p, i64])
         x, depth, out, stride = e.fn.args
         b = e.b
         target = e.var(out)

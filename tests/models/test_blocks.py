@@ -83,6 +83,7 @@ def test_quantised_files_say_what_llama_cpp_says(tiny: Tinies, tmp_path: Path, k
 
 
 def test_four_bits_are_what_q4_1_makes_and_are_kept(tiny: Tinies, tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setenv("DSDP_PACKING", "1")
     files, rounded = replace(tiny(MIXTURE).folder, options="q4"), Tiny(MIXTURE, tmp_path, {})
     for name, weight in rounded.model.named_parameters():
         if weight.ndim > 1 and not any(word in name for word in ("embed", "gate.", "conv", "proj_a", "proj_b")):
@@ -91,6 +92,15 @@ def test_four_bits_are_what_q4_1_makes_and_are_kept(tiny: Tinies, tmp_path: Path
     monkeypatch.setattr(opening, "WORTH_KEEPING", 0)
     assert off(found, rounded.logits) < 0.2 and np.array_equal(logits_of(target_of(files)), found)
     assert any((home() / "models").glob("packed-*-q4"))
+
+
+def test_fitted_scales_are_nearer_and_are_kept(tiny: Tinies, monkeypatch: Any) -> None:
+    files = replace(tiny(DENSE).folder, options="q4")
+    new = logits_of(target_of(files))
+    monkeypatch.setattr(opening, "WORTH_KEEPING", 0)
+    assert np.array_equal(logits_of(target_of(files)), new)
+    monkeypatch.setenv("DSDP_PACKING", "1")
+    assert np.abs(new - tiny(DENSE).logits).mean() < np.abs(logits_of(target_of(files)) - tiny(DENSE).logits).mean()
 
 
 def test_it_drafts(tiny: Tinies) -> None:

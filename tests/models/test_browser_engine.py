@@ -79,9 +79,9 @@ def gguf_of(path: Path, family: str, kind: str) -> str:
     return str(tiny_gguf.write_gguf(path / "tiny.gguf", family=family, layers=2, tensors=tensors | matrices, raw=raw))
 
 
-def native_logits(name: str, form: str = ":q4") -> np.ndarray:
+def native_logits(name: str, form: str = ":q4", packing: int | None = None) -> np.ndarray:
     """[ENDS, vocabulary]."""
-    target = load_target(locate(name + form), cache_tokens=256, compute=Compute("own", threads=1))
+    target = load_target(locate(name + form), cache_tokens=256, compute=Compute("own", threads=1, packing=packing))
     (rows,) = target.score([TreeRequest("s", TEXT[:1], TEXT[1:], range(len(TEXT) - 1))])
     return np.stack([rows.row(end - 1) for end in ENDS])
 
@@ -179,7 +179,7 @@ def test_a_shipped_draft_model_takes_tensors_of_its_target_and_keeps_its_shortli
     own = {name: value for name, value in read_weights(Path(target)).items() if name != EMBEDDING}
     write_safetensors(draft / "model.safetensors", own | {"dsdp.shortlist": np.array(shortlist, np.int32)})
     *results, listed = played(tmp_path, image_of(str(draft), target), [*reading(SIZE), ("likeliest", 9, [8])])
-    check_near(logits_in(results), native_logits(target))
+    check_near(logits_in(results), native_logits(target, packing=1))
     assert {each["token"] for each in listed} == {*shortlist, 8}
     with pytest.raises(Unfit, match="shares tensors with its target"):
         image_of(str(draft))

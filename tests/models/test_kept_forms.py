@@ -16,7 +16,7 @@ import pytest
 
 from dsdpmodels import shelf
 from dsdpmodels.base import ExpandRequest, ModelError, TreeRequest
-from dsdpmodels.compute import ONE_THREAD
+from dsdpmodels.compute import ONE_THREAD, PACKING
 from dsdpmodels.files import known
 from dsdpmodels.files.gguf_files import write_safetensors
 from dsdpmodels.files.hf_files import weights_digest
@@ -89,8 +89,11 @@ def test_it_is_made_once_with_the_bits_of_one_that_is_not_kept(
     assert np.corrcoef(draft.logits, best)[0, 1] > 0.999
 
 
-def test_a_form_of_an_earlier_version_is_found(home: Path, made: list[Path], tmp_path: Path) -> None:
+def test_a_form_of_an_earlier_version_is_found(
+    home: Path, made: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It is called by another digest of the same weights."""
+    monkeypatch.setenv(PACKING, "1")
     path = write_model(tmp_path / "model", SMALL)
     expected = logits(path)
     mark, digest = json.loads((made[0] / "dsdp-model.json").read_text()), weights_digest(open_weights(path))
@@ -101,6 +104,18 @@ def test_a_form_of_an_earlier_version_is_found(home: Path, made: list[Path], tmp
     assert np.array_equal(logits(path), expected) and len(made) == 1
     write_safetensors(path / "model.safetensors", random_weights(SMALL, 2))
     assert not np.array_equal(logits(path), expected) and len(made) == 2
+
+
+def test_packing_versions_are_kept_side_by_side(
+    home: Path, made: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, found = write_model(tmp_path / "model", SMALL), []
+    for version in "1212":
+        monkeypatch.setenv(PACKING, version)
+        found.append(logits(path).tobytes())
+    assert found[:2] == found[2:] and found[0] != found[1] and len(made) == 2
+    shelf.remove(f"{path}:q4")
+    assert not forms()
 
 
 def test_parts_of_a_model_are_kept_side_by_side(home: Path, made: list[Path], tmp_path: Path) -> None:
@@ -140,7 +155,7 @@ def test_others_wait_for_the_one_that_makes_it(home: Path, made: list[Path], tmp
         assert text == f"another process is packing {path}:q4; waiting for it"
         waits.set()
 
-    with kept.Form(folder.parent, json.loads(mark)["weights"], "", True)._alone(say):
+    with kept.Form(folder.parent, json.loads(mark)["weights"], "", True, version=2)._alone(say):
         waiting = threading.Thread(target=lambda: found.append(logits(path, say)))
         waiting.start()
         assert waits.wait(60)

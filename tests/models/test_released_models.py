@@ -17,7 +17,7 @@ from huggingface_hub import constants
 
 from dsdpmodels import shelf
 from dsdpmodels.base import TreeRequest
-from dsdpmodels.compute import Compute
+from dsdpmodels.compute import PACKING, Compute
 from dsdpmodels.files import converted, models_store
 from dsdpmodels.files._revision import weights_id
 from dsdpmodels.files.hf_files import read_config
@@ -57,6 +57,8 @@ def test_fetched_layers_are_there_and_more_can_come(hub: Hub) -> None:
 
 
 def test_kept_weights_are_mapped(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(PACKING, "1")
+
     def computed() -> tuple[bytes, bytes]:
         stage = load_stage(obtain_layers("acme/tiny:q4"), range(1, 2), SMALL)
         stage.make_room(64, 64)

@@ -9,6 +9,6 @@ Rows keep the promise of `kernels`: the bits of each depend on its path alone.
 
 from ._draft_head import DraftHead, open_draft_head
 from ._model import StackModel
-from ._stack import attending, planned, session_size
+from ._stack import attending, planned, quantising, session_size
 
-__all__ = ["DraftHead", "StackModel", "attending", "open_draft_head", "planned", "session_size"]
+__all__ = ["DraftHead", "StackModel", "attending", "open_draft_head", "planned", "quantising", "session_size"]

@@ -16,7 +16,7 @@ from dsdpmodels.own.matrix16 import scratch_bytes
 from dsdpmodels.own.packing import InMemory, Packing, Place, closest_packing
 
 from ._kind import Rows
-from ._stack import Block, Forward, planned
+from ._stack import Block, Forward, planned, quantising
 
 KERNEL_CLASS = "dsdp-blocks-1"
 """Names the order of operations in the kinds of blocks, as `kernels.KERNEL_CLASS` does that of the products."""
@@ -31,7 +31,7 @@ class StackModel(Llama):
     trail: Trail | None
 
     def _load(self, weights: Mapping[str, Matrix], place: Place | None) -> None:
-        c, layers = self.config, planned(self.config, weights, self.q4)
+        c, layers = self.config, planned(self.config, weights, self.q4, self.version)
         assert c.stack is not None
         self.width += len(Advice._fields) * self.recurs
         self._final = self._final + np.float32(c.stack.centred)
@@ -61,7 +61,7 @@ class StackModel(Llama):
             self.pool = pool
 
     def packing_of(self, weight: Matrix) -> Packing:
-        return super().packing_of(weight) if self.q4 else closest_packing([weight])
+        return quantising(self.version) if self.q4 else closest_packing([weight])
 
     def forward(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """See `Llama`."""

@@ -19,7 +19,7 @@ from dsdpmodels.own.jit import Emitter, Library, aligned, i64, i64p
 from dsdpmodels.own.kernels import compile_product
 from dsdpmodels.own.layers import LAYER
 from dsdpmodels.own.matrix16 import scratch_bytes
-from dsdpmodels.own.packing import FOUR, Packing, Place, check_widths, closest_packing
+from dsdpmodels.own.packing import FOUR, Packing, Place, check_widths, closest_packing, fitted
 from dsdpmodels.own.panels import padded
 from dsdpmodels.own.pool import Pool
 from dsdpmodels.own.team import Team
@@ -52,24 +52,29 @@ class Planned:
     exact: Sequence[str]
 
 
-def plan_layer(c: LlamaConfig, tensors: Tensors, kinds: Sequence[str], q4: bool) -> list[Planned]:
+def quantising(version: int) -> Packing:
+    """For `:q4` in this packing version. Whether these families' norms reveal important channels is not known."""
+    return FOUR if version == 1 else fitted()
+
+
+def plan_layer(c: LlamaConfig, tensors: Tensors, kinds: Sequence[str], q4: bool, version: int = 1) -> list[Planned]:
     """The two blocks of a layer. `q4`: in four bits; else each matrix as it comes. Raises UnsupportedModel."""
     found = []
     for name, norm in zip(kinds, NORMS):
         kind, matrices = KINDS[name](c, False), {}
         for matrix, parts in kind.matrices(tensors).items():
-            packing = FOUR if q4 and matrix not in kind.exact else closest_packing(parts)
+            packing = quantising(version) if q4 and matrix not in kind.exact else closest_packing(parts)
             check_widths(packing, {f"the width of {matrix} in {name}": parts[0].shape[1]})
             matrices[matrix] = packing, parts
         found.append(Planned(name, tensors, norm, matrices, kind.exact))
     return found
 
 
-def planned(c: LlamaConfig, weights: Mapping[str, Matrix], q4: bool) -> list[list[Planned]]:
+def planned(c: LlamaConfig, weights: Mapping[str, Matrix], q4: bool, version: int = 1) -> list[list[Planned]]:
     """`plan_layer` of each of a model's layers."""
     assert c.stack is not None
     return [
-        plan_layer(c, Tensors(weights, f"{LAYER}{number}.", c.stack.centred), kinds, q4)
+        plan_layer(c, Tensors(weights, f"{LAYER}{number}.", c.stack.centred), kinds, q4, version)
         for number, kinds in enumerate(c.stack.layers)
     ]
 
