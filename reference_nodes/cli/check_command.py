@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from dsdpmodels.compute import LATEST_PACKING, PACKING_CLASS
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_compute, add_json, add_node, compute_of, home_of
 from reference_nodes.cli.output import Progress, say
@@ -62,6 +63,7 @@ def run(args: argparse.Namespace) -> int:
     check_profile(receipt)
     if compute.device == "auto" and not re.search(r"kernels=(llama\.cpp|torch) ", receipt.profile_text):
         compute = replace(compute, device="cpu")  # a GPU would take the model to another engine than the receipt's
+    compute = replace(compute, packing=LATEST_PACKING if PACKING_CLASS in receipt.profile_text.split() else 1)
     name = args.model or receipt.model
     ensure_model(name, compute=compute)
     target, vocabulary = load_verifier(name, say, compute=compute), read_vocabulary(name)

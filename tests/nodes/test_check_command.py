@@ -15,7 +15,7 @@ import trio
 
 import dsdp
 from dsdpmodels import choice
-from dsdpmodels.compute import NO_GPU
+from dsdpmodels.compute import NO_GPU, PACKING, PACKING_CLASS
 from dsdproto.registry import Role
 from reference_nodes.cli.main import main
 from reference_nodes.client import open_session
@@ -138,6 +138,20 @@ def test_a_gpu_does_not_take_the_model_from_the_receipts_engine(
     monkeypatch.delenv(NO_GPU)
     monkeypatch.setattr(choice, "_with_gpu", lambda *_: pytest.fail("the GPU was considered"))
     assert check(made["free"])
+
+
+def test_the_receipt_chooses_the_packing_version(model: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    town, file = Town.found(tmp_path), tmp_path / "receipt.json"
+
+    async def ask() -> None:
+        async with open_node(town.config(Role.LEADER, Role.VERIFIER, target=f"{model}:q4")) as node:
+            where = ["--peer", str(node.address), "--home", str(tmp_path), "--name", town.identity().name]
+            await trio.to_thread.run_sync(main, ["run", "the", "-m", f"{model}:q4", "--receipt", str(file), *where])
+
+    trio.run(ask)
+    assert PACKING_CLASS in file.read_text("utf-8")
+    monkeypatch.setenv(PACKING, "1")
+    assert main(["check", str(file), "--model", f"{model}:q4", "--home", str(tmp_path)]) == 0
 
 
 def test_somebody_has_to_sign(made: dict[Any, Document], check: Check) -> None:

@@ -53,6 +53,11 @@ async def test_the_same_question_has_the_same_contract_and_a_receipt_for_the_old
     await trio.run_process(check, cwd=unpack("0.3.0", tmp_path / "old"), capture_stdout=True)
 
 
+def test_a_four_bit_receipt_of_0_4_0_is_checked_with_its_rounding(tmp_path: Path) -> None:
+    model = f"{SAMPLES / 'models' / 'hub' / 'acme' / 'tiny'}:q4"
+    assert main(["check", str(SAMPLES / "receipt-q4-0.4.0.json"), "--model", model, "--home", str(tmp_path)]) == 0
+
+
 def test_what_up_kept(tmp_path: Path) -> None:
     shutil.copy(SAMPLES / "up-0.2.0.json", tmp_path / FILE)
     kept = recall(tmp_path)
