@@ -12,6 +12,7 @@ from dsdplab.cli import (
     _head_command,
     _phone_command,
     _prefill_command,
+    _quality_command,
     engines_command,
     fidelity_command,
     http_command,
@@ -58,6 +59,7 @@ def add(parsers: Any) -> None:
         "dsdp bench prefill\n"
         "dsdp bench split\n"
         "dsdp bench engines\n"
+        "dsdp bench quality\n"
         "dsdp bench http\n"
         "dsdp bench structured\n"
         "dsdp bench receipts\n"
@@ -96,6 +98,7 @@ def add(parsers: Any) -> None:
     speed_command.add(kinds)
     split_command.add(kinds)
     engines_command.add(kinds)
+    _quality_command.add(kinds)
     _head_command.add(kinds)
     models_bench_command.add(kinds)
     http_command.add(kinds)
