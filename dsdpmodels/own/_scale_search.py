@@ -85,14 +85,20 @@ def _run(name: str, weight: np.ndarray, *arrays: np.ndarray) -> None:
 
 @cache
 def _functions(bfloat16: bool) -> dict[str, Callable[..., None]]:
+    module = ir.Module("dsdp_scale_search")
+    emit_kernels(module, bfloat16)
+    library = Library(module)
+    return {name: library.function(name) for name in ("squares", "errors", "fit")}
+
+
+def emit_kernels(module: ir.Module, bfloat16: bool) -> None:
+    """Add `squares`, `errors` and `fit` to a module, for bfloat16 or float32 weights."""
+
     def load(e: Emitter, x: ir.Value, index: ir.Value) -> ir.Value:
         return e.load8_bf16(e.at(e.b.bitcast(x, i16p), index)) if bfloat16 else e.load8(e.at(x, index))
 
-    module = ir.Module("dsdp_scale_search")
     for emit in (_squares, _errors, _fit):
         emit(module, load)
-    library = Library(module)
-    return {name: library.function(name) for name in ("squares", "errors", "fit")}
 
 
 def _nearest(e: Emitter, x: ir.Value) -> ir.Value:

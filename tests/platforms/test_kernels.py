@@ -5,9 +5,15 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import numpy as np
 import pytest
+from llvmlite import ir
 
+from dsdpmodels.own import kernels
+from dsdpmodels.own._scale_search import emit_kernels
+from dsdpmodels.own.jit import Emitter, Library, f32p
 from dsdpmodels.own.kernels import compile_product
+from dsdpmodels.own.panels import PRODUCT
 from tests.models.products import HEIGHTS, multiplied, operands
 from tests.platforms.instructions import Product
 
@@ -30,6 +36,31 @@ def test_arm(tmp_path: Path, cpu: str, dots: str, bits: int) -> None:
     assert set(re.findall(r"\b(sdot|smmla|sudot)\b", product.assembly)) == useful.intersection(dots.split())
     if dots:
         assert product.cost(4)[0] <= MOST[bits]
+
+
+@pytest.mark.parametrize("cpu", ["cortex-a72", "cortex-a76"])
+def test_arm_fits_the_same_scales(tmp_path: Path, cpu: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    rows, depth, rng = 32, 2048, np.random.default_rng(1)
+
+    def as_product(module: ir.Module, *_: object) -> None:
+        """A `gemm` that fits its rows' scales, and outputs each group's error and the first row's norm."""
+        emit_kernels(module, bfloat16=False)
+        e = Emitter(module, "gemm", PRODUCT, public=True)
+        x, width, count, w, _, _, out, *_ = e.fn.args
+        shares, steps, lows = (e.at(e.b.bitcast(w, f32p), number * depth) for number in range(3))
+        e.b.call(module.globals["fit"], [x, count, width, shares, steps, lows])
+        e.b.call(module.globals["errors"], [x, count, width, shares, steps, lows, out])
+        e.b.call(module.globals["squares"], [x, count.type(1), width, shares, out])
+        e.finish()
+
+    x, given = rng.standard_normal((rows, depth), np.float32), np.zeros((8, depth), np.float32)
+    given[0], given[1], given[2] = rng.dirichlet(np.ones(32), depth // 32).ravel(), 0.27, -2
+    monkeypatch.setattr(kernels, "_product", as_product)
+    (found,) = Product(cpu, 4, tmp_path).of(x, given, [rows])
+    as_product(module := ir.Module("here"))
+    here = np.empty_like(found)
+    Library(module).function("gemm")(x.ctypes.data, depth, rows, given.ctypes.data, 0, 0, here.ctypes.data, 0, 0, 0)
+    assert found.tobytes() == here.tobytes() and 0 < np.median(here) < 0.27**2 / 12
 
 
 def test_four_bits_gain_by_vnni(tmp_path: Path) -> None:
