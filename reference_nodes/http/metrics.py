@@ -14,22 +14,24 @@ from prometheus_client import CollectorRegistry, Histogram, generate_latest
 from prometheus_client import Counter as Count
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from dsdproto.policy._bounds import forget_departed
 from reference_nodes.http.view import short
 from reference_nodes.running import Node
 from reference_nodes.status import status_document
 from reference_nodes.text.answer import Answer
+from reference_nodes.text.catalogue import announced_targets
 
 SECONDS = (0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 60.0, 300.0)
 TOKENS = tuple(1 << power for power in range(18))
-MAX_MODEL_LABELS = 64
-"""Model names come from peers. Further ones are counted as ``other``."""
 
 
 class Metrics:
     """All figures of one node's HTTP side."""
 
     def __init__(self, node: Node) -> None:
-        self._models: set[str] = set()
+        self._node = node
+        self._models: dict[str, None] = {}
+        """values of the label ``model_name``, least recently used first"""
         self._registry = CollectorRegistry()
         self._registry.register(NodeFigures(node))
         by_model: dict[str, Any] = {"labelnames": ["model_name"], "registry": self._registry}
@@ -58,6 +60,8 @@ class Metrics:
         )
         self._length = Histogram("dsdp_request_generation_tokens", "Tokens of an answer.", buckets=TOKENS, **by_model)
         self._question = Histogram("dsdp_request_prompt_tokens", "Tokens of a prompt.", buckets=TOKENS, **by_model)
+        counters = (self._ended, self._left, self._prompt, self._said, self._stalls)
+        self._by_model = (*counters, self._first, self._pace, self._whole, self._length, self._question)
 
     def text(self) -> bytes:
         """Everything, as Prometheus reads it."""
@@ -67,14 +71,23 @@ class Metrics:
         """A request got an error instead of an answer."""
         self._refused.labels(code or "other").inc()
 
-    def _model_label(self, name: str) -> str:
-        if len(self._models) < MAX_MODEL_LABELS:
-            self._models.add(name)
-        return name if name in self._models else "other"
+    def _use_label(self, model: str) -> None:
+        """Keep the series of ``model``, and drop those of models that left long ago.
+
+        Names come from peers. A link announces only a few at a time, which is its share of the labels.
+        """
+        self._models.pop(model, None)
+        self._models[model] = None
+        before = set(self._models)
+        forget_departed(self._models, {offer.name for offer in announced_targets(self._node)})
+        for name in before - self._models.keys():
+            for metric in self._by_model:
+                metric.remove_by_labels({"model_name": name})
 
     def ended(self, answer: Answer) -> None:
         """An answer is over, or its reader has gone."""
-        model, prompt = self._model_label(answer.target.name), len(answer.session.contract.prompt)
+        model, prompt = answer.target.name, len(answer.session.contract.prompt)
+        self._use_label(model)
         self._prompt.labels(model).inc(prompt)
         self._said.labels(model).inc(answer.tokens)
         self._stalls.labels(model).inc(answer.stalls)

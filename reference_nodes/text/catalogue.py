@@ -60,6 +60,12 @@ def engine_of(offers: Iterable[ModelOffer], name: str) -> str | None:
     return max(sorted(found), key=lambda engine: found[engine], default=None)
 
 
+def announced_targets(node: Node) -> Iterator[ModelOffer]:
+    """Yield the offers of this node's verifier and of every linked one."""
+    for peer in [node.hello, *(link.peer for link in node.links_to(Role.VERIFIER))]:
+        yield from (offer for offer in (peer.models if peer else ()) if offer.role == Role.VERIFIER)
+
+
 class Catalogue:
     """The targets that verifiers in sight announce, and those named here. Tokenizers are read once."""
 
@@ -90,21 +96,15 @@ class Catalogue:
     def offers(self) -> dict[str, ModelOffer]:
         """Announced targets by name; of equal names the one with the smallest context."""
         found: dict[str, ModelOffer] = {}
-        for offer in self._announced():
+        for offer in announced_targets(self._node):
             other = found.get(offer.name)
             found[offer.name] = offer if other is None or offer.max_context < other.max_context else other
         self._seen.update(dict.fromkeys(found))
-        announced = set(map(_key, self._announced()))
+        announced = set(map(_key, announced_targets(self._node)))
         forget_departed(self._seen, found)
         forget_departed(self._missing, announced)
         forget_departed(self._known, announced, MAX_IDLE_TOKENIZERS)
         return found
-
-    def _announced(self) -> Iterator[ModelOffer]:
-        """By each verifier in sight."""
-        peers = [self._node.hello, *(link.peer for link in self._node.links_to(Role.VERIFIER))]
-        for peer in peers:
-            yield from (offer for offer in (peer.models if peer else ()) if offer.role == Role.VERIFIER)
 
     async def watch(self) -> None:
         """Remember who was there: a target that restarts will be back."""
@@ -129,9 +129,8 @@ class Catalogue:
         targets = []
         for offer in offers.values():
             if vocabulary := await self._vocabulary(offer):
-                targets.append(
-                    Target(offer.name, vocabulary, offer.max_context, True, engine_of(self._announced(), offer.name))
-                )
+                engine = engine_of(announced_targets(self._node), offer.name)
+                targets.append(Target(offer.name, vocabulary, offer.max_context, True, engine))
         served = {target.vocabulary.digest for target in targets}
         own = None if self._node.upkeep is None else await cluster_model(self._node)
         for name, vocabulary in self._named.items():

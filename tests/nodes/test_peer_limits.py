@@ -1,6 +1,7 @@
 """What members can take of a node: links, sessions, and space in its status and metrics."""
 
 import json
+import re
 import subprocess
 import sys
 import threading
@@ -30,7 +31,7 @@ from reference_nodes.cli.asking import ask_status, open_asker
 from reference_nodes.client import open_session
 from reference_nodes.draft_models import _store
 from reference_nodes.errors import NodeError
-from reference_nodes.http.metrics import MAX_MODEL_LABELS, Metrics
+from reference_nodes.http.metrics import Metrics
 from reference_nodes.network import _link_limits
 from reference_nodes.network._status_size import fit
 from reference_nodes.node import open_node
@@ -141,14 +142,16 @@ async def test_a_leader_forgets_departed_peers_and_always_answers_for_its_status
 async def test_model_names_are_bounded(town):
     async with open_node(town.config(*ROLES)) as node:
         catalogue, metrics, (offer,) = Catalogue(node), Metrics(node), node.hello.models
-        answer = SimpleNamespace(tokens=0, stalls=0, finish=None, done=SimpleNamespace(first=0, last=0))
+        answer = SimpleNamespace(tokens=2, stalls=0, done=SimpleNamespace(first=0, last=0))
         answer.session = SimpleNamespace(contract=contract())
-        for number in range(100):
-            node.hello = replace(node.hello, models=(replace(offer, name=f"model-{number}"),))
-            (answer.target,) = catalogue.offers().values()
-            metrics.ended(answer)
-        assert len(catalogue._seen) == MAX_DEPARTED + 1
-        assert metrics.text().count(b"dsdp_prompt_tokens_total{") == MAX_MODEL_LABELS + 1
+        for name in [offer.name, *(f"model-{number}" for number in range(100))]:
+            node.hello = replace(node.hello, models=(offer, replace(offer, name=name)))
+            answer.target = catalogue.offers()[name]
+            for answer.finish in (None, "stop", "length"):
+                metrics.ended(answer)
+        assert len(catalogue._seen) == MAX_DEPARTED + 2
+        labels = set(re.findall(r'model_name="(.*?)"', metrics.text().decode()))
+        assert labels == {offer.name, *(f"model-{number}" for number in range(99 - MAX_DEPARTED, 100))}
 
 
 @settings(max_examples=40)
