@@ -5,15 +5,17 @@ Each test has a cluster id of its own, so tests side by side do not meet.
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 from contextlib import asynccontextmanager
 
 import pytest
 import trio
-from zeroconf import ServiceInfo
+from zeroconf import DNSIncoming, DNSOutgoing, DNSText, ServiceInfo
 
 from dsdproto.registry import SERVICE_TYPE, Role
 from reference_nodes.network import discovery
+from reference_nodes.network._mdns_cache import MAX_OVERSIZED_RECORDS
 from reference_nodes.network.discovery import Found, Ignored, Lost, announce, browse, open_multicast, service_name
 from reference_nodes.network.interfaces import choose_interfaces
 from reference_nodes.network.txt import Description, encode_txt
@@ -210,6 +212,25 @@ async def test_a_flood_of_names_is_bounded():
         with trio.move_on_after(0):
             await anext(events)
         assert not events._known
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize(("size", "count", "limit"), [(8000, 200, MAX_OVERSIZED_RECORDS), (10, 10_100, 10_000)])
+async def test_the_record_cache_is_bounded(size, count, limit):
+    """The second limit is zeroconf's own. The packets bypass the sockets, where other tests would receive them."""
+
+    async def flood(zc):
+        response = DNSOutgoing(0x8400)
+        for number in range(count):
+            response.add_answer_at_time(DNSText(f"flood-{number}.local.", 16, 1, 100_000 + number, bytes(size)), 0)
+        for packet in response.packets():
+            zc.record_manager.async_updates_from_response(DNSIncoming(packet))
+        return {name for name in zc.cache.names() if name.startswith("flood-")}
+
+    async with open_multicast(LOOPBACK) as multicast:
+        done = asyncio.run_coroutine_threadsafe(flood(multicast.zc), multicast.zc.loop)
+        cached = await trio.to_thread.run_sync(done.result)
+    assert cached == {f"flood-{number}.local." for number in range(count - limit, count)}
 
 
 @pytest.mark.trio

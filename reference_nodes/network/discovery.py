@@ -34,6 +34,8 @@ import trio
 try:
     import zeroconf
     from zeroconf import ServiceBrowser, ServiceInfo, ServiceStateChange, Zeroconf
+
+    from reference_nodes.network._mdns_cache import OversizedRecords
 except ModuleNotFoundError:  # a node whose peers are named needs none
     zeroconf = None
 
@@ -152,6 +154,7 @@ async def open_multicast(interfaces: Sequence[Interface]) -> AsyncIterator[Multi
     try:
         if not zc.engine.senders:
             raise _unavailable(names, "the interface does not take part in multicast")
+        zc.add_listener(OversizedRecords(zc), None)
         yield Multicast(zc, tuple(interfaces))
     finally:
         await _finish(zc.close)
