@@ -9,8 +9,9 @@ import numpy as np
 from dsdproto.registry import STATE_BLOCK
 from dsdproto.sampling.parameters import Q16
 from dsdproto.state.names import TM1_LAYOUT
-from dsdproto.testmodel import CONTEXT_START, STATE_VALUES, ModelNameError, TestModel, advance, state_row
+from dsdproto.testmodel import CONTEXT_START, LAYERS, STATE_VALUES, ModelNameError, TestModel, advance, state_row
 
+from ._tm1_layers import LayersStage, held_of
 from .base import (
     BadRequest,
     CacheFull,
@@ -145,6 +146,10 @@ class Tm1Target:
     def share(self, key: Hashable, source: Hashable, length: int) -> None:
         """Begin session `key` with what is computed of `source`, at most `length` positions."""
         self._contexts.share(key, source, length)
+
+    def as_stage(self) -> LayersStage:
+        """See `Assists`."""
+        return LayersStage(held_of(self._model, range(LAYERS), None, self.max_context))
 
     def export(self, key: Hashable, prefix: Sequence[int], start: int) -> bytes:
         """The block of positions `start` to `start` + 63 of `prefix` (see `StateBackend`)."""

@@ -31,7 +31,7 @@ from dsdproto.node import CLOSERS, OPENERS
 from dsdproto.registry import ErrorCode
 from dsdproto.roles.head import Head
 from dsdproto.roles.verifier import Verifier
-from dsdproto.wire.messages import Assign, Capacity, ModelOffer, Vacate
+from dsdproto.wire.messages import Assign, Capacity, ModelOffer, Seat, Vacate
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +79,7 @@ class Verifiers:
         error = _gone(member.config.offer.name)
         effects: list[Effect] = [Refuse(*key, error) for key in member.sessions]
         effects += [Send(*key, Vacate()) for key in (member.group.seats if isinstance(member, Head) else ())]
-        effects += [Send(*key, Vacate()) for key in member.pipeline.seats]
+        effects += [Send(*key, Vacate()) for key in (*member.pipeline.seats, *member.assistant.seats)]
         return [self._shown(), *effects, *(CloseLink(link, error.text) for link in planes)]
 
     def handle(self, event: Event, now: float) -> list[Effect]:
@@ -93,6 +93,8 @@ class Verifiers:
                 return self._ask(0, event, now)
             case Received(link, channel, Assign() as assign) if not self.members:
                 return [Refuse(link, channel, _gone(assign.contract.model))]
+            case Received(link, channel, Seat() as seat) if not self.members:
+                return [Refuse(link, channel, _gone(seat.model))]
             case Received():
                 return self._ask(self._receiver(event), event, now)
             case LinkUp(state=True) | Unreached():
@@ -116,6 +118,9 @@ class Verifiers:
         key, message = (event.link, event.channel), event.message
         if isinstance(message, Assign) and key not in self._owners:
             self._owners[key] = self._serving(message)
+        elif isinstance(message, Seat):
+            named = (number for number, member in self.members.items() if member.config.offer.name == message.model)
+            self._owners[key] = next(named, self._oldest)
         owner = self._owners.pop(key, None) if type(message) in CLOSERS else self._owners.get(key)
         if owner is not None:
             return owner

@@ -404,7 +404,10 @@ class Connection:
         assert self.peer is not None
         plane = OPENING[kind]
         sender, receiver = (self._hello, self.peer) if sender_is_me else (self.peer, self._hello)
-        for role, hello, end in ((plane.opener, sender, "sender"), (plane.answerer, receiver, "receiver")):
+        answerer = plane.answerer
+        if answerer not in receiver.roles and kind is m.Seat and Feature.ASSIST in self._agreed().features:
+            answerer = Role.VERIFIER  # clause PF-6
+        for role, hello, end in ((plane.opener, sender, "sender"), (answerer, receiver, "receiver")):
             if role not in hello.roles:
                 text = f"{kind.__name__.upper()}, but its {end} did not declare the role {role.name.lower()}"
                 raise PeerError(ErrorCode.ROLE_UNSUPPORTED, "C-9", text)

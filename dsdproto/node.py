@@ -208,6 +208,8 @@ class NodeMachine:
                 error = PeerError(ErrorCode.ROLE_UNSUPPORTED, "C-9", "a guest only drafts, and opens no channel")
                 out.append(Refuse(event.link, event.channel, error))
                 return None
+            if owner is Role.STAGE and owner not in self.roles and Role.VERIFIER in self.roles:
+                owner = Role.VERIFIER  # clause PF-6
             if owner not in self.roles:
                 error = PeerError(ErrorCode.ROLE_UNSUPPORTED, "C-9", f"this node has no {owner.name.lower()} role")
                 out.append(Refuse(event.link, event.channel, error))

@@ -50,6 +50,7 @@ FEATURE_FIELDS: dict[type, tuple[tuple[str, Feature], ...]] = {
         ("logprobs", Feature.LOGPROBS),
         ("receipt", Feature.RECEIPTS),
         ("audit", Feature.AUDITS),
+        ("assist", Feature.ASSIST),
     ),
     m.Followed: (("token", Feature.AUDITS), ("margin", Feature.AUDITS)),
     m.Assigned: (("certificate", Feature.RECEIPTS),),

@@ -213,6 +213,8 @@ class Feature(IntEnum):
     """A verifier's own draft head guesses what follows a verdict: ``guesses`` of VERIFY and of VERDICT."""
     PLACEMENT = 35
     """Nodes report what they hold and what they could hold: PEER_REPORT."""
+    ASSIST = 37
+    """Idle verifiers act as stages for each other's prefill: ``assist`` of ASSIGN, and SEAT to a verifier."""
 
 
 class ModelState(IntEnum):

@@ -47,7 +47,7 @@ from dsdproto.state.names import Form
 from dsdproto.wire.messages import Hello, Limits, ModelOffer
 from reference_nodes.about import agent
 from reference_nodes.config import ConfigError, NodeConfig
-from reference_nodes.runtime.holding import LoadedHead, LoadedStage, load_some, part_of, pipeline_of
+from reference_nodes.runtime.holding import LoadedHead, LoadedStage, assistant_of, load_some, part_of, pipeline_of
 from reference_nodes.runtime.offers import LoadedTarget, Say, load_drafter, load_verifier
 from reference_nodes.runtime.patience import still
 from reference_nodes.sessions import SessionBook
@@ -208,7 +208,7 @@ def role_machine(
     if isinstance(loaded, LoadedHead):
         return _head(config, loaded, machine, notary)
     verifying = _verifying(config, loaded.backend, loaded.offer, notary, form_of(loaded))
-    return Verifier(verifying, pipeline=pipeline_of(loaded, machine.channel))
+    return Verifier(verifying, pipeline=pipeline_of(loaded, machine.channel), assistant=assistant_of(loaded))
 
 
 def _verifying(

@@ -133,6 +133,8 @@ def status_document(node: Node) -> dict[str, Any]:
             **dataclasses.asdict(verifier.counters),
             "cache_usage": _cache_usage(node),
             "state": dataclasses.asdict(verifier.exchange.counters),
+            "prefilled_with_others": sum(each.pipeline.positions for each in verifiers),
+            "prefilled_for_others": sum(each.assistant.stage.counters.rows for each in verifiers),
         }
     for verifier in verifiers:
         if isinstance(verifier, Head):

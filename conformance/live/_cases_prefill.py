@@ -1,16 +1,21 @@
-"""Section 14.11: a stage hands over what its layers keep."""
+"""Section 14.11: a stage hands over what its layers keep, and a verifier can act as one."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 from conformance.case import Rung, case
+from conformance.live import hands
+from conformance.live.cases_leader import solo, whole
 from conformance.live.peer import described
 from conformance.live.seating import FEATURES, Place, Seating, chain, offer_of, seat
 from conformance.live.testee import LiveTestee
-from conformance.verdict import Failed
-from dsdproto.registry import Feature, Role
-from dsdproto.wire.messages import Kept, Passed
+from conformance.verdict import Failed, Unsupported
+from dsdproto.registry import ErrorCode, Feature, Role
+from dsdproto.wire.messages import Error, Kept, Passed, Seat, Seated, Vacate
+
+ASSISTING = (*FEATURES, int(Feature.PREFILL), int(Feature.ASSIST))
+REFUSALS = (ErrorCode.MODEL_UNAVAILABLE, ErrorCode.CONTEXT_TOO_LONG, ErrorCode.OVERLOADED, ErrorCode.COMPUTE_FAILED)
 
 
 async def _state(t: LiveTestee, head: Seating, places: Sequence[Place]) -> None:
@@ -38,4 +43,34 @@ async def hands_over(t: LiveTestee) -> None:
     for places, state in zip(pieces, (1, 1, None, 1)):
         await head.ask(places, state=state)
     for places in (pieces[0], pieces[1], [], pieces[3]):
+        await _state(t, head, places)
+
+
+@case("leader/assist", "No other machine may help with the prefill of a session that allows no followers",
+      clauses=("PF-5",), rung=Rung.LIVE, role=Role.LEADER, needs=("ASSIST",))  # fmt: skip
+async def consent(t: LiveTestee) -> None:
+    hand = await hands.verifier(t, t.own_model(), connect={"features": (1, 3, 5, int(Feature.ASSIST))})
+    await whole(t, solo(t, max_tokens=4))
+    t.trial.expect("PF-5", "`assist` of ASSIGN", {0}, {assign.assist for assign in hand.assigns})
+
+
+@case("verifier/assists", "A verifier serves a seat as a stage does, or refuses it as a stage does",
+      clauses=("PF-6",), rung=Rung.LIVE, role=Role.VERIFIER, needs=("ASSIST", "PREFILL", "LAYERS"))  # fmt: skip
+async def assists(t: LiveTestee) -> None:
+    model = await t.model()
+    if not model.known:
+        raise Unsupported("the suite knows the layers of TM-1 only (S-TM1-6)")
+    offer, places = model.offer(4096), chain([11, 22, 33])
+    peer = await t.connect(Role.VERIFIER, features=ASSISTING, models=(offer,))
+    channel = await peer.open(Seat(model=model.name, first=8, last=16, slots=8, max_context=8))
+    answer = (await peer.anything(channel, "PF-6", "SEATED")).message
+    if isinstance(answer, Vacate) or (isinstance(answer, Error) and answer.code in REFUSALS):
+        return
+    if not isinstance(answer, Seated):
+        raise Failed("PF-6", "SEAT is neither served nor refused as a stage does", "SEATED", described(answer))
+    head = Seating(peer, channel, offer, 8, 16)
+    await head.ask(places, state=1)
+    arrival = await peer.anything(channel, "PF-1", "KEPT")
+    if not isinstance(arrival.message, Vacate):  # A session of another case may have arrived.
+        peer.put_back(arrival)
         await _state(t, head, places)

@@ -17,5 +17,5 @@ MUTANTS: tuple[Mutant, ...] = (
     _stage("stage-keeps-its-state", "sends no state", "PF-1", Patch(STAGE, "bool(rows.state) and", "False and")),
     _stage("stage-state-unasked", "sends state for each ROWS", "PF-1", Patch(STAGE, "bool(rows.state) and", "")),
     _stage("stage-state-behind-the-answer", "sends PASSED first", "PF-1", Patch(STAGE, "tenant.answers.append(Passed(", "tenant.answers.appendleft(Passed(")),
-    _stage("stage-state-by-place", "orders its state by place", "PF-2", Patch("reference_nodes.runtime.parted", "self.backend.state(work.slots)", "self.backend.state(sorted(work.slots))")),
+    _stage("stage-state-by-place", "orders its state by place", "PF-2", Patch("reference_nodes.runtime._stage_executor", "self.backend.state(work.slots)", "self.backend.state(sorted(work.slots))")),
 )  # fmt: skip

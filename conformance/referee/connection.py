@@ -12,7 +12,7 @@ from conformance.wording import name_of
 from dsdproto.channels import OPENING, Channels
 from dsdproto.errors import PeerError
 from dsdproto.phases import FEATURE_FIELDS, FEATURE_MESSAGES
-from dsdproto.registry import GREASE_FEATURES, GREASE_TYPES, PRIVATE_TYPES, Role
+from dsdproto.registry import GREASE_FEATURES, GREASE_TYPES, PRIVATE_TYPES, Feature, Role
 from dsdproto.wire import cbor
 from dsdproto.wire.codec import decode_message, payload_item
 from dsdproto.wire.frames import Frame, encode_frame
@@ -149,7 +149,10 @@ class Judge:
 
     def _judge_roles(self, kind: type, frame: Frame) -> None:
         plane = OPENING[kind]
-        for role, hello in ((plane.opener, self.their), (plane.answerer, self.hello)):
+        answerer = plane.answerer
+        if answerer == Role.STAGE and Feature.ASSIST in self.features and self.hello is not None:
+            answerer = Role.VERIFIER if Role.VERIFIER in self.hello.roles else answerer  # clause PF-6
+        for role, hello in ((plane.opener, self.their), (answerer, self.hello)):
             if hello is not None and role not in hello.roles:
                 self._violated(
                     "C-9", f"{name_of(kind)} where one end has not the role {Role(role).name.lower()}", frame

@@ -13,7 +13,7 @@ ROW = re.compile(r"\| (?P<key>\d+) \| (?P<name>\w+) \| (?P<type>[^|]+?) \|")
 TYPE = re.compile(r"(?P<kind>uint|bstr|tstr|tokens) (?P<low>\d+)(?:\.\.(?P<high>\d+))?\Z")
 LATER = {
     "ERROR": ("retry_ms",),
-    "ASSIGN": ("age_ms", "domain", "follow", "sources", "logprobs", "receipt", "audit"),
+    "ASSIGN": ("age_ms", "domain", "follow", "sources", "logprobs", "receipt", "audit", "assist"),
     "ASSIGNED": ("computed", "certificate"),
     "BLOCK": ("logprobs",),
     "Contract": ("parameters",),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Hashable, Sequence
 
@@ -16,6 +17,7 @@ from ._guessing import ComputesGuesses
 from .kernels import KERNEL_CLASSES
 from .llama import Head, Llama
 from .scoring import HEAD_ROWS, LazyRows, TreeTarget
+from .stage import LlamaStage
 
 __all__ = ["HEAD_ROWS", "LazyRows", "LlamaTarget"]
 
@@ -80,6 +82,14 @@ class LlamaTarget(TreeTarget):
             return None
         c, cell = self._model.config, self._model.pool.cell
         return self._held, 4 * c.hidden, 2 * c.kv_heads * c.head_dim * cell.itemsize
+
+    def as_stage(self) -> LlamaStage | None:
+        """See `Assists`."""
+        if (found := self.all_layers()) is None:
+            return None
+        model = copy.copy(self._model)
+        model.make_room(1, 1)  # This detaches it from the target's KV cache.
+        return LlamaStage(model, found[0])
 
     def begin(self, key: Hashable, tokens: Sequence[int], start: int, count: int, layers: int) -> bytes:
         """See `TakesHelp`."""

@@ -82,6 +82,18 @@ class GivesState(Protocol):
 
 
 @runtime_checkable
+class Assists(Protocol):
+    """A whole target that can compute some of its layers for another machine's prefill."""
+
+    def as_stage(self) -> ComputesPart | None:
+        """Return a stage with the target's weights and a KV cache of its own, or None if the model cannot be split.
+
+        The two share their threads, so they must not be called at the same time.
+        """
+        ...
+
+
+@runtime_checkable
 class TakesHelp(Protocol):
     """A whole target whose prompts stages can help with. Such a prompt has its own `key` until it is handed over."""
 

@@ -6,6 +6,16 @@ from collections.abc import Sequence
 
 from dsdproto.policy.splitting import Holding
 
+MIN_POSITIONS = 256
+"""Below this, filling the pipeline costs as much as it saves."""
+MIN_PREFILL_S = 2.0
+"""A shorter prefill does not involve other verifiers: setting up a new split of the layers takes about a second."""
+
+
+def worth_assisting(positions: int, position_s: float | None) -> bool:
+    """Return whether a prefill is long enough to ask other verifiers. ``position_s``: None if not measured yet."""
+    return positions >= MIN_POSITIONS and (position_s is None or positions * position_s >= MIN_PREFILL_S)
+
 
 def balanced(layers: int, holdings: Sequence[Holding]) -> tuple[float, list[Holding]]:
     """How the last layers are shared out; the verifier, which has all, computes those before. It keeps at least one.

@@ -28,6 +28,8 @@ class Pieces:
     """a piece was measured"""
     alone: int = PREFILL_CHUNK
     """as ``size``, without others"""
+    position_s: float | None = None
+    """seconds for each position of the last piece that was not tiny"""
 
     def most(self, others: bool) -> int:
         """:param others: there are sessions besides the one whose prefix is read."""
@@ -40,6 +42,8 @@ class Pieces:
         self.size = self._fitted(self.size, positions, seconds / MOST_SECONDS)
         self.alone = self._fitted(self.alone, positions, seconds / MOST_ALONE)
         self.known = True
+        if positions >= LEAST:
+            self.position_s = seconds / positions
 
     def _fitted(self, size: int, positions: int, share: float) -> int:
         """The size after a piece that took this share of the time that it may take."""

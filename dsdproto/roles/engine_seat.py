@@ -24,7 +24,7 @@ from dsdproto.roles.signing import check_notary
 from dsdproto.roles.verifier.checks import check_target, check_verify, prefix_of
 from dsdproto.session import finish_of, parameters_of, parents_of
 from dsdproto.trie import DraftTrie
-from dsdproto.wire.messages import Assign, Assigned, Contract, Error, ModelOffer, Release, Verdict, Verify
+from dsdproto.wire.messages import Assign, Assigned, Contract, Error, ModelOffer, Release, Seat, Verdict, Verify
 
 METHODS = (Method.COUPLED, Method.OWN)
 """The engine chooses its tokens itself: which rule it keeps to is known to whoever opens the session."""
@@ -127,6 +127,8 @@ class EngineSeats:
                 self._settle(session, effects)
             case Release() | Error():
                 self._drop(key)
+            case Seat():
+                raise PeerError(ErrorCode.MODEL_UNAVAILABLE, "LY-2", "this verifier's engine cannot compute layers")
             case _:
                 text = f"{type(message).__name__.upper()} is not what a leader sends to a verifier"
                 raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "V-1", text)

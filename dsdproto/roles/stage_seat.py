@@ -62,6 +62,8 @@ class StageSeat:
     """seconds that rows and their answer are on their way, smoothed"""
     _pace: float = 0.0
     """seconds for a row, the slowest of late; 0: unknown"""
+    last_s: float = 0.0
+    """seconds that the last answer took, with the link but without waiting for earlier answers"""
 
     def next(self, now: float, back: bool) -> Rows | None:
         """What it is sent now; None: nothing waits, or it has enough to do.
@@ -90,7 +92,7 @@ class StageSeat:
         # What waited for the answer before did not take that long itself.
         seconds = now - max(sent, self._answered)
         self._pace = max(seconds / (len(piece.work.slots) + FIXED), 0.9 * self._pace)
-        self._answered = now
+        self._answered, self.last_s = now, seconds
         took = seconds if passed.compute_us is None else min(passed.compute_us / 1e6, seconds)
         self.cost.observe(len(piece.work.slots), took)
         self.away += GAIN * (seconds - took - self.away)

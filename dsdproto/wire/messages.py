@@ -574,6 +574,8 @@ class Assign:
     """as in OPEN"""
     audit: int | None = uint(21, min=1, max=U32, default=None)
     """judge the prefix from this position on, and nothing more (clause V-25)"""
+    assist: int | None = uint(23, max=1, default=None)
+    """whether other machines may help with the prefill; absent: only stages may (clause PF-5)"""
 
 
 @message(MessageType.ASSIGNED, plane="verify", senders=(Role.VERIFIER,))

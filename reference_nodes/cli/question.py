@@ -43,7 +43,8 @@ def add_question(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
         default=1,
         metavar="N",
         help="hot standbys: further verifiers that keep its KV cache, so that it goes on at once where its own is "
-        "lost or leaves; 0: no other machine gets to see it for that (default: %(default)s)",
+        "lost or leaves; 0: no other machine sees the text as a standby, or to help with its prefill "
+        "(default: %(default)s)",
     )
     parser.add_argument(
         "--wait", type=seconds, default=10.0, metavar="SECONDS", help="for a leader (default: %(default)s)"

@@ -116,7 +116,7 @@ class Cluster:
         :param receipt: have the answer signed; :attr:`Answer.receipt` is then what anybody can check it with.
         :param drafters: most that draft for it.
         :param followers: further verifiers that may read along, so that it goes on at once when its own is lost; 0: no
-            other machine gets the text for that.
+            other machine gets the text for that, or to help with its prefill.
         :param tools: functions that the model may call, each with ``name``, ``description`` and a JSON schema of its
             ``parameters``; see :attr:`Answer.calls`. ``must_call``: the answer is calls that fit their schemas.
         :param thinking: whether a model that can do without thinks first; None: as its chat template has it.

@@ -16,6 +16,7 @@ from typing import Any, Protocol, TypeVar, overload, runtime_checkable
 
 import numpy as np
 
+from dsdpmodels import memory
 from dsdpmodels.base import (
     BackendError,
     Candidates,
@@ -32,7 +33,7 @@ from dsdpmodels.base import (
     TreeRequest,
 )
 from dsdpmodels.ngram import NgramDraft
-from dsdpmodels.parts import TakesHelp
+from dsdpmodels.parts import Assists, TakesHelp
 from dsdproto.errors import LocalError
 from dsdproto.registry import STATE_BLOCK
 from dsdproto.roles.judging import judged
@@ -44,10 +45,14 @@ from dsdproto.roles.work import (
     ExportItem,
     GrammarDone,
     GrammarWork,
+    LayersDone,
+    LayersWork,
     PipelineItem,
     PrefillItem,
     ScoreItem,
+    SeatWork,
     Stuck,
+    VacateWork,
     VerifyDone,
     VerifyWork,
     Walked,
@@ -58,6 +63,7 @@ from dsdproto.sampling.grammar import GrammarEngine, GrammarError, GrammarStuck,
 from dsdproto.wire.messages import Contract, Sampling
 from dsdproto.wire.parameters import Parameters
 from reference_nodes.runtime._recalling import Recall
+from reference_nodes.runtime._stage_executor import StageExecutor
 from reference_nodes.runtime.following import Followers
 
 log = logging.getLogger("dsdp.executors")
@@ -119,15 +125,24 @@ class VerifyExecutor:
         self.grammars = {engine.name: engine for engine in (*grammars, TableEngine(backend.vocab_size))}
         self._samplers = Samplers()
         self._adjusters: dict[Hashable, Adjuster] = {}
+        stage = backend.as_stage() if isinstance(backend, Assists) else None
+        self.stage = None if stage is None else StageExecutor(stage)
+        """computes some of the target's layers for another verifier's prefill (clause PF-6)"""
 
     @overload
     def run(self, work: VerifyWork) -> VerifyDone: ...
     @overload
     def run(self, work: GrammarWork) -> GrammarDone: ...
-    def run(self, work: VerifyWork | GrammarWork) -> VerifyDone | GrammarDone:
+    @overload
+    def run(self, work: SeatWork | LayersWork | VacateWork) -> LayersDone | str | None: ...
+    def run(
+        self, work: VerifyWork | GrammarWork | SeatWork | LayersWork | VacateWork
+    ) -> VerifyDone | GrammarDone | LayersDone | str | None:
         """Never raises for what one item asks for; see :class:`VerifyDone`."""
         if isinstance(work, GrammarWork):
             return self._open(work)
+        if isinstance(work, SeatWork | LayersWork | VacateWork):
+            return self._assist(work)
         _update_cache(self.backend, work)
         for key in (*work.release, *(old for old, _ in work.adopt)):
             self._forget(key)
@@ -151,6 +166,15 @@ class VerifyExecutor:
         walks = tuple(map(self._with_guesses, work.score, walks))
         exported = None if work.export is None else self._export(work.export)
         return VerifyDone(walks, prefilled, rows, took, differs, exported, had, begun)
+
+    def _assist(self, work: SeatWork | LayersWork | VacateWork) -> LayersDone | str | None:
+        assert self.stage is not None, "a verifier without a stage accepts no seat"
+        if isinstance(work, SeatWork) and isinstance(self.backend, TakesHelp) and (sizes := self.backend.all_layers()):
+            # This KV cache comes on top of the target's, for which memory was set aside.
+            needed, free = work.slots * (work.last - work.first) * sizes[2], memory.free_bytes()
+            if needed > free // 2:
+                return f"the KV cache of this prompt takes {needed} bytes, more than half of the {free} that are free"
+        return self.stage.run(work)
 
     def _forget(self, key: Hashable) -> None:
         self._samplers.forget(key)

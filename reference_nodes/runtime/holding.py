@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from dsdpmodels.base import ModelError, TargetBackend
+from dsdpmodels.base import ModelError, TargetBackend, promises_bits
 from dsdpmodels.compute import Compute
 from dsdpmodels.files._revision import weights_id
 from dsdpmodels.files.models_store import ModelFiles, locate_some
@@ -19,7 +19,8 @@ from dsdpmodels.loading import layers_of, load_head, load_stage
 from dsdpmodels.parts import Held, TakesHelp
 from dsdproto.registry import Role
 from dsdproto.roles.layout import Layout
-from dsdproto.roles.stage import said
+from dsdproto.roles.stage import Stage, said
+from dsdproto.roles.verifier._assistant import Assistant
 from dsdproto.roles.verifier._pipeline import Pipeline, PipelineConfig
 from dsdproto.wire.messages import ModelOffer
 from reference_nodes.runtime.offers import INLINE, LoadedTarget, Say, engines_of, offer_of, short
@@ -96,7 +97,17 @@ def pipeline_of(target: LoadedTarget, open_channel: Callable[[int], int]) -> Pip
     if found is None:
         return Pipeline()
     # The digests of all layers are known here, so the files, which may take a minute to read, need not be named.
-    return Pipeline(PipelineConfig(_held(target.files, found[0], named=False), *found[1:], open_channel))
+    own = _held(target.files, found[0], named=False)
+    profile = target.offer.profile if promises_bits(target.offer.profile_text or "") else None
+    return Pipeline(PipelineConfig(own, *found[1:], open_channel, profile))
+
+
+def assistant_of(target: LoadedTarget) -> Assistant:
+    """Return the part of a verifier that helps others with their prefill, where its engine can."""
+    if (stage := target.executor.stage) is None:
+        return Assistant()
+    offer = _held(target.files, stage.backend.held, named=False)
+    return Assistant(Stage((replace(offer, name=target.offer.name),)))
 
 
 def _held(files: ModelFiles, held: Held, named: bool = True) -> ModelOffer:

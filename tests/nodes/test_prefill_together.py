@@ -17,10 +17,10 @@ from dsdplab.bench._prefill import VERIFIER, Machines, bench_prefill, prefill_te
 from dsdpmodels.compute import ONE_THREAD
 from dsdproto import madeup
 from dsdproto.effects import Received
-from dsdproto.policy._pipelining import balanced
+from dsdproto.policy._pipelining import MIN_POSITIONS, balanced
 from dsdproto.policy.splitting import Holding
 from dsdproto.registry import Role
-from dsdproto.roles.verifier._pipeline import LEAST, PIECE
+from dsdproto.roles.verifier._pipeline import PIECE
 from dsdproto.wire.messages import Kept, Release
 from reference_nodes.node import open_node
 from reference_nodes.runtime.holding import LoadedStage, load_some
@@ -34,7 +34,7 @@ from tests.live import Town, in_trio
 
 SEED = 11
 SHAPE = SMALL | {"layers": 3}
-PROMPT = tuple(random.Random(SEED).choices(range(4, 512), k=LEAST + 3 * PIECE + 5))
+PROMPT = tuple(random.Random(SEED).choices(range(4, 512), k=MIN_POSITIONS + 3 * PIECE + 5))
 
 
 @dataclass
@@ -85,7 +85,7 @@ def test_three_machines_compute_a_layer_each_with_the_bits_of_one(loaded: Loaded
     assert helped(machines) == [len(PROMPT) - 1] * 2 and machines.verifier.pipeline.positions == len(PROMPT) - 1
     assert loaded.target.backend.counters.rows - before < PIECE, "nothing of the prompt went through all layers here"
     assert is_clean(loaded, machines)
-    machines.ask(PROMPT[:LEAST])
+    machines.ask(PROMPT[:MIN_POSITIONS])
     assert helped(machines) == [len(PROMPT) - 1] * 2
 
 
@@ -168,7 +168,7 @@ async def test_real_nodes_give_the_text_of_one(loaded: Loaded, tmp_path: Path) -
         async with open_node(config) as stage:
             while not any(Role.STAGE in link.peer.roles for link in node.host.machine.links.values()):
                 await trio.lowlevel.checkpoint()
-            together = await generate(node, contract, domain=bytes(32))
+            together = await generate(node, contract, domain=bytes(32), followers=1)
             assert stage.host.machine.roles[Role.STAGE].counters.rows == len(PROMPT) - 1  # type: ignore[attr-defined]
     assert together.tokens == alone.tokens
 
@@ -204,7 +204,7 @@ def test_the_benchmark_reads_alone_together_and_with_a_loss(loaded: Loaded) -> N
     report = bench_prefill(loaded.name, len(PROMPT), 3, 1.0, print)
     assert [(run["machines"], run["killed"]) for run in report["runs"]] == [(1, 0), (2, 0), (3, 0), (3, 1)]
     alone, two, three, killed = (run["together"] for run in report["runs"])
-    assert report["identical"] and alone == 0 < killed and min(two, three) >= LEAST
+    assert report["identical"] and alone == 0 < killed and min(two, three) >= MIN_POSITIONS
     assert all(0 < run["at_work"] <= run["machines"] for run in report["runs"])
     assert "3, one killed halfway" in prefill_text(report)
     for soon, noted in ((0.0, False), (3.2, True)):

@@ -21,6 +21,8 @@ from dsdproto.policy.lag import GIVE_UP
 from dsdproto.policy.pace import QUICK, Mean, Pace
 from dsdproto.policy.windows import Adaptive
 from dsdproto.policy.worth import Worth
+from dsdproto.registry import Role
+from dsdproto.roles.leader._sharing import may_assist
 from dsdproto.roles.leader.links import Neighbour
 from dsdproto.roles.leader.session import DrafterSeat, Session, VerifierSeat
 from dsdproto.roles.leader.state import LeaderState
@@ -33,6 +35,8 @@ WARM_UP_PASSES = 24
 """Until then estimates move quickly, and every round is planned."""
 MAX_TRIAL_ROUNDS = 16
 """Length of a trial whose remote drafters are still reading the text."""
+MAX_SHARED_SLOWDOWN = 1.1
+"""By how much one session's drafter may lengthen the forward passes of a verifier that has other sessions too."""
 
 
 def planner_of(leader: LeaderState, session: Session) -> DraftPlanner:
@@ -72,14 +76,29 @@ def keep_lags(session: Session) -> None:
 
 
 def give_way(leader: LeaderState, session: Session) -> None:
-    """Pause the session's guest while it shares the verifier with a session that has no guest.
+    """Pause drafters that would slow down other sessions.
 
-    Each draft token adds a row to their common forward pass. Where all have guests, all gain more than that costs.
+    A drafter that does not take turns drafts as if its cores were free. They are not while its node verifies for
+    others, unless it was measured to leave that verifier's speed alone.
+    A guest pauses while it shares the verifier with a session that has no guest: each draft token adds a row to their
+    common forward pass. Where all have guests, all gain more than that costs.
     """
+    for drafter in session.drafters.values():
+        if leader.links[drafter.key[0]].does(Role.VERIFIER):
+            drafter.gives_way = _competes(leader, session, drafter)
     guest = session.guest_seat
     if guest is not None and session.verifier is not None:
         others = [other.guest_seat for other in leader.served_at(session.verifier.key[0]) if other is not session]
         guest.gives_way = any(other is None or not other.lag.keeps_up for other in others)
+
+
+def _competes(leader: LeaderState, session: Session, drafter: DrafterSeat) -> bool:
+    link = drafter.key[0]
+    if _contender(session, drafter) is Contender.REMOTE:
+        return bool(leader.served_at(link))
+    if link == LOCAL_NEAR or len(leader.served_at(link)) < 2:
+        return False
+    return planner_of(leader, session).forward.slowdown(Contender.COLOCATED) > MAX_SHARED_SLOWDOWN
 
 
 def _contender(session: Session, drafter: DrafterSeat) -> Contender:
@@ -191,7 +210,7 @@ def plan(leader: LeaderState, session: Session) -> None:
 def _options(session: Session) -> list[Option]:
     options = [Option(Mode.REMOTE, each.costs) for each in _remote(session)]
     for drafter in session.drafters.values():
-        if _contender(session, drafter) is Contender.COLOCATED:
+        if _contender(session, drafter) is Contender.COLOCATED and not drafter.gives_way:
             unread = max(drafter.unread - session.cached, 0) if drafter.rests else 0
             costs = drafter.costs
             for other in _remote(session):
@@ -238,7 +257,9 @@ def limits(leader: LeaderState, session: Session, key: Key) -> tuple[int, int]:
     if takes_turns(session, drafter):
         return credit if mode is Mode.TURNS or session.drafting.stands_in else 0, 1
     if _contender(session, drafter) is Contender.COLOCATED:
-        return credit if mode in (None, Mode.CONCURRENT) else 0, window
+        return credit if mode in (None, Mode.CONCURRENT) and not drafter.gives_way else 0, window
+    if may_assist(leader, session, key[0]):
+        return 0, window  # Its own prefill would take the cores that compute the target's.
     spare = drafter.costs.redundant and any(not each.costs.redundant and each.lag.keeps_up for each in _remote(session))
     return credit if mode in (None, Mode.REMOTE) and not drafter.gives_way and not spare else 0, window
 

@@ -8,6 +8,7 @@ from dsdproto.errors import PeerError
 from dsdproto.policy.routing import Candidate, ShortestQueue
 from dsdproto.policy.transfer import Transferring
 from dsdproto.registry import MAX_GROUP, ErrorCode, Feature, Role
+from dsdproto.roles.leader._sharing import least_loaded
 from dsdproto.roles.leader.links import Neighbour
 from dsdproto.roles.leader.session import Answers, Session
 from dsdproto.roles.leader.state import LeaderState
@@ -74,7 +75,9 @@ def choose_verifier(
         raise lacking or refusal
     found.sort(key=lambda each: each[:-1])
     fit = [each[-2:] for each in found if each[:3] == found[0][:3]]
-    fit = [each for node in leader.preferred for each in fit if leader.links[each[0]].node_id == node] or fit
+    if preferred := [each for node in leader.preferred for each in fit if leader.links[each[0]].node_id == node]:
+        link = least_loaded(leader, session, [link for link, _ in preferred])
+        return next(each for each in preferred if each[0] == link)
     served = [other.verifier.key[0] for other in leader.sessions.values() if other.verifier is not None]
     candidates = [_candidate(session, leader.links[link], served.count(link)) for link, _ in fit]
     # A takeover only looks who is there: it chooses once a majority follows, and a router counts its turns.
@@ -203,8 +206,10 @@ def _profiles(neighbour: Neighbour) -> set[bytes]:
     return {offer.profile for offer in neighbour.offers(Role.VERIFIER) if offer.profile is not None}
 
 
-def assign_of(session: Session, now: float, follow: int | None = None, sources: bytes | None = None) -> Assign:
-    """ASSIGN with what is verified so far."""
+def assign_of(
+    session: Session, now: float, follow: int | None = None, sources: bytes | None = None, assist: bool = False
+) -> Assign:
+    """ASSIGN with what is verified so far. ``assist``: the link has the feature ASSIST (clause PF-5)."""
     return Assign(
         session=session.id,
         contract=session.contract,
@@ -216,6 +221,7 @@ def assign_of(session: Session, now: float, follow: int | None = None, sources: 
         age_ms=min(round(1000 * (now - (session.since or now))), MAX_AGE) or None,
         logprobs=session.logprobs,
         receipt=int(session.receipt) or None,
+        assist=int(session.max_followers > 0) if assist else None,
     )
 
 

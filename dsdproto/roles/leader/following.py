@@ -86,7 +86,8 @@ def begin(leader: LeaderState, session: Session, link: int, now: float, moving: 
     sources = sources_of(session, leader.links, link)
     seat = VerifierSeat(key, now, told=session.chain.position, told_at=now, owed=int(not moving), reads=moving)
     session.followers[key], leader.seats[key] = seat, Seat(Role.VERIFIER, session)
-    leader.out.append(Send(*key, assign_of(session, now, None if moving else 1, sources)))
+    assist = leader.links[link].has(Feature.ASSIST)
+    leader.out.append(Send(*key, assign_of(session, now, None if moving else 1, sources, assist)))
 
 
 def _wanted(leader: LeaderState, session: Session) -> int:
@@ -254,7 +255,7 @@ def load_told(leader: LeaderState, link: int, load: Capacity, now: float) -> Non
     neighbour = leader.links.get(link)
     if neighbour is None or load.role != Role.VERIFIER:
         return
-    neighbour.load = load
+    neighbour.load, neighbour.foreign_sessions = load, max(load.sessions - len(leader.served_at(link)), 0)
     here = [(key, seat.session) for key, seat in leader.seats_at(link) if key in seat.session.followers]
     if load.leaving_ms is None:  # who moves there does so knowing that others are served
         here = [(key, session) for key, session in here if session.moves_to != link]

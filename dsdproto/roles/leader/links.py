@@ -41,6 +41,8 @@ class Neighbour:
     """both unused, and kept for programs written against 0.4.0: see ``Leader.planners``"""
     heads: dict[str, Guessing] = field(default_factory=dict)
     """by target, what its own draft head is worth"""
+    foreign_sessions: int = 0
+    """sessions of other leaders at its verifier, as of its last CAPACITY"""
 
     def cost_of(self, model: str) -> CostModel:
         """Turn ``cost`` and ``pace`` to one of its targets."""

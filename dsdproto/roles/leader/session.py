@@ -154,7 +154,7 @@ class DrafterSeat:
     """``ref`` and ``tokens`` of what it does not know yet of the verified prefix, as it rests (clause D-18)"""
     guest: bool = False
     gives_way: bool = False
-    """a guest whose drafts would make other people's answers slower just now"""
+    """its drafts would make other people's answers slower just now"""
     remembers: bool = False
     """its ATTACH had a domain (clause RM-1)"""
     costs: DrafterCosts = field(default_factory=DrafterCosts)

@@ -64,7 +64,8 @@ def assign(
     leader.seats[key] = Seat(Role.VERIFIER, session)
     leader.out.append(SetTimer(("answer", session.id), now + patience(leader, session, link)))
     session.since = now if session.since is None else session.since
-    leader.out.append(Send(*key, assign_of(session, now, sources=sources)))
+    assist = leader.links[link].has(Feature.ASSIST)
+    leader.out.append(Send(*key, assign_of(session, now, sources=sources, assist=assist)))
     shared_prefixes.read(leader, session, now)
 
 

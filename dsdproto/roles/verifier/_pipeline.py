@@ -1,4 +1,4 @@
-"""A verifier has stages help it with a long prompt (spec/prefill.md).
+"""A verifier has stages help it with a long prompt (spec/prefill.md). An idle verifier of the same target can be one.
 
 ::
 
@@ -20,9 +20,9 @@ from typing import Any
 
 from dsdproto.effects import LOCAL_FAR, LOCAL_NEAR, Key, LinkUp, Received, Refuse, Send, SetTimer, Speaker
 from dsdproto.errors import PeerError
-from dsdproto.policy._pipelining import balanced
+from dsdproto.policy._pipelining import MIN_POSITIONS, balanced, worth_assisting
 from dsdproto.policy.splitting import Holding
-from dsdproto.registry import ErrorCode, Feature, Scope
+from dsdproto.registry import ErrorCode, Feature, Role, Scope
 from dsdproto.roles.layout import fits
 from dsdproto.roles.stage_seat import Piece, StageSeat
 from dsdproto.roles.verifier.session import Session
@@ -31,14 +31,20 @@ from dsdproto.wire.messages import Error, Kept, ModelOffer, Passed, Seat, Seated
 
 PIPELINE = "pipeline"
 """Timer: a stage is late. Also the model's name for the prompt that goes through."""
-LEAST = 256
-"""Positions below which filling the pipeline takes what it saves."""
 PIECE = 32
 """Rows that go through at once: enough to be worth streaming the weights, and few beside a prompt."""
 GAIN = 0.85
 """Share of its time alone that a prompt may be expected to take together."""
 SHUNNED = 60.0
 """Seconds for which a stage is not asked again that refused, failed or was late."""
+BUSY_RETRY_S = 2.0
+"""The same for a stage that has other work."""
+MAX_RUNS = 2
+"""For one session. Each run starts at the first position, so a stage that keeps leaving would hold it back for good."""
+MIN_SAMPLE_S = 2.0
+"""Time that a stage must have worked before a run is stopped for being slow."""
+PACE_TTL_S = 600.0
+"""After this, a measured pace is forgotten, so that a stage that was slow gets another chance."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +58,16 @@ class PipelineConfig:
     """that one layer keeps of one position"""
     open_channel: Callable[[int], int]
     """gives a fresh channel number on a link"""
+    profile: bytes | None = None
+    """numeric profile of the whole target; a verifier with the same one can be a stage (clause PF-6)"""
+
+
+@dataclass(slots=True)
+class _Timing:
+    """What one layer took at a stage and here, summed over the same pieces."""
+
+    there_s: float = 0.0
+    here_s: float = 0.0
 
 
 @dataclass(slots=True, eq=False)
@@ -64,6 +80,8 @@ class _Run:
     """that the verifier computes"""
     seats: list[StageSeat]
     piece: int
+    await_seats: bool
+    """a stage was busy last time, so nothing is computed until all have accepted"""
     begun: int = 0
     """positions that have been through the first layers"""
     complete: int = 0
@@ -71,13 +89,17 @@ class _Run:
     kept: dict[Key, bytearray] = field(default_factory=dict)
     """by stage: of the ROWS that it answers next"""
     arrived: deque[Arrived] = field(default_factory=deque)
-    seconds: float = 0.0
-    """that the first layers took in all"""
+    seconds: list[float] = field(default_factory=list)
+    """that the first layers took, by piece"""
+    timings: dict[Key, _Timing] = field(default_factory=dict)
+    """by stage"""
     failed: bool = False
 
     @property
     def next(self) -> int:
         """Rows that may begin now. With a piece at each stage and one waiting, nobody runs dry."""
+        if self.await_seats and not all(seat.seated for seat in self.seats):
+            return 0
         room = self.begun - self.complete < (len(self.seats) + 2) * self.piece
         return min(self.piece, len(self.tokens) - self.begun) if room and not self.failed else 0
 
@@ -95,8 +117,10 @@ class Pipeline(Speaker):
     _links: dict[int, LinkUp] = field(default_factory=dict)
     _shunned: dict[int, float] = field(default_factory=dict)
     """by link, until when"""
-    _paces: dict[int, float] = field(default_factory=dict)
-    """by link: what a layer took there last, in layers here"""
+    _busy: set[int] = field(default_factory=set)
+    """links whose stage had other work when it was last asked"""
+    _paces: dict[int, tuple[float, float]] = field(default_factory=dict)
+    """by link: what a layer took there last, in layers here, and when that was measured"""
 
     @property
     def seats(self) -> dict[Key, StageSeat]:
@@ -121,50 +145,109 @@ class Pipeline(Speaker):
     def down(self, link: int) -> None:
         for books in (self._links, self._shunned, self._paces):
             books.pop(link, None)
+        self._busy.discard(link)
         if any(key[0] == link for key in self.seats):
             self._fail()
 
     def _offer(self, up: LinkUp) -> ModelOffer | None:
+        """Return the layers that a peer can compute. For a verifier they follow from its numeric profile."""
         assert self.config is not None
-        return next((offer for offer in up.peer.models if fits(self.config.own, offer, None)), None)
+        own, profile = self.config.own, self.config.profile
+        if Role.STAGE in up.peer.roles:
+            return next((offer for offer in up.peer.models if fits(own, offer, None)), None)
+        if Role.VERIFIER in up.peer.roles and Feature.ASSIST in up.features and profile is not None:
+            for offer in up.peer.models:
+                if offer.role == Role.VERIFIER and offer.profile == profile:
+                    return replace(own, name=offer.name, max_context=offer.max_context, slots=None)
+        return None
 
-    def look(self, inside: Mapping[Any, Session], now: float) -> None:
-        """Between two jobs: give up a prompt whose session has no room any more, and begin one that is worth it."""
+    def look(
+        self, inside: Mapping[Any, Session], fetching: Callable[[Key], int], position_s: float | None, now: float
+    ) -> None:
+        """Between two jobs: give up a prompt whose session has no room any more, and begin one that is worth it.
+
+        :param fetching: blocks of a session's state that other verifiers are sending.
+        :param position_s: seconds that the prefill of one position takes here, if known.
+        """
         if self.run is not None and inside.get(self.run.session.key) is not self.run.session:
             self._fail()
             self.run, self.abandoned = None, True
         for session in inside.values() if self._links and self.run is None else ():
             # What others have computed comes sooner by the state plane, or from the session that reads it.
-            alone = session.sources is None and session.shared is None
-            if alone and session.missing >= LEAST and self._begin(session, now):
+            if session.missing < MIN_POSITIONS or session.shared is not None or fetching(session.key):
+                continue
+            if session.assist == 0 or session.assisted_runs >= MAX_RUNS:
+                continue
+            verifiers = session.assist == 1 and worth_assisting(session.missing, position_s)
+            if self._begin(session, verifiers, now):
                 return
 
-    def _begin(self, session: Session, now: float) -> bool:
+    def _begin(self, session: Session, verifiers: bool, now: float) -> bool:
         """Stages have nothing of the text, so all of it goes through, whatever the session has already."""
-        assert self.config is not None and self.config.own.layers is not None
-        tokens, layers, own = session.chain.tokens[:-1], self.config.own.layers[1], self.config.own
-        slowest, holdings = balanced(layers, list(self._holdings(len(tokens), now)))
-        if slowest * len(tokens) > GAIN * layers * session.missing:
+        assert self.config is not None
+        positions = session.chain.position - 1
+        offers = dict(self._available(positions, verifiers, now))
+        if not offers:
+            return False
+        slowest, holdings = self._split(offers, now)
+        if slowest * positions > GAIN * self._layers * session.missing:
             return False
         seats = []
         for each in holdings:
             most = self._links[each.machine].peer.limits.max_payload // 2
             key = each.machine, self.config.open_channel(each.machine)
             seats.append(StageSeat(key, "", each.first, each.last, most, now))
-            message = Seat(model=own.name, first=each.first, last=each.last, slots=len(tokens), max_context=len(tokens))
+            name = offers[each.machine].name
+            message = Seat(model=name, first=each.first, last=each.last, slots=positions, max_context=positions)
             self.out.append(Send(*key, message))
-        piece = max(1, min(PIECE, *[seat.most // self.config.row_bytes for seat in seats]))
-        self.run = _Run(session, tokens, holdings[0].first, seats, piece)
+        piece = max(1, min(PIECE, *[seat.most // self._sizes[0] for seat in seats]))
+        await_seats = any(each.machine in self._busy for each in holdings)
+        self.run = _Run(session, session.chain.tokens[:-1], holdings[0].first, seats, piece, await_seats)
         self._watch(now)
         return True
 
-    def _holdings(self, positions: int, now: float) -> Iterable[Holding]:
+    @property
+    def _layers(self) -> int:
+        assert self.config is not None and self.config.own.layers is not None
+        return self.config.own.layers[1]
+
+    def _available(self, positions: int, verifiers: bool, now: float) -> Iterable[tuple[int, ModelOffer]]:
+        """Yield link and offer of the stages that may be asked, and of the verifiers too if ``verifiers``."""
         for link, up in self._links.items():
-            offer = self._offer(up)
-            assert offer is not None and offer.layers is not None
-            if now >= self._shunned.get(link, now) and positions <= min(offer.max_context, offer.slots or positions):
-                first, last = offer.layers
-                yield Holding(link, first, last, self._paces.get(link, 1.0))
+            if now >= self._shunned.get(link, now) and (verifiers or Role.STAGE in up.peer.roles):
+                offer = self._offer(up)
+                if offer is not None and positions <= min(offer.max_context, offer.slots or positions):
+                    yield link, offer
+
+    def _split(self, offers: Mapping[int, ModelOffer], now: float) -> tuple[float, list[Holding]]:
+        """See :func:`balanced`. A stage that has not been measured counts as equally fast."""
+        holdings = []
+        for link, offer in offers.items():
+            assert offer.layers is not None
+            first, last = offer.layers
+            pace, measured = self._paces.get(link, (1.0, now))
+            holdings.append(Holding(link, first, last, pace if now < measured + PACE_TTL_S else 1.0))
+        return balanced(self._layers, holdings)
+
+    def _measure(self, run: _Run, seat: StageSeat, piece: Piece, now: float) -> None:
+        """Update a stage's pace. Stop the run if the rest is faster alone, or all of it with another split."""
+        if not piece.number:
+            return  # It includes warm-up on both machines.
+        timing, layers = run.timings.setdefault(seat.key, _Timing()), seat.last - seat.first
+        timing.there_s += seat.last_s / layers
+        timing.here_s += run.seconds[piece.number] / run.layers
+        if not timing.there_s or not timing.here_s:
+            return
+        pace = timing.there_s / timing.here_s
+        self._paces[seat.key[0]] = pace, now
+        if timing.there_s * layers < MIN_SAMPLE_S:
+            return
+        left, restart = len(run.tokens) - run.begun, inf
+        if run.session.assisted_runs < MAX_RUNS:
+            offers = dict(self._available(len(run.tokens), run.session.assist == 1, now))
+            restart = self._split(offers, now)[0] * len(run.tokens) / GAIN
+        if min(self._layers * left, restart) < pace * layers * left:
+            self._fail()
 
     # ------------------------------------------------------------ the model's part
 
@@ -184,7 +267,7 @@ class Pipeline(Speaker):
         run = self.run
         assert run is not None
         if item.handed is not None:
-            self._end(run, done is not None and done.differs, now)
+            self._end(run, done is not None and done.differs)
         elif done is None or len(done.begun) != item.count * self._sizes[0]:
             # What the model has of it cannot be relied on. The session goes on from what it had.
             self._shun(run.seats, now + SHUNNED)
@@ -192,17 +275,13 @@ class Pipeline(Speaker):
         elif item.count and not run.failed:
             places = tuple(range(run.begun, run.begun + item.count))
             work = LayersWork(places, tuple([max(place - 1, 0) for place in places]), done.begun)
-            run.begun, run.seconds = run.begun + item.count, run.seconds + seconds
-            self._send(run.seats[0], Piece([], 0, work, 0), now)
+            run.begun += item.count
+            run.seconds.append(seconds)
+            self._send(run.seats[0], Piece([], len(run.seconds) - 1, work, 0), now)
 
-    def _end(self, run: _Run, differs: bool, now: float) -> None:
+    def _end(self, run: _Run, differs: bool) -> None:
         if differs:
             self._shun(run.seats, inf)
-        elif not run.failed:
-            here = run.seconds / run.layers / len(run.tokens)
-            for seat in run.seats:
-                there = (seat.cost.forward + seat.away) / (seat.last - seat.first) / run.piece
-                self._paces[seat.key[0]] = there / here if there and here else 1.0
         self.positions += 0 if differs else run.complete
         self._fail()
         self.run = None
@@ -216,16 +295,21 @@ class Pipeline(Speaker):
             match event.message:
                 case Seated():
                     seat.seated = True
+                    self._busy.discard(event.link)
                 case Kept(state=state):
                     self._kept(seat, state)
                 case Passed() as passed:
                     self._passed(seat, seat.passed(passed, now), passed.rows, now)
-                case Vacate() | Error():
+                case Vacate() | Error(code=ErrorCode.OVERLOADED):
+                    self._busy.add(event.link)
+                    return self._shun([seat], now + BUSY_RETRY_S, closed=True)
+                case Error():
                     return self._shun([seat], now + SHUNNED, closed=True)
         except PeerError as error:
             self.out.append(Refuse(*seat.key, error))
             return self._shun([seat], now + SHUNNED, closed=True)
-        self._send(seat, None, now)
+        if seat.key in self.seats:
+            self._send(seat, None, now)
 
     @property
     def _sizes(self) -> tuple[int, int]:
@@ -246,10 +330,13 @@ class Pipeline(Speaker):
         if len(state) != due:
             raise _invalid(f"{len(state)} bytes of state, {due} are due")
         piece.of.append(state)
+        if seat is run.seats[0] and not piece.number:
+            run.session.assisted_runs += 1
         if seat is run.seats[-1]:
             run.arrived.append(Arrived(places[0], len(places), b"".join(filter(None, piece.of)), rows))
         else:
             self._send(run.seats[run.seats.index(seat) + 1], replace(piece, work=replace(piece.work, rows=rows)), now)
+        self._measure(run, seat, piece, now)
 
     def _send(self, seat: StageSeat, piece: Piece | None, now: float) -> None:
         if piece is not None:

@@ -48,7 +48,7 @@ def begin(verifier: VerifierState, now: float) -> None:
             _begin_beside(verifier, now)
         return
     _settle(verifier, now)
-    verifier.pipeline.look(verifier.queue.admission.inside, now)
+    verifier.pipeline.look(verifier.queue.admission.inside, verifier.exchange.wants, verifier.pieces.position_s, now)
     task = _export(verifier, now) or _choose(verifier, now)
     if task is not None:
         _submit(verifier, task, now)
@@ -95,6 +95,8 @@ def _choose(verifier: VerifierState, now: float) -> Task | None:
     last, piece = verifier.last_prefill, verifier.piece
     opening = wait_for_grammars(inside.values(), piece, now) if verifier.config.remembers else {}
     waiting |= verifier.computing | opening.keys() | verifier.pipeline.waiting
+    if verifier.assistant.seats:  # A user waits for that prefill, and nobody for a followed session.
+        waiting |= verifier.followers.all.keys()
     most, batching = verifier.together, verifier.batching
     task = next_task(verifier.requests, inside, verifier.followers, waiting, batching, piece, last, now, most)
     if task is not None:

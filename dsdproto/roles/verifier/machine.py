@@ -23,7 +23,8 @@ Sessions beyond what the model's cache holds wait for room, before ASSIGNED or i
 (:mod:`dsdproto.roles.verifier.room`): only those inside are computed.
 
 What another verifier has computed of a session may be fetched from there (:mod:`dsdproto.roles.verifier.exchange`).
-Stages that have some of its layers help with a long prompt (:mod:`dsdproto.roles.verifier._pipeline`).
+Stages and idle verifiers help with a long prompt (:mod:`dsdproto.roles.verifier._pipeline`), and it does the same for
+others (:mod:`dsdproto.roles.verifier._assistant`).
 """
 
 from __future__ import annotations
@@ -78,6 +79,8 @@ class Verifier(VerifierState):
                 self.exchange.received(event, self._prefixes(), now)
             case Received() if self.pipeline.run is not None and (event.link, event.channel) in self.pipeline.seats:
                 self.pipeline.received(event, now)
+            case _ if self.assistant.owns(event):
+                self.assistant.handle(event, self.busy, now)
             case Received():
                 try:
                     self._received(event, now)
@@ -93,6 +96,7 @@ class Verifier(VerifierState):
                 self.node_ids.pop(event.link, None)
                 self.announcer.leaders.discard(event.link)
                 self.pipeline.down(event.link)
+                self.assistant.handle(event, self.busy, now)
             case Computed(job=(kind, key)) if kind == GRAMMAR:
                 requests.grammar_opened(self, key, event, now)
             case Computed():
@@ -116,8 +120,17 @@ class Verifier(VerifierState):
                 self.queue.features[event.link] = event.features
                 self.node_ids[event.link] = event.peer.node_id
                 self.pipeline.up(event)
+                self.assistant.handle(event, self.busy, now)
                 self.announcer.meet(event, self._load(), now, self.out)
                 return self.taken()
+        return self._advance(now)
+
+    def _advance(self, now: float) -> list[Effect]:
+        """Start what an event has made possible, and collect the effects of all parts."""
+        if self.assistant.seats and self.busy:
+            self.assistant.vacate(now)
+        if self.assistant.out:
+            self.out += self.assistant.taken()
         jobs.begin(self, now)
         for key, position, differs in self.followers.answers():
             token, margin = self.followers.all[key].own or (None, None)

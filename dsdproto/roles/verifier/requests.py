@@ -47,7 +47,7 @@ def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -
     session = Session(key, assign.contract, chain, since, nodes, idle_since=now, domain=assign.domain)
     session.sources, session.parameters, session.logprobs = assign.sources, parameters, assign.logprobs
     session.notary = verifier.config.notary if assign.receipt else None
-    session.leader = leader
+    session.leader, session.assist = leader, assign.assist
     work = opening(session)
     session.opening = bool(work)
     if audit is not None:

@@ -68,7 +68,8 @@ def take_result(verifier: VerifierState, event: Computed, now: float) -> None:
 def _piped(verifier: VerifierState, job: Job, done: VerifyDone | None, now: float) -> None:
     """The model has done its share of a prompt that stages help with."""
     assert job.pipeline is not None and job.prefill is not None
-    verifier.pipeline.computed(job.pipeline, done, now - job.started - (done.seconds if done else 0.0), now)
+    scoring = done.seconds if done and job.sessions else 0.0
+    verifier.pipeline.computed(job.pipeline, done, now - job.started - scoring, now)
     job.prefill.piped = 0 if verifier.pipeline.run is None else verifier.pipeline.run.complete
 
 

@@ -73,6 +73,10 @@ class Session:
     """positions that stages have helped to compute, and that it has yet to take over"""
     leader: bytes = b""
     """node id"""
+    assist: int | None = None
+    """of ASSIGN: who may help with its prefill (clause PF-5)"""
+    assisted_runs: int = 0
+    """times that other machines have begun to help with its prefill"""
 
     def asked(self, now: float) -> None:
         """A VERIFY came."""

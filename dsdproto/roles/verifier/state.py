@@ -10,6 +10,7 @@ from dsdproto.policy.admission import Admission
 from dsdproto.policy.batching import Batching
 from dsdproto.policy.gathering import Gathering
 from dsdproto.policy.pieces import Pieces
+from dsdproto.roles.verifier._assistant import Assistant
 from dsdproto.roles.verifier._pipeline import Pipeline
 from dsdproto.roles.verifier.capacity import CapacityAnnouncer
 from dsdproto.roles.verifier.config import VerifierConfig, VerifierCounters
@@ -59,6 +60,7 @@ class VerifierState(Speaker):
     pipeline: Pipeline = field(default_factory=Pipeline)
     node_ids: dict[int, bytes] = field(default_factory=dict)
     """by link"""
+    assistant: Assistant = field(default_factory=Assistant)
 
     def __post_init__(self) -> None:
         config = self.config
@@ -83,6 +85,11 @@ class VerifierState(Speaker):
     def served(self) -> int:
         """Sessions that it verifies: all but those that it merely follows."""
         return len(self.sessions) - len(self.followers.all)
+
+    @property
+    def busy(self) -> bool:
+        """Whether it has no time for another verifier's prefill."""
+        return self.served > 0 or self.announcer.leaves is not None
 
     # What a head has more to say about (dsdproto.roles.head).
 

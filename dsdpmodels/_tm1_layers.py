@@ -1,0 +1,69 @@
+"""Layers of TM-1, for its stages, its heads, and a whole target that acts as a stage."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import repeat
+
+import numpy as np
+
+from dsdproto.policy.splitting import offered
+from dsdproto.testmodel import CONTEXT_START, LAYERS, TestModel, through
+
+from .base import BadRequest, ModelError
+from .parts import Held
+from .parts.places import Places
+
+SLOTS = 1 << 16
+"""Any number would do."""
+ROW = np.dtype(">u8")
+
+
+class Layers:
+    """What some layers keep of positions, by slot."""
+
+    def __init__(self, part: range, slots: int) -> None:
+        self._part, self._contexts = part, [CONTEXT_START] * slots
+
+    def through(self, rows: Iterable[int], slots: Iterable[int], parents: Iterable[int]) -> list[int]:
+        found = []
+        for row, slot, parent in zip(rows, slots, parents):
+            context = CONTEXT_START if parent == slot else self._contexts[parent]
+            row, self._contexts[slot] = through(self._part.start, self._part.stop, row, context)
+            found.append(row)
+        return found
+
+    def state(self, slots: Iterable[int]) -> bytes:
+        return np.array([self._contexts[slot] for slot in slots], ROW).tobytes() * len(self._part)
+
+
+def held_of(model: TestModel, part: range, slots: int | None, max_context: int) -> Held:
+    """Describe some layers to other machines. Raises ModelError if the model lacks them."""
+    if not 0 <= part.start < part.stop <= LAYERS:
+        raise ModelError(f"{model.name} has layers 0 to {LAYERS}, not {part.start} to {part.stop}")
+    digests = tuple(repeat(bytes(32), len(part)))
+    slots = offered(slots or SLOTS) if part.start else slots or SLOTS
+    return Held(model.name, part, LAYERS, digests, f"tm-1 {model.name}\n", slots, max_context)
+
+
+class LayersStage:
+    """See `ComputesPart`."""
+
+    def __init__(self, held: Held) -> None:
+        self.held = held
+        self.make_room(held.slots, held.max_context)
+
+    def make_room(self, slots: int, max_context: int, part: range | None = None) -> None:
+        """See `ComputesPart`."""
+        self._places, self._layers = Places(slots, max_context), Layers(part or self.held.part, slots)
+
+    def compute(self, slots: Sequence[int], parents: Sequence[int], rows: bytes) -> bytes:
+        """See `ComputesPart`."""
+        if len(rows) != ROW.itemsize * len(slots):
+            raise BadRequest(f"{len(rows)} bytes for {len(slots)} rows, which take {ROW.itemsize * len(slots)}")
+        self._places.put(slots, parents)
+        return np.array(self._layers.through(np.frombuffer(rows, ROW).tolist(), slots, parents), ROW).tobytes()
+
+    def state(self, slots: Sequence[int]) -> bytes:
+        """See `GivesState`."""
+        return self._layers.state(slots)

@@ -1,0 +1,81 @@
+"""An idle verifier acts as a pipeline stage for another verifier's prefill (clause PF-6).
+
+Its own sessions come first. It refuses a seat while it has any, and gives the seat up when one arrives.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+
+from dsdproto.effects import (
+    AfterSent,
+    Compute,
+    Computed,
+    Event,
+    Key,
+    Received,
+    Refuse,
+    Send,
+    SetTimer,
+    Speaker,
+    TimerFired,
+)
+from dsdproto.errors import PeerError
+from dsdproto.registry import ErrorCode
+from dsdproto.roles.stage import Stage
+from dsdproto.wire.messages import Seat, Vacate
+
+ASSISTANT = "assistant"
+"""Tags the stage's jobs and timers, as ``(ASSISTANT, inner)``. Alone, it is the idle timer."""
+IDLE_TIMEOUT_S = 60.0
+"""A seat without messages for this long is given up: it holds memory, and pauses followed sessions."""
+
+
+@dataclass(slots=True)
+class Assistant(Speaker):
+    """A stage inside a verifier. Its jobs run on the verifier's executor. Without offers it refuses every seat."""
+
+    stage: Stage = field(default_factory=lambda: Stage(()))
+
+    @property
+    def seats(self) -> tuple[Key, ...]:
+        """The channel of the verifier that it assists, if any."""
+        return () if self.stage.tenant is None else (self.stage.tenant.key,)
+
+    def owns(self, event: Event) -> bool:
+        """Return whether an event is for the assistant and not for the verifier's sessions."""
+        if isinstance(event, Received):
+            return isinstance(event.message, Seat) or (event.link, event.channel) in self.seats
+        tag = event.job if isinstance(event, Computed) else event.key if isinstance(event, TimerFired) else None
+        return (tag[0] if isinstance(tag, tuple) else tag) == ASSISTANT
+
+    def handle(self, event: Event, busy: bool, now: float) -> None:
+        """Take a link event, or one that it :meth:`owns`. ``busy``: the verifier has sessions, or is leaving."""
+        match event:
+            case Received(link, channel, Seat()) if busy:
+                error = PeerError(ErrorCode.OVERLOADED, "LY-2", "this verifier is busy with its own sessions")
+                self.out.append(Refuse(link, channel, error))
+            case Computed(job=(_, job)):
+                self._forward(replace(event, job=job), now)
+            case TimerFired(key=(_, key)):
+                self._forward(TimerFired(key), now)
+            case TimerFired():
+                self.vacate(now)
+            case _:
+                self._forward(event, now)
+                if isinstance(event, Received) and (event.link, event.channel) in self.seats:
+                    self.out.append(SetTimer(ASSISTANT, now + IDLE_TIMEOUT_S))
+
+    def vacate(self, now: float) -> None:
+        """Give up the seat, if one is taken. The other verifier computes the rest (clause PF-3)."""
+        for key in self.seats:
+            self.out.append(Send(*key, Vacate()))
+            self._forward(Received(*key, Vacate()), now)
+
+    def _forward(self, event: Event, now: float) -> None:
+        for effect in self.stage.handle(event, now):
+            if isinstance(effect, Compute):
+                effect = replace(effect, job=(ASSISTANT, effect.job))
+            elif isinstance(effect, AfterSent):
+                effect = replace(effect, key=(ASSISTANT, effect.key))
+            self.out.append(effect)

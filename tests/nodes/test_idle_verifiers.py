@@ -1,0 +1,293 @@
+"""Idle verifiers help with a long prefill and take further users: real models, on a simulated clock."""
+
+import random
+from dataclasses import replace
+
+import pytest
+import trio
+
+from dsdplab.simulator.parts import one_by_one
+from dsdplab.simulator.world import ALL_FEATURES, SimNode
+from dsdpmodels.compute import ONE_THREAD
+from dsdpmodels.tm1 import tm1_draft
+from dsdproto.node import NodeMachine
+from dsdproto.registry import Feature, Role
+from dsdproto.roles.drafter import Drafter, DrafterConfig
+from dsdproto.roles.leader import Leader, LeaderConfig
+from dsdproto.roles.verifier import Verifier, VerifierConfig
+from dsdproto.roles.verifier._assistant import IDLE_TIMEOUT_S
+from dsdproto.roles.verifier._pipeline import MAX_RUNS, PIECE
+from dsdproto.roles.work import LayersWork, SeatWork, VerifyWork
+from reference_nodes.node import open_node
+from reference_nodes.runtime import executors
+from reference_nodes.runtime.executors import DraftExecutor
+from reference_nodes.runtime.holding import assistant_of, pipeline_of
+from reference_nodes.runtime.offers import load_verifier
+from reference_nodes.text.generation import generate
+from tests.backend_models import SMALL, write_model
+from tests.cluster import TARGET, Cluster, contract, hello, offer
+from tests.live import Town, in_trio
+
+SEED, LAYERS = 5, 4
+PROMPT = tuple(random.Random(SEED).choices(range(4, 512), k=20 * PIECE + 1))
+POSITIONS = len(PROMPT) - 1
+LAYER_S, FORWARD_S = 0.005, 0.04
+"""Simulated time of one position in one layer, and of a forward pass besides that."""
+ALONE_S = POSITIONS * LAYERS * LAYER_S
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("idle")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DSDP_HOME", str(folder / "home"))
+        yield f"{write_model(folder / 'model', SMALL | {'layers': LAYERS}, max_position_embeddings=1024)}:q4"
+
+
+@pytest.fixture(scope="module")
+def expected(model):
+    return Machines(model).answer()[0]
+
+
+class Machines(Cluster):
+    """The leader's machine, "target", and those that :meth:`add` links to it."""
+
+    def __init__(self, model, layer_s=LAYER_S):
+        super().__init__()
+        self.model, self.layer_s, self.verifiers, self.drafted_at = model, layer_s, {}, []
+        self.add("target")
+        compute = self.world.compute
+
+        def with_scoring_time(node, job, result, took):
+            # The simulator reports a job's whole time as that of scoring, which would leave none for its prefill.
+            compute(node, job, replace(result, seconds=0.0) if getattr(result, "walks", None) == () else result, took)
+
+        self.world.compute = with_scoring_time
+
+    def add(self, name, slowdown=1.0, features=ALL_FEATURES, drafts=False, **changes):
+        loaded = load_verifier(self.model, compute=ONE_THREAD)
+        self.digest, own = loaded.offer.vocabulary_digest, replace(loaded.offer, **changes)
+        draft = offer(Role.DRAFTER, f"tm-1:{TARGET}", self.digest)
+        roles = [Role.VERIFIER] + [Role.LEADER] * (name == "target") + [Role.DRAFTER] * drafts
+        machine = NodeMachine(hello(name, roles, [own] + [draft] * drafts))
+        parts = {"pipeline": pipeline_of(loaded, machine.channel), "assistant": assistant_of(loaded)}
+        machine.roles[Role.VERIFIER] = self.verifiers[name] = Verifier(VerifierConfig(own), **parts)
+        node, seated = SimNode(name, machine), []
+
+        def seconds(work):
+            if isinstance(work, SeatWork):
+                seated.append(work.last - work.first)
+            if isinstance(work, LayersWork):
+                return slowdown * self.layer_s * len(work.slots) * seated[-1]
+            if not isinstance(work, VerifyWork):
+                return 0.0
+            layers = LAYERS * sum(1 + len(item.tokens) for item in work.score)
+            if (read := work.prefill) is not None and read.pipeline is not None:
+                layers += read.pipeline.count * read.pipeline.layers
+            elif read is not None:
+                layers += LAYERS * min(read.budget, len(read.prefix) - loaded.backend.cached(read.session, read.prefix))
+            return slowdown * (self.layer_s * layers + FORWARD_S * bool(work.score))
+
+        node.run[Role.VERIFIER] = loaded.executor.run, one_by_one(self.world, seconds)
+        if drafts:
+            machine.roles[Role.DRAFTER] = Drafter(DrafterConfig(draft))
+            node.run[Role.DRAFTER] = DraftExecutor(tm1_draft(TARGET)).run, self._draft_step
+        if name == "target":
+            machine.roles[Role.LEADER] = self.leader = Leader(LeaderConfig(), machine.channel)
+        self.world.add(node)
+        self.leader.preferred += (machine.hello.node_id,)
+        if name != "target":
+            self.world.connect(name, "target", self.delay, features=features)
+        return self
+
+    def _draft_step(self, work):
+        self.drafted_at += [self.world.now] * bool(work.expand)
+        return 0.003
+
+    def ask(self, prompt=PROMPT, max_tokens=4, followers=1, domain=bytes(32)):
+        asked = contract(prompt, max_tokens=max_tokens, digest=self.digest, temperature=0.8, seed=SEED)
+        return self.open(asked, followers=followers, domain=domain)
+
+    def answer(self, session=None, **options):
+        """Return the tokens, and the seconds until the first as a share of the prefill on one machine."""
+        begin, session = self.world.now, session or self.ask(**options)
+        self.finish(until=lambda: bool(self.streams[session]))
+        share = (self.world.now - begin) / ALONE_S
+        self.finish(session)
+        return self.streams[session], share
+
+    def until_together(self, positions):
+        pipeline = self.verifiers["target"].pipeline
+        self.finish(until=lambda: pipeline.run is not None and pipeline.run.complete >= positions)
+
+    def wait(self, seconds):
+        done = []
+        self.world.at(self.world.now + seconds, done.append, True)
+        self.finish(until=lambda: bool(done))
+
+    def stage_of(self, name="second"):
+        return self.verifiers[name].assistant.stage
+
+
+@pytest.mark.parametrize(("others", "most"), [(1, 0.55), (3, 0.33)])
+def test_idle_verifiers_share_a_long_prefill(model, expected, others, most):
+    machines = Machines(model)
+    for name in "abc"[:others]:
+        machines.add(name)
+    tokens, share = machines.answer()
+    assert tokens == expected and share < most
+    for name in "abc"[:others]:
+        assert (machines.stage_of(name).counters.rows, machines.stage_of(name).tenant) == (POSITIONS, None)
+
+
+@pytest.mark.parametrize("reason", ["no followers", "other weights", "older node", "short context"])
+def test_the_prompt_stays_on_one_machine(model, expected, reason):
+    second = {
+        "other weights": {"profile": bytes(range(32))},
+        "older node": {"features": ALL_FEATURES - {Feature.ASSIST}},
+        "short context": {"max_context": POSITIONS - 1},
+    }
+    machines = Machines(model).add("second", **second.get(reason, {}))
+    assert machines.answer(followers=int(reason != "no followers"))[0] == expected
+    assert not {"Seat", "Assign"} & {kind for _, _, kind, _ in machines.world.log}
+
+
+@pytest.mark.parametrize(("layer_s", "seats"), [(LAYER_S, 1), (LAYER_S / 10, 0)])
+def test_a_quick_prefill_is_not_shared(model, layer_s, seats):
+    machines = Machines(model, layer_s).add("second")
+    machines.answer(prompt=PROMPT[:20])
+    machines.answer()
+    assert machines.stage_of().counters.heads == seats
+
+
+def test_the_answer_survives_the_second_machine(model, expected):
+    machines = Machines(model).add("second")
+    session = machines.ask()
+    machines.until_together(POSITIONS // 2)
+    machines.world.crash("second")
+    tokens, share = machines.answer(session)
+    assert tokens == expected and share < 0.55
+
+
+def test_a_slow_machine_is_dropped_and_not_asked_again(model, expected):
+    machines = Machines(model).add("second", slowdown=6.0)
+    (tokens, first), (_, again) = machines.answer(), machines.answer()
+    assert tokens == expected and first < 1.3 and again < 1.02 and machines.stage_of().counters.heads == 1
+
+
+def test_a_slower_machine_gets_fewer_layers(model, expected):
+    machines = Machines(model).add("second", slowdown=2.5)
+    (tokens, first), (_, again) = machines.answer(), machines.answer()
+    assert tokens == expected and first < 1.1 and again < 0.82
+
+
+def test_a_machine_leaves_for_its_own_user_and_comes_back(model, expected):
+    machines = Machines(model).add("second")
+    session = machines.ask()
+    machines.until_together(PIECE)
+    short = machines.ask(PROMPT[:8])
+    assert machines.answer(short)[1] < 0.05 and machines.verifiers["second"].counters.verdicts == 4
+    tokens, share = machines.answer(session)
+    assert tokens == expected and share < 0.75 and machines.stage_of().counters.heads == 2
+
+
+def test_a_machine_that_keeps_leaving_cannot_hold_a_prefill_back(model, expected, monkeypatch):
+    monkeypatch.setattr("dsdproto.roles.verifier._pipeline.BUSY_RETRY_S", 0.5)
+    machines = Machines(model).add("second")
+    session = machines.ask()
+    for _ in range(MAX_RUNS):
+        machines.until_together(PIECE)
+        machines.answer(machines.ask(PROMPT[:8], max_tokens=1))
+    assert machines.answer(session)[0] == expected and machines.stage_of().counters.heads == MAX_RUNS
+
+
+def test_asking_a_busy_machine_costs_one_piece(model, expected):
+    machines = Machines(model).add("second")
+    machines.leader.preferred = machines.leader.preferred[::-1]
+    machines.ask(PROMPT[:8], max_tokens=300, followers=0)
+    tokens, share = machines.answer()
+    assert tokens == expected and share < 1.05 and machines.stage_of().counters.heads == 0
+
+
+def test_a_seat_is_refused_without_memory_for_it(model, expected, monkeypatch):
+    machines = Machines(model).add("second")
+    monkeypatch.setattr(executors.memory, "free_bytes", lambda: 1000)
+    assert machines.answer()[0] == expected and machines.stage_of().counters.refused == 1
+
+
+def test_the_seat_of_a_silent_verifier_is_given_up(model):
+    machines = Machines(model).add("second")
+    machines.ask()
+    machines.until_together(PIECE)
+    machines.world.nodes["target"].alive = False
+    machines.wait(IDLE_TIMEOUT_S / 2)
+    assert machines.stage_of().tenant is not None
+    machines.wait(IDLE_TIMEOUT_S)
+    assert machines.stage_of().tenant is None
+
+
+def test_helping_leaves_the_kv_cache_of_the_helper_alone(model):
+    loaded = load_verifier(model, compute=ONE_THREAD)
+    loaded.backend.prefill("own", PROMPT[:64], 64)
+    before = loaded.backend._model.state(loaded.backend._engine.path("own", PROMPT[:64]))
+    assert loaded.executor.run(SeatWork(1, LAYERS, 64, 64)) is None
+    work = LayersWork(tuple(range(64)), (0, *range(63)), bytes(64 * loaded.backend.all_layers()[1]))
+    assert len(loaded.executor.run(work).rows) == len(work.rows)
+    assert (loaded.backend._model.state(loaded.backend._engine.path("own", PROMPT[:64])) == before).all()
+
+
+@pytest.mark.parametrize("followers", [0, 1])
+def test_the_helpers_drafter_waits_for_the_first_token(model, followers):
+    machines = Machines(model).add("second", drafts=True)
+    _, share = machines.answer(followers=followers, max_tokens=12)
+    assert (machines.drafted_at[0] > 0.9 * share * ALONE_S) == bool(followers)
+
+
+def served(machines):
+    return [verifier.served for verifier in machines.verifiers.values()]
+
+
+@pytest.mark.parametrize(("slowdown", "followers", "sessions"), [(1, 1, [2, 2]), (3.5, 1, [4, 0]), (1, 0, [4, 0])])
+def test_users_are_spread_by_the_speed_of_the_machines(model, slowdown, followers, sessions):
+    machines = Machines(model).add("second", slowdown=slowdown)
+    for _ in range(2):  # The first four measure both machines.
+        opened = [machines.ask(PROMPT[:8], max_tokens=20, followers=followers) for _ in range(4)]
+        machines.wait(0.1)
+        found = served(machines)
+        machines.finish(*opened)
+        machines.wait(5.0)
+    assert found == sessions
+    machines.ask(PROMPT[:8])
+    machines.wait(0.1)
+    assert served(machines) == [1, 0]
+
+
+@pytest.mark.parametrize("sessions", [[1, 1], [0, 2]])
+def test_a_machine_stops_drafting_while_it_verifies_for_others(model, sessions):
+    machines = Machines(model).add("second", drafts=True)
+    machines.leader.preferred = machines.leader.preferred[not sessions[0] :]
+    machines.leader.config = replace(machines.leader.config, never_slower=False, hopeless_after=1000)
+    first = machines.ask(PROMPT[:8], max_tokens=100)
+    machines.wait(0.5)
+    (drafter,) = machines.leader.sessions[first].drafters.values()
+    assert not drafter.rests
+    second = machines.ask(PROMPT[:8], max_tokens=20)
+    machines.wait(0.5)
+    assert drafter.rests and served(machines) == sessions
+    machines.finish(second)
+    machines.wait(0.5)
+    assert not drafter.rests
+
+
+@in_trio
+async def test_real_nodes_give_the_text_of_one(model, expected, tmp_path):
+    town = Town.found(tmp_path)
+    async with open_node(town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=model)) as node:
+        node.host.machine.roles[Role.LEADER].preferred = (node.node_id,)
+        async with open_node(town.config(Role.VERIFIER, target=model, peers=(str(node.address),))) as second:
+            while not any(Role.LEADER not in link.peer.roles for link in node.host.machine.links.values()):
+                await trio.lowlevel.checkpoint()
+            digest = node.hello.models[0].vocabulary_digest
+            asked = contract(PROMPT, max_tokens=4, digest=digest, temperature=0.8, seed=SEED)
+            assert (await generate(node, asked, followers=1)).tokens == expected
+            assert second.verifiers[0].assistant.stage.counters.rows == POSITIONS
