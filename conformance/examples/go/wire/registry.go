@@ -40,6 +40,7 @@ const (
 	FeaturePrefill     uint64 = 31
 	FeatureGuesses     uint64 = 33
 	FeaturePlacement   uint64 = 35
+	FeatureAssist      uint64 = 37
 )
 
 // Verification methods (20.6).
@@ -537,6 +538,7 @@ type Assign struct {
 	Logprobs  *uint64  `dsdp:"17,0..20,optional"`
 	Receipt   *uint64  `dsdp:"19,0..1,optional"`
 	Audit     *uint64  `dsdp:"21,1..4294967295,optional"`
+	Assist    *uint64  `dsdp:"23,0..1,optional"`
 }
 
 // Assigned is the message ASSIGNED.
