@@ -20,6 +20,8 @@ FASTER, STILL_FASTER = 1.3, 1.1
 wider than the noise of a measurement."""
 SLOWEST = 4.0
 """How many times as long as the best a verifier's forward may take: a slower one helps nobody who waits."""
+MIN_SHARED_FORWARD_S = 0.025
+"""A drafter loads the target too only if a forward pass takes this long. With a quicker one, users hardly wait."""
 QUORUM = 3
 """Machines from which on an answer can outlive one of them."""
 
@@ -100,6 +102,8 @@ def _helping(able: Sequence[Machine], holders: Sequence[Machine], whole: Span) -
     for each in able:
         if not each.drafts and (each.holds == whole or (each.seconds or inf) <= limit):
             shares[each.id] = Share(whole, Reason.IDLE)
+        elif each.stored and (best or 0.0) >= MIN_SHARED_FORWARD_S and (each.seconds or inf) <= limit:
+            shares[each.id] = Share(whole, Reason.STANDS_BY)  # It drafts, and helps with prefill and further users.
         elif each.holds == whole and holders and (best is None or each.seconds is None):
             shares[each.id] = Share(whole, Reason.STANDS_BY)  # Nothing is given back before it is known not to help.
 

@@ -76,7 +76,10 @@ def offer(part: Part, nodes: Sequence[Peer]) -> str:
     weights = (size.parameters - size.head) * (last - first) / size.layers
     if _unfit(judged(text)) or memory.free_bytes() < SPARE * weights * size.bits / 8:
         return ""
-    fetched = "nothing" if is_here(part.model) else f"about {weights * stored.bits / 8e9:.1f} GB"
+    here = is_here(part.model)
+    if here and memory.free_bytes() >= SPARE * size.parameters * size.bits / 8:
+        return ""  # It will load the whole model, and help without an option.
+    fetched = "nothing" if here else f"about {weights * stored.bits / 8e9:.1f} GB"
     return (
         f"this machine has room to help read long prompts. `dsdp up --read-prompts` takes layers {first} to {last - 1} "
         f"of the model for that, and fetches {fetched}"

@@ -84,5 +84,5 @@ def why(state: NodeState) -> str:
         Reason.FASTER: f"a token takes {1000 * (state.speed.seconds or 0):.0f} ms here, less than on any other machine",
         Reason.IDLE: "it has no drafts to give, so it shares the load",
         Reason.STANDS_IN: f"the cluster lacked {what}",
-        Reason.STANDS_BY: "answers go on here if the other machine with the model dies",
+        Reason.STANDS_BY: "answers go on here if the other machine with the model dies; it also shares the load",
     }[share.reason]

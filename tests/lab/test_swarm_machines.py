@@ -17,9 +17,9 @@ CAUGHT = {
     "everybody-has-room": (1, "room"),
     "nobody-stands-by": (6, "second-copy"),
     "any-machine-may-die": (1, "survives"),
-    "plan-forgets-who-has-the-model": (51, "flap"),
-    "one-measurement-is-believed": (28, "flap"),
-    "every-change-is-urgent": (28, "mid-answer"),
+    "plan-forgets-who-has-the-model": (207, "flap"),
+    "one-measurement-is-believed": (130, "flap"),
+    "every-change-is-urgent": (82, "mid-answer"),
 }
 """Planted bugs, a seed that catches each, and the check."""
 

@@ -44,6 +44,15 @@ CASES: dict[str, tuple[list[Machine], dict[str, tuple[Span, Reason]]]] = {
     "nobody": ([], {}),
     "the first machine takes the model": ([machine("a", keeps=True)], {"a": (ALL, OWN)}),
     "the second drafts": ([FIRST, machine("b")], {"a": (ALL, OWN)}),
+    "and loads the model too if it has the files": (
+        [FIRST, machine("b", stored=True)],
+        {"a": (ALL, OWN), "b": (ALL, STANDS_BY)},
+    ),
+    "but not a quick one": (
+        [replace(FIRST, seconds=0.01), machine("b", stored=True, seconds=0.01)],
+        {"a": (ALL, OWN)},
+    ),
+    "nor if it is too slow to help": ([FIRST, machine("b", stored=True, seconds=5.0)], {"a": (ALL, OWN)}),
     "or takes the model if it is clearly faster": (
         [FIRST, machine("b", seconds=0.7)],
         {"a": (ALL, OWN), "b": (ALL, FASTER)},
@@ -66,7 +75,7 @@ CASES: dict[str, tuple[list[Machine], dict[str, tuple[Span, Reason]]]] = {
         {"a": (ALL, OWN), "c": (ALL, STANDS_BY)},
     ),
     "or one without drafts, which would take the model once it is measured": (
-        [FIRST, machine("b", stored=True), machine("c", drafts=False, seconds=None)],
+        [FIRST, machine("b", stored=True, seconds=None), machine("c", drafts=False, seconds=None)],
         {"a": (ALL, OWN), "c": (ALL, STANDS_BY)},
     ),
     "it stays when a faster one comes": (

@@ -216,6 +216,9 @@ def test_a_machine_with_room_is_told_what_it_would_fetch(loaded: Loaded, monkeyp
     drafter = Part((Role.DRAFTER,), loaded.name, "ngram", "")
     assert not _helping.offer(drafter, []), "a small model reads its prompts quickly enough"
     monkeypatch.setattr(_helping, "WORTH", 0)
+    assert not _helping.offer(drafter, []), "with the files and room for all layers, it needs no option"
+    size = _helping.size_of(loaded.name)
+    monkeypatch.setattr(_helping.memory, "free_bytes", lambda: _helping.SPARE * size.parameters * size.bits / 8 - 1)
     assert _helping.offer(drafter, []).endswith("takes layers 1 to 2 of the model for that, and fetches nothing")
     assert not _helping.offer(replace(drafter, roles=(Role.VERIFIER,)), [])
     monkeypatch.setattr(_helping.memory, "free_bytes", lambda: 1000)

@@ -15,7 +15,8 @@ from dsdproto.registry import CommitProfile, Feature, Role
 from dsdproto.wire import messages
 from reference_nodes import assembly
 from reference_nodes.client import open_session
-from reference_nodes.healing import AGREE, GRACE, SETTLE, Room
+from reference_nodes.healing import AGREE, GRACE, SETTLE, Room, _plan
+from reference_nodes.healing._plan import MIN_SHARED_FORWARD_S
 from reference_nodes.network._legacy_reports import to_facts
 from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.text.catalogue import Catalogue
@@ -59,6 +60,16 @@ async def test_with_three_machines_another_one_leads_and_the_first_may_die(swarm
     await swarm.again(one)
     await trio.sleep(SETTLE + AGREE)
     assert [len(each.parts) for each in (one, two, three)] == [0, 0, 1]
+
+
+@in_swarm
+async def test_a_drafter_that_has_the_files_loads_the_target_too(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_plan, "MIN_SHARED_FORWARD_S", MIN_SHARED_FORWARD_S)
+    one, two = await swarm.up(), await swarm.up()
+    await swarm.until(lambda: two.parts, 60)
+    await trio.sleep(SETTLE + AGREE)
+    assert two.roles == set(FOUNDER) and two.serves == {TARGET} and len(two.parts) == 1
+    assert one.node.host.machine.roles[Role.LEADER].preferred == (one.node.node_id, two.node.node_id)
 
 
 @in_swarm

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
+from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from dsdpmodels.compute import Compute
 from dsdproto.registry import CommitProfile, Role
 from reference_nodes.client import make_contract, open_session
-from reference_nodes.healing import Room
+from reference_nodes.healing import Room, _plan
 from reference_nodes.node import Node, NodeConfig, open_node
 from reference_nodes.trust import NodeIdentity
 from reference_nodes.up import _runner
@@ -82,6 +83,8 @@ class Swarm:
         self.living: list[Member] = []
         monkeypatch.setattr(_runner, "room_for", self._room)
         monkeypatch.setattr(_runner, "seconds_here", self._seconds)
+        # TM-1 is on every disk, so each drafter would load it. Most tests are about machines that have to fetch it.
+        monkeypatch.setattr(_plan, "MIN_SHARED_FORWARD_S", inf)
 
     def _of(self, compute: Compute) -> Member:
         return next(each for each in self.living if each.compute is compute)
