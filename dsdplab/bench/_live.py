@@ -34,8 +34,8 @@ from reference_nodes.plain import plain
 from reference_nodes.text.figures import Generation, drafter_list
 from reference_nodes.text.generation import generate
 
-SETTLE_S = 45.0
-"""Two machines of ``dsdp up`` time themselves twice after joining, which would disturb the other setups."""
+SETTLE_S = 60.0
+"""After joining, two machines time themselves twice and the second loads the target, which would disturb the others."""
 CLUSTER_LIMIT_S = 180.0
 """After this, ``--cluster`` starts no further question."""
 IDLE_SAMPLE_S = 2.0
@@ -100,13 +100,13 @@ async def _ask_in_turn(setups: list[Setup], asked: Sequence[Contract], limit_s: 
         for each in setups[start:] + setups[:start]:
             done = await generate(each.client, contract, max_drafters=each.drafters, leader=each.leader, domain=NOBODY)
             each.answers.append(done)
-            await _until_idle()
+            await until_idle()
         if trio.current_time() > deadline:
             break
     progress.finish()
 
 
-async def _until_idle() -> None:
+async def until_idle() -> None:
     """Wait while a node measures its drafter on the last answer, which would slow down the next setup."""
     with trio.move_on_after(IDLE_TIMEOUT_S):
         await trio.sleep(IDLE_DELAY_S)

@@ -112,6 +112,12 @@ class Machines:
         return verdicts[-1] - begin, digest
 
 
+def long_prompt(model: str, tokens: int) -> tuple[int, ...]:
+    """Return the last ``tokens`` tokens of the mix's long question, repeated if it is too short."""
+    text = Vocabulary(model).encode(KEPT_OUT.prompts()[12])
+    return tuple((text * (1 + tokens // len(text)))[-tokens:])
+
+
 def bench_prefill(model: str, tokens: int, most: int, gigabits: float, say: Callable[[str], None]) -> dict[str, Any]:
     """With 1 to ``most`` machines, and with as many of which one is killed. Keys as printed by ``--json``.
 
@@ -122,8 +128,7 @@ def bench_prefill(model: str, tokens: int, most: int, gigabits: float, say: Call
         raise UsageError(f"stages cannot help with the prompts of {model}: it is no model of the own engine")
     if tokens >= target.offer.max_context - COMPARED:
         raise UsageError(f"--tokens {tokens}: {model} takes {target.offer.max_context} positions, the answer included")
-    text = Vocabulary(model).encode(KEPT_OUT.prompts()[12])
-    prompt = tuple((text * (1 + tokens // len(text)))[-tokens:])
+    prompt = long_prompt(model, tokens)
     held, stages = list[tuple[int, int]](), list[LoadedStage]()
     for _ in range(most - 1):
         held.append(share(layers_of(target.files), held))

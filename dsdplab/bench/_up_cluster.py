@@ -42,19 +42,27 @@ def cores() -> list[int]:
 
 @asynccontextmanager
 async def open_up_cluster(
-    folder: Path, machines: Sequence[Sequence[int]], options: Sequence[str], program: Sequence[str] = DSDP
+    folder: Path,
+    machines: Sequence[Sequence[int]],
+    options: Sequence[str],
+    program: Sequence[str] = DSDP,
+    joined: list[int] | None = None,
 ) -> AsyncIterator[tuple[Node, bytes]]:
     """Yield a client and the first machine's node id. Raises ChildFailed.
 
     :param machines: the processors of each; at most two machines.
     :param options: for the first machine. The second gets only the token.
+    :param joined: receives the process id of the second machine.
     """
     async with AsyncExitStack() as stack:
         first = await stack.enter_async_context(_up(folder / "first", machines[0], [*program, "up", *options]))
         ready = await _event(*first, "ready")
         for processors in machines[1:]:
             command = [*program, "up", (await _event(*first, "token"))["token"]]
-            await _event(*await stack.enter_async_context(_up(folder / "second", processors, command)), "ready")
+            process, log = await stack.enter_async_context(_up(folder / "second", processors, command))
+            await _event(process, log, "ready")
+            if joined is not None:
+                joined.append(process.pid)
         identity, address = load_identity(folder / "first", CLIENT_NAME), f"{LOOPBACK}:{ready['port']}"
         config = NodeConfig(roles=(Role.CLIENT,), identity=identity, host=None, peers=(address,))
         yield await stack.enter_async_context(open_node(config)), parse_node_id(ready["node"])

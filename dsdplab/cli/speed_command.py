@@ -32,6 +32,7 @@ TOKENS = 64
 DRAFTERS = "2"
 TOKENS_APART = 96
 LEADER_TIMEOUT_S = 10.0
+LONG_PROMPT_TOKENS, LONG_ANSWER_TOKENS = 2048, 16
 APART_ONLY = ("rtt", "layers_times", "measure_nodes", "temperature", "remember")
 
 
@@ -49,6 +50,7 @@ def add(kinds: Any) -> None:
         "its own machine's clock.",
         "dsdp bench speed\n"
         "dsdp bench speed --live\n"
+        "dsdp bench speed --live --scaling\n"
         "dsdp bench speed --cluster\n"
         "dsdp bench speed --prompts questions.jsonl --max-prompts 20 --json\n"
         "dsdp bench speed --apart --drafters smollm2:q4,ngram --rtt 0.5 40\n"
@@ -69,6 +71,11 @@ def add(kinds: Any) -> None:
         help="start `dsdp up` on all cores, on half of them, and as two machines, and compare with the target alone",
     )
     live.add_argument("--against", metavar="PROGRAM", help="with --live: also measure this other `dsdp` program")
+    live.add_argument(
+        "--scaling",
+        action="store_true",
+        help="with --live: compare two machines with one, for a long prompt and for four users at once",
+    )
     live.add_argument(
         "--cluster", action="store_true", help="measure your running cluster, in about three minutes, and print a table"
     )
@@ -195,7 +202,7 @@ def run(args: argparse.Namespace) -> int:
     ensure_model(args.model)
     prompts = given or mix(args, limit)
     if args.live:
-        return _live(args, prompts)
+        return _scaling(args, prompts) if args.scaling else _live(args, prompts)
     return _apart(args, prompts) if args.apart else _together(args, prompts)
 
 
@@ -207,6 +214,8 @@ def _check_mode(args: argparse.Namespace) -> None:
         raise UsageError("--live and --cluster use the nodes' settings; omit --drafters and --transformers-threads")
     if not args.cluster and (args.peer or args.interface or args.home or args.name or args.no_mdns):
         raise UsageError("--peer, --interface, --no-mdns, --home and --name select a running cluster; add --cluster")
+    if args.scaling and (args.against or not args.live):
+        raise UsageError("--scaling needs --live, and cannot be combined with --against")
     if args.against and not (args.live and shutil.which(args.against)):
         raise UsageError("--against needs --live, and the path of another version's `dsdp` program")
 
@@ -221,6 +230,21 @@ def _live(args: argparse.Namespace, prompts: list[Prompt]) -> int:
     with log_directory(None) as folder:
         report = run_trio(bench_live, args.model, asked, folder, args.against)
     print_report(args, report, live_text)
+    return 0 if report["identical"] else 1
+
+
+def _scaling(args: argparse.Namespace, prompts: list[Prompt]) -> int:
+    from dsdplab.bench._prefill import long_prompt
+    from dsdplab.bench._scaling import bench_scaling, scaling_text
+    from dsdplab.bench.cluster import contracts
+    from reference_nodes.cli.demo_command import log_directory
+    from reference_nodes.text.vocabulary import Vocabulary
+
+    asked = contracts(Vocabulary(args.model), prompts, args.max_tokens or TOKENS, 0.0, 0)
+    long = replace(asked[0], prompt=long_prompt(args.model, LONG_PROMPT_TOKENS), max_tokens=LONG_ANSWER_TOKENS)
+    with log_directory(None) as folder:
+        report = run_trio(bench_scaling, args.model, asked, long, folder)
+    print_report(args, report, scaling_text)
     return 0 if report["identical"] else 1
 
 

@@ -10,6 +10,7 @@ import trio
 from dsdplab.bench import _live, _machine_load
 from dsdplab.bench._live import Setup, decode_rate, summarize
 from dsdplab.bench._machine_load import LoadMeter, load_text
+from dsdplab.bench._scaling import scaling_text
 from dsdplab.bench._up_cluster import DSDP, cores, open_up_cluster
 from dsdpmodels.cores import physical_cores
 from reference_nodes.cli.main import main
@@ -69,6 +70,18 @@ def test_live_measures_every_layout(monkeypatch, tmp_path, capsys):
     assert layouts == ["target alone", "one machine", "target alone", "one machine", "two machines"]
     assert [bool(each["drafters"]) for each in report["rows"]] == [each != "target alone" for each in layouts]
     assert report["identical"] and report["prompts"] == 2 and "other_work" in report["machine_load"]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(physical_cores() < 2, reason="two machines need two cores")
+def test_scaling_compares_two_machines_with_one(monkeypatch, tmp_path, capsys):
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path))
+    monkeypatch.setenv("OMP_NUM_THREADS", "2")
+    command = ["bench", "speed", "--live", "--scaling", "--model", "tm-1@30,2,2", "--max-prompts", "4", "--json"]
+    assert main(command) == 0
+    report = json.loads(capsys.readouterr().out)
+    assert report["identical"] and report["killed"] and len(report["first_token_s"]) == 3
+    assert "second machine killed halfway" in scaling_text(report) and "4 users" in scaling_text(report)
 
 
 @pytest.mark.slow

@@ -1,0 +1,145 @@
+"""``dsdp bench speed --live --scaling``: what a second machine adds for a long prompt and for concurrent users.
+
+Both clusters are plain ``dsdp up``, and take turns. Requests have the defaults of ``dsdp run``, but no prefix cache.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from dsdplab.bench._live import until_idle
+from dsdplab.bench._up_cluster import cores, open_up_cluster
+from dsdplab.profile.measure import machine
+from dsdproto.registry import Role
+from dsdproto.roles.client import NOBODY, Waiting
+from dsdproto.wire.messages import Contract
+from dsdpsystem._processes import kill_all
+from reference_nodes.about import agent
+from reference_nodes.cli.leader import leader_status
+from reference_nodes.cli.options import UsageError
+from reference_nodes.cli.output import say, table
+from reference_nodes.node import Node
+from reference_nodes.plain import plain
+from reference_nodes.text.figures import Generation
+from reference_nodes.text.generation import News, generate
+from reference_nodes.text.request import FOLLOWERS
+
+USERS = 4
+REPEATS = 2
+WARM_UP_QUESTIONS = 2
+JOIN_TIMEOUT_S = 300.0
+"""For the second machine to measure itself and load the target."""
+POLL_S = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class Cluster:
+    """A client, and the node id of the first machine."""
+
+    client: Node
+    leader: bytes
+
+    async def ask(self, contract: Contract, news: News | None = None) -> Generation:
+        return await generate(self.client, contract, leader=self.leader, domain=NOBODY, followers=FOLLOWERS, news=news)
+
+    async def status(self) -> dict[str, Any]:
+        (link,) = (link for link in await self.client.wait_for(Role.LEADER) if link.peer_id == self.leader)
+        return await leader_status(link)
+
+    async def first_token(self, contract: Contract, news: News | None = None) -> tuple[Generation, int]:
+        """Return the answer, and the positions of its prompt that the machines computed together."""
+        await until_idle()
+        before = (await self.status())["verifier"]["prefilled_with_others"]
+        answer = await self.ask(contract, news)
+        return answer, (await self.status())["verifier"]["prefilled_with_others"] - before
+
+    async def throughput(self, asked: Sequence[Contract]) -> tuple[float, list[list[int]]]:
+        """Return tokens per second, prefill included, and the answers. Each user takes the next question when done."""
+        queue, answers = iter(enumerate(asked)), dict[int, list[int]]()
+
+        async def user() -> None:
+            for index, contract in queue:
+                answers[index] = (await self.ask(contract)).tokens
+
+        await until_idle()
+        begin = time.perf_counter()
+        async with trio.open_nursery() as nursery:
+            for _ in range(USERS):
+                nursery.start_soon(user)
+        seconds = time.perf_counter() - begin
+        return sum(map(len, answers.values())) / seconds, [answers[index] for index in sorted(answers)]
+
+
+async def bench_scaling(model: str, asked: Sequence[Contract], long: Contract, folder: Path) -> dict[str, Any]:
+    """Compare two machines with one, each on half of the cores. Raises UsageError, ChildFailed."""
+    every, joined = cores(), list[int]()
+    if not (half := len(every) // 2):
+        raise UsageError("--scaling needs at least two cores, one for each machine")
+    first, second, options = every[:half], every[half : 2 * half], ["--model", model]
+    say(f"starting one machine and two, with {half} core(s) per machine")
+    async with (
+        open_up_cluster(folder / "one", [first], options) as alone,
+        open_up_cluster(folder / "two", [first, second], options, joined=joined) as pair,
+    ):
+        clusters = Cluster(*alone), (two := Cluster(*pair))
+        await _until_second_verifies(two)
+        for cluster in clusters:
+            for contract in asked[:WARM_UP_QUESTIONS]:
+                await cluster.ask(contract)
+        say(f"a prompt of {len(long.prompt)} tokens")
+        prefills = [await cluster.first_token(long) for cluster in clusters]
+        say(f"{USERS} users at once")
+        runs = [[await cluster.throughput(asked) for cluster in clusters] for _ in range(REPEATS)]
+        say("the long prompt again, with the second machine killed")
+
+        def kill_halfway(waiting: Waiting | None) -> None:
+            if joined and waiting is not None and 2 * waiting.computed >= len(long.prompt):
+                kill_all(joined.pop())
+
+        prefills.append(await two.first_token(long, kill_halfway))
+    texts = [answers for pair in runs for _, answers in pair]
+    return {
+        "model": model,
+        "version": agent(),
+        "machine": machine(len(every)),
+        "cores": half,
+        "prompt_tokens": len(long.prompt),
+        "first_token_s": [round(answer.first, 3) for answer, _ in prefills],
+        "positions_together": [positions for _, positions in prefills],
+        "killed": not joined,
+        "users": USERS,
+        "tokens_per_s": [[round(rate, 2) for rate, _ in pair] for pair in runs],
+        "identical": all(each == texts[0] for each in texts) and len({tuple(each.tokens) for each, _ in prefills}) == 1,
+    }
+
+
+async def _until_second_verifies(cluster: Cluster) -> None:
+    with trio.move_on_after(JOIN_TIMEOUT_S):
+        while not any(link["targets"] for link in (await cluster.status()).get("links", ())):
+            await trio.sleep(POLL_S)
+        return
+    raise UsageError(
+        f"the second machine did not load the model within {JOIN_TIMEOUT_S:.0f} s. "
+        "It does so only if the model fits into memory and is slow enough, such as smollm2-1.7b:q4 on a CPU"
+    )
+
+
+def scaling_text(report: dict[str, Any]) -> str:
+    """Return the report as a table."""
+    alone, together, killed = report["first_token_s"]
+    prompt = f"first token after {report['prompt_tokens']} tokens, s"
+    fate = "second machine killed halfway" if report["killed"] else "too quick to kill the second machine"
+    rows = [(prompt, alone, together, alone / together), (f"the same, {fate}", alone, killed, alone / killed)]
+    rows += [(f"{report['users']} users, tokens/s", one, two, two / one) for one, two in report["tokens_per_s"]]
+    cells = [(name, f"{one:.1f}", f"{two:.1f}", f"{ratio:.2f}") for name, one, two, ratio in rows]
+    here = "{cpu}, {system}".format(**report["machine"])
+    title = f"{plain(report['model'])}, {report['cores']} core(s) per machine, greedy; {report['version']} on {here}"
+    same = "All texts are identical." if report["identical"] else "THE TEXTS DIFFER."
+    note = "Two machines are two processes on separate cores, linked over loopback."
+    return "\n".join([title, "", table(("", "one machine", "two machines", "speedup"), cells), "", f"{same} {note}"])
