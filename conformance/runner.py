@@ -215,7 +215,8 @@ class Runner:
         self._finish(case, trial, error, lack is None)
 
     async def _check(self, case: Case, trial: Trial) -> None:
-        with trio.move_on_after(trial.limit) as scope:
+        with trial.scope as scope:
+            scope.deadline = trio.current_time() + trial.limit
             async with self.door.live_trial(trial) as testee:
                 await case.check(testee)
                 if case.bracket:

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from hashlib import sha256
+from math import inf
+
+import trio
 
 from conformance.case import Case
 from conformance.referee import Referee
@@ -79,6 +83,18 @@ class Trial:
         self.limit = case.timeout * patience * slowness()
         """Seconds for the whole case."""
         self._end = self._start - stalled() + self.limit
+        self.scope = trio.CancelScope()
+        """Cancels a live case at its time limit."""
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Stop the case's time limit while it waits for other cases."""
+        since, deadline, self.scope.deadline = trio.current_time(), self.scope.deadline, inf
+        try:
+            yield
+        finally:
+            waited = trio.current_time() - since
+            self.scope.deadline, self._end = deadline + waited, self._end + waited
 
     def dice(self, seed: str | int) -> random.Random:
         """Randomness of its own for a part of the case. ``seed`` has to follow from :attr:`source`."""

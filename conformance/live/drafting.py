@@ -219,6 +219,8 @@ async def attach(
         width=width,
         domain=domain,
     )
+    if peer.site is not None:
+        await peer.site.limit.reserve(peer)
     channel = await peer.open(message)
     attached = await peer.expect(Attached, channel, "D-14")
     return Attachment(peer, channel, session, credit, width, drafts_with(peer, attached, model))

@@ -36,6 +36,7 @@ from dsdproto.registry import (
     GREASE_KEYS,
     GREASE_TYPES,
     ErrorCode,
+    Role,
 )
 from dsdproto.wire import cbor
 from dsdproto.wire.codec import encode_payload, type_of
@@ -592,6 +593,8 @@ class Peer:
             self._too_slow = self._own_pace(message)
         if type(message) in ANSWERS and self.site is not None:
             self.site.answered()
+        if self.site is not None and self.trial.case.role in (Role.VERIFIER, Role.DRAFTER):
+            self.site.limit.observe(self, message)
         if isinstance(message, Capacity):
             return  # news that nobody need heed (clause C-15): cases find it in `arrivals`
         if not self.manual:

@@ -15,6 +15,7 @@ from typing import Any
 import trio
 
 from conformance.case import ALONE
+from conformance.live._session_limit import SessionLimit
 from conformance.live.foreign import offered
 from conformance.live.hello import hello_of
 from conformance.live.peer import Peer
@@ -122,6 +123,9 @@ class Site:
     """whether a drafter under test has proposed anything in this run; None: nobody waited for it yet"""
     tell: Callable[[Trial, str, str], Awaitable[bool]] | None = None
     """(trial, `welcome` or `put_out`, a guest's key) -> whether the node did so; None: no door leads to it"""
+
+    def __post_init__(self) -> None:
+        self.limit = SessionLimit(self.at_work)
 
     def lock(self, name: str) -> trio.Lock:
         return self.locks.setdefault(name, trio.Lock())
@@ -336,6 +340,7 @@ class LiveTestee:
 
     async def session(self, **changes: Any) -> Session:
         """A session for the testee's model: see :func:`conformance.live.sessions.make_session`."""
+        await self.site.limit.take_turn(self.trial)
         changes.setdefault("max_context", await self.max_context())
         return make_session(self.rng, await self.model(), **changes)
 
@@ -414,6 +419,10 @@ async def live_trial(trial: Trial, site: Site) -> AsyncIterator[LiveTestee]:
             yield testee
             testee.finish()
             await settled(trial)
+        except Exception as error:
+            if (excuse := site.limit.excuse(trial, error)) is None:
+                raise
+            raise excuse from error
         finally:
             tell(trial)
             nursery.cancel_scope.cancel()  # first, so that nobody takes what is closed here for the testee's doing
@@ -421,4 +430,5 @@ async def live_trial(trial: Trial, site: Site) -> AsyncIterator[LiveTestee]:
                 site.at_work.difference_update(testee.peers)
                 for peer in testee.peers:
                     await trio.aclose_forcefully(peer.stream)
+                site.limit.leave(trial)
                 await testee.let_go()

@@ -145,6 +145,8 @@ async def assign(peer: Peer, session: Session, *, pieces: int = 0, **more: Any) 
     """Open a verify channel for ``session``; its ``committed`` tokens go along. ``more``: optional fields of ASSIGN."""
     committed = tuple(session.committed)
     message = Assign(session=session.id, contract=session.contract, committed=committed, **more)
+    if peer.site is not None:
+        await peer.site.limit.reserve(peer)
     channel = await peer.open(message, pieces=pieces)
     answer = await peer.expect(Assigned, channel, "V-1")
     check_assigned(answer, session)

@@ -1,0 +1,95 @@
+"""Keep a run within the number of sessions that a verifier or drafter can hold (clauses C-15, CH-5, D-2, V-9).
+
+A node with a real model may have room for only a few. It can announce that in CAPACITY, or just answer OVERLOADED.
+Either way, cases then open sessions one case at a time, and a case that needs more than the node holds is skipped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any
+
+import trio
+
+from conformance.trial import Trial
+from conformance.verdict import Conclusion, Failed, Inconclusive, Skipped, leaves
+from dsdproto.registry import ErrorCode
+from dsdproto.wire.messages import Assigned, Attached, Capacity, Error
+
+if TYPE_CHECKING:
+    from conformance.live.peer import Peer
+
+AMPLE = 32
+"""With room for this many sessions, cases run in parallel."""
+SETTLE_S = 0.1
+"""Time for the node to notice that the previous case has closed its links."""
+
+
+class SessionLimit:
+    """What a run has learned about one node's capacity. ``peers`` is the live set of the run's connections to it."""
+
+    def __init__(self, peers: Iterable[Peer]) -> None:
+        self._peers = peers
+        self._announced: int | None = None
+        self._listened = self._scarce = False
+        self._most = 1
+        """the most sessions that a single case has held; a node must take at least one"""
+        self._refused_at: dict[Trial, int] = {}
+        """sessions that a case held when it was last refused"""
+        self._turn = trio.Semaphore(1)
+        self._owner: Trial | None = None
+
+    def _held(self, trial: Trial) -> int:
+        peers = [peer for peer in self._peers if peer.trial is trial and not peer.ended]
+        return sum(channel.mine and channel.answered for peer in peers for channel in peer.channels.open.values())
+
+    def observe(self, peer: Peer, message: Any) -> None:
+        """Learn from a message that the node sent to ``peer``."""
+        match message:
+            case Capacity(leaving_ms=None):
+                self._announced = max(self._announced or 1, message.sessions + message.room)
+                self._scarce |= self._announced < AMPLE
+            case Assigned() | Attached():
+                self._most = max(self._most, self._held(peer.trial))
+            case Error(code=ErrorCode.OVERLOADED):
+                self._refused_at[peer.trial] = self._held(peer.trial)
+
+    async def take_turn(self, trial: Trial) -> None:
+        """If room is scarce, wait until no other case uses the node. :meth:`leave` ends the turn."""
+        if self._scarce and self._owner is not trial:
+            with trial.paused():
+                await self._turn.acquire()
+                self._owner = trial
+                await trio.sleep(SETTLE_S)
+
+    async def reserve(self, peer: Peer) -> None:
+        """Call before opening a session. Raises Skipped if it would exceed a limit that the node announced."""
+        if not self._listened and not peer.manual:
+            await peer.alive("H-2")  # CAPACITY follows READY, so it arrives before this PONG.
+            self._listened = True
+        await self.take_turn(peer.trial)
+        assert peer.their is not None
+        if peer.channels.opened_by(True) >= peer.their.limits.max_channels:
+            raise Skipped(f"the case needs more than the {peer.their.limits.max_channels} channels of HELLO (CH-5)")
+        if self._announced is not None and self._held(peer.trial) >= self._announced:
+            raise Skipped(f"the case needs more than the {self._announced} sessions of CAPACITY (C-15)")
+
+    def excuse(self, trial: Trial, error: BaseException) -> Conclusion | None:
+        """Return the verdict that replaces ``error``, if the case failed only because the node may be full."""
+        held = self._refused_at.get(trial)
+        if held is None or not all(isinstance(e, Failed) and "OVERLOADED" in e.finding.got for e in leaves(error)):
+            return None
+        if not trial.again:  # The second try runs alone.
+            self._scarce |= self._most < AMPLE
+            return Inconclusive("the node was full, perhaps with the sessions of other cases")
+        # A node that refuses below what it held before has leaked sessions, so that failure stands.
+        if held >= max(self._most, self._announced or 0):
+            return Skipped(f"the case needs more than the {held} sessions that the node has room for (D-2, V-9)")
+        return None
+
+    def leave(self, trial: Trial) -> None:
+        """Call when a case has closed its links."""
+        self._refused_at.pop(trial, None)
+        if self._owner is trial:
+            self._owner = None
+            self._turn.release()

@@ -1,0 +1,14 @@
+"""The suite's Python example, changed at start-up."""
+
+import sys
+
+PRELUDE = """
+from dataclasses import replace
+from functools import partial
+from conformance.examples.python import __main__, live
+"""
+
+
+def patched_example(*statements: str) -> list[str]:
+    """Return the command of an example that first runs ``statements``, which see the names of :data:`PRELUDE`."""
+    return [sys.executable, "-c", "\n".join((PRELUDE, *statements, "__main__.main()"))]
