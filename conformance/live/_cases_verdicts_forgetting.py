@@ -37,9 +37,11 @@ def _room(name: str, title: str, end: Callable[[Assignment], Awaitable[None]]) -
 
     async def check(t: LiveTestee) -> None:
         session = await t.session(max_tokens=1)
-        for _ in range(LINKS):
+        # Hundreds of prompts would take a real model minutes.
+        links, sessions = (LINKS, SESSIONS) if session.model.known else (1, 8)
+        for _ in range(links):
             peer = await t.connect(name="crowd")
-            for _ in range(SESSIONS):
+            for _ in range(sessions):
                 try:
                     work = await with_room(t.trial, partial(assign, peer, replace(session, committed=[])))
                 except Failed as failed:

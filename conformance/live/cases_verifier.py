@@ -6,6 +6,7 @@ import random
 from dataclasses import replace
 
 from conformance.case import Rung, case
+from conformance.live._baseline import predictable_session
 from conformance.live.peer import Peer
 from conformance.live.sessions import NO_PROFILE, Session
 from conformance.live.testee import LiveTestee
@@ -196,7 +197,7 @@ async def tree_largest(t: LiveTestee) -> None:
 )
 async def drafts_change_nothing(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
-    first = await t.session(max_tokens=14)
+    first = await predictable_session(t, max_tokens=14)
     streams = []
     for kind in range(4):
         session = replace(first, committed=[])
@@ -213,6 +214,7 @@ async def drafts_change_nothing(t: LiveTestee) -> None:
             if (await work.ask(draft, parents)).finish is not None:
                 break
         streams.append(tuple(session.committed))
+        await work.release()
     t.trial.expect("S-17", "streams of one contract differ", 1, len(set(streams)))
 
 

@@ -156,6 +156,11 @@ class Session:
         return encode_payload(self.contract)
 
     @property
+    def predictable(self) -> bool:
+        """Whether the suite knows every token of the stream."""
+        return self.model.known
+
+    @property
     def prompt(self) -> tuple[int, ...]:
         return self.contract.prompt
 

@@ -55,8 +55,10 @@ class Assignment:
         """Await the verdict on a VERIFY that is on its way."""
         self.round += 1
         verdict = await self.peer.expect(Verdict, self.channel, "V-10", within=within)
-        if self.session.model.known:
+        if self.session.predictable:
             wanted = self.session.walk(tokens, parents)
+            if not self.session.model.known:
+                check_baseline(verdict, wanted, plausible(verdict, self.session, tokens, parents))
         else:
             wanted = plausible(verdict, self.session, tokens, parents)
         if verdict.forced is not None:
@@ -100,6 +102,13 @@ def plausible(
         raise Failed("V-6", "a verdict goes on behind the end of the stream", "its end", said)
     finish, digest = session.finish_at(prefix), session.digest_of(prefix)
     return Walked(verdict.accepted, said, verdict.token, verdict.margin, finish, len(prefix), digest)
+
+
+def check_baseline(verdict: Verdict, wanted: Walked, got: Walked) -> None:
+    """Compare a verdict with what the same verifier said one token a round."""
+    if (wanted.tokens, wanted.margin) != (got.tokens, got.margin):
+        said = f"the target claims a numeric profile, yet round {verdict.round} differs from its stream without drafts"
+        raise Wrong("S-SAMP-13", said, *(f"tokens {each.tokens}, margin {each.margin}" for each in (wanted, got)))
 
 
 def with_forced(session: Session, wanted: Walked, verdict: Verdict) -> Walked:
