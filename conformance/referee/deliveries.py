@@ -66,6 +66,9 @@ class ClientSeat(Seat):
         if lead.watched and (opened.model, opened.profile) not in sources:
             said = "OPENED names a target that no verifier of the session has"
             raise Broken("S-14", told.by, said, sources, (opened.model, opened.profile))
+        texts = [seat.assigned.profile_text for seat in asked if seat.assigned is not None]
+        if lead.watched and not self.quorum and opened.profile_text not in texts:
+            raise Broken("S-16", told.by, "`profile_text` of OPENED is not the verifier's", texts, opened.profile_text)
         lead.opened, lead.opened_at, lead.target = opened, told.at, (opened.model, opened.profile)
 
     def _block(self, block: Block, told: Told) -> None:
@@ -113,12 +116,16 @@ class ClientSeat(Seat):
         assert lead is not None
         if end.position != self.position or lead.verified.digest_at(self.position) != end.digest:
             raise Broken("S-10", told.by, "END does not name the prefix that the blocks add up to", self.position)
-        if end.finish == Finish.CLOSED:
-            if not self.wants_end:
-                raise Broken("S-9", told.by, "END says that the client closed the stream, which it did not")
-            return
-        if self.quorum and lead.leader.whole and not lead.count.ended(len(members_of(lead.stream.group or b""))):
+        closed = end.finish == Finish.CLOSED
+        if closed and not self.wants_end:
+            raise Broken("S-9", told.by, "END says that the client closed the stream, which it did not")
+        members = len(members_of(lead.stream.group or b""))
+        # CLOSE before OPENED needs no vote, and a group of one votes without frames (clause Q-38).
+        needs_votes = self.quorum and lead.leader.whole and not (closed and (not self.answered or members < 2))
+        if needs_votes and not lead.count.ended(members):
             raise Broken("Q-37", told.by, "END before a majority has voted for the end of the stream")
+        if closed:
+            return
         last = lead.verified.tokens_from(self.position - 1)[0]
         assigned = [seat.assigned for seat in lead.seats if isinstance(seat, VerifySeat)]
         room = min((each.max_context for each in assigned if each is not None), default=None)
@@ -155,16 +162,20 @@ class ClientSeat(Seat):
         lead = self.lead
         assert lead is not None
         if self.wants_end:
-            yield self.due("S-15", self.answerer, "CLOSE has to be answered with END")
+            # Under `quorum`, END waits for the votes on the closing block (clause Q-38).
+            if not (self.answered and lead.leader.whole and lead.count.blocks) or lead.voted:
+                yield self.due("S-15", self.answerer, "CLOSE has to be answered with END")
             return
         if self.quorum and self.answered and lead.leader.whole:
             yield from self._voted(lead)
         seats = [seat for seat in lead.seats if isinstance(seat, VerifySeat) and seat.open]
-        if self.quorum or not lead.watched or any(not seat.fair for seat in seats):
+        if not lead.watched or (self.quorum and lead.over) or any(not seat.fair for seat in seats):
             return
         if self.answered and not seats and lead.finish is None and (fresh := self._fresh(lead)) is not None:
             said = f"the verifier is lost, and {fresh.name} has not been asked to go on"
             yield self.due("L-4", self.answerer, said, limit=5.0)
+        if self.quorum:
+            return
         if self.answered and self.position < lead.verified.position:
             said = f"verdicts go to position {lead.verified.position}, and the client has to be sent that"
             yield self.due("K-3", self.answerer, said, self.position)

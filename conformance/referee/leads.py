@@ -128,6 +128,8 @@ class Lead:
         """The session is given to a verifier or drafter. Raises :class:`Broken` where nobody may get it."""
         if self.is_over(told.at):
             raise Broken(self.over_by, told.by, f"{self.over}, and somebody else is given the session", timed=True)
+        if told.by.judged and self.stream.asked and not self.over and told.message.contract != self.contract:
+            raise Broken("S-12", told.by, "`contract` is not as in OPEN", self.contract, told.message.contract)
         if self.view and self.leader.whole and not self.founded:  # at first the prefix is known: it is the prompt
             raise Broken("Q-30", told.by, "the session is given away before a majority has answered ENLIST")
 

@@ -533,3 +533,28 @@ def test_planted_errors_fit_the_examples() -> None:
             sources[edit.file] = edit.applied(before)
     assert len(DRAWN) == 30 and DRAWN.keys() <= requirements().keys()
     assert len(PLANTED) > 30 and len(kept_aside(PLANTED)) == len(PLANTED) // 2
+
+
+def test_under_quorum_close_is_answered_after_the_vote_on_the_closing_block() -> None:
+    closing = replace(FIRST, finish=Finish.CLOSED)
+    end = m.End(finish=Finish.CLOSED, position=3, digest=voted().digest)
+    cluster = Cluster().tell(*FOUNDED, ("k", m.Close()))
+    assert ("a", "S-15") in cluster.debts
+    assert ("a", "S-15") not in cluster.tell((">x", closing)).debts
+    assert ("a", "S-15") in cluster.tell(("x", VOTE)).debts
+    assert not cluster.tell((">k", end)).clauses
+    assert Cluster().tell(*FOUNDED, ("k", m.Close()), (">x", closing), (">k", end)).clauses == ["Q-37"]
+
+
+def test_a_lost_verifier_is_replaced_while_votes_are_outstanding() -> None:
+    cluster = Cluster().tell(*FOUNDED, (">x", FIRST))
+    assert ("a", "L-4") not in cluster.debts
+    cluster.links["v"].end(cluster.now)
+    assert ("a", "L-4") in cluster.debts
+
+
+def test_fields_that_are_passed_on_stay_as_they_were() -> None:
+    other = replace(CONTRACT, max_tokens=7)
+    assert Cluster().tell(*BEGUN[:1], (">v", replace(ASSIGN, contract=other))).clauses == ["S-12"]
+    assert Cluster().tell(*BEGUN[:4], (">d", replace(ATTACH, contract=other))).clauses == ["S-12"]
+    assert Cluster().tell(*BEGUN[:3], (">k", replace(OPENED, profile_text="other"))).clauses == ["S-16"]
