@@ -90,7 +90,7 @@ def _first_words(clause: Clause) -> str:
 
 
 def _cases(clause: Clause, asked: dict[str, list[str]]) -> str:
-    ids = asked.get(clause.id, [])
+    ids = sorted(asked.get(clause.id, []), key=lambda name: name.startswith("pairs/"))  # Specific cases say more.
     if not ids:
         return f"no case. {excused().get(clause.id, '')}".strip()
     more = f" and {len(ids) - 4} more" if len(ids) > 5 else ""

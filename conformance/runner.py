@@ -81,6 +81,8 @@ class Result:
     """why this is the result of a second try; empty: it is that of the first"""
     asked: bool = True
     """False: the run did not come to it, or the door had no way to ask it"""
+    reached: tuple[tuple[str, str], ...] = ()
+    """see :attr:`conformance.trial.Trial.reached`"""
 
 
 class Progress(Protocol):
@@ -300,7 +302,7 @@ class Runner:
             how = " and with more patience" if self.options.confirm else ""
             trial.note(f"asked again, with nothing beside it{how}, because the first time {first}")
         outcome, excuse = self._fair(case, trial, error)
-        result = Result(case, outcome, trial.elapsed, trial.wire, first, asked)
+        result = Result(case, outcome, trial.elapsed, trial.wire, first, asked, trial.reached)
         gone = error is not None and any(isinstance(inner, Gone) for inner in leaves(error))
         if first:
             self._unconfirmed.pop(case.id, None)

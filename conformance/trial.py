@@ -75,6 +75,8 @@ class Trial:
         """Hears all links of the case."""
         self.history: list[Finding] = []
         """What it found, whatever the case is about."""
+        self.reached: tuple[tuple[str, str], ...] = ()
+        """The conditions that a pairwise scenario brought about, as (factor, value)."""
         self.delays: list[str] = []
         """Signs that the testee was kept waiting, each as a part of a sentence."""
         self._clock = clock

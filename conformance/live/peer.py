@@ -141,6 +141,8 @@ class Peer:
         """behind GOODBYE, or ERROR on channel 0, of the testee (clauses C-13, E-6); else it alone has to close"""
         self.manual = False
         """PING and STATUS_REQUEST go to the case and are not answered"""
+        self.fragment = 0
+        """if not 0, everything is sent in TLS records of this many bytes"""
         self.ended: str = ""
         """how the testee's byte stream ended; empty: it has not"""
         self.reset = False
@@ -204,6 +206,7 @@ class Peer:
         """
         self.trial.wire.sent(self.name, data, remark)
         now = self.trial.elapsed
+        pieces = pieces or self.fragment
         cuts = range(pieces, len(data), pieces) if pieces else cuts
         if now - self._said >= self._silence or now > self._spoke + CROSSES:
             self._silence, self._spoke = now - self._said, now
@@ -373,7 +376,7 @@ class Peer:
                     no_room = arrival.message.code == ErrorCode.OVERLOADED
                     if no_room and told == "ENLIST":
                         # Sessions stay at a voter for its retention time, so earlier cases may have filled it by right.
-                        raise Skipped("the voter is full, as it may be (Q-63): a run leaves some 300 sessions")
+                        raise Skipped("the voter is full, as it may be (Q-63): a run leaves some 350 sessions")
                     full = self.site.full() if self.site and no_room else ""
                     said += f"; {full}" if full else ""
                 raise Failed(binding(clause), said, name_of(kind), described(arrival.message))

@@ -11,7 +11,7 @@ from importlib import metadata
 
 from conformance.case import Case, Rung
 from conformance.clauses import document, known
-from conformance.report import _documents, model
+from conformance.report import _documents, _pairs, model
 from conformance.requirements import requirements
 from conformance.runner import Options, Result
 from conformance.teaching import FIRST
@@ -114,6 +114,7 @@ def report(
         documents=_documents.documents(everything, results, judged, holders, votes="voter" in about.roles),
         judged_roles=[role.name.lower() for role in judged],
         requirements={name: requirements()[name].text for case in cases for name in case.requirements},
+        pairs=_pairs.pair_coverage(results),
     )
 
 

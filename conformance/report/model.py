@@ -24,7 +24,9 @@ from dsdproto.errors import DsdpError
 from dsdproto.registry import Role
 
 FORMAT = 1
-LATER = frozenset({"selftests", "judged_by", "timed", "again", "document", "documents", "judged_roles", "requirements"})
+LATER = frozenset(
+    {"selftests", "judged_by", "timed", "again", "document", "documents", "judged_roles", "requirements", "pairs"}
+)
 """Keys that reports of format 1 did not have from the beginning."""
 T = TypeVar("T")
 
@@ -162,6 +164,15 @@ class Document:
 
 
 @dataclass(frozen=True)
+class PairCoverage:
+    """The pairs of conditions of one pairwise scenario, each as `factor: value + factor: value`."""
+
+    scenario: str
+    reached: list[str]
+    missed: list[str]
+
+
+@dataclass(frozen=True)
 class Report:
     format: int
     suite: Suite
@@ -180,6 +191,7 @@ class Report:
     """Those that ``documents`` speak of."""
     requirements: dict[str, str] = field(default_factory=dict)
     """The sentences of those that the cases hold, by id."""
+    pairs: list[PairCoverage] = field(default_factory=list)
 
     def held_by(self, case: CaseReport) -> dict[str, str]:
         """Sentences by id of the requirements that a case holds; of the clauses that it found broken, if it has any."""

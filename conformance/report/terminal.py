@@ -149,6 +149,9 @@ def summary(report: Report, *, colour: bool) -> str:
     if documents := [each for each in report.documents if each.state is not BadgeState.NOT_RUN]:
         lines += ["", f"by document, as {', '.join(report.judged_roles) or 'no role'}:"]
         lines += [_document(each, colour) for each in documents]
+    if report.pairs:
+        shares = (f"{safe(of.scenario)} {len(of.reached)}/{len(of.reached + of.missed)}" for of in report.pairs)
+        lines += ["", f"pairs of conditions reached: {', '.join(shares)}"]
     counts = "  ".join(
         painted(f"{count} {name}", COLOURS[Verdict(name)], colour) for name, count in report.summary.items()
     )

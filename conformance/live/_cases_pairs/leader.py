@@ -1,0 +1,292 @@
+"""A leader is held in a state by peers that delay their answers. Then one event happens, and its streams must end."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import Any, ClassVar
+
+import trio
+
+from conformance.live import hands
+from conformance.live._pairwise import FAILURE, LINK_FACTORS, POLL_S, Scenario, excluded, register
+from conformance.live.members import Member, MemberHand
+from conformance.live.peer import Peer, described
+from conformance.live.sessions import MAX_CONTEXT, Session, make_session
+from conformance.live.streams import Stream, open_stream
+from conformance.live.testee import LiveTestee
+from conformance.verdict import Failed, Silence
+from dsdproto.registry import CommitProfile, Feature, Role
+from dsdproto.wire.messages import Assign, Close, Error, Opened, Prepare, Verdict, Verify, Vote
+
+PROMPT_TOKENS, MAX_TOKENS, SMALL_CONTEXT = 4, 32, 28
+ROUNDS = 2
+"""Rounds that a verifier answers before it holds back. At five tokens each, two verifiers stay below SMALL_CONTEXT."""
+STREAM_TIMEOUT_S = 20.0
+OPENING, RUNNING, LOST = "owes the first ASSIGNED", "owes a VERDICT", "lost"
+REASSIGNING, REPLACED = "replacement owes ASSIGNED", "replacement owes a VERDICT"
+FAILOVERS = ("only verifier is lost", "verifier is lost beside a standby", "verifier fails beside a standby")
+EVENTS = ("CLOSE", "client sends ERROR", "client is lost", *FAILOVERS, "drafter joins", "drafter is lost")
+
+
+async def _branching(hand: hands.DrafterHand, seat: hands.DraftSession) -> None:
+    """Propose four right tokens, and a wrong branch below the first where the leader takes trees."""
+    if not seat.outstanding and seat.credit:
+        chain = seat.session.ahead(min(seat.credit, 4))
+        if seat.attach.width > 1 and seat.credit > 4:
+            await seat.propose((*chain, *seat.session.other(seat.session.tokens + chain[:1])), (0, 1, 2, 3, 1))
+        else:
+            await seat.propose(chain)
+
+
+class Solo(Scenario):
+    """Limits and features are those of the last verifier. Earlier ones have none, so a failover lowers them."""
+
+    name, rows, profile = "leader", 41, CommitProfile.SOLO
+    factors: ClassVar = {
+        "verifier": (OPENING, RUNNING, LOST, REASSIGNING, REPLACED),
+        "drafters": ("none", "one", "more than max_drafters"),  # nodes that do nothing else
+        "other session": ("none", "same link", "another client"),
+        "event": EVENTS,
+        "roles": ("separate", "verifier also drafts", "client also drafts"),
+        "max_nodes": ("31", "1", "0"),
+        "max_context": (str(MAX_CONTEXT), str(SMALL_CONTEXT)),
+        "max_channels": ("1024", "1"),
+        "features": ("TREES", "none"),
+        "origins": ("0", "1"),
+        **LINK_FACTORS,
+    }
+    impossible = (
+        excluded("verifier", [LOST], "event", FAILOVERS)
+        | excluded("drafters", ["none"], "event", ["drafter is lost"])
+        | excluded("max_channels", ["1"], "roles", ["verifier also drafts"])
+    )
+
+    def __init__(self, t: LiveTestee, row: dict[str, str]) -> None:
+        super().__init__(t, row)
+        self.model = t.own_model()
+        self.streams: dict[bytes, Stream] = {}
+        self.running: set[bytes] = set()
+        self.verifiers: list[hands.VerifierHand] = []
+        self.drafters: list[hands.DrafterHand] = []
+        self.failovers_left = (row["verifier"] in (LOST, REASSIGNING, REPLACED)) + (row["event"] in FAILOVERS)
+        self.waiting: set[bytes] = set()
+        """sessions for which the current verifiers hold an answer back"""
+        self.released = trio.Event()
+
+    async def play(self) -> None:
+        await self.add_verifiers(answer_assign=self.row["verifier"] != OPENING)
+        await self.open_sessions()
+        await self.reach_state()
+        await self.event(self.row["event"], next(iter(self.streams.values())))
+        await self.settle()
+        await self.recover()
+        with trio.move_on_after(self.trial.seconds(STREAM_TIMEOUT_S)):
+            while self.running and not self.trial.referee.breaches:
+                await trio.sleep(POLL_S)
+            return
+        raise Silence("L-6", "a stream does not end although all that it needs is connected", "END", "nothing")
+
+    async def reach_state(self) -> None:
+        state = self.row["verifier"]
+        await self.reach("verifier", lambda: self.waiting == self.running)
+        if self.drafters:
+            await self.reach("drafters", lambda: any(hand.seats for hand in self.drafters), within=0.3)
+        if state in (LOST, REASSIGNING, REPLACED):
+            await self.fail_over(FAILOVERS[0])
+            await self.settle()
+        if state in (REASSIGNING, REPLACED):
+            await self.add_verifiers(answer_assign=state == REPLACED)
+            await self.reach("verifier", lambda: self.waiting == self.running)
+
+    async def event(self, event: str, stream: Stream) -> None:
+        match event:
+            case "CLOSE":
+                await stream.peer.send(Close(), stream.channel)
+            case "client sends ERROR":
+                self.running.discard(stream.session.id)
+                await stream.peer.send(FAILURE, stream.channel)
+            case "client is lost":
+                self.running -= {key for key, each in self.streams.items() if each.peer is stream.peer}
+                await self.disconnect(stream.peer)
+            case "drafter joins":
+                self.draft(await self.connect(Role.DRAFTER, models=(self.model.drafter().offer(),)))
+            case "drafter is lost":
+                linked = [hand for hand in self.drafters if hand.peer.hello.roles == (Role.DRAFTER,)]
+                await self.disconnect(max(linked, key=lambda hand: len(hand.seats)).peer)
+            case _:
+                await self.fail_over(event)
+
+    async def fail_over(self, event: str) -> None:
+        failing, self.verifiers, self.failovers_left = self.verifiers, [], self.failovers_left - 1
+        if "standby" in event:
+            await self.add_verifiers()
+        for peer in (hand.peer for hand in failing):
+            if "is lost" in event:
+                await self.disconnect(peer)
+                continue
+            for number in [n for n, each in peer.channels.open.items() if each.plane.answerer is Role.VERIFIER]:
+                await peer.send(FAILURE, number)
+
+    async def recover(self) -> None:
+        self.released.set()
+        if not self.verifiers:
+            await self.add_verifiers()
+
+    async def open_sessions(self) -> None:
+        row, offer = self.row, self.model.drafter().offer()
+        crowded, drafts = row["drafters"] == "more than max_drafters", row["roles"] == "client also drafts"
+        for _ in range({"none": 0, "one": 1}.get(row["drafters"], 3)):
+            self.draft(await self.connect(Role.DRAFTER, models=(offer,)))
+        peer = await self.connect(Role.CLIENT, *[Role.DRAFTER] * drafts, models=(offer,) * drafts)
+        if drafts:
+            self.draft(peer)
+        for number in range(1 if row["other session"] == "none" else 2):
+            if number and row["other session"] == "another client":
+                peer = await self.connect(Role.CLIENT)
+            prompt = tuple(self.t.rng.sample(range(4, 1024), PROMPT_TOKENS))
+            contract = {"prompt": prompt, "max_tokens": MAX_TOKENS, "commit_profile": int(self.profile)}
+            session = make_session(self.t.rng, self.model, **contract)
+            options: dict[str, Any] = {"max_drafters": 1 if crowded else 8, "origins": row["origins"] == "1"}
+            self.running.add(session.id)
+            self.streams[session.id] = await open_stream(self.t, session, peer=peer, **options)
+            self.nursery.start_soon(self._read, self.streams[session.id])
+
+    async def _read(self, stream: Stream) -> None:
+        while arrival := await stream.peer.next(stream.channel):
+            message = arrival.message
+            if isinstance(message, Opened):
+                stream.opened = message
+            elif isinstance(message, Error):
+                # Before OPENED, a leader that loses a peer may refuse the session (clauses L-3, Q-43).
+                refused = stream.opened is None and self.row["event"] in (*FAILOVERS, "voter is lost")
+                if stream.session.id in self.running and not refused:
+                    said = "a session fails although its peers keep the rules, and lost ones are replaced at once"
+                    raise Failed("L-7", said, "END", described(message), timed=True)
+                break
+            elif stream.take(message):
+                stream.whole()
+                break
+        if stream.session.id in self.running and arrival is None:
+            raise Failed("L-7", "the leader ends the link of a client that keeps the rules", "END", stream.peer.ended)
+        self.running.discard(stream.session.id)
+
+    def draft(self, peer: Peer) -> None:
+        self.drafters.append(hands.DrafterHand(self.t, peer, self.model.drafter(), _branching))
+        self.nursery.start_soon(self.drafters[-1].serve)
+
+    async def add_verifiers(self, *, answer_assign: bool = True) -> None:
+        """Connect a verifier, or one for each session where it takes only one channel."""
+        row = {name: values[0] for name, values in self.factors.items()} if self.failovers_left else self.row
+        max_nodes, max_context, max_channels = (int(row[name]) for name in ("max_nodes", "max_context", "max_channels"))
+        drafts, trees = self.row["roles"] == "verifier also drafts", row["features"] == "TREES"
+        offers = (self.model.offer(max_context), *[self.model.drafter().offer()] * drafts)
+        hello = {"models": offers, "max_channels": max_channels, "features": (int(Feature.TREES),) * trees}
+        self.verifiers, self.waiting = [], set()
+        waiting, rounds = self.waiting, Counter[bytes]()
+
+        async def take(assign: Assign) -> None:
+            if not answer_assign:
+                waiting.add(assign.session)
+                await self.released.wait()
+
+        async def answer(
+            hand: hands.VerifierHand, channel: int, session: Session, _: Verify, verdict: Verdict
+        ) -> Verdict | None:
+            rounds[session.id] += 1
+            if rounds[session.id] > ROUNDS:
+                waiting.add(session.id)
+                await self.released.wait()
+            await trio.sleep(POLL_S)  # Drafts arrive meanwhile.
+            if hand.peer.history.ended or channel not in hand.peer.channels.open:
+                return None
+            self.streams[session.id].session.max_context = max_context
+            return verdict
+
+        for _ in range(2 if max_channels == 1 and self.row["other session"] != "none" else 1):
+            peer = await self.connect(Role.VERIFIER, *[Role.DRAFTER] * drafts, **hello)
+            hand = hands.VerifierHand(self.t, peer, self.model, max_nodes, max_context, twist=answer, take=take)
+            self.verifiers.append(hand)
+            self.nursery.start_soon(hand.serve)
+            if drafts:
+                self.draft(peer)
+            await peer.alive("H-2")
+            if trees and Feature.TREES not in peer.features:
+                self.missed.add("features")
+
+
+@dataclass(eq=False)
+class SlowMember(Member):
+    """A voter that can hold its votes back."""
+
+    holding: bool = False
+    held: list[tuple[Peer, int, Vote]] = field(default_factory=list)
+
+    async def _voted(self, hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> Vote | None:
+        if self.holding:
+            self.held.append((hand.peer, channel, right))
+        return None if self.holding else right
+
+    async def release(self) -> None:
+        while self.held:
+            peer, channel, vote = self.held.pop(0)
+            if channel in peer.channels.open:
+                await peer.send(vote, channel)
+        self.holding = False
+
+
+class Quorum(Solo):
+    """The same under `quorum`. The suite plays the two other voters."""
+
+    name, rows, profile = "quorum", 51, CommitProfile.QUORUM
+    factors = Solo.factors | {
+        "event": (*EVENTS, "voter is lost", "voter reconnects"),
+        "voters": ("vote", "one is away", "owe votes"),
+        "voter roles": ("leader and voter", "voter"),
+    }
+    impossible = Solo.impossible | excluded("verifier", [OPENING], "voters", ["owe votes"])
+
+    async def connect(self, *roles: Role, **hello: Any) -> Peer:
+        only_votes = Role.VOTER in roles and self.row["voter roles"] == "voter"
+        return await super().connect(*((Role.VOTER,) if only_votes else roles), **hello)
+
+    async def play(self) -> None:
+        await self.t.need_role(Role.VOTER)
+        await self.t.keep("voters")
+        holding = self.row["voters"] == "owe votes"
+        self.members = [SlowMember(self, self.model, self.t.identity("member"), holding=holding) for _ in range(2)]
+        for member in self.members:
+            await member.link()
+        await super().play()
+
+    async def reach_state(self) -> None:
+        await self.reach("voters", lambda: all(member.seats.keys() == self.running for member in self.members))
+        await super().reach_state()
+        if self.row["voters"] == "owe votes":
+            await self.reach("voters", lambda: all(member.held for member in self.members))
+        elif self.row["voters"] == "one is away":
+            await self.disconnect(self.members[0].peer)
+            await self.settle()
+
+    async def event(self, event: str, stream: Stream) -> None:
+        if event == "voter is lost":
+            await self.disconnect(self.members[1].peer)
+        elif event == "voter reconnects":
+            if not self.members[0].peer.history.ended:
+                await self.disconnect(self.members[0].peer)
+                await self.settle()
+            await self.members[0].link()
+        else:
+            await super().event(event, stream)
+
+    async def recover(self) -> None:
+        if self.members[1].peer.history.ended:
+            await self.members[1].link()
+        for member in self.members:
+            await member.release()
+        await super().recover()
+
+
+TITLE = "An event meets a state, limits and roles: each stream is exact, and the leader lets go of its peers"
+register(Solo, Role.LEADER, TITLE, "L-4", "L-7", "L-13", "S-15", "V-5")
+register(Quorum, Role.LEADER, TITLE, "Q-33", "Q-38", "Q-39", "L-4", serial="voters")

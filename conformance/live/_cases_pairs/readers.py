@@ -1,0 +1,143 @@
+"""Voters and clients: whatever interrupts a stream, it is read to its end and no token changes."""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar
+
+from conformance.live._pairwise import FAILURE, FRAGMENT_BYTES, LINK_FACTORS, Scenario, excluded, register
+from conformance.live.cases_client_quorum import circle
+from conformance.live.cases_lives.voter import Voting
+from conformance.live.peer import Peer
+from conformance.live.serving import Serving, serve
+from conformance.live.voting import Group, make_group, resume_at
+from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
+from dsdproto.wire.messages import Close
+
+
+class _Ledger(Voting):
+    """The suite's record of the session, with a scenario's links."""
+
+    def __init__(self, scenario: Scenario) -> None:
+        super().__init__(scenario.trial)
+        self.scenario = scenario
+
+    async def new_group(self) -> Group:
+        group = await make_group(self.scenario.t, max_tokens=8000)
+        group.t = self.scenario
+        return group
+
+    async def client(self) -> Peer:
+        return await self.scenario.connect(Role.CLIENT)
+
+
+class Voter(Scenario):
+    """A client has resumed at the voter, and an event comes from that client or from a leader."""
+
+    name, rows = "voter", 24
+    factors: ClassVar = {
+        "log": ("empty", "uncommitted", "committed", "partly committed"),
+        "leader": ("connected", "lost", "resigned"),
+        "reader": ("at the prompt", "at the end of the log"),
+        "event": ("CLOSE", "reader sends ERROR", "reader is lost", "leader returns", "next view"),
+        "roles": ("alone", "with others"),
+        "limits": ("ample", "smallest"),
+        "block": ("3", "300"),
+        **LINK_FACTORS,
+    }
+    impossible = excluded("log", ["empty"], "reader", ["at the end of the log"])
+
+    async def connect(self, *roles: Role, **hello: Any) -> Peer:
+        # Without the role voter, a node that also leads cannot draw these peers into the groups of other cases.
+        others = (Role.DRAFTER, Role.VERIFIER) if self.row["roles"] == "with others" else ()
+        limits = {"max_payload": 65536, "max_channels": 1} if self.row["limits"] == "smallest" else {}
+        return await super().connect(*{*roles, *others} - {Role.VOTER}, **hello, **limits)
+
+    async def play(self) -> None:
+        row, ledger = self.row, _Ledger(self)
+        await ledger.begin()
+        leading, prompt = ledger.leading, ledger.log
+        assert leading is not None
+        for _ in range({"empty": 0, "partly committed": 2}.get(row["log"], 1)):
+            await ledger.propose(tuple(self.t.rng.choices(range(4, 1024), k=int(row["block"]))))
+        if row["log"] in ("committed", "partly committed"):
+            await leading.commit(1)
+        start = prompt if row["reader"] == "at the prompt" else ledger.log
+        await leading.peer.alive("H-2")
+        reader = await resume_at(await ledger.client(), ledger.group, start)
+        changes = row["event"] in ("leader returns", "next view")
+        if row["leader"] == "resigned":
+            await leading.dismiss(int(DismissReason.RESIGNED))
+            await leading.peer.alive("H-2")
+        if row["leader"] != "connected" or changes:
+            await self.disconnect(leading.peer)
+            ledger.leading = None
+        await self.settle()
+        if changes:
+            await ledger.next_leader(back=row["event"] == "leader returns")
+        elif row["event"] == "reader is lost":
+            await self.disconnect(reader.peer)
+        else:
+            await reader.peer.send(Close() if row["event"] == "CLOSE" else FAILURE, reader.channel)
+        await self.settle()
+        await ledger.finish()
+        if changes:
+            await reader.started()
+            ledger.readers.append(reader)
+        await ledger.all_read()
+        assert ledger.leading is not None
+        await ledger.leading.dismiss(int(DismissReason.SESSION_ENDED))
+
+
+class Client(Scenario):
+    """With a group, the client must resume from what it has. Without one, it must go on to serve other sessions."""
+
+    name, rows = "client", 34
+    endings: ClassVar = {f"END {finish.name} with a wrong digest": finish for finish in Finish}
+    factors: ClassVar = {
+        "state": ("before OPENED", "streaming under solo", "streaming under quorum", "resumed"),
+        "event": ("link is lost", "ERROR", "BLOCK after a gap", "END at a wrong position", *endings),
+        "blocks": ("0", "2"),
+        **LINK_FACTORS,
+    }
+    impossible = excluded("state", ["before OPENED"], "blocks", ["2"])
+
+    async def play(self) -> None:
+        state = self.row["state"]
+        group = await circle(self.t, blocks=0) if state in ("streaming under quorum", "resumed") else None
+        serving = group.serving if group else await serve(self.t)
+        for peer in self.t.peers:
+            peer.fragment = FRAGMENT_BYTES if self.row["frames"] == "fragmented" else 0
+        if group:
+            group.voters.append(serving.peer)
+        if group and state == "resumed":
+            await serving.say(FAILURE)
+            at = await group.anywhere()
+            serving.peer, serving.channel = at.peer, at.channel
+        if state in ("streaming under solo", "resumed"):
+            await serving.start()
+        for _ in range(int(self.row["blocks"])):
+            await serving.send(1)
+        await self.settle()
+        await self.event(self.row["event"], serving)
+        await (group.go_on(await group.anywhere()) if group else self.t.happy_path())
+
+    async def event(self, event: str, serving: Serving) -> None:
+        beyond = serving.session.position + 1
+        if event == "link is lost":
+            await self.disconnect(serving.peer)
+        elif event == "ERROR":
+            await serving.say(FAILURE)
+        elif event == "BLOCK after a gap":
+            await serving.say(serving.block_of(position=beyond), wild=True)
+            early = self.row["state"] == "before OPENED"
+            clause, code = ("CH-7", ErrorCode.MESSAGE_UNEXPECTED) if early else ("S-8", ErrorCode.ADVANCE_INVALID)
+            await serving.peer.refused(serving.channel, clause, code)
+        elif event in self.endings:
+            await serving.say(serving.end_of(finish=int(self.endings[event]), digest=bytes(32)))
+        else:
+            await serving.say(serving.end_of(position=beyond))
+
+
+TITLE = "An event meets a state and a link's behaviour: "
+register(Voter, Role.VOTER, TITLE + "clients read what is committed, to its end", "Q-17", "Q-50", "Q-51", "Q-54")
+register(Client, Role.CLIENT, TITLE + "the client resumes with what it has", "S-8", "S-10", "Q-50", "Q-53")

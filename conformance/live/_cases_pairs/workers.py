@@ -1,0 +1,200 @@
+"""Verifiers, drafters and stages: an event ends one piece of work, and must leave all other work exact."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import Any, ClassVar
+
+import trio
+
+from conformance.live import seating
+from conformance.live._baseline import predictable_session
+from conformance.live._pairwise import FAILURE, LINK_FACTORS, Scenario, excluded, register
+from conformance.live.cases_verifier import random_tree
+from conformance.live.drafting import attach
+from conformance.live.peer import Peer
+from conformance.live.sessions import Session
+from conformance.live.story import with_room
+from conformance.live.verifying import Assignment, assign
+from conformance.referee.links import MOMENT
+from dsdproto.registry import Feature, Role
+from dsdproto.wire.messages import Detach, Release, Vacate
+
+TREES = (int(Feature.TREES),)
+SAMPLING: dict[str, dict[str, int]] = {
+    "greedy": {"temperature": 0},
+    "temperature": {},
+    "top-k and top-p": {"top_k": 3, "top_p": 60000},
+}
+FACTORS = {
+    "event": ("channel is closed", "ERROR", "link is lost"),
+    "roles": ("alone", "with others"),
+    "limits": ("ample", "smallest"),
+    **LINK_FACTORS,
+}
+SESSION_FACTORS = {
+    "prefix": ("prompt", "committed tokens"),
+    "other session": ("same link", "same link and contract", "another link"),
+    "sampling": tuple(SAMPLING),
+    **FACTORS,
+}
+
+
+class Worker(Scenario):
+    """What the three roles share."""
+
+    async def link(self, features: tuple[int, ...]) -> Peer:
+        others = (Role.CLIENT, Role.DRAFTER) if self.row["roles"] == "with others" else ()
+        limits = {"max_payload": 65536, "max_channels": 1} if self.row["limits"] == "smallest" else {}
+        return await self.connect(self.t.usual_role, *others, features=features, **limits)
+
+    async def event(self, peer: Peer, channel: int, closing: object) -> None:
+        if self.row["event"] == "link is lost":
+            await self.disconnect(peer)
+        else:
+            await peer.send(FAILURE if self.row["event"] == "ERROR" else closing, channel)
+        await self.settle()
+
+    def twin(self, session: Session) -> Session:
+        return replace(session, id=self.t.rng.randbytes(16), committed=list(session.committed))
+
+
+class Verifier(Worker):
+    """The first session is interrupted and assigned again. Then both are verified in the same batches."""
+
+    name, rows = "verifier", 24
+    factors: ClassVar = {
+        "state": ("just assigned", "after a verdict", "VERIFY in flight"),
+        "drafts": ("none", "right chain", "wrong chain", "tree"),
+        "end": ("max_tokens", "stop token"),
+        "optional fields": ("none", "model, domain, age_ms"),
+        **SESSION_FACTORS,
+    }
+
+    async def play(self) -> None:
+        row, first = self.row, await self.session()
+        second = self.twin(first) if row["other session"] == "same link and contract" else await self.session()
+        self.optional = {"model": first.model.name, "domain": self.t.rng.randbytes(32), "age_ms": 1000}
+        peer = await self.link(TREES)
+        other = await self.link(TREES) if row["other session"] == "another link" else peer
+        works = [await self.assign(peer, first), await self.assign(other, second)]
+        if row["state"] == "after a verdict":
+            await works[0].ask(first.ahead(1))
+        elif row["state"] == "VERIFY in flight":
+            await peer.send(works[0].request(*self.drafts(works[0])), works[0].channel)
+        await self.event(peer, works[0].channel, Release())
+        again = await self.link(TREES) if peer.history.ended else peer
+        works = [
+            await self.assign(again, work.session) if work is works[0] or work.peer.history.ended else work
+            for work in works
+        ]
+        while works := [work for work in works if work.session.finish_at(work.session.tokens) is None]:
+            batch = [(work, self.drafts(work)) for work in works]
+            for work, drafts in batch:
+                await work.peer.send(work.request(*drafts), work.channel)
+            for work, drafts in batch:
+                await work.judge(*drafts)
+
+    async def session(self) -> Session:
+        sampling = SAMPLING[self.row["sampling"]]
+        session = await predictable_session(self.t, max_tokens=self.t.rng.randint(8, 11), **sampling)
+        stream, _ = session.stream()
+        if self.row["end"] == "stop token":
+            late = [token for token in stream[5:-1] if token not in stream[:5]]
+            session = replace(session, contract=replace(session.contract, stop_tokens=tuple(late[-1:])))
+            self.missed |= set() if late else {"end"}
+        session.extend(stream[:2] if self.row["prefix"] == "committed tokens" else ())
+        return session
+
+    async def assign(self, peer: Peer, session: Session) -> Assignment:
+        optional: dict[str, Any] = {} if self.row["optional fields"] == "none" else self.optional
+        return await with_room(self.trial, partial(assign, peer, session, **optional))
+
+    def drafts(self, work: Assignment) -> tuple[tuple[int, ...], tuple[int, ...] | None]:
+        session, kind = work.session, self.row["drafts"]
+        size = min(work.answer.max_nodes, session.max_context - session.position, 8)
+        if kind == "tree" and size and Feature.TREES in work.peer.features:
+            return random_tree(self.t.rng, session, size)
+        if kind == "tree" or not size:
+            self.missed.add("drafts")
+        right = session.ahead(4)
+        # The rejected tokens have to be rolled back in the cache.
+        wrong = (right[0], *session.other(session.tokens + right[:1]), *right[2:])
+        return {"none": (), "wrong chain": wrong}.get(kind, right)[:size], None
+
+
+class Drafter(Worker):
+    """The second session is interrupted. Then an ADVANCE changes the first, whose proposals must follow."""
+
+    name, rows = "drafter", 26
+    features: ClassVar = {"none": (), "TREES": (1,), "SCORES": (3,), "TREES and SCORES": (1, 3)}
+    factors: ClassVar = {
+        "credit of ATTACH": ("0", "1", "32"),
+        "path": ("empty", "the target's", "off the drafts"),
+        "credit of ADVANCE": ("absent", "0", "2", "48"),
+        "window": ("1", "8"),
+        "features": tuple(features),
+        **SESSION_FACTORS,
+    }
+    impossible = excluded("path", ["empty"], "credit of ADVANCE", ["absent"]) | excluded(
+        "event", ["link is lost"], "other session", ["same link", "same link and contract"]
+    )
+
+    async def play(self) -> None:
+        row, features = self.row, self.features[self.row["features"]]
+        new_session = partial(self.t.session, max_tokens=60, **SAMPLING[row["sampling"]])
+        session, model = await new_session(), await self.t.model()
+        session.extend(session.ahead(3 if row["prefix"] == "committed tokens" else 0))
+        second = self.twin(session) if row["other session"] == "same link and contract" else await new_session()
+        peer = await self.link(features)
+        other = await self.link(features) if row["other session"] == "another link" else peer
+        self.missed |= set() if peer.features == features else {"features"}
+        width, window = 3 if Feature.TREES in peer.features else 1, int(row["window"])
+        work = await attach(peer, session, model, credit=int(row["credit of ATTACH"]), window=window, width=width)
+        interrupted = await attach(other, second, model, credit=4)
+        if work.credit:
+            await work.chance()
+        await self.event(other, interrupted.channel, Detach(reason=0))
+        await work.take_waiting()
+        path = {"empty": (), "the target's": session.ahead(2)}.get(row["path"], session.other(session.tokens))
+        credit = None if row["credit of ADVANCE"] == "absent" else int(row["credit of ADVANCE"])
+        await work.advance(path, credit=credit, window=window if work.credit else None)
+        # The referee holds a drafter to a lower credit only a moment after it has read it.
+        await peer.alive("H-2")
+        await trio.sleep(1.2 * MOMENT * self.trial.patience * self.trial.slowness)
+        await work.take_waiting()
+        await work.advance(session.other(session.tokens))
+        if work.credit:
+            await work.chance()
+        await work.follows()
+
+
+class Stage(Worker):
+    """A head is interrupted. The next one reuses its slots, and must get the rows of its own text."""
+
+    name, rows = "stage", 14
+    factors: ClassVar = {
+        "state": ("just seated", "after PASSED", "ROWS in flight"),
+        "rows": ("chain", "tree"),
+        **FACTORS,
+    }
+
+    def places(self) -> list[seating.Place]:
+        tokens, tree = self.t.rng.sample(range(4, 64), 6), self.row["rows"] == "tree"
+        return [(n, max(n - 1, 0) // (2 if tree else 1), token) for n, token in enumerate(tokens)]
+
+    async def play(self) -> None:
+        peer = await self.link(seating.FEATURES)
+        seat = await seating.seat(self.t, peer)
+        if self.row["state"] != "just seated":
+            await (seat.compute if self.row["state"] == "after PASSED" else seat.ask)(self.places())
+        await self.event(peer, seat.channel, Vacate())
+        peer = await self.link(seating.FEATURES) if peer.history.ended else peer
+        await (await seating.seat(self.t, peer)).compute(self.places())
+
+
+TITLE = "An event meets a state, limits and roles: "
+register(Verifier, Role.VERIFIER, TITLE + "each verdict is exact", "V-10", "V-11", "V-12", "S-SAMP-13")
+register(Drafter, Role.DRAFTER, TITLE + "proposals keep to prefix, credit and features", "D-6", "D-7", "D-13", "D-15")
+register(Stage, Role.STAGE, TITLE + "each row is exact", "LY-2", "LY-5", needs=("LAYERS",), serial="seat")
