@@ -6,13 +6,17 @@ import pytest
 import trio
 
 from conformance.case import load
+from conformance.door.exec import ExecDoor
 from conformance.live.cases_dialer import _may_be_a_refusal
 from conformance.live.cases_verify_refusals import _too_many
 from conformance.live.foreign import Foreign
-from conformance.verdict import Info, Unsupported
+from conformance.live.newcomer import NoService
+from conformance.runner import Options, Runner
+from conformance.verdict import Info, Skipped, Unsupported, Verdict
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Error, ModelOffer, Ping
+from tests.support.patched_example import patched_example
 
 
 def test_a_verifier_may_take_as_many_nodes_as_verify_holds():
@@ -41,3 +45,26 @@ def test_a_dialer_may_refuse_a_certificate_with_one_error():
     assert all(_may_be_a_refusal(refusal[:end]) for end in range(len(refusal) + 1))
     others = [ping, ping + refusal, refusal + ping[:1], error(channel=1), error(code=ErrorCode.OVERLOADED), b"\xff" * 9]
     assert not any(map(_may_be_a_refusal, others))
+
+
+def test_a_voter_may_be_full():
+    command = patched_example("live.VoterConfig = partial(live.VoterConfig, max_sessions=1)")
+    with ExecDoor(command) as door:
+        first, second = (Runner(door, Options(seed)).run([load()["voter/promise"]])[0].outcome for seed in (1, 2))
+    assert (first.verdict, second.verdict) == (Verdict.PASS, Verdict.SKIP) and "Q-63" in second.reason
+
+
+@pytest.mark.parametrize("name", ["guesses-beside-a-newcomer", "once-of-two"])
+def test_an_authority_may_serve_one_newcomer_at_a_time(name):
+    visits = []
+
+    async def token():
+        return "token"
+
+    async def visit(token):
+        if visits:
+            raise NoService("connection refused")
+        visits.append(token)
+
+    with pytest.raises(Skipped, match="one newcomer at a time"):
+        trio.run(load()[f"join-authority/{name}"].check, SimpleNamespace(token=token, visit=visit))
