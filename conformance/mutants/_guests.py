@@ -45,7 +45,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant("guest-with-new-offers-is-a-member", "takes a guest for a member after OFFERS", "G-4", "late", Patch(GUESTS, "event = replace(event, guest=True)", "event = replace(event, guest=not self.lived)")),
     _mutant("guest-after-takeover", "attaches guests to a session that it took over", "G-4", "voter/guest-after-takeover", _shows("session.ballot is not None and session.ballot.view > 0")),
     _mutant("guest-is-not-counted", "gives a guest a seat beyond max_drafters", "G-4", "counts",
-            Patch("dsdproto.roles.leader.opening", "(), message.max_drafters)", "(), message.max_drafters + bool(message.guest))")),
+            Patch("dsdproto.roles.leader.opening", "chain_of(contract), message.max_drafters)", "chain_of(contract), message.max_drafters + bool(message.guest))")),
     # ------------------------------------------------------------ key and node id
     _mutant("guest-of-any-key", "gives a link for any key", "G-1", "without-a-key", Patch(GUESTS, "guest in self.known and ", "")),
     _mutant("guest-by-cookie", "takes a key from a cookie", "G-1", "without-a-key",

@@ -436,7 +436,7 @@ MUTANTS = (
     _m("later-enlist-without-followers", "does not carry `followers` on in a later view", "Q-45", "voter/takeover-carries-on",
        Patch(OPENING, "event.max_drafters, event.followers\n", "event.max_drafters, 0\n")),
     _m("later-view-more-drafters", "attaches more drafters in a later view than the client allowed", "Q-45", "voter/takeover-one-drafter",
-       Patch(OPENING, "event.committed, event.max_drafters)", "event.committed, 8)")),
+       Patch(OPENING, "chain, event.max_drafters)", "chain, 8)")),
     _m("later-view-more-followers", "has more followers in a later view than the client allowed", "Q-45", "voter/takeover-without-followers",
        Patch(OPENING, "min(event.followers, leader.config.max_followers)", "leader.config.max_followers")),
     # ---------------------------------------------------------------- RESUME

@@ -160,7 +160,7 @@ MUTANTS = (
             Patch(BALLOT, "if own.key is None and len(self.enlisted) >= self.majority - 1:", "if own.key is None:")), LEADS),
     Mutant("voter-more-drafters", "shows the prompt to drafters after a takeover, although the client allowed fewer", "ROLE-1", "voter",
            ("voter/takeover-without-drafters", "voter/takeover-one-drafter"),
-           (Patch(OPENING, "event.contract, event.committed, event.max_drafters)", "event.contract, event.committed, 8)"),), LEADS),
+           (Patch(OPENING, "chain, event.max_drafters)", "chain, 8)"),), LEADS),
     Mutant("voter-any-profile", "goes on with another numeric profile than the contract names", "Q-45", "voter", ("voter/takeover-same-profile",),
            (Patch(OPENING, Unchecked(within="take_over", about="profile")),), LEADS),
     Mutant("voter-enlists-no-profile", "does not say in ENLIST whose profile the tokens come from", "Q-45", "voter", ("voter/takeover-same-profile",),

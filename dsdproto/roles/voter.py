@@ -324,18 +324,19 @@ class Voter:
             ledger = seat.ledger
             seat.tries += 1
             seat.tried = next_view(max(ledger.promised, seat.tried), seat.number, len(ledger.group))
+            chain = ledger.chain.copy()
+            chain.truncate(ledger.committed)
             take_over = TakeOver(
                 session=session,
                 contract=ledger.contract,
                 group=ledger.group,
                 view=seat.tried,
-                committed=ledger.chain.tokens_from(len(ledger.contract.prompt))[
-                    : ledger.committed - len(ledger.contract.prompt)
-                ],
+                committed=chain.tokens_from(len(ledger.contract.prompt)),
                 finished=ledger.finish is not None,
                 answers=Answers(ledger.model, ledger.profile, ledger.profile_text),
                 max_drafters=ledger.max_drafters,
                 followers=ledger.followers,
+                chain=chain,
             )
             self._suspect(seat, now, effects)
             effects.append(Tell(Role.LEADER, take_over))

@@ -15,6 +15,7 @@ from dsdproto.registry import DismissReason, ErrorCode, Role
 from dsdproto.roles.leader import Leader, LeaderConfig
 from dsdproto.roles.leader.commit import MAX_MET
 from dsdproto.roles.leader.session import Answers, TakeOver
+from dsdproto.session import chain_of
 from dsdproto.wire.messages import (
     Assign,
     Assigned,
@@ -94,6 +95,16 @@ class Ada:
     def all(self, kind: type) -> list[tuple[int, Any]]:
         """Messages of one kind: to which link, and what."""
         return [(key[0], message) for key, message in self.sent if isinstance(message, kind)]
+
+
+def test_a_takeover_does_not_hash_the_log_again(monkeypatch):
+    """Its timers count from the event, so the time for that would be taken from the voters."""
+    chain, ada = chain_of(TERMS, (5, 6)), Ada()
+    for link, name in ((BOB, "bob"), (CID, "cid")):
+        ada.do(LinkUp(link, HELLOS[name], frozenset(), True))
+    monkeypatch.delattr("dsdproto.prefix.sha256")
+    ada.do(TakeOver(SESSION, TERMS, GROUP, 3, (5, 6), True, Answers("m", b"\x01" * 32, "tm-1"), 8, chain=chain))
+    assert [enlist.committed for _, enlist in ada.all(Enlist)] == [chain.position] * 2
 
 
 def test_a_takeover_takes_one_turn_of_the_router():

@@ -241,6 +241,8 @@ def test_q41_the_own_leader_is_told_to_take_over_with_what_is_known():
     assert isinstance(told, TakeOver)
     assert (told.view, told.committed, told.finished) == (2, (5, 6), True)
     assert (told.session, told.contract, told.group, told.answers.model) == (SESSION, TERMS, GROUP, "m")
+    assert (told.chain.tokens, told.chain.digest) == ((*TERMS.prompt, 5, 6), commit(0, 1, (5, 6)).digest)
+    assert bench.voter.seats[SESSION].ledger.chain.last == 7, "the voter's own log is not cut"
 
 
 def test_q42_each_try_waits_longer_and_asks_for_a_later_view():

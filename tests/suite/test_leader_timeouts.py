@@ -45,12 +45,12 @@ SLOW_READER = """
 import time
 from conformance.examples.python import __main__
 from dsdproto.roles.leader import opening
-chain_of, delays = opening.chain_of, [2.2]
-def slow(contract, committed):
-    if len(committed) > 100_000 and delays:
+take_over, delays = opening.take_over, [2.2]
+def slow(leader, event, now):
+    if len(event.committed) > 100_000 and delays:
         time.sleep(delays.pop())
-    return chain_of(contract, committed)
-opening.chain_of = slow
+    take_over(leader, event, now)
+opening.take_over = slow
 __main__.main()
 """
 

@@ -9,6 +9,7 @@ from hashlib import sha256
 from dsdproto.effects import LOCAL_FAR, LOCAL_NEAR, Key
 from dsdproto.errors import PeerError
 from dsdproto.policy._bounds import GATEWAY_RATIO, within_share
+from dsdproto.prefix import PrefixChain
 from dsdproto.registry import CommitProfile, ErrorCode, Feature, Role
 from dsdproto.roles.leader import choosing, commit, shared_prefixes, workers
 from dsdproto.roles.leader.session import Session, TakeOver
@@ -40,7 +41,7 @@ def open_session(leader: LeaderState, key: Key, message: Open, now: float) -> No
     if message.receipt and contract.commit_profile != CommitProfile.SOLO:
         text = "receipts come with the commit profile 0 (solo) only: voters do not store signatures"
         raise PeerError(ErrorCode.COMMIT_PROFILE_UNSUPPORTED, "S-24", text)
-    session = _session(leader, message.session, key, contract, (), message.max_drafters)
+    session = _session(leader, message.session, key, contract, chain_of(contract), message.max_drafters)
     session.logprobs, session.receipt = message.logprobs, bool(message.receipt)
     session.guest = message.guest
     session.origins = bool(message.origins) and leader.links[key[0]].has(Feature.ORIGINS)
@@ -92,7 +93,9 @@ def take_over(leader: LeaderState, event: TakeOver, now: float) -> None:
     """The voter of this node has missed the leader of a session for too long (clauses Q-41, Q-45)."""
     if event.session in leader.sessions or leader.leaves or len(leader.sessions) >= leader.config.max_sessions:
         return
-    session = _session(leader, event.session, None, event.contract, event.committed, event.max_drafters)
+    # Timers count from ``now``, so hashing a long log here would use up the time that voters have to answer.
+    chain = chain_of(event.contract, event.committed) if event.chain is None else event.chain
+    session = _session(leader, event.session, None, event.contract, chain, event.max_drafters)
     session.max_followers = min(event.followers, leader.config.max_followers)
     session.allowed = event.max_drafters, event.followers
     # A voter that crashed before it stored its first promise does not know what the founder answered with.
@@ -117,10 +120,9 @@ def _session(
     session: bytes,
     client: Key | None,
     contract: Contract,
-    committed: tuple[int, ...],
+    chain: PrefixChain,
     max_drafters: int,
 ) -> Session:
-    chain = chain_of(contract, committed)
     return Session(
         id=session,
         client=client,

@@ -90,6 +90,8 @@ class TakeOver:
     """of the view before"""
     max_drafters: int
     followers: int = 0
+    chain: PrefixChain | None = field(default=None, compare=False, repr=False)
+    """prompt and ``committed`` with their digests, for the leader to keep; None: it hashes them itself"""
 
 
 @dataclass(frozen=True, slots=True)
