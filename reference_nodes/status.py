@@ -21,10 +21,12 @@ from dsdproto.roles.head import Head
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.leader._drafting import speedups_by_node
 from dsdproto.roles.leader._need import drafters_needed, verifiers_needed
+from dsdproto.roles.leader._unused_drafters import REASONS, unused_drafters
 from dsdproto.roles.leader.audit_book import Contradiction
 from dsdproto.roles.leader.opening import sessions_of
 from dsdproto.roles.leader.session import WASTE_CAUSES
 from dsdproto.roles.leader.session import Session as LeaderSession
+from dsdproto.roles.leader.totals import Totals
 from dsdproto.roles.stage import Stage
 from dsdproto.roles.voter import Seat, Voter
 from reference_nodes._display.names import machine_name
@@ -91,6 +93,7 @@ def status_document(node: Node) -> dict[str, Any]:
         document["up"] = node.upkeep.document()
     leader = machines.get(Role.LEADER)
     if isinstance(leader, Leader):
+        totals = leader.totals.plus(leader.sessions.values())
         document["leader"] = {
             "sessions": [_session(session) for session in leader.sessions.values()],
             "finished": leader.finished,
@@ -101,7 +104,11 @@ def status_document(node: Node) -> dict[str, Any]:
             "drafters_needed": round(drafters_needed(leader), 3),
             "paces": paces(leader),
             "drafters": _drafters(leader),
-            "totals": _totals(node, leader),
+            "unused_drafters": [
+                {"node": node_id_text(drafter), "code": code, "reason": REASONS[code]}
+                for drafter, code in unused_drafters(leader, totals).items()
+            ],
+            "totals": _totals(node, totals),
             "audits": _audits(leader),
         }
     voter = machines.get(Role.VOTER)
@@ -250,9 +257,8 @@ def _cache_usage(node: Node) -> float | None:
     return round(backend.cache_usage, 4) if isinstance(backend, ReportsUsage) else None
 
 
-def _totals(node: Node, leader: Leader) -> dict[str, Any]:
+def _totals(node: Node, totals: Totals) -> dict[str, Any]:
     """Since the node began, running sessions included; tokens unless said otherwise."""
-    totals = leader.totals.plus(leader.sessions.values())
     return {
         "takeovers": totals.takeovers,
         "rounds": totals.rounds,

@@ -43,6 +43,8 @@ class Neighbour:
     """by target, what its own draft head is worth"""
     foreign_sessions: int = 0
     """sessions of other leaders at its verifier, as of its last CAPACITY"""
+    draft_failed: bool = False
+    """its latest draft channel ended with ERROR, from either side"""
 
     def cost_of(self, model: str) -> CostModel:
         """Turn ``cost`` and ``pace`` to one of its targets."""

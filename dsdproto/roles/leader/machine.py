@@ -266,6 +266,7 @@ class Leader(OldNames):
             case Detach() | Error():
                 text = message.text if isinstance(message, Error) else f"reason {message.reason}"
                 self.note(f"drafter {seat.entry.number} left: {text}", session.id)
+                self.links[seat.key[0]].draft_failed = isinstance(message, Error)
                 session.left_drafters.add(seat.key[0])
                 ending.unseat_drafter(self, session, seat.key)
                 workers.replace_drafter(self, session)
@@ -301,6 +302,7 @@ class Leader(OldNames):
             case Role.DRAFTER:
                 if error is not None:
                     session.left_drafters.add(key[0])
+                    self.links[key[0]].draft_failed = True
                 ending.unseat_drafter(self, session, key)
                 workers.replace_drafter(self, session)
                 self.mark_due(session)

@@ -22,6 +22,9 @@ class Share:
     drafted: int = 0
     accepted: int = 0
     guest: bool = False
+    late: int = 0
+    """right, but the target had produced them before they could be verified"""
+    wrong: int = 0
 
 
 @dataclass(slots=True)
@@ -63,6 +66,8 @@ class Totals:
                 share.model = entry.model
             share.drafted += trie.drafted[number]
             share.accepted += trie.accepted[number]
+            share.late += trie.waste[number, Waste.STALE] + trie.waste[number, Waste.LATE]
+            share.wrong += trie.waste[number, Waste.WRONG]
         if session.guest is not None:
             for node in [node for node, share in self.drafters.items() if share.guest][:-MOST_GUESTS]:
                 del self.drafters[node]

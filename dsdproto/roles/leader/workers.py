@@ -254,6 +254,7 @@ def attached(leader: LeaderState, session: Session, seat: DrafterSeat, model: st
     about this one (clause D-20).
     """
     seat.costs.observe_rtt(leader.now - seat.attached_at)
+    leader.links[seat.key[0]].draft_failed = False
     if not model or model == seat.entry.model:
         return
     link = seat.key[0]

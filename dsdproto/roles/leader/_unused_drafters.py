@@ -1,0 +1,54 @@
+"""Explain why a connected drafter contributes nothing, for status output."""
+
+from __future__ import annotations
+
+from dsdproto.registry import Role
+from dsdproto.roles.leader.links import Neighbour
+from dsdproto.roles.leader.state import LeaderState
+from dsdproto.roles.leader.totals import Share, Totals
+
+REASONS = {
+    "vocabulary": "its vocabulary is not the target's",
+    "unused": "no session has used it",
+    "error": "its last session ended with an error",
+    "silent": "it has sent no drafts",
+    "late": "its drafts arrive too late",
+    "wrong": "its drafts are wrong",
+    "paused": "it is paused because it would add no speed",
+}
+"""Text by code. The codes are stable."""
+WRONG_PER_LATE = 10
+"""One wrong token spoils all drafts below it, so even a good drafter has more wrong tokens than late ones."""
+
+
+def unused_drafters(leader: LeaderState, totals: Totals) -> dict[bytes, str]:
+    """Return a key of :data:`REASONS` by node id, for each connected drafter that is paused or has no accepted token.
+
+    :param totals: of all sessions, running ones included.
+    """
+    targets = {each for peer in leader.links.values() for each in _vocabularies(peer, Role.VERIFIER)}
+    drafters = [peer for peer in leader.links.values() if peer.does(Role.DRAFTER)]
+    reasons = {peer.node_id: _reason(peer, totals.drafters.get(peer.node_id), targets) for peer in drafters}
+    return {node: reason for node, reason in reasons.items() if reason}
+
+
+def _vocabularies(peer: Neighbour, role: Role) -> set[tuple[int, bytes]]:
+    return {(offer.vocabulary_size, offer.vocabulary_digest) for offer in peer.offers(role)}
+
+
+def _reason(peer: Neighbour, share: Share | None, targets: set[tuple[int, bytes]]) -> str | None:
+    offered, paused = _vocabularies(peer, Role.DRAFTER), peer.worth is not None and peer.worth.resting
+    if offered and targets and not offered & targets:
+        return "vocabulary"
+    if share is None:
+        return "unused"
+    if share.accepted:
+        return "paused" if paused else None
+    if peer.draft_failed:
+        return "error"
+    # What the drafts lacked says more than the pause that followed from it.
+    if share.late or share.wrong:
+        return "late" if share.late * WRONG_PER_LATE >= share.wrong else "wrong"
+    if paused:
+        return "paused"
+    return None if share.drafted else "silent"
