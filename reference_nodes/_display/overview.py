@@ -187,6 +187,11 @@ class Overview:
     def _drafts(self, machine: _Machine, models: list[str], share: str) -> str:
         told = f"drafts with {', '.join(models)}" if models else "drafts"
         told += f": {share} of the text" if share else ""
+        leaders = [each["leader"] for each in self._documents if each["leader"]]
+        unused = [{entry["node"].text: entry["reason"].text for entry in each["unused_drafters"]} for each in leaders]
+        reasons = [each.get(machine.node) for each in unused]
+        if reasons and all(reasons):  # One leader that uses the drafter is enough.
+            return f"{told}; {' or '.join(dict.fromkeys(map(str, reasons)))}"
         said = [entry for each in self._documents for entry in each["leader"]["drafters"]]
         rests = [bool(entry["resting"]) for entry in said if entry["node"].text == machine.node]
         return told + (", and is paused because it would add no speed" if rests and all(rests) else "")

@@ -196,6 +196,12 @@ def test_nodes_of_the_last_release(released: list[Any]) -> None:
     assert alone.startswith(f"All is well, as far as the machines that were asked can tell: {TARGET} answers.")
 
 
+def test_status_says_why_a_drafter_contributes_nothing(released: list[Any]) -> None:
+    one, two = released
+    one["leader"]["unused_drafters"] = [{"node": two["node"], "code": "late", "reason": "its drafts arrive too late"}]
+    assert f"{drafter(1)}: under 1 % of the text; its drafts arrive too late\n" in overview_text(released)
+
+
 def test_an_answer_outlives_a_machine_of_three_that_vote(released: list[Any]) -> None:
     one, two = released
     second, third = one | {"node": "second"}, two | {"node": "third", "roles": ["voter"]}
