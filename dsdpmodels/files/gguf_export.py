@@ -14,6 +14,7 @@ from .dense import FAMILIES, Family
 from .gguf_files import CONTROL, TENSORS, TOP, USER_DEFINED
 from .hf_files import LlamaConfig, from_bf16, read_json
 from .splitters import splitter_of
+from .tokenizer_files import TokenizerFiles
 
 if TYPE_CHECKING:
     from gguf import GGUFWriter
@@ -115,11 +116,18 @@ def _add_tokenizer(writer: GGUFWriter, directory: Path, config: LlamaConfig) -> 
     writer.add_token_list(tokens)
     writer.add_token_types(kinds)
     writer.add_token_merges([merge if isinstance(merge, str) else " ".join(merge) for merge in model["merges"]])
-    writer.add_add_bos_token(False)
+    files = TokenizerFiles(directory)
+    if files.templates:
+        writer.add_chat_template([{"name": name, "template": text} for name, text in files.templates.items()])
     settings: Mapping[str, Any] = read_json(directory / "config.json")
-    for key, add in (("bos_token_id", writer.add_bos_token_id), ("eos_token_id", writer.add_eos_token_id)):
-        if isinstance(settings.get(key), int):
-            add(settings[key])
+    bos, eos = settings.get("bos_token_id"), settings.get("eos_token_id")
+    writer.add_add_bos_token(files.open().encode("").ids[:1] == [bos])
+    if isinstance(bos, int):
+        writer.add_bos_token_id(bos)
+    # A configuration may list several ids that end a text, and GGUF has three keys for them.
+    adders = writer.add_eos_token_id, writer.add_eot_token_id, writer.add_eom_token_id
+    for add, token in zip(adders, [eos] if isinstance(eos, int) else eos or ()):
+        add(token)
 
 
 def _gguf_name(name: str, family: Family) -> str:

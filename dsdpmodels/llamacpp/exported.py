@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import hashlib
+import tempfile
 from pathlib import Path
 from typing import Any
 
-from dsdpmodels.base import ModelError
+from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.files.converted import mark_of, place, sha256_of
 from dsdpmodels.files.gguf_export import write_gguf
 from dsdpmodels.files.hf_files import read_config, read_weights, weights_digest
@@ -50,10 +51,33 @@ def gguf_of(files: ModelFiles, say: Say = silent) -> Path:
     return file
 
 
-def export(files: ModelFiles, path: Path) -> None:
-    """Write a Llama-type model there. Raises as :func:`gguf_of`."""
-    kind = FOUR_BITS if files.options else KIND
-    write_gguf(path, read_config(files.directory), read_weights(files.directory), None, kind)
+def export(files: ModelFiles, path: Path, *, tokenizer: bool = False) -> None:
+    """Write a Llama-type model there. Raises as :func:`gguf_of`, and for a tokenizer that GGUF cannot hold.
+
+    The engine's own file has no tokenizer: its hash is part of the numeric profile, which must equal that of released
+    nodes for failover to work (clause L-5).
+    """
+    kind, directory = FOUR_BITS if files.options else KIND, files.directory
+    write_gguf(path, read_config(directory), read_weights(directory), directory if tokenizer else None, kind)
+
+
+def export_for_other_programs(files: ModelFiles, path: Path) -> None:
+    """Write a complete GGUF file, with tokenizer and chat template. It appears at ``path`` only once it is whole.
+
+    Raises ModelError if ``path`` exists or cannot be written, UnsupportedModel for other architectures.
+    """
+    if files.gguf is not None and not files.options:
+        raise ModelError(f"{files.name} is a GGUF file already: {files.gguf}")
+    if not files.dense:
+        raise UnsupportedModel(f"{files.name} is not a dense Llama-type model; use llama.cpp's convert_hf_to_gguf.py")
+    if path.exists():
+        raise ModelError(f"{path} exists; remove it, or name another file")
+    try:
+        with tempfile.TemporaryDirectory(dir=path.parent) as work:
+            export(files, Path(work) / path.name, tokenizer=True)
+            (Path(work) / path.name).replace(path)
+    except OSError as error:
+        raise ModelError(f"cannot write {path}: {error.strerror or error}") from error
 
 
 def _name(files: ModelFiles) -> str:
