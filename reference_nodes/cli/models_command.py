@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 from contextlib import ExitStack
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from dsdpmodels.compute import CONTEXT, Compute
@@ -39,7 +40,9 @@ def add(parsers: Any) -> None:
         "dsdp models --remove Qwen/Qwen3-0.6B:q4      its four-bit form alone",
     )
     parser.add_argument("model", nargs="?", metavar="WHAT", help="a name, a directory or a .gguf file")
-    parser.add_argument("--remove", action="store_true", help="delete what was fetched or made of it; never your files")
+    action = parser.add_mutually_exclusive_group()
+    action.add_argument("--remove", action="store_true", help="delete what was fetched or made of it; never your files")
+    action.add_argument("--export", type=Path, metavar="FILE", help="write it as a GGUF file, with its tokenizer")
     add_compute(parser)
     add_json(parser)
 
@@ -53,6 +56,15 @@ def run(args: argparse.Namespace) -> int:
         gone = shelf.remove(args.model)
         freed = {"removed": gone.name, "bytes": gone.size}
         print(json.dumps(freed) if args.json else f"{gone.name} is removed, {size_text(gone.size)} freed")
+    elif args.export is not None:
+        from dsdpmodels.files.models_store import locate
+        from dsdpmodels.llamacpp.exported import export_for_other_programs
+
+        if args.model is None:
+            raise UsageError("--export needs the name of a model; `dsdp models` lists them")
+        export_for_other_programs(locate(args.model), args.export)
+        written = {"exported": str(args.export), "bytes": args.export.stat().st_size}
+        print(json.dumps(written) if args.json else f"wrote {args.export}, {size_text(args.export.stat().st_size)}")
     elif args.model is None:
         models = shelf.stored()
         if args.json:

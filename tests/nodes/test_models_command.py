@@ -15,7 +15,7 @@ from reference_nodes.up.found import Found
 from reference_nodes.up.memory import Memory, keep
 from tests.support.hub_server import allow_only, serving
 from tests.support.tiny_gguf import write_gguf
-from tests.support.tiny_hf import write_folder
+from tests.support.tiny_hf import write_folder, write_tokenizer
 
 
 @pytest.fixture
@@ -49,6 +49,25 @@ def test_list_explain_remove(
     found = json.loads(capsys.readouterr().out)
     assert found["engine"] is None and "architectures is ['Phi3ForCausalLM']" in found["why"]
     assert found["architecture"] == "Phi3ForCausalLM" and found["stop_tokens"] == [2]
+
+
+@pytest.mark.usefixtures("empty")
+def test_an_exported_file_has_the_tokenizer(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    folder, path = write_folder(tmp_path / "tiny", eos_token_id=[2, 0]), tmp_path / "tiny.gguf"
+    assert main(["models", str(folder), "--export", str(path)]) == 1 and "its tokenizer" in capsys.readouterr().err
+    assert not path.exists(), "a tokenizer that is not byte-level BPE cannot be written"
+    byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": False, "use_regex": True}
+    write_tokenizer(folder, {"chat_template": "{{ messages[0].content }}"}, pre_tokenizer=byte_level)
+    path = tmp_path / "out" / "tiny.gguf"
+    assert main(["models", str(folder), "--export", str(path)]) == 1 and "cannot write" in capsys.readouterr().err
+    path.parent.mkdir()
+    assert said(capsys, str(folder), "--export", str(path)).startswith(f"wrote {path}")
+    assert list(path.parent.iterdir()) == [path]
+    source, exported = (json.loads(said(capsys, str(each), "--json")) for each in (folder, path))
+    for key in ("vocabulary", "chat_template", "stop_tokens"):
+        assert source[key] and exported[key] == source[key]
+    for model, why in ((folder, "exists"), (path, "is a GGUF file already"), ("tm-1", "not a dense Llama-type model")):
+        assert main(["models", str(model), "--export", str(path)]) == 1 and why in capsys.readouterr().err
 
 
 @pytest.mark.usefixtures("empty")
