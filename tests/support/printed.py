@@ -17,6 +17,7 @@ GUIDES = (
     ROOT / "README.md",
     ROOT / "CONTRIBUTING.md",
     ROOT / "conformance" / "IMPLEMENTERS.md",
+    ROOT / "conformance" / "TUTORIAL.md",
     *sorted(page for page in ROOT.glob("dsdplab/simulator/*.md") if page.name != "charts.md"),  # That is generated.
     *sorted((ROOT / "docs").glob("*.md")),
 )
