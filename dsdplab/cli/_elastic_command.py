@@ -16,7 +16,7 @@ def add(kinds: Any) -> None:
         kinds,
         "elastic",
         run,
-        "how soon verifiers follow a load that rises fourfold",
+        "autoscaling: reaction time to a fourfold load increase",
         "The load rises fourfold and falls again. A loop reads dsdp_verifiers_needed from the leader, starts verifiers "
         "that join with a fleet token and are found in the DNS, and drains them with SIGTERM. Each node is a process; "
         "the target is the test model on a stated device. Reports time per token, how soon it is back within 1.3 of "

@@ -16,7 +16,7 @@ def add(kinds: Any) -> None:
         kinds,
         "head",
         run,
-        "what a model's own draft head brings, beside llama.cpp's server",
+        "speedup from a model's draft head, against llama.cpp",
         "Decode with a GGUF file that has a draft head (multi-token prediction), in turn: alone, with the head, with a "
         "drafter too, and in llama.cpp's server without and with the head. Without --model the weights are random, and "
         "the head is right three times in four by construction. That takes some five minutes and 8 GB of memory.",

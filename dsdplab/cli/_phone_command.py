@@ -19,7 +19,7 @@ def add(kinds: Any) -> None:
         kinds,
         "phone",
         run,
-        "how fast a browser's tab drafts, and what that brings to a slow target",
+        "drafting speed in a browser, and the resulting speedup",
         "Times the page's draft engine in a headless Chromium beside the native engine. Replays the target's answers "
         "to everyday questions on a simulated clock, with that tab as a guest at several round trips, without and "
         "with a drafter of the server's own. Then the tab drafts for a real node. Exit code 1 if a text is not that of "

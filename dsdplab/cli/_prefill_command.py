@@ -15,7 +15,7 @@ def add(kinds: Any) -> None:
         kinds,
         "prefill",
         run,
-        "the first token behind a long prompt, on one machine and with others that help",
+        "time to first token, with and without distributed prefill",
         "A verifier prefills a prompt alone, with stages that hold the layers that `dsdp up --read-prompts` takes, and "
         "with one of these killed halfway. The real models take turns in this process, and each machine's clock moves "
         "by what its own work took. The links are simulated. Exit code 1 if the logits differ in a bit.",

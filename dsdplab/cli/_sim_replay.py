@@ -21,7 +21,7 @@ def add(kinds: Any, seed_range: Callable[[str], range]) -> None:
         kinds,
         "replay",
         _replay,
-        "seeds of the swarm, held against the model of quorum",
+        "check simulated runs against the formal quorum model",
         "Run seeds of the swarm, and have Spin take what leaders and voters did through the actions of the Promela "
         "model of the quorum profile. Ends with exit code 1 at the first run that the model does not allow, and prints "
         "its last steps. Needs spin and gcc.",

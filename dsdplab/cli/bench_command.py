@@ -52,7 +52,7 @@ def add(parsers: Any) -> None:
         "bench",
         None,
         COMMANDS["bench"],
-        "Measurements. Progress is on stderr; --json prints one object.",
+        "Run a benchmark. Progress goes to stderr, and --json prints the results as one object.",
         "dsdp bench identity\n"
         "dsdp bench speed --json\n"
         "dsdp bench speed --apart\n"
@@ -82,7 +82,7 @@ def add(parsers: Any) -> None:
         kinds,
         "identity",
         _identity,
-        "is every stream bit for bit that of the target alone?",
+        "check that output is bit-identical to the target alone",
         "Compare the streams of many settings (no drafter, one, three of different kinds; chains and trees; four "
         "sessions "
         "sharing the verifier; greedy and T = 0.8) with the target decoding alone in this process, one token at a "
@@ -111,7 +111,7 @@ def add(parsers: Any) -> None:
         kinds,
         "wire",
         _wire,
-        "bytes per committed token and time per round, without a model",
+        "protocol overhead: bytes per token and time per round",
         "What a round costs on a drafter's link: DSDP's bytes and time at 80 % and at full agreement (TM-1, chains of "
         "8), beside the "
         "same exchange as ZMQ + pickle, as HTTP + JSON, and beside a bare TLS echo of the same bytes.",
@@ -139,7 +139,7 @@ def _add_load(kinds: Any) -> None:
         kinds,
         "load",
         _load,
-        "tokens per second when more sessions come than a node's KV cache holds",
+        "throughput when sessions exceed the KV cache",
         "So many sessions begin at once on one node whose cache holds eight of them: throughput against the best of "
         "the runs, and the longest that anybody waited for a token.",
         "dsdp bench load --json\ndsdp bench load --model smollm2 --sessions 8,14 --prompt-tokens 1792 --max-tokens 256",
@@ -175,7 +175,7 @@ def _add_quorum(kinds: Any) -> None:
         kinds,
         "failover",
         _failover,
-        "what a client sees when a machine dies in the middle of its stream",
+        "recovery: stream pause when a node fails under quorum",
         "Three nodes that lead, verify and vote, two drafters and a client, on loopback over TLS. In each run a node "
         "is killed (kill -9) or stopped (SIGSTOP) in mid-stream; afterwards it comes back with its journal. "
         "Reports how long the stream stood still, and tokens lost, repeated and changed against the target alone. Exit "
@@ -198,7 +198,7 @@ def _add_quorum(kinds: Any) -> None:
         kinds,
         "commit",
         _commit,
-        "tokens per second under quorum beside solo",
+        "throughput of quorum and solo commit",
         "Each prompt in turn under both commit profiles, on the same leader of a cluster of three voters on loopback; "
         "ratios are taken prompt by prompt.",
         "dsdp bench commit --repeat 5 --json",
@@ -234,7 +234,7 @@ def _add_simulator(kinds: Any) -> None:
         kinds,
         "simulator",
         _simulator,
-        "protocol messages that the planning simulator handles per second of processor time, and what a request takes",
+        "speed of the planning simulator",
         "Each scenario is run as often as asked, in turn, on one core and without the codec. Messages between roles of "
         "one node do not count. Without scenarios named, `ms_per_request` says what a request takes in the set-up of "
         "the DSD paper, 20 targets and 600 drafters, run in rounds.",

@@ -16,7 +16,7 @@ def add(kinds: Any) -> None:
         kinds,
         "engines",
         run,
-        "how long a forward of 1, 4, 8 and 16 rows takes in each engine",
+        "forward pass latency of each engine, for 1 to 16 rows",
         "Time forwards of one session in the own engine, llama.cpp and PyTorch, in turn, on the same weights: in four "
         "bits (llama.cpp as it is fastest, promising nothing), then in sixteen. Models are random ones of 135 and 640 "
         "million parameters, made on the spot, or those that you name. It takes some five minutes and 6 GB of memory. "

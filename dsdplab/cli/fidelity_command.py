@@ -21,7 +21,7 @@ def add(kinds: Any) -> None:
         kinds,
         "fidelity",
         run,
-        "does the planning simulator say what the nodes then do?",
+        "accuracy of the planning simulator against real nodes",
         "Run a target and a drafter as processes on this machine, on loopback and with delay added between them, with "
         "one session and with four; predict the same runs with `dsdp sim`'s machinery from profiles, a record of "
         "acceptance and a PING; report both and the error of each figure. Profiles and live runs take turns, and each "

@@ -17,7 +17,7 @@ def add(kinds: Any) -> None:
         kinds,
         "http",
         run,
-        "what HTTP adds to an answer, and many chats at once beside llama.cpp's server",
+        "HTTP overhead and concurrent chats, against llama.cpp",
         "Each prompt goes through the native client and through HTTP, in turn; of each way the fastest run counts. "
         "Then 1, 8 and 32 people chat at once with the cluster and with llama.cpp's server, which has the same "
         "weights and the same processors.",

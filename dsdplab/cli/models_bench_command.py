@@ -14,7 +14,7 @@ def add(kinds: Any) -> None:
         kinds,
         "models",
         run,
-        "families of models through each engine: tokens beside transformers, bits beside drafts",
+        "correctness of each model family in each engine",
         "Take SmolLM2 and small random models of 13 families, made on the spot, through each engine that computes "
         "them. Compare the most likely next tokens with transformers' in float32, and the bits of four sessions that "
         "draft trees at once with those of the same sessions alone. Prints a Markdown table. Exit code 1 if bits "

@@ -15,7 +15,7 @@ def add(kinds: Any) -> None:
         kinds,
         "page",
         run,
-        "what a streamed word costs in the browser, with little and with much above it",
+        "the web UI's rendering time per streamed word",
         "The page gets a written answer word by word, below 10 and below 500 messages, and at the end of an answer of "
         "8,000 tokens. Times are the browser's own, a word. Needs Chromium.",
         "dsdp bench page\ndsdp bench page --words 600 --repeat 5 --json",

@@ -15,7 +15,7 @@ def add(kinds: Any) -> None:
         kinds,
         "receipts",
         run,
-        "does each answer check, is each change found, and how long does a check take?",
+        "receipt verification time and tamper detection",
         "24 answers with receipts, greedy, at T = 0.8 and with schemas: with chains, with trees, and while a verifier "
         "dies. Each is decoded once more by the target alone and checked, in turn. Then one thing at a time is changed "
         "in them: a token, one that a verifier lies about and signs, the seed, a parameter, a weight. Exit "

@@ -52,7 +52,7 @@ def add(parsers: Any) -> None:
         kinds,
         "chart",
         _chart,
-        "one of the charts of the specification",
+        "print a sequence chart from the specification",
         "Print the sequence chart of a normal case, of the crash of a leader or of a partition.",
         "dsdp sim chart normal\ndsdp sim chart partition",
     )
@@ -61,7 +61,7 @@ def add(parsers: Any) -> None:
         kinds,
         "mutants",
         _mutants,
-        "planted bugs: which check catches which, after how many seeds",
+        "inject bugs, and report which check catches each",
         "Take one rule after the other out of the machines and run the swarm until a check notices. Exit code 1 "
         "if a bug goes unnoticed.",
         "dsdp sim mutants\ndsdp sim mutants --only minority-commits,block-is-not-stored --json",
@@ -81,7 +81,7 @@ def _add_swarm(kinds: Any) -> None:
         kinds,
         "swarm",
         _swarm,
-        "many seeds, each a cluster in trouble",
+        "run many randomized fault scenarios",
         "Run many scenarios. In phase 1 everything may go wrong and no rule of safety may break; in phase 2 a majority "
         "is well and the stream must come to its end. Progress is on stderr. A violation is printed with its seed and "
         "a sequence chart. Exit code 1 if there is any.",
@@ -105,7 +105,7 @@ def _add_run(kinds: Any) -> None:
         kinds,
         "run",
         _run,
-        "one scenario file, or one seed of the swarm",
+        "run one scenario file, or one fault scenario by seed",
         "Run a scenario file and print what it comes to: latencies, throughput, acceptance, utilisation. Without a "
         "file, run the scenario of one seed of the swarm and say what it was made of; exit code 1 for a violation.",
         "dsdp sim run lan-laptops\ndsdp sim run my.toml --set window.kind=static --set window.size=4 --rows out.csv\n"

@@ -16,7 +16,7 @@ def add(kinds: Any) -> None:
             kinds,
             "check",
             _run,
-            "published figures beside ours, each with its source",
+            "compare simulated results with published figures",
             "Compute figures anew that others have published: the closed loop and the three unequal targets of the DSD "
             "paper's simulator, windows beside a fixed one, the round trip up to which remote drafts pay, and what a "
             "token of a split target takes. Each is within its tolerance, or says why not. Takes a minute or less.",

@@ -28,7 +28,7 @@ def add(kinds: Any) -> None:
         kinds,
         "explore",
         _explore,
-        "every order of events of three nodes, two blocks, two views",
+        "explore every event order in a three-node cluster",
         "Visit every state that three nodes can reach from the founding of one session, within bounds: every message, "
         "disk write, timer, crash and broken link in every order. Prints the number of states; a violation is printed "
         "with a shortest way to it. Exit code 1 for a violation. Takes minutes, and some 200 bytes of memory a state.",

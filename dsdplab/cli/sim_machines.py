@@ -15,7 +15,7 @@ def add(kinds: Any) -> None:
         kinds,
         "plan",
         _run,
-        "which machines do what: roles, drafters and cuts for a goal, and what to type",
+        "recommend roles, draft models and layer splits",
         "A file says which machines there are, how they are linked, what is asked, and whether latency, cost or energy "
         "counts. All ways to share the work are tried in the simulator, in rounds, and the best one is printed with "
         "the commands that start it. Ready files: home, office, rented.",

@@ -18,7 +18,7 @@ def add(kinds: Any) -> None:
         kinds,
         "paper",
         _run,
-        "the set-up of the DSD paper: its policies, its claims, and ours beside them",
+        "run the experiments of the DSD paper",
         "Run the set-up of the DSD paper (arXiv 2511.21669) on the protocol's own machines: 20 targets, 600 and 1,000 "
         "drafters, RTT 10 and 30 ms, fixed, dynamic and learned windows and our default, three routers, two batchers; "
         "and 80 ms against the target alone. Latencies and acceptance are inputs, printed with the result. The whole "

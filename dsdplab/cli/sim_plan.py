@@ -75,7 +75,7 @@ def add_list(kinds: Any) -> None:
         kinds,
         "list",
         _list,
-        "the ready scenarios",
+        "list the built-in scenarios",
         "List the scenarios that come with this installation, for `dsdp sim run NAME`.",
         "dsdp sim list\ndsdp sim run edge-cloud --set link.rtt=0.08",
     )
@@ -87,7 +87,7 @@ def add_keys(kinds: Any) -> None:
         kinds,
         "keys",
         _keys,
-        "every key of a scenario file",
+        "describe every key of a scenario file",
         "Say what a scenario file may hold: tables, keys, units, limits and defaults, out of the schema itself.",
         "dsdp sim keys\ndsdp sim keys window\ndsdp sim keys fault --json",
     )

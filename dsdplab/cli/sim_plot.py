@@ -34,7 +34,7 @@ def add(kinds: Any) -> None:
         kinds,
         "plot",
         _plot,
-        "figures for a paper, out of a sweep, runs, or a scenario",
+        "plot a sweep, saved runs or a scenario",
         "Draw what `dsdp sim sweep --out X.json`, `dsdp sim run --json` or `dsdp sim run --rows` wrote, or run a "
         "scenario and draw that. Several runs are drawn beside each other. Bands are 95 % confidence intervals of the "
         "mean over seeds. Needs matplotlib, which the extra `plots` brings.",

@@ -47,7 +47,7 @@ def add(kinds: Any) -> None:
         kinds,
         "sweep",
         _sweep,
-        "a scenario file at every point of a grid, with several seeds",
+        "run a scenario over a parameter grid",
         "Run a scenario with every combination of the values given, each with several seeds if asked for. All points "
         "meet the same seeds. What was run before, with this very program, is not run again.",
         "dsdp sim sweep edge-cloud --over link.rtt=0.01,0.03,0.08 --repeat 3 --out rtt.json\n"

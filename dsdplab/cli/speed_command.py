@@ -41,7 +41,7 @@ def add(kinds: Any) -> None:
         kinds,
         "speed",
         run,
-        "tokens per second with and without drafters, beside transformers and llama.cpp",
+        "tokens per second with and without drafters, against transformers and llama.cpp",
         "For each prompt, in turn: the target alone (its backend, and through DSDP), DSDP with one and with two "
         "drafters over loopback TLS, transformers plain, with prompt lookup, and with our draft as assistant, and "
         "llama.cpp plain and with its own kinds of drafts. The target and transformers use all cores, and llama.cpp "

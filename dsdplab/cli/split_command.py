@@ -21,7 +21,7 @@ def add(kinds: Any) -> None:
         kinds,
         "split",
         run,
-        "pipeline parallelism, a target split over several machines: speed, text, memory",
+        "speed, output and memory of a model split across machines",
         "One target whole, on two machines and on three, with and without drafts, at several round trips. Every node "
         "has a machine of its own: real models take turns in this process, and each forward moves the clock by what it "
         "took. Reports tokens per second, whether the text is that of the whole target alone, and the memory that each "

@@ -14,7 +14,7 @@ def add(kinds: Any) -> None:
         kinds,
         "state",
         run,
-        "how soon another verifier can go on with a session",
+        "recovery: KV cache transfer against a new prefill",
         "A session changes its verifier. The new one prefills its text, fetches the old one's KV cache, or does "
         "both from either end. Computing, encryption and the nodes' own work take the time that they take here; the "
         "link between the two is made up. Reports seconds until the next token, bytes of state, and how many rows of "

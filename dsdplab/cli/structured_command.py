@@ -15,7 +15,7 @@ def add(kinds: Any) -> None:
         kinds,
         "structured",
         run,
-        "structured output and tool calls: are they right, the same each time, and quick?",
+        "correctness and speed of structured output and tool calls",
         "24 requests, greedy and at T = 0.8: schemas of the public JSON Schema test suite, facts out of a text, calls "
         "of tools. Each is answered without drafters, with chains, with trees, and while a verifier dies, and is held "
         "against the target alone, which says one token for each forward. Beside it: llama.cpp's server with the same "

@@ -18,7 +18,7 @@ def add(kinds: Any) -> None:
         kinds,
         "takeover",
         run,
-        "how long a stream pauses when its verifier dies, leaves or has too much to do",
+        "recovery: stream pause when a verifier fails, drains or is overloaded",
         "A leader and a verifier that another one joins, on loopback over TLS. In mid-stream the verifier at work is "
         "killed (kill -9) or drained (`dsdp drain`), or the leader moves the session, as others keep that one busy. "
         "The other one goes on: with a follower, which had read along, or without. Reports the pause, and tokens lost, "

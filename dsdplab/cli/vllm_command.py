@@ -19,7 +19,7 @@ def add(kinds: Any) -> None:
         kinds,
         "vllm",
         run,
-        "vLLM with the cluster's drafts, alone, and with its own prompt lookup",
+        "vLLM's speed with DSDP drafts, prompt lookup or neither",
         "Four engines of vLLM's CPU build take turns, prompt by prompt: is the text the same with drafts, greedy and "
         "at a temperature, how many steps does the target need for a token, and how fast is it? Before that, what a "
         "step of the engine waits for the plugin, with many pretended requests. Needs an environment with vLLM: "

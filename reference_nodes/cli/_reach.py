@@ -23,8 +23,8 @@ def add_advertise(parser: argparse.ArgumentParser) -> None:
         default=[],
         type=_advertisable,
         metavar="HOST[:PORT]",
-        help="for tokens: an address that leads to the node's port from outside, such as the public one of a rented "
-        "machine, or wss://HOST behind a proxy; may be given several times",
+        help="external address of this node to put in join tokens, such as a cloud machine's public IP, or wss://HOST "
+        "behind a proxy; may be repeated (default: its local addresses)",
     )
 
 

@@ -18,11 +18,14 @@ def add(parsers: Any) -> None:
         "backup",
         run,
         COMMANDS["backup"],
-        "On the first machine: save the certificate authority, with its members, fleets and revocations, to one file. "
-        "If this machine is lost, `dsdp restore` lets another member take over. The file is not encrypted.",
+        "Save the cluster's certificate authority, with its members, fleets and revocations, to one file. Run this on "
+        "the first machine. If that machine is lost, `dsdp restore` lets another member take over. The file is not "
+        "encrypted.",
         "dsdp backup cluster.backup",
     )
-    parser.add_argument("file", type=Path, metavar="FILE", help="a new file, or an earlier backup of this cluster")
+    parser.add_argument(
+        "file", type=Path, metavar="FILE", help="file to write: a new one, or an earlier backup of this cluster"
+    )
     add_home(parser)
     add_json(parser)
 

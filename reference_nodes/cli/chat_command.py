@@ -27,13 +27,13 @@ PROMPT = "> "
 COMMAND = re.compile(r"/[a-z]+")
 FENCE = '"""'
 HELP = f"""\
-/help           this
-/system TEXT    how to answer, from the next question on; without TEXT: as the model likes
-/again          another answer to the last question
-/clear          forget the conversation
-/quit           leave; so does Ctrl-D
-{FENCE}             begins and ends a question of several lines
-Ctrl-C          ends an answer"""
+/help           show this help
+/system TEXT    set the system prompt for later messages; omit TEXT to clear it
+/again          regenerate the last response
+/clear          clear the chat history
+/quit           exit (or press Ctrl-D)
+{FENCE}             start or end a multi-line message
+Ctrl-C          stop the current response"""
 
 
 def add(parsers: Any) -> None:
@@ -42,12 +42,12 @@ def add(parsers: Any) -> None:
         "chat",
         run,
         COMMANDS["chat"],
-        "Talk with the model that the cluster serves. It remembers the conversation until /clear. Words are coloured "
-        "where a drafter proposed them. From a pipe, each line is a question.",
+        "Chat with the cluster's model. The history is kept until /clear. Words that a drafter proposed are colored. "
+        "If stdin is a pipe, each line is one message.",
         'dsdp chat\ndsdp chat "What is a quorum?"\ndsdp chat --system "Answer in one sentence." --temperature 0.8\n'
         "dsdp chat --quiet < questions.txt",
     )
-    parser.add_argument("question", nargs="?", metavar="QUESTION", help="the first one")
+    parser.add_argument("question", nargs="?", metavar="QUESTION", help="first message to send")
     add_question(parser, max_tokens=1024)
 
 

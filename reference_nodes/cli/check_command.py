@@ -31,15 +31,20 @@ def add(parsers: Any) -> None:
         "check",
         run,
         COMMANDS["check"],
-        "Check the receipt of an answer: the certificates and signatures in it, and then the text itself, which the "
-        "model computes once more on this machine. It is fetched if it is not here. Question and answer are shown, "
-        "with all that bound the answer. The exit code is 0 if the model says the same under these conditions.",
+        "Verify a response's receipt: check its certificates and signatures, then recompute the response on this "
+        "machine, downloading the model if needed. Prints the prompt, the response and any constraints on it. The "
+        "exit code is 0 if the model produces the same tokens under those constraints.",
         'dsdp run "Why is the sky blue?" --receipt sky.json\n'
         "dsdp check sky.json\n"
         "dsdp check sky.json --model ~/models/SmolLM2-135M-Instruct",
     )
-    parser.add_argument("file", type=Path, metavar="FILE", help="that `dsdp run --receipt FILE` wrote")
-    parser.add_argument("--model", "-m", metavar="MODEL", help="where the model is (default: its name in the receipt)")
+    parser.add_argument("file", type=Path, metavar="FILE", help="receipt written by `dsdp run --receipt FILE`")
+    parser.add_argument(
+        "--model",
+        "-m",
+        metavar="MODEL",
+        help="name or path of the model to recompute with (default: the name in the receipt)",
+    )
     add_node(parser)
     add_compute(parser)
     add_json(parser)

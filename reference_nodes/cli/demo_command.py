@@ -40,27 +40,27 @@ def add(parsers: Any) -> None:
         "demo",
         run,
         COMMANDS["demo"],
-        "Start a target node and draft nodes as processes on this machine. They find each other by multicast DNS on "
-        "the loopback "
-        "interface and speak over mutual TLS. The text streams, coloured by who proposed each token; then the target "
-        "runs "
-        "alone, in turn with the drafters, and both texts are compared. The model is fetched first if it is not here.",
+        "Run a target node and drafters as processes on this machine, connected by mutual TLS on the loopback "
+        "interface. The response is streamed, colored by which node proposed each token. The demo then times the "
+        "target with and without drafters and compares the outputs. The model is downloaded if needed.",
         "dsdp demo\n"
         'dsdp demo --prompt "Why is the sky blue?" --temperature 0.8 --seed 3\n'
         "dsdp demo --drafters 1\n"
         "dsdp demo --drafters smollm2-draft,ngram,ngram:3-1 --json\n"
-        "dsdp demo --model qwen3-0.6b-q8_0.gguf --drafters ngram     a file that llama.cpp computes\n"
-        "dsdp demo --model tm-1:v=4096,s=7        the test model: no weights",
+        "dsdp demo --model qwen3-0.6b-q8_0.gguf --drafters ngram   runs in llama.cpp\n"
+        "dsdp demo --model tm-1:v=4096,s=7        the test model; no download",
     )
     what = parser.add_mutually_exclusive_group()
-    what.add_argument("--prompt", default=PROMPT, help="the question (default: %(default)r)")
-    what.add_argument("--prompts", type=Path, metavar="FILE.jsonl", help='many, one {"prompt": "..."} a line')
-    parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target (default: %(default)s)")
+    what.add_argument("--prompt", default=PROMPT, help="prompt to run (default: %(default)r)")
+    what.add_argument(
+        "--prompts", type=Path, metavar="FILE.jsonl", help='file of prompts, one {"prompt": "..."} per line'
+    )
+    parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target model (default: %(default)s)")
     parser.add_argument(
         "--drafters",
         default="1",
         metavar="N|NAMES",
-        help="how many draft nodes, or their models, separated by commas (default: %(default)s)",
+        help="number of drafters, or a comma-separated list of draft models (default: %(default)s)",
     )
     add_compute(parser)
     add_sampling(parser, max_tokens=128)
@@ -68,15 +68,15 @@ def add(parsers: Any) -> None:
         "--repeat",
         type=count(1, 1000),
         metavar="N",
-        help="measurements of each prompt with and without drafters (default: 3; with --prompts 1)",
+        help="number of timed runs per prompt, with and without drafters (default: 3, or 1 with --prompts)",
     )
-    parser.add_argument("--raw", action="store_true", help="prompts as they are, without the model's chat template")
-    parser.add_argument("--no-mdns", action="store_true", help="give the nodes each other's addresses instead")
+    parser.add_argument("--raw", action="store_true", help="do not apply the model's chat template")
+    parser.add_argument("--no-mdns", action="store_true", help="connect the nodes by address instead of multicast DNS")
     parser.add_argument(
         "--logs",
         type=Path,
         metavar="DIR",
-        help="keep the nodes' logs here (default: a temporary directory, removed if all went well)",
+        help="directory for the nodes' logs (default: a temporary one, deleted on success)",
     )
     add_json(parser)
 

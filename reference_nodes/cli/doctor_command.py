@@ -36,24 +36,32 @@ def add(parsers: Any) -> None:
         "doctor",
         run,
         COMMANDS["doctor"],
-        "Try each step from this machine's identity and interfaces to a peer's answer, and say for each what was found "
-        "and what to do. "
-        "Changes nothing. Exit code 1 if something is wrong.",
+        "Check this machine's identity, its network interfaces and its connections to other nodes, and suggest a fix "
+        "for each problem. Changes nothing. The exit code is 1 if a check fails.",
         "dsdp doctor\ndsdp doctor --interface eth0\ndsdp doctor --peer 192.168.1.5:7171",
     )
     add_node(parser)
     parser.add_argument(
-        "--peer", action="append", default=[], type=address, metavar="HOST:PORT", help="a node that should be reachable"
+        "--peer",
+        action="append",
+        default=[],
+        type=address,
+        metavar="HOST:PORT",
+        help="address of a node that should be reachable; may be repeated",
     )
     parser.add_argument(
         "--interface",
         action="append",
         default=[],
         metavar="IF",
-        help="interface to look at (default: those a node would use)",
+        help="network interface to check; may be repeated (default: those that a node would use)",
     )
     parser.add_argument(
-        "--seconds", type=seconds, default=3.0, metavar="S", help="how long to listen (default: %(default)s)"
+        "--seconds",
+        type=seconds,
+        default=3.0,
+        metavar="S",
+        help="seconds to listen for other nodes (default: %(default)s)",
     )
     add_json(parser)
 

@@ -34,10 +34,10 @@ def add(parsers: Any) -> None:
         "drain",
         run,
         COMMANDS["drain"],
-        "Have this machine's node (`dsdp up` or `dsdp serve`) take no more sessions, hand those that it verifies to "
-        "other machines with the same model while they run, bring the others to their end, and leave: a minute later "
-        "at the latest. A node that ends by Ctrl-C does the same for what others can take over.",
-        "dsdp drain\ndsdp drain && sudo reboot\ndsdp drain --name second       of several nodes on this machine",
+        "Stop this machine's node (`dsdp up` or `dsdp serve`) gracefully. It stops accepting sessions, hands off "
+        "those that it verifies to other machines with the same model, finishes the rest, and exits within a minute. "
+        "Ctrl-C also hands off sessions, but does not wait for the rest.",
+        "dsdp drain\ndsdp drain && sudo reboot\ndsdp drain --name second       one of several nodes on this machine",
     )
     add_node(parser)
     add_json(parser)

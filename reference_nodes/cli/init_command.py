@@ -19,23 +19,26 @@ def add(parsers: Any) -> None:
         "init",
         run,
         COMMANDS["init"],
-        "Begin a cluster: make the authority that lets nodes in, and an identity for this machine. Both stay on this "
-        "machine; "
-        "other machines join with a token (dsdp token, dsdp join). Nothing that exists is ever overwritten.",
+        "Create a cluster without starting a node: a certificate authority, and an identity for this machine. Both "
+        "stay on this machine. Add other machines with `dsdp token` and `dsdp join`. Existing files are never "
+        "overwritten.",
         "dsdp init\ndsdp init --name home --node big-machine",
     )
     parser.add_argument(
-        "--name", default="dsdp", metavar="CLUSTER", help="what people call the cluster (default: %(default)s)"
+        "--name", default="dsdp", metavar="CLUSTER", help="display name of the cluster (default: %(default)s)"
     )
     parser.add_argument(
-        "--node", default=DEFAULT_NAME, metavar="NODE", help="name of this machine's identity (default: %(default)s)"
+        "--node",
+        default=DEFAULT_NAME,
+        metavar="NODE",
+        help="name of this machine's node identity (default: %(default)s)",
     )
     parser.add_argument(
         "--home",
         type=Path,
         default=None,
         metavar="DIR",
-        help="where to keep both (default: $DSDP_HOME, or the user's data directory)",
+        help="data directory (default: $DSDP_HOME, or the user's data directory)",
     )
     add_json(parser)
 

@@ -17,12 +17,14 @@ def add(parsers: Any) -> None:
         "join",
         run,
         COMMANDS["join"],
-        "Join a cluster with a token from `dsdp token`, which must still be waiting on the other machine. The key is "
-        "made here and "
-        "never leaves. Joining again with a new token renews the certificate and keeps the node's id.",
+        "Join a cluster without starting a node. `dsdp token` must still be running on the other machine. The private "
+        "key is generated here and never leaves this machine. Joining again with a new token renews the certificate "
+        "and keeps the node ID.",
         "dsdp join dsdp-join-1-aebagba...\ndsdp join TOKEN --name laptop",
     )
-    parser.add_argument("token", nargs="?", metavar="TOKEN", help="what `dsdp token` printed (default: $DSDP_TOKEN)")
+    parser.add_argument(
+        "token", nargs="?", metavar="TOKEN", help="join token printed by `dsdp token` (default: $DSDP_TOKEN)"
+    )
     add_node(parser)
     add_json(parser)
 

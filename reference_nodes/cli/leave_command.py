@@ -18,8 +18,8 @@ def add(parsers: Any) -> None:
         "leave",
         run,
         COMMANDS["leave"],
-        "Take this machine out of its cluster. All of its identities, with their saved options, move to former/ in the "
-        "data directory. Nothing is deleted, and models stay. No other machine has to be reachable.",
+        "Remove this machine from its cluster. Its identities and saved options move to former/ in the data "
+        "directory. Nothing is deleted, and models are kept. No other machine needs to be reachable.",
         "dsdp leave",
     )
     parser.add_argument(

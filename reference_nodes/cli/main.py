@@ -24,26 +24,21 @@ from reference_nodes.errors import UsageError
 from reference_nodes.plain import plain
 
 EXAMPLES = """\
-first steps:
-  dsdp demo                              run a model with and without draft nodes on this machine
-
 a cluster of two machines:
-  one$ dsdp up                           begins a cluster, serves, prints the line for the next machine
-  two$ dsdp up TOKEN                     joins and helps as it can
-  one$ dsdp run "Why is the sky blue?"   in another terminal, on either machine
-  two$ dsdp doctor                       if they do not find each other
-
-the same by hand:
-  one$ dsdp init && dsdp token
-  two$ dsdp join TOKEN
-  one$ dsdp serve --roles leader,verifier --model smollm2
-  two$ dsdp serve --roles drafter --model smollm2 --draft-model smollm2:q4
+  one$ dsdp up                          start a cluster and print a join token
+  two$ dsdp up TOKEN                    join it
+  one$ dsdp run "Why is the sky blue?"  in another terminal, on either machine
+  two$ dsdp doctor                      if the machines do not connect
 
 environment:
-  DSDP_HOME   where identities and models are kept (default: the user's data directory)
-  NO_COLOR    any value: no colours
-  DSDP_DRAFT_KEY   the key of a server that drafts (--draft-model http://...)
-  SSLKEYLOGFILE    for debugging: a file that gets the secrets of all TLS connections
+  DSDP_HOME       data directory, for identities and models
+  DSDP_TOKEN      join token
+  DSDP_API_KEY    API key that HTTP requests must send
+  DSDP_DRAFT_KEY  API key of a draft server (--draft-model http://...)
+  NO_COLOR        disable colors
+  SSLKEYLOGFILE   log TLS secrets to this file, for debugging
+
+Run `dsdp COMMAND --help` for a command's options and examples.
 """
 
 
@@ -61,12 +56,12 @@ def make_parser(commands: Iterable[str] = COMMANDS) -> argparse.ArgumentParser:
     """The parser of all commands, with the options of ``commands``: only their modules are imported."""
     parser = argparse.ArgumentParser(
         prog="dsdp",
-        description="Distributed speculative decoding: draft nodes propose tokens, a target node verifies them,\n"
-        "and the text is bit for bit that of the target alone.",
+        description="Distributed speculative decoding: drafters propose tokens, and the target model\n"
+        "verifies them. Every token is the target's own choice.",
         epilog=EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--version", action=_Version, nargs=0, help="show the version and where this copy came from")
+    parser.add_argument("--version", action=_Version, nargs=0, help="show the version and installation source")
     parsers = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
     wanted = set(commands)
     for name, text in COMMANDS.items():

@@ -29,20 +29,26 @@ def add(parsers: Any) -> None:
         "models",
         run,
         COMMANDS["models"],
-        "List the models on this machine: fetched ones, those in the Hugging Face cache, .gguf files that were served, "
-        "and four-bit forms (NAME:q4), which are kept once they are made. With WHAT, which is whatever --model takes, "
-        "say what it is, which engine computes it, and why, and which models draft for it. Of a model of the hub that "
-        "is not here only the configuration and the tokenizer are fetched. Exits with 1 where it will not be served.",
+        "List the models on this machine: downloads, the Hugging Face cache, .gguf files that were served, and cached "
+        "4-bit versions (NAME:q4). With MODEL, show its details, which engine runs it and why, and suitable draft "
+        "models. For a Hugging Face model that is not on disk, only the configuration and tokenizer are downloaded. "
+        "The exit code is 1 if no engine can run it.",
         "dsdp models\n"
         "dsdp models smollm2\n"
         "dsdp models ~/Downloads/model.gguf --device cuda\n"
         "dsdp models --remove Qwen/Qwen3-0.6B\n"
-        "dsdp models --remove Qwen/Qwen3-0.6B:q4      its four-bit form alone",
+        "dsdp models --remove Qwen/Qwen3-0.6B:q4      only the 4-bit version",
     )
-    parser.add_argument("model", nargs="?", metavar="WHAT", help="a name, a directory or a .gguf file")
+    parser.add_argument(
+        "model", nargs="?", metavar="MODEL", help="model to inspect or remove: a name, a directory or a .gguf file"
+    )
     action = parser.add_mutually_exclusive_group()
-    action.add_argument("--remove", action="store_true", help="delete what was fetched or made of it; never your files")
-    action.add_argument("--export", type=Path, metavar="FILE", help="write it as a GGUF file, with its tokenizer")
+    action.add_argument(
+        "--remove", action="store_true", help="delete the model's downloaded and converted files, never your own"
+    )
+    action.add_argument(
+        "--export", type=Path, metavar="FILE", help="write the model as a GGUF file, with its tokenizer"
+    )
     add_compute(parser)
     add_json(parser)
 

@@ -44,7 +44,7 @@ def add_command(
     return parser
 
 
-def add_json(parser: argparse.ArgumentParser, what: str = "print one JSON object instead of text") -> None:
+def add_json(parser: argparse.ArgumentParser, what: str = "print JSON instead of text") -> None:
     parser.add_argument("--json", action="store_true", help=what)
 
 
@@ -53,15 +53,15 @@ def add_node(parser: argparse.ArgumentParser, *, client: bool = False) -> None:
     parser.add_argument(
         "--name",
         default=None if client else DEFAULT_NAME,
-        help="which of this machine's identities (default: "
-        + (f"{CLIENT_NAME} where there is one, else {DEFAULT_NAME})" if client else f"{DEFAULT_NAME})"),
+        help="name of the local node identity to use (default: "
+        + (f"{CLIENT_NAME} if it exists, else {DEFAULT_NAME})" if client else f"{DEFAULT_NAME})"),
     )
     parser.add_argument(
         "--home",
         type=Path,
         default=None,
         metavar="DIR",
-        help="where identities are kept (default: $DSDP_HOME, or the user's data directory)",
+        help="data directory (default: $DSDP_HOME, or the user's data directory)",
     )
 
 
@@ -82,18 +82,18 @@ def add_network(parser: argparse.ArgumentParser) -> None:
         default=[],
         type=address,
         metavar="HOST:PORT",
-        help="a node to connect to, where multicast does not find it; dns:NAME:PORT for each address of a name, "
-        "wss://HOST for one behind a proxy; may be given several times",
+        help="address of a node that multicast DNS does not find; dns:NAME:PORT uses every address of a name, and "
+        "wss://HOST goes through a proxy; may be repeated",
     )
     parser.add_argument(
         "--interface",
         action="append",
         default=[],
         metavar="IF",
-        help="network interface to find nodes on and to serve on, by name or address; may be given several times "
-        "(default: those that lead to other machines)",
+        help="network interface to discover nodes on and listen on, by name or address; may be repeated (default: "
+        "those that reach other machines)",
     )
-    parser.add_argument("--no-mdns", action="store_true", help="do not use multicast DNS to find nodes")
+    parser.add_argument("--no-mdns", action="store_true", help="disable node discovery by multicast DNS")
 
 
 def add_compute(parser: argparse.ArgumentParser) -> None:
@@ -102,15 +102,21 @@ def add_compute(parser: argparse.ArgumentParser) -> None:
         "--engine",
         default="auto",
         metavar="E",
-        help=f"what computes the model: {', '.join(ENGINES)}, or one that a package adds (default: the best that can)",
+        help=f"inference engine: {', '.join(ENGINES)}, or a plugin's name; `own` is the built-in engine (default: "
+        "auto, the best one that supports the model)",
     )
-    parser.add_argument("--device", default="auto", metavar="D", help="cpu, cuda, cuda:N, mps (default: auto)")
+    parser.add_argument(
+        "--device",
+        default="auto",
+        metavar="D",
+        help="device to run the model on: cpu, cuda, cuda:N or mps (default: auto)",
+    )
     parser.add_argument(
         "--threads",
         type=count(1, 1 << 12),
         default=None,
         metavar="N",
-        help="of the CPU (default: the physical cores that this process may use)",
+        help="number of CPU threads (default: $OMP_NUM_THREADS, or one per usable performance core)",
     )
 
 
@@ -121,14 +127,15 @@ def add_room(parser: Any) -> None:
         type=count(2 * ROOM),
         default=None,
         metavar="N",
-        help="positions of the KV cache, of all sessions together (default: a third of the free memory)",
+        help="KV cache size in tokens, shared by all sessions (default: what fits in a third of the free memory)",
     )
     parser.add_argument(
         "--max-context",
         type=count(2),
         default=None,
         metavar="N",
-        help=f"tokens of prompt and answer (default: the least of the model's own, {CONTEXT} and what memory holds)",
+        help=f"context length in tokens, prompt plus response (default: the smallest of the model's limit, {CONTEXT} "
+        "and what fits in memory)",
     )
 
 
@@ -156,7 +163,7 @@ def add_settings(parser: argparse.ArgumentParser, over: str) -> None:
         default=[],
         dest="settings",
         metavar="KEY=VALUE",
-        help=f"lay a value over {over}, for example workload.rate=4 or group.edge.count=10; may be repeated",
+        help=f"override a value in {over}, for example workload.rate=4 or group.edge.count=10; may be repeated",
     )
 
 
@@ -212,8 +219,8 @@ def add_audit(parser: Any) -> None:
         type=share,
         default=0.0,
         metavar="SHARE",
-        help="have this share of the answers that this node leads checked by another verifier when it is idle, such as "
-        "0.02; `dsdp status` names one that says other tokens (default: none)",
+        help="fraction of this leader's responses, 0 to 1, that a second verifier recomputes while idle; `dsdp "
+        "status` reports mismatches (default: 0)",
     )
 
 
@@ -238,16 +245,39 @@ def roles(text: str) -> tuple[Role, ...]:
 
 def add_sampling(parser: argparse.ArgumentParser, *, max_tokens: int, temperature: float = 0.0) -> None:
     parser.add_argument(
-        "--max-tokens", "-n", type=count(1), default=max_tokens, metavar="N", help="length limit (default: %(default)s)"
+        "--max-tokens",
+        "-n",
+        type=count(1),
+        default=max_tokens,
+        metavar="N",
+        help="maximum number of tokens to generate (default: %(default)s)",
     )
     parser.add_argument(
-        "--temperature", "-t", type=float, default=temperature, metavar="T", help="0 is greedy (default: %(default)s)"
+        "--temperature",
+        "-t",
+        type=float,
+        default=temperature,
+        metavar="T",
+        help="sampling temperature; 0 is greedy (default: %(default)s)",
     )
     parser.add_argument(
-        "--top-p", type=float, default=1.0, metavar="P", help="nucleus, above 0 and at most 1 (default: off)"
+        "--top-p",
+        type=float,
+        default=1.0,
+        metavar="P",
+        help="sample from the most likely tokens whose probabilities add up to P, above 0 and at most 1 (default: 1, "
+        "disabled)",
     )
-    parser.add_argument("--top-k", type=count(0), default=0, metavar="K", help="the K likeliest only (default: 0, off)")
-    parser.add_argument("--seed", type=count(0, SEED_MAX + 1), default=0, metavar="S", help="of the noise (default: 0)")
+    parser.add_argument(
+        "--top-k",
+        type=count(0),
+        default=0,
+        metavar="K",
+        help="sample from the K most likely tokens (default: 0, disabled)",
+    )
+    parser.add_argument(
+        "--seed", type=count(0, SEED_MAX + 1), default=0, metavar="S", help="random seed for sampling (default: 0)"
+    )
 
 
 def sampling_of(args: argparse.Namespace) -> SamplingParameters:

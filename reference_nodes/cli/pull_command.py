@@ -22,19 +22,22 @@ def add(parsers: Any) -> None:
         "pull",
         run,
         COMMANDS["pull"],
-        "Fetch a model from the Hugging Face hub, unless it is there. `dsdp up` and others fetch what they need "
-        "themselves. smollm2 is kept in the data directory (or $DSDP_HOME), ORG/NAME in the hub's cache. HF_HOME, "
-        "HF_ENDPOINT, HF_HUB_OFFLINE and the token of `hf auth login` count. What was cut off goes on where it ended. "
-        "A folder or a .gguf file is only registered, so that commands here find its tokenizer by its name.",
-        "dsdp pull smollm2                               SmolLM2-135M-Instruct, 269 MB to download\n"
-        "dsdp pull Qwen/Qwen3-0.6B                       a directory with safetensors\n"
-        "dsdp pull Qwen/Qwen2.5-0.5B-Instruct-GGUF       a GGUF file; Q4_K_M where there are several\n"
-        "dsdp pull Qwen/Qwen2.5-0.5B-Instruct-GGUF:Q8_0  this one",
+        "Download a model from the Hugging Face hub, resuming an interrupted download. Other commands download what "
+        "they need automatically. smollm2 is stored in the data directory, and ORG/NAME in the Hugging Face cache. "
+        "HF_HOME, HF_ENDPOINT, HF_HUB_OFFLINE and the token from `hf auth login` are honored. A local directory or "
+        ".gguf file is only registered, so that other commands can find its tokenizer by name.",
+        "dsdp pull smollm2                               SmolLM2-135M-Instruct, 269 MB\n"
+        "dsdp pull Qwen/Qwen3-0.6B                       safetensors weights\n"
+        "dsdp pull Qwen/Qwen2.5-0.5B-Instruct-GGUF       GGUF; prefers Q4_K_M\n"
+        "dsdp pull Qwen/Qwen2.5-0.5B-Instruct-GGUF:Q8_0  a specific quantization",
     )
     parser.add_argument(
-        "model", nargs="?", default="smollm2", help="smollm2, or ORG/NAME[:FILE] (default: %(default)s)"
+        "model",
+        nargs="?",
+        default="smollm2",
+        help="model to download: smollm2, or ORG/NAME[:FILE] (default: %(default)s)",
     )
-    parser.add_argument("--force", action="store_true", help="also fetch a model that no engine here will serve")
+    parser.add_argument("--force", action="store_true", help="download the model even if no engine here can run it")
     add_json(parser)
 
 

@@ -18,16 +18,23 @@ if TYPE_CHECKING:
 
 def add_question(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
     """What a question can have besides its text, and how to find who answers."""
-    parser.add_argument("--system", metavar="TEXT", help="how to answer: the conversation's system prompt")
+    parser.add_argument("--system", metavar="TEXT", help="system prompt")
     parser.add_argument(
-        "--stop", action="append", default=[], type=some_text, metavar="TEXT", help="end there; may be repeated"
+        "--stop",
+        action="append",
+        default=[],
+        type=some_text,
+        metavar="TEXT",
+        help="stop generating at this string; may be repeated",
     )
-    parser.add_argument("--quiet", "-q", action="store_true", help="the text alone: no figures, no notes")
+    parser.add_argument(
+        "--quiet", "-q", action="store_true", help="print only the response, without statistics or notes"
+    )
     parser.add_argument(
         "--model",
         "-m",
         metavar="MODEL",
-        help="the target, whose tokenizer must be here (default: what the leader offers)",
+        help="model to use; its tokenizer must be available on this machine (default: the cluster's model)",
     )
     add_sampling(parser, max_tokens=max_tokens)
     parser.add_argument(
@@ -35,34 +42,38 @@ def add_question(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
         type=count(0, 1 << 16),
         default=8,
         metavar="N",
-        help="most drafters to use; 0: the target alone (default: %(default)s)",
+        help="maximum number of drafters; 0 disables speculative decoding (default: %(default)s)",
     )
     parser.add_argument(
         "--followers",
         type=count(0, MAX_FOLLOWERS + 1),
         default=1,
         metavar="N",
-        help="hot standbys: further verifiers that keep its KV cache, so that it goes on at once where its own is "
-        "lost or leaves; 0: no other machine sees the text as a standby, or to help with its prefill "
+        help="number of standby verifiers that keep a copy of the KV cache, to take over at once if the verifier "
+        "fails or stops; with 0, no other machine sees the text as a standby or to help with its prefill "
         "(default: %(default)s)",
     )
     parser.add_argument(
-        "--wait", type=seconds, default=10.0, metavar="SECONDS", help="for a leader (default: %(default)s)"
+        "--wait",
+        type=seconds,
+        default=10.0,
+        metavar="SECONDS",
+        help="seconds to wait for a leader (default: %(default)s)",
     )
     parser.add_argument(
         "--patience",
         type=seconds,
         default=30.0,
         metavar="SECONDS",
-        help="without a new token after an interruption, before giving up; four times as long for a link that "
-        "was cut (default: %(default)s)",
+        help="seconds to wait for the next token after an interruption; four times as long after a lost connection "
+        "(default: %(default)s)",
     )
     parser.add_argument(
         "--commit",
         choices=("solo", "quorum", "auto"),
         default="solo",
-        help="quorum: the text goes on when any minority of the voters dies; auto: quorum where at least "
-        "three voters are connected (default: %(default)s)",
+        help="solo: the leader alone commits tokens; quorum: the response survives the loss of a minority of voters; "
+        "auto: quorum if at least three voters are connected (default: %(default)s)",
     )
     add_node(parser, client=True)
     add_network(parser)

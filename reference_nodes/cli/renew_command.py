@@ -17,17 +17,19 @@ def add(parsers: Any) -> None:
         "renew",
         run,
         COMMANDS["renew"],
-        "On the machine that ran `dsdp init`: a new certificate for each identity here, which keeps its key and id. "
-        "Nodes that run take it up by themselves. Nodes on other machines are renewed in their last month, while they "
-        "are linked to a node here; --deny keeps one from that.",
-        "dsdp renew\ndsdp renew --name laptop\ndsdp renew --deny aebagb-...   its certificate runs out",
+        "Renew the certificates of this machine's identities, keeping their keys and IDs. Run this on the machine "
+        "that has the certificate authority. Running nodes reload their certificates. Other machines renew "
+        "automatically in their certificate's last month, while connected to a node on this one.",
+        "dsdp renew\ndsdp renew --name laptop\ndsdp renew --deny aebagb-...   let its certificate expire",
     )
-    parser.add_argument("--name", help="only this identity")
+    parser.add_argument("--name", help="renew only this local identity (default: all)")
     parser.add_argument(
-        "--deny", metavar="NODE", help="a node id from `dsdp status -v`: never renew its certificate over a link"
+        "--deny",
+        metavar="NODE",
+        help="never renew this node's certificate automatically; takes a node ID from `dsdp status -v`",
     )
     parser.add_argument(
-        "--home", type=Path, metavar="DIR", help="where identities are kept (default: $DSDP_HOME, or the user's data)"
+        "--home", type=Path, metavar="DIR", help="data directory (default: $DSDP_HOME, or the user's data directory)"
     )
     add_json(parser)
 

@@ -20,11 +20,11 @@ def add(parsers: Any) -> None:
         "restore",
         run,
         COMMANDS["restore"],
-        "Install the certificate authority from a backup, on a member of the cluster or on a new machine. That machine "
-        "then makes tokens, renews certificates and revokes. Revocations made after the backup stay in force.",
+        "Install the certificate authority from a backup, on a cluster member or a new machine. That machine can then "
+        "create join tokens, renew certificates and revoke members. Revocations made after the backup stay in force.",
         "dsdp restore cluster.backup",
     )
-    parser.add_argument("file", type=Path, metavar="FILE", help="a file that `dsdp backup` wrote")
+    parser.add_argument("file", type=Path, metavar="FILE", help="backup written by `dsdp backup`")
     add_home(parser)
     add_network(parser)
     add_json(parser)

@@ -34,21 +34,25 @@ def add(parsers: Any) -> None:
         "revoke",
         run,
         COMMANDS["revoke"],
-        "On the first machine: remove a lost or stolen machine from the cluster, and report which nodes confirmed it. "
-        "The others learn of it from the first member that they connect to. "
-        "The exit code is 1 if nothing changed, or if no node confirmed the change. "
-        "Without NODE, list the machines that joined.",
-        "dsdp revoke                  who joined, and when\n"
-        "dsdp revoke aebagb           by its id, or the beginning of it\n"
-        "dsdp revoke laptop           by its name, if only one has it\n"
+        "Remove a lost or stolen machine from the cluster, and report which nodes confirmed it. Run this on the first "
+        "machine. Offline nodes learn of the revocation when they next connect to a member. The exit code is 1 if "
+        "nothing changed or no node confirmed it. Without NODE, list the machines that joined.",
+        "dsdp revoke                  list the machines that joined\n"
+        "dsdp revoke aebagb           by node ID or ID prefix\n"
+        "dsdp revoke laptop           by name, if it is unique\n"
         "dsdp revoke laptop --undo",
     )
     parser.add_argument(
-        "node", nargs="?", metavar="NODE", help="a node id as `dsdp status -v` has it, its beginning, or a name"
+        "node",
+        nargs="?",
+        metavar="NODE",
+        help="machine to revoke: a node ID from `dsdp status -v`, a prefix of one, or a name",
     )
-    parser.add_argument("--undo", action="store_true", help="let it in again, with the certificate that it has")
     parser.add_argument(
-        "--fleet", metavar="ID", help="in the place of NODE: a fleet's token, and all machines that it has let in"
+        "--undo", action="store_true", help="lift the revocation; the existing certificate becomes valid again"
+    )
+    parser.add_argument(
+        "--fleet", metavar="ID", help="revoke a fleet token and every machine that joined with it, instead of NODE"
     )
     parser.add_argument("--force", action="store_true", help="revoke a --fleet that this machine has no record of")
     add_home(parser)

@@ -45,38 +45,41 @@ def add(parsers: Any) -> None:
         "run",
         run,
         COMMANDS["run"],
-        "Generate text from a prompt on a leader that is found by multicast DNS or given with --peer. Text appears as "
-        "it commits: "
-        "coloured where a drafter proposed it, plain where it is the target's own token.",
+        "Send a prompt to the cluster and stream the response. Tokens that a drafter proposed are colored. A node "
+        "must be running; start one with `dsdp up`.",
         'dsdp run "Why is the sky blue?"\n'
         'dsdp run "Why is the sky blue?" --temperature 0.8 --seed 7 --max-tokens 200\n'
         'dsdp run "Count to ten." --peer 192.168.1.5:7171 --json\n'
-        'dsdp run "Count to ten." --commit quorum      goes on when a machine dies\n'
+        'dsdp run "Count to ten." --commit quorum      survive a machine failure\n'
         'dsdp run "Who was Ada Lovelace?" --schema person.json\n'
-        'dsdp run "Why is the sky blue?" --receipt sky.json     and `dsdp check sky.json`\n'
+        'dsdp run "Why is the sky blue?" --receipt sky.json\n'
         'dsdp run "Say hi" --system "Answer in French." --stop . --quiet\n'
         "dsdp run --prompts questions.csv --json > answers.jsonl\n"
         "dsdp run - < question.txt\n"
-        "dsdp run                                      a conversation, as `dsdp chat`",
+        "dsdp run                                      start a chat, like `dsdp chat`",
     )
     parser.add_argument(
-        "prompt", nargs="?", metavar="PROMPT", help="the text; - reads it from stdin; none on a terminal begins a chat"
+        "prompt",
+        nargs="?",
+        metavar="PROMPT",
+        help="the prompt; - reads it from stdin; omit it in a terminal to start a chat",
     )
     parser.add_argument(
         "--prompts",
         type=Path,
         metavar="FILE",
-        help='many, answered one after another: JSON lines with "prompt", a table with such a column, or a line each',
+        help='file of prompts to run in order: JSON lines with a "prompt" field, a table with a "prompt" column, or '
+        "one prompt per line",
     )
     add_question(parser, max_tokens=256)
     parser.add_argument(
-        "--schema", type=Path, metavar="FILE", help="structured output: JSON of the schema in this file"
+        "--schema", type=Path, metavar="FILE", help="constrain the response to the JSON schema in this file"
     )
     parser.add_argument(
-        "--receipt", type=Path, metavar="FILE", help="write there what anybody can check the answer with: `dsdp check`"
+        "--receipt", type=Path, metavar="FILE", help="write a signed receipt to this file, for `dsdp check`"
     )
-    parser.add_argument("--raw", action="store_true", help="the prompt as it is, without the model's chat template")
-    add_json(parser, "print one JSON object instead of text; with --prompts one for each, a line each")
+    parser.add_argument("--raw", action="store_true", help="do not apply the model's chat template")
+    add_json(parser, "print a JSON object instead of text; with --prompts, one line per prompt")
 
 
 def run(args: argparse.Namespace) -> int:

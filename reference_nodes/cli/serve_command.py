@@ -41,9 +41,9 @@ if TYPE_CHECKING:
     from reference_nodes.up.found import Found
 
 MODELS = (
-    "MODEL is a name (smollm2, smollm2-1.7b:q4, tm-1:v=4096,s=7), ORG/NAME of the Hugging Face hub, a directory or a "
-    ".gguf file; what is not here is fetched. A draft model may also be smollm2-draft, ngram, or tm-1 with an "
-    "agreement (tm-1:v=4096,s=7,a=52429,d=1)."
+    "MODEL is a name (smollm2, smollm2-1.7b:q4, tm-1:v=4096,s=7), ORG/NAME on the Hugging Face hub, a directory or a "
+    ".gguf file; it is downloaded if needed. A draft model may also be smollm2-draft, ngram, or tm-1 with an "
+    "agreement rate (tm-1:v=4096,s=7,a=52429,d=1)."
 )
 
 
@@ -53,35 +53,36 @@ def add(parsers: Any) -> None:
         "serve",
         run,
         COMMANDS["serve"],
-        f"Run a node until Ctrl-C. Nodes of one cluster find each other by multicast DNS, or at the addresses given "
-        f"with --peer. With a token in $DSDP_TOKEN the machine joins first. {MODELS}",
+        "Run a node with fixed roles until Ctrl-C. Nodes find each other by multicast DNS or --peer. If $DSDP_TOKEN "
+        f"is set, the machine joins that cluster first. {MODELS}",
         "dsdp serve --roles leader,verifier --model smollm2 --interface eth0\n"
-        "dsdp serve --roles leader,verifier --model smollm2-1.7b --http 7180     OpenAI's API and a page\n"
-        "dsdp serve --roles voter                     a third vote, on a machine without the model\n"
-        "dsdp serve --roles drafter                   tries what suits the cluster's target\n"
+        "dsdp serve --roles leader,verifier --model smollm2-1.7b --http 7180\n"
+        "dsdp serve --roles voter                      vote only; needs no model\n"
+        "dsdp serve --roles drafter                    choose a draft model by benchmark\n"
         "dsdp serve --roles drafter --model smollm2 --draft-model smollm2-draft --interface wlan0\n"
         "dsdp serve --roles drafter --model smollm2 --draft-model ngram --peer 192.168.1.5:7171\n"
-        "dsdp serve --model smollm2-1.7b --layers 0:12 --http 7180     half of a model, and its page\n"
-        "dsdp serve --model smollm2-1.7b --layers 12:     the other half, on another machine",
+        "dsdp serve --model smollm2-1.7b --layers 0:12 --http 7180   half of a model\n"
+        "dsdp serve --model smollm2-1.7b --layers 12:                the other half",
     )
     parser.add_argument(
         "--roles",
         type=roles,
-        help="of leader, verifier, drafter, voter; separated by commas. A leader is a voter too. May be left out with "
-        "--layers",
+        help="comma-separated roles: leader, verifier, drafter, voter; a leader is also a voter (required without "
+        "--layers)",
     )
-    parser.add_argument("--no-voter", action="store_true", help="a leader that keeps no votes: solo sessions only")
     parser.add_argument(
-        "--model", "-m", metavar="MODEL", help="target model: what a verifier runs, what a drafter drafts for"
+        "--no-voter", action="store_true", help="run a leader that does not vote, and so supports only solo sessions"
+    )
+    parser.add_argument(
+        "--model", "-m", metavar="MODEL", help="target model, which a verifier runs and a drafter drafts for"
     )
     parser.add_argument(
         "--layers",
         metavar="A:B",
-        help="pipeline parallelism: the layers of the model that this machine computes, from A up to the one "
-        "before B, or `auto`: those that are missing in the cluster, as many as fit. The machine with the first ones "
-        "leads and verifies; the others wait for it",
+        help="run only layers A to B-1 of the model (pipeline parallelism); `auto` takes as many of the cluster's "
+        "missing layers as fit. The machine with layer 0 leads and verifies (default: the whole model)",
     )
-    parser.add_argument("--draft-model", metavar="MODEL", help="what a drafter runs (default: by measuring)")
+    parser.add_argument("--draft-model", metavar="MODEL", help="draft model to run (default: chosen by a benchmark)")
     add_compute(parser)
     add_node(parser)
     parser.add_argument(
@@ -89,15 +90,17 @@ def add(parsers: Any) -> None:
         type=Path,
         default=None,
         metavar="DIR",
-        help="an identity that another tool issued, in place of --name: a directory with node.key, node.pem and "
+        help="use an externally issued identity instead of --name: a directory with node.key, node.pem and "
         "authority.pem",
     )
     parser.add_argument(
         "--host",
         metavar="ADDRESS",
-        help="address to listen on (default: those of --interface, and 127.0.0.1 where none is named)",
+        help="address to listen on (default: the addresses of --interface; without it, also 127.0.0.1)",
     )
-    parser.add_argument("--port", type=count(0, 1 << 16), default=0, help="port to listen on (default: any free one)")
+    parser.add_argument(
+        "--port", type=count(0, 1 << 16), default=0, help="TCP port for other nodes (default: any free port)"
+    )
     add_network(parser)
     add_http(parser)
     room = parser.add_argument_group("what it holds")
@@ -106,15 +109,16 @@ def add(parsers: Any) -> None:
         type=count(1, 1 << 16),
         default=None,
         metavar="N",
-        help="sessions at once; a verifier lets others wait (default: 256 to lead, 64 to verify, 32 to draft for)",
+        help="maximum concurrent sessions; a verifier queues the rest (default: 256 as leader, 64 as verifier, 32 as "
+        "drafter)",
     )
     room.add_argument(
         "--max-wait",
         type=seconds,
         default=600.0,
         metavar="SECONDS",
-        help="that a new session may have to wait for a verifier; beyond, it is refused and told when to come back "
-        "(default: %(default)s)",
+        help="maximum seconds that a new session may have to wait for a verifier; beyond that, it is rejected with a "
+        "retry time (default: %(default)s)",
     )
     add_room(room)
     leader = parser.add_argument_group("as a leader")
@@ -123,72 +127,78 @@ def add(parsers: Any) -> None:
         type=count(1, 256),
         default=8,
         metavar="N",
-        help="draft tokens that a drafter is asked to send at once (default: %(default)s)",
+        help="number of draft tokens to request from a drafter at a time (default: %(default)s)",
     )
     leader.add_argument(
         "--width",
         type=count(1, 17),
         default=3,
         metavar="N",
-        help="alternatives after one token; 1 asks for chains (default: %(default)s)",
+        help="maximum branches per token in a draft tree; 1 requests chains (default: %(default)s)",
     )
     leader.add_argument(
         "--credit",
         type=count(1, 1 << 16),
         default=48,
         metavar="N",
-        help="draft tokens that a drafter may be ahead (default: %(default)s)",
+        help="maximum unverified draft tokens per drafter (default: %(default)s)",
     )
     leader.add_argument(
         "--group-size",
         type=odd,
         default=3,
         metavar="N",
-        help="voters of a quorum session, this node's included: 1, 3, 5, 7 or 9 (default: %(default)s)",
+        help="number of voters in a quorum session, including this node: 1, 3, 5, 7 or 9 (default: %(default)s)",
     )
     add_audit(leader)
     parser.add_argument(
         "--log",
         default="warning",
         choices=("debug", "info", "warning", "error"),
-        help="what to log on stderr (default: %(default)s)",
+        help="log level, for stderr (default: %(default)s)",
     )
     parser.add_argument(
         "--trace-jobs",
         type=Path,
         metavar="FILE.jsonl",
-        help="write a JSON line for each forward: when it ran, rows, sessions, what the node did meanwhile",
+        help="write a JSON line per forward pass to this file: timing, rows, sessions and the node's other activity",
     )
-    parser.add_argument("--unattended", action="store_true", help="for services: print no key of the page")
-    parser.add_argument("--until-eof", action="store_true", help="end when stdin ends: for programs that start nodes")
-    add_json(parser, "print JSON lines: one when ready (port, node), then one for each link that comes or goes")
+    parser.add_argument(
+        "--unattended", action="store_true", help="run as a service: do not print the web UI's admin key"
+    )
+    parser.add_argument(
+        "--until-eof", action="store_true", help="exit when stdin closes, for nodes started by another program"
+    )
+    add_json(parser, "print JSON events, one per line: ready (with port and node ID), then each connect and disconnect")
 
 
-def add_http(parser: argparse.ArgumentParser) -> None:
+def add_http(parser: argparse.ArgumentParser, default: str = "off") -> None:
     """Where to serve OpenAI's API and the page, and the key that guards them."""
     http = parser.add_argument_group("for programs and browsers")
     http.add_argument(
         "--http",
         metavar="[HOST:]PORT",
-        help="serve OpenAI's API and a page there; 127.0.0.1 unless named, and beyond it only with an API key",
+        help="serve the web UI and the OpenAI-compatible API on this port; HOST defaults to 127.0.0.1, and other "
+        f"hosts require an API key (default: {default})",
     )
     http.add_argument(
         "--api-key",
         metavar="KEY",
-        help="that HTTP requests must bring (better in $DSDP_API_KEY: others here can read a command line)",
+        help="API key that HTTP requests must send; prefer $DSDP_API_KEY, since other users can see command lines",
     )
-    http.add_argument("--api-key-file", type=Path, metavar="FILE", help="a file that holds the key")
+    http.add_argument("--api-key-file", type=Path, metavar="FILE", help="read the API key from this file")
     http.add_argument(
         "--public-url",
         metavar="URL",
-        help="for the codes that phones scan: https://HOST of a proxy that passes all on to the node's --port",
+        help="URL for phones' QR codes: https://HOST of a proxy that forwards everything to --port (default: this "
+        "machine's address)",
     )
     http.add_argument(
         "--remember",
         choices=("salted", "all"),
-        help="let drafters keep answers to this machine's page and API for an hour, and draft from them; calls of "
-        "tools gain most. Who shares a memory can find out what is in it. salted: only requests with a cache_salt, a "
-        "memory for each salt; all: the others too, in one memory (default: none)",
+        help="let drafters keep this machine's HTTP responses for an hour and draft from them, which helps tool calls "
+        "most. Clients that share a store can infer its contents. salted: only requests with a cache_salt, one "
+        "store per salt; all: other requests too, in one shared store (default: off)",
     )
 
 

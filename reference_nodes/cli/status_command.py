@@ -39,14 +39,17 @@ def add(parsers: Any) -> None:
         "status",
         run,
         COMMANDS["status"],
-        "Say whether the model answers, what is wrong, and what each machine brings. It asks every node that announces "
-        "itself, or those given with --peer.",
+        "Show whether the model is available, any problems, and what each machine contributes. Queries every node "
+        "that it discovers, or those given with --peer.",
         "dsdp status\ndsdp status -v\ndsdp status --peer 192.168.1.5:7171\ndsdp status --json | jq .nodes[].links",
     )
     add_node(parser, client=True)
     add_network(parser)
     parser.add_argument(
-        "--verbose", "-v", action="store_true", help="also this machine's identity, and each node's links and counters"
+        "--verbose",
+        "-v",
+        action="store_true",
+        help="also show this machine's identity, and each node's connections and counters",
     )
     parser.add_argument("--check", action="store_true", help="exit with 0 if the cluster can answer, and otherwise 1")
     add_json(parser)

@@ -35,10 +35,9 @@ def add(parsers: Any) -> None:
         "token",
         run,
         COMMANDS["token"],
-        "Make a token on the machine that ran `dsdp init`, and stay until a node has joined with it. A token lets one "
-        "node in, "
-        "carries the authority's fingerprint and a secret, and is void when this command ends. The token of a fleet "
-        "is stored instead, and the node that runs here answers it.",
+        "Create a join token and wait until a machine uses it. Run this on the machine that has the certificate "
+        "authority. A token holds the authority's fingerprint and a secret, admits one machine, and expires when this "
+        "command exits. A fleet token is saved instead, and the node on this machine accepts it.",
         "dsdp token\ndsdp token --ttl 3600 --count 3\ndsdp token --host 192.168.1.5 --port 7180\n"
         "dsdp token --roles drafter\ndsdp token --fleet 20 --roles verifier",
     )
@@ -47,43 +46,46 @@ def add(parsers: Any) -> None:
         type=count(1, YEARS),
         default=None,
         metavar="SECONDS",
-        help=f"how long each token lets machines in (default: {TTL}; for a fleet {FLEET_TTL // DAY} days)",
+        help=f"seconds until each token expires (default: {TTL}, or {FLEET_TTL // DAY} days for a fleet)",
     )
     parser.add_argument(
         "--count",
         type=count(1, 1000),
         default=1,
         metavar="N",
-        help="let N nodes in, one after another, each with a token of its own (default: 1)",
+        help="number of machines to admit, one after another, each with its own token (default: 1)",
     )
     parser.add_argument(
         "--host",
         action="append",
         default=[],
         metavar="ADDRESS",
-        help="address of this machine that the newcomer can reach; may be given several times",
+        help="local address that the joining machine can reach; may be repeated (default: detected)",
     )
-    parser.add_argument("--port", type=count(0, 1 << 16), default=0, help="port to wait on (default: any free one)")
+    parser.add_argument(
+        "--port", type=count(0, 1 << 16), default=0, help="TCP port to accept the join on (default: any free port)"
+    )
     add_advertise(parser)
     parser.add_argument(
         "--roles",
         type=_roles,
-        help=f"the only ones that the newcomer may have, of {', '.join(ROLES)}; a leader is a voter too (default: all)",
+        help=f"restrict the new machine to these comma-separated roles: {', '.join(ROLES)}; a leader is also a voter "
+        "(default: all)",
     )
     parser.add_argument(
         "--fleet",
         type=count(1, 1025),
         metavar="N",
-        help="one token for machines that come and go, N at a time; prints it and ends",
+        help="print a reusable token for up to N machines at a time, and exit",
     )
     parser.add_argument(
         "--lifetime",
         type=count(10, YEARS),
         metavar="SECONDS",
-        help="for which a machine of the fleet keeps its certificate, and its place, after it has gone (default: 900)",
+        help="seconds that a fleet machine keeps its certificate and its slot after it disconnects (default: 900)",
     )
     add_home(parser)
-    add_json(parser, "print JSON lines: each token, and each node that joined")
+    add_json(parser, "print JSON events, one per line: each token, and each machine that joins")
 
 
 def _roles(text: str) -> frozenset[Role]:

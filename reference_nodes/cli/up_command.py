@@ -43,41 +43,59 @@ def add(parsers: Any) -> None:
         "up",
         run,
         COMMANDS["up"],
-        "Serve in a cluster with all that it takes. The first machine begins the cluster, fetches the model, opens a "
-        "page and OpenAI's API, and prints the line for the next machine; that one joins, measures what it would be "
-        "good for, and takes that part. After a restart `dsdp up` is enough: it needs no token, and has kept the "
-        "options. Ctrl-C leaves.",
-        "dsdp up                                      a quick first run, with SmolLM2-135M\n"
-        "dsdp up --model smollm2-1.7b:q4              useful answers, in 1.4 GB of memory\n"
-        "dsdp up dsdp-join-1-aebagba...               on the next machine, as printed by the first\n"
-        "dsdp up --model ./Llama-3.2-1B-Instruct      a model of yours; ORG/NAME: one of the Hugging Face hub\n"
-        "dsdp up --roles drafter --draft-model ngram  no measuring: this part",
+        "Start or join a cluster. The first machine creates the cluster, downloads the model, serves the web UI and "
+        "an OpenAI-compatible API, and prints a join command for the next machine. A joining machine runs a short "
+        "benchmark to choose its roles. Options are saved, so a plain `dsdp up` restarts the node. Press Ctrl-C to "
+        "stop.",
+        "dsdp up                                      quick start, with SmolLM2-135M\n"
+        "dsdp up --model smollm2-1.7b:q4              better responses; needs 1.4 GB\n"
+        "dsdp up dsdp-join-1-aebagba...               join, with the printed token\n"
+        "dsdp up --model ./Llama-3.2-1B-Instruct      serve a local model\n"
+        "dsdp up --roles drafter --draft-model ngram  pin the roles; skip the benchmark",
     )
     parser.add_argument(
-        "token", nargs="?", metavar="TOKEN", help="what `dsdp up` or `dsdp token` printed elsewhere, or $DSDP_TOKEN"
+        "token",
+        nargs="?",
+        metavar="TOKEN",
+        help="join token printed by `dsdp up` or `dsdp token` on the first machine (default: $DSDP_TOKEN)",
     )
-    parser.add_argument("--model", "-m", metavar="MODEL", help=f"the target (default: the cluster's, else {MODEL})")
-    parser.add_argument("--draft-model", metavar="MODEL", help="what this machine drafts with (default: by measuring)")
-    parser.add_argument("--roles", type=roles, help="of leader, verifier, drafter, voter (default: by measuring)")
+    parser.add_argument(
+        "--model",
+        "-m",
+        metavar="MODEL",
+        help="model to serve: a name, ORG/NAME on the Hugging Face hub, a directory or a .gguf file (default: the "
+        f"cluster's model, or {MODEL})",
+    )
+    parser.add_argument(
+        "--draft-model", metavar="MODEL", help="draft model to run on this machine (default: chosen by a benchmark)"
+    )
+    parser.add_argument(
+        "--roles",
+        type=roles,
+        help="pin this machine to these comma-separated roles: leader, verifier, drafter, voter (default: chosen "
+        "automatically)",
+    )
     parser.add_argument(
         "--read-prompts",
         action="store_true",
-        help="also hold some layers of the model, and help with the prefill of long prompts; roles then stay fixed",
+        help="also load some of the model's layers, to speed up the prefill of long prompts; pins this machine's roles",
     )
     add_node(parser)
     parser.add_argument(
         "--port",
         type=count(1, (1 << 16) - 2),
         default=PORT,
-        help="port for other nodes and for phones; newcomers are awaited at the two above it (default: %(default)s)",
+        help="TCP port for other nodes and phones; joining uses the next two ports (default: %(default)s)",
     )
     add_advertise(parser)
     add_network(parser)
-    add_http(parser)
+    add_http(parser, str(HTTP_PORT))
     add_audit(parser)
-    parser.add_argument("--no-http", action="store_true", help="no page and no API")
+    parser.add_argument("--no-http", action="store_true", help="disable the web UI and the HTTP API")
     parser.add_argument(
-        "--unattended", action="store_true", help="for services: print no secrets, so no token and no key of the page"
+        "--unattended",
+        action="store_true",
+        help="run as a service: do not print join tokens, guest URLs or the web UI's admin key",
     )
     add_compute(parser)
     add_room(parser)
@@ -86,9 +104,11 @@ def add(parsers: Any) -> None:
         action="append",
         default=[],
         metavar="NAME",
-        help="drop an option that an earlier start has kept, such as max-context or no-http, or `all`; may be repeated",
+        help="remove a saved option, such as max-context or no-http, or `all` of them; may be repeated",
     )
-    add_json(parser, "print JSON lines: ready, token, joined, guest, phone, and one for each link that comes or goes")
+    add_json(
+        parser, "print JSON events, one per line: ready, token, joined, guest, phone, and each connect and disconnect"
+    )
 
 
 def run(args: argparse.Namespace) -> int:
