@@ -16,7 +16,7 @@ def add(kinds: Any) -> None:
         "prefill",
         run,
         "time to first token, with and without distributed prefill",
-        "A verifier prefills a prompt alone, with stages that hold the layers that `dsdp up --read-prompts` takes, and "
+        "A verifier prefills a prompt alone, with stages that hold the layers of `dsdp up --assist-prefill`, and "
         "with one of these killed halfway. The real models take turns in this process, and each machine's clock moves "
         "by what its own work took. The links are simulated. Exit code 1 if the logits differ in a bit.",
         "dsdp bench prefill\ndsdp bench prefill --model smollm2-1.7b --tokens 4096 --machines 2 --json",

@@ -34,6 +34,8 @@ OF_THE_CLUSTER = ("model", "draft-model", "roles", "peer", "advertise")
 """These stay behind when a machine goes to another cluster."""
 TO_THE_CLUSTER = ("peer", "interface", "no-mdns")
 """Without these a machine that has joined may not find its cluster again."""
+RENAMED = {"read-prompts": "assist-prefill"}
+"""Current keys by their released ones, which files, ``--forget`` and readers of ``--json`` may still use."""
 HIDDEN = "(hidden)"
 
 Check = Callable[[argparse.Namespace], object]
@@ -63,7 +65,7 @@ class Options:
             if action.dest in args.typed
         }
         self._anew = "all" in args.forget
-        found = {} if self._anew else read_options(self._directory)
+        found = {} if self._anew else self._saved()
         self._dropped = [self._to_forget(name, found) for name in args.forget if name != "all"]
         self._dropped += [one for pair in RIVALS for one, other in (pair, pair[::-1]) if other in self._typed]
         if args.token is not None and self._cluster not in (None, JoinToken.parse(args.token).cluster):
@@ -74,7 +76,9 @@ class Options:
             if key not in self._typed and key not in self._dropped
         }
         self._check(check)
-        args.kept = {"file": str(self._path), "options": self._shown(self._earlier | self._typed)}
+        shown = self._shown(self._earlier | self._typed)
+        shown |= {old: shown[new] for old, new in RENAMED.items() if new in shown}
+        args.kept = {"file": str(self._path), "options": shown}
 
     @contextmanager
     def tried(self) -> Iterator[None]:
@@ -103,6 +107,12 @@ class Options:
             say("note: the node that runs takes a new --model only; other changes hold from its next start on")
 
     # ------------------------------------------------------------ from the file
+
+    def _saved(self) -> dict[str, Any]:
+        """Return the file's options under their current keys."""
+        found = read_options(self._directory)
+        renamed = {new: found.pop(old) for old, new in RENAMED.items() if old in found}
+        return renamed | found
 
     def _lay(self, key: str, value: Any, folder: Path) -> Any:
         """Put a value into ``args``, with a path that begins at ``folder`` made absolute; gives it as TOML has it."""
@@ -148,6 +158,7 @@ class Options:
 
     def _to_forget(self, name: str, found: Mapping[str, Any]) -> str:
         key = name if name in found else name.lstrip("-").replace("_", "-")
+        key = RENAMED.get(key, key)
         if key not in found and key not in self._actions:
             raise UsageError(f"--forget {name}: there is no such option to keep; {self._nearest(key)}")
         return key
@@ -168,11 +179,12 @@ class Options:
         """Only what this start changes is written: a node that runs, or a person, may have changed the rest since."""
         moved = self._cluster != _cluster_of(self._directory)  # then the old file went with the old identity
         changes = {**dict.fromkeys(self._dropped), **(self._earlier if moved else {}), **typed}
+        changes |= {old: None for old, new in RENAMED.items() if new in changes}
         try:
             before = {} if self._anew else read_options(self._directory)
             if self._anew or any(before.get(key) != value for key, value in changes.items()):
                 change_options(self._directory, changes, anew=self._anew)
-                self._tell("kept", self._words(read_options(self._directory)) or "no option")
+                self._tell("kept", self._words(self._saved()) or "no option")
         except (UsageError, OSError, ValueError) as error:
             self._args.kept = None
             say(f"note: the next start will not know these options: {error}")

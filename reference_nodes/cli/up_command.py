@@ -76,7 +76,9 @@ def add(parsers: Any) -> None:
         "automatically)",
     )
     parser.add_argument(
+        "--assist-prefill",
         "--read-prompts",
+        dest="read_prompts",
         action="store_true",
         help="also load some of the model's layers, to speed up the prefill of long prompts; pins this machine's roles",
     )

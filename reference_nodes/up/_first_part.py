@@ -122,7 +122,7 @@ class Preparation:
         return Part(FOUNDER, model, draft, why, layers), found
 
     async def _with_prefill(self, part: Part) -> Part:
-        """Add the layers that ``--read-prompts`` asks for. Without that option, say if it would pay."""
+        """Add the layers that ``--assist-prefill`` asks for. Without that option, say if it would pay."""
         settings, reach = self.settings, (self.identity, self.peers, self.interfaces)
         if settings.read_prompts and Role.STAGE not in part.roles:
             check_roles(self.identity.certificate, (Role.STAGE,))

@@ -53,13 +53,13 @@ def helping(part: Part, model: str, nodes: Sequence[Peer], compute: Compute) -> 
     Raises ModelError, UnsupportedModel.
     """
     if not _is_free(part):
-        raise ModelError("--read-prompts is for a machine that computes no target; this one does. Leave it out")
+        raise ModelError("--assist-prefill is for a machine that computes no target; this one does. Leave it out")
     files = ensure_layers(model, compute=compute)
     if why := _unfit(files):
-        raise ModelError(f"--read-prompts needs a model of the own engine without recurrent layers, and {why}")
+        raise ModelError(f"--assist-prefill needs a model of the own engine without recurrent layers, and {why}")
     first, last = share(layers_of(files), layers_held(name_of(files), nodes))
     if fitting(files, first, compute) < last:
-        raise ModelError(f"--read-prompts: there is no room here for layers {first} to {last - 1} of {files.name}")
+        raise ModelError(f"--assist-prefill: there is no room here for layers {first} to {last - 1} of {files.name}")
     ensure_layers(model, f"{first}:{last}", compute)
     roles = tuple(sorted({*part.roles, Role.STAGE}))
     return replace(part, roles=roles, model=model, why=AS_ASKED, layers=f"{first}:{last}")
@@ -81,6 +81,6 @@ def offer(part: Part, nodes: Sequence[Peer]) -> str:
         return ""  # It will load the whole model, and help without an option.
     fetched = "nothing" if here else f"about {weights * stored.bits / 8e9:.1f} GB"
     return (
-        f"this machine has room to help read long prompts. `dsdp up --read-prompts` takes layers {first} to {last - 1} "
+        f"this machine could help prefill long prompts. `dsdp up --assist-prefill` takes layers {first} to {last - 1} "
         f"of the model for that, and fetches {fetched}"
     )

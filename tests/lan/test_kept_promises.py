@@ -157,7 +157,7 @@ def test_a_machine_helps_with_long_prompts_and_the_text_is_that_of_one(tmp_path:
             nodes = json.loads(typed.machines.type("two", "dsdp status --json").ends())["nodes"]
             return int(sum(node["stage"]["rows"] for node in nodes if node.get("stage")))
 
-        second = typed.join("two", " --read-prompts")
+        second = typed.join("two", " --assist-prefill")
         said = ask(100)
         assert helped() > 256
         second.interrupt()
@@ -166,7 +166,7 @@ def test_a_machine_helps_with_long_prompts_and_the_text_is_that_of_one(tmp_path:
         ask(200)
         assert helped() > 256
         second.interrupt()
-        typed.machines.type("two", "dsdp up --forget read-prompts").shows("Ctrl-C leaves", LOADED)
+        typed.machines.type("two", "dsdp up --forget assist-prefill").shows("Ctrl-C leaves", LOADED)
         typed.first.interrupt()
         typed.machines.type("one", "dsdp up").shows(JOIN, LOADED)
         assert ask(100) == said and helped() == 0

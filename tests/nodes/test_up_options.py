@@ -30,6 +30,7 @@ EACH = {
     "model": "tm-1:v=512",
     "draft-model": "ngram",
     "roles": "verifier,leader",
+    "assist-prefill": None,
     "port": "7300",
     "peer": "[::1]:7171",
     "interface": "127.0.0.1",
@@ -113,6 +114,20 @@ def test_what_is_typed_wins_even_where_it_is_the_default(machine: Machine) -> No
     assert machine.up("--no-http").http is None and "http" not in machine.kept()
     machine.up("--forget", "all", "--audit", "0")
     assert machine.kept() == {"audit": 0.0} and "kept          --audit 0.0\n" in machine.said
+
+
+def test_the_former_name_of_assist_prefill_works_everywhere(machine: Machine) -> None:
+    assert machine.up("--read-prompts").read_prompts and machine.kept() == {"assist-prefill": True}
+    for words, after in (
+        ([], {"read-prompts": True}),
+        (["--assist-prefill"], {"assist-prefill": True}),
+        (["--forget", "assist-prefill"], {}),
+        (["--forget", "read-prompts"], {}),
+    ):
+        machine.file.write_text("read-prompts = true\n")
+        args = machine.up(*words)
+        assert machine.kept() == after and args.read_prompts == bool(after)
+        assert args.kept["options"] == ({"assist-prefill": True, "read-prompts": True} if after else {})
 
 
 def test_a_key_is_never_shown(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:

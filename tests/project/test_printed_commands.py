@@ -66,7 +66,7 @@ SPECIAL = {
     "--layers ": "tests/nodes/test_parts_processes.py::test_each_machine_is_killed_in_mid_answer",
     "--identity DIR": "tests/test_suite_cli.py::test_issue_makes_what_both_sides_need",
     "--prompts": "tests/nodes/test_chat.py::test_many_prompts_and_one_from_a_pipe",
-    "--read-prompts": (
+    "--assist-prefill": (
         "tests/lan/test_kept_promises.py::test_a_machine_helps_with_long_prompts_and_the_text_is_that_of_one"
     ),
     "--receipt": "tests/nodes/test_receipts.py::test_the_command_checks_what_a_session_brought",
