@@ -69,10 +69,19 @@ def test_every_command_explains_itself_with_examples(command: str, capsys: pytes
     assert f"dsdp {command}" in text.split("examples:")[1]
 
 
-def test_the_overview_names_every_command(capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize("command", ["up", "serve", "run", "chat"])
+def test_long_help_starts_with_everyday_options(command, capsys) -> None:
+    assert usage(command, "--help") == 0
+    first, _, rest = capsys.readouterr().out.partition("\noptions:\n")[2].partition("\n\n")
+    assert "--model" in first and first.count("\n  -") <= 10 and "\nnetworking:\n  --" in rest
+
+
+def test_the_overview_names_every_command(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
     assert usage("--help") == 0
     text = capsys.readouterr().out
-    assert all(f"\n    {name} " in text for name in COMMANDS)
+    assert all(text.count(f"\n  {name} ") == 1 for name in COMMANDS)
+    assert "\neveryday commands:\n  up " in text and max(map(len, text.splitlines())) <= 80
     assert "NO_COLOR" in text and "DSDP_HOME" in text
 
 

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 _IN_TOKEN = re.compile(r"(\[[0-9A-Fa-f:.]+\]|(wss?/)?[A-Za-z0-9._-]{1,200}):\d+")
 
 
-def add_advertise(parser: argparse.ArgumentParser) -> None:
+def add_advertise(parser: argparse._ActionsContainer) -> None:
     parser.add_argument(
         "--advertise",
         action="append",

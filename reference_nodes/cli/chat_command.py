@@ -47,6 +47,7 @@ def add(parsers: Any) -> None:
         'dsdp chat\ndsdp chat "What is a quorum?"\ndsdp chat --system "Answer in one sentence." --temperature 0.8\n'
         "dsdp chat --quiet < questions.txt",
     )
+    parser.usage = "%(prog)s [OPTIONS] [QUESTION]"
     parser.add_argument("question", nargs="?", metavar="QUESTION", help="first message to send")
     add_question(parser, max_tokens=1024)
 

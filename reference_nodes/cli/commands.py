@@ -2,31 +2,44 @@
 
 from __future__ import annotations
 
-COMMANDS = {
-    "up": "start or join a cluster, and serve a model",
-    "demo": "compare speed with and without drafters on this machine",
-    "init": "create a cluster without starting a node",
-    "token": "create a join token",
-    "join": "join a cluster without starting a node",
-    "leave": "remove this machine from its cluster",
-    "revoke": "remove another machine or a fleet from the cluster",
-    "backup": "save the cluster's certificate authority to a file",
-    "restore": "restore the certificate authority from a backup",
-    "renew": "renew certificates on the certificate authority's machine",
-    "pull": "download a model",
-    "models": "show a model's details, engine and draft models",
-    "serve": "run a node with fixed roles",
-    "drain": "hand off active sessions, then stop the node",
-    "run": "generate a response to a prompt",
-    "check": "verify a response's receipt",
-    "chat": "chat with the model",
-    "status": "show the cluster's health and what each machine does",
-    "doctor": "diagnose connection problems",
-    "bench": "run a benchmark",
-    "profile": "record a model's latency on this machine, for the simulator",
-    "record": "record a drafter's acceptance trace, for the simulator",
-    "sim": "simulate a deployment, or test the protocol under faults",
+GROUPS = {
+    "everyday commands": {
+        "up": "start or join a cluster, and serve a model",
+        "run": "generate a response to a prompt",
+        "chat": "chat with the model",
+        "status": "show the cluster's health and what each machine does",
+        "demo": "compare speed with and without drafters on this machine",
+    },
+    "models": {
+        "pull": "download a model",
+        "models": "show a model's details, engine and draft models",
+    },
+    "cluster administration": {
+        "doctor": "diagnose connection problems",
+        "drain": "hand off active sessions, then stop the node",
+        "token": "create a join token",
+        "leave": "remove this machine from its cluster",
+        "revoke": "remove another machine or a fleet from the cluster",
+        "renew": "renew certificates on the certificate authority's machine",
+        "backup": "save the cluster's certificate authority to a file",
+        "restore": "restore the certificate authority from a backup",
+        "check": "verify a response's receipt",
+    },
+    "manual setup": {
+        "init": "create a cluster without starting a node",
+        "join": "join a cluster without starting a node",
+        "serve": "run a node with fixed roles",
+    },
+    "benchmarks and simulation": {
+        "bench": "run a benchmark",
+        "sim": "simulate a deployment, or test the protocol under faults",
+        "profile": "record a model's latency on this machine, for the simulator",
+        "record": "record a drafter's acceptance trace, for the simulator",
+    },
 }
+"""Command summaries, under the headings of ``dsdp --help``."""
+
+COMMANDS = {name: summary for group in GROUPS.values() for name, summary in group.items()}
 
 WORKSHOP = ("bench", "profile", "record", "sim")
 """Commands that no node needs. They are loaded by name: nothing here imports ``dsdplab``."""

@@ -18,7 +18,7 @@ from dsdproto.errors import DsdpError
 from dsdproto.registry import VERSION
 from reference_nodes.about import version
 from reference_nodes.cli._details import with_details
-from reference_nodes.cli.commands import COMMANDS, WITHOUT_TLS, module_of
+from reference_nodes.cli.commands import COMMANDS, GROUPS, WITHOUT_TLS, module_of
 from reference_nodes.cli.packages import missing_text
 from reference_nodes.errors import UsageError
 from reference_nodes.plain import plain
@@ -52,17 +52,28 @@ class _Version(argparse.Action):
         parser.exit()
 
 
+def _command_list() -> str:
+    return "".join(
+        f"\n\n{title}:" + "".join(f"\n  {name:9}{summary}" for name, summary in group.items())
+        for title, group in GROUPS.items()
+    )
+
+
 def make_parser(commands: Iterable[str] = COMMANDS) -> argparse.ArgumentParser:
     """The parser of all commands, with the options of ``commands``: only their modules are imported."""
     parser = argparse.ArgumentParser(
         prog="dsdp",
+        usage="dsdp [-h] [--version] COMMAND ...",
         description="Distributed speculative decoding: drafters propose tokens, and the target model\n"
-        "verifies them. Every token is the target's own choice.",
+        "verifies them. Every token is the target's own choice." + _command_list(),
         epilog=EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--version", action=_Version, nargs=0, help="show the version and installation source")
-    parsers = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
+    # argparse cannot group commands, so the description lists them.
+    parsers = parser.add_subparsers(
+        prog="dsdp", dest="command", metavar="COMMAND", required=True, help=argparse.SUPPRESS
+    )
     wanted = set(commands)
     for name, text in COMMANDS.items():
         if name in wanted:

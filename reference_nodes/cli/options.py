@@ -44,11 +44,11 @@ def add_command(
     return parser
 
 
-def add_json(parser: argparse.ArgumentParser, what: str = "print JSON instead of text") -> None:
+def add_json(parser: argparse._ActionsContainer, what: str = "print JSON instead of text") -> None:
     parser.add_argument("--json", action="store_true", help=what)
 
 
-def add_node(parser: argparse.ArgumentParser, *, client: bool = False) -> None:
+def add_node(parser: argparse._ActionsContainer, *, client: bool = False) -> None:
     """Which identity to use."""
     parser.add_argument(
         "--name",
@@ -74,7 +74,7 @@ def client_name(args: argparse.Namespace) -> str:
     return asking_name(home_of(args), args.name)
 
 
-def add_network(parser: argparse.ArgumentParser) -> None:
+def add_network(parser: argparse._ActionsContainer) -> None:
     """How to find peers."""
     parser.add_argument(
         "--peer",
@@ -96,7 +96,7 @@ def add_network(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--no-mdns", action="store_true", help="disable node discovery by multicast DNS")
 
 
-def add_compute(parser: argparse.ArgumentParser) -> None:
+def add_compute(parser: argparse._ActionsContainer) -> None:
     """What models are computed with; see :func:`compute_of`."""
     parser.add_argument(
         "--engine",
@@ -243,7 +243,7 @@ def roles(text: str) -> tuple[Role, ...]:
 # ---------------------------------------------------------------- sampling
 
 
-def add_sampling(parser: argparse.ArgumentParser, *, max_tokens: int, temperature: float = 0.0) -> None:
+def add_sampling(parser: argparse._ActionsContainer, *, max_tokens: int, temperature: float = 0.0) -> None:
     parser.add_argument(
         "--max-tokens",
         "-n",

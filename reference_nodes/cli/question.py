@@ -18,8 +18,19 @@ if TYPE_CHECKING:
 
 def add_question(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
     """What a question can have besides its text, and how to find who answers."""
+    parser.add_argument(
+        "--model",
+        "-m",
+        metavar="MODEL",
+        help="model to use; its tokenizer must be available on this machine (default: the cluster's model)",
+    )
     parser.add_argument("--system", metavar="TEXT", help="system prompt")
     parser.add_argument(
+        "--quiet", "-q", action="store_true", help="print only the response, without statistics or notes"
+    )
+    sampling = parser.add_argument_group("sampling")
+    add_sampling(sampling, max_tokens=max_tokens)
+    sampling.add_argument(
         "--stop",
         action="append",
         default=[],
@@ -27,24 +38,22 @@ def add_question(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
         metavar="TEXT",
         help="stop generating at this string; may be repeated",
     )
-    parser.add_argument(
-        "--quiet", "-q", action="store_true", help="print only the response, without statistics or notes"
-    )
-    parser.add_argument(
-        "--model",
-        "-m",
-        metavar="MODEL",
-        help="model to use; its tokenizer must be available on this machine (default: the cluster's model)",
-    )
-    add_sampling(parser, max_tokens=max_tokens)
-    parser.add_argument(
+    cluster = parser.add_argument_group("drafting and failover")
+    cluster.add_argument(
         "--drafters",
         type=count(0, 1 << 16),
         default=8,
         metavar="N",
         help="maximum number of drafters; 0 disables speculative decoding (default: %(default)s)",
     )
-    parser.add_argument(
+    cluster.add_argument(
+        "--commit",
+        choices=("solo", "quorum", "auto"),
+        default="solo",
+        help="solo: the leader alone commits tokens; quorum: the response survives the loss of a minority of voters; "
+        "auto: quorum if at least three voters are connected (default: %(default)s)",
+    )
+    cluster.add_argument(
         "--followers",
         type=count(0, MAX_FOLLOWERS + 1),
         default=1,
@@ -53,14 +62,7 @@ def add_question(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
         "fails or stops; with 0, no other machine sees the text as a standby or to help with its prefill "
         "(default: %(default)s)",
     )
-    parser.add_argument(
-        "--wait",
-        type=seconds,
-        default=10.0,
-        metavar="SECONDS",
-        help="seconds to wait for a leader (default: %(default)s)",
-    )
-    parser.add_argument(
+    cluster.add_argument(
         "--patience",
         type=seconds,
         default=30.0,
@@ -68,15 +70,16 @@ def add_question(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
         help="seconds to wait for the next token after an interruption; four times as long after a lost connection "
         "(default: %(default)s)",
     )
-    parser.add_argument(
-        "--commit",
-        choices=("solo", "quorum", "auto"),
-        default="solo",
-        help="solo: the leader alone commits tokens; quorum: the response survives the loss of a minority of voters; "
-        "auto: quorum if at least three voters are connected (default: %(default)s)",
+    network = parser.add_argument_group("networking")
+    network.add_argument(
+        "--wait",
+        type=seconds,
+        default=10.0,
+        metavar="SECONDS",
+        help="seconds to wait for a leader (default: %(default)s)",
     )
-    add_node(parser, client=True)
-    add_network(parser)
+    add_network(network)
+    add_node(network, client=True)
 
 
 def request_of(args: argparse.Namespace, asked: str | Sequence[Mapping[str, str]]) -> Request:

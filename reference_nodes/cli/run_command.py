@@ -58,12 +58,14 @@ def add(parsers: Any) -> None:
         "dsdp run - < question.txt\n"
         "dsdp run                                      start a chat, like `dsdp chat`",
     )
+    parser.usage = "%(prog)s [OPTIONS] [PROMPT]"
     parser.add_argument(
         "prompt",
         nargs="?",
         metavar="PROMPT",
         help="the prompt; - reads it from stdin; omit it in a terminal to start a chat",
     )
+    add_question(parser, max_tokens=256)
     parser.add_argument(
         "--prompts",
         type=Path,
@@ -71,7 +73,6 @@ def add(parsers: Any) -> None:
         help='file of prompts to run in order: JSON lines with a "prompt" field, a table with a "prompt" column, or '
         "one prompt per line",
     )
-    add_question(parser, max_tokens=256)
     parser.add_argument(
         "--schema", type=Path, metavar="FILE", help="constrain the response to the JSON schema in this file"
     )

@@ -64,6 +64,7 @@ def add(parsers: Any) -> None:
         "dsdp serve --model smollm2-1.7b --layers 0:12 --http 7180   half of a model\n"
         "dsdp serve --model smollm2-1.7b --layers 12:                the other half",
     )
+    parser.usage = "%(prog)s [OPTIONS]"
     parser.add_argument(
         "--roles",
         type=roles,
@@ -71,40 +72,31 @@ def add(parsers: Any) -> None:
         "--layers)",
     )
     parser.add_argument(
-        "--no-voter", action="store_true", help="run a leader that does not vote, and so supports only solo sessions"
-    )
-    parser.add_argument(
         "--model", "-m", metavar="MODEL", help="target model, which a verifier runs and a drafter drafts for"
     )
+    parser.add_argument("--draft-model", metavar="MODEL", help="draft model to run (default: chosen by a benchmark)")
     parser.add_argument(
         "--layers",
         metavar="A:B",
         help="run only layers A to B-1 of the model (pipeline parallelism); `auto` takes as many of the cluster's "
         "missing layers as fit. The machine with layer 0 leads and verifies (default: the whole model)",
     )
-    parser.add_argument("--draft-model", metavar="MODEL", help="draft model to run (default: chosen by a benchmark)")
-    add_compute(parser)
-    add_node(parser)
-    parser.add_argument(
-        "--identity",
-        type=Path,
-        default=None,
-        metavar="DIR",
-        help="use an externally issued identity instead of --name: a directory with node.key, node.pem and "
-        "authority.pem",
-    )
-    parser.add_argument(
+    add_http(parser)
+    network = parser.add_argument_group("networking")
+    network.add_argument(
         "--host",
         metavar="ADDRESS",
         help="address to listen on (default: the addresses of --interface; without it, also 127.0.0.1)",
     )
-    parser.add_argument(
+    network.add_argument(
         "--port", type=count(0, 1 << 16), default=0, help="TCP port for other nodes (default: any free port)"
     )
-    add_network(parser)
-    add_http(parser)
-    room = parser.add_argument_group("what it holds")
-    room.add_argument(
+    add_network(network)
+    engine = parser.add_argument_group("engine and memory")
+    add_compute(engine)
+    add_room(engine)
+    limits = parser.add_argument_group("session limits")
+    limits.add_argument(
         "--max-sessions",
         type=count(1, 1 << 16),
         default=None,
@@ -112,7 +104,7 @@ def add(parsers: Any) -> None:
         help="maximum concurrent sessions; a verifier queues the rest (default: 256 as leader, 64 as verifier, 32 as "
         "drafter)",
     )
-    room.add_argument(
+    limits.add_argument(
         "--max-wait",
         type=seconds,
         default=600.0,
@@ -120,8 +112,7 @@ def add(parsers: Any) -> None:
         help="maximum seconds that a new session may have to wait for a verifier; beyond that, it is rejected with a "
         "retry time (default: %(default)s)",
     )
-    add_room(room)
-    leader = parser.add_argument_group("as a leader")
+    leader = parser.add_argument_group("leader")
     leader.add_argument(
         "--num-speculative-tokens",
         type=count(1, 256),
@@ -150,31 +141,47 @@ def add(parsers: Any) -> None:
         metavar="N",
         help="number of voters in a quorum session, including this node: 1, 3, 5, 7 or 9 (default: %(default)s)",
     )
+    leader.add_argument(
+        "--no-voter", action="store_true", help="run a leader that does not vote, and so supports only solo sessions"
+    )
     add_audit(leader)
-    parser.add_argument(
+    identity = parser.add_argument_group("identity")
+    add_node(identity)
+    identity.add_argument(
+        "--identity",
+        type=Path,
+        default=None,
+        metavar="DIR",
+        help="use an externally issued identity instead of --name: a directory with node.key, node.pem and "
+        "authority.pem",
+    )
+    service = parser.add_argument_group("services and scripts")
+    service.add_argument(
+        "--unattended", action="store_true", help="run as a service: do not print the web UI's admin key"
+    )
+    service.add_argument(
+        "--until-eof", action="store_true", help="exit when stdin closes, for nodes started by another program"
+    )
+    service.add_argument(
         "--log",
         default="warning",
         choices=("debug", "info", "warning", "error"),
         help="log level, for stderr (default: %(default)s)",
     )
-    parser.add_argument(
+    service.add_argument(
         "--trace-jobs",
         type=Path,
         metavar="FILE.jsonl",
         help="write a JSON line per forward pass to this file: timing, rows, sessions and the node's other activity",
     )
-    parser.add_argument(
-        "--unattended", action="store_true", help="run as a service: do not print the web UI's admin key"
+    add_json(
+        service, "print JSON events, one per line: ready (with port and node ID), then each connect and disconnect"
     )
-    parser.add_argument(
-        "--until-eof", action="store_true", help="exit when stdin closes, for nodes started by another program"
-    )
-    add_json(parser, "print JSON events, one per line: ready (with port and node ID), then each connect and disconnect")
 
 
-def add_http(parser: argparse.ArgumentParser, default: str = "off") -> None:
-    """Where to serve OpenAI's API and the page, and the key that guards them."""
-    http = parser.add_argument_group("for programs and browsers")
+def add_http(parser: argparse.ArgumentParser, default: str = "off") -> argparse._ArgumentGroup:
+    """Add the options of the web UI and the HTTP API, and return their group."""
+    http = parser.add_argument_group("web UI and HTTP API")
     http.add_argument(
         "--http",
         metavar="[HOST:]PORT",
@@ -200,6 +207,7 @@ def add_http(parser: argparse.ArgumentParser, default: str = "off") -> None:
         "most. Clients that share a store can infer its contents. salted: only requests with a cache_salt, one "
         "store per salt; all: other requests too, in one shared store (default: off)",
     )
+    return http
 
 
 def http_options(args: argparse.Namespace) -> HttpOptions | None:

@@ -53,6 +53,7 @@ def add(parsers: Any) -> None:
         "dsdp up --model ./Llama-3.2-1B-Instruct      serve a local model\n"
         "dsdp up --roles drafter --draft-model ngram  pin the roles; skip the benchmark",
     )
+    parser.usage = "%(prog)s [OPTIONS] [TOKEN]"
     parser.add_argument(
         "token",
         nargs="?",
@@ -67,50 +68,54 @@ def add(parsers: Any) -> None:
         f"cluster's model, or {MODEL})",
     )
     parser.add_argument(
-        "--draft-model", metavar="MODEL", help="draft model to run on this machine (default: chosen by a benchmark)"
-    )
-    parser.add_argument(
-        "--roles",
-        type=roles,
-        help="pin this machine to these comma-separated roles: leader, verifier, drafter, voter (default: chosen "
-        "automatically)",
-    )
-    parser.add_argument(
-        "--assist-prefill",
-        "--read-prompts",
-        dest="read_prompts",
-        action="store_true",
-        help="also load some of the model's layers, to speed up the prefill of long prompts; pins this machine's roles",
-    )
-    add_node(parser)
-    parser.add_argument(
-        "--port",
-        type=count(1, (1 << 16) - 2),
-        default=PORT,
-        help="TCP port for other nodes and phones; joining uses the next two ports (default: %(default)s)",
-    )
-    add_advertise(parser)
-    add_network(parser)
-    add_http(parser, str(HTTP_PORT))
-    add_audit(parser)
-    parser.add_argument("--no-http", action="store_true", help="disable the web UI and the HTTP API")
-    parser.add_argument(
-        "--unattended",
-        action="store_true",
-        help="run as a service: do not print join tokens, guest URLs or the web UI's admin key",
-    )
-    add_compute(parser)
-    add_room(parser)
-    parser.add_argument(
         "--forget",
         action="append",
         default=[],
         metavar="NAME",
         help="remove a saved option, such as max-context or no-http, or `all` of them; may be repeated",
     )
-    add_json(
-        parser, "print JSON events, one per line: ready, token, joined, guest, phone, and each connect and disconnect"
+    http = add_http(parser, str(HTTP_PORT))
+    http.add_argument("--no-http", action="store_true", help="disable the web UI and the HTTP API")
+    network = parser.add_argument_group("networking")
+    network.add_argument(
+        "--port",
+        type=count(1, (1 << 16) - 2),
+        default=PORT,
+        help="TCP port for other nodes and phones; joining uses the next two ports (default: %(default)s)",
     )
+    add_advertise(network)
+    add_network(network)
+    placement = parser.add_argument_group("roles")
+    placement.add_argument(
+        "--roles",
+        type=roles,
+        help="pin this machine to these comma-separated roles: leader, verifier, drafter, voter (default: chosen "
+        "automatically)",
+    )
+    placement.add_argument(
+        "--draft-model", metavar="MODEL", help="draft model to run on this machine (default: chosen by a benchmark)"
+    )
+    placement.add_argument(
+        "--assist-prefill",
+        "--read-prompts",
+        dest="read_prompts",
+        action="store_true",
+        help="also load some of the model's layers, to speed up the prefill of long prompts; pins this machine's roles",
+    )
+    add_audit(placement)
+    engine = parser.add_argument_group("engine and memory")
+    add_compute(engine)
+    add_room(engine)
+    service = parser.add_argument_group("services and scripts")
+    service.add_argument(
+        "--unattended",
+        action="store_true",
+        help="run as a service: do not print join tokens, guest URLs or the web UI's admin key",
+    )
+    add_json(
+        service, "print JSON events, one per line: ready, token, joined, guest, phone, and each connect and disconnect"
+    )
+    add_node(service)
 
 
 def run(args: argparse.Namespace) -> int:
