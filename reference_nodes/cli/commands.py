@@ -8,10 +8,14 @@ GROUPS = {
         "run": "generate a response to a prompt",
         "chat": "chat with the model",
         "status": "show the cluster's health and what each machine does",
+        "stop": "stop this machine's node",
         "demo": "compare speed with and without drafters on this machine",
     },
     "models": {
         "pull": "download a model",
+        "list": "list the models on this machine's disk",
+        "ps": "list the models that are loaded in the cluster",
+        "rm": "delete a model from this machine",
         "models": "show a model's details, engine and draft models",
     },
     "cluster administration": {
@@ -44,7 +48,7 @@ COMMANDS = {name: summary for group in GROUPS.values() for name, summary in grou
 WORKSHOP = ("bench", "profile", "record", "sim")
 """Commands that no node needs. They are loaded by name: nothing here imports ``dsdplab``."""
 
-WITHOUT_TLS = ("init", "leave", "backup", "renew", "drain", "sim")
+WITHOUT_TLS = ("init", "leave", "backup", "renew", "drain", "list", "sim")
 """Commands to which ``SSLKEYLOGFILE`` means nothing."""
 
 

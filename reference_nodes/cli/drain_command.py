@@ -68,8 +68,8 @@ async def _drain(args: argparse.Namespace) -> int:
     process = process_of(directory)
     if process is None:
         raise NotRunning(
-            f"no node of this machine runs under the name {args.name!r}.",
-            "Nodes of another name: --name. One that another user started: ask as that user.",
+            f"no node named {args.name!r} is running on this machine.",
+            "Use --name for another node. If another user started it, run this command as that user.",
         )
     begin = time.monotonic()
     try:
@@ -77,12 +77,12 @@ async def _drain(args: argparse.Namespace) -> int:
     except PermissionError as error:
         raise NotRunning(f"the node (process {process}) is another user's.", "Drain it as that user.") from error
     if not args.json:
-        say("the node takes no more sessions; waiting for those that it has")
+        say("stopping: waiting for active sessions to finish or move")
     while process_of(directory) == process:
         await trio.sleep(LOOK_EVERY)
     seconds = round(time.monotonic() - begin, 1)
     if args.json:
         print(json.dumps({"drained": True, "seconds": seconds}))
     else:
-        say(f"it has left, after {seconds:g} s")
+        say(f"stopped after {seconds:g} s")
     return 0

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from dsdpmodels.compute import CONTEXT, Compute
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_compute, add_json, compute_of
-from reference_nodes.cli.output import figures, table
+from reference_nodes.cli.output import figures, say, table
 from reference_nodes.errors import UsageError
 
 if TYPE_CHECKING:
@@ -59,9 +59,7 @@ def run(args: argparse.Namespace) -> int:
     if args.remove:
         if args.model is None:
             raise UsageError("--remove needs the name of a model; `dsdp models` lists them")
-        gone = shelf.remove(args.model)
-        freed = {"removed": gone.name, "bytes": gone.size}
-        print(json.dumps(freed) if args.json else f"{gone.name} is removed, {size_text(gone.size)} freed")
+        _remove_with_warning(args)
     elif args.export is not None:
         from dsdpmodels.files.models_store import locate
         from dsdpmodels.llamacpp.exported import export_for_other_programs
@@ -85,6 +83,27 @@ def run(args: argparse.Namespace) -> int:
         print(json.dumps(found) if args.json else text_of(found))
         return 1 if found.get("engine", "") is None else 0
     return 0
+
+
+def remove(model: str, as_json: bool) -> None:
+    """Delete a model's files and report the space freed. Raises ModelError."""
+    from dsdpmodels import shelf
+
+    gone = shelf.remove(model)
+    freed = {"removed": gone.name, "bytes": gone.size}
+    print(json.dumps(freed) if as_json else f"{gone.name} is removed, {size_text(gone.size)} freed")
+
+
+def _remove_with_warning(args: argparse.Namespace) -> None:
+    """Released scripts rely on ``--remove`` deleting a model in use, so only ``dsdp rm`` refuses."""
+    from reference_nodes.cli._loaded import removal_risk
+    from reference_nodes.cli.runner import run_trio
+
+    known_addresses = argparse.Namespace(home=None, peer=[], no_mdns=True)
+    risk = run_trio(removal_risk, known_addresses, [args.model])
+    remove(args.model, args.json)
+    if risk:
+        say(f"warning: {risk} It will have to download or convert the model again.")
 
 
 def explained(name: str, compute: Compute) -> dict[str, Any]:

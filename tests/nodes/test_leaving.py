@@ -170,7 +170,7 @@ def test_drain_says_when_there_is_nothing_to_drain(
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))
     assert main(["init"]) == 0
     assert main(["drain"]) == 1
-    assert "no node of this machine runs under the name" in capsys.readouterr().err
+    assert "is running on this machine" in capsys.readouterr().err
 
 
 @pytest.mark.slow

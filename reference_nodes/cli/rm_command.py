@@ -1,0 +1,46 @@
+"""``dsdp rm``: delete models from this machine's disk, unless a node is using them."""
+
+from __future__ import annotations
+
+import argparse
+from typing import Any
+
+from reference_nodes.cli.commands import COMMANDS
+from reference_nodes.cli.models_command import remove
+from reference_nodes.cli.options import add_command, add_json, add_network
+from reference_nodes.cli.runner import run_trio
+from reference_nodes.errors import NodeError
+
+
+class ModelInUse(NodeError):
+    """A running node has the model loaded, or may have."""
+
+    code = "model-in-use"
+
+
+def add(parsers: Any) -> None:
+    parser = add_command(
+        parsers,
+        "rm",
+        run,
+        COMMANDS["rm"],
+        "Delete a model's downloaded and converted files from this machine, including its 4-bit version. Your own "
+        "files are never deleted. Hugging Face models are deleted from the cache that other programs share. Unlike "
+        "`ollama rm`, this refuses to delete a model that a node on this machine is using.",
+        "dsdp rm Qwen/Qwen3-0.6B\ndsdp rm Qwen/Qwen3-0.6B:q4      only the 4-bit version",
+    )
+    parser.add_argument("models", nargs="+", metavar="MODEL", help="model to delete, as `dsdp list` names it")
+    parser.add_argument("--force", "-f", action="store_true", help="delete the model even if a node is using it")
+    add_json(parser, "print one JSON line per model instead of text")
+    add_network(parser.add_argument_group("finding this machine's nodes"))
+    parser.set_defaults(home=None)  # Models are always in the default data directory.
+
+
+def run(args: argparse.Namespace) -> int:
+    from reference_nodes.cli._loaded import removal_risk
+
+    if not args.force and (risk := run_trio(removal_risk, args, args.models)):
+        raise ModelInUse(risk, "Nothing was deleted. Stop the node with `dsdp stop` first, or add --force.")
+    for model in args.models:
+        remove(model, args.json)
+    return 0
