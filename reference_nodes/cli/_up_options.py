@@ -84,7 +84,7 @@ class Options:
     def tried(self) -> Iterator[None]:
         """Around the start. Says what is taken from the file, and what of it may be why the start failed."""
         if words := self._words(self._earlier):
-            self._tell("as before", words)
+            self._tell("saved options", f"{words}\n{'':14}in {self._path}; undo with --forget NAME")
         try:
             yield
         except DsdpError as error:
@@ -184,7 +184,7 @@ class Options:
             before = {} if self._anew else read_options(self._directory)
             if self._anew or any(before.get(key) != value for key, value in changes.items()):
                 change_options(self._directory, changes, anew=self._anew)
-                self._tell("kept", self._words(self._saved()) or "no option")
+                self._tell("now saved", self._words(self._saved()) or "none")
         except (UsageError, OSError, ValueError) as error:
             self._args.kept = None
             say(f"note: the next start will not know these options: {error}")
@@ -208,7 +208,7 @@ class Options:
 
     def _tell(self, what: str, words: str) -> None:
         if not self._args.json:
-            print(plain(f"{what:14}{words}\n{'':14}in {self._path}; --forget NAME drops one"), flush=True)
+            print(plain(f"{what:14}{words}"), flush=True)
 
 
 def keepable(parser: argparse.ArgumentParser) -> dict[str, argparse.Action]:

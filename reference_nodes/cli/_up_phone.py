@@ -1,69 +1,72 @@
-"""What ``dsdp up`` prints for phones: a code to scan, and a word about each that has come."""
+"""The guest URL of ``dsdp up``: printed, and stored for ``dsdp qr`` while the node runs."""
 
 from __future__ import annotations
 
+import logging
 import os
-import sys
-from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
-from itertools import zip_longest
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from reference_nodes.cli.serving import json_line
+from reference_nodes.paths import replace_file
 from reference_nodes.plain import plain
+from reference_nodes.process_file import process_of
 
 if TYPE_CHECKING:
     from reference_nodes.http import HttpOptions
     from reference_nodes.http.options import Invitation
 
-BLOCKS = " ▀▄█"
-"""Two modules above each other are one character, which makes them square."""
-MARGIN = 4
-"""Light modules around a code, as ISO/IEC 18004 asks."""
-BLACK_ON_WHITE = "\x1b[30;107m{}\x1b[0m"
-"""Scanners look for a dark code on a light ground, whatever colours the terminal has."""
+log = logging.getLogger("dsdp.up")
+
+GUEST_URL_FILE = "node.guest"
+"""Beside the identity's key: the node's process ID and its current guest URL, which is a secret."""
 
 
-def drawn(code: Sequence[Sequence[int]]) -> str:
-    """A QR code, given as rows with 1 for dark, in lines for a terminal."""
-    side = [0] * MARGIN
-    blank = [[0] * (len(code) + 2 * MARGIN)] * MARGIN
-    rows = [*blank, *([*side, *row, *side] for row in code), *blank]
-    pairs = zip_longest(rows[::2], rows[1::2], fillvalue=blank[0])
-    return "\n".join(BLACK_ON_WHITE.format("".join(BLOCKS[a + 2 * b] for a, b in zip(*pair))) for pair in pairs)
+def read_guest_url(directory: Path) -> str | None:
+    """Return the guest URL of the node that runs with this identity directory, if it has one."""
+    try:
+        process, url = (directory / GUEST_URL_FILE).read_text("utf-8").splitlines()
+    except (FileNotFoundError, ValueError):
+        return None
+    return url if process == str(process_of(directory)) else None  # A crashed node leaves its file behind.
 
 
-def _can_draw() -> bool:
-    encodable = BLOCKS.encode(sys.stdout.encoding or "ascii", "ignore").decode(sys.stdout.encoding or "ascii") == BLOCKS
-    return sys.stdout.isatty() and encodable and os.environ.get("TERM") != "dumb"
+class GuestUrls:
+    """Reports each guest URL of one node, and each guest that joins."""
 
+    def __init__(self, directory: Path, as_json: bool) -> None:
+        self._file, self._json = directory / GUEST_URL_FILE, as_json
+        self.first: str | None = None
+        """The URL for the start screen."""
 
-class Phones:
-    """The first code stands above what is said at the start, so that a small terminal loses none of that."""
+    def attach(self, http: HttpOptions) -> HttpOptions:
+        """Return ``http`` with callbacks to this object."""
+        return replace(http, on_code=self._on_invitation, on_guest=self._on_guest)
 
-    def __init__(self, as_json: bool) -> None:
-        self._json = as_json
-        self.rows: dict[str, str] = {}
-        """for what is said at the start"""
+    def close(self) -> None:
+        """Delete the stored URL, which expires with the node."""
+        if self.first is not None:
+            with suppress(OSError):
+                self._file.unlink()
 
-    def heard(self, http: HttpOptions) -> HttpOptions:
-        """The same HTTP side, which tells this of codes and guests."""
-        return replace(http, on_code=self._show, on_guest=self._greet)
-
-    def _show(self, invitation: Invitation) -> None:
-        text = invitation.address
-        if not self._json and _can_draw():
-            print(drawn(invitation.code), flush=True)
-            text = f"scan the code above, or open {text}"
-        if not self.rows:
-            self.rows["phone"] = text
+    def _on_invitation(self, invitation: Invitation) -> None:
+        url = invitation.address
+        try:
+            replace_file(self._file, f"{os.getpid()}\n{url}\n".encode(), 0o600)
+        except OSError as error:
+            self.close()  # The previous URL has been used.
+            log.warning("`dsdp qr` will not work: cannot write %s: %s", self._file, error.strerror)
+        if self.first is None:
+            self.first = url
         elif self._json:
-            json_line(event="phone", phone=text)
+            json_line(event="phone", phone=url)
         else:
-            print(f"next phone    {text}", flush=True)
+            print(f"next phone    {url}", flush=True)
 
-    def _greet(self, name: str) -> None:
+    def _on_guest(self, name: str) -> None:
         if self._json:
             json_line(event="guest", name=name)
         else:
-            print(f"guest    {plain(name)} has come", flush=True)
+            print(f"guest    {plain(name)} joined", flush=True)

@@ -63,7 +63,7 @@ async def talk_to_node(args: argparse.Namespace, settings: UpSettings, directory
         api = (report := _report(node, identity.node_id)) and report.api
     if args.json:
         return json_line(event="running", api=api)
-    addresses = f"\npage          {api.removesuffix('/v1')}/\nAPI           {api}" if api else ""
+    addresses = f"\nweb UI        {api.removesuffix('/v1')}/\nAPI           {api}" if api else ""
     print(plain(f"dsdp up is already running on this machine{addresses}"))
 
 

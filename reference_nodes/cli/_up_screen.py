@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import shutil
+import sys
+import textwrap
 
 from dsdpsystem._processes import quoted
 from reference_nodes.cli._computing import promise_text
@@ -20,6 +23,18 @@ from reference_nodes.up.admission import Place
 from reference_nodes.up.advice import Advice
 from reference_nodes.up.part import Part
 
+LABEL_WIDTH = 14
+STOP_HINT = "Press Ctrl-C to stop. Run `dsdp up` to start again."
+
+
+def print_row(label: str, text: str) -> None:
+    """Print a labelled row. On a terminal it wraps between words, so URLs stay whole."""
+    lines = [plain(text)]
+    if sys.stdout.isatty():
+        width = max(shutil.get_terminal_size().columns - LABEL_WIDTH, 20)
+        lines = textwrap.wrap(lines[0], width, break_long_words=False, break_on_hyphens=False)
+    print(label.ljust(LABEL_WIDTH) + ("\n" + " " * LABEL_WIDTH).join(lines), flush=True)
+
 
 def tell_ready(
     node: Node,
@@ -29,8 +44,9 @@ def tell_ready(
     args: argparse.Namespace,
     advice: Advice | None,
     rows: dict[str, str],
-    last_rows: dict[str, str],
+    guest_url: str | None,
 ) -> None:
+    """Print the start screen, or the ``ready`` event. Apart from URLs and the token, it should fit 80 by 24."""
     names = role_names(part.roles)
     page = side and (side.address if args.unattended else side.page)
     where = announced_hosts(node.config)
@@ -42,6 +58,7 @@ def tell_ready(
     if args.json:
         more = {} if side is None else {"page": page}
         more |= {} if advice is None else {"expect": advice.expect, "better": command}
+        more |= {} if guest_url is None else {"phone": guest_url}
         json_ready(
             node,
             side,
@@ -54,35 +71,36 @@ def tell_ready(
             kept=args.kept,
             **more,
             **rows,
-            **last_rows,
         )
         return
     tell_news(part, False)
     for name, text in rows.items():
-        print(f"{name.replace('gpu', 'GPU'):14}{text}")
+        print_row({"gpu": "GPU", "promise": "note"}.get(name, name), text)
     if context := context_text(node):
-        print(f"context       {context}")
+        print_row("context", context)
     if advice is not None:
-        print(f"good for      {advice.expect}")
+        print_row("good for", advice.expect)
     if better:
-        print(f"better here   {command}   ({better.text()})")
-    print(f"listens       {', '.join(where)}, port {node.port} for nodes", end="")
+        print_row("larger model", f"{command} ({better.text()})")
+    ports = f"port {node.port}"
+    if place.cluster and not node.config.advertised and not args.unattended and node.port:
+        ports += f"; {node.port + 1} and {node.port + 2} for joining"
+    print_row("listening", f"{', '.join(where)}, {ports}")
     if place.cluster and node.config.advertised:
-        print(f" and newcomers\nreached at    {', '.join(node.config.advertised)}")
-    elif place.cluster and not args.unattended and node.port:
-        print(f", {node.port + 1} and {node.port + 2} for newcomers")
-    else:
-        print()
+        print_row("advertised", ", ".join(node.config.advertised))
     if side is not None:
-        print(f"page          {page}\nAPI           {side.api}")
-    for name, text in last_rows.items():
-        print(f"{name:14}{text}")
+        print_row("web UI", f"{page}")
+        print_row("API", side.api)
+    if guest_url is not None:
+        home = "" if args.home is None else f" --home {quoted(str(args.home))}"
+        print_row("phone", guest_url)
+        print_row("", f"to show this as a QR code, run: dsdp qr{named}{home}")
     if all(map(is_loopback, where)):
-        say("note: no interface here leads to other machines: only this one can reach the node")
+        say("note: listening on loopback only, so other machines cannot connect")
     for vpn, used in unused_vpns(where) if place.cluster and not args.interface else ():
         tell_of_vpn(vpn, f"dsdp up{named}" + "".join(f" --interface {quoted(item.name)}" for item in (vpn, *used)))
     if place.cluster is None or args.unattended:
-        print("Ctrl-C leaves; `dsdp up` comes back.", flush=True)
+        print(STOP_HINT, flush=True)
 
 
 def tell_news(news: str | Part | tuple[bool, str], as_json: bool) -> None:
@@ -99,5 +117,5 @@ def tell_news(news: str | Part | tuple[bool, str], as_json: bool) -> None:
     else:
         model = f": {news.model}" if news.model else ""
         drafts = f", drafts with {news.draft_model}" if news.draft_model else ""
-        print(plain(f"this machine  {', '.join(role_names(news.roles)) or 'client'}{model}{drafts}"))
-        print(plain(f"because       {news.why}"), flush=True)
+        print_row("this machine", f"{', '.join(role_names(news.roles)) or 'client'}{model}{drafts}")
+        print_row("reason", news.why)

@@ -16,7 +16,7 @@ from dsdproto.roles.leader import LeaderConfig
 from reference_nodes.cli._computing import engine_rows
 from reference_nodes.cli._enrolling import token_in_environment
 from reference_nodes.cli._reach import advertised
-from reference_nodes.cli._up_phone import Phones
+from reference_nodes.cli._up_phone import GuestUrls
 from reference_nodes.cli._up_running import talk_to_node
 from reference_nodes.cli._up_screen import tell_news, tell_ready
 from reference_nodes.cli._up_tokens import await_newcomers, suggest_backup
@@ -83,9 +83,9 @@ async def _up(
     for note in place.notes:
         say(note)
     if place.how != "known":
-        say(f"{place.how} cluster {place.identity.cluster_id.hex()[:8]}")
+        say(f"{'created' if place.how == 'founded' else place.how} cluster {place.identity.cluster_id.hex()[:8]}")
     if args.advertise and place.cluster is None:
-        say("note: --advertise does nothing here: it goes into tokens, which the first machine makes")
+        say("note: --advertise has no effect here: only the first machine creates join tokens")
     settings = replace(settings, first=place.cluster is not None, primary=settings.primary or place.how == "founded")
     if (certified := place.identity.roles) is not None:
         check_roles(place.identity.certificate, (*(args.roles or ()), *([Role.CLIENT] if "http" in args.typed else ())))
@@ -97,15 +97,15 @@ async def _up(
                 "this machine joined as a stage alone: start it with `dsdp serve --model MODEL --layers auto`"
             )
         http = http if Role.CLIENT in certified else None
-    running, page, phones = False, None, Phones(args.json)
+    running, page, guest_urls = False, None, GuestUrls(place.identity.directory, args.json)
     if http is not None and not args.unattended:
-        http = phones.heard(http)
+        http = guest_urls.attach(http)
 
     def ready(node: Node, side: HttpSide | None) -> None:
         nonlocal running, page
         running, page = True, None if side is None else side.page
         took()
-        tell_ready(node, side, part, place, args, advice, rows, phones.rows)
+        tell_ready(node, side, part, place, args, advice, rows, guest_urls.first)
 
     async def beside(node: Node) -> None:
         async with trio.open_nursery() as nursery:
@@ -117,7 +117,7 @@ async def _up(
                 nursery.start_soon(await_newcomers, place, args, node, page)
 
     try:
-        with still("finding out what this machine is good for", say_in_silence):
+        with still("choosing this machine's roles", say_in_silence):
             config = await _network(args, place)
             controller = Controller(place.identity, settings, partial(tell_news, as_json=args.json))
             part = await controller.prepare(Preparation(settings, place.identity, config.peers, config.interfaces).run)
@@ -130,8 +130,10 @@ async def _up(
         return await serve(config, http, ready, command="up", as_json=args.json, clients=args.json, beside=beside)
     except Exception:
         if place.how == "joined" and not running:
-            say("this machine has joined: when that is mended, `dsdp up` goes on without a token")
+            say("this machine has joined; after fixing the error, run `dsdp up` without the token")
         raise
+    finally:
+        guest_urls.close()
 
 
 async def _network(args: argparse.Namespace, place: Place) -> NodeConfig:

@@ -1,4 +1,4 @@
-"""The tokens that ``dsdp up`` prints, and the word about each machine that joins with one."""
+"""Prints the join tokens of ``dsdp up``, and each machine that joins."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from dsdproto.identity import JoinToken
+from reference_nodes.cli._up_screen import STOP_HINT, print_row
 from reference_nodes.cli.output import say
 from reference_nodes.cli.serving import json_line
 
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 
 
 async def await_newcomers(place: Place, args: argparse.Namespace, node: Node, page: str | None = None) -> None:
-    """Runs until cancelled. ``page``: the address of the page, which is repeated below each further token."""
+    """Issue join tokens until cancelled. ``page`` is the web UI's URL, repeated below each later token."""
     from dsdproto.identity import node_id_text
     from dsdpsystem._install import install_elsewhere
     from reference_nodes.up.admission import JOIN_OFFSET
@@ -35,12 +36,12 @@ async def await_newcomers(place: Place, args: argparse.Namespace, node: Node, pa
             json_line(event="token", token=text, expires=token.expires, addresses=list(token.addresses))
         else:
             moved = last is not None and last.addresses != token.addresses
-            why = "this machine has another address, and the last token is void; " if moved else ""
-            print(f"\n{why}on the next machine, run:\n\n  dsdp up {text}\n", flush=True)
+            why = "This machine's address changed, so the previous token is invalid.\n" if moved else ""
+            print(f"\n{why}To add a machine, run this on it:\n  dsdp up {text}", flush=True)
             if last is None:
-                print(f"If it has no dsdp yet: {install}\n", flush=True)
+                print(f"To install dsdp there, {install}\n{STOP_HINT}\n", flush=True)
             elif page is not None:
-                print(f"page          {page}", flush=True)
+                print_row("web UI", page)
         last = token
 
     def greet(admitted: Admitted) -> None:

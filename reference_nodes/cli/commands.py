@@ -9,6 +9,7 @@ GROUPS = {
         "chat": "chat with the model",
         "status": "show the cluster's health and what each machine does",
         "stop": "stop this machine's node",
+        "qr": "show a QR code that connects a phone",
         "demo": "compare speed with and without drafters on this machine",
     },
     "models": {
@@ -48,7 +49,7 @@ COMMANDS = {name: summary for group in GROUPS.values() for name, summary in grou
 WORKSHOP = ("bench", "profile", "record", "sim")
 """Commands that no node needs. They are loaded by name: nothing here imports ``dsdplab``."""
 
-WITHOUT_TLS = ("init", "leave", "backup", "renew", "drain", "list", "sim")
+WITHOUT_TLS = ("init", "leave", "backup", "renew", "drain", "list", "qr", "sim")
 """Commands to which ``SSLKEYLOGFILE`` means nothing."""
 
 

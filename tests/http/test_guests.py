@@ -26,7 +26,9 @@ from dsdproto.madeup import hello
 from dsdproto.registry import GUEST_PROTOCOL, Role
 from dsdproto.roles.leader.totals import Share
 from dsdproto.wire.messages import Attach, ModelOffer, Status, StatusRequest
-from reference_nodes.cli._up_phone import BLOCKS, MARGIN, Phones
+from reference_nodes.cli._up_phone import GUEST_URL_FILE, GuestUrls
+from reference_nodes.cli.main import main
+from reference_nodes.cli.qr_command import BLOCKS, MARGIN
 from reference_nodes.cli.status_command import overview_text
 from reference_nodes.config import ConfigError, NodeConfig
 from reference_nodes.http import HttpOptions, HttpSide, serve_http
@@ -37,6 +39,7 @@ from reference_nodes.http.refusals import ApiError
 from reference_nodes.network._websocket import WebSocketStream
 from reference_nodes.network.transport import Opened, WireCount
 from reference_nodes.node import Node, open_node
+from reference_nodes.process_file import announced
 from reference_nodes.status import status_document
 from tests.live import Brake, Stranger, Town, in_trio, vocabulary
 from tests.support.tiny_hf import write_folder, write_tokenizer
@@ -249,35 +252,47 @@ def test_a_public_url_is_an_origin(url: str) -> None:
         HttpOptions(port=0, public_url=url)
 
 
+def qr(town, identity, encoding="utf-8"):
+    """Run `dsdp qr` on a terminal, and return its exit code and output."""
+    terminal = io.TextIOWrapper(io.BytesIO(), encoding, write_through=True)
+    terminal.isatty = lambda: True
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "stdout", terminal)
+        patch.setenv("TERM", "xterm")
+        code = main(["qr", "--home", str(town.home), "--name", identity.name])
+    return code, terminal.buffer.getvalue().decode()
+
+
 @in_trio
-async def test_the_terminal_has_a_code_that_is_good_at_all_times(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
-    terminal = io.TextIOWrapper(io.BytesIO(), "utf-8", write_through=True)
-    terminal.isatty = lambda: True
-    monkeypatch.setattr(sys, "stdout", terminal)
-    monkeypatch.setenv("TERM", "xterm")
-    phones = Phones(as_json=False)
-    told = phones.heard(HttpOptions(port=0))
-    async with house(town.config(*ROLES), on_code=told.on_code, on_guest=told.on_guest) as home:
-        address = phones.rows["phone"].rpartition(" ")[2]
-        lines = re.findall("\x1b\\[30;107m(.*)\x1b", terminal.buffer.getvalue().decode())
-        rows = [[BLOCKS.index(each) >> half & 1 for each in line] for line in lines for half in (0, 1)]
-        assert [row[MARGIN:-MARGIN] for row in rows[MARGIN : -MARGIN - 1]] == [
-            *map(list, segno.make_qr(address).matrix)
-        ]
-        assert (await home.enter(address.partition("=")[2], "Ada")).is_success
-        following = re.search(
-            "guest    Ada has come\n.*next phone .*=(.*)\n", terminal.buffer.getvalue().decode(), re.S
-        )
-        assert following and (await home.enter(following[1])).is_success
+async def test_dsdp_qr_shows_the_current_guest_url(town: Town, capsys: pytest.CaptureFixture[str]) -> None:
+    config = town.config(*ROLES)
+    urls = GuestUrls(config.identity.directory, as_json=False)
+    options = urls.attach(HttpOptions(port=0))
+    with announced(config.identity.directory):
+        async with house(config, on_code=options.on_code, on_guest=options.on_guest) as home:
+            code, shown = qr(town, config.identity)
+            assert code == 0 and shown.split()[-1] == urls.first
+            lines = re.findall("\x1b\\[30;107m(.*)\x1b", shown)
+            rows = [[BLOCKS.index(each) >> half & 1 for each in line] for line in lines for half in (0, 1)]
+            matrix = [*map(list, segno.make_qr(urls.first).matrix)]
+            assert [row[MARGIN:-MARGIN] for row in rows[MARGIN : -MARGIN - 1]] == matrix
+            assert (await home.enter(urls.first.partition("=")[2], "Ada")).is_success
+            following = qr(town, config.identity)[1].split()[-1]
+            assert capsys.readouterr().out == f"guest    Ada joined\nnext phone    {following}\n"
+            assert (await home.enter(following.partition("=")[2])).is_success
 
 
-def test_a_terminal_without_blocks_gets_the_address(monkeypatch: pytest.MonkeyPatch) -> None:
-    terminal = io.TextIOWrapper(io.BytesIO(), "cp1252")
-    terminal.isatty = lambda: True
-    monkeypatch.setattr(sys, "stdout", terminal)
-    phones = Phones(as_json=False)
-    phones.heard(HttpOptions(port=0)).on_code(Invitation(PUBLIC, [[1]]))
-    assert phones.rows == {"phone": PUBLIC} and not terminal.buffer.getvalue()
+def test_the_guest_url_is_private_and_expires_with_the_node(town: Town) -> None:
+    identity = town.identity()
+    urls, file = GuestUrls(identity.directory, as_json=False), identity.directory / GUEST_URL_FILE
+    with announced(identity.directory):
+        assert qr(town, identity) == (1, "")
+        urls.attach(HttpOptions(port=0)).on_code(Invitation(PUBLIC, [[1]]))
+        assert qr(town, identity, "cp1252")[1].split() == [PUBLIC], "this terminal has no block characters"
+    assert sys.platform == "win32" or file.stat().st_mode & 0o077 == 0
+    assert qr(town, identity) == (1, "")
+    urls.close()
+    assert not file.exists()
 
 
 # ---------------------------------------------------------------- what a guest reaches
@@ -403,7 +418,7 @@ async def test_no_request_finds_a_bug_at_the_port(town: Town, caplog: pytest.Log
             f"GET /dsdp/link HTTP/1.1\r\nHost: a\r\n{upgrade}\r\n"
             f"Sec-WebSocket-Protocol: {GUEST_PROTOCOL}, key.{key}\r\n\r\n",
             'POST /dsdp/guest/enter HTTP/1.1\r\nHost: a\r\nContent-Length: 15\r\n\r\n{"ticket":"abc"}',
-            f'POST /dsdp/guest HTTP/1.1\r\nHost: a\r\nX-Api-Key: {key}\r\n'
+            f"POST /dsdp/guest HTTP/1.1\r\nHost: a\r\nX-Api-Key: {key}\r\n"
             'Content-Length: 17\r\n\r\n{"name":"\\ud800"}',
         ]
         for _ in range(200):

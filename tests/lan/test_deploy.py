@@ -82,5 +82,5 @@ def test_it_serves_and_comes_back(machines: Machines, way: Way) -> None:
     end(first, way.stop)
     assert {path.stat().st_uid for path in kept.rglob("*")} == {61_234}
     again = machines.start(shut_in, shlex.join(["dsdp", *way.words]))
-    assert again.shows(r"because .*") == re.search(r"because .*", shown)[0]  # type: ignore[index]
+    assert again.shows(r"reason .*") == re.search(r"reason .*", shown)[0]  # type: ignore[index]
     end(again, way.stop)

@@ -55,7 +55,7 @@ class Typed:
         count = MACHINES.index(machine)
         line = self.first.shows(rf"(?s)(?:.*?dsdp up dsdp-join-\S+){{{count - 1}}}.*?(dsdp up dsdp-join-\S+)", LOADED)
         terminal = self.machines.type(machine, line + options)
-        terminal.shows("Ctrl-C leaves", LOADED)
+        terminal.shows("Press Ctrl-C", LOADED)
         return terminal
 
     def run(self, machine: str, options: str) -> Terminal:
@@ -134,7 +134,7 @@ def test_clients_hear_of_the_other_machine_and_the_page_changes_the_model(tmp_pa
     reachable, other = " --http 0.0.0.0:7180 --api-key only-for-this-test", "tm-1:v=256,s=3"
     with begun(tmp_path, TARGET + reachable) as typed:
         second = typed.join("two", reachable)
-        key = second.shows(r"page +\S+#key=(\S+)")
+        key = second.shows(r"web UI +\S+#key=(\S+)")
         curl = ["curl", "-sSi", "-H", f"Authorization: Bearer {key}"]
         wish = ["-H", "Content-Type: application/json", "-d", json.dumps({"name": other})]
         assert " 202 " in typed.machines.run("two", *curl, "http://10.77.0.2:7180/dsdp/wish", *wish)
@@ -162,11 +162,11 @@ def test_a_machine_helps_with_long_prompts_and_the_text_is_that_of_one(tmp_path:
         assert helped() > 256
         second.interrupt()
         second = typed.machines.type("two", "dsdp up")
-        second.shows("Ctrl-C leaves", LOADED)
+        second.shows("Press Ctrl-C", LOADED)
         ask(200)
         assert helped() > 256
         second.interrupt()
-        typed.machines.type("two", "dsdp up --forget assist-prefill").shows("Ctrl-C leaves", LOADED)
+        typed.machines.type("two", "dsdp up --forget assist-prefill").shows("Press Ctrl-C", LOADED)
         typed.first.interrupt()
         typed.machines.type("one", "dsdp up").shows(JOIN, LOADED)
         assert ask(100) == said and helped() == 0
@@ -184,13 +184,13 @@ def test_a_machine_that_drafts_takes_the_layers_of_one_that_dies(tmp_path: Path,
 
         second = typed.join("two")
         assert "dsdp serve" not in "".join(typed.first.lines)
-        layers = second.shows(r"because +the cluster lacked (layers \d+ to \d+)")
+        layers = second.shows(r"reason +the cluster lacked (layers \d+ to \d+)")
         typed.first.shows(f"serves .*{model}", LOADED)
         third = typed.join("three")
         third.shows("this machine +drafter, voter")
         said = ask()
         kill(second)
-        third.shows(f"because +the cluster lacked {layers}", LOADED)
+        third.shows(f"reason +the cluster lacked {layers}", LOADED)
         assert ask() == said
         typed.machines.type("two", "dsdp up")
         third.shows("(?s)the cluster lacked .*this machine +drafter, voter", LOADED)
@@ -208,7 +208,7 @@ def test_a_trial_beside_other_peoples_answers_decides_nothing_for_good(tmp_path:
         for terminal in asked:
             terminal.close()
         measured = "answers go on here|it has no drafts to give|a token takes .* less than|other machines compute"
-        third.shows(f"because +({measured})", LOADED)
+        third.shows(f"reason +({measured})", LOADED)
 
 
 @pytest.mark.slow
@@ -220,16 +220,16 @@ def test_without_multicast_a_restart_another_address_and_a_third_machine(tmp_pat
         one.shows(JOIN, LOADED)
         one.interrupt()
         one = machines.type("one", "dsdp up")
-        one.shows("(?s)as before .*--max-context 777.*context +777 .* port 7300", LOADED)
+        one.shows("(?s)saved options .*--max-context 777.*context +777 .* port 7300", LOADED)
 
         two = machines.type("two", one.shows(JOIN))
         two.shows("linked .*leader", LOADED)
-        one.shows(rf"(?s)joined .*{JOIN}\s+page +http")
+        one.shows(rf"(?s)joined .*{JOIN}\s+web UI +http")
         assert "note" not in machines.type("two", "dsdp run Hi --max-tokens 3").ends()
 
         run("ip", "-n", lan.namespace("one"), "address", "flush", "dev", "eth0")
         run("ip", "-n", lan.namespace("one"), "address", "add", "10.77.0.99/24", "dev", "eth0")
-        three = machines.type("three", one.shows(f"(?s)has another address.*?{JOIN}"))
+        three = machines.type("three", one.shows(f"(?s)address changed.*?{JOIN}"))
         three.shows(r"linked .* at 10\.77\.0\.2:", LOADED)
         two.shows(r"linked .* at 10\.77\.0\.99:")
         nodes = json.loads(machines.type("two", "dsdp status --json").ends())["nodes"]

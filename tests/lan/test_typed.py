@@ -24,7 +24,7 @@ def test_up_and_up_again(machines: Machines) -> None:
     line = first.shows(r"dsdp up dsdp-join-\S+")
     second = machines.type("two", f"{line} --no-http")
     assert second.shows(r"this machine  ([a-z, ]+):") in ("drafter, voter", "leader, verifier, voter")
-    assert second.shows(r"listens       (\S+), port 7171 for nodes\n") == "10.77.0.2"
+    assert second.shows(r"listening     (\S+), port 7171\n") == "10.77.0.2"
     first.shows(rf"joined   {machine_name()} from 10\.77\.0\.2")
     first.shows(r"linked .* at 10\.77\.0\.2")
     assert len(re.findall(r"dsdp up dsdp-join-\S+", "".join(first.lines))) == 2, "a new token, as that one is used"
@@ -32,7 +32,7 @@ def test_up_and_up_again(machines: Machines) -> None:
         assert "10, ended by length" in machines.type(machine, f"dsdp run hi -m {TARGET} -n 10").ends()
     second.interrupt()
     again = machines.type("two", "dsdp up --no-http")
-    assert again.shows(r"because .*") == second.shows(r"because .*")
+    assert again.shows(r"reason .*") == second.shows(r"reason .*")
     first.shows(r"(?s)unlinked .*linked .* at 10\.77\.0\.2")
     again.interrupt()
     first.interrupt()

@@ -64,10 +64,10 @@ def joined(folder: Path, model: str, served: str, memory: int, last: str = "") -
         first = machines.type("one", f"dsdp up --model {model}")
         first.shows("there is room for layers 0 to .* as soon as other machines have the rest", LOADED)
         second = machines.type("two", first.shows(r"dsdp up dsdp-join-\S+"))
-        second.shows(f"because .* lacked layers .* of {served}", LOADED)
+        second.shows(f"reason .* lacked layers .* of {served}", LOADED)
         first.shows(f"serves .*{served}", LOADED)
         third = machines.type("three", first.shows(r"(?s)joined .*(dsdp up dsdp-join-\S+)") + last)
-        third.shows("because", LOADED)
+        third.shows("reason", LOADED)
         first.shows(r"linked .* at 10\.77\.0\.3:", LOADED)
         yield Joined(machines, (first, second, third), served)
 
@@ -79,7 +79,7 @@ def test_a_small_model(tmp_path: Path) -> None:
     said = "".join(PIECES[:TOKENS]).strip()
     with joined(tmp_path, HEAVY, HEAVY, 420_000_000, " --draft-model ngram") as three:
         _, second, third = three.terminals
-        third.shows("because .* has layers 3 to 5 of the 6 .* ready, should their machine leave")
+        third.shows("reason .* has layers 3 to 5 of the 6 .* ready, should their machine leave")
         assert three.ask() == said
         second.interrupt()
         assert three.ask() == said

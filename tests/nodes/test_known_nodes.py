@@ -207,10 +207,10 @@ async def test_a_new_address_gives_a_new_token(
         presence.hosts = ("127.0.0.1",)
         await join(first, tmp_path / "two")  # a machine without an address keeps its token
         await token()
-        assert said[-1].endswith("page          http://the-page\n")
+        assert said[-1].endswith("web UI        http://the-page\n")
         presence.hosts = ("127.0.0.3", "127.0.0.1")
         moved = await token()
-        assert "this machine has another address" in said[-1]
+        assert "address changed" in said[-1]
         assert [address.partition(":")[0] for address in moved.addresses] == ["127.0.0.3"]
         await join(moved, tmp_path / "three")
         nursery.cancel_scope.cancel()

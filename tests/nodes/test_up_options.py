@@ -101,7 +101,7 @@ def test_each_option_comes_back_and_can_be_dropped(machine: Machine) -> None:
         assert first.typed == {dest} and list(machine.kept()) == [key]
         again = machine.up()
         assert getattr(again, dest) == getattr(first, dest) != getattr(plain, dest) and not again.typed
-        assert f"as before     --{key}" in machine.said and str(machine.file) in machine.said
+        assert f"saved options --{key}" in machine.said and str(machine.file) in machine.said
         assert getattr(machine.up("--forget", key), dest) == getattr(plain, dest) and machine.kept() == {}
 
 
@@ -113,7 +113,7 @@ def test_what_is_typed_wins_even_where_it_is_the_default(machine: Machine) -> No
     assert args.kept == {"file": str(machine.file), "options": machine.kept()}
     assert machine.up("--no-http").http is None and "http" not in machine.kept()
     machine.up("--forget", "all", "--audit", "0")
-    assert machine.kept() == {"audit": 0.0} and "kept          --audit 0.0\n" in machine.said
+    assert machine.kept() == {"audit": 0.0} and "now saved     --audit 0.0\n" in machine.said
 
 
 def test_the_former_name_of_assist_prefill_works_everywhere(machine: Machine) -> None:

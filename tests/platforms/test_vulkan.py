@@ -97,9 +97,9 @@ def test_up_says_what_does_not_hold_there(model: Path) -> None:
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as node:
         try:
             assert node.stdout is not None
-            lines = takewhile(lambda line: not line.startswith("Ctrl-C"), node.stdout)
+            lines = takewhile(lambda line: not line.startswith("Press Ctrl-C"), node.stdout)
             said = dict(line.split(maxsplit=1) for line in lines)
         finally:
             node.kill()
     assert said["engine"].startswith("llama.cpp: you chose the device cuda; the model fits on the GPU Vulkan0")
-    assert "does not hold here" in said["promise"] and "`--device cpu`" in said["promise"]
+    assert "does not hold here" in said["note"] and "`--device cpu`" in said["note"]

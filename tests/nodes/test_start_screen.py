@@ -1,0 +1,52 @@
+"""The start screen of ``dsdp up`` on a terminal of 80 by 24, with a real node on loopback."""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+import socket
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.tiny_hf import write_folder
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs a pseudo-terminal")]
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return listener.getsockname()[1]
+
+
+def test_the_start_screen_fits_and_its_commands_work(tmp_path):
+    model = write_folder(tmp_path / "tiny")
+    dsdp = [sys.executable, "-m", "reference_nodes.cli.main"]
+    env = os.environ | {"DSDP_HOME": str(tmp_path), "COLUMNS": "80", "HF_HUB_OFFLINE": "1"}
+    options = ["--model", str(model), "--draft-model", "ngram", "--no-mdns", "--interface", "127.0.0.1"]
+    options += ["--port", str(free_port()), "--http", str(free_port()), "--public-url", "https://chat.example"]
+
+    def run(*words):
+        return subprocess.run([*dsdp, *words], env=env, capture_output=True, text=True, check=True).stdout
+
+    reader, terminal = os.openpty()
+    node = subprocess.Popen([*dsdp, "up", *options], env=env, stdout=terminal, stderr=subprocess.DEVNULL)
+    os.close(terminal)
+    try:
+        with open(reader, encoding="utf-8") as output:
+            lines = []
+            while not lines or not lines[-1].startswith("Press Ctrl-C"):
+                lines.append(output.readline().rstrip())
+            screen = "\n".join(lines)
+            counted = [line for line in lines if not re.search(r"^(web UI|API|phone) |dsdp-join-", line)]
+            assert sum(max(1, math.ceil(len(line) / 80)) for line in counted) <= 24
+            assert "dsdp-join-" in screen and "run: dsdp qr" in screen
+            assert run("qr").strip() == re.search(r"(?m)^phone +(\S+)", screen)[1]
+            assert re.search(r"(?m)^tiny .* verifier ", run("ps", "--no-mdns"))
+            run("stop", "tiny", "--no-mdns")
+            assert node.wait() == 0
+    finally:
+        node.kill()
+        node.wait()
