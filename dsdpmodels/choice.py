@@ -109,9 +109,9 @@ def _by_need(files: ModelFiles, compute: Compute) -> Choice:
         raise UnsupportedModel(f"{files.name}: leave out :q4, which only the own engine makes: {files.refusal}")
     if files.kind == "llama" and compute.device in PROCESSOR:
         if files.options:
-            return Choice(OWN, "you chose its four-bit form, which the own engine makes")
+            return Choice(OWN, "you chose the 4-bit version, which needs the built-in engine")
         family = "the Llama type, which" if files.dense else "a family that"
-        return Choice(OWN, f"the model is of {family} the own engine verifies fastest on a processor")
+        return Choice(OWN, f"the model is of {family} the built-in engine runs fastest on a CPU")
     able = gpu_engines(files)
     if files.refusal:
         reason = files.refusal.rpartition("config.json: ")[2].partition(". Supported")[0]  # every start prints it
