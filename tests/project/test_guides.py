@@ -53,8 +53,8 @@ def test_no_page_installs_a_strangers_package() -> None:
 
 
 def test_commands_of_the_help_parse() -> None:
-    lines = commands("\n".join(re.sub(r"   +.*", "", line.strip()) for line in EXAMPLES.splitlines()))
-    assert len(lines) >= 8
+    lines = commands("\n".join(re.sub(r"  +.*", "", line.strip()) for line in EXAMPLES.splitlines()))
+    assert len(lines) == EXAMPLES.count("$ dsdp") > 0
     for command in (part for line in lines for part in line.split(" && ")):
         make_parser().parse_args(shlex.split(command)[1:])
 
