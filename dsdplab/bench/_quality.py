@@ -36,7 +36,7 @@ WINDOW = 500
 """Tokens of one context."""
 
 Logits = Callable[[Sequence[int]], np.ndarray]
-"""Of every position of a text: float32 [positions, vocabulary]."""
+"""Returns the logits at every position of a text: float32 [positions, vocabulary]."""
 
 
 def default_text() -> str:
@@ -154,7 +154,7 @@ def _quantised(files: ModelFiles, kind: str, folder: Path) -> Path:
 
 
 def _bits_per_weight(files: ModelFiles) -> float:
-    """Of the matrices: in a GGUF file as they lie there, else as `:q4` holds them."""
+    """Return the bits per matrix weight, as stored in a GGUF file or as packed by `:q4`."""
     from gguf import GGUFReader
 
     if files.gguf is not None:
