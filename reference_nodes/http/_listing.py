@@ -41,6 +41,8 @@ async def listed(service: Service) -> list[Listed]:
     found = {each.name: Listed(each.name, each, is_loaded(service, each)) for each in await service.catalogue.all()}
     found |= {name: Listed(name, None, False) for name in await service.catalogue.loadable()}
     first = await cluster_model(service.node)
+    if first and service.node.upkeep is not None and not service.node.upkeep.document().get("trouble"):
+        found.setdefault(first, Listed(first, None, False))  # While it loads, it is neither served nor loadable.
     return sorted(found.values(), key=lambda model: model.name != first)
 
 

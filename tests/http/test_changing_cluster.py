@@ -74,6 +74,8 @@ async def test_models_are_listed_and_looked_at_without_being_loaded(
             assert (await ask(side, "POST", "/api/generate", {"model": name, "keep_alive": 0}))[0] == status
         kept.model = "third"
         assert (await names("/api/tags"), await names("/api/ps")) == (["third", TARGET, OTHER], [TARGET])
+        kept.model = "loading"
+        assert await names("/api/tags") == ["loading", TARGET, OTHER, "third"]
         assert waiting.statistics().current_buffer_used == 0
 
 
