@@ -48,6 +48,7 @@ def known(line: str) -> str:
     """With models and machines that there are here."""
     line = re.sub(r"(--draft-model )(smollm2\S*|\./\S+)", rf"\g<1>{drafter(1)}", line)
     line = re.sub(r"(?<![\w/])(smollm2\S*|\./Llama\S+)", TARGET, line)
+    line = re.sub(r"up --roles leader,verifier$", rf"\g<0> --model {TARGET}", line)
     line = line.replace("--host 192.168.1.5", "--host 10.77.0.2").replace("192.168.1.5:", "10.77.0.1:")
     return line.replace("aebagb-...", node_id_text(LAPTOP))
 
