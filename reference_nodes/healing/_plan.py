@@ -99,10 +99,18 @@ def _helping(able: Sequence[Machine], holders: Sequence[Machine], whole: Span) -
     best = min(times) if holders and len(times) == len(holders) else None
     shares: Plan = {}
     limit = 0.0 if best is None else SLOWEST * min([best, *[each.seconds or inf for each in able]])
+    # Nobody loads the model for its speed while a machine that is not measured yet may turn out to be faster still.
+    measured = all(each.seconds for each in able)
+
+    def shares_load(each: Machine) -> bool:
+        margin = FASTER if each.holds == whole else 1.0  # Noise near a threshold must not unload the model again.
+        worthwhile = (best or 0.0) * margin >= MIN_SHARED_FORWARD_S and (each.seconds or inf) <= limit * margin
+        return each.stored and worthwhile and (measured or each.holds == whole)
+
     for each in able:
         if not each.drafts and (each.holds == whole or (each.seconds or inf) <= limit):
             shares[each.id] = Share(whole, Reason.IDLE)
-        elif each.stored and (best or 0.0) >= MIN_SHARED_FORWARD_S and (each.seconds or inf) <= limit:
+        elif shares_load(each):
             shares[each.id] = Share(whole, Reason.STANDS_BY)  # It drafts, and helps with prefill and further users.
         elif each.holds == whole and holders and (best is None or each.seconds is None):
             shares[each.id] = Share(whole, Reason.STANDS_BY)  # Nothing is given back before it is known not to help.
@@ -110,8 +118,6 @@ def _helping(able: Sequence[Machine], holders: Sequence[Machine], whole: Span) -
     def needs(each: Machine) -> float:
         return (each.seconds or inf) * (STILL_FASTER if each.holds == whole or each.id in shares else FASTER)
 
-    # Nobody loads the model for its speed while a machine that is not measured yet may turn out to be faster still.
-    measured = all(each.seconds for each in able)
     rivals = [each for each in able if measured or each.holds == whole or each.id in shares]
     if rivals and best is not None and needs(fastest := min(rivals, key=needs)) < best:
         shares[fastest.id] = Share(whole, Reason.FASTER)

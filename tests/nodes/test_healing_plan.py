@@ -53,6 +53,14 @@ CASES: dict[str, tuple[list[Machine], dict[str, tuple[Span, Reason]]]] = {
         {"a": (ALL, OWN)},
     ),
     "nor if it is too slow to help": ([FIRST, machine("b", stored=True, seconds=5.0)], {"a": (ALL, OWN)}),
+    "nor while another machine may turn out much faster": (
+        [FIRST, machine("b", stored=True), machine("c", holds=ALL, drafts=False, seconds=None)],
+        {"a": (ALL, OWN), "c": (ALL, IDLE)},
+    ),
+    "it keeps the model just below the threshold": (
+        [replace(FIRST, seconds=0.023), machine("b", holds=ALL, stored=True, seconds=0.023)],
+        {"a": (ALL, OWN), "b": (ALL, STANDS_BY)},
+    ),
     "or takes the model if it is clearly faster": (
         [FIRST, machine("b", seconds=0.7)],
         {"a": (ALL, OWN), "b": (ALL, FASTER)},
