@@ -99,8 +99,7 @@ def test_they_work_as_printed(machines: Machines) -> None:
         command = next((words[1] for part in line.split(" && ") if (words := words_of(part))[0] == "dsdp"), "")
         home = homes.for_command(command, line)
         typed = re.split(r" \| ", known(line))[0].replace("/var/lib/dsdp", str(home))
-        typed = typed.replace(" key.txt", f" {machines.folder}/key.txt")
-        typed = typed.replace(" cluster.backup", f" {machines.folder}/cluster.backup")
+        typed = re.sub(r" (key\.txt|cluster\.backup|drafter-home)", rf" {machines.folder}/\1", typed)
         if line == "dsdp revoke aebagb":  # The next line revokes the same machine, and the cluster remembers.
             typed += f" && {typed} --undo"
         if "TOKEN" in line or "dsdp-join-" in line:
