@@ -150,7 +150,7 @@ async def open_session(
         the time to the first token tells them of it; zeros: nobody's. None: those of this node, whichever leaders they
         have (clause V-20).
     :param followers: further verifiers that may read the text along, so that the stream does not pause when its own is
-        lost or leaves; the leader has them do so where reading it anew would take long (clause V-14). With 0, no
+        lost or leaves; the leader has them do so where a new prefill would take long (clause V-14). With 0, no
         other machine helps with the prefill either (clause PF-5).
     :param logprobs: say in ``Committed.logprobs`` how likely each token was, and so many of the likeliest in its place,
         20 at most (clause S-23). Not under `quorum`.

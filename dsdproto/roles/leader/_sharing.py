@@ -12,7 +12,7 @@ from dsdproto.roles.leader.state import LeaderState
 
 EXPECTED_ROUNDS = 64
 ROWS_PER_SESSION = 3
-"""Of a typical round: one token and two drafts."""
+"""Rows in a typical round: one token and two drafts."""
 
 
 def least_loaded(leader: LeaderState, session: Session, links: Sequence[int]) -> int:
