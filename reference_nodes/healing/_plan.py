@@ -105,7 +105,9 @@ def _helping(able: Sequence[Machine], holders: Sequence[Machine], whole: Span) -
     def shares_load(each: Machine) -> bool:
         margin = FASTER if each.holds == whole else 1.0  # Noise near a threshold must not unload the model again.
         worthwhile = (best or 0.0) * margin >= MIN_SHARED_FORWARD_S and (each.seconds or inf) <= limit * margin
-        return each.stored and worthwhile and (measured or each.holds == whole)
+        # Only the second machine downloads the model for this. From three on, `_copied` provides a second copy.
+        available = each.stored or len(able) == len(holders) == 1
+        return available and worthwhile and (measured or each.holds == whole)
 
     for each in able:
         if not each.drafts and (each.holds == whole or (each.seconds or inf) <= limit):

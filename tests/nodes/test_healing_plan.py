@@ -39,17 +39,18 @@ def machine(name: str, holds: Span | None = None, room: Room | None = BIG, **mor
 
 
 FIRST = machine("a", ALL, keeps=True)
+QUICK = replace(FIRST, seconds=0.01)
 HEAD, STAGE = machine("a", (0, 6), HALF, keeps=True), machine("b", (6, 12), HALF, keeps=True)
 CASES: dict[str, tuple[list[Machine], dict[str, tuple[Span, Reason]]]] = {
     "nobody": ([], {}),
     "the first machine takes the model": ([machine("a", keeps=True)], {"a": (ALL, OWN)}),
-    "the second drafts": ([FIRST, machine("b")], {"a": (ALL, OWN)}),
-    "and loads the model too if it has the files": (
-        [FIRST, machine("b", stored=True)],
-        {"a": (ALL, OWN), "b": (ALL, STANDS_BY)},
+    "the second drafts, and loads the model too": ([FIRST, machine("b")], {"a": (ALL, OWN), "b": (ALL, STANDS_BY)}),
+    "further ones only if they have the files": (
+        [FIRST, machine("b", ALL, stored=True), machine("c"), machine("d", stored=True)],
+        {"a": (ALL, OWN), "b": (ALL, STANDS_BY), "d": (ALL, STANDS_BY)},
     ),
     "but not a quick one": (
-        [replace(FIRST, seconds=0.01), machine("b", stored=True, seconds=0.01)],
+        [QUICK, machine("b", stored=True, seconds=0.01)],
         {"a": (ALL, OWN)},
     ),
     "nor if it is too slow to help": ([FIRST, machine("b", stored=True, seconds=5.0)], {"a": (ALL, OWN)}),
@@ -69,9 +70,9 @@ CASES: dict[str, tuple[list[Machine], dict[str, tuple[Span, Reason]]]] = {
         [FIRST, machine("b", seconds=0.7), machine("c", ALL, seconds=None)],
         {"a": (ALL, OWN), "c": (ALL, STANDS_BY)},
     ),
-    "a little faster is not enough to take it": ([FIRST, machine("b", seconds=0.85)], {"a": (ALL, OWN)}),
+    "a little faster is not enough to take it": ([QUICK, machine("b", seconds=0.0085)], {"a": (ALL, OWN)}),
     "but enough to keep it": ([FIRST, machine("b", ALL, seconds=0.85)], {"a": (ALL, OWN), "b": (ALL, FASTER)}),
-    "one that was measured badly gives it back": ([FIRST, machine("b", ALL)], {"a": (ALL, OWN)}),
+    "one that was measured badly gives it back": ([QUICK, machine("b", ALL, seconds=0.01)], {"a": (ALL, OWN)}),
     "but not before its speed is known": (
         [FIRST, machine("b", ALL, seconds=None)],
         {"a": (ALL, OWN), "b": (ALL, STANDS_BY)},
