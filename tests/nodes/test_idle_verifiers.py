@@ -64,11 +64,11 @@ class Machines(Cluster):
 
         self.world.compute = with_scoring_time
 
-    def add(self, name, slowdown=1.0, features=ALL_FEATURES, drafts=False, **changes):
+    def add(self, name, slowdown=1.0, features=ALL_FEATURES, drafts=False, verifies=True, **changes):
         loaded = load_verifier(self.model, compute=ONE_THREAD)
         self.digest, own = loaded.offer.vocabulary_digest, replace(loaded.offer, **changes)
         draft = offer(Role.DRAFTER, f"tm-1:{TARGET}", self.digest)
-        roles = [Role.VERIFIER] + [Role.LEADER] * (name == "target") + [Role.DRAFTER] * drafts
+        roles = [Role.VERIFIER] * verifies + [Role.LEADER] * (name == "target") + [Role.DRAFTER] * drafts
         machine = NodeMachine(hello(name, roles, [own] + [draft] * drafts))
         parts = {"pipeline": pipeline_of(loaded, machine.channel), "assistant": assistant_of(loaded)}
         machine.roles[Role.VERIFIER] = self.verifiers[name] = Verifier(VerifierConfig(own), **parts)
@@ -158,6 +158,12 @@ def test_a_quick_prefill_is_not_shared(model, layer_s, seats):
     machines.answer(prompt=PROMPT[:20])
     machines.answer()
     assert machines.stage_of().counters.heads == seats
+
+
+def test_a_machine_without_the_verifier_role_gets_no_share_of_a_prefill(model, expected):
+    machines = Machines(model).add("second", drafts=True, verifies=False)
+    assert machines.answer()[0] == expected
+    assert not {"Seat", "Assign"} & {kind for _, _, kind, _ in machines.world.log}
 
 
 def test_the_answer_survives_the_second_machine(model, expected):
