@@ -277,6 +277,14 @@ class HasCacheLayout(Protocol):
 
 
 @runtime_checkable
+class BatchesPrefill(Protocol):
+    """A target that may compute a prefill chunk in the same forward pass as other sessions' trees."""
+
+    batches_prefill: bool
+    """True if `score` on a part of a prompt leaves the same state as `prefill`, and costs no more per position"""
+
+
+@runtime_checkable
 class RemembersRows(Protocol):
     """A target that may keep the outputs of a prefill."""
 

@@ -56,6 +56,8 @@ class LlamaTarget(TreeTarget):
         """
         super().__init__(name, model, head, vocab_size, profile_of(model, head, weights), max_rows, draft_head)
         self._model, self._held = model, held
+        # Recurrent layers and draft heads need to know where the whole prompt ends.
+        self.batches_prefill = not model.recurs and draft_head is None
         self.layout, self.block_bytes = model.layout
         c = model.config
         self._shape = (c.layers, 2, c.kv_heads, STATE_BLOCK, c.head_dim)

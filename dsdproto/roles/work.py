@@ -187,6 +187,8 @@ class VerifyDone:
     """
     begun: bytes = b""
     """the rows behind the first layers of the prefill item's ``pipeline``; empty also where that has failed"""
+    batched_prefill: int = 0
+    """rows of the prefill item that were computed in the scoring pass; ``rows`` and ``seconds`` include them"""
 
 
 # ---------------------------------------------------------------- a target whose layers lie on several machines

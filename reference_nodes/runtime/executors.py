@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import replace
 from hashlib import sha256
 from typing import Any, Protocol, TypeVar, overload, runtime_checkable
@@ -19,6 +19,7 @@ import numpy as np
 from dsdpmodels import memory
 from dsdpmodels.base import (
     BackendError,
+    BatchesPrefill,
     Candidates,
     DraftBackend,
     ExpandRequest,
@@ -148,6 +149,8 @@ class VerifyExecutor:
             self._forget(key)
         had: dict[Hashable, int] = {}
         prefilled, differs, begun = None, False, b""
+        if (done := self._run_batched(work)) is not None:
+            return done
         if (read := work.prefill) is not None:
             had[read.session] = self.backend.cached(read.session, read.prefix)
             if read.pipeline is None:
@@ -156,7 +159,7 @@ class VerifyExecutor:
                 begun, differs = self._pipe(read.session, read.pipeline, had[read.session])
                 prefilled = self.backend.cached(read.session, read.prefix)
         had |= {item.session: self.backend.cached(item.session, item.prefix) for item in work.score}
-        rows = sum(len(item.prefix) - had[item.session] + len(item.tokens) for item in work.score)
+        rows = _rows(work.score, had)
         begin = time.perf_counter()
         scored = _each(work.score, self._score)
         walks = tuple(
@@ -166,6 +169,29 @@ class VerifyExecutor:
         walks = tuple(map(self._with_guesses, work.score, walks))
         exported = None if work.export is None else self._export(work.export)
         return VerifyDone(walks, prefilled, rows, took, differs, exported, had, begun)
+
+    def _run_batched(self, work: VerifyWork) -> VerifyDone | None:
+        """Compute the prefill chunk and the trees in one forward pass, which streams the weights once, not twice.
+
+        Return None if they have to run separately. That also finds the item at fault if the backend refuses the batch.
+        """
+        read, backend = work.prefill, self.backend
+        if read is None or not work.score or read.blocks or read.pipeline is not None or work.export is not None:
+            return None
+        if not isinstance(backend, BatchesPrefill) or not backend.batches_prefill:
+            return None
+        had = {item.session: backend.cached(item.session, item.prefix) for item in (read, *work.score)}
+        chunk = min(read.budget, len(read.prefix) - had[read.session])
+        if chunk <= 0:
+            return None
+        end, begin = had[read.session] + chunk, time.perf_counter()
+        try:
+            *scored, _ = backend.score([*map(_tree, work.score), TreeRequest(read.session, read.prefix[:end])])
+        except BackendError:
+            return None
+        walks = tuple(map(self._walk, work.score, scored))
+        took = time.perf_counter() - begin
+        return VerifyDone(walks, end, chunk + _rows(work.score, had), took, had=had, batched_prefill=chunk)
 
     def _assist(self, work: SeatWork | LayersWork | VacateWork) -> LayersDone | str | None:
         assert self.stage is not None, "a verifier without a stage accepts no seat"
@@ -237,7 +263,7 @@ class VerifyExecutor:
         return block, sha256(block).digest() if item.digest else b""
 
     def _score(self, items: Sequence[ScoreItem]) -> list[Rows]:
-        return self.backend.score([TreeRequest(i.session, i.prefix, i.tokens, i.parents) for i in items])
+        return self.backend.score([_tree(item) for item in items])
 
     def _walk(self, item: ScoreItem, rows: Rows) -> Walked | str:
         parameters = item.parameters
@@ -362,6 +388,14 @@ def choices_at(
     if isinstance(children, str):
         raise BackendError(children)
     return children[0]
+
+
+def _tree(item: ScoreItem) -> TreeRequest:
+    return TreeRequest(item.session, item.prefix, item.tokens, item.parents)
+
+
+def _rows(items: Sequence[ScoreItem], cached: Mapping[Hashable, int]) -> int:
+    return sum(len(item.prefix) - cached[item.session] + len(item.tokens) for item in items)
 
 
 def _update_cache(backend: TargetBackend | DraftBackend, work: VerifyWork | DraftWork) -> None:

@@ -81,7 +81,8 @@ def _prefilled(verifier: VerifierState, job: Job, session: Session, done: Verify
         verifier.exchange.adopted(session, before, done.differs, now)
     else:
         if job.pipeline is None:
-            verifier.pieces.observe(done.prefilled - before, now - job.started - done.seconds)
+            batched_s = done.seconds * done.batched_prefill / done.rows if done.batched_prefill else 0.0
+            verifier.pieces.observe(done.prefilled - before, now - job.started - done.seconds + batched_s)
         session.prefilled += max(0, min(done.prefilled, session.chain.position) - done.had.get(session.key, before))
     verifier.exchange.computed(session)
 
