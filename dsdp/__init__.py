@@ -1,4 +1,4 @@
-"""Text from a DSDP cluster, in ordinary code, in a notebook, or in an event loop.
+"""Generate text with a DSDP cluster from synchronous code, a notebook or an event loop.
 
 ::
 
@@ -8,8 +8,8 @@
         for text in cluster.stream("Why is the sky blue?"):
             print(text, end="", flush=True)
 
-``async with`` and ``async for`` do the same in coroutines of asyncio and Trio. The machine must belong to a cluster:
-``dsdp up``.
+In asyncio and Trio coroutines, use ``async with`` and ``async for`` instead. This machine must belong to a cluster:
+run ``dsdp up`` first.
 """
 
 from dsdproto.errors import DsdpError as Error

@@ -1,6 +1,6 @@
-"""What Linux, macOS and Windows do differently, behind functions that mean the same on each.
+"""Portability layer that hides the differences between Linux, macOS and Windows.
 
-The models, the nodes and the conformance suite all use it, and it knows none of them. It is no interface for other
-programs. Trio, psutil and filelock are imported only by the functions that need them. `_install` does the same for pip,
-pipx and uv.
+The models, the nodes and the conformance suite use this package, and it depends on none of them. It is not a public
+API. Trio, psutil and filelock are imported only by the functions that need them. `_install` similarly hides the
+differences between pip, pipx and uv.
 """

@@ -1,4 +1,4 @@
-"""The GPUs of this machine, as its system tells them: no engine and no driver's library is loaded."""
+"""Detect this machine's GPUs through the operating system, without loading an engine or a driver library."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from functools import cache
 from pathlib import Path
 
 MAKERS = {"10de": "NVIDIA", "1002": "AMD", "8086": "Intel"}
-"""By their PCI numbers. Others make the screens of servers and of virtual machines, which compute nothing."""
+"""GPU vendors by PCI id. Other vendors make display adapters for servers and VMs, which cannot compute."""
 DRM = Path("/sys/class/drm")
 PCI_NAMES = ("/usr/share/misc/pci.ids", "/usr/share/hwdata/pci.ids")
 ADAPTERS = r"SYSTEM\CurrentControlSet\Control\Class\{4d36e968-e325-11ce-bfc1-08002be10318}"
-"""Windows' key of display adapters."""
+"""Windows registry key of the display adapters."""
 SECONDS = 3.0
-"""For a program of the system. NVIDIA's takes about one where it has to wake the card."""
+"""Timeout in seconds for a system command. nvidia-smi takes about one second if it has to wake the GPU."""
 
 
 @dataclass(frozen=True, slots=True)
 class Gpu:
-    """One that the system knows."""
+    """A detected GPU."""
 
     name: str
     memory: int | None = None
-    """bytes; None: not told"""
+    """memory in bytes; None if unknown"""
     cuda: bool = False
-    """NVIDIA's own driver runs it"""
+    """whether it uses NVIDIA's own driver"""
 
     def __str__(self) -> str:
         return self.name if not self.memory else f"{self.name} ({self.memory / 2**30:.3g} GB)"  # as cards are sold
@@ -38,7 +38,7 @@ class Gpu:
 
 @cache
 def found_gpus() -> tuple[Gpu, ...]:
-    """Those with the most memory first. What cannot be read is left out."""
+    """Return the detected GPUs, largest memory first. GPUs that cannot be queried are omitted."""
     if sys.platform == "darwin":
         return tuple(_of_apple())
     found = list(_of_nvidia())
@@ -48,7 +48,7 @@ def found_gpus() -> tuple[Gpu, ...]:
 
 
 def _said_by(*command: str) -> list[str]:
-    """Its lines; none where it is missing or fails."""
+    """Run a command and return its output lines, or an empty list if it is missing or fails."""
     try:
         done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=SECONDS, check=True)
     except (OSError, subprocess.SubprocessError):
@@ -57,7 +57,7 @@ def _said_by(*command: str) -> list[str]:
 
 
 def _of_nvidia() -> Iterator[Gpu]:
-    """Its driver's program answers in containers and under WSL too."""
+    """Yield the GPUs that nvidia-smi lists. It also works in containers and under WSL."""
     for line in _said_by("nvidia-smi", "--query-gpu=name,memory.total", "--format=csv,noheader,nounits"):
         name, _, mebibytes = line.rpartition(", ")
         if name:
@@ -65,7 +65,7 @@ def _of_nvidia() -> Iterator[Gpu]:
 
 
 def _of_apple() -> Iterator[Gpu]:
-    """Each of Apple's processors has one, which shares the machine's memory."""
+    """Yield the integrated GPU of an Apple silicon machine, which shares the system memory."""
     if platform.machine() == "arm64":
         name, memory, *_ = *_said_by("/usr/sbin/sysctl", "-n", "machdep.cpu.brand_string", "hw.memsize"), "", ""
         yield Gpu(name or "Apple silicon", int(memory) if memory.isdecimal() else None)
@@ -80,7 +80,7 @@ def _in_sysfs() -> Iterator[Gpu]:
 
 
 def _pci_name(vendor: str, number: str) -> str:
-    """A line of the list is like "744c  Navi 31 [Radeon RX 7900 XTX]", below that of its maker."""
+    """Look up a device in pci.ids, where lines like "744c  Navi 31 [Radeon RX 7900 XTX]" follow the vendor's line."""
     line = rf"^{vendor} .*\n(?:[\t#].*\n)*?\t{re.escape(number)} +(?:.*\[)?([^\]\n]+)"
     return next((found[1] for file in PCI_NAMES if (found := re.search(line, _text(Path(file)), re.M))), "GPU")
 
@@ -97,7 +97,7 @@ def _in_registry() -> Iterator[Gpu]:
         return
     import winreg
 
-    for number in range(32):  # adapters that were taken out leave gaps
+    for number in range(32):  # Removed adapters leave gaps in the numbering.
         with contextlib.suppress(OSError), winreg.OpenKey(winreg.HKEY_LOCAL_MACHINE, rf"{ADAPTERS}\{number:04}") as key:
             told = dict(winreg.EnumValue(key, at)[:2] for at in range(winreg.QueryInfoKey(key)[1]))
             if any(f"ven_{vendor}" in str(told.get("MatchingDeviceId")).lower() for vendor in MAKERS):

@@ -1,4 +1,4 @@
-"""Standard output and standard error of a command."""
+"""Configure a command's standard output and standard error."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from . import _windows
 
 
 def show_anything(stream: TextIO) -> None:
-    """Let no character end a command: what a terminal cannot show is shown as ``?``. Colours are shown as colours.
+    """Make a stream print ``?`` for characters that it cannot encode instead of raising, and enable ANSI colors.
 
-    Files and pipes get UTF-8 where nobody asked for something else, so that nothing is lost in them.
+    Files and pipes use UTF-8 unless PYTHONIOENCODING is set, so that they lose no characters.
     """
     if not hasattr(stream, "reconfigure"):
         return  # replaced by a test, or by a program that embeds this one

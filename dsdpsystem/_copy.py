@@ -1,4 +1,4 @@
-"""This copy of the program: where it came from, and which packages it asks for."""
+"""Inspect this installation of dsdp: where it was installed from, and which packages it requires."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ _EXTRA = re.compile(r"""\s*(?:;|\band)\s*extra\s*==\s*["']([\w-]+)["']$""")
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """What an installer was given."""
+    """The source that was passed to the installer."""
 
     place: str
-    """a path, or a URL without credentials; that of a repository begins with ``git+``"""
+    """a path, or a URL without credentials; a repository URL begins with ``git+``"""
     editable: bool = False
     revision: str = ""
     """the branch, tag or commit that was asked for"""
     commit: str = ""
     whole: bool = True
-    """False: the URL had a query, which may be a secret and is left out, or it named a subdirectory"""
+    """False if ``place`` omits a part of the URL: a query, which may be secret, or a subdirectory"""
 
     @property
     def path(self) -> Path | None:
-        """The file, folder or repository, if it is one of this machine."""
+        """The local path of the file, directory or repository; None if it is remote."""
         url = self.place.removeprefix("git+")
         return _path_of(url) if url.startswith("file:") else None if "://" in url else Path(url)
 
@@ -43,12 +43,12 @@ class Source:
 
 
 def is_checkout() -> bool:
-    """Whether the code runs from its sources, whatever is installed beside them."""
+    """Return whether the code runs from a source checkout, regardless of what else is installed."""
     return (ROOT / "pyproject.toml").is_file() and (ROOT / "SPEC.md").is_file()
 
 
 def source() -> Source | None:
-    """None where the installer left no record (PEP 610), as after an install from an index."""
+    """Return the installation's source, or None if it was not recorded (PEP 610), as after an install from an index."""
     if is_checkout():
         return Source(str(ROOT), editable=True)
     try:
@@ -63,9 +63,9 @@ def source() -> Source | None:
 
 
 def published() -> Source | None:
-    """The same code in this checkout's remote `origin`.
+    """Return the source from which other machines can install this checkout's commit: its remote `origin`.
 
-    None: this is no checkout, it has changes or commits that are not there, or other machines cannot use the URL.
+    Return None if this is not a checkout, it has local changes or unpushed commits, or the URL only works locally.
     """
     if _git("status", "--porcelain", "--untracked-files=no"):
         return None
@@ -78,7 +78,7 @@ def published() -> Source | None:
 
 
 def origin() -> str:
-    """For ``--version``, such as "from git+URL at 1a2b3c4d5e"; empty for a wheel, which its version names."""
+    """Describe the source for ``--version``, as in "from git+URL at 1a2b3c4d5e". Empty for a versioned archive."""
     found = source()
     if found is None or found.place.endswith((".whl", ".tar.gz")):
         return ""
@@ -89,8 +89,8 @@ def origin() -> str:
 
 
 def requirements() -> dict[str, list[str]]:
-    """By extra; those of a plain install are under ""."""
-    if is_checkout():  # what its installer recorded may be many commits old
+    """Return the requirements by extra. The base requirements are under the key ""."""
+    if is_checkout():  # The installed metadata may be many commits old.
         project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
         return {"": project["dependencies"], **project["optional-dependencies"]}
     try:
@@ -105,21 +105,21 @@ def requirements() -> dict[str, list[str]]:
 
 
 def _public(url: str) -> str:
-    """Without user, password and query. The user `git` of ssh is the same for everybody, and is needed."""
+    """Strip user, password and query from a URL. Keep the ssh user `git`, which is required and not secret."""
     parts = urlsplit(url)
     user = "git@" if parts.scheme == "ssh" and parts.username == "git" else ""
     return f"{parts.scheme}://{user}{parts.netloc.rpartition('@')[2]}{parts.path}"
 
 
 def _path_of(url: str) -> Path:
-    from urllib.request import url2pathname  # here, since importing it takes as long as `dsdp --version`
+    from urllib.request import url2pathname  # Deferred: this import takes as long as all of `dsdp --version`.
 
     return Path(url2pathname(urlsplit(url).path))
 
 
 def _git(*words: str) -> str:
-    """What git says of the checkout; empty where it fails."""
-    if not (ROOT / ".git").exists():  # git would answer for a repository around it
+    """Run git in the checkout and return its output, or an empty string on failure."""
+    if not (ROOT / ".git").exists():  # Otherwise git would use an enclosing repository.
         return ""
     try:
         command = ["git", "--no-optional-locks", *words]

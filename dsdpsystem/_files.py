@@ -1,4 +1,4 @@
-"""Files: locks, holes, and changes of names. Windows neither removes nor replaces a file that is open or mapped."""
+"""Portable file locks, sparse files and renames. Windows cannot remove or replace a file that is open or mapped."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from typing import IO
 from . import _windows
 
 LOCKED_BYTES = 1 if sys.platform == "win32" else 0
-"""At the beginning of a locked file, which others cannot read."""
+"""Number of bytes at the start of a locked file that other processes cannot read."""
 HELD = (errno.EACCES, errno.EAGAIN)
 CANNOT_SYNC = (errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EBADF)
 PAUSES = (0.01, 0.05, 0.2, 0.5, 1.0, 2.0)
-"""Seconds between tries. A reader, a virus scanner or the search index has a file open for a moment."""
+"""Seconds between retries on Windows, where a reader, virus scanner or search indexer may briefly hold a file open."""
 
 
 def try_lock(descriptor: int, shared: bool) -> bool:
-    """Lock a file until it is closed; False: somebody else has it. Raises OSError for a file system without locks.
+    """Lock a file until it is closed. Return False if it is already locked. Raises OSError if locks are unsupported.
 
-    :param shared: with others who say so. On Windows no lock is.
+    :param shared: take a shared lock. On Windows all locks are exclusive.
     """
     if sys.platform == "win32":
         from filelock import lock_descriptor
@@ -43,14 +43,14 @@ def try_lock(descriptor: int, shared: bool) -> bool:
 
 
 def replace(source: Path, target: Path) -> None:
-    """Give a file the name of another, or a folder that of an empty one, which need not be there. Raises OSError."""
+    """Rename ``source`` to ``target``, replacing any file or empty directory there. Raises OSError."""
     if sys.platform == "win32" and source.is_dir() and target.is_dir():
         target.rmdir()
     _when_closed(lambda: os.replace(source, target))
 
 
 def remove(path: Path) -> None:
-    """A file, if it is there. Raises OSError."""
+    """Delete a file if it exists. Raises OSError."""
     _when_closed(lambda: path.unlink(missing_ok=True))
 
 
@@ -58,13 +58,13 @@ def _when_closed(change: Callable[[], None]) -> None:
     for pause in PAUSES if sys.platform == "win32" else ():
         with contextlib.suppress(PermissionError):
             return change()
-        gc.collect()  # An array that only a cycle of references holds keeps its file mapped.
+        gc.collect()  # An array in an uncollected reference cycle keeps its file mapped.
         time.sleep(pause)
     change()
 
 
 def extend(file: IO[bytes], size: int) -> None:
-    """Make a file so many bytes long with a hole, which takes no room on the disk. Its position stays."""
+    """Extend a file to ``size`` bytes with a sparse hole that uses no disk space. The file position is unchanged."""
     position = file.tell()
     if sys.platform == "win32" and size > file.seek(0, os.SEEK_END):
         _windows.make_sparse(file.fileno())
@@ -75,22 +75,22 @@ def extend(file: IO[bytes], size: int) -> None:
 
 
 def changed(path: Path) -> int:
-    """A number that grows when a file is changed, even if its date is set back afterwards. Raises OSError."""
+    """Return a file's change time, which increases even if its modification time is reset. Raises OSError."""
     if sys.platform != "win32":
         return path.stat().st_ctime_ns
-    with path.open("rb") as file:  # Python's ctime is when the file was made.
+    with path.open("rb") as file:  # On Windows, Python's ctime is the creation time.
         return _windows.change_time(file.fileno())
 
 
 def sync_directory(path: Path) -> None:
-    """Make names that were added to or taken from the directory survive a crash, where the system lets us ask."""
+    """Flush a directory's entries to disk so that they survive a crash, where the system supports it."""
     if sys.platform == "win32":
         return
     handle = os.open(path, os.O_RDONLY)
     try:
         os.fsync(handle)
     except OSError as error:
-        # Some network file systems cannot: they keep names by themselves, or nobody can make them.
+        # Some network file systems cannot sync a directory. They either do it implicitly or offer no way to do it.
         if error.errno not in CANNOT_SYNC:
             raise
     finally:
@@ -98,7 +98,7 @@ def sync_directory(path: Path) -> None:
 
 
 def open_to_others(path: Path) -> bool:
-    """Whether its mode gives other users any right. Windows has lists of rights instead, which are not looked at."""
+    """Return whether the file mode grants other users any access. Always False on Windows: ACLs are not checked."""
     return sys.platform != "win32" and bool(path.stat().st_mode & 0o077)
 
 

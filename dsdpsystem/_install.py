@@ -1,6 +1,6 @@
-"""What to type so that this copy of the program gets more packages, or another machine gets this copy.
+"""Build the install commands that messages suggest: to add packages here, or to install this version elsewhere.
 
-No command names the project alone: on PyPI that name is a stranger's.
+No command uses the bare project name, because on PyPI that name belongs to an unrelated project.
 """
 
 from __future__ import annotations
@@ -22,41 +22,41 @@ from ._copy import NAME, Source
 @dataclass(frozen=True, slots=True)
 class _Installer:
     pip: tuple[str, ...]
-    """installs into this environment, with pip's arguments"""
+    """command that installs into this environment and accepts pip's arguments"""
     tool: tuple[str, ...] = ()
-    """pipx's or uv's own command, which they repeat at an upgrade; empty: ``pip`` is all there is"""
+    """pipx's or uv's own install command, whose arguments persist across upgrades; empty if only ``pip`` applies"""
     extras: Sequence[str] = ()
-    """those that the tool was given, and would drop if they were not named again"""
+    """extras that the tool was given earlier, and would drop unless they are repeated"""
 
 
 def install_command(extra: str = "") -> str:
-    """The command that gives this copy an extra; without one, all that a plain install has.
+    """Return the command that adds ``extra`` to this installation, or the base requirements if ``extra`` is empty.
 
-    Where the copy's source is gone or unknown, the command names the extra's packages.
+    If the installation's source is gone or unknown, the command lists the extra's packages instead.
     """
     installer, source = _installer(), _copy.source()
     if source is None or not source.usable:
         return _typed(*installer.pip, *_packages_of(extra))
     extras = ",".join(sorted({*installer.extras, extra} - {""}))
-    # A tool would never upgrade from a commit that it was given.
+    # Pinning pipx or uv to a commit would prevent later upgrades.
     revision = source.revision if installer.tool else source.commit
     return _typed(*(installer.tool or installer.pip), *_naming(source, extras, revision))
 
 
 def pip_command(*arguments: str) -> str:
-    """The command that does ``pip install ARGUMENTS`` in this copy's environment, for a package of no extra."""
+    """Return the equivalent of ``pip install ARGUMENTS`` for this environment, for packages outside any extra."""
     return _typed(*_installer().pip, *arguments)
 
 
 def install_elsewhere() -> str:
-    """What to do on another machine to get this same copy, such as "run pipx install git+URL@COMMIT".
+    """Return instructions for installing this version on another machine, such as "run pipx install git+URL@COMMIT".
 
-    A wheel or a folder of this machine has to be copied there, which the text then says. In a checkout this runs git.
+    For a local wheel or directory, they include copying it. In a checkout, this function runs git.
     """
     tool = ("uv", "tool", "install") if _installer().pip[0] == "uv" else ("pipx", "install")
     source = _copy.published() or _copy.source()
     if source is None or not source.usable:
-        return f"run {_typed(*tool)} with the wheel or the URL from which this machine got it"
+        return f"run {_typed(*tool)} with the wheel or URL that this machine was installed from"
     named = source.place + (f"@{source.commit}" if source.commit else "")
     if source.path is None:
         return f"run {_typed(*tool, named)}"
@@ -69,7 +69,7 @@ def install_elsewhere() -> str:
 def _installer() -> _Installer:
     uv_pip = ("uv", "pip", "install", "--python", sys.executable)
     pipx, uv = Path(sys.prefix, "pipx_metadata.json"), Path(sys.prefix, "uv-receipt.toml")
-    # Where a tool was given more than a source and extras, its own command would drop the rest.
+    # If the tool was given more than a source and extras, its own command would drop those options, so use pip.
     try:
         if pipx.is_file():
             given = json.loads(pipx.read_text("utf-8"))["main_package"]
@@ -85,12 +85,12 @@ def _installer() -> _Installer:
             python = ("--python", given["python"]) if "python" in given else ()
             return _Installer(uv_pip, ("uv", "tool", "install", *python), given["requirements"][0].get("extras", ()))
     except (OSError, ValueError, LookupError, TypeError):
-        pass  # a record of another form: the environment can still be installed into
+        pass  # Unknown metadata format. Plain pip or uv can still install into the environment.
     return _Installer((sys.executable, "-m", "pip", "install") if find_spec("pip") else uv_pip)
 
 
 def _naming(source: Source, extras: str, revision: str) -> tuple[str, ...]:
-    """The arguments that name a source with extras, which pip, pipx and uv all take."""
+    """Return the arguments that specify a source with extras, in a form that pip, pipx and uv all accept."""
     extras = extras and f"[{extras}]"
     if "://" in source.place:
         return (f"{NAME}{extras} @ {source.place}" + (f"@{revision}" if revision else ""),)
@@ -98,7 +98,7 @@ def _naming(source: Source, extras: str, revision: str) -> tuple[str, ...]:
 
 
 def _packages_of(extra: str) -> list[str]:
-    """Its requirements, with those of the extras that it includes."""
+    """Return an extra's requirements, including those of nested extras."""
     found = []
     for each in _copy.requirements().get(extra, []):
         included = re.fullmatch(rf"{NAME}\[(.+)\]", each)
@@ -107,7 +107,7 @@ def _packages_of(extra: str) -> list[str]:
 
 
 def _typed(*words: str) -> str:
-    """Quoted for the shell. Those of Windows take ``<``, ``>``, ``,`` and ``;`` for their own."""
+    """Join words into a quoted shell command. Windows shells treat ``<``, ``>``, ``,`` and ``;`` specially."""
     if sys.platform != "win32":
         return shlex.join(words)
     bare = re.compile(r"[\w:\\./+=-]+")

@@ -1,4 +1,4 @@
-"""Limits that a process sets for itself."""
+"""Resource limits that a process sets for itself: file descriptors, memory and CPU time."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ if sys.platform != "win32":
     import resource
 
 DESCRIPTORS = (1 << 16, 10240)
-"""The first that is allowed: macOS refuses more than the second, whatever its limit says."""
+"""File descriptor limits to try, in order. macOS rejects more than 10240, whatever its hard limit says."""
 
 
 def raise_descriptors() -> None:
-    """Let this process have as many file descriptors as it may need. Windows has no such limit for sockets."""
+    """Raise this process's file descriptor limit. Windows has no such limit for sockets."""
     if sys.platform == "win32":
         return
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -32,23 +32,23 @@ def raise_descriptors() -> None:
 
 
 def cap_memory(most: int) -> None:
-    """Let allocations fail beyond so many bytes in all, and leave no core dump for that.
+    """Make allocations fail beyond a total of ``most`` bytes, and disable core dumps.
 
-    macOS has no such cap: there the one on time bounds what a process can fill.
+    macOS has no such limit. There, only the CPU time limit bounds how much memory a process can fill.
     """
     if sys.platform == "win32":
         _windows.cap_memory(most)
         return
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     if sys.platform == "linux":
-        with contextlib.suppress(ValueError, OSError):  # There is a lower one already.
+        with contextlib.suppress(ValueError, OSError):  # A lower limit is already set.
             resource.setrlimit(resource.RLIMIT_DATA, (most, most))
 
 
 def end_after(seconds: float, patience: float) -> None:
-    """End this process when it has worked for so long, also in the middle of a library. 0: never.
+    """Kill this process after ``seconds`` of CPU time, even inside native code. 0 cancels the limit.
 
-    :param patience: Windows can only go by the clock, and waits so many times as long.
+    :param patience: multiplier for ``seconds`` on Windows, which can only limit wall-clock time.
     """
     if sys.platform != "win32":
         signal.setitimer(signal.ITIMER_PROF, seconds)
@@ -59,5 +59,5 @@ def end_after(seconds: float, patience: float) -> None:
 
 
 def seconds_left() -> float:
-    """Of the processor, until :func:`end_after` strikes; infinite where nobody counts them."""
+    """Return the CPU seconds left before the :func:`end_after` limit, or infinity if CPU time is not limited."""
     return (0 if sys.platform == "win32" else signal.getitimer(signal.ITIMER_PROF)[0]) or math.inf

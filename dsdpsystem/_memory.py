@@ -1,4 +1,4 @@
-"""The machine's memory and this process's, in bytes. Limits of control groups are not counted here."""
+"""Query the memory of the machine and of this process, in bytes. cgroup limits are not taken into account."""
 
 from __future__ import annotations
 
@@ -7,26 +7,26 @@ import sys
 import warnings
 from typing import NamedTuple
 
-# Sandboxes leave figures out of /proc that nobody asks for here.
+# Sandboxes omit some /proc statistics, none of which are used here.
 warnings.filterwarnings("ignore", r".* memory stats couldn't be determined", RuntimeWarning)
 
 
 class Machine(NamedTuple):
-    """What a machine has left."""
+    """The memory that a machine can still provide."""
 
     available: int
-    """with what the system can drop at once, such as its file cache"""
+    """free memory, including what the system can reclaim immediately, such as the file cache"""
     yielded: int
-    """what other programs can be made to give up besides, by being swapped out or compressed"""
+    """additional memory that can be freed by swapping out or compressing other programs"""
 
 
 def machine() -> Machine | None:
-    """None: the system does not say, as Linux without /proc."""
+    """Return the machine's free memory, or None if it is unknown, as on Linux without /proc."""
     import psutil
 
     try:
         memory = psutil.virtual_memory()
-        # The swap of macOS and Windows grows as far as it takes, so what is free of it now tells nothing.
+        # On macOS and Windows, swap grows on demand, so its current free size is meaningless.
         yielded = psutil.swap_memory().free if sys.platform == "linux" else memory.total - memory.available
     except (OSError, KeyError):
         return None
@@ -34,7 +34,7 @@ def machine() -> Machine | None:
 
 
 def taken() -> int:
-    """What this process has for itself now, without the files that it has mapped; 0 where the system does not say."""
+    """Return this process's private resident memory, excluding mapped files, or 0 if it is unknown."""
     import psutil
 
     try:
@@ -46,20 +46,20 @@ def taken() -> int:
         mine = psutil.Process().memory_info()
     except (OSError, psutil.Error):
         return 0
-    # On Windows `vms` is what is committed, with pages that were never touched.
+    # On Windows `vms` is committed memory, including pages that were never touched.
     return min(mine.rss, mine.vms) if sys.platform == "win32" else mine.rss - mine.shared
 
 
 def give_back() -> None:
-    """Return freed memory to the system. glibc keeps much of it otherwise, where it counts as taken."""
+    """Return freed memory to the system. Otherwise glibc retains much of it, and it still counts as used."""
     if sys.platform == "linux" and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
         trim(0)
 
 
 def writable() -> int:
-    """What :func:`dsdpsystem._limits.cap_memory` counts of this process; 0 where the system does not say.
+    """Return the memory that counts toward :func:`dsdpsystem._limits.cap_memory`, or 0 if it is unknown.
 
-    On macOS, which has no such cap, it is what is resident.
+    On macOS, which has no such limit, return the resident size.
     """
     import psutil
 

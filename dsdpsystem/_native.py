@@ -1,4 +1,4 @@
-"""What generated code and loaded libraries need to know of the system."""
+"""System queries for JIT-compiled code and native libraries."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class _Found(ctypes.Structure):
 
 
 def file_at(address: int | None) -> str:
-    """The library that lies at an address; empty: none does."""
+    """Return the path of the shared library loaded at ``address``, or an empty string if there is none."""
     if sys.platform == "win32":
         system, module, name = ctypes.WinDLL("kernel32"), ctypes.c_void_p(), ctypes.create_unicode_buffer(1 << 15)
         if system.GetModuleHandleExW(_BY_ADDRESS, ctypes.c_void_p(address), ctypes.byref(module)):
@@ -29,7 +29,7 @@ def file_at(address: int | None) -> str:
 
 
 def yield_address() -> int:
-    """The system's function that lets another thread run."""
+    """Return the address of the system function that yields the CPU to another thread."""
     if sys.platform == "win32":
         function = ctypes.WinDLL("kernel32").SwitchToThread
     else:
@@ -38,7 +38,7 @@ def yield_address() -> int:
 
 
 def arm_extensions() -> list[str]:
-    """Those for products of bytes, by LLVM's names, where Linux tells them."""
+    """Return the LLVM names of the CPU's int8 multiplication extensions. Empty except on Linux on AArch64."""
     if sys.platform != "linux" or platform.machine() != "aarch64":
         return []
     return [name for name, word, bit in _ARM if ctypes.CDLL(None).getauxval(word) >> bit & 1]

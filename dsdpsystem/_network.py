@@ -1,4 +1,4 @@
-"""Network adapters, and what stands between a process and its local network."""
+"""Portable helpers for network adapters and sockets, and hints about firewalls and local network permissions."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ NEEDED = "UDP port 5353 in and out, and the node's TCP port in"
 
 
 def adapter_names(adapter: ifaddr.Adapter) -> tuple[str, str]:
-    """Of one with an address: its name ("eth0", "Wi-Fi"), and its driver's description, which only Windows has."""
+    """Return an adapter's name ("eth0", "Wi-Fi") and driver description (Windows only). It must have an address."""
     if sys.platform == "win32":
         return adapter.ips[0].nice_name, adapter.nice_name
     return adapter.name, ""
 
 
 def zone(adapter: ifaddr.Adapter) -> str:
-    """What stands behind the `%` of its link-local IPv6 addresses."""
+    """Return the zone id that follows `%` in the adapter's link-local IPv6 addresses."""
     return str(adapter.index) if sys.platform == "win32" else adapter.name
 
 
 def is_up(name: str) -> bool:
-    """Whether an adapter has a cable or a network. One that the system tells nothing of has.
+    """Return whether an adapter is connected. Return True if its state is unknown.
 
-    So it is on macOS, which takes the addresses from an adapter that is down.
+    The state is always unknown on macOS, but macOS removes the addresses of an adapter that is down.
     """
     if sys.platform == "win32":
         import psutil
@@ -44,10 +44,10 @@ def is_up(name: str) -> bool:
 
 
 def write_socket(number: int, data: bytes) -> int:
-    """To a socket by its number, as much as goes at once. Raises OSError."""
+    """Write to a socket by its descriptor or handle, and return the number of bytes written. Raises OSError."""
     if sys.platform != "win32":
         return os.write(number, data)
-    again = socket.socket(fileno=number)  # There a socket's number is no file descriptor.
+    again = socket.socket(fileno=number)  # On Windows, a socket handle is not a file descriptor.
     try:
         return again.send(data)
     finally:
@@ -55,17 +55,17 @@ def write_socket(number: int, data: bytes) -> int:
 
 
 def permission_hint() -> str:
-    """Where a program needs a permission for the local network: how it is given, after a space. Else empty."""
+    """Return instructions, with a leading space, for granting local network access. Empty except on macOS."""
     if sys.platform != "darwin":
         return ""
     return (
-        " Since macOS 15 a program needs a permission for the local network: System Settings, Privacy & Security, "
-        "Local Network, for the application that has started it. Apple's Terminal and ssh need none."
+        " Since macOS 15, programs need permission to use the local network. Grant it to the app that started dsdp in "
+        "System Settings, Privacy & Security, Local Network. Apple's Terminal and ssh do not need it."
     )
 
 
 def firewall_hint(root: Path = Path("/")) -> str:
-    """What to tell the firewall of this machine, as far as one can be recognised."""
+    """Return instructions for configuring this machine's firewall, specific to the firewall if one is detected."""
     if sys.platform == "darwin":
         return f"Firewall: System Settings, Network, Firewall: allow incoming connections for Python ({NEEDED})."
     if sys.platform == "win32":

@@ -1,4 +1,4 @@
-"""Other processes: their command lines, and how they are started, told apart and ended."""
+"""Portable helpers for subprocesses: quoting command lines, and starting, identifying and stopping processes."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ if TYPE_CHECKING:
     import trio
 
 FORKS = sys.platform == "linux"
-"""Whether a process may go on in copies of itself. The libraries of macOS do not bear that, and Windows cannot."""
+"""Whether fork without exec is safe. It breaks macOS system libraries, and Windows has no fork."""
 KILL_SECONDS = 5.0
 
 APART: Mapping[str, Any]
-"""Options for a subprocess that gets no Ctrl-C with us, and that :func:`kill_all` can end."""
+"""Options that start a subprocess in its own group, so that it gets no Ctrl-C and :func:`kill_all` can kill it."""
 ENDING: tuple[int, ...]
-"""The signals by which a process is asked to end."""
+"""Signals that request a graceful shutdown."""
 if sys.platform == "win32":
     APART = {"creationflags": subprocess.CREATE_NEW_PROCESS_GROUP}
     ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGBREAK)
@@ -33,9 +33,9 @@ else:
 
 
 def split(command: str) -> list[str]:
-    """The words of a command, with quotes of both kinds. On Windows a backslash is a part of a path, and no escape.
+    """Split a command line, honoring single and double quotes. On Windows a backslash is not an escape character.
 
-    Raises ValueError for a quote without an end.
+    Raises ValueError for an unclosed quote.
     """
     words = shlex.shlex(command, posix=True)
     words.whitespace_split, words.commenters = True, ""
@@ -45,12 +45,12 @@ def split(command: str) -> list[str]:
 
 
 def quoted(*words: str) -> str:
-    """As they are typed into this system's shell."""
+    """Join words into a command line that is quoted for this system's shell."""
     return subprocess.list2cmdline(words) if sys.platform == "win32" else shlex.join(words)
 
 
 def terminate_all(process: int) -> None:
-    """Ask a process that was started :data:`APART` to end, and all that it has started. Windows ends them at once."""
+    """Send SIGTERM to a process started with :data:`APART` and its descendants. On Windows, kill them."""
     if sys.platform == "win32":
         kill_all(process)
     else:
@@ -58,7 +58,7 @@ def terminate_all(process: int) -> None:
 
 
 def kill_all(process: int) -> None:
-    """End a process that was started :data:`APART`, and all that it has started. The caller waits for it."""
+    """Kill a process started with :data:`APART` and its descendants. The caller must still wait for the process."""
     if sys.platform != "win32":
         _signal_group(process, signal.SIGKILL)
         return
@@ -70,13 +70,13 @@ def kill_all(process: int) -> None:
         for member in family:
             with contextlib.suppress(psutil.Error):
                 member.kill()
-        psutil.wait_procs(family, KILL_SECONDS)  # Their files and ports are theirs until they are gone.
+        psutil.wait_procs(family, KILL_SECONDS)  # They hold their files and ports until they have exited.
 
 
 def freeze_all(process: int, frozen: bool) -> bool:
-    """Stop a process that was started :data:`APART`, and all that it has started, or let them go on.
+    """Suspend or resume a process started with :data:`APART` and its descendants.
 
-    Returns whether this system does that.
+    Return whether this system supports it.
     """
     if sys.platform != "win32":
         _signal_group(process, signal.SIGSTOP if frozen else signal.SIGCONT)
@@ -89,7 +89,7 @@ def _signal_group(leader: int, number: int) -> None:
 
 
 async def ask_to_end(process: trio.Process) -> None:
-    """Of a child that ends in good order by SIGTERM, and by the end of its input. Windows has only the second."""
+    """Gracefully stop a child that exits on SIGTERM and on EOF of its stdin. On Windows, only EOF is available."""
     if sys.platform == "win32" and process.stdin is not None:
         await process.stdin.aclose()
     else:
@@ -97,7 +97,7 @@ async def ask_to_end(process: trio.Process) -> None:
 
 
 def place() -> str:
-    """Two processes with the same can know each other by their ids: one start of a system, one container in it."""
+    """Return an id of this boot and PID namespace. Processes with the same id can refer to each other by PID."""
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()
         return f"{boot} {os.readlink('/proc/self/ns/pid')}"

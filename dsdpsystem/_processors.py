@@ -1,4 +1,4 @@
-"""Which processors this process may use, and how many cores they are."""
+"""Find the logical CPUs that this process may use, and count their physical and performance cores."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from . import _windows
 
 DEVICES = Path("/sys/devices")
 LEAST_CAPACITY = 2 / 3
-"""Of the fastest core's. ARM's little cores have about half of it or less, and middle ones three quarters or more."""
+"""Minimum capacity of a performance core, relative to the fastest. ARM little cores have up to 1/2, mid ones 3/4+."""
 GROUP = 64
-"""Processors that Windows can name in an affinity mask."""
+"""Maximum number of logical CPUs in a Windows affinity mask."""
 
 
 def usable() -> frozenset[int]:
-    """Numbers of the processors that the system would run this process on."""
+    """Return the ids of the logical CPUs that this process may run on."""
     if hasattr(os, "sched_getaffinity"):
         return frozenset(os.sched_getaffinity(0))
     count = os.cpu_count() or 1
@@ -30,9 +30,9 @@ def usable() -> frozenset[int]:
 
 
 def physical_cores(processors: frozenset[int]) -> int:
-    """How many cores these processors are. Beyond Linux: the machine's, but no more than there are processors."""
+    """Count the physical cores of these CPUs. Outside Linux, count the machine's, capped at ``len(processors)``."""
     if sys.platform == "linux":
-        # psutil counts the whole machine's. A processor that Linux tells nothing of is a core of its own.
+        # psutil counts the whole machine's cores. A CPU without topology information counts as a separate core.
         return len({_of_processor(number, "topology/thread_siblings_list") or number for number in processors})
     import psutil
 
@@ -40,7 +40,7 @@ def physical_cores(processors: frozenset[int]) -> int:
 
 
 def performance_cores(processors: frozenset[int]) -> int:
-    """:func:`physical_cores` without the efficiency cores, unless there are no others."""
+    """Return :func:`physical_cores` without the efficiency cores, unless there are no others."""
     if sys.platform == "win32":
         classes = list(_windows.core_classes(_windows.core_records()))
         return min(classes.count(max(classes, default=0)), len(processors)) or physical_cores(processors)
@@ -52,7 +52,7 @@ def performance_cores(processors: frozenset[int]) -> int:
 
 
 def _fast_on_linux(processors: frozenset[int]) -> frozenset[int]:
-    """Intel's efficiency cores are listed as a device; of ARM's cores Linux tells the capacity."""
+    """Return the CPUs of performance cores. Linux lists Intel's efficiency cores, and reports a capacity on ARM."""
     left = processors.difference(_listed(_read(DEVICES / "cpu_atom/cpus"))) or processors
     capacities = {number: int(_of_processor(number, "cpu_capacity") or 0) for number in left}
     least = LEAST_CAPACITY * max(capacities.values())
@@ -60,7 +60,7 @@ def _fast_on_linux(processors: frozenset[int]) -> frozenset[int]:
 
 
 def _listed(text: str) -> Iterable[int]:
-    """The numbers of a list such as "0-3,8"."""
+    """Parse a CPU list such as "0-3,8"."""
     spans = [part.split("-") for part in text.split(",") if part]
     return (number for span in spans for number in range(int(span[0]), int(span[-1]) + 1))
 
@@ -77,7 +77,7 @@ def _read(path: Path) -> str:
 
 
 def _sysctl(name: str) -> bytes:
-    """What macOS says under this name; empty where it has no such thing."""
+    """Return the raw value of a macOS sysctl, or empty bytes if it does not exist."""
     value = ctypes.create_string_buffer(64)
     size = ctypes.c_size_t(len(value))
     failed = ctypes.CDLL(None).sysctlbyname(name.encode(), value, ctypes.byref(size), None, ctypes.c_size_t(0))

@@ -1,4 +1,4 @@
-"""Standard input for a Trio task, where it is the pipe from whoever has started this process."""
+"""Read standard input from a Trio task, when it is a pipe from the parent process."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ import trio
 
 
 def open_stdin() -> trio.abc.ReceiveStream:
-    """Nothing else may read it afterwards."""
+    """Return standard input as a Trio stream. Nothing else may read it afterward."""
     descriptor = os.dup(sys.stdin.fileno())
     return _InThread(descriptor) if sys.platform == "win32" else trio.lowlevel.FdStream(descriptor)
 
 
 async def stdin_ended() -> None:
-    """Returns when the other end is closed, which the system does however its process ends."""
+    """Wait for EOF on standard input. The system closes the pipe no matter how the parent process exits."""
     async with open_stdin() as stdin:
         while await stdin.receive_some():
             continue
 
 
 class _InThread(trio.abc.ReceiveStream):
-    """Windows cannot wait for an inherited pipe. What a read brings after it was cancelled is lost."""
+    """Thread-based reader, as Windows cannot poll an inherited pipe. Data from a canceled read is lost."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
-        # Whatever touches a pipe waits for the read that is under way, and loading a DLL touches standard input.
+        # Any operation on a pipe blocks while a read is pending, and loading a DLL touches standard input.
         with open(os.devnull, "rb") as nothing:
             os.dup2(nothing.fileno(), sys.stdin.fileno())
 
@@ -34,5 +34,5 @@ class _InThread(trio.abc.ReceiveStream):
         return await trio.to_thread.run_sync(os.read, self._descriptor, max_bytes or 1 << 16, abandon_on_cancel=True)
 
     async def aclose(self) -> None:
-        """The descriptor stays open, since closing it would wait for that read too."""
+        """Leave the descriptor open, because closing it would block on a pending read."""
         await trio.lowlevel.checkpoint()
