@@ -1,4 +1,4 @@
-"""Rules for resources that peers share: how much one may take, who gives way, and what is kept of those that left."""
+"""Fair-share rules for resources that peers compete for: quotas, eviction order and cleanup after departed peers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 K = TypeVar("K")
 
 MAX_DEPARTED = 64
-"""Departed peers whose entries a table keeps."""
+"""Maximum number of disconnected peers whose entries a table retains."""
 GATEWAY_RATIO = 16
 """The ``ratio`` for a peer that may act for many users, such as a reverse proxy. It can take 16/17 of a pool."""
 

@@ -11,15 +11,15 @@ PRIOR_ACCEPTANCE = 0.7
 PRIOR_SECOND = 0.3
 PRIOR_TRIALS = 3.0
 PRIOR_STEP = 0.1
-"""A draft step before any is timed, as a share of the target's forward pass."""
+"""Assumed time of a draft step until one is measured, as a fraction of the target's forward pass."""
 PRIOR_PREFILL = 0.25
-"""A drafter's prefill of one token before any is timed, as a share of its step."""
+"""Assumed time for a drafter to prefill one token until it is measured, as a fraction of its draft step."""
 PRIOR_UNIQUE = 0.5
 MIN_UNIQUE, RETRY_UNIQUE = 0.12, 0.3
 """Unique tokens per round below which a drafter pauses, and the value at which its aging estimate resumes it."""
 EXPLORATION_SHARE = 0.01
 INITIAL_BUDGET, MAX_BUDGET = 2.0, 8.0
-"""In forward passes of the target."""
+"""Initial and maximum exploration budget, in forward passes of the target."""
 
 
 @dataclass(slots=True)
@@ -37,7 +37,7 @@ class HitRate:
         self.hits, self.trials = self.hits * decay, self.trials * decay
 
     def estimate(self, prior: float = PRIOR_ACCEPTANCE, sigmas: float = 0.0) -> float:
-        """Return the posterior mean plus so many standard deviations, below 1."""
+        """Return the posterior mean plus ``sigmas`` standard deviations, clamped to 0..0.99."""
         count = self.trials + PRIOR_TRIALS
         mean = min((self.hits + PRIOR_TRIALS * prior) / count, 1.0)
         return min(max(mean + sigmas * sqrt(mean * (1.0 - mean) / count), 0.0), 0.99)
@@ -67,7 +67,7 @@ class UniqueTokens:
     rate: HitRate = field(default_factory=HitRate)
 
     def observe(self, tokens: int) -> bool:
-        """Record a round beside other drafters. Return whether this one adds too little to keep running."""
+        """Record a round shared with other drafters. Return whether this drafter adds too little to keep running."""
         self.rate.observe(tokens, decay=0.97)
         return self.rate.estimate(PRIOR_UNIQUE) < MIN_UNIQUE
 
@@ -83,21 +83,21 @@ class DrafterCosts:
 
     acceptance: HitRate = field(default_factory=HitRate)
     second: HitRate = field(default_factory=HitRate)
-    """how often its second choice was right where the first was wrong"""
+    """how often the drafter's second choice was right when its first was wrong"""
     step: Duration = field(default_factory=Duration)
     """time to draft one token"""
     prefill: Duration = field(default_factory=Duration)
-    """time to read one token that it did not draft"""
+    """time to prefill one token that it did not draft"""
     rtt: float = 0.0
     replayed: bool = False
-    """its latest steps were timed on an idle machine"""
+    """whether the latest steps were timed by replaying a response on an idle machine"""
     lag: LagEstimator = field(default_factory=LagEstimator)
     unique: UniqueTokens = field(default_factory=UniqueTokens)
     redundant: bool = False
     """paused, because other drafters propose the same tokens (clause L-21)"""
 
     def observe_rtt(self, seconds: float) -> None:
-        """Follow the lowest samples: the others include time that a node spent on a prompt."""
+        """Record a round-trip time. Low samples dominate, because the others include time spent on prefill."""
         self.rtt = min(seconds, 1.2 * self.rtt + 0.0005) if self.rtt else seconds
 
     def step_seconds(self, forward: float) -> float:
@@ -115,7 +115,7 @@ class ExplorationBudget:
     balance: float = INITIAL_BUDGET
 
     def earn(self, passes: float) -> None:
-        """Credit a share of the time that was spent on answers."""
+        """Credit a fraction of the time spent on generating responses."""
         self.balance = min(self.balance + EXPLORATION_SHARE * passes, MAX_BUDGET)
 
     def spend(self, passes: float) -> bool:

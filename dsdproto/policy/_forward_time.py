@@ -18,12 +18,12 @@ from math import exp, log, sqrt
 KNOTS = (1, 2, 3, 4, 6, 8, 12, 16, 32, 256)
 """Row counts that have a state variable. Others are interpolated."""
 PRIOR_ROW_COST = 0.1
-"""Time of each further row before any is measured, as a share of the first."""
+"""Assumed time of each additional row until one is measured, as a fraction of the first row's time."""
 NOISE = 0.07**2
 """Variance of the logarithm of one measurement."""
 OUTLIER_SIGMAS = 2.5
 OPTIMISM_SIGMAS = 0.3
-"""Rows look cheaper by this much, so that a row count with one unlucky measurement is tried again."""
+"""Standard deviations by which row costs are underestimated, so that one unlucky measurement gets a retry."""
 
 
 class Contender(IntEnum):
@@ -31,7 +31,7 @@ class Contender(IntEnum):
 
     COLOCATED = len(KNOTS)
     REMOTE = len(KNOTS) + 1
-    """on another node, which may still be a process on the same machine"""
+    """drafters on another node, which may still be a process on the same machine"""
 
 
 _SPANS = [log(high / low) for low, high in pairwise(KNOTS)]
@@ -65,7 +65,7 @@ class ForwardTime:
     covariance: list[list[float]] = field(default_factory=_prior_covariance)
     passes: int = 0
     baselines: int = 0
-    """passes of one row while no drafter ran"""
+    """number of single-row passes during which no drafter ran"""
     since_baseline: int = 0
 
     def observe(self, rows: int, seconds: float, running: tuple[Contender, ...] = ()) -> None:
@@ -108,7 +108,7 @@ class ForwardTime:
 
     @classmethod
     def restored(cls, mean: list[float]) -> ForwardTime:
-        """Resume from stored estimates, with enough doubt to follow a change of thread count or device."""
+        """Resume from stored estimates, with enough variance to track a change of thread count or device."""
         return cls(mean, [[0.1 * value for value in row] for row in _prior_covariance()], passes=1)
 
     @property
@@ -117,7 +117,7 @@ class ForwardTime:
         return exp(self.mean[0]) if self.passes else 0.0
 
     def slowdown(self, contender: Contender, sigmas: float = 0.0) -> float:
-        """Return the factor, at least 1, by which a contender lengthens a pass, plus so many standard deviations."""
+        """Return the factor (at least 1) by which a contender slows a pass, plus ``sigmas`` standard deviations."""
         return exp(max(self.mean[contender] + sigmas * sqrt(abs(self.covariance[contender][contender])), 0.0))
 
     def curve(self, max_rows: int, sessions: int = 1) -> list[float]:

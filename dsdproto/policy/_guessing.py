@@ -1,4 +1,7 @@
-"""Measurements of a verifier's draft head (spec/guesses.md), which the cost model treats as a drafter taking turns."""
+"""Decide how many tokens (*guesses*) to request from a verifier's own draft head (spec/guesses.md).
+
+The cost model treats the draft head as a drafter that alternates with the target model.
+"""
 
 from __future__ import annotations
 
@@ -12,20 +15,20 @@ from dsdproto.registry import MAX_GUESSES
 
 DECAY = 0.99
 CAUTION_SIGMAS = 1.0
-"""Acceptance counts for this much less, or a lucky run would keep a head at work that does not pay."""
+"""Standard deviations subtracted from the acceptance rate, so that a lucky run does not keep a useless head on."""
 
 
 @dataclass(slots=True)
 class Guessing:
-    """The draft head of one target on one verifier, over all sessions."""
+    """Statistics of one target's draft head on one verifier, across all sessions."""
 
     acceptance: AcceptanceEstimator = field(default_factory=AcceptanceEstimator)
-    """by score, for the choice of what is verified"""
+    """acceptance rate by confidence score, used to choose which guesses are verified"""
     step: Duration = field(default_factory=Duration)
     """time of one guess"""
     _by_depth: list[HitRate] = field(default_factory=lambda: [HitRate() for _ in range(MAX_GUESSES)])
     _unique: HitRate = field(default_factory=HitRate)
-    """share of the correct guesses that no drafter proposed too"""
+    """fraction of the correct guesses that no drafter also proposed"""
 
     def observe(self, depth: int, score: int, right: bool, alone: bool) -> None:
         """Record the outcome of the guess at ``depth``, from 0, whose predecessors were accepted."""
@@ -42,7 +45,7 @@ class Guessing:
         """Return the number of guesses to request in this round.
 
         :param rounds: seconds of a round with 0, 1, 2, ... drafts; its length bounds the count.
-        :param price: seconds that a row takes from the verifier's other sessions.
+        :param price: seconds that one row costs the verifier's other sessions.
         """
         acceptance = [PRIOR_ACCEPTANCE]
         for rate in self._by_depth:

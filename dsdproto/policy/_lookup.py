@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from dsdproto.policy._estimates import HitRate
 
 PRIORS = {12: 0.85, 6: 0.7, 4: 0.55, 3: 0.45, 2: 0.3}
-"""By length of the match, longest first: how often the text is expected to continue as it did before."""
+"""Prior probability that a match continues as it did before, by n-gram length, longest first."""
 MAX_DRAFTS = 12
 MIN_REACH = 0.1
 
 
 class Lookup:
-    """The text of one session, and how reliable matches of each length have been in it."""
+    """N-gram drafter for one session. It stores the tokens and tracks the hit rate for each match length."""
 
     def __init__(self) -> None:
         self.tokens: list[int] = []

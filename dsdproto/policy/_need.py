@@ -1,12 +1,12 @@
-"""How many verifiers and drafters a load would need: the figure that an autoscaler rounds up.
+"""Estimate how many verifiers and drafters the current load needs. An autoscaler rounds the result up.
 
-A verifier that batches is busy with one session as with twenty, so its busy share says nothing. It is full when a round
-takes :data:`SLACK` times what it takes for a session alone. With forwards of a + b * rows seconds, N verifiers that
-share sessions of R rows together, and prompts that take U seconds a second, a round takes (a + b R / N) / (1 - U / N).
-That is at most L seconds for N = (b R + L U) / (L - a).
+Utilization is no guide, because a batching verifier is as busy with one session as with twenty. Instead, a verifier
+counts as full when a round takes :data:`SLACK` times as long as for a single session. Suppose a forward pass takes
+a + b * rows seconds, N verifiers share sessions with R rows in total, and prefill takes U seconds per second. A round
+then takes (a + b R / N) / (1 - U / N), which is at most L seconds for N = (b R + L U) / (L - a).
 
-The number of verifiers that there are is no part of this, and the figure grows in proportion to the load: so it does
-not chase its own effect, and those of several leaders add up.
+The estimate is proportional to the load and independent of the current number of verifiers. Scaling therefore causes
+no feedback loop, and the estimates of several leaders can be added.
 """
 
 from __future__ import annotations
@@ -20,64 +20,64 @@ from statistics import median
 from dsdproto.policy.batching import PREFILL_CHUNK
 
 SLACK = 1.25
-"""Times its quiet length that a round may take."""
+"""Maximum duration of a round, as a multiple of its duration for a single session."""
 LEAST = 0.01
-"""Verifiers of a leader without sessions: without one it refuses them, and would never see a load."""
+"""Minimum estimate. A leader with no verifier refuses all sessions, so it would never observe any load."""
 DRAFTED = 8
-"""Sessions that share a forward of a drafter; further ones take turns."""
+"""Sessions that share one forward pass of a drafter. Additional sessions have to take turns."""
 SPAN = 30.0
-"""Seconds over which prompts are averaged."""
+"""Seconds over which the prefill rate is averaged."""
 KEPT = 15
-"""Forwards of each size that are remembered."""
+"""Forward pass timings stored for each batch size bucket."""
 APART = 1.5
-"""Ratio of two sizes from which on their times tell what a row costs."""
+"""Minimum ratio of two batch sizes for their timings to be used in estimating the cost per row."""
 GUESS = 1 / 16
-"""Share of a forward that a row is taken to cost until two such sizes were seen."""
+"""Assumed cost of one row, as a fraction of a forward pass, until two such batch sizes have been observed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """A leader's sessions of one target, the waiting ones included."""
+    """A leader's sessions for one target model, including queued ones."""
 
     sessions: int
     tokens: int
-    """of all their texts"""
+    """total length of their token sequences"""
     rows: float = 1.0
-    """that a session has in a forward, on average"""
+    """average rows per session in a forward pass"""
 
 
 @dataclass(slots=True)
 class Need:
-    """What one verifier of a target can do, as learned from all of them: replicas are taken to be alike."""
+    """Capacity model of one verifier of a target. It is learned from all replicas, which are assumed identical."""
 
     forwards: dict[int, deque[tuple[int, float]]] = field(default_factory=dict)
-    """rows and seconds of the last ones, by the binary logarithm of their rows. Unlike a ``CostModel`` it keeps sizes
-    that occur no more: under a steady load all forwards are alike, and the slope would be lost."""
+    """recent (rows, seconds) samples, bucketed by log2 of rows. Unlike a ``CostModel``, this retains batch sizes that
+    no longer occur: under a steady load all passes have the same size, and the slope would be lost."""
     widest: int = 64
-    """rows that fit into a forward"""
+    """maximum rows in a forward pass"""
     places: int = 64
-    """sessions that a verifier takes"""
+    """maximum sessions per verifier"""
     full: Load | None = None
-    """what a verifier held when a session last had to wait there"""
+    """load of a verifier the last time that a session had to queue there"""
     _positions: float = 0.0
-    """of prompts, a second, as of :attr:`_at`"""
+    """prompt positions prefilled per second, as of :attr:`_at`"""
     _at: float = 0.0
 
     def forward(self, rows: int, seconds: float) -> None:
-        """A verdict told of a forward."""
+        """Record a forward pass that a verdict reported."""
         seen = self.forwards.setdefault(rows.bit_length(), deque(maxlen=KEPT))
-        if not seen or seen[-1] != (rows, seconds):  # Each session of a forward tells of it.
+        if not seen or seen[-1] != (rows, seconds):  # Every session in a batch reports the same pass.
             seen.append((rows, seconds))
 
     def read(self, positions: int, now: float) -> None:
-        """So many positions of a prompt were computed."""
+        """Record that ``positions`` prompt positions were prefilled."""
         self._positions, self._at = self._reading(now) + positions / SPAN, now
 
     def verifiers(self, load: Load, now: float) -> float:
-        """How many keep rounds within :data:`SLACK` and let nobody wait for room; at most one for each session."""
+        """Return the verifiers needed to keep rounds within :data:`SLACK` without queueing, at most one per session."""
         needed = load.sessions / self.places
         if self.full is not None:
-            # Nobody says whether places or the cache ran out. Too low a figure is mended by the next who waits.
+            # It is unknown whether session slots or the KV cache ran out. The next wait corrects a low estimate.
             needed = max(needed, min(load.sessions / self.full.sessions, load.tokens / self.full.tokens))
         if self.forwards:
             a, b = self._line()
@@ -90,8 +90,8 @@ class Need:
         return self._positions * exp(min(self._at - now, 0.0) / SPAN)
 
     def _line(self) -> tuple[float, float]:
-        """Seconds of a forward without rows, and of each row. Medians, as of Theil and Sen: a first forward that
-        compiles, or a spell in which the machine has other work, does not tilt the line.
+        """Return the fixed and per-row seconds of a forward pass. The fit uses medians (Theil-Sen), so that a warm-up
+        pass that compiles kernels, or a burst of unrelated load, does not skew it.
         """
         points = sorted(
             (median([rows for rows, _ in seen]), median([seconds for _, seconds in seen]))

@@ -1,4 +1,7 @@
-"""Who computes which layers of a long prompt. Pieces pass the machines in turn, so the slowest sets the pace."""
+"""Assign layers to machines for the pipelined prefill of a long prompt.
+
+Chunks pass through the machines in sequence, so the slowest machine determines the throughput.
+"""
 
 from __future__ import annotations
 
@@ -18,17 +21,19 @@ def worth_assisting(positions: int, position_s: float | None) -> bool:
 
 
 def balanced(layers: int, holdings: Sequence[Holding]) -> tuple[float, list[Holding]]:
-    """How the last layers are shared out; the verifier, which has all, computes those before. It keeps at least one.
+    """Split the last layers among helpers so that the slowest machine is as fast as possible.
 
-    :param holdings: their ``seconds`` in those of a layer of the verifier.
-    :returns: what the slowest machine takes, in the same unit, and the others' layers in their order.
+    The verifier holds all layers and computes the remaining first ones, at least one.
+
+    :param holdings: the helpers' layer ranges, with ``seconds`` relative to the time of one layer on the verifier.
+    :returns: the time of the slowest machine, in the same unit, and the helpers' assignments in layer order.
     """
     paces = {1.0, *[each.seconds for each in holdings]}
     for limit in sorted({count * pace for count in range(1, layers + 1) for pace in paces}):
         found: list[Holding] = []
         at, free = layers, list(holdings)
         while at > limit:
-            # Who has few of the earlier layers goes first: the others can still take those.
+            # Prefer the helper that holds the fewest earlier layers, because the others can still take those.
             able = [each for each in free if each.first < at <= each.last and each.seconds <= limit]
             if not able:
                 break

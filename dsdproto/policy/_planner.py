@@ -11,9 +11,9 @@ from dsdproto.policy._forward_time import Contender, ForwardTime
 from dsdproto.policy._speedup import MAX_DEPTH, plan_concurrent, plan_sequential
 
 MAX_DRAFTERS = 64
-"""Drafters whose measurements are kept for one target."""
+"""Maximum number of drafters whose measurements are stored for one target."""
 HORIZON_TOKENS = 256
-"""Expected remaining length of an answer, over which a drafter's prefill has to pay off."""
+"""Expected remaining length of a response, over which a drafter's prefill has to pay off."""
 SWITCH_MARGIN = 1.02
 """Speedup over the current mode that justifies a change."""
 CONCURRENT_MARGIN = 1.1
@@ -23,7 +23,7 @@ TRIAL_ROUNDS = 4
 TRIAL_MARGIN = 1.08
 """Speedup over the current mode that another must be able to reach to get a trial."""
 MIN_TRIAL_COST = 0.5
-"""In forward passes."""
+"""Minimum charge for a trial against the exploration budget, in forward passes."""
 MAX_BASELINE_AGE = 48
 """Forward passes after which the target alone is timed again, unless drafts gain at least CLEAR_SPEEDUP."""
 CLEAR_SPEEDUP = 1.5
@@ -58,9 +58,9 @@ class Option:
 class Decision:
     mode: Mode
     speedup: float = 1.0
-    """expected, over the target alone"""
+    """expected speedup over the target alone"""
     trial: bool = False
-    """chosen to measure it, for :data:`TRIAL_ROUNDS` rounds"""
+    """whether the mode was chosen only to measure it, for :data:`TRIAL_ROUNDS` rounds"""
 
 
 BASELINE = Decision(Mode.NONE, trial=True)
@@ -73,7 +73,7 @@ class DraftPlanner:
 
     forward: ForwardTime = field(default_factory=ForwardTime)
     drafters: dict[DrafterId, DrafterCosts] = field(default_factory=dict)
-    """the most recently used last"""
+    """measurements by drafter, the most recently used last"""
     budget: ExplorationBudget = field(default_factory=ExplorationBudget)
     overhead: float = 0.0
     """seconds of a round besides the forward pass"""
@@ -104,7 +104,7 @@ class DraftPlanner:
         speedup = plan_concurrent(rounds, acceptance, step, costs.rtt, second).speedup
         if option.mode is Mode.REMOTE:
             return speedup / self.forward.slowdown(Contender.REMOTE, -sigmas)
-        # Running side by side has to prove itself, so doubt counts against it except in choosing a trial.
+        # Concurrent drafting has to prove itself, so uncertainty counts against it except in choosing a trial.
         return speedup / self.forward.slowdown(Contender.COLOCATED, -sigmas or 1.0)
 
     def net_speedup(
@@ -119,7 +119,7 @@ class DraftPlanner:
     def decide(self, options: Sequence[Option], tokens: int, sessions: int = 1, explore: bool = True) -> Decision:
         """Return the fastest mode for the next ``tokens`` tokens, or a trial that the budget affords.
 
-        :param sessions: that share the verifier's forward passes.
+        :param sessions: number of sessions that share the verifier's forward passes.
         """
         rounds = self.rounds(sessions=sessions)
 
@@ -134,7 +134,7 @@ class DraftPlanner:
             if option is None or speedup < SWITCH_MARGIN:
                 return float(option is None)
             if option.mode is Mode.REMOTE and (own := [each for each in options if each.mode is Mode.TURNS]):
-                # Doubt favours a near drafter, which leaves the target's cores alone, and counts against a far one.
+                # Uncertainty favors a nearby drafter, which frees the target's cores, and counts against a far one.
                 if _is_near(option, rounds):
                     return score(option, 1.5) * SWITCH_MARGIN
                 return speedup if score(option, -1.0) > score(own[0], 1.5) else SWITCH_MARGIN

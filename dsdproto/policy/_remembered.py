@@ -1,6 +1,7 @@
-"""What a drafter keeps of earlier answers, and for whom (spec/remembering.md).
+"""Store earlier responses on a drafter, so that it can draft from them in later sessions (spec/remembering.md).
 
-Nothing here depends on the text of another owner: each has room of its own, and nobody is pushed out for another one.
+Responses are stored per *owner*, a leader and a cache domain. Each owner has its own quota and is never evicted for
+another, so one owner's text cannot affect what another observes.
 """
 
 from __future__ import annotations
@@ -12,10 +13,10 @@ from dsdproto.policy._bounds import GATEWAY_RATIO, within_share
 from dsdproto.policy.acceptance import AcceptanceEstimator
 
 MOST_TOKENS = 8192
-"""Of one owner. Forms are learned from a few hundred, and all of them are searched for each draft token."""
+"""Maximum tokens per owner. A few hundred suffice to learn a format, and all are searched for each draft token."""
 MOST_OWNERS = 64
 KEPT = 3600.0
-"""Seconds after which an answer is forgotten."""
+"""Seconds after which a stored response expires."""
 
 Owner = tuple[bytes, bytes]
 """Node id of the leader, and the domain that it named."""
@@ -23,22 +24,22 @@ Owner = tuple[bytes, bytes]
 
 @dataclass(slots=True)
 class Shelf:
-    """One owner's."""
+    """The stored responses of one owner."""
 
     answers: deque[tuple[float, tuple[int, ...]]] = field(default_factory=deque)
-    """until when each is kept, and its tokens; the oldest first"""
+    """(expiry time, tokens) of each response, oldest first"""
     acceptance: AcceptanceEstimator = field(default_factory=AcceptanceEstimator)
-    """what scores are worth with these answers at hand. In an estimator of all, others would see how they are used"""
+    """acceptance rate by score when drafting from these responses. A shared estimator would leak how they are used"""
 
 
 @dataclass(slots=True)
 class Remembered:
-    """Times are seconds."""
+    """Stored responses of all owners. Times are in seconds."""
 
     shelves: dict[Owner, Shelf] = field(default_factory=dict)
 
     def keep(self, owner: Owner, answer: tuple[int, ...], acceptance: AcceptanceEstimator, now: float) -> None:
-        """The owner's oldest answers make room. A new owner's is not kept once its leader has its share of owners."""
+        """Store a response, evicting the owner's oldest. Ignore a new owner if its leader is at its quota of owners."""
         held, free = sum([leader == owner[0] for leader, _ in self.shelves]), MOST_OWNERS - len(self.shelves)
         if not answer or not (owner in self.shelves or within_share(held, free, GATEWAY_RATIO)):
             return
@@ -49,7 +50,7 @@ class Remembered:
             size -= len(answers.popleft()[1])
 
     def expire(self, now: float) -> float | None:
-        """Forget what is too old. Returns when the next answer will be; None: none is left."""
+        """Evict expired responses. Return the time of the next expiry, or None if no response is left."""
         for owner, shelf in list(self.shelves.items()):
             while shelf.answers and shelf.answers[0][0] <= now:
                 shelf.answers.popleft()

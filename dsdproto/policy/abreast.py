@@ -1,8 +1,8 @@
-"""How many forwards of a target in parts should be under way at one time.
+"""Choose how many forward passes (micro-batches) of a split model to keep in flight at once.
 
-A forward is at one machine after the other, and the rest wait. Two forwards, with half of the sessions each, keep two
-machines at work. But each reads all weights once more, and while rows cost next to nothing beside that, sessions that
-share a forward are as quick, for half of the work.
+One pass visits the pipeline's machines in sequence while the others idle. Two passes with half of the sessions each
+keep two machines busy, but each pass reads all weights again. While rows are cheap compared with reading the weights, a
+single shared pass is just as fast for half of the work.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ from dataclasses import dataclass, field
 from dsdproto.policy.cost import CostModel
 
 GAIN = 0.1
-"""Share of a round that a further forward has to save."""
+"""Fraction of a round's time that an additional concurrent pass must save."""
 
 
 def abreast(sessions: int, rows: int, machines: Sequence[Sequence[float]], away: float = 0.0) -> int:
-    """The number of forwards with which a round of all sessions takes the least time.
+    """Return the number of concurrent forward passes that minimizes the time of one round for all sessions.
 
-    :param rows: of all sessions together.
-    :param machines: for each, the seconds that it takes for 0, 1, 2, ... ``rows`` rows.
-    :param away: seconds of a round in which nobody computes: messages are on their way, a leader asks for drafts.
+    :param rows: total rows of all sessions.
+    :param machines: for each machine, its seconds for 0, 1, 2, ... ``rows`` rows.
+    :param away: seconds per round in which no machine computes: network latency, and the leader collecting drafts.
     """
     best, least = 1, 0.0
     for count in range(1, min(sessions, len(machines)) + 1):
         taken = [seconds[-(-rows // count)] for seconds in machines]
-        took = max(sum(taken) + away, count * max(taken))  # a round of one session, or of the busiest machine
+        took = max(sum(taken) + away, count * max(taken))  # bound by latency, or by the busiest machine
         if count == 1 or took < (1 - GAIN) * least:
             best, least = count, took
     return best
@@ -34,28 +34,28 @@ def abreast(sessions: int, rows: int, machines: Sequence[Sequence[float]], away:
 
 @dataclass(slots=True)
 class Stopwatch:
-    """What forwards cost the head itself, which does their steps one by one in the order in which it is asked."""
+    """Measure the time that forward passes spend on the pipeline's first machine, which runs steps in FIFO order."""
 
     cost: CostModel = field(default_factory=CostModel)
     _asked: dict[Hashable, float] = field(default_factory=dict)
-    """by job: when its present step was asked for"""
+    """time at which the current step was submitted, by job"""
     _spent: dict[Hashable, float] = field(default_factory=dict)
-    """by job: seconds of its steps so far"""
+    """seconds spent on the steps so far, by job"""
     _free: float = 0.0
     """when the last step ended"""
 
     def asked(self, job: Hashable, now: float) -> None:
-        """A job has a next step."""
+        """Record that the next step of a job was submitted."""
         self._asked[job] = now
 
     def answered(self, job: Hashable, now: float) -> None:
-        """It is done."""
+        """Record that the current step of a job has finished."""
         took = now - max(self._asked.pop(job, now), self._free)
         self._spent[job] = self._spent.get(job, 0.0) + took
         self._free = now
 
     def ended(self, job: Hashable, rows: int) -> None:
-        """That was the job's last one; 0 rows: it says nothing about rounds."""
+        """Record that a job is complete. With ``rows`` 0 it is not a decode pass, and its time is discarded."""
         took = self._spent.pop(job, 0.0)
         if rows:
             self.cost.observe(rows, took)

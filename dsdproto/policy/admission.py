@@ -1,14 +1,14 @@
-"""Who is worked for now, and who waits: a worker keeps the computed prefixes of so many sessions and no more.
+"""Admission control for a worker whose KV cache holds a limited number of sessions: which run, and which queue.
 
 ::
 
     arrive() --> waiting, in the order of ``since`` --> inside --> leave()
                    ^                                      |
-                   +------- the latest gives way ---------+-- idle, and somebody waits: away, until arrive()
+                   +------- the newest is preempted ------+-- idle while others wait: evicted until arrive()
 
-Whoever is inside came before whoever waits, and only the latest gives way: so the oldest is always served to its end,
-and no set of sessions displaces one another in turn. How much a stream will still grow nobody knows when it begins;
-:class:`Forecast` learns it from those that ended.
+Admitted sessions (``inside``) are older than queued ones, and only the newest is preempted. The oldest therefore always
+runs to completion, and sessions cannot preempt each other in a cycle. A session's final length is unknown when it
+starts, so :class:`Forecast` estimates it from completed sessions.
 """
 
 from __future__ import annotations
@@ -20,34 +20,34 @@ from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar
 
 IDLE_AFTER = 10.0
-"""Seconds without a request after which a session's room is for others."""
+"""Seconds without a request after which a session may be evicted to admit another."""
 GAIN = 0.1
 
 
 class Tenant(Protocol):
-    """A session as admission sees it."""
+    """The view of a session that admission control needs."""
 
     @property
     def key(self) -> Hashable: ...
 
     since: float
-    """when it came to the cluster: its place in line goes by that"""
+    """time at which the session reached the cluster, which determines its place in the queue"""
     idle_since: float | None
-    """when its last request was answered; None: one is waiting"""
+    """time of the response to its last request; None while a request is pending"""
 
     @property
     def size(self) -> int:
-        """Positions that it takes for its next request."""
+        """KV cache positions that the session needs for its next request."""
         ...
 
     @property
     def grown(self) -> int:
-        """Tokens of its stream so far."""
+        """Tokens generated so far."""
         ...
 
     @property
     def left(self) -> int:
-        """Tokens that its stream may still grow by."""
+        """Maximum number of tokens still to be generated."""
         ...
 
 
@@ -56,29 +56,29 @@ T = TypeVar("T", bound=Tenant)
 
 @dataclass(slots=True)
 class Forecast:
-    """How long streams get: nine of ten of the last ones were no longer than :attr:`usual`."""
+    """Estimate of output length: :attr:`usual` is the 90th percentile of recently completed sessions."""
 
     usual: int = 1024
-    """tokens; before any has ended, a guess"""
+    """output length in tokens; the default applies until a session has completed"""
     least: int = 64
-    """tokens that a stream is expected to grow by in any case"""
+    """minimum number of additional tokens expected from any session"""
     _lengths: deque[int] = field(default_factory=lambda: deque(maxlen=64))
 
     def ended(self, tokens: int) -> None:
-        """A stream ended with so many tokens."""
+        """Record the output length of a completed session."""
         self._lengths.append(tokens)
         self.usual = sorted(self._lengths)[9 * (len(self._lengths) - 1) // 10]
 
     def growth(self, tenant: Tenant) -> int:
-        """Tokens that its stream will likely grow by."""
+        """Return the number of additional tokens that the session is expected to generate."""
         return min(tenant.left, max(self.usual - tenant.grown, self.least))
 
 
 @dataclass(slots=True)
 class Admission(Generic[T]):
-    """Room for so many sessions with so many positions together.
+    """Admitted and queued sessions, under limits on their number and on their total KV cache positions.
 
-    :param positions: None: as many as there are.
+    :param positions: capacity of the KV cache; None for no limit.
     """
 
     sessions: int
@@ -87,10 +87,10 @@ class Admission(Generic[T]):
     inside: dict[Hashable, T] = field(default_factory=dict)
     waiting: list[T] = field(default_factory=list)
     look_again: float = 0.0
-    """until when the next in line cannot fit, unless somebody leaves"""
+    """time before which the first queued session cannot fit, unless another session leaves"""
 
     def arrive(self, tenant: T) -> bool:
-        """Take a session in; False: it waits in line, until :meth:`settle` says otherwise."""
+        """Admit a session and return True, or queue it until :meth:`settle` admits it and return False."""
         if not self.waiting and self._fits(tenant):
             self.inside[tenant.key] = tenant
             return True
@@ -98,10 +98,10 @@ class Admission(Generic[T]):
         return False
 
     def displaced_by(self, tenant: T, owner: Callable[[T], bytes], exempt: Callable[[T], bool]) -> list[T]:
-        """Return the sessions that have to leave so that ``tenant`` fits, or none if it has no claim to their room.
+        """Return the sessions to evict so that ``tenant`` fits, or none if fair sharing does not justify evictions.
 
-        They are the latest of the owners that hold at least twice as much as its own would. The factor keeps two busy
-        owners from displacing each other in turn. Every owner keeps one session.
+        They are the newest sessions of owners that hold at least twice as much as ``tenant``'s owner would. The factor
+        keeps two busy owners from evicting each other in turn. Every owner keeps one session.
         """
         leaving: list[T] = []
         while not self._fits(tenant, without=leaving):
@@ -122,20 +122,20 @@ class Admission(Generic[T]):
         return max(len(tenants) / max(self.sessions, 1), positions)
 
     def leave(self, tenant: T) -> None:
-        """It is over, or goes elsewhere. Unknown ones are fine."""
+        """Remove a session that has ended or moved. Unknown sessions are ignored."""
         self.look_again = 0.0
         if self.inside.pop(tenant.key, None) is None and tenant in self.waiting:
             self.waiting.remove(tenant)
 
     def place(self, tenant: T) -> int:
-        """In line for room: 1 is next; 0: it does not wait."""
+        """Return the session's position in the queue, starting at 1, or 0 if it is not queued."""
         if tenant.key in self.inside:
             return 0
         first = bisect_left(self.waiting, tenant.since, key=_since)
         return next((i + 1 for i in range(first, len(self.waiting)) if self.waiting[i] is tenant), 0)
 
     def settle(self, now: float) -> tuple[list[T], list[T]]:
-        """Make ends meet: (who came in, who gave up its room), for a time at which nobody is being computed."""
+        """Enforce the limits and return the (admitted, evicted) sessions. Call it only between forward passes."""
         if self.positions is None and not self.waiting:
             return [], []
         gone = self._shrink(now)
@@ -145,7 +145,7 @@ class Admission(Generic[T]):
             if not self._fits(tenant):
                 idle = self._idle(now)
                 if not idle or not self._fits(tenant, without=idle):
-                    # Who is busy now may have been idle for long enough then, at the earliest.
+                    # This is the earliest time at which an admitted session can have been idle for long enough.
                     since = [now if each.idle_since is None else each.idle_since for each in self.inside.values()]
                     self.look_again = min(since) + IDLE_AFTER
                     break
@@ -154,18 +154,18 @@ class Admission(Generic[T]):
                 continue
             self.inside[tenant.key] = self.waiting.pop(0)
             if tenant.idle_since is not None:
-                tenant.idle_since = now  # who was let in just now gets a chance to be asked
+                tenant.idle_since = now  # Give a newly admitted session time to receive a request.
             entered.append(tenant)
         return entered, gone
 
     def unsettled(self, now: float) -> bool:
-        """Whether :meth:`settle` may have something to change."""
+        """Return whether :meth:`settle` may have something to change."""
         if self.waiting and now >= self.look_again:
             return True
         return self.positions is not None and sum([tenant.size for tenant in self.inside.values()]) > self.positions
 
     def _shrink(self, now: float) -> list[T]:
-        """Who has to go because those inside have grown."""
+        """Evict and return sessions until the admitted ones, which may have grown, fit again."""
         gone: list[T] = []
         if self.positions is None:
             return gone
@@ -192,31 +192,31 @@ class Admission(Generic[T]):
         return sum(expected) <= self.positions
 
     def _idle(self, now: float) -> list[T]:
-        """Those whose room is free for others, the longest idle first."""
+        """Return the sessions that are idle enough to be evicted, longest idle first."""
         found = [t for t in self.inside.values() if t.idle_since is not None and now >= t.idle_since + IDLE_AFTER]
         return sorted(found, key=lambda tenant: tenant.idle_since or 0.0)
 
 
 @dataclass(slots=True)
 class Turnover:
-    """When there will be room again, from how long sessions take: each who asks gets a later time."""
+    """Compute retry delays for refused sessions from the average session duration. Each caller gets a later slot."""
 
     least: float = 1.0
     most: float = 300.0
     took: float = 0.0
-    """seconds that a session is served, smoothed; 0: none has ended yet"""
+    """moving average of the session duration in seconds; 0 until a session has ended"""
     _next: float = 0.0
 
     def ended(self, seconds: float) -> None:
-        """A session was served for so long."""
+        """Record the duration of a completed session."""
         self.took += (GAIN if self.took else 1.0) * (seconds - self.took)
 
     def between(self, served: int) -> float:
-        """Seconds from one end to the next, with so many served at one time."""
+        """Return the expected seconds between two completions while ``served`` sessions run concurrently."""
         return self.took / max(served, 1)
 
     def come_back(self, now: float, served: int) -> float:
-        """Seconds until the next place that was promised to nobody."""
+        """Reserve the next slot that no earlier caller was given, and return the seconds until then."""
         self._next = min(max(self._next, now) + (self.between(served) or self.least), now + self.most)
         return max(self.least, self._next - now)
 

@@ -1,5 +1,6 @@
-"""Whether a second verifier should read along in a session, and which one: it costs that one's idle time, and saves the
-time in which a user would wait for the prefix to be read anew.
+"""Decide whether a session gets a follower (a hot standby verifier that keeps its KV cache), and choose one.
+
+A follower spends idle time on the session, and saves the user from waiting for a new prefill after a failover.
 """
 
 from __future__ import annotations
@@ -10,28 +11,29 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A verifier that could follow, as far as the leader knows."""
+    """A candidate follower, as seen by the leader."""
 
     busy: float = 0.0
-    """share of its time that others have"""
+    """fraction of its time spent on other sessions"""
     together: bool = False
-    """it is on the same machine as the session's verifier: they may be lost together"""
+    """whether it shares a machine with the session's verifier, so that both may fail together"""
 
 
 @dataclass(frozen=True, slots=True)
 class Following:
     least_seconds: float = 0.5
-    """that reading the prefix anew must take to be worth a follower"""
+    """minimum prefill time of a session, in seconds, that justifies a follower"""
     most_busy: float = 0.75
-    """share of its time that a verifier may be at work for others, to be given more to follow"""
+    """maximum utilization, 0 to 1, at which a verifier is given more sessions to follow"""
 
     def pays(self, seconds: float) -> bool:
-        """Whether to have a prefix followed that takes ``seconds`` to read."""
+        """Return whether a session whose prefill takes ``seconds`` should have a follower."""
         return seconds >= self.least_seconds
 
     def choose(self, places: Sequence[Place], draw: int) -> int | None:
-        """Index of one of ``places``, or None. Of two that are drawn the better: the best of all would be everybody's
-        choice at once, and the sessions of a lost verifier must not all end up at one other.
+        """Return the index of the less busy of two random candidates, or None if none qualifies.
+
+        Always taking the best would send all sessions of a failed verifier to the same replacement.
 
         :param draw: a large random number.
         """

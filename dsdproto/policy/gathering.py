@@ -1,7 +1,7 @@
-"""How long a verifier waits for the sessions that it has just answered, so that they share the next forward.
+"""Batching delay: how long a verifier waits for the sessions it just responded to, so that they share the next pass.
 
-A forward for many takes little longer than one for few. But the next requests of sessions whose leader is a link away
-come a moment after their verdicts. Who begins without them serves two halves in turn, each with half-full forwards.
+A large batch takes little longer than a small one. But with a remote leader, a session's next request arrives shortly
+after its verdict. A verifier that starts without waiting ends up alternating between two half-full batches.
 """
 
 from __future__ import annotations
@@ -11,19 +11,20 @@ from dataclasses import dataclass, field
 
 NOBODY: Mapping[Hashable, float] = {}
 SLACK = 1.5
-"""A session counts as late after so many times what it usually takes."""
+"""Multiple of its usual turnaround time after which a session counts as late."""
 
 
 @dataclass(slots=True)
 class Gathering:
-    """Between two forwards: whether the next one has to wait, and for whom."""
+    """State of the batching delay: whether the next forward pass is held back, and for which sessions."""
 
     open: bool = False
     _expected: set[Hashable] = field(default_factory=set)
 
     def begin(self, returns: Mapping[Hashable, float] = NOBODY, present: int = 0, forward: float = 0.0) -> float:
-        """Hold the next forward back; gives the seconds until :meth:`end` is due, 0 to take only what is at hand. For
-        arguments see :func:`patience`; ``returns`` by session.
+        """Hold back the next forward pass, and return the seconds until :meth:`end` is due.
+
+        0 means to batch only what has already arrived. See :func:`patience`; here ``returns`` is keyed by session.
         """
         quickest = sorted(returns, key=lambda session: returns[session])
         wait, count = patience([returns[session] for session in quickest], present, forward)
@@ -31,25 +32,25 @@ class Gathering:
         return wait
 
     def came(self, session: Hashable) -> None:
-        """A session is back, or gone: after the last one that is waited for nothing keeps the forward."""
+        """Record that a session sent its request or ended. The delay ends with the last expected session."""
         if session in self._expected:
             self._expected.remove(session)
             self.open = self.open and bool(self._expected)
 
     def end(self) -> None:
-        """Whoever is not here by now is late."""
+        """End the delay without the sessions that are still missing."""
         self.open = False
         self._expected.clear()
 
 
 def patience(returns: Sequence[float], present: int, forward: float) -> tuple[float, int]:
-    """How long to wait, in seconds, and for how many of the sessions that were answered, the quickest ones.
+    """Return the seconds to wait, and how many of the fastest sessions to wait for.
 
-    Each further one is waited for if the others lose less by that than it does by missing the forward.
+    A session is waited for if that costs the others less time than it would lose by missing the batch.
 
-    :param returns: seconds that these sessions usually take from a verdict to their next request, ascending.
-    :param present: sessions whose request is here already.
-    :param forward: seconds of a forward.
+    :param returns: each session's usual seconds from a verdict to its next request, in ascending order.
+    :param present: number of sessions whose request has already arrived.
+    :param forward: seconds per forward pass.
     """
     wait, expected = 0.0, 0
     for each in returns:

@@ -15,11 +15,11 @@ from dsdproto.policy._planner import BASELINE, HORIZON_TOKENS, TRIAL_ROUNDS, Dra
 from dsdproto.policy._speedup import MAX_DEPTH
 
 GAIN = 0.1
-"""Weight of a new round in a mean."""
+"""Weight of a new round in a moving average."""
 READY = 16
-"""Rounds that drafters may take to read a prompt before rounds without drafts count against them."""
+"""Rounds that drafters may spend on prefill before rounds without drafts count against them."""
 QUICK = 0.003
-"""Seconds of a forward pass below which there is nothing to compare: messages take as long."""
+"""Forward pass time, in seconds, below which speeds are not compared, because message latency is just as long."""
 CROWD = 0.2
 """Share of a verifier used by other sessions above which a session's speed says nothing about its drafters."""
 TRIAL, APPEALS, PROBE, SETTLED, LEAST_REST, LONGEST_REST, MARGIN, CLEAR, STALE = 12, 2, 4, 2, 64, 1024, 1.03, 1.5, 384
@@ -28,7 +28,7 @@ TRIAL, APPEALS, PROBE, SETTLED, LEAST_REST, LONGEST_REST, MARGIN, CLEAR, STALE =
 
 @dataclass(slots=True)
 class Mean:
-    """Seconds per token, lately."""
+    """Moving average of seconds per token."""
 
     seconds: float = 0.0
     tokens: float = 0.0
@@ -36,23 +36,26 @@ class Mean:
 
     def add(self, seconds: float, tokens: int) -> None:
         self.rounds += 1
-        gain = max(GAIN, 1 / self.rounds)  # the first few count alike
+        gain = max(GAIN, 1 / self.rounds)  # The first few samples have equal weight.
         self.seconds += gain * (seconds - self.seconds)
         self.tokens += gain * (tokens - self.tokens)
 
     @property
     def value(self) -> float:
-        """0: not measured."""
+        """Seconds per token, or 0 if not measured yet."""
         return self.seconds / self.tokens if self.tokens else 0.0
 
 
 @dataclass(slots=True)
 class Pace:
-    """Call :meth:`observe` for each verdict. While ``resting``, give the drafters no credit."""
+    """Decide whether drafting speeds up a verifier.
+
+    Call :meth:`observe` for each verdict. While ``resting`` is set, pause the drafters by giving them no credit.
+    """
 
     resting: bool = False
     judged: bool = False
-    """the pause is because the target is faster alone, and not just to time it"""
+    """whether drafters are paused because the target is faster alone, and not just to time it"""
     drafted: Mean | None = None
     alone: Mean | None = None
     left: int = TRIAL_ROUNDS
@@ -63,7 +66,7 @@ class Pace:
     """rounds for which no drafter has run"""
     age: int = 0
     fresh: int = READY
-    """rounds within which drafters may still be reading the prompt; 0 once they have proposed"""
+    """remaining rounds in which drafters may still be prefilling; 0 once they have proposed"""
     met: frozenset[Hashable] = frozenset()
     """the drafters seen so far"""
     appeals: int = APPEALS
@@ -85,7 +88,7 @@ class Pace:
         return min(self.alone.value / self.drafted.value, self.drafted.tokens)
 
     def begin(self) -> None:
-        """Start another session, whose prompt the drafters have to read."""
+        """Start another session, whose prompt the drafters have to prefill."""
         self.fresh = READY
 
     def observe(
@@ -112,7 +115,7 @@ class Pace:
             self.met, self._costs, self.drafted = self.met | drafters, DrafterCosts(), None
             self.resting, self.judged, self.left, self.fresh = False, False, TRIAL_ROUNDS, READY
             return
-        # A paused drafter finishes its step first, and one that resumes has text to read.
+        # A paused drafter finishes its step first, and one that resumes has tokens to prefill.
         if not seconds or self.still == 1 or (working and self.fresh):
             return
         self._record(tokens, seconds, working)

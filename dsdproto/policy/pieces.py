@@ -1,8 +1,8 @@
-"""How much of a prefix is read at once, so that nobody else's round waits long for it (SPEC.md, clause V-7).
+"""Choose the chunk size for chunked prefill, so that other sessions do not wait long (SPEC.md, clause V-7).
 
-A piece is bounded by time, not by rows: sixty-four positions take a small model a tenth of a second, and a large one
-two. But each piece streams all weights, so pieces of eight cost a large model a fifth more. A verifier that serves
-nobody else therefore takes larger ones, and whoever comes meanwhile waits for one of them.
+A chunk (*piece*) is bounded by time, not by rows: 64 positions take 0.1 s on a small model and 2 s on a large one.
+But each chunk streams all weights, so chunks of 8 cost a large model 20% more. A verifier with no other sessions
+therefore uses larger chunks, and a session that arrives meanwhile waits for one of them.
 """
 
 from __future__ import annotations
@@ -12,31 +12,31 @@ from dataclasses import dataclass
 from dsdproto.policy.batching import PREFILL_CHUNK
 
 MOST_SECONDS = 0.2
-"""That a piece should take while others wait."""
+"""Target duration of a chunk, in seconds, while other sessions are running."""
 MOST_ALONE = 3.0
-"""The same while nobody does: its session hears of progress within five seconds (clause V-18)."""
+"""Target duration in seconds without other sessions. Progress must be reported within five seconds (clause V-18)."""
 LEAST = 8
-"""Positions of a piece, however slow the model is, and while nothing is known of it and others wait."""
+"""Minimum chunk size in positions. Also the size before any measurement, if other sessions are running."""
 
 
 @dataclass(slots=True)
 class Pieces:
-    """``observe`` each piece that was computed; ``most`` is the size of the next one, in positions."""
+    """Adaptive prefill chunk size. Call ``observe`` after each chunk; ``most`` returns the next size, in positions."""
 
     size: int = PREFILL_CHUNK
     known: bool = False
-    """a piece was measured"""
+    """whether a chunk has been measured"""
     alone: int = PREFILL_CHUNK
-    """as ``size``, without others"""
+    """chunk size to use instead of ``size`` when there are no other sessions"""
     position_s: float | None = None
-    """seconds for each position of the last piece that was not tiny"""
+    """seconds per position in the last chunk of at least :data:`LEAST` positions"""
 
     def most(self, others: bool) -> int:
-        """:param others: there are sessions besides the one whose prefix is read."""
+        """Return the next chunk size. ``others``: whether there are sessions besides the one being prefilled."""
         return self.alone if not others else self.size if self.known else LEAST
 
     def observe(self, positions: int, seconds: float) -> None:
-        """A piece of so many positions took so long."""
+        """Record that a chunk of ``positions`` positions took ``seconds``."""
         if positions < (1 if self.known else LEAST):
             return
         self.size = self._fitted(self.size, positions, seconds / MOST_SECONDS)
@@ -46,8 +46,8 @@ class Pieces:
             self.position_s = seconds / positions
 
     def _fitted(self, size: int, positions: int, share: float) -> int:
-        """The size after a piece that took this share of the time that it may take."""
-        # A small piece takes longer for each position than a larger one would, so this never promises too much.
+        """Return the new chunk size after a chunk that used the fraction ``share`` of its time budget."""
+        # A small chunk takes longer per position than a large one, so this extrapolation is conservative.
         fitting = int(positions / share) if share > 0.0 else PREFILL_CHUNK
         if fitting < positions or not self.known:
             return max(min(fitting, PREFILL_CHUNK), LEAST)

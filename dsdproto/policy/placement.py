@@ -1,7 +1,7 @@
-"""When a running session is better off at another verifier: rounds there are shorter, for long enough to pay for it.
+"""Decide whether to migrate a running session to a verifier with shorter rounds.
 
-Only leaders move sessions, each for itself. So that they do not all run to the same newcomer, and back, a difference
-has to be clear, to last, and to be worth it; and whoever has moved stays for a while.
+Each leader migrates its sessions independently. To keep leaders from all rushing to a new verifier and back, the
+speedup must be large, must persist and must outweigh the new prefill. A migrated session then stays for a while.
 """
 
 from __future__ import annotations
@@ -11,39 +11,39 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Stay:
-    """A session at its verifier, and what it could have elsewhere."""
+    """Inputs of a migration decision: a session's speed on its current verifier and on a candidate."""
 
     here: float
-    """seconds that a round takes"""
+    """seconds per round on the current verifier; ``there`` is the same for the candidate"""
     there: float
     tokens: float
-    """that a round brings"""
+    """tokens per round"""
     left: int
-    """tokens that are expected still"""
+    """expected number of remaining tokens"""
     reading: float
-    """seconds that its prefix takes there"""
+    """seconds that the candidate needs to prefill the session"""
 
     @property
     def saves(self) -> float:
-        """Seconds, all rounds that are expected together."""
+        """Seconds that migrating would save over all expected remaining rounds."""
         return (self.here - self.there) * self.left / max(self.tokens, 1.0)
 
 
 @dataclass(frozen=True, slots=True)
 class Placement:
     gain: float = 1.25
-    """times that a round must take here what it would take there"""
+    """minimum ratio of the current round time to the candidate's"""
     patience: float = 5.0
-    """seconds for which it must do so"""
+    """seconds for which that ratio must persist"""
     worth: float = 2.0
-    """times the reading of the prefix that a move must save"""
+    """minimum time saved, as a multiple of the candidate's prefill time"""
     rest: float = 30.0
-    """seconds between two moves of a session"""
+    """minimum seconds between two migrations of a session"""
 
     def uneven(self, here: float, there: float) -> bool:
-        """Whether rounds at one verifier take clearly longer than at another, in seconds."""
+        """Return whether a round of ``here`` seconds is clearly slower than one of ``there`` seconds."""
         return here > self.gain * there
 
     def pays(self, stay: Stay) -> bool:
-        """Whether to have the other verifier read the prefix."""
+        """Return whether migrating is worth the prefill on the other verifier."""
         return self.uneven(stay.here, stay.there) and stay.saves > self.worth * stay.reading

@@ -1,8 +1,8 @@
-"""Which nodes have read texts that others begin with: a system prompt, or what was said before in a chat.
+"""Index of the token prefixes that each verifier has cached, such as system prompts and earlier chat turns.
 
-A leader remembers that of its sessions, so that new ones go where their beginning is, or have it fetched from there.
-Only digests of texts are kept, one for every :data:`~dsdproto.registry.STATE_BLOCK` tokens, and they differ from domain
-to domain (SPEC.md, clause V-20).
+A leader uses it to route a new session to a verifier that has its prefix, or to name that verifier as a download
+source. It stores only digests, one per :data:`~dsdproto.registry.STATE_BLOCK` tokens, and they differ between cache
+domains (SPEC.md, clause V-20).
 """
 
 from __future__ import annotations
@@ -15,30 +15,30 @@ from dsdproto.registry import STATE_BLOCK
 from dsdproto.state.names import names_from
 
 KEPT = 600.0
-"""Seconds for which a verifier may keep what nobody uses (clause V-20)."""
+"""Seconds for which a verifier may cache an unused prefix (clause V-20)."""
 LONGEST = 512 * STATE_BLOCK
-"""Tokens of a text that count, from its beginning: digesting so many takes some 2 ms."""
+"""Maximum number of leading tokens indexed per sequence. Hashing this many takes about 2 ms."""
 MOST = 1 << 13
-"""Blocks that are remembered in all: some 3 MB."""
+"""Maximum number of blocks in the index, about 3 MB."""
 
 
 @dataclass(slots=True)
 class SharedPrefixes:
-    """Beginnings of texts and who has them, the one that was used last at the end."""
+    """Cached prefixes and the nodes that hold them, in least recently used order."""
 
     _seen: dict[bytes, dict[bytes, float]] = field(default_factory=dict)
-    """digest of a text up to the end of a block -> node id -> when it had that last"""
+    """digest of a prefix up to the end of a block -> node id -> last time that the node had it"""
     _clients: dict[bytes, bytes] = field(default_factory=dict)
     """digest -> node id of the client that used it last"""
     _shares: dict[bytes, dict[bytes, None]] = field(default_factory=dict)
-    """the same by client, each in the order of ``_seen``"""
+    """client node id -> its digests, in the order of ``_seen``"""
 
     def note(self, node: bytes, domain: bytes, tokens: tuple[int, ...], now: float, client: bytes = b"") -> None:
-        """``node`` has read ``tokens`` for ``client``, or is about to.
+        """Record that ``node`` has prefilled ``tokens`` for ``client``, or is about to.
 
-        A full index drops what has expired, and then the oldest blocks of the client that has most.
+        A full index drops expired blocks first, then the oldest blocks of the client that has the most.
         """
-        for name in reversed([*names_from(domain, tokens[:LONGEST])]):  # of a text the end is forgotten first
+        for name in reversed([*names_from(domain, tokens[:LONGEST])]):  # so that the last blocks are evicted first
             nodes = self._remove(name)
             self._seen[name] = {other: at for other, at in nodes.items() if now < at + KEPT} | {node: now}
             self._clients[name] = client
@@ -58,7 +58,7 @@ class SharedPrefixes:
         return self._seen.pop(name, {})
 
     def held(self, domain: bytes, tokens: tuple[int, ...], now: float) -> dict[bytes, int]:
-        """How many leading positions of a text each node has, by node id; whole blocks alone count."""
+        """Return the number of leading positions of ``tokens`` that each node has cached, in whole blocks."""
         held: dict[bytes, int] = {}
         for number, name in enumerate(names_from(domain, tokens[:LONGEST]), 1):
             nodes = [node for node, at in self._seen.get(name, {}).items() if now < at + KEPT]
@@ -69,4 +69,4 @@ class SharedPrefixes:
 
 
 Fronts = SharedPrefixes
-"""The name that it had."""
+"""Former name of :class:`SharedPrefixes`."""

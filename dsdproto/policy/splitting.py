@@ -1,4 +1,4 @@
-"""Which machines compute the layers of a target that fits into none: as few as possible, as each costs a round trip."""
+"""Assign the layers of a split model to machines. Each machine adds a round trip, so as few as possible are used."""
 
 from __future__ import annotations
 
@@ -6,27 +6,27 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 SPARE = 8
-"""Of so many places that a stage has memory for, one stays unused."""
+"""One in this many of a stage's KV cache slots is left unused, as headroom (see :func:`usable`)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Holding:
-    """Layers that a machine could compute."""
+    """A range of layers that a machine can compute."""
 
     machine: int
     first: int
     last: int
     """exclusive"""
     seconds: float = 0.0
-    """that a layer takes there; 0: unknown, or the same everywhere"""
+    """seconds per layer on that machine; 0 if unknown or equal on all machines"""
 
 
 def chain(first: int, last: int, holdings: Sequence[Holding]) -> list[Holding] | None:
-    """Who computes which of the layers ``first`` to ``last``, exclusive, in their order; None: nobody holds some.
+    """Assign layers ``first`` to ``last`` (exclusive) to machines, in order. Return None if a layer is unavailable.
 
-    The fewest machines, and of such chains the one that takes the least time; of equal ones the first that is offered.
+    Prefer the fewest machines, then the shortest time, then the order of ``holdings``.
     """
-    # A cut pays where somebody's layers begin or end, if anywhere.
+    # Only the boundaries of the offered ranges can be optimal split points.
     cuts = sorted({last, *[cut for each in holdings for cut in (each.first, each.last) if first < cut < last]})
     best: dict[int, tuple[int, float, list[Holding]]] = {first: (0, 0.0, [])}
     for at in (first, *cuts[:-1]):
@@ -44,7 +44,7 @@ def chain(first: int, last: int, holdings: Sequence[Holding]) -> list[Holding] |
 
 
 def gaps(first: int, last: int, held: Collection[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Layers from ``first`` to ``last``, exclusive, that are in none of the ranges ``held``."""
+    """Return the ranges of layers from ``first`` to ``last`` (exclusive) that no range in ``held`` covers."""
     found = []
     for begin, end in sorted(held):
         if begin > first:
@@ -56,12 +56,12 @@ def gaps(first: int, last: int, held: Collection[tuple[int, int]]) -> list[tuple
 
 
 def usable(slots: int) -> int:
-    """Places that a head uses of those that a stage offers. Whoever takes over has to offer as many, and may have a
-    little less memory: another machine like this one, or this one after a restart.
+    """Return how many of a stage's KV cache slots to use. A replacement stage must offer as many, and may have slightly
+    less memory, even if it is an identical machine or the same one after a restart.
     """
     return slots - slots // SPARE
 
 
 def offered(slots: int) -> int:
-    """Places that a stage needs memory for, if a head is to use so many."""
+    """Return how many KV cache slots a stage must offer for ``slots`` of them to be :func:`usable`."""
     return slots + slots // (SPARE - 1)

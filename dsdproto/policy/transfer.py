@@ -1,4 +1,4 @@
-"""Whether a verifier fetches what another one has computed, or computes it itself (SPEC.md, clause ST-6)."""
+"""Decide whether a verifier downloads a KV cache from another verifier or recomputes it (SPEC.md, clause ST-6)."""
 
 from __future__ import annotations
 
@@ -8,25 +8,25 @@ from dataclasses import dataclass
 @dataclass(frozen=True, slots=True)
 class Transferring:
     least: int = 256
-    """positions that must be missing"""
+    """minimum number of missing positions that justifies a download"""
     most_bytes: int = 1 << 28
-    """of all sessions together that may wait in memory until they can be put behind what is computed"""
+    """maximum bytes, across all sessions, buffered until the local prefill reaches the downloaded blocks"""
     slowest: float = 0.25
-    """share of its own computing that must come in, in positions"""
+    """minimum download rate, as a fraction of the local prefill rate in positions"""
     patience: float = 1.0
-    """seconds before that is judged"""
+    """seconds before the download rate is checked"""
 
     def pays(self, missing: int) -> bool:
-        """Whether to ask for state at all."""
+        """Return whether ``missing`` positions justify a download."""
         return missing >= self.least
 
     def blocks(self, count: int, size: int, others: int) -> int:
-        """How many of ``count`` blocks of ``size`` bytes to ask for: the last ones.
+        """Return how many of ``count`` blocks of ``size`` bytes to request, counted from the end of the prefix.
 
-        :param others: bytes that are to come for other sessions.
+        :param others: bytes reserved for the downloads of other sessions.
         """
         return max(0, min(count, (self.most_bytes - others) // size))
 
     def too_slow(self, fetched: int, computed: int, seconds: float) -> bool:
-        """Whether so many positions in so many seconds are not worth the holder's time."""
+        """Return whether to abort a download that got ``fetched`` positions while prefill got ``computed``."""
         return seconds >= self.patience and fetched < self.slowest * computed
