@@ -1,4 +1,4 @@
-"""A verifier's own draft head as one more source of a session's trie (spec/guesses.md)."""
+"""Request tokens (*guesses*) from a verifier's draft head and add them to the draft trie (spec/guesses.md)."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from dsdproto.session import check_token_ids
 from dsdproto.wire.messages import DrafterEntry, Verdict
 
 HEAD = "draft head"
-"""What stands in the place of a drafter's model."""
+"""Model name under which a draft head is listed among a session's drafters."""
 
 
 def offered(verifier: Neighbour, session: Session) -> int:
-    """The most guesses that the verifier gives for the session's target."""
+    """Return the maximum number of guesses that the verifier offers for the session's target."""
     if not verifier.has(Feature.GUESSES):
         return 0
     return next((offer.guesses or 0 for offer in verifier.offers(Role.VERIFIER) if offer.name == session.model), 0)
 
 
 def wanted(verifier: Neighbour, session: Session, seat: VerifierSeat, planner: DraftPlanner) -> int:
-    """How many to ask for with the VERIFY that is about to go."""
+    """Return the number of guesses to request in the next VERIFY."""
     most = min(offered(verifier, session), seat.max_nodes)
     if not most or not session.max_drafters or not _number(verifier, session):
         return 0
@@ -33,7 +33,7 @@ def wanted(verifier: Neighbour, session: Session, seat: VerifierSeat, planner: D
 
 
 def _number(verifier: Neighbour, session: Session) -> int:
-    """Of the head among the session's drafters; 0: none is left for it (clause S-18)."""
+    """Return the draft head's drafter number, allocating one if needed, or 0 if none is left (clause S-18)."""
     number = len(session.entries) + 1
     if verifier.node_id not in session.heads and number <= MAX_DRAFTER_NUMBER:
         session.entries[number] = DrafterEntry(number=number, node_id=verifier.node_id, model=HEAD)
@@ -42,11 +42,11 @@ def _number(verifier: Neighbour, session: Session) -> int:
 
 
 def check(session: Session, asked: int, verdict: Verdict) -> None:
-    """Raises PeerError(VERDICT_INVALID) for guesses that break clause GS-2."""
+    """Raise PeerError(VERDICT_INVALID) if the verdict's guesses violate clause GS-2."""
     guesses, scores = verdict.guesses or (), verdict.guess_scores
     most = asked if verdict.finish is None else 0
     if len(guesses) > most:
-        raise PeerError(ErrorCode.VERDICT_INVALID, "GS-2", f"{len(guesses)} guesses, where {most} may come")
+        raise PeerError(ErrorCode.VERDICT_INVALID, "GS-2", f"{len(guesses)} guesses, but at most {most} are allowed")
     if scores is not None and len(scores) != len(guesses):
         raise PeerError(ErrorCode.VERDICT_INVALID, "GS-2", f"{len(scores)} scores for {len(guesses)} guesses")
     check_token_ids(guesses, session.contract, "VERDICT.guesses", "GS-2", ErrorCode.VERDICT_INVALID)
@@ -55,12 +55,12 @@ def check(session: Session, asked: int, verdict: Verdict) -> None:
 def take(
     verifier: Neighbour, session: Session, seat: VerifierSeat, tokens: tuple[int, ...], verdict: Verdict, asked: int
 ) -> None:
-    """Learn from the ``tokens`` of a verdict that has just re-rooted the trie, and graft its guesses."""
+    """Score the previous guesses against a verdict's ``tokens``, and add its new guesses to the re-rooted trie."""
     earlier, seat.guesses = seat.guesses, ()
     policy = verifier.heads.get(session.model)
     if policy is None:
         return
-    # The target's own token tells as much as a verified guess does, so the head is judged even if none was sent.
+    # The target's own token is as informative as a verified guess, so score the head even if no guess was verified.
     for depth, (guess, token) in enumerate(zip(earlier, tokens)):
         policy.observe(depth, guess.score, guess.token == token, alone=len(guess.sources) == 1)
         if guess.token != token:
@@ -69,7 +69,7 @@ def take(
         if asked and verdict.finish is None and not verdict.forced:
             policy.declined()
         return
-    # A verifier's first guesses wait until its head has read the prefix.
+    # Skip the first round's time, which includes the draft head's prefill.
     if seat.round > 1 or verdict.guess_us is None:
         policy.step.observe((verdict.guess_us or 0) / 1e6 / len(verdict.guesses))
     scores = verdict.guess_scores or bytes([UNSCORED]) * len(verdict.guesses)

@@ -1,7 +1,7 @@
-"""Measure the node's own paused drafter on the last answer, while the leader is idle.
+"""Measure the node's own paused drafter on the last response, while the leader is idle.
 
-The answer is replayed to the drafter token by token, on a channel of the local link. That costs no forward pass of the
-target, and a new session ends it.
+The response is replayed to the drafter token by token, on a channel of the local link. That costs no forward pass of
+the target, and a new session cancels it.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from dsdproto.wire.messages import Advance, Attach, Attached, Detach, Propose
 TIMER = ("replay", b"")
 IDLE_DELAY_S = 0.5
 ENOUGH_TRIALS = 120
-"""A paused drafter's trials age, so it falls below this again after a few hundred tokens."""
+"""Trials after which replays stop. A paused drafter's trials decay, so replays resume a few hundred tokens later."""
 STEP_TIMEOUT_S = 10.0
 MIN_TOKENS, MAX_TOKENS = 8, 48
 MAX_PROMPT_TOKENS = 512
-"""A drafter's prefill cannot be interrupted, so a longer one could delay the next answer."""
+"""Longest prompt to replay. A drafter's prefill cannot be interrupted, so a longer one could delay the next request."""
 
 
 def enqueue(leader: LeaderState, session: Session, now: float) -> None:
-    """Keep a finished answer for a replay, if the node's own drafter was paused."""
+    """Schedule a replay of a finished response, if the node's own drafter was paused."""
     own = next((each for each in session.drafters.values() if each.key[0] == LOCAL_NEAR), None)
     if own is None or not own.rests or session.guest is not None or len(leader.sessions) > 1:
         return
@@ -38,7 +38,7 @@ def enqueue(leader: LeaderState, session: Session, now: float) -> None:
 
 
 def cancel(leader: LeaderState) -> None:
-    """End the replay, if there is one, and forget its text."""
+    """Cancel the replay, if there is one, and discard its tokens."""
     replay, leader.replay = leader.replay, None
     if replay is not None:
         leader.out.append(CancelTimer(TIMER))

@@ -18,11 +18,11 @@ from dsdproto.wire.messages import DrafterEntry
 
 LOOKUP_MODEL = "ngram"
 MIN_MODEL_SPEEDUP = 1.1
-"""A remote drafter that gains less than this gets help from n-gram lookup."""
+"""Speedup below which a remote drafter is supplemented by n-gram lookup."""
 MIN_TIMEOUT_S, TIMEOUT_FACTOR = 1.0, 8.0
-"""A step is given up after this multiple of its expected time (clause L-6)."""
+"""A draft step times out after this multiple of its expected time, but not before the minimum (clause L-6)."""
 MIN_PREFILL_TOKENS = 4
-"""A step that reads more tokens than this first is timed as a prefill."""
+"""A step that first has to process more tokens than this is timed as a prefill."""
 
 
 def schedule(leader: LeaderState, session: Session, drafter: DrafterSeat) -> None:
@@ -88,7 +88,7 @@ def turn_done(leader: LeaderState, channel: int, now: float) -> None:
 
 
 def look_up(leader: LeaderState, session: Session) -> None:
-    """Draft by n-gram lookup in place of the node's own drafter, while no draft model pays."""
+    """Draft by n-gram lookup in place of the node's own drafter, while no draft model gives a speedup."""
     state, trie = session.drafting, session.trie
     decision = state.decision
     if decision is None or decision is BASELINE or decision.mode in (Mode.TURNS, Mode.CONCURRENT):

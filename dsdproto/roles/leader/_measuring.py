@@ -1,4 +1,4 @@
-"""Measure drafters from messages that flow anyway. The text scores a draft even if the target never saw it."""
+"""Measure drafters from normal traffic. Drafts are scored against the output, even if they were never verified."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dsdproto.wire.messages import Propose
 
 
 def proposal(session: Session, seat: DrafterSeat, message: Propose, parents: Sequence[int], now: float) -> None:
-    """Time the steps behind a proposal that answers an ADVANCE, and score it if the target was faster."""
+    """Time the draft steps of a proposal that follows an ADVANCE, and score it if the target got there first."""
     if seat.takes_turns and seat.step is None:
         seat.busy = False
     if not session.chain.names(message.position, message.base):

@@ -1,4 +1,4 @@
-"""What a leader notes of its verifiers to say how many its load would need (:mod:`dsdproto.policy._need`)."""
+"""Collect verifier measurements and report how many workers the load needs (:mod:`dsdproto.policy._need`)."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from dsdproto.roles.leader.state import LeaderState
 from dsdproto.wire.messages import Verdict
 
 MOST_TARGETS = 64
-"""That are remembered: their names come from peers."""
+"""Maximum number of targets with stored measurements. The limit is needed because peers choose the names."""
 
 
 def verifiers_needed(leader: LeaderState, now: float) -> float:
-    """For the sessions of all targets together; fractional, and above 0."""
+    """Return the number of verifiers needed for the sessions of all targets. It is fractional and above 0."""
     by_target: dict[str, list[Session]] = {}
     for session in leader.sessions.values():
         by_target.setdefault(_target(leader, session), []).append(session)
@@ -21,16 +21,16 @@ def verifiers_needed(leader: LeaderState, now: float) -> float:
 
 
 def drafters_needed(leader: LeaderState) -> float:
-    """For the sessions whose clients allow drafts; fractional."""
+    """Return the fractional number of drafters needed for the sessions that allow drafts."""
     return sum([session.max_drafters > 0 for session in leader.sessions.values()]) / DRAFTED
 
 
 def computed(leader: LeaderState, session: Session, seat: VerifierSeat, verdict: Verdict, now: float) -> None:
-    """Learn from a verdict whose rows were all computed."""
+    """Record the timing of a verdict whose rows were all computed, not served from a cache."""
     need, said = _need(leader, session), leader.links[seat.key[0]].load
     if said is not None and said.room:
         need.places = said.sessions + said.room
-    if session.rounds == 1 and not session.view:  # After a takeover the prompt is no new load.
+    if session.rounds == 1 and not session.view:  # After a takeover, the prompt is not new load.
         need.read(len(session.contract.prompt) - session.cached, now)
     if verdict.rows and verdict.compute_us:
         need.forward(verdict.rows, verdict.compute_us / 1e6)
@@ -38,11 +38,11 @@ def computed(leader: LeaderState, session: Session, seat: VerifierSeat, verdict:
 
 
 def waits(leader: LeaderState, session: Session, link: int) -> None:
-    """The verifier behind ``link`` has no room for the session: note how much it holds."""
+    """Record the load of the verifier on ``link``, which is full and has queued the session."""
     there, said = leader.served_at(link), leader.links[link].load
     inside = [each for each in there if each.verifier is not None and each.verifier.ready and not each.verifier.place]
     if inside:
-        # Other leaders' sessions are taken to be like this one's, and as many of them to wait.
+        # Assume that other leaders' sessions have the same sizes, and that the same fraction of them is queued.
         times = 1.0 if said is None else max(1.0, said.sessions / len(there))
         tokens = sum([each.chain.position for each in inside])
         _need(leader, session).full = Load(round(times * len(inside)), round(times * tokens))
@@ -58,7 +58,7 @@ def _need(leader: LeaderState, session: Session) -> Need:
 
 
 def _target(leader: LeaderState, session: Session) -> str:
-    """A session that asks for any target, and has none yet, is counted with the latest."""
+    """Return the session's target name. An unassigned session that accepts any target counts toward the newest."""
     return session.model or session.contract.model or next(reversed(leader.needs), "")
 
 

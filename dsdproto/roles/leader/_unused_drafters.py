@@ -24,7 +24,7 @@ WRONG_PER_LATE = 10
 def unused_drafters(leader: LeaderState, totals: Totals) -> dict[bytes, str]:
     """Return a key of :data:`REASONS` by node id, for each connected drafter that is paused or has no accepted token.
 
-    :param totals: of all sessions, running ones included.
+    :param totals: counters of all sessions, including running ones.
     """
     targets = {each for peer in leader.links.values() for each in _vocabularies(peer, Role.VERIFIER)}
     drafters = [peer for peer in leader.links.values() if peer.does(Role.DRAFTER)]
@@ -46,7 +46,7 @@ def _reason(peer: Neighbour, share: Share | None, targets: set[tuple[int, bytes]
         return "paused" if paused else None
     if peer.draft_failed:
         return "error"
-    # What the drafts lacked says more than the pause that followed from it.
+    # Why the drafts failed is more informative than the pause that resulted.
     if share.late or share.wrong:
         return "late" if share.late * WRONG_PER_LATE >= share.wrong else "wrong"
     if paused:

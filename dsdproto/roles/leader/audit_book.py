@@ -1,4 +1,7 @@
-"""What a leader keeps for its spot checks: texts that wait for one, and what became of the others (SPEC.md, L-22)."""
+"""A leader's queue of pending audits and their results (SPEC.md, L-22).
+
+In an audit, a second verifier (the *judge*) recomputes the tokens that another verifier produced.
+"""
 
 from __future__ import annotations
 
@@ -10,104 +13,104 @@ from dsdproto.roles.leader.session import Answers
 from dsdproto.wire.messages import Contract
 
 MOST_TOKENS = 1 << 18
-"""Tokens that may wait for a check, prompts included: about 10 MB. Beyond, those go that were drawn last."""
+"""Maximum queued tokens, including prompts: about 10 MB. Beyond it, the parts with the highest ``draw`` are dropped."""
 LATEST = 16
-"""Contradictions that are told of one by one."""
+"""Number of recent contradictions that are reported individually."""
 
 
 @dataclass(slots=True)
 class Contradiction:
-    """Two verifiers with one numeric profile say different tokens: one of them does not compute as it says."""
+    """Two verifiers with the same numeric profile produced different tokens, so one does not match its profile."""
 
     session: bytes
     model: str
     position: int
-    """of the token, in prompt and answer"""
+    """position of the token, counted from the start of the prompt"""
     said_by: bytes
-    """node id of the verifier that answered"""
+    """node id of the verifier that produced the response"""
     said: int
     judged_by: bytes
-    """node id of the one that checked it"""
+    """node id of the verifier that audited it"""
     own: int
-    """what that one says"""
+    """the auditor's token"""
     margin: int
-    """how far that was ahead of its next choice: 2^-24 bits, at temperature 0 of a logit (clause S-SAMP-9)"""
+    """that token's lead over the runner-up, in 2^-24 bits, or 2^-24 logits at temperature 0 (clause S-SAMP-9)"""
     third: bytes | None = None
     """node id of a third verifier that was asked"""
     wrong: bytes | None = None
-    """whom the third one contradicts, too; None: it is not known who is wrong"""
+    """node id of the verifier that the third one also contradicts; None if it is unknown which is wrong"""
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """What one verifier said of a stream, to be judged by another one."""
+    """The span of a response that one verifier produced, to be audited by another."""
 
     session: bytes
     contract: Contract
     answers: Answers
     tokens: tuple[int, ...]
-    """of the answer, as far as this part goes"""
+    """response tokens up to the end of this part"""
     start: int
-    """position from which on it is judged"""
+    """first position to audit"""
     said_by: bytes
     draw: float
-    """0 to 1: the smallest wait on where there is no room for all"""
+    """random number from 0 to 1; when the queue is full, the parts with the smallest stay"""
     without: frozenset[bytes] = frozenset()
-    """node ids of verifiers that are not to judge it"""
+    """node ids of verifiers that must not audit it"""
     doubt: Contradiction | None = None
-    """a third verifier is to say who is right"""
+    """a contradiction that a third verifier is to resolve"""
 
     @property
     def end(self) -> int:
-        """Its last position, and one."""
+        """The position after the part's last token."""
         return len(self.contract.prompt) + len(self.tokens)
 
 
 @dataclass(slots=True)
 class Running:
-    """A part that a verifier has."""
+    """An audit in progress."""
 
     part: Part
     judge: bytes
-    """its node id"""
+    """node id of the auditing verifier"""
     since: float
 
 
 @dataclass(slots=True)
 class Tally:
-    """What was found of one verifier."""
+    """Audit results for one verifier."""
 
     checked: int = 0
-    """parts of answers"""
+    """number of audited parts"""
     tokens: int = 0
     contradicted: int = 0
-    """times that another verifier said another token, where it is not known who is wrong"""
+    """number of contradictions by another verifier in which it is unknown which one is wrong"""
     wrong: int = 0
-    """times that two others did, or that it contradicted two others"""
+    """number of contradictions in which two other verifiers agreed against this one"""
 
 
 @dataclass(slots=True)
 class AuditBook:
     seen: int = 0
-    """streams that could have been drawn"""
+    """number of responses that were eligible for an audit"""
     drawn: int = 0
     left_out: int = 0
-    """parts that were drawn, and had to go before anybody had time for them"""
+    """number of sampled parts that were dropped before a verifier had time for them"""
     waiting: list[Part] = field(default_factory=list)
     running: dict[Key, Running] = field(default_factory=dict)
-    """by channel"""
+    """audits in progress, by channel"""
     full: dict[bytes, float] = field(default_factory=dict)
-    """by node id, until when a verifier is not asked that had no room"""
+    """end of the cooldown for each verifier that was overloaded, by node id"""
     unable: set[bytes] = field(default_factory=set)
-    """node ids of verifiers that cannot judge, as they say"""
+    """node ids of verifiers that reported that they cannot audit"""
     looks: float = 0.0
-    """when to look again who has time"""
+    """time of the next search for idle verifiers"""
     verifiers: dict[bytes, Tally] = field(default_factory=dict)
-    """by node id"""
+    """results by node id"""
     contradictions: deque[Contradiction] = field(default_factory=lambda: deque(maxlen=LATEST))
 
     def add(self, part: Part) -> None:
-        """Have it wait, as long as there is room."""
+        """Queue a part, and drop the lowest-priority parts if the queue is over its limit."""
         self.waiting.append(part)
         self.waiting.sort(key=lambda each: each.draw)
         while len(self.waiting) > 1 and sum([each.end for each in self.waiting]) > MOST_TOKENS:

@@ -1,10 +1,10 @@
-"""Spot checks: a share of the streams is given to verifiers that did not say them (SPEC.md, clauses L-22 and V-25).
+"""Audits: a second verifier (the *judge*) recomputes a random sample of the responses (SPEC.md, clauses L-22, V-25).
 
 ::
 
-    session ends --drawn--> WAITING --ASSIGN audit--> RUNNING --FOLLOWED: the same---> counted
-                               ^                         |  '---differs---> a third verifier gets that one token
-                               +---- lost, no room ------+                      '---> who is wrong
+    session ends --sampled--> WAITING --ASSIGN audit--> RUNNING --FOLLOWED: same tokens---> counted
+                                 ^                         |  '---differs---> a third verifier checks that token
+                                 +--- lost, overloaded ----+                      '---> identifies the faulty one
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ from dsdproto.session import check_engine, parameters_of
 from dsdproto.wire.messages import Assign, Assigned, Error, Followed, Progress, Release
 
 AUDIT = "audit"
-"""Timer: somebody may have time for a check."""
+"""Timer: check whether a verifier has time for an audit."""
 LOOK_EVERY = 1.0
 ASK_AGAIN = 10.0
-"""Seconds after which a verifier that had no room may be asked again."""
+"""Seconds before an overloaded verifier may be asked again."""
 LONGEST = 600.0
-"""Seconds that a check may take; beyond, another verifier gets it."""
+"""Seconds after which an audit times out and is given to another verifier."""
 WHOLE = 1 << 16
 
 
-# ---------------------------------------------------------------- what is checked
+# ---------------------------------------------------------------- sampling
 
 
 def said(leader: LeaderState, session: Session, seat: VerifierSeat, tokens: int) -> None:
-    """The session's verifier has said so many more tokens."""
+    """Record that the session's verifier produced the last ``tokens`` tokens."""
     if not leader.config.audit or not session.max_followers:
         return
     node, end = leader.links[seat.key[0]].node_id, session.chain.position
@@ -49,12 +49,12 @@ def said(leader: LeaderState, session: Session, seat: VerifierSeat, tokens: int)
 
 
 def ended(leader: LeaderState, session: Session) -> None:
-    """A stream is over: draw whether it is checked. Nobody else can tell, since the secret is in the draw."""
+    """Decide whether to audit a finished session. The draw includes the leader's secret, so peers cannot predict it."""
     book, answers, prompt = leader.audits, session.answers, len(session.contract.prompt)
     if not session.said or answers is None or session.contract.sampling.method != Method.COUPLED:
         return
     if not any(answers.profile):
-        return  # it claims no function that could be compared (clause S-16)
+        return  # The target claims no numeric profile, so results are not comparable (clause S-16).
     book.seen += 1
     number = book.seen.to_bytes(8, "big")
     drawn = sha256(leader.config.secret + b"audit" + number + session.id + session.chain.digest).digest()
@@ -68,11 +68,11 @@ def ended(leader: LeaderState, session: Session) -> None:
     book.looks = 0.0
 
 
-# ---------------------------------------------------------------- who checks it
+# ---------------------------------------------------------------- scheduling
 
 
 def look(leader: LeaderState, now: float) -> None:
-    """Give what waits to verifiers that have time."""
+    """Time out overdue audits, and assign queued ones to idle verifiers."""
     book = leader.audits
     if now < book.looks:
         return
@@ -83,7 +83,7 @@ def look(leader: LeaderState, now: float) -> None:
             gone(leader, key, failed=True)
     judges = [link for link, each in leader.links.items() if judges_at_all(each) and each.node_id not in book.unable]
     idle = _idle(leader, judges, now)
-    # No more verifiers at one time than its client allowed to read along (clause ROLE-1).
+    # One audit per session at a time, to stay within the followers that its client allowed (clause ROLE-1).
     read = {running.part.session for running in book.running.values()}
     for part in list(book.waiting):
         if not idle:
@@ -102,7 +102,7 @@ def look(leader: LeaderState, now: float) -> None:
 
 
 def _idle(leader: LeaderState, judges: Sequence[int], now: float) -> list[int]:
-    """Links of verifiers that have time now, those with the least to do first."""
+    """Return the links of verifiers that have time for an audit, least loaded first."""
     book = leader.audits
     judging = {key[0] for key in book.running}
     found = []
@@ -116,13 +116,13 @@ def _idle(leader: LeaderState, judges: Sequence[int], now: float) -> list[int]:
 
 
 def judges_at_all(neighbour: Neighbour) -> bool:
-    """Whether a node is a verifier that knows of audits, and stays."""
+    """Return whether a node is a verifier that supports audits and is not draining."""
     knows = neighbour.has(Feature.AUDITS) and neighbour.has(Feature.FOLLOWERS)
     return knows and neighbour.does(Role.VERIFIER) and not neighbour.leaves
 
 
 def can_judge(neighbour: Neighbour, part: Part) -> bool:
-    """Whether a verifier has the same target, with room for the text, and knows what the contract asks for."""
+    """Return whether a verifier has the same target, enough context, and support for the contract's parameters."""
     if neighbour.node_id in part.without or not speaks_of(part.contract, neighbour.up.features):
         return False
     for offer in neighbour.offers(Role.VERIFIER):
@@ -136,7 +136,7 @@ def can_judge(neighbour: Neighbour, part: Part) -> bool:
 
 
 def _assign(part: Part) -> Assign:
-    """No `domain` and no `sources`: state of the verifier that is checked would prove nothing (clause V-25)."""
+    """Build the audit's ASSIGN. It omits `domain` and `sources`: reused KV state would prove nothing (clause V-25)."""
     return Assign(
         session=part.session,
         contract=part.contract,
@@ -147,18 +147,18 @@ def _assign(part: Part) -> Assign:
     )
 
 
-# ---------------------------------------------------------------- what it says
+# ---------------------------------------------------------------- results
 
 
 def from_judge(leader: LeaderState, key: Key, message: object, now: float) -> None:
-    """Take what a verifier says of a part. Raises PeerError for what it must not say."""
+    """Handle a message from an auditing verifier. Raises PeerError for a protocol violation."""
     book = leader.audits
     running = book.running[key]
     part = running.part
     match message:
         case Assigned():
             if (message.model, message.profile) != (part.answers.model, part.answers.profile):
-                text = f"{message.model!r} answered, which is not the target whose text it is to judge"
+                text = f"the verifier responded with {message.model!r}, which is not the target being audited"
                 raise PeerError(ErrorCode.PROFILE_MISMATCH, "L-5", text)
         case Followed():
             _check(message, part)
@@ -175,7 +175,7 @@ def from_judge(leader: LeaderState, key: Key, message: object, now: float) -> No
                 _unable(leader, running.judge, part.answers)
             gone(leader, key, failed=message.code != ErrorCode.OVERLOADED)
         case _:
-            raise unexpected(message, "V-25", "a verifier that judges")
+            raise unexpected(message, "V-25", "an auditing verifier")
 
 
 def _check(message: Followed, part: Part) -> None:
@@ -185,12 +185,12 @@ def _check(message: Followed, part: Part) -> None:
         fits = part.start <= message.differs < part.end and message.token is not None
         fits = fits and message.token != part.tokens[message.differs - len(part.contract.prompt)]
     if not fits:
-        text = f"FOLLOWED says nothing of the text from {part.start} to {part.end}: {message}"
+        text = f"FOLLOWED does not match the audited positions {part.start} to {part.end}: {message}"
         raise PeerError(ErrorCode.VERDICT_INVALID, "V-25", text[:200], scope=Scope.SESSION)
 
 
 def gone(leader: LeaderState, key: Key, failed: bool = False) -> None:
-    """A verifier judges no more: the part waits for another one, and if it ``failed``, for another one only."""
+    """Requeue the part of an aborted audit. If the verifier ``failed``, exclude it from auditing that part."""
     book = leader.audits
     running = book.running.pop(key)
     part = running.part
@@ -198,11 +198,11 @@ def gone(leader: LeaderState, key: Key, failed: bool = False) -> None:
 
 
 def _unable(leader: LeaderState, judge: bytes, answers: Answers) -> None:
-    """A verifier says that its target does not promise equal bits. That speaks for itself alone: who lies would say so
-    to be rid of all checks.
+    """Record that a verifier's target is not batch-invariant, so that it cannot audit. This excludes only that
+    verifier. Otherwise a dishonest one could disable all audits with this claim.
     """
     if not leader.audits.unable:
-        text = f"{_name(judge)} cannot check answers of {answers.model!r}: its target does not promise equal bits"
+        text = f"{_name(judge)} cannot audit responses of {answers.model!r}: its target is not batch-invariant"
         leader.note(text)
     leader.audits.unable.add(judge)
 
@@ -223,8 +223,8 @@ def _judged(leader: LeaderState, part: Part, judge: bytes, message: Followed) ->
     tally.contradicted += 1
     leader.audits.contradictions.append(doubt)
     leader.note(
-        f"{_name(doubt.said_by)} said token {doubt.said} at position {at}, {_name(judge)} computes {doubt.own} there, "
-        f"though both claim to be {doubt.model!r} with one numeric profile: one of them does not compute as it says",
+        f"{_name(doubt.said_by)} produced token {doubt.said} at position {at}, but {_name(judge)} computes {doubt.own};"
+        f" both claim to run {doubt.model!r} with the same numeric profile, so one of them is faulty",
         part.session,
     )
     asked = replace(part, start=at, draw=-1.0, without=part.without | {judge}, doubt=doubt)
@@ -232,17 +232,17 @@ def _judged(leader: LeaderState, part: Part, judge: bytes, message: Followed) ->
 
 
 def _decided(leader: LeaderState, part: Part, doubt: Contradiction, judge: bytes, message: Followed) -> None:
-    """A third verifier has looked at the token that two disagree about."""
+    """Resolve a contradiction with the result of a third verifier."""
     doubt.third = judge
     right = message.differs != part.start
     if not right and message.token != doubt.own:
-        leader.note(f"{_name(judge)} says another token than both, {message.token}", part.session)
+        leader.note(f"{_name(judge)} disagrees with both verifiers: it computes token {message.token}", part.session)
         return
     doubt.wrong = doubt.judged_by if right else doubt.said_by
     leader.audits.tally(doubt.said_by).contradicted -= 1
     leader.audits.tally(doubt.wrong).wrong += 1
-    leader.note(f"{_name(judge)} decides: {_name(doubt.wrong)} does not compute as it says", part.session)
-    if right and message.differs is not None:  # it went on, and has found something that nobody disputed yet
+    leader.note(f"{_name(judge)} breaks the tie: {_name(doubt.wrong)} is faulty", part.session)
+    if right and message.differs is not None:  # The third verifier found a new mismatch at a later position.
         _judged(leader, replace(part, doubt=None), judge, message)
 
 

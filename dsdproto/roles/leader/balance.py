@@ -1,4 +1,4 @@
-"""Sessions that move while they run, as another verifier has less to do (SPEC.md, clause L-17)."""
+"""Load balancing: migrate running sessions to a less loaded verifier (SPEC.md, clause L-17)."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from dsdproto.roles.leader.session import Session, VerifierSeat
 from dsdproto.roles.leader.state import LeaderState
 
 LOOK_EVERY = 1.0
-"""Seconds, also from one move to the next."""
+"""Minimum seconds between two checks, and between two migrations."""
 LEAST_LEFT = 64
-"""Tokens that any stream is expected to have still, where it may."""
+"""Minimum number of remaining tokens expected of a session, if its limit allows."""
 WHOLE = 1 << 16
 LONGEST = 30.0
-"""Seconds that a move may take; beyond, another session gets its chance."""
+"""Seconds after which a migration is canceled, so that another session can migrate."""
 
 
 def look(leader: LeaderState, now: float) -> None:
-    """Once a second at most, and one session at a time: begin a move where it is due."""
+    """Start a migration if one is worthwhile. Checks at most once a second, and migrates one session at a time."""
     balance, placement = leader.balance, leader.config.placement
     if placement is None or now < balance.looked + LOOK_EVERY:
         return
@@ -35,7 +35,7 @@ def look(leader: LeaderState, now: float) -> None:
             return
         if session.verifier is not None and session.verifier.ready and session.opened and session.finish is None:
             by_link.setdefault(session.verifier.key[0], []).append(session)
-    # A move makes all look even for a moment: reading its text is work for the verifier that it goes to.
+    # Tolerate gaps: a migration briefly makes the loads look equal, because its destination is busy with the prefill.
     balance.uneven = {
         link: times
         for link, times in balance.uneven.items()
@@ -46,7 +46,7 @@ def look(leader: LeaderState, now: float) -> None:
         if not found:
             continue
         _, session, to = max(found, key=lambda each: each[0])
-        # Leaders see the same at the same time: each waits for a time of its own.
+        # All leaders see the imbalance at the same time, so add jitter.
         wait = placement.patience * (1.0 + session.id[-1] / 256)
         since, _ = balance.uneven.get(link, (now, now))
         balance.uneven[link] = since, now
@@ -54,14 +54,14 @@ def look(leader: LeaderState, now: float) -> None:
             continue
         session.moves_to, balance.began = to, now
         if not any(key[0] == to for key in session.followers):
-            # Who cannot say when it has read the text follows the session, which may take longer (clause V-16).
+            # Without PROGRESS, a verifier cannot report the end of its prefill. It follows, which is slower (V-16).
             says = leader.links[to].has(Feature.PROGRESS)
             following.begin(leader, session, to, now, moving=says)
         return
 
 
 def arrive(leader: LeaderState, session: Session, now: float) -> None:
-    """Between two rounds: go over to where the session was to move, if that is still better."""
+    """Complete a migration between two rounds, if the destination is ready and still the better choice."""
     seat, to, placement = session.verifier, session.moves_to, leader.config.placement
     if seat is None or to is None or placement is None:
         return
@@ -72,20 +72,20 @@ def arrive(leader: LeaderState, session: Session, now: float) -> None:
         _stay(leader, session, now)
         return
     session.moves_to = None
-    session.moved_at = leader.balance.looked = now  # what it changed there has to show first
+    session.moved_at = leader.balance.looked = now  # Let the measurements reflect this migration before the next.
     changing_over.leave(leader, session, seat, now, follower)
 
 
 def _is_ready(session: Session, follower: VerifierSeat) -> bool:
-    """Whether the verifier that the session moves to has read its text."""
+    """Return whether the destination verifier has prefilled the session."""
     if follower.reads:  # the last position belongs to its first VERIFY
         return follower.ready and follower.computed >= follower.told - 1
     return changing_over.is_close(session, follower)
 
 
 def _still_better(leader: LeaderState, here: int, to: int) -> bool:
-    """Whether nobody else has taken the place meanwhile. Rounds there were longer while the text was read, and that is
-    over: so it may also be the number of sessions that tells.
+    """Return whether the destination is still the better choice. The prefill temporarily lengthened its rounds, so
+    having fewer sessions also qualifies it.
     """
     placement, there, load = leader.config.placement, leader.links[to].load, leader.links[here].load
     assert placement is not None
@@ -98,7 +98,7 @@ def _still_better(leader: LeaderState, here: int, to: int) -> bool:
 
 
 def _stay(leader: LeaderState, session: Session, now: float) -> None:
-    """The session does not move after all; who has read its text for that may follow it, if its client allows that."""
+    """Cancel a migration. The destination stays on as a follower if the client allows that many."""
     to, session.moves_to, session.moved_at = session.moves_to, None, now
     for seat in [seat for key, seat in session.followers.items() if key[0] == to]:
         seat.reads = False
@@ -107,8 +107,8 @@ def _stay(leader: LeaderState, session: Session, now: float) -> None:
 
 
 def _better(leader: LeaderState, session: Session, now: float) -> tuple[float, Session, int] | None:
-    """(seconds that it saves for each that its text takes to read, the session, link of where it would be better off),
-    if that pays.
+    """Return (seconds saved per second of prefill, the session, the destination's link), or None if migrating is not
+    worthwhile.
     """
     placement, seat = leader.config.placement, session.verifier
     assert placement is not None and seat is not None
@@ -123,19 +123,19 @@ def _better(leader: LeaderState, session: Session, now: float) -> tuple[float, S
         here=_round(leader, here),
         there=_round(leader, to, here),
         tokens=session.tokens / session.rounds,
-        left=min(session.contract.max_tokens - grown, max(grown, LEAST_LEFT)),  # as long again as it has lasted
+        left=min(session.contract.max_tokens - grown, max(grown, LEAST_LEFT)),  # assume that it is half done
         reading=cost.reading(session.chain.position),
     )
     return (stay.saves / max(stay.reading, 1e-9), session, to) if placement.pays(stay) else None
 
 
 def _round(leader: LeaderState, link: int, known: int | None = None) -> float:
-    """Seconds of a round at a verifier. One where this leader has no session is taken to be like ``known`` without its
-    other sessions, and what it says of itself for the time that a request waits there.
+    """Return the seconds per round on a verifier. If this leader has no session there, assume the unloaded speed of
+    the verifier on link ``known``, plus a queueing delay from the reported utilization.
     """
     cost, load = leader.links[link].cost, leader.links[link].load
     if cost is not None and cost.forward and leader.served_at(link):
         return cost.queue + cost.forward
     like = leader.links[link if known is None else known].cost
     busy = 0.0 if load is None else (load.busy or 0) / WHOLE
-    return 0.0 if like is None else like.alone * (1.0 + busy / 2)  # a request comes in the middle of a forward
+    return 0.0 if like is None else like.alone * (1.0 + busy / 2)  # On average a request arrives mid-pass.

@@ -1,4 +1,7 @@
-"""How a session goes on at a verifier that has followed it (SPEC.md, clauses L-4, L-16 and L-17)."""
+"""Switch a session to a follower, a hot standby verifier that keeps its KV cache (SPEC.md, clauses L-4, L-16, L-17).
+
+A follower is *abreast* when it is nearly caught up with the verified prefix.
+"""
 
 from __future__ import annotations
 
@@ -10,24 +13,24 @@ from dsdproto.roles.leader.state import LeaderState, Seat
 from dsdproto.wire.messages import Follow, Release
 
 ABREAST = 32
-"""Tokens that a follower may lack: computing them takes no longer than a round or two."""
+"""Maximum lag, in tokens, of a follower that counts as caught up. Computing them takes at most a round or two."""
 CLOSE = 6
-"""Tokens that it may lack where there is time to wait for the right moment."""
+"""Maximum lag, in tokens, for a planned switch, which can wait for the right moment."""
 QUIET_ROUNDS, QUIET_LEAST = 8.0, 1.0
-"""Usual rounds, and seconds at least, that a verifier may be silent for while another one is abreast (clause L-8)."""
+"""Verifier timeout while a follower is caught up: a number of typical rounds, and minimum seconds (clause L-8)."""
 
 
-# ---------------------------------------------------------------- who could go on
+# ---------------------------------------------------------------- readiness
 
 
 def abreast(session: Session) -> VerifierSeat | None:
-    """The follower that could go on at once, if there is one."""
+    """Return the follower that can take over immediately, if there is one."""
     best = _best(session)
     return best if best is not None and is_abreast(session, best) else None
 
 
 def is_abreast(session: Session, seat: VerifierSeat) -> bool:
-    """Whether a follower lacks so little that a round there is hardly longer than usual."""
+    """Return whether a follower lags so little that its first round would take hardly longer than usual."""
     return seat.ready and session.chain.position - seat.computed <= ABREAST
 
 
@@ -36,31 +39,31 @@ def _best(session: Session) -> VerifierSeat | None:
 
 
 def is_close(session: Session, seat: VerifierSeat) -> bool:
-    """Whether now is the moment to go over to a follower: it has read what it was told, and lacks next to nothing, or
-    will never lack less.
+    """Return whether now is a good moment to switch to a follower. It must have computed all that it was sent, and its
+    lag must be tiny or no longer shrinking.
     """
     lacks = session.chain.position - seat.computed
     return not seat.owed and is_abreast(session, seat) and (lacks <= CLOSE or lacks >= seat.step > 0)
 
 
 def leaves(leader: LeaderState, link: int) -> bool:
-    """Whether a verifier is to leave while this leader stays."""
+    """Return whether the verifier on ``link`` is draining while this leader keeps running."""
     return link != LOCAL_NEAR and leader.links[link].leaves
 
 
 def patience(leader: LeaderState, session: Session, link: int) -> float | None:
-    """Seconds of silence that are enough while a follower is abreast; None: there is none."""
+    """Return the shorter verifier timeout, in seconds, for a session with a caught-up follower, or None."""
     cost = leader.links[link].cost
     if cost is None or abreast(session) is None:
         return None
     return max(QUIET_LEAST, QUIET_ROUNDS * (cost.forward + session.overhead))
 
 
-# ---------------------------------------------------------------- changing over
+# ---------------------------------------------------------------- switching
 
 
 def unseat_verifier(leader: LeaderState, session: Session) -> None:
-    """Forget the verifier of the session, and what it was asked."""
+    """Detach the session's verifier and discard its pending VERIFY."""
     if session.verifier is not None:
         leader.seats.pop(session.verifier.key, None)
     session.verifier = None
@@ -69,9 +72,9 @@ def unseat_verifier(leader: LeaderState, session: Session) -> None:
 
 
 def change_over(leader: LeaderState, session: Session, now: float, seat: VerifierSeat | None = None) -> bool:
-    """The session has no verifier: this follower is that from here on, or the best of them (clause L-4).
+    """Promote the follower ``seat``, or else the best one, for a session that has no verifier (clause L-4).
 
-    False: there is none, or none has answered yet.
+    Return False if there is no follower, or none has sent ASSIGNED yet.
     """
     seat = seat or _best(session)
     if seat is None or not seat.ready:
@@ -86,7 +89,7 @@ def change_over(leader: LeaderState, session: Session, now: float, seat: Verifie
 
 
 def move(leader: LeaderState, session: Session, now: float) -> None:
-    """Between two rounds: go on elsewhere, if the verifier is to leave and another one is ready for that (L-17)."""
+    """Switch to a follower between two rounds, if the verifier is draining and a follower is ready (L-17)."""
     seat, best = session.verifier, abreast(session)
     if seat is not None and leaves(leader, seat.key[0]) and best is not None and is_close(session, best):
         leave(leader, session, seat, now)
@@ -99,14 +102,14 @@ def leave(
     now: float,
     to: VerifierSeat | None = None,
 ) -> None:
-    """Let the session's verifier go, and go on at a follower: ``to``, or the best."""
+    """Release the session's verifier and promote the follower ``to``, or else the best one."""
     leader.out.append(Send(*seat.key, Release()))
     unseat_verifier(leader, session)
     change_over(leader, session, now, to)
 
 
 def follow_up(session: Session, seat: VerifierSeat) -> Send:
-    """FOLLOW with all that a verifier lacks of the verified prefix."""
+    """Return a FOLLOW with the verified tokens that a follower has not been sent yet."""
     chain, told = session.chain, seat.told
     seat.told, seat.step = chain.position, chain.position - told
     return Send(
@@ -115,17 +118,17 @@ def follow_up(session: Session, seat: VerifierSeat) -> Send:
 
 
 def catch_up(leader: LeaderState, session: Session, seat: VerifierSeat) -> None:
-    """Before a VERIFY: a follower that is the session's verifier by now may lack tokens (clause L-16)."""
+    """Send a promoted follower the tokens that it lacks. Call it before each VERIFY (clause L-16)."""
     if seat.told < session.chain.position:
         leader.out.append(follow_up(session, seat))
     seat.told = EVERYTHING
 
 
-# ---------------------------------------------------------------- letting followers go
+# ---------------------------------------------------------------- releasing followers
 
 
 def dismiss(leader: LeaderState, session: Session, seat: VerifierSeat) -> None:
-    """A follower is needed no more."""
+    """Release a follower that is no longer needed."""
     forget(leader, session, seat)
     if seat.key[0] in leader.links:
         leader.out.append(Send(*seat.key, Release()))
@@ -139,12 +142,12 @@ def forget(leader: LeaderState, session: Session, seat: VerifierSeat) -> None:
 
 
 def make_way(leader: LeaderState, session: Session, link: int) -> None:
-    """The session is assigned to a verifier that was asked to follow it."""
+    """Release the session's follower on ``link``, because the session is about to be assigned to that verifier."""
     for seat in [seat for key, seat in session.followers.items() if key[0] == link]:
         dismiss(leader, session, seat)
 
 
 def release_all(leader: LeaderState, session: Session) -> None:
-    """The session is over (clause L-13)."""
+    """Release all followers of a session (clause L-13)."""
     for seat in list(session.followers.values()):
         dismiss(leader, session, seat)

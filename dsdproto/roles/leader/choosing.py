@@ -1,4 +1,4 @@
-"""Who works for a session: choice of verifier and drafters, and what their answers must hold (SPEC.md, "Leader")."""
+"""Select a session's verifier and drafters, and validate the verifier's ASSIGNED (SPEC.md, "Leader")."""
 
 from __future__ import annotations
 
@@ -16,35 +16,35 @@ from dsdproto.session import check_engine, check_vocabulary, parameters_of
 from dsdproto.wire.messages import Assign, Assigned, Contract, Hello, ModelOffer
 
 MAX_AGE = (1 << 32) - 1
-"""Milliseconds that ASSIGN can say."""
+"""Largest session age that ASSIGN can carry, in milliseconds."""
 WORTH_FETCHING = Transferring().least
-"""Positions that another verifier must have more (clause ST-6)."""
+"""Additional cached positions that another verifier needs to be worth a KV cache download (clause ST-6)."""
 NO_PROFILE = bytes(32)
-"""What a verifier says that claims no numeric profile (clause S-16)."""
+"""Profile sent by a verifier that claims no numeric profile (clause S-16)."""
 
 
 def choose_verifier(
     leader: LeaderState, session: Session, any_profile: bool = False, without: Set[int] = frozenset()
 ) -> tuple[int, Answers]:
-    """Link of the best verifier for ``session`` and what it offers (clauses L-1, L-5, L-9).
+    """Return the link of the best verifier for ``session``, and the target that it offers (clauses L-1, L-5, L-9).
 
-    Unless the session is bound to a profile, only verifiers with the :func:`weights_in_use` of their model are asked.
-    Profile and room count first, then whether it stays and was never contradicted, then what the router says.
+    Unless the session is bound to a profile, only verifiers with the :func:`weights_in_use` of their model qualify.
+    They are ranked by matching profile, enough context, being neither draining nor contradicted, then by the router.
 
-    :param any_profile: a leader that takes over may go on with another numeric profile of the same model (clause Q-45).
-    :param without: links of verifiers that are not to be asked.
+    :param any_profile: allow another numeric profile of the same model, as after a leader takeover (clause Q-45).
+    :param without: links of verifiers to exclude.
 
-    Raises PeerError that says precisely why there is none.
+    Raises PeerError with the specific reason if no verifier qualifies.
     """
     contract = session.contract
     refusal = PeerError(ErrorCode.MODEL_UNAVAILABLE, "L-3", "no verifier is connected to this leader")
-    lacking: PeerError | None = None  # of a verifier that has the model: it tells more than the others' reasons
+    lacking: PeerError | None = None  # Error from a verifier that has the model, which is the most informative.
     found: list[tuple[bool, bool, bool, int, Answers]] = []
     names: list[str] = []
     in_use = weights_in_use(leader)
     for link, neighbour in leader.links.items():
         if link in without or link in session.failed_verifiers or not neighbour.does(Role.VERIFIER):
-            continue  # who offers a model without the role cannot be sent ASSIGN (clause C-9)
+            continue  # A peer that offers a model but lacks the role cannot be sent ASSIGN (clause C-9).
         for offer in neighbour.offers(Role.VERIFIER):
             names.append(offer.name)
             if contract.model not in ("", offer.name):
@@ -80,13 +80,13 @@ def choose_verifier(
         return next(each for each in preferred if each[0] == link)
     served = [other.verifier.key[0] for other in leader.sessions.values() if other.verifier is not None]
     candidates = [_candidate(session, leader.links[link], served.count(link)) for link, _ in fit]
-    # A takeover only looks who is there: it chooses once a majority follows, and a router counts its turns.
+    # A takeover only checks availability here and chooses later. Leave the real router's round-robin state alone.
     router = ShortestQueue() if any_profile else leader.config.router
     return fit[router.choose(candidates, _draw(session.id))]
 
 
 def weights_of(offer: ModelOffer) -> str:
-    """Return what identifies a target's weights (clause S-16): empty if its offer tells nothing of them."""
+    """Return the identifier of a target's weights (clause S-16), or an empty string if its offer has none."""
     first = (offer.profile_text or "").partition("\n")[0]
     if first.startswith("weights=") and first != "weights=none":
         return first.removeprefix("weights=")
@@ -94,10 +94,10 @@ def weights_of(offer: ModelOffer) -> str:
 
 
 def weights_in_use(leader: LeaderState) -> dict[tuple[str, bytes], str]:
-    """Return the weights from which new sessions are answered, by model name and vocabulary digest.
+    """Return the weights that serve new sessions, by model name and vocabulary digest.
 
-    Where verifiers differ, the same request must not get one text or another by their load. Those of the first
-    verifier count: one that stays before one that leaves, then a preferred one, then the one that came first.
+    If verifiers have different weights, a response must not depend on load balancing. The first verifier's weights win:
+    non-draining verifiers come first, then preferred ones, then the one that connected first.
     """
     ranks = {node: rank for rank, node in enumerate(dict.fromkeys(leader.preferred))}
     verifiers = [each for each in leader.links.values() if each.does(Role.VERIFIER)]
@@ -109,29 +109,29 @@ def weights_in_use(leader: LeaderState) -> dict[tuple[str, bytes], str]:
 
 
 def _is_bound_to(session: Session, offer: ModelOffer) -> bool:
-    """Return whether the stream so far, or else the contract, demands this very target."""
+    """Return whether the output so far, or else the contract, requires exactly this target."""
     if session.answers is not None:
         return same_target(session.answers, answers_of(offer))
     return session.contract.profile is not None and session.contract.profile == offer.profile
 
 
 def check_wishes(session: Session, neighbour: Neighbour, offer: ModelOffer) -> None:
-    """Refuse a verifier that would not do all that the session asks for (clauses S-PAR-1, S-PAR-3, S-23)."""
+    """Raise PeerError if a verifier lacks a feature that the session requests (clauses S-PAR-1, S-PAR-3, S-23)."""
     contract = session.contract
     if session.logprobs is not None and not neighbour.has(Feature.LOGPROBS):
-        text = f"the client wants logprobs, which the verifier of {offer.name!r} does not know"
+        text = f"the client requested logprobs, which the verifier of {offer.name!r} does not support"
         raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "S-23", text)
     if session.receipt and not neighbour.has(Feature.RECEIPTS):
-        text = f"the client wants a receipt, and the verifier of {offer.name!r} signs nothing"
+        text = f"the client requested a receipt, but the verifier of {offer.name!r} cannot sign receipts"
         raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "S-24", text)
     if not speaks_of(contract, neighbour.up.features):
-        text = f"the contract has parameters, which the verifier of {offer.name!r} does not know"
+        text = f"the contract has parameters, which the verifier of {offer.name!r} does not support"
         raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "S-PAR-1", text)
     check_engine(parameters_of(contract, applies=False), offer)
 
 
 def speaks_of(contract: Contract, features: Collection[int]) -> bool:
-    """Whether a contract may be sent to a peer with these features (clause S-PAR-1)."""
+    """Return whether a contract may be sent to a peer with these features (clause S-PAR-1)."""
     return contract.parameters is None or Feature.PARAMETERS in features
 
 
@@ -147,22 +147,22 @@ def _holds(session: Session, neighbour: Neighbour) -> int:
 
 
 def _draw(session: bytes) -> float:
-    """Session ids are random (clause S-1): the only entropy that a leader has."""
+    """Return a number in [0, 1) from the random session id (clause S-1), the leader's only source of entropy."""
     return int.from_bytes(session[:6], "big") / (1 << 48)
 
 
 def drafters_in_turn(session: Session, peers: Iterable[int], busy: Mapping[int, int]) -> list[int]:
-    """Links in the order in which they are asked to draft: the client's own node first, as nobody is nearer to who
-    reads; then those with the fewest sessions of this leader, in the order in which they came.
+    """Return links in the order in which to attach their drafters. The client's own node comes first, because it is
+    closest to the user. The rest are sorted by their number of sessions from this leader, then by connection order.
 
-    :param busy: by link, sessions of this leader that it drafts for.
+    :param busy: number of this leader's sessions that each link drafts for.
     """
     own = None if session.client is None else session.client[0]
     return sorted(peers, key=lambda link: (link != own, busy.get(link, 0)))
 
 
 def answers_of(offer: ModelOffer) -> Answers:
-    """What a verifier says of itself in HELLO, as its ASSIGNED will."""
+    """Return the target identity from a verifier's HELLO offer, as its ASSIGNED will report it."""
     return Answers(offer.name, offer.profile or NO_PROFILE, offer.profile_text or "")
 
 
@@ -171,15 +171,15 @@ def _may_follow(began: Answers, answers: Answers, any_profile: bool) -> bool:
 
 
 def same_target(one: Answers, other: Answers) -> bool:
-    """Whether a stream may go from one to the other (clause L-5)."""
+    """Return whether two targets are equivalent, so that a session may move between them (clause L-5)."""
     if one.profile == NO_PROFILE:
-        # Without a profile, only the text tells of other weights or another group of stages.
+        # Without a profile, only profile_text distinguishes other weights or another group of stages.
         return (one.model, one.profile_text) == (other.model, other.profile_text)
     return (one.model, one.profile) == (other.model, other.profile)
 
 
 def sources_of(session: Session, links: Mapping[int, Neighbour], link: int) -> bytes | None:
-    """Node ids of verifiers that may have computed the session's prefix, for the one behind ``link`` (clause ST-8)."""
+    """Return the joined node ids from which the verifier on ``link`` may download the KV cache (clause ST-8)."""
     if not links[link].has(Feature.STATE):
         return None
     seats = [] if session.verifier is None else [session.verifier]
@@ -192,8 +192,8 @@ def sources_of(session: Session, links: Mapping[int, Neighbour], link: int) -> b
 
 
 def _with_beginning(session: Session, links: Mapping[int, Neighbour], link: int) -> list[bytes]:
-    """Node ids of verifiers that have clearly more of the session's beginning than the one behind ``link``, the most
-    first: they read it for another session of its domain (clause V-20).
+    """Return the node ids of verifiers that have cached clearly more of the session's prefix than the one on ``link``,
+    longest first. They computed it for other sessions in the same cache domain (clause V-20).
     """
     taker, enough = links[link], _holds(session, links[link]) + WORTH_FETCHING
     known = [each for each in links.values() if _holds(session, each) >= enough and each.has(Feature.STATE)]
@@ -202,14 +202,14 @@ def _with_beginning(session: Session, links: Mapping[int, Neighbour], link: int)
 
 
 def _profiles(neighbour: Neighbour) -> set[bytes]:
-    """Numeric profiles of a verifier: state is of use only between equal ones (clause ST-14)."""
+    """Return a verifier's numeric profiles. KV state is transferable only between equal ones (clause ST-14)."""
     return {offer.profile for offer in neighbour.offers(Role.VERIFIER) if offer.profile is not None}
 
 
 def assign_of(
     session: Session, now: float, follow: int | None = None, sources: bytes | None = None, assist: bool = False
 ) -> Assign:
-    """ASSIGN with what is verified so far. ``assist``: the link has the feature ASSIST (clause PF-5)."""
+    """Build an ASSIGN with the tokens verified so far. ``assist``: the link has the feature ASSIST (clause PF-5)."""
     return Assign(
         session=session.id,
         contract=session.contract,
@@ -226,7 +226,7 @@ def assign_of(
 
 
 def check_assigned(session: Session, message: Assigned) -> None:
-    """The verifier that answers must be one that the contract and the stream so far allow (clauses S-6, S-14, L-5)."""
+    """Raise PeerError if ASSIGNED conflicts with the contract or the output so far (clauses S-6, S-14, L-5)."""
     model, profile = session.contract.model, session.contract.profile
     said = f"{message.model!r} with profile {message.profile.hex()[:16]} answered"
     if profile not in (None, message.profile):
@@ -241,7 +241,7 @@ def check_assigned(session: Session, message: Assigned) -> None:
 
 
 def drafter_offer(peer: Hello, contract: Contract) -> ModelOffer | None:
-    """What a peer can draft for ``contract`` with: the vocabularies must be the same (clause S-3)."""
+    """Return the peer's draft model that has the contract's vocabulary, if there is one (clause S-3)."""
     if Role.DRAFTER not in peer.roles:
         return None
     wanted = (contract.vocabulary_size, contract.vocabulary_digest)

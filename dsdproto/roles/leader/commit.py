@@ -1,4 +1,7 @@
-"""The leader's side of `quorum`: founds sessions, takes them over, has blocks voted on (SPEC.md, section 16)."""
+"""The leader's side of the `quorum` commit profile: form a voter group, take over, run votes (SPEC.md, section 16).
+
+A *view* is the period in which one voter leads a session. The *founder* is the leader of view 0.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +21,11 @@ from dsdproto.wire.groups import join_group
 from dsdproto.wire.messages import Block, Contract, Enlist, Enlisted, Error, Hello, Prepare, Vote
 
 MAX_MET = 64
-"""voters of earlier links that a leader remembers"""
+"""Maximum number of current and past voters that a leader tracks."""
 
 
 def meet(met: dict[bytes, Hello], hello: Hello) -> None:
-    """Remember a voter whose link came up or was lost; the latest stands last (clause Q-4)."""
+    """Record that a voter connected or disconnected, by moving it to the end of ``met`` (clause Q-4)."""
     met.pop(hello.node_id, None)
     if Role.VOTER in hello.roles:
         met[hello.node_id] = hello
@@ -33,12 +36,12 @@ def meet(met: dict[bytes, Hello], hello: Hello) -> None:
 def form_group(
     links: Mapping[int, Neighbour], met: Mapping[bytes, Hello], size: int, contract: Contract | None = None
 ) -> tuple[bytes, ...]:
-    """This node first, then connected voters, then ones that were: each time those that can lead first (clause Q-4).
+    """Return a voter group: this node, connected voters, then past ones, each with leaders first (clause Q-4).
 
-    :param met: by node id, the voter that was lost last behind the others.
-    :param contract: of the session; voters that may not be sent it are left out (clause S-PAR-1).
+    :param met: known voters by node id, the most recently disconnected last.
+    :param contract: the session's contract. Voters that do not support its parameters are excluded (clause S-PAR-1).
 
-    Raises PeerError(QUORUM_UNAVAILABLE) where there are too few, or no voter on this node (clause Q-3).
+    Raises PeerError(QUORUM_UNAVAILABLE) if there are too few voters, or this node is not a voter (clause Q-3).
     """
     own = links[LOCAL_NEAR].up.peer
     if Role.VOTER not in own.roles:
@@ -67,19 +70,19 @@ def _leaders_first(hellos: Iterable[Hello]) -> list[Hello]:
 
 
 def begin(leader: LeaderState, session: Session, view: int, group: tuple[bytes, ...], now: float) -> None:
-    """Ask the group for the promise of ``view``. ``session.chain`` ends at what is known to be committed."""
+    """Ask the group to promise ``view``. ``session.chain`` must end at the last token known to be committed."""
     own = leader.links[LOCAL_NEAR].node_id
     session.view = view
     session.ballot = Ballot.open(view, own, group, session.chain.position, now)
     leader.out.append(SetTimer(("commit", session.id), now + leader.config.vote_patience))
     away = [node_id.hex()[:8] for node_id in group if _link_to(leader, node_id, own) is None]
     if away and view == 0:
-        leader.note(f"founded while voters are away: {', '.join(away)}", session.id)
+        leader.note(f"session started with disconnected voters: {', '.join(away)}", session.id)
     ask_members(leader, session, session.ballot, now)
 
 
 def ask_members(leader: LeaderState, session: Session, ballot: Ballot, now: float) -> None:
-    """ENLIST to the connected members that have no channel yet."""
+    """Send ENLIST to the connected members that have no channel yet."""
     assert session.answers is not None
     for member in ballot.to_ask():
         link = _link_to(leader, member.node_id, ballot.own)
@@ -114,7 +117,7 @@ def _link_to(leader: LeaderState, node_id: bytes, own: bytes) -> int | None:
 
 
 def from_voter(leader: LeaderState, session: Session, key: Key, message: object, now: float) -> None:
-    """Take what a member says. Raises PeerError for what it must not say."""
+    """Handle a message from a group member. Raises PeerError for a protocol violation."""
     ballot = session.ballot
     assert ballot is not None
     member = ballot.by_key(key)
@@ -162,14 +165,14 @@ def _adopt(leader: LeaderState, session: Session, ballot: Ballot, now: float) ->
     for member in ballot.enlisted:
         _bring_up(leader, session, ballot, member, now)
     if rest or finish is not None:
-        ending.let_go(leader, session)  # a founder's, who were given the prompt alone
+        ending.let_go(leader, session)  # Release the founder's workers, which received only the prompt.
         session.trie = leader.new_trie(session.chain)
-    if finish is None:  # otherwise all that is left is to have the end committed
+    if finish is None:  # Otherwise it only remains to commit the end of the stream.
         _employ(leader, session, now)
 
 
 def _employ(leader: LeaderState, session: Session, now: float) -> None:
-    """A majority follows this view: the session may have blocks voted on from here on."""
+    """Attach workers and start rounds, now that a majority has promised this view."""
     if session.verifier is None:
         workers.assign(leader, session, now)
     if session.id not in leader.sessions:
@@ -182,7 +185,7 @@ def _employ(leader: LeaderState, session: Session, now: float) -> None:
 
 
 def _contradicted(leader: LeaderState, session: Session, culprit: Member, error: PeerError, now: float) -> None:
-    """Two reports cannot both be true, so nothing is proposed: another leader may know better (clause Q-31)."""
+    """Resign because two voters' log reports conflict. Another leader may be able to continue (clause Q-31)."""
     ballot = session.ballot
     assert ballot is not None and culprit.key is not None
     leader.refused += 1
@@ -203,7 +206,7 @@ def _bring_up(leader: LeaderState, session: Session, ballot: Ballot, member: Mem
 
 
 def _tell(leader: LeaderState, session: Session, ballot: Ballot, member: Member) -> None:
-    """COMMIT, if anything is committed in this view."""
+    """Send COMMIT to a member, if anything is committed in this view."""
     commit = ballot.commit(session.chain)
     member.untold = False
     if commit is not None and member.key is not None:
@@ -211,7 +214,7 @@ def _tell(leader: LeaderState, session: Session, ballot: Ballot, member: Member)
 
 
 def tell_all(leader: LeaderState, session: Session) -> None:
-    """No block came along to carry the news of the last one's commit (clause Q-39)."""
+    """Send the pending COMMITs for which no later block arrived to piggyback on (clause Q-39)."""
     assert session.ballot is not None
     for member in session.ballot.enlisted:
         if member.untold:
@@ -219,7 +222,7 @@ def tell_all(leader: LeaderState, session: Session) -> None:
 
 
 def gather(leader: LeaderState, session: Session, block: Block, gather_for: float, now: float) -> None:
-    """Take what was just verified; propose it, unless more is expected soon enough to go along (clause Q-36)."""
+    """Buffer a verified block and propose it, unless another is expected soon enough to batch with (clause Q-36)."""
     ballot = session.ballot
     assert ballot is not None
     session.gathered.append(block)
@@ -232,13 +235,13 @@ def gather(leader: LeaderState, session: Session, block: Block, gather_for: floa
 
 
 def propose_gathered(leader: LeaderState, session: Session, now: float) -> None:
-    """Nothing more will come along with what waits, or not soon enough."""
+    """Propose the buffered blocks, if any, without waiting for more."""
     if session.gathered:
         propose(leader, session, now)
 
 
 def propose(leader: LeaderState, session: Session, now: float) -> None:
-    """Have all that ``session.chain`` holds behind the last block voted on as the next one."""
+    """Send PREPARE for all tokens in ``session.chain`` after the last proposal, as one block."""
     ballot = session.ballot
     assert ballot is not None and ballot.adopted
     chain, finish, base = session.chain, session.finish, ballot.proposed_to
@@ -274,7 +277,7 @@ def _committed(leader: LeaderState, session: Session, ballot: Ballot, committed:
             continue
         if ended or member.node_id == ballot.own:
             _tell(leader, session, ballot, member)
-        else:  # beside the next block the news costs next to nothing
+        else:  # COMMIT is nearly free when it is sent with the next block.
             member.untold = True
     if ended:
         ending.ended(leader, session)
@@ -283,11 +286,11 @@ def _committed(leader: LeaderState, session: Session, ballot: Ballot, committed:
         leader.mark_due(session)
 
 
-# ---------------------------------------------------------------- when things go wrong
+# ---------------------------------------------------------------- failures
 
 
 def member_gone(leader: LeaderState, session: Session, key: Key, now: float, why: str = "is gone") -> None:
-    """A member's channel ended; without a majority the clock runs (clause Q-43)."""
+    """Handle the end of a member's channel. Losing the majority starts the resignation timeout (clause Q-43)."""
     ballot = session.ballot
     assert ballot is not None
     leader.seats.pop(key, None)
@@ -301,12 +304,12 @@ def member_gone(leader: LeaderState, session: Session, key: Key, now: float, why
 
 
 def tick(leader: LeaderState, session: Session, now: float) -> None:
-    """Every ``vote_patience`` seconds: ask again who owes an answer, resign without a majority (clauses Q-43, Q-44)."""
+    """Re-enlist unresponsive voters, and resign without a majority. Runs every ``vote_patience`` s (Q-43, Q-44)."""
     ballot = session.ballot
     assert ballot is not None
     patience = leader.config.vote_patience
     for member in ballot.members.values():
-        # The own voter is as slow as this node's disk, and could not be enlisted again.
+        # Never time out the local voter: it is only as slow as this node's disk, and cannot be enlisted again.
         if member.key is None or member.waiting is None or member.node_id == ballot.own:
             continue
         if now - member.waiting >= patience:
@@ -326,7 +329,7 @@ def tick(leader: LeaderState, session: Session, now: float) -> None:
 
 
 def resign(leader: LeaderState, session: Session, error: PeerError, now: float) -> None:
-    """Give up leading a session; its voters look for another leader, its client resumes there."""
+    """Stop leading a session. Its voters look for another leader, where its client resumes."""
     leader.note(f"resigned from view {session.view}: {error.text}", session.id)
     begun = session.opened or session.view > 0
     ending.drop(leader, session, DismissReason.RESIGNED if begun else DismissReason.SESSION_ENDED)

@@ -1,4 +1,4 @@
-"""How sessions end, and how those who worked for one are let go (SPEC.md, clauses L-13 and Q-37)."""
+"""End sessions and release their verifiers, drafters and voters (SPEC.md, clauses L-13 and Q-37)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from dsdproto.wire.messages import Detach, Dismiss, End, Release
 
 
 def end(leader: LeaderState, session: Session, finish: Finish) -> None:
-    """The stream of a session under `solo` is over: its client hears that once it is stored (clause K-3)."""
+    """End a `solo` session. The client receives END once the end record is stored (clause K-3)."""
     drop(leader, session, DismissReason.SESSION_ENDED)
     assert session.client is not None
     record = EndRecord(session.id, int(finish), session.chain.position, session.chain.digest)
@@ -21,7 +21,7 @@ def end(leader: LeaderState, session: Session, finish: Finish) -> None:
 
 
 def ended(leader: LeaderState, session: Session) -> None:
-    """The end of a stream of the `quorum` profile is committed (clause Q-37)."""
+    """End a `quorum` session whose final block is committed (clause Q-37)."""
     assert session.finish is not None
     drop(leader, session, DismissReason.SESSION_ENDED)
     if session.client is not None:
@@ -29,7 +29,7 @@ def ended(leader: LeaderState, session: Session) -> None:
 
 
 def drop(leader: LeaderState, session: Session, reason: DismissReason = DismissReason.RESIGNED) -> None:
-    """Forget a session and let go of all who work for it."""
+    """Remove a session and release its workers and voters."""
     leader.sessions.pop(session.id, None)
     if session.client is not None:
         leader.seats.pop(session.client, None)
@@ -46,7 +46,7 @@ def drop(leader: LeaderState, session: Session, reason: DismissReason = DismissR
 
 
 def client_gone(leader: LeaderState, session: Session) -> None:
-    """Under `quorum` the stream goes on without a reader: its client may resume at any voter (clause Q-53)."""
+    """Handle a lost client. An open `quorum` session continues, as its client may resume at any voter (clause Q-53)."""
     if session.ballot is None or not session.opened:
         drop(leader, session, DismissReason.SESSION_ENDED)
         return
@@ -77,14 +77,14 @@ def let_go(leader: LeaderState, session: Session) -> None:
 
 
 def unseat_drafter(leader: LeaderState, session: Session, key: Key) -> None:
-    """Forget a drafter of the session."""
+    """Remove a drafter from the session."""
     leader.seats.pop(key, None)
     if session.drafters.pop(key, None) is not None and key[0] in leader.links:
         leader.links[key[0]].drafts -= 1
 
 
 def dismiss(leader: LeaderState, session: Session, reason: DismissReason) -> None:
-    """Let the voters go. One that does not hold the committed end is not told that the session ended (clause Q-37)."""
+    """Dismiss the voters. One that lacks the committed end receives RESIGNED, not SESSION_ENDED (clause Q-37)."""
     ballot = session.ballot
     assert ballot is not None
     for member in ballot.members.values():

@@ -1,11 +1,11 @@
-"""Verifiers that read along: who does, what they are told, and what they say (SPEC.md, clauses L-15 to L-18).
+"""Followers: hot standby verifiers that keep a session's KV cache up to date (SPEC.md, clauses L-15 to L-18).
 
-::
+This module selects followers, sends them verified tokens and handles their replies. *Abreast* means caught up::
 
     ALONE --ASSIGN follow 1--> WARMING --FOLLOWED--> ABREAST <--FOLLOW, FOLLOWED--+
       ^                           |                     |  '----------------------+
-      |  refused, lost            +---------------------+--- the verifier is lost, silent, full, or leaves:
-      +---------------------------+                          FOLLOW with the rest, VERIFY right behind
+      |  refused, lost            +---------------------+--- the verifier is lost, silent, full or draining:
+      +---------------------------+                          FOLLOW with the rest, then VERIFY immediately
 """
 
 from __future__ import annotations
@@ -39,17 +39,17 @@ from dsdproto.roles.leader.state import LeaderState, Seat, unexpected
 from dsdproto.wire.messages import Assigned, Capacity, Error, Followed, ModelOffer, Progress
 
 GATHER, GATHER_SECONDS = 16, 1.0
-"""Tokens that one FOLLOW waits for, and for how long."""
+"""Tokens to batch into one FOLLOW, and the maximum seconds to wait for them."""
 WHOLE = 1 << 16
 ASK_AGAIN = 10.0
-"""Seconds after which a verifier that had no room for a session may be tried again."""
+"""Seconds before a verifier that had no capacity for a session may be tried again."""
 
 
-# ---------------------------------------------------------------- having a session followed
+# ---------------------------------------------------------------- selecting and updating followers
 
 
 def look_after(leader: LeaderState, session: Session, now: float) -> None:
-    """Tell followers what was verified since, and find one where it is worth that."""
+    """Send newly verified tokens to the followers, and add a follower if one is worthwhile."""
     wanted = _wanted(leader, session)
     for seat in list(session.followers.values()):
         _tell(leader, session, seat, now)
@@ -62,7 +62,7 @@ def look_after(leader: LeaderState, session: Session, now: float) -> None:
 
 
 def _hand_over(leader: LeaderState, session: Session, now: float) -> None:
-    """The session's verifier is to leave. Where nobody has the time to follow, it moves to one that serves others."""
+    """Migrate a session off a draining verifier to a busy one, if no verifier has spare time to follow it."""
     if session.moves_to is not None or abreast(session) is not None:
         return
     most = leader.config.following.most_busy
@@ -76,11 +76,10 @@ def _hand_over(leader: LeaderState, session: Session, now: float) -> None:
 
 
 def begin(leader: LeaderState, session: Session, link: int, now: float, moving: bool = False) -> None:
-    """Have the verifier behind ``link`` follow the session.
+    """Make the verifier on ``link`` a follower of the session.
 
-    :param moving: it is to be the session's verifier soon. Where others are served all the time, a follower gets so
-        little that it never catches up (clause V-16): so it is assigned the session, and follows it for the one moment
-        of changing over.
+    :param moving: the session is migrating there. On a busy verifier a follower gets too little time to catch up
+        (clause V-16), so the session is assigned at normal priority, and follows only at the moment of the switch.
     """
     key = (link, leader.open_channel(link))
     sources = sources_of(session, leader.links, link)
@@ -91,7 +90,7 @@ def begin(leader: LeaderState, session: Session, link: int, now: float, moving: 
 
 
 def _wanted(leader: LeaderState, session: Session) -> int:
-    """How many should follow the session now."""
+    """Return the number of followers that the session should have now."""
     seat = session.verifier
     if seat is None or not seat.ready or not session.opened or session.finish is not None:
         return 0
@@ -103,14 +102,14 @@ def _wanted(leader: LeaderState, session: Session) -> int:
     if not session.max_followers or cost is None:
         return 0
     if seat.key[0] == LOCAL_NEAR and session.ballot is None:
-        return 0  # such a session is lost together with its leader and that one's verifier
+        return 0  # A `solo` session fails with its leader's node, so a standby for the local verifier is useless.
     return session.max_followers if leader.config.following.pays(cost.reading(session.chain.position)) else 0
 
 
 def find(leader: LeaderState, session: Session, now: float, moving: bool = False) -> int | None:
-    """Link of a verifier that could go on with the session and has time for it.
+    """Return the link of a verifier that could continue the session and has spare capacity, or None.
 
-    :param moving: it is to be the session's verifier, so that one which follows already is all the better.
+    :param moving: the session is migrating there, so an existing follower is preferred.
     """
     assert session.verifier is not None and session.answers is not None
     followers = [link for link, _ in session.followers]
@@ -145,8 +144,8 @@ def _applies(session: Session, neighbour: Neighbour, offer: ModelOffer) -> bool:
 
 
 def _taken(load: Capacity | None, moving: bool) -> float:
-    """Share of a verifier that others have: of its time, as followers get the rest; or of its places, since those that
-    it serves share each forward pass.
+    """Return a verifier's load as a fraction. For a follower, which gets only idle time, this is the utilization. For a
+    migration it is based on the session slots in use, because active sessions share each forward pass.
     """
     if load is None:
         return 0.0
@@ -154,8 +153,8 @@ def _taken(load: Capacity | None, moving: bool) -> float:
 
 
 def _heir(session: Session) -> bytes | None:
-    """Node whose leader takes over first if this one is lost (clause Q-41): what its verifier has read is of use then,
-    too (clause V-12).
+    """Return the node id of the next leader if this one fails (clause Q-41). A follower on that node also has the KV
+    cache ready after a takeover (clause V-12).
     """
     if session.ballot is None:
         return None
@@ -164,7 +163,7 @@ def _heir(session: Session) -> bytes | None:
 
 
 def _tell(leader: LeaderState, session: Session, seat: VerifierSeat, now: float) -> None:
-    """Send what was verified since the last FOLLOW, if that is worth a forward pass (clause L-15)."""
+    """Send the tokens verified since the last FOLLOW, if they are worth a forward pass (clause L-15)."""
     missing = session.chain.position - seat.told
     if not seat.ready or seat.owed or seat.reads or not missing:
         return
@@ -173,7 +172,7 @@ def _tell(leader: LeaderState, session: Session, seat: VerifierSeat, now: float)
     if missing < GATHER and now < seat.told_at + GATHER_SECONDS and not moving:
         return
     if moving and is_close(session, seat):
-        return  # the session goes over to it after this round, with the rest: it must not be at work then
+        return  # The session switches to this follower after the round, so it must be idle by then.
     if session.chain.position >= seat.max_context:
         dismiss(leader, session, seat)
         return
@@ -181,11 +180,11 @@ def _tell(leader: LeaderState, session: Session, seat: VerifierSeat, now: float)
     seat.owed, seat.told_at = 1, now
 
 
-# ---------------------------------------------------------------- what followers say
+# ---------------------------------------------------------------- messages from followers
 
 
 def from_follower(leader: LeaderState, session: Session, seat: VerifierSeat, message: object, now: float) -> None:
-    """Take what a follower says. Raises PeerError for what it must not say."""
+    """Handle a message from a follower. Raises PeerError for a protocol violation."""
     match message:
         case Assigned() if not seat.ready:
             check_assigned(session, message)
@@ -199,13 +198,13 @@ def from_follower(leader: LeaderState, session: Session, seat: VerifierSeat, mes
                 leader.followed_after += now - seat.since
             if message.differs is not None:
                 _contradicted(leader, session, seat, message.differs)
-            elif abreast(session) is seat:  # from now on its verifier need not be waited for so long
+            elif abreast(session) is seat:  # With a standby ready, the verifier gets a shorter timeout.
                 leader.out.append(SetTimer(("answer", session.id), now + QUIET_LEAST))
             look_after(leader, session, now)
             if session.moves_to is not None or (session.verifier and leaves(leader, session.verifier.key[0])):
                 leader.mark_due(session)
         case Progress():
-            if seat.reads and message.place:  # no room, after all
+            if seat.reads and message.place:  # The destination has queued the session after all.
                 session.full_verifiers[seat.key[0]] = now
                 dismiss(leader, session, seat)
             elif seat.reads:
@@ -218,13 +217,13 @@ def from_follower(leader: LeaderState, session: Session, seat: VerifierSeat, mes
 
 
 def _contradicted(leader: LeaderState, session: Session, seat: VerifierSeat, at: int) -> None:
-    """Two targets of one numeric profile say different things: the operator should know (clause L-18)."""
+    """Warn that two verifiers with the same numeric profile disagree, and release the follower (clause L-18)."""
     assert session.answers is not None
     seats = [each for each in (session.verifier, seat) if each is not None]
     names = [leader.links[each.key[0]].node_id.hex()[:8] for each in seats]
     text = (
-        f"the targets of {' and '.join(names)} say different things at position {at}, though both claim to be "
-        f"{session.answers.model!r} with one numeric profile: one of them does not compute as it says"
+        f"{' and '.join(names)} compute different tokens at position {at}; both claim to run "
+        f"{session.answers.model!r} with the same numeric profile, so one of them is faulty"
     )
     leader.note(text, session.id)
     session.doubted_verifiers.add(seat.key[0])
@@ -232,14 +231,14 @@ def _contradicted(leader: LeaderState, session: Session, seat: VerifierSeat, at:
 
 
 def gone(leader: LeaderState, session: Session, seat: VerifierSeat, code: int | None, now: float) -> None:
-    """A follower's channel ended, with this error code if with any."""
+    """Remove a follower whose channel has ended. ``code`` is the error code, if there was one."""
     forget(leader, session, seat)
     if code is not None:
         failed(session, seat, code, now)
 
 
 def failed(session: Session, seat: VerifierSeat, code: int, now: float) -> None:
-    """A verifier ended its channel: whether it may be asked again soon (clause L-9)."""
+    """Record a verifier's error, and whether the session may retry that verifier later (clause L-9)."""
     link, follows = seat.key[0], seat.followed or seat.told != EVERYTHING
     if code == ErrorCode.OVERLOADED and follows:
         session.full_verifiers[link] = now
@@ -251,16 +250,16 @@ def failed(session: Session, seat: VerifierSeat, code: int, now: float) -> None:
 
 
 def load_told(leader: LeaderState, link: int, load: Capacity, now: float) -> None:
-    """A verifier says how much it has to do, or that it leaves (clause C-15)."""
+    """Handle a verifier's CAPACITY message, which reports its load or that it is draining (clause C-15)."""
     neighbour = leader.links.get(link)
     if neighbour is None or load.role != Role.VERIFIER:
         return
     neighbour.load, neighbour.foreign_sessions = load, max(load.sessions - len(leader.served_at(link)), 0)
     here = [(key, seat.session) for key, seat in leader.seats_at(link) if key in seat.session.followers]
-    if load.leaving_ms is None:  # who moves there does so knowing that others are served
+    if load.leaving_ms is None:  # A migrating session expects its destination to be busy.
         here = [(key, session) for key, session in here if session.moves_to != link]
     busy = (load.busy or 0) > WHOLE * leader.config.following.most_busy
-    if busy and load.leaving_ms is None:  # one at a time, the one that is read anew the soonest
+    if busy and load.leaving_ms is None:  # Release one at a time, starting with the shortest prefill.
         here = sorted(here, key=lambda each: each[1].chain.position)[:1]
     if busy or load.leaving_ms is not None:
         for key, session in here:

@@ -1,4 +1,4 @@
-"""What a leader knows of each of its neighbours: one record for a link, gone with it."""
+"""A leader's state for each connected peer. There is one record per link, and it is removed with the link."""
 
 from __future__ import annotations
 
@@ -19,35 +19,35 @@ class Neighbour:
     """The node at the other end of a link."""
 
     up: LinkUp
-    """what it said of itself"""
+    """the event that announced the link, with the peer's HELLO"""
     cost: CostModel | None = None
-    """what a forward pass of its verifier takes; None: this leader never asked it for one"""
+    """forward pass times of its verifier; None until this leader has requested a pass"""
     pace: Pace | None = None
-    """whether drafts pay with its verifier (clause L-19), in the latest session without a guest"""
+    """whether drafts speed up its verifier (clause L-19), from the latest session without a guest drafter"""
     load: Capacity | None = None
-    """how busy its verifier says it is (clause C-15)"""
+    """the load that its verifier last reported (clause C-15)"""
     worth: Worth | None = None
-    """what its drafter adds to others (clause L-21), likewise"""
+    """how much its drafter adds to other drafters (clause L-21), from the latest session without a guest drafter"""
     drafts_with: str | None = None
-    """the model of its drafter, where that is another than its HELLO says (clause D-20)"""
+    """its drafter's model, if that differs from the one in its HELLO (clause D-20)"""
     drafts: int = 0
     """sessions of this leader that it drafts for"""
     model: str | None = None
-    """the target that ``cost`` and ``pace`` are of"""
+    """the target that ``cost`` and ``pace`` refer to"""
     others: dict[str, tuple[CostModel | None, Pace | None]] = field(default_factory=dict)
-    """the same of its other targets"""
+    """``cost`` and ``pace`` of its other targets, by name"""
     teams: dict[Hashable, object] = field(default_factory=dict)
     sharing: object = None
     """both unused, and kept for programs written against 0.4.0: see ``Leader.planners``"""
     heads: dict[str, Guessing] = field(default_factory=dict)
-    """by target, what its own draft head is worth"""
+    """statistics of its draft head, by target"""
     foreign_sessions: int = 0
     """sessions of other leaders at its verifier, as of its last CAPACITY"""
     draft_failed: bool = False
     """its latest draft channel ended with ERROR, from either side"""
 
     def cost_of(self, model: str) -> CostModel:
-        """Turn ``cost`` and ``pace`` to one of its targets."""
+        """Switch ``cost`` and ``pace`` to the target ``model``, and return its cost model."""
         if self.model is not None and self.model != model:
             self.others[self.model] = self.cost, self.pace
             self.cost, self.pace = self.others.pop(model, (None, None))
@@ -68,16 +68,16 @@ class Neighbour:
 
     @property
     def leaves(self) -> bool:
-        """Its verifier says that it is about to leave."""
+        """Whether its verifier has announced that it is draining."""
         return self.load is not None and self.load.leaving_ms is not None
 
     def does(self, role: Role) -> bool:
         return role in self.up.peer.roles
 
     def has(self, feature: int) -> bool:
-        """Whether both ends of the link know a feature."""
+        """Return whether both ends of the link support a feature."""
         return feature in self.up.features
 
     def offers(self, role: Role) -> list[ModelOffer]:
-        """Its models for a role."""
+        """Return the models that the peer offers for a role."""
         return [offer for offer in self.up.peer.models if offer.role == role]

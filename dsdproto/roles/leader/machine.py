@@ -1,15 +1,15 @@
 """The leader: owns sessions, keeps their draft tries, asks for verification, drives the commit (SPEC.md, "Leader").
 
-A session of the leader::
+States of a session::
 
             OPEN                  ASSIGNED                          finish
     (none) ------> ASSIGNING -----------------> RUNNING ---------------------------> ENDED (END sent)
                     |   ^                        |    |
                     |   |  verifier lost, failed |    +-- client gone, CLOSE ------> ENDED
                     |   +------------------------+
-                    +-- nobody verifies in time: ERROR to the client
+                    +-- no verifier in time: ERROR to the client
 
-A running session turns in rounds. Nothing in a round waits for a drafter, unless waiting pays (policy/window.py)::
+A running session proceeds in rounds. A round waits for a drafter only if that is faster (policy/window.py)::
 
     choose the best subtree of the trie -> VERIFY -> VERDICT -> extend the prefix, re-root the trie
       ^                                                            |-> ADVANCE to each drafter
@@ -79,19 +79,19 @@ from dsdproto.wire.messages import (
 )
 
 LAST = (Role.CLIENT, Role.VOTER, Role.DRAFTER, Role.VERIFIER)
-"""Order in which a session loses those behind one link: without its client it may be over, and who verifies next
-depends on who else is left."""
+"""Order in which a session handles the roles of a lost link. Losing the client may end the session, and the choice of
+the next verifier depends on which peers remain."""
 
 
 @dataclass(slots=True)
 class Leader(OldNames):
     """``handle(event, now) -> effects`` for the leader role of one node.
 
-    :param open_channel: gives a fresh channel number on a link (``NodeMachine.channel``).
+    :param open_channel: returns a new channel number on a link (``NodeMachine.channel``).
     """
 
     def handle(self, event: Event | TakeOver | TurnDone, now: float) -> list[Effect]:
-        """Take one event; ``now`` in seconds. Never raises for anything that a peer did."""
+        """Process one event and return its effects. ``now`` is in seconds. A peer's misbehavior never raises."""
         self.now = now
         match event:
             case LinkUp():
@@ -116,7 +116,7 @@ class Leader(OldNames):
         return self.taken()
 
     def leave(self, within: float, now: float) -> list[Effect]:
-        """Take no more sessions, and tell clients so; those that there are go on (clause C-15)."""
+        """Start draining: refuse new sessions and notify clients. Running sessions continue (clause C-15)."""
         self.leaves = True
         count = len(self.sessions)
         said = Capacity(role=int(Role.LEADER), sessions=count, room=0, leaving_ms=round(1000 * within))
@@ -247,7 +247,7 @@ class Leader(OldNames):
                 seat.followed = False
                 self._verdict(session, seat, session.in_flight, message, now)
             case Followed():
-                return  # it crossed the VERIFY that made a follower the session's verifier (clause V-15)
+                return  # It was in flight when the VERIFY promoted this follower (clause V-15).
             case Error(code=ErrorCode.GRAMMAR_INVALID) if session.opened:
                 self._stuck(session, message.text, now)
             case Error():
@@ -275,7 +275,7 @@ class Leader(OldNames):
         self._next_round(session, now)
 
     def _refuse(self, key: Key, error: PeerError, now: float) -> None:
-        """A peer broke a rule: its channel ends, the session goes on without it where it can."""
+        """Close the channel of a peer that violated the protocol. The session continues without it if possible."""
         self.refused += 1
         self.out.append(Refuse(*key, error))
         self.note(f"refused on channel {key[1]} of link {key[0]}: {error}")
@@ -286,7 +286,7 @@ class Leader(OldNames):
             audits.gone(self, key, failed=True)
 
     def _gone(self, key: Key, seat: Seat, text: str, now: float, error: PeerError | None = None) -> None:
-        """Somebody speaks no more in a session, because of an ``error`` or as the link is gone. It goes on without."""
+        """Remove a peer from its session after an ``error`` or a lost link."""
         session = seat.session
         match seat.role:
             case Role.CLIENT:
@@ -310,18 +310,18 @@ class Leader(OldNames):
     # ------------------------------------------------------------ rounds
 
     def _next_rounds(self, now: float) -> None:
-        """Go on with the sessions that are due."""
+        """Start the next round of each session that is marked as due."""
         due, self.due = self.due, {}
         for session in due.values():
             self._next_round(session, now)
 
     def next_round(self, session: Session, now: float, effects: list[Effect]) -> None:
-        """For programs that called it before there was :attr:`out`: what follows goes into ``effects``."""
+        """Start the next round and append its effects to ``effects``. Kept for programs that predate :attr:`out`."""
         self._next_round(session, now)
         effects += self.taken()
 
     def _next_round(self, session: Session, now: float) -> None:
-        """Ask for the next verification, if it is time."""
+        """Send the next VERIFY, if the session is ready for it."""
         seat = session.verifier
         if session.id not in self.sessions or seat is None or not seat.ready or session.in_flight is not None:
             return
@@ -371,7 +371,7 @@ class Leader(OldNames):
         _drafting.give_way(self, session)
         _drafting.after_round(self, session)
         _local_drafts.look_up(self, session)
-        # The next round is on its way before the disk is asked: only delivery waits for storage.
+        # Start the next round before writing to disk: only delivery waits for storage.
         for drafter in list(session.drafters.values()):
             if drafter.rounds >= self.config.hopeless_after and drafter.help < self.config.hopeless:
                 workers.release_drafter(self, session, drafter)
@@ -386,7 +386,7 @@ class Leader(OldNames):
         self._commit(session, outcome, now)
 
     def _commit(self, session: Session, outcome: Outcome, now: float) -> None:
-        """Store the block, or have it voted on; then the client gets it."""
+        """Store the block, or put it to a vote. The client receives it afterward."""
         if session.ballot is not None:
             if outcome.finish is not None:
                 session.finish = outcome.finish
@@ -400,17 +400,17 @@ class Leader(OldNames):
     # ------------------------------------------------------------ ending
 
     def _stuck(self, session: Session, text: str, now: float) -> None:
-        """The grammar cannot go on, and would not at any other verifier or leader (clause S-PAR-8)."""
+        """Fail a session whose grammar cannot continue. Any other verifier or leader would fail too (S-PAR-8)."""
         changing_over.unseat_verifier(self, session)
         client = session.client
         ending.client_gone(self, session)
         if client is not None:
             self.out.append(Refuse(*client, PeerError(ErrorCode.GRAMMAR_INVALID, "S-PAR-8", text)))
         if session.ballot is not None:
-            self._close(session, now)  # Else the voters would take it over, one after the other.
+            self._close(session, now)  # Otherwise each voter in turn would take the session over.
 
     def _close(self, session: Session, now: float) -> None:
-        """The client wants no more (clauses S-15, Q-38)."""
+        """End a session early, as its client's CLOSE requests (clauses S-15, Q-38)."""
         if session.ballot is None or not session.opened:
             ending.end(self, session, Finish.CLOSED)
         elif session.finish is None:

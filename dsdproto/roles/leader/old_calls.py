@@ -1,6 +1,6 @@
-"""Functions of the leader as they were called before :attr:`Leader.out`: with a list that takes their effects.
+"""Compatibility wrappers with the signatures from before :attr:`Leader.out`, when effects went into a list argument.
 
-They are found under the paths that their modules had (:mod:`dsdproto.old_paths`), with all else that was there.
+They are exposed under the old module paths (:mod:`dsdproto.old_paths`), together with those modules' other names.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from dsdproto.roles.leader.state import LeaderState
 from dsdproto.wire.messages import Capacity, Contract, Hello
 
 LEFT = {balance: state, commit: ending, following: changing_over, workers: ending}
-"""Where things are that have left a module since."""
+"""For each module, the module to which some of its names have moved."""
 
 
 def offered(module: ModuleType) -> dict[str, Any]:
-    """What a module offered, by name."""
+    """Return the names that a module exposes under its old path."""
     found = {**vars(LEFT.get(module, module)), **vars(module)}
     found = {name: value for name, value in found.items() if not name.startswith("__")}
     changed = {function.__name__: function for function in CHANGED.get(module, ())}
@@ -34,16 +34,16 @@ def offered(module: ModuleType) -> dict[str, Any]:
 
 
 def _speaks(value: Any) -> bool:
-    """Whether it is a function that puts its effects into ``leader.out``."""
+    """Return whether ``value`` is a function that appends its effects to ``leader.out``."""
     return isinstance(value, FunctionType) and next(iter(signature(value).parameters), "") == "leader"
 
 
 def with_list(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Its effects go into the list that is among the arguments; where there is none, they are returned."""
+    """Wrap ``function`` so that its effects go into its list argument, or are returned if there is none."""
 
     def call(*given: Any, effects: list[Effect] | None = None, **named: Any) -> Any:
         if "leader" not in named and not (given and isinstance(given[0], LeaderState)):
-            given = (_leader({}), *given)  # some did without
+            given = (_leader({}), *given)  # Some old signatures had no leader argument.
         out = (named["leader"] if "leader" in named else given[0]).out
         effects = next((each for each in given if isinstance(each, list)), effects)
         before = len(out)
@@ -88,13 +88,13 @@ def form_group(
 
 
 def lost_link(leader: LeaderState, session: Session, link: int, now: float) -> None:
-    """Followers behind a link are gone with it."""
+    """Remove the session's followers on a lost link."""
     for key in [key for key in session.followers if key[0] == link]:
         following.gone(leader, session, session.followers[key], None, now)
 
 
 def seat_of(leader: LeaderState, key: Key) -> tuple[Session, VerifierSeat] | None:
-    """Whose follower a channel leads to."""
+    """Return the session and follower on a channel, or None if it is not a follower's channel."""
     seat = leader.seats.get(key)
     return None if seat is None or key not in seat.session.followers else (seat.session, seat.session.followers[key])
 

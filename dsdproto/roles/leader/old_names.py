@@ -1,4 +1,4 @@
-"""What leaders had before there was one record for each link and one map of seats, for programs that use it."""
+"""Leader attributes and methods from earlier releases, implemented on top of ``links`` and ``seats``."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from dsdproto.wire.messages import Capacity
 
 
 class Column(MutableMapping[int, Any]):
-    """One field of the records of all links, by link, where it is set. What is written here is written there."""
+    """Writable view of one :class:`Neighbour` field, keyed by link. Links where the field is None are omitted."""
 
     def __init__(self, links: dict[int, Neighbour], name: str) -> None:
         self._links, self._name = links, name
@@ -46,7 +46,7 @@ class Column(MutableMapping[int, Any]):
 
 
 class OldNames(LeaderState):
-    """Use :attr:`links`, :attr:`seats` and :attr:`shared_prefixes` instead."""
+    """Compatibility aliases. New code should use :attr:`links`, :attr:`seats` and :attr:`shared_prefixes`."""
 
     __slots__ = ()
 

@@ -1,6 +1,4 @@
-"""How sessions begin: a client opens one, or this node takes one over from a leader that is gone (SPEC.md, L-1 and
-Q-45).
-"""
+"""Start sessions, either on a client's OPEN or by taking over from a failed leader (SPEC.md, L-1 and Q-45)."""
 
 from __future__ import annotations
 
@@ -23,7 +21,7 @@ def open_session(leader: LeaderState, key: Key, message: Open, now: float) -> No
     if key in leader.seats:
         raise PeerError(ErrorCode.SESSION_EXISTS, "S-1", "this channel holds a session already")
     if leader.leaves:
-        raise PeerError(ErrorCode.OVERLOADED, "L-2", "this leader is about to leave and takes no more sessions")
+        raise PeerError(ErrorCode.OVERLOADED, "L-2", "this leader is shutting down and accepts no new sessions")
     if text := _overload(leader, key[0]):
         raise PeerError(ErrorCode.OVERLOADED, "L-2", text, retry=leader.turnover.come_back(now, len(leader.sessions)))
     if message.session in leader.sessions:
@@ -36,10 +34,10 @@ def open_session(leader: LeaderState, key: Key, message: Open, now: float) -> No
             f"commit profile {contract.commit_profile} is not supported; supported: 0 (solo), 2 (quorum)",
         )
     if message.logprobs is not None and contract.commit_profile != CommitProfile.SOLO:
-        text = "logprobs come with the commit profile 0 (solo) only: voters do not store them"
+        text = "logprobs require commit profile 0 (solo): voters do not store them"
         raise PeerError(ErrorCode.COMMIT_PROFILE_UNSUPPORTED, "S-23", text)
     if message.receipt and contract.commit_profile != CommitProfile.SOLO:
-        text = "receipts come with the commit profile 0 (solo) only: voters do not store signatures"
+        text = "receipts require commit profile 0 (solo): voters do not store signatures"
         raise PeerError(ErrorCode.COMMIT_PROFILE_UNSUPPORTED, "S-24", text)
     session = _session(leader, message.session, key, contract, chain_of(contract), message.max_drafters)
     session.logprobs, session.receipt = message.logprobs, bool(message.receipt)
@@ -50,10 +48,10 @@ def open_session(leader: LeaderState, key: Key, message: Open, now: float) -> No
     client = leader.links[key[0]].node_id
     session.domain = shared_prefixes.domain_of(message.domain, client, leader.config.secret)
     if message.remember and session.domain is not None:
-        # Whoever knew the domain itself could ask verifiers about the texts in it.
+        # Send drafters a hash. With the domain itself, they could probe verifiers for its cached prompts.
         session.remembered = sha256(b"DSDP remember v1\0" + session.domain).digest()
     shared_prefixes.find(leader, session, now)
-    # Who cannot be served is refused at once.
+    # Raises before the session is registered if no verifier can serve it.
     link, answers = choosing.choose_verifier(leader, session)
     if contract.commit_profile == CommitProfile.QUORUM:
         group = commit.form_group(leader.links, leader.met, leader.config.group_size, contract)
@@ -75,7 +73,7 @@ def sessions_of(leader: LeaderState, client: bytes) -> list[Session]:
 def _overload(leader: LeaderState, link: int) -> str:
     """Return why the client on ``link`` gets no further session, or an empty string.
 
-    The last free sessions are kept for other clients. The leader's own node may take them all.
+    The last free sessions are reserved for other clients. The leader's own node may take them all.
     """
     count = len(leader.sessions)
     free = leader.config.max_sessions - count
@@ -90,7 +88,7 @@ def _overload(leader: LeaderState, link: int) -> str:
 
 
 def take_over(leader: LeaderState, event: TakeOver, now: float) -> None:
-    """The voter of this node has missed the leader of a session for too long (clauses Q-41, Q-45)."""
+    """Take over a session after this node's voter has timed out on its leader (clauses Q-41, Q-45)."""
     if event.session in leader.sessions or leader.leaves or len(leader.sessions) >= leader.config.max_sessions:
         return
     # Timers count from ``now``, so hashing a long log here would use up the time that voters have to answer.
@@ -98,7 +96,7 @@ def take_over(leader: LeaderState, event: TakeOver, now: float) -> None:
     session = _session(leader, event.session, None, event.contract, chain, event.max_drafters)
     session.max_followers = min(event.followers, leader.config.max_followers)
     session.allowed = event.max_drafters, event.followers
-    # A voter that crashed before it stored its first promise does not know what the founder answered with.
+    # A voter that crashed before it stored its first promise does not know which target the session started with.
     session.answers, session.opened = event.answers if event.answers.model else None, True
     if not event.finished:
         try:

@@ -1,4 +1,4 @@
-"""What the verifiers of a session signed, for its client (SPEC.md, clause S-24)."""
+"""Collect the verifiers' signatures of a session into a receipt for its client (SPEC.md, clause S-24)."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from dsdproto.wire.messages import Stretch, Verdict
 
 
 def collect(session: Session, seat: VerifierSeat, verdict: Verdict, position: int) -> None:
-    """Keep the latest signature of each verifier. Raises PeerError(VERDICT_INVALID) where one lacks, or is too many.
+    """Store each verifier's latest signature. Raises PeerError(VERDICT_INVALID) if one is missing or unrequested.
 
-    :param position: of the stream after the verdict.
+    :param position: length of the verified prefix after the verdict.
     """
     there = (seat.certificate, verdict.signed_at, verdict.signature)
     if any((part is not None) != session.receipt for part in there):
-        text = "no signature, which was asked for" if session.receipt else "a signature, which nobody asked for"
+        text = "the requested signature is missing" if session.receipt else "a signature was sent but not requested"
         raise PeerError(ErrorCode.VERDICT_INVALID, "S-24", text, scope=Scope.SESSION)
     if seat.certificate is not None and verdict.signed_at is not None and verdict.signature is not None:
         if session.stretches and session.stretches[-1][0] == seat.key:
@@ -30,6 +30,6 @@ def collect(session: Session, seat: VerifierSeat, verdict: Verdict, position: in
 
 
 def receipt_of(session: Session) -> tuple[Stretch, ...] | None:
-    """What END carries; None where nobody asked, or where more verifiers took part than it has room for."""
+    """Return the receipt for END, or None if none was requested or it would exceed ``MAX_STRETCHES`` signatures."""
     stretches = tuple(stretch for _, stretch in session.stretches)
     return stretches if session.receipt and len(stretches) <= MAX_STRETCHES else None

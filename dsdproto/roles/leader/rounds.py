@@ -1,7 +1,7 @@
-"""One round of a session: take proposals, choose what to verify, take the verdict (SPEC.md, "Leader").
+"""One round of a session: collect proposals, choose what to verify, apply the verdict (SPEC.md, "Leader").
 
-Functions over a :class:`~dsdproto.roles.leader.session.Session`; they change it and return what follows. Who is told
-what is the business of :mod:`dsdproto.roles.leader`.
+These functions update a :class:`~dsdproto.roles.leader.session.Session` and return the results. Sending messages is
+left to :mod:`dsdproto.roles.leader`.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ from dsdproto.wire.messages import Advance, Block, Propose, Verdict, Verify
 OVERHEAD_GAIN = 0.2
 HELP_GAIN = 0.1
 AS_GOOD = 0.8
-"""A drafter with this share of another's accepted tokens is about as good; with less of its lag, clearly quicker."""
+"""Ratio for comparing drafters: this share of another's accepted tokens is as good, less of its lag is faster."""
 MAX_ADVANCE = MAX_NODES + 1
-"""tokens that an ADVANCE holds"""
+"""Maximum tokens in one ADVANCE."""
 
 # ---------------------------------------------------------------- proposals
 
 
 def take_proposal(session: Session, seat: DrafterSeat, message: Propose, max_useless: int, now: float) -> None:
-    """Graft a proposal and keep the drafter's books.
+    """Add a proposal to the trie and update the drafter's accounting.
 
-    Raises PeerError: PROPOSAL_INVALID, CREDIT_EXCEEDED, or FLOODED after ``max_useless`` messages that brought nothing.
+    Raises PeerError: PROPOSAL_INVALID, CREDIT_EXCEEDED, or FLOODED after ``max_useless`` messages with no new node.
     """
     check_token_ids(message.tokens, session.contract, "PROPOSE.tokens", "D-4")
     parents = parents_of(message.tokens, message.parents)
@@ -69,16 +69,16 @@ def take_proposal(session: Session, seat: DrafterSeat, message: Propose, max_use
         )
     seat.useless += not result.added
     if seat.useless > max_useless:
-        text = f"{seat.useless} messages since the last ADVANCE brought nothing new"
+        text = f"{seat.useless} messages since the last ADVANCE added no new node"
         raise PeerError(ErrorCode.FLOODED, "D-19", text, scope=Scope.SESSION)
 
 
-# ---------------------------------------------------------------- asking
+# ---------------------------------------------------------------- requesting verification
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What to verify, or how long to wait for something better."""
+    """The drafts to verify now, or the time until which to wait for better ones."""
 
     subtree: Subtree
     wait_until: float | None
@@ -95,10 +95,10 @@ def plan_round(
 ) -> Plan:
     """Choose the nodes that give the most tokens per second, and whether waiting for drafts gives more.
 
-    :param trees: the verifier takes trees; otherwise one chain is chosen (clause V-5).
-    :param resting: drafters are not to work now: none is waited for.
-    :param shared: the verifier has other sessions. It would hold their forward back for this one, so the session's
-        guest is not waited for.
+    :param trees: the verifier supports trees; otherwise one chain is chosen (clause V-5).
+    :param resting: the drafters are paused, so none is waited for.
+    :param shared: the verifier has other sessions. Waiting would delay their batch, so the session's guest drafter (a
+        user's own device) is not waited for.
     """
     planner = session.drafting.planner if session.drafting.decision and cost.crowd < CROWD else None
     if (resting and not len(session.trie)) or session.drafting.decision is BASELINE:
@@ -128,7 +128,7 @@ def plan_round(
 
 
 def _arrivals(session: Session, now: float, shared: bool) -> list[Arrival]:
-    """Proposals that may be expected in answer to the last ADVANCE, and may bring more than what is there."""
+    """Return the proposals still expected after the last ADVANCE that may improve on the available drafts."""
     arrivals = []
     for seat in session.drafters.values():
         remaining = None if seat.takes_turns else seat.lag.remaining(now)
@@ -147,7 +147,7 @@ def _net_tokens(session: Session, seat: DrafterSeat) -> float:
 
 
 def _outrun(session: Session, seat: DrafterSeat) -> bool:
-    """Whether drafts of a quicker drafter are there that is about as good. Where these are few, the text is hard."""
+    """Return whether a faster, equally good drafter already has drafts. If it has few, the text is hard to predict."""
     return any(
         other.known and other.lag.lag < AS_GOOD * seat.lag.lag and other.lag.tokens >= AS_GOOD * seat.lag.tokens
         for other in session.drafters.values()
@@ -155,7 +155,7 @@ def _outrun(session: Session, seat: DrafterSeat) -> bool:
 
 
 def ask(session: Session, seat: VerifierSeat, subtree: Subtree, now: float, guesses: int = 0) -> Verify:
-    """The VERIFY of the next round; the session counts as waiting for its verdict from now on."""
+    """Return the next round's VERIFY, and mark it as in flight."""
     seat.round += 1
     nodes = [session.trie.node(node_id) for node_id in subtree.nodes]
     alone = tuple([int(node.sources[0]) if node is not None and len(node.sources) == 1 else 0 for node in nodes])
@@ -173,7 +173,7 @@ def ask(session: Session, seat: VerifierSeat, subtree: Subtree, now: float, gues
 
 
 def reach_of(trie: DraftTrie, subtree: Subtree) -> list[float]:
-    """Estimated probability of each node of ``subtree`` to be on the target's path."""
+    """Return the estimated probability that the target accepts each node of ``subtree``."""
     reach: list[float] = []
     for node_id, parent in zip(subtree.nodes, subtree.parents):
         node = trie.node(node_id)
@@ -184,14 +184,14 @@ def reach_of(trie: DraftTrie, subtree: Subtree) -> list[float]:
 
 
 def first_nodes(subtree: Subtree, count: int) -> Subtree:
-    """The likeliest ``count`` nodes; a best-first order can be cut anywhere."""
+    """Return the ``count`` likeliest nodes. Any prefix of a best-first order is a valid tree."""
     return Subtree(
         subtree.position, subtree.digest, subtree.tokens[:count], subtree.parents[:count], subtree.nodes[:count]
     )
 
 
 def likeliest_chain(subtree: Subtree) -> Subtree:
-    """From the base down, always the likeliest child."""
+    """Return the chain that starts at the base and always takes the likeliest child."""
     picked: list[int] = []
     for index, parent in enumerate(subtree.parents):
         if parent == (picked[-1] + 1 if picked else 0):
@@ -206,7 +206,7 @@ def likeliest_chain(subtree: Subtree) -> Subtree:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What a verdict came to."""
+    """The result of applying a verdict."""
 
     block: Block
     position: int
@@ -214,13 +214,13 @@ class Outcome:
     base: bytes
     """its full digest"""
     along: tuple[int, ...]
-    """ids of the trie nodes that lay on the path, from the old root, as far as there were any"""
+    """ids of the trie nodes that match the new tokens, starting below the old root"""
     added: Counter[int]
-    """accepted nodes that one drafter alone had proposed when they were sent to the verifier, by its number"""
+    """by drafter number, the accepted nodes that only that drafter had proposed when VERIFY was sent"""
     finish: Finish | None
     computed: bool
-    """all of it was new to the verifier. What it knows from an earlier session takes a fraction of the time, and says
-    nothing about what drafts save
+    """whether the verifier computed every row. Rows cached from an earlier session take a fraction of the time, so
+    such a round is useless for measuring the gain from drafts
     """
 
 
@@ -251,8 +251,8 @@ def take_verdict(
         if computed:
             cost.observe(verdict.rows, compute)
             cost.shared(own, verdict.rows, (verdict.queue_us or 0) / 1e6, compute)
-        # A verifier's first round has waited for the prefix. Taken for a round's overhead, that would make rows and
-        # waiting look free for dozens of rounds.
+        # A verifier's first round includes the prefill. Counting that as overhead would make rows and waiting look free
+        # for dozens of rounds.
         if seat.round > 1:
             extra = max(0.0, now - flight.since - compute - (verdict.guess_us or 0) / 1e6)
             session.overhead += OVERHEAD_GAIN * (extra - session.overhead)
@@ -325,7 +325,7 @@ def observe_trials(session: Session, subtree: Subtree, path: list[int]) -> None:
 
 
 def record_of(session: Session, outcome: Outcome) -> BlockRecord:
-    """What is stored of the next block."""
+    """Return the record to store for the next block, and increment the session's height."""
     record = BlockRecord(
         session=session.id,
         view=session.view,
@@ -340,7 +340,7 @@ def record_of(session: Session, outcome: Outcome) -> BlockRecord:
 
 
 def nodes_along(trie: DraftTrie, tokens: tuple[int, ...]) -> tuple[int, ...]:
-    """Ids of the trie's nodes along ``tokens`` from the root, as far as there are any."""
+    """Return the ids of the trie nodes that match ``tokens`` from the root, up to the first mismatch."""
     ids: list[int] = []
     children = trie.children(None)
     for token in tokens:
@@ -355,11 +355,11 @@ def nodes_along(trie: DraftTrie, tokens: tuple[int, ...]) -> tuple[int, ...]:
 def advance_for(
     seat: DrafterSeat, session: Session, outcome: Outcome, limits: tuple[int, int], now: float
 ) -> list[Advance]:
-    """Tell one drafter about the new prefix without repeating what it proposed itself (clause D-7).
+    """Return the ADVANCE messages that update a drafter, without repeating tokens that it proposed (clause D-7).
 
-    While it rests nothing is told, and several steps become one ADVANCE later (clause D-18).
+    A paused drafter receives nothing. Its updates are merged into a later ADVANCE (clause D-18).
 
-    :param limits: credit and window from here on.
+    :param limits: the new credit and window.
     """
     tokens, along = outcome.block.tokens, outcome.along
     known = [depth for depth, node_id in enumerate(along, start=1) if node_id in seat.known]

@@ -1,4 +1,7 @@
-"""What a leader knows of one session: the verified prefix, the draft trie, who drafts, who verifies."""
+"""A leader's state for one session: the verified prefix, the draft trie, and its drafters and verifiers.
+
+A *seat* is the state of one worker in one session. A *guest* is a user's device that drafts only for its own sessions.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +25,14 @@ from dsdproto.trie import DraftTrie, Source, Subtree, Waste
 from dsdproto.wire.messages import Assigned, Block, Contract, DrafterEntry, Stats, Stretch
 
 MAX_DRAFTER_NUMBER = 255
-"""``origins`` has one byte a token."""
+"""Highest drafter number, because ``origins`` has one byte per token."""
 EVERYTHING = 1 << 62
-"""In :attr:`VerifierSeat.told`: every token of the session came from there."""
+"""Value of :attr:`VerifierSeat.told` for a verifier that knows every token of the session."""
 
 
 @dataclass(frozen=True, slots=True)
 class Answers:
-    """The target that a stream comes from: what OPENED says (clause S-14)."""
+    """Identity of the target model that generates a session's tokens, as reported in OPENED (clause S-14)."""
 
     model: str
     profile: bytes
@@ -42,7 +45,7 @@ WASTE_CAUSES = tuple(Waste)
 
 @dataclass(frozen=True, slots=True)
 class BlockRecord:
-    """What is stored before a block is delivered: a step of the stream, by name (clause K-2)."""
+    """Record that is stored before a block is delivered: its tokens, and the digests before and after (clause K-2)."""
 
     session: bytes
     view: int
@@ -58,7 +61,7 @@ class BlockRecord:
 
 @dataclass(frozen=True, slots=True)
 class EndRecord:
-    """What is stored before END is sent; as records are stored in order, no BLOCK can come after it (clause K-3)."""
+    """Record that is stored before END is sent. Records are stored in order, so no BLOCK can follow (clause K-3)."""
 
     session: bytes
     finish: int
@@ -68,7 +71,7 @@ class EndRecord:
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """Something that an operator may want to know; delivered to the application, never to peers."""
+    """A log message for the operator. It is delivered to the application, never to peers."""
 
     text: str
     session: bytes | None = None
@@ -83,15 +86,15 @@ class TakeOver:
     group: tuple[bytes, ...]
     view: int
     committed: tuple[int, ...]
-    """known to be committed, after the prompt"""
+    """tokens after the prompt that are known to be committed"""
     finished: bool
-    """the log ends the stream: no verifier is needed to bring it to its end"""
+    """whether the log contains the end of the stream, so that no verifier is needed"""
     answers: Answers
-    """of the view before"""
+    """the target of the previous view"""
     max_drafters: int
     followers: int = 0
     chain: PrefixChain | None = field(default=None, compare=False, repr=False)
-    """prompt and ``committed`` with their digests, for the leader to keep; None: it hashes them itself"""
+    """prompt and ``committed`` with their digests, handed over to the leader; if None, the leader hashes them"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,12 +118,12 @@ class DraftingState:
     stands_in: bool = False
     """the node's own drafter takes turns until a remote one keeps up"""
     sessions: int = 1
-    """that share the verifier"""
+    """number of sessions that share the verifier"""
     running: tuple[Contender, ...] = ()
-    """during the last forward pass"""
+    """the kinds of drafters that ran during the last forward pass"""
     lookup: Lookup | None = None
     lookup_number: int = 0
-    """its number among the session's drafters"""
+    """drafter number of the n-gram lookup"""
 
     @property
     def mode(self) -> Mode | None:
@@ -135,35 +138,35 @@ class DrafterSeat:
     entry: DrafterEntry
     """``number`` is also its source in the trie"""
     credit: int
-    """the greatest that it was told (clause D-6)"""
+    """the highest credit that it was granted (clause D-6)"""
     sent: int = 0
     """nodes received over the life of the channel; the next one has this number plus 1"""
     known: dict[int, tuple[int, int, bool]] = field(default_factory=dict)
-    """trie node id -> (the drafter's number for it, its score, its first choice there), live nodes only"""
+    """live trie node id -> (the drafter's number for the node, its score, whether it was the first choice)"""
     acceptance: AcceptanceEstimator = field(default_factory=AcceptanceEstimator)
     lag: LagEstimator = field(default_factory=LagEstimator)
     rounds: int = 0
-    """rounds in which it proposed, or in which nodes of its were verified"""
+    """rounds in which it proposed, or in which its nodes were verified"""
     help: float = 1.0
     """accepted nodes per such round, smoothed"""
     last_sent: tuple[int, int] = (0, 0)
-    """credit and window, as it knows them"""
+    """the credit and window last sent to it"""
     spoke: bool = False
-    """it proposed since the last ADVANCE"""
+    """whether it has proposed since the last ADVANCE"""
     useless: int = 0
-    """messages since the last ADVANCE that brought no node (clause D-19)"""
+    """messages since the last ADVANCE that added no node (clause D-19)"""
     unsent: tuple[int, tuple[int, ...]] = (0, ())
-    """``ref`` and ``tokens`` of what it does not know yet of the verified prefix, as it rests (clause D-18)"""
+    """``ref`` and ``tokens`` of the ADVANCE that is held back while it is paused (clause D-18)"""
     guest: bool = False
     gives_way: bool = False
-    """its drafts would make other people's answers slower just now"""
+    """whether it is paused because its drafts would currently slow down other sessions"""
     remembers: bool = False
-    """its ATTACH had a domain (clause RM-1)"""
+    """whether it may store the response, because its ATTACH had a domain (clause RM-1)"""
     costs: DrafterCosts = field(default_factory=DrafterCosts)
     attached_at: float = 0.0
     """when ATTACH was sent"""
     unread: int = 0
-    """verified tokens that it has not been asked to read yet"""
+    """verified tokens that it has not been asked to prefill yet"""
     busy: bool = False
     """a step from before it took turns may still be running, so its next turn cannot be timed"""
     takes_turns: bool = False
@@ -173,12 +176,12 @@ class DrafterSeat:
 
     @property
     def name(self) -> Hashable:
-        """Under which it is judged. A phone has a new link each time that it is unlocked, and is the same phone."""
+        """Key for the drafter's statistics. Guests use the node id, because a phone reconnects at every unlock."""
         return self.entry.node_id if self.guest else (self.key[0], self.entry.model)
 
     @property
     def rests(self) -> bool:
-        """It was told that it has no credit."""
+        """Whether the drafter is paused, that is, its last credit was 0."""
         return self.last_sent[0] == 0
 
     @property
@@ -194,17 +197,17 @@ class DrafterSeat:
 
 @dataclass(frozen=True, slots=True)
 class Guess:
-    """A token of a verifier's own draft head."""
+    """A token proposed by a verifier's own draft head."""
 
     token: int
     score: int
     sources: list[Source]
-    """those of its node, to which drafters that propose it later are added"""
+    """the source list of its trie node, which also gains drafters that propose the token later"""
 
 
 @dataclass(slots=True)
 class VerifierSeat:
-    """The verifier that a session is assigned to, or one that follows it."""
+    """The verifier that a session is assigned to, or a follower (hot standby) of the session."""
 
     key: Key
     since: float
@@ -212,35 +215,35 @@ class VerifierSeat:
     max_nodes: int = 0
     max_context: int = 0
     ready: bool = False
-    """ASSIGNED has come"""
+    """whether ASSIGNED has arrived"""
     heard: float = -inf
-    """when it last said that it is at work (clause V-18)"""
+    """time of its last PROGRESS (clause V-18)"""
     place: int = 0
-    """of the session, in line for room there"""
+    """the session's position in the verifier's queue; 0 if it is not queued"""
     round: int = 0
     told: int = EVERYTHING
-    """a follower: length of the verified prefix as it knows it"""
+    """for a follower, the length of the verified prefix that it has been sent"""
     told_at: float = -inf
-    """when it was last told something"""
+    """time at which it was last sent tokens"""
     computed: int = 0
-    """positions of that which it has computed"""
+    """positions of that prefix that it has computed"""
     step: int = 0
-    """tokens of the last FOLLOW"""
+    """number of tokens in the last FOLLOW"""
     owed: int = 0
-    """FOLLOWED messages that it has to send"""
+    """number of outstanding FOLLOWED messages"""
     forced: int = 0
-    """tokens of its last verdict that it computes with the next one (clause V-22)"""
+    """grammar-forced tokens in its last verdict, which it computes in the next round (clause V-22)"""
     certificate: bytes | None = None
-    """of ASSIGNED"""
+    """the certificate from ASSIGNED"""
     followed: bool = False
-    """it followed the session until now, and has not answered a VERIFY since"""
+    """whether it is a promoted follower that has not sent a verdict yet"""
     reads: bool = False
-    """the session is to move there: it reads the text as it would any new session's, and is told nothing until then"""
+    """whether it is a migration destination that prefills at normal priority, and receives no FOLLOW meanwhile"""
     guesses: tuple[Guess, ...] = ()
-    """of its last verdict"""
+    """draft head tokens from its last verdict"""
 
     def take(self, answer: Assigned) -> None:
-        """It took the session, within these bounds."""
+        """Record the verifier's ASSIGNED and the limits in it."""
         self.ready, self.place, self.certificate = True, 0, answer.certificate
         self.max_nodes, self.max_context = answer.max_nodes, answer.max_context
 
@@ -252,16 +255,16 @@ class InFlight:
     subtree: Subtree
     since: float
     alone: tuple[int, ...] = ()
-    """for each node the number of the drafter that had proposed it, 0 where several had"""
+    """for each node, the number of the only drafter that had proposed it, or 0 if several had"""
     guesses: int = 0
-    """that were asked for"""
+    """number of draft head tokens requested"""
 
 
 @dataclass(slots=True)
 class Session:
     id: bytes
     client: Key | None
-    """the channel of the client that opened it; None: nobody reads here"""
+    """the channel of the client that opened the session; None if there is no such client on this leader"""
     contract: Contract
     chain: PrefixChain
     trie: DraftTrie
@@ -269,116 +272,116 @@ class Session:
     origins: bool
     drafters: dict[Key, DrafterSeat] = field(default_factory=dict)
     left_drafters: set[int] = field(default_factory=set)
-    """links whose drafter left this session or was put aside (clause D-13)"""
+    """links whose drafter left this session or was detached (clause D-13)"""
     passed_over: bool = False
-    """a drafter was not attached, as it has much to do and another one has the same model"""
+    """whether a drafter may have been skipped, because it is busy and an attached one has the same model"""
     failed_verifiers: set[int] = field(default_factory=set)
     """links whose verifier failed this session or refused it (clause L-9)"""
     full_verifiers: dict[int, float] = field(default_factory=dict)
-    """links whose verifier had no room for the session, or no time, and when that was (clauses L-20, L-9)"""
+    """link -> time at which its verifier had no capacity for the session (clauses L-20, L-9)"""
     doubted_verifiers: set[int] = field(default_factory=set)
-    """links whose verifier contradicted the session's (clause L-18)"""
+    """links whose verifier contradicted the session's verifier (clause L-18)"""
     astray_verifiers: set[int] = field(default_factory=set)
-    """links whose verifier did not know the prefix once, which is no failure yet (clause L-9)"""
+    """links whose verifier reported PREFIX_UNKNOWN once; only a repeat counts as a failure (clause L-9)"""
     max_followers: int = 0
     followers: dict[Key, VerifierSeat] = field(default_factory=dict)
-    """verifiers that read along (clause L-1)"""
+    """hot standby verifiers that keep the session's KV cache (clause L-1)"""
     moves_to: int | None = None
-    """link of the follower that is to be its verifier, where it would be better off"""
+    """link of the follower that the session is migrating to"""
     moved_at: float = -inf
     since: float | None = None
-    """when it was assigned first"""
+    """time of the first ASSIGN"""
     domain: bytes | None = None
-    """whose sessions may go on from its prefix (clause V-20)"""
+    """cache domain: sessions in the same domain may reuse each other's prefixes (clause V-20)"""
     logprobs: int | None = None
-    """of OPEN"""
+    """the ``logprobs`` field of OPEN"""
     receipt: bool = False
-    """its client wants to have what the verifiers signed (clause S-24)"""
+    """whether the client requested the verifiers' signatures (clause S-24)"""
     guest: bytes | None = None
-    """of OPEN; a session that was taken over has none"""
+    """node id of the guest drafter named in OPEN; None after a takeover"""
     remembered: bytes | None = None
-    """the domain under which drafters may keep its answer; None: they may not (clause RM-1)"""
+    """the domain under which drafters may store the response; None if they may not (clause RM-1)"""
     stretches: list[tuple[Key, Stretch]] = field(default_factory=list)
-    """with the channel of the verifier, in the order of the stream"""
+    """signed spans of the output, in order, each with its verifier's channel"""
     said: list[tuple[bytes, int, int]] = field(default_factory=list)
-    """who verified which positions: node id, first, last and one; for spot checks (clause L-22)"""
+    """(verifier's node id, start, exclusive end) of each verified span, for audits (clause L-22)"""
     held: dict[bytes, int] = field(default_factory=dict)
-    """leading positions that verifiers had read for others of its domain when it came, by node id"""
+    """leading positions that each verifier had cached for this domain when the session opened, by node id"""
     noted: float = -inf
-    """when others were last told that its verifier has read it (see :mod:`dsdproto.roles.leader.shared_prefixes`)"""
+    """time at which its prefix was last indexed (see :mod:`dsdproto.roles.leader.shared_prefixes`)"""
     lost: str = ""
     """why it lost its last verifier"""
     answers: Answers | None = None
-    """once known, only such a verifier may go on (clause L-5)"""
+    """the session's target; once it is set, only a verifier with the same one may continue (clause L-5)"""
     opened: bool = False
     """OPENED was sent, now or in an earlier view"""
     ballot: Ballot | None = None
-    """of the `quorum` profile"""
+    """voting state, under the `quorum` profile only"""
     gathered: list[Block] = field(default_factory=list)
-    """verified, and not proposed yet (clause Q-36)"""
+    """verified blocks that have not been proposed to the voters yet (clause Q-36)"""
     window: WindowPolicy = field(default_factory=Adaptive)
     verified_at: float = -inf
     """when the last verdict came, or the verifier was ready for the first round"""
     pace: float = 0.0
-    """seconds between the last two"""
+    """seconds between the last two verdicts"""
     finish: Finish | None = None
-    """the end of the stream is proposed; no more rounds"""
+    """finish reason, set once the end of the stream is proposed; no more rounds follow"""
     orphan_since: float | None = None
-    """since when it has no verifier (clause L-4)"""
+    """time since which the session has had no verifier (clause L-4)"""
     entries: dict[int, DrafterEntry] = field(default_factory=dict)
     """every drafter that was ever attached, by its number"""
     announced: set[int] = field(default_factory=set)
-    """numbers that the client knows"""
+    """drafter numbers that have been announced to the client"""
     verifier: VerifierSeat | None = None
     in_flight: InFlight | None = None
     waited: bool = False
-    """waiting for drafts was in vain in this round"""
+    """whether the wait for drafts timed out in this round"""
     view: int = 0
     height: int = 0
-    """of the next block"""
+    """height of the next block"""
     rounds: int = 0
     verified: int = 0
     accepted: int = 0
     tokens: int = 0
-    """verified by this leader, whether drafted or not"""
+    """tokens verified under this leader, whether drafted or not"""
     drafts: int = 0
     """rounds in which draft tokens were verified"""
     lengths: Counter[int] = field(default_factory=Counter)
     """rounds by how many drafted tokens they accepted"""
     overhead: float = 0.0
-    """seconds of a round besides the forward, smoothed"""
+    """moving average of the seconds per round outside the forward pass"""
     cached: int = 0
-    """tokens of the prompt that its first verifier did not compute for it (clause V-26)"""
+    """prompt tokens that the first verifier took from a cache (clause V-26)"""
     allowed: tuple[int, int] = (0, 0)
-    """drafters and followers that its client allows, for later leaders; this one may use fewer (clause Q-45)"""
+    """drafters and followers that the client allows, passed to later leaders; this one may use fewer (clause Q-45)"""
     heads: dict[bytes, int] = field(default_factory=dict)
     """by node id of a verifier, the number that its draft head has in ``entries``"""
     drafting: DraftingState = field(default_factory=DraftingState)
 
     def forget_link(self, link: int) -> None:
-        """A link is gone: its number says nothing about anybody any more."""
+        """Remove a lost link from the sets of excluded workers, because its number no longer identifies a peer."""
         for links in (self.left_drafters, self.failed_verifiers, self.doubted_verifiers, self.astray_verifiers):
             links.discard(link)
 
     @property
     def model(self) -> str:
-        """The target that answers; empty until a verifier has said."""
+        """Name of the session's target model; empty until it is known."""
         return "" if self.answers is None else self.answers.model
 
     @property
     def guest_seat(self) -> DrafterSeat | None:
-        """Of the guest that it names, while that is attached."""
+        """The session's guest drafter, while it is attached."""
         return None if self.guest is None else next((seat for seat in self.drafters.values() if seat.guest), None)
 
     @property
     def may_commit(self) -> bool:
-        """Blocks may be proposed: not before a majority follows the view."""
+        """Whether blocks may be proposed. Under `quorum`, a majority must have promised the view first."""
         return self.ballot is None or self.ballot.adopted
 
     @property
     def wants_workers(self) -> bool:
-        """Rounds are to be run, or will be. A founder's stream begins at the prompt, so its workers may read that
-        while the voters promise; where another leader takes over, the voters know where the stream ends.
+        """Whether workers should be attached. In view 0 they can prefill the prompt while the voters promise. After a
+        takeover they must wait, because only the voters know where the stream ends.
         """
         return self.finish is None and (self.may_commit or self.view == 0)
 
@@ -388,7 +391,7 @@ class Session:
         return self.chain.tokens_from(len(self.contract.prompt))
 
     def stats(self) -> Stats:
-        """Counts so far, in the form that END carries."""
+        """Return the counters so far, in the form that END carries."""
         waste: Counter[Waste] = Counter()
         for (_, cause), count in self.trie.waste.items():
             waste[cause] += count

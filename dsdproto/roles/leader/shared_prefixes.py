@@ -1,5 +1,6 @@
-"""Texts that begin alike: a new session goes where its beginning was read, or has it fetched from there (SPEC.md,
-clauses V-20 and ST-8).
+"""Prefix-aware routing: track which verifiers have cached a new session's prefix (SPEC.md, clauses V-20 and ST-8).
+
+The session is then assigned to such a verifier, or its verifier downloads the KV cache from one.
 """
 
 from __future__ import annotations
@@ -12,9 +13,9 @@ from dsdproto.roles.leader.state import LeaderState
 
 
 def domain_of(asked: bytes | None, client: bytes, secret: bytes) -> bytes | None:
-    """Whose sessions may go on from each other's computed prefixes (clause V-20); None: nobody's.
+    """Return the cache domain within which sessions may reuse prefixes (clause V-20), or None to disable reuse.
 
-    :param secret: of the leader: who knew the domain of others could ask verifiers whether they had used a text.
+    :param secret: the leader's secret. Anyone who could guess a domain could probe verifiers for its cached prompts.
     """
     if asked is None:
         return sha256(client + secret).digest()
@@ -27,17 +28,17 @@ def drafter_domain(session: Session) -> bytes | None:
 
 
 def find(leader: LeaderState, session: Session, now: float) -> None:
-    """Who has the beginning of a session that has just come."""
+    """Set ``session.held`` to the number of leading positions of a new session that each verifier has cached."""
     if session.domain is None:
         return
     for other in leader.sessions.values():
         if other.domain == session.domain and now >= other.noted + KEPT / 2:
-            read(leader, other, now)  # it has run for long, and its verifier still has it
+            read(leader, other, now)  # Refresh the entry of a long-running session before it expires.
     session.held = leader.shared_prefixes.held(session.domain, session.chain.tokens, now)
 
 
 def read(leader: LeaderState, session: Session, now: float) -> None:
-    """The session's verifier has its text as it is now, or is about to read it."""
+    """Record in the index that the session's verifier has, or is about to prefill, its current tokens."""
     seat = session.verifier
     neighbour = None if seat is None else leader.links.get(seat.key[0])
     if session.domain is not None and neighbour is not None:

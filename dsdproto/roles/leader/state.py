@@ -1,4 +1,4 @@
-"""What a leader knows, and what it is about to say: the ground on which all its parts stand."""
+"""The mutable state and pending effects that all of the leader's modules share."""
 
 from __future__ import annotations
 
@@ -25,27 +25,27 @@ from dsdproto.wire.messages import Attach, Hello
 
 
 class Seat(NamedTuple):
-    """Somebody's part in a session. What it takes to play it is in the session."""
+    """The role and session that a channel belongs to. The peer's detailed state is in the session."""
 
     role: Role
-    """a verifier that only follows the session is one of its ``followers``"""
+    """a follower also has the role VERIFIER, and is listed in the session's ``followers``"""
     session: Session
 
 
 @dataclass(slots=True)
 class Balance:
-    """What a leader knows of differences between its verifiers."""
+    """State of load balancing between a leader's verifiers."""
 
     looked: float = 0.0
     uneven: dict[int, tuple[float, float]] = field(default_factory=dict)
-    """by link: since when, and when last, rounds there took clearly longer than elsewhere"""
+    """by link, the first and the latest time at which its rounds were clearly slower than elsewhere"""
     began: float = 0.0
-    """when the last move did"""
+    """start time of the last migration"""
 
 
 @dataclass(slots=True)
 class Replay:
-    """A finished answer on which the node's own drafter is measured."""
+    """A finished response on which the node's own drafter is measured."""
 
     attach: Attach
     tokens: tuple[int, ...]
@@ -59,44 +59,44 @@ class Replay:
 
 @dataclass(slots=True)
 class LeaderState(Speaker):
-    """The parts of a leader are functions over this. Nothing is returned and nobody is called back: what should happen
-    goes into :attr:`out`, in order, and a session that may go on into :attr:`due`.
+    """State that the leader's functions operate on. They use no callbacks: they append effects to :attr:`out`, in
+    order, and add sessions that can continue to :attr:`due`.
     """
 
     config: LeaderConfig
     open_channel: Callable[[int], int]
     sessions: dict[bytes, Session] = field(default_factory=dict)
-    """by session id"""
+    """running sessions by id"""
     links: dict[int, Neighbour] = field(default_factory=dict)
     seats: dict[Key, Seat] = field(default_factory=dict)
-    """who speaks in each channel"""
+    """the role and session of each channel"""
     met: dict[bytes, Hello] = field(default_factory=dict)
-    """voters that it has or had a link to, by node id, the one that came or went last at the end (clause Q-4)"""
+    """current and past voters by node id, ordered by their last connect or disconnect (clause Q-4)"""
     totals: Totals = field(default_factory=Totals)
-    """of the sessions that have ended"""
+    """counters of the sessions that have ended"""
     turnover: Turnover = field(default_factory=Turnover)
     finished: int = 0
     refused: int = 0
     balance: Balance = field(default_factory=Balance)
-    """which verifier has had more to do than others, and since when"""
+    """which verifiers are more loaded than others, and since when"""
     audits: AuditBook = field(default_factory=AuditBook)
-    """spot checks"""
+    """pending audits and their results"""
     shared_prefixes: SharedPrefixes = field(default_factory=SharedPrefixes)
-    """which verifiers have read what sessions begin with"""
+    """index of the prefixes that each verifier has cached"""
     changeovers: int = 0
-    """sessions that went on at a verifier that had read along"""
+    """number of times that a session switched to a follower"""
     followed: int = 0
-    """texts that followers have read, from ASSIGN to the first FOLLOWED"""
+    """number of completed follower prefills, each from ASSIGN to the first FOLLOWED"""
     followed_after: float = 0.0
-    """seconds that this took, all together"""
+    """total seconds of those prefills"""
     leaves: bool = False
-    """this node is about to leave: its sessions are brought to their end, and no more are taken"""
+    """whether this node is draining: running sessions finish, and new ones are refused"""
     preferred: tuple[bytes, ...] = ()
-    """node ids of the verifiers to ask, the best first; others get a session that none of these can take"""
+    """node ids of preferred verifiers, best first; others get a session only if none of these can take it"""
     due: dict[bytes, Session] = field(default_factory=dict)
-    """sessions whose next round may begin, once the event is dealt with"""
+    """sessions whose next round may begin after the current event is handled"""
     needs: dict[str, Need] = field(default_factory=dict)
-    """what a verifier can do, by the name of its target"""
+    """capacity model of one verifier, by target name"""
     planners: dict[tuple[bytes, str], DraftPlanner] = field(default_factory=dict)
     """by node id of the verifier and name of the target, the most recently used last"""
     replay: Replay | None = None
@@ -104,24 +104,24 @@ class LeaderState(Speaker):
     """time of the event being handled"""
 
     def seats_at(self, link: int) -> list[tuple[Key, Seat]]:
-        """Whoever speaks on a link, in the order in which the channels were opened."""
+        """Return the seats on a link, in the order in which their channels were opened."""
         return [(key, seat) for key, seat in self.seats.items() if key[0] == link]
 
     def served_at(self, link: int) -> list[Session]:
-        """Sessions that are verified by the node behind a link."""
+        """Return the sessions that the node on ``link`` verifies, without those that it only follows."""
         seats = [(key, seat.session) for key, seat in self.seats_at(link) if seat.role is Role.VERIFIER]
         return [session for key, session in seats if key not in session.followers]
 
     def mark_due(self, session: Session) -> None:
-        """The session may go on: its next round begins once the event is dealt with, if nothing else is missing."""
+        """Schedule the session's next round for after the current event, if it is ready by then."""
         self.due[session.id] = session
 
     def note(self, text: str, session: bytes | None = None) -> None:
-        """Tell the operator something."""
+        """Emit a log message for the operator."""
         self.out.append(Deliver(Note(text, session)))
 
     def new_trie(self, chain: PrefixChain) -> DraftTrie:
-        """An empty one, below the end of ``chain``."""
+        """Return an empty draft trie rooted at the end of ``chain``."""
         return DraftTrie(
             chain.position,
             chain.digest,
@@ -132,6 +132,6 @@ class LeaderState(Speaker):
 
 
 def unexpected(message: object, clause: str, who: str) -> PeerError:
-    """For a message that its sender should not have sent now."""
-    text = f"{type(message).__name__} is not what {who} sends at this point"
+    """Return the error for a message that is not allowed in the current state."""
+    text = f"{type(message).__name__} is not expected from {who} at this point"
     return PeerError(ErrorCode.MESSAGE_UNEXPECTED, clause, text, scope=Scope.SESSION)

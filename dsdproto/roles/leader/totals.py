@@ -1,4 +1,4 @@
-"""What a leader's sessions cost, added up for monitors."""
+"""Cumulative counters of a leader's sessions, for monitoring."""
 
 from __future__ import annotations
 
@@ -11,34 +11,34 @@ from dsdproto.roles.leader.session import Session
 from dsdproto.trie import Waste
 
 MOST_GUESTS = 64
-"""Whose shares are kept: guests come and go for as long as a leader runs."""
+"""Maximum number of guest drafters with stored counters. A long-running leader sees an unbounded number of them."""
 
 
 @dataclass(slots=True)
 class Share:
-    """One drafter's part, in tokens."""
+    """One drafter's counters, in tokens."""
 
     model: str
     drafted: int = 0
     accepted: int = 0
     guest: bool = False
     late: int = 0
-    """right, but the target had produced them before they could be verified"""
+    """correct drafts that arrived after the target had already produced those tokens"""
     wrong: int = 0
 
 
 @dataclass(slots=True)
 class Totals:
-    """Counts over sessions, in tokens unless said otherwise. They never fall."""
+    """Counters summed over sessions, in tokens unless noted otherwise. They never decrease."""
 
     takeovers: int = 0
     """sessions that began at another leader"""
     rounds: int = 0
-    """target forwards that sessions took part in"""
+    """forward passes of the target, counted once for each session in them"""
     drafts: int = 0
-    """those of them that verified draft tokens"""
+    """rounds that verified draft tokens"""
     tokens: int = 0
-    """verified here, whether drafted or not"""
+    """tokens verified under this leader, whether drafted or not"""
     drafted: int = 0
     verified: int = 0
     accepted: int = 0
@@ -46,10 +46,10 @@ class Totals:
     """rounds by how many drafted tokens they accepted"""
     waste: Counter[Waste] = field(default_factory=Counter)
     drafters: dict[bytes, Share] = field(default_factory=dict)
-    """by node id; a leader keeps those of linked drafters and of the latest that left"""
+    """counters by node id, for connected drafters and the most recently disconnected ones"""
 
     def add(self, session: Session) -> None:
-        """Count one session in, as far as it has come."""
+        """Add one session's current counters."""
         stats, trie = session.stats(), session.trie
         self.rounds += stats.rounds
         self.drafts += session.drafts
@@ -73,7 +73,7 @@ class Totals:
                 del self.drafters[node]
 
     def plus(self, sessions: Iterable[Session]) -> Totals:
-        """These, and what runs now."""
+        """Return a copy of the totals that also includes the running ``sessions``."""
         found = copy.deepcopy(self)
         for session in sessions:
             found.add(session)

@@ -1,4 +1,4 @@
-"""Sessions that wait for room at a verifier, or for their prefix to be read (SPEC.md, clauses L-20 and S-21)."""
+"""Handle sessions that are queued at a verifier or waiting for their prefill (SPEC.md, clauses L-20 and S-21)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dsdproto.wire.messages import Progress, Release, Wait
 
 
 def progress(leader: LeaderState, session: Session, seat: VerifierSeat, message: Progress, now: float) -> None:
-    """A verifier says what the session waits for: it is alive, and perhaps another one has room."""
+    """Handle PROGRESS: move a queued session to a verifier with free capacity, or else send WAIT to its client."""
     seat.heard, seat.place = now, message.place
     if message.place:
         _need.waits(leader, session, seat.key[0])
@@ -33,7 +33,7 @@ def progress(leader: LeaderState, session: Session, seat: VerifierSeat, message:
 
 
 def spread(leader: LeaderState, now: float) -> None:
-    """A verifier came, or has just shown that it has room: whoever waits longest elsewhere may go there."""
+    """Move the oldest queued session, if possible. Call it when a verifier connects or accepts a session."""
     waiting = [each for each in leader.sessions.values() if each.verifier is not None and each.verifier.place]
     if not waiting:
         return
@@ -44,7 +44,7 @@ def spread(leader: LeaderState, now: float) -> None:
 
 
 def _with_room(leader: LeaderState, session: Session, now: float) -> int | None:
-    """Link of a verifier where no session of this leader waits, or is about to hear whether it has to."""
+    """Return the link of a verifier where no session of this leader is queued or awaiting ASSIGNED, or None."""
     seats = [other.verifier for other in leader.sessions.values() if other.verifier is not None]
     crowded = {seat.key[0] for seat in seats if seat.place or not seat.ready}
     crowded |= {link for link, at in session.full_verifiers.items() if now < at + ASK_AGAIN}

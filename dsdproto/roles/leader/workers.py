@@ -1,4 +1,4 @@
-"""Who works for a session: its verifier and its drafters come, go, fail and are let go (SPEC.md, "Leader")."""
+"""Attach, time out, replace and release a session's workers: its verifier and drafters (SPEC.md, "Leader")."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ from dsdproto.wire.groups import join_group
 from dsdproto.wire.messages import Assigned, Attach, Detach, DrafterEntry, Error, Opened
 
 NEWS_EVERY = 5.0
-"""Seconds within which a verifier that works says so (clause V-18): less patience would take it for lost."""
+"""Maximum seconds between a busy verifier's PROGRESS messages (clause V-18), and thus the minimum timeout."""
 UNHEARD = 0.25
-"""Seconds for each position of a prefix that a verifier gets which cannot say how far it is (clause L-8)."""
+"""Additional timeout, in seconds per prefix position, for a verifier that cannot report progress (clause L-8)."""
 
 
 def assign(
@@ -44,18 +44,18 @@ def assign(
     last: Error | None = None,
     link: int | None = None,
 ) -> None:
-    """Ask a verifier to take the session (clause L-1): the one behind ``link``, or whichever suits best; ``last`` is
-    what the one before it said.
+    """Send ASSIGN to the verifier on ``link``, or else to the best one (clause L-1). ``last`` is the previous
+    verifier's error, if any.
     """
     try:
         if last is not None and last.code == ErrorCode.GRAMMAR_INVALID and not session.opened:
-            raise PeerError(ErrorCode.GRAMMAR_INVALID, last.clause, last.text)  # any other would say the same
+            raise PeerError(ErrorCode.GRAMMAR_INVALID, last.clause, last.text)  # Every verifier would reject it.
         if link is None:
             link, _ = choose_verifier(leader, session)
     except PeerError as nobody:
         if not session.opened and session.client is not None:
             ending.drop(leader, session, DismissReason.SESSION_ENDED)
-            # What a verifier said tells the client more than that there is no other.
+            # The last verifier's error is more useful to the client than "no verifier".
             leader.out.append(Refuse(*session.client, nobody) if last is None else _passed_on(session.client, last))
         return
     changing_over.make_way(leader, session, link)
@@ -70,7 +70,7 @@ def assign(
 
 
 def assigned(leader: LeaderState, session: Session, seat: VerifierSeat, message: Assigned, now: float) -> None:
-    """A verifier took the session. Raises PeerError for one that the stream must not come from."""
+    """Handle ASSIGNED. Raises PeerError if the verifier's target is not allowed for this session."""
     check_assigned(session, message)
     seat.take(message)
     session.verified_at = now
@@ -83,7 +83,7 @@ def assigned(leader: LeaderState, session: Session, seat: VerifierSeat, message:
 
 
 def open_up(leader: LeaderState, session: Session) -> None:
-    """Tell the client that its session has begun, once a verifier is ready and a majority has promised (Q-30)."""
+    """Send OPENED to the client, once a verifier is ready and, under `quorum`, a majority has promised (Q-30)."""
     ballot, seat, answers = session.ballot, session.verifier, session.answers
     if session.opened or session.client is None or seat is None or not seat.ready or not session.may_commit:
         return
@@ -102,7 +102,7 @@ def open_up(leader: LeaderState, session: Session) -> None:
 
 
 def verifier_lost(leader: LeaderState, session: Session, text: str, now: float, error: Error | None = None) -> None:
-    """Go on with another verifier (clause L-4)."""
+    """Fail over to another verifier (clause L-4)."""
     changing_over.unseat_verifier(leader, session)
     session.lost = text
     leader.out.append(CancelTimer(("drafts", session.id)))
@@ -116,7 +116,7 @@ def verifier_lost(leader: LeaderState, session: Session, text: str, now: float, 
 
 
 def patience(leader: LeaderState, session: Session, link: int) -> float:
-    """Seconds that a verifier may say nothing in, though it was asked (clause L-8)."""
+    """Return the seconds that a verifier may stay silent while a request is pending (clause L-8)."""
     if (quick := changing_over.patience(leader, session, link)) is not None:
         return min(quick, leader.config.answer_patience)
     if leader.links[link].has(Feature.PROGRESS):
@@ -125,24 +125,24 @@ def patience(leader: LeaderState, session: Session, link: int) -> float:
 
 
 def orphaned(leader: LeaderState, session: Session, now: float) -> None:
-    """Wait for a verifier, but not for ever (clause L-4)."""
+    """Start the timeout for a session that has no verifier (clause L-4)."""
     if session.orphan_since is None:
         session.orphan_since = now
         leader.out.append(SetTimer(("verifier", session.id), now + leader.config.verifier_patience))
 
 
 def out_of_time(leader: LeaderState, session: Session) -> PeerError:
-    """For a session that waited for a verifier in vain."""
+    """Return the error for a session that timed out waiting for a verifier."""
     text = (
-        f"the verifier was lost ({session.lost or 'it left'}), and there was no other for "
+        f"the verifier was lost ({session.lost or 'it left'}), and no other was available for "
         f"{session.contract.model or 'this vocabulary'!r} within {leader.config.verifier_patience:g} s; "
-        f"the stream stands at position {session.chain.position}"
+        f"the stream stopped at position {session.chain.position}"
     )
     return PeerError(ErrorCode.VERIFIER_LOST, "L-4", text)
 
 
 def answer_due(leader: LeaderState, session: Session, now: float) -> None:
-    """A verifier may be connected and yet answer nothing: then it is lost to this session (clause L-8)."""
+    """Check the response timeout. A verifier that is connected but silent counts as lost (clause L-8)."""
     seat = session.verifier
     if seat is None:
         return
@@ -155,21 +155,21 @@ def answer_due(leader: LeaderState, session: Session, now: float) -> None:
     leader.out.append(Refuse(*seat.key, PeerError(ErrorCode.COMPUTE_FAILED, "L-8", text)))
     if changing_over.abreast(session) is None:
         session.failed_verifiers.add(seat.key[0])
-    else:  # it was not waited for long
+    else:  # The timeout was the short one, so allow a retry later.
         session.full_verifiers[seat.key[0]] = now
     verifier_lost(leader, session, text, now)
 
 
 def _asked_at(session: Session, seat: VerifierSeat) -> float | None:
-    """When the verifier was asked for what it has not answered yet; None: it has answered everything."""
+    """Return the time at which the verifier's pending request was sent, or None if there is none."""
     if session.in_flight is not None:
         return session.in_flight.since
     return None if seat.ready else seat.since
 
 
 def attach_drafters(leader: LeaderState, session: Session) -> None:
-    """Attach connected drafters that fit, up to the limits (clause L-12)."""
-    # All are seated first: who has credit depends on who else drafts.
+    """Attach compatible connected drafters, up to the limits (clause L-12)."""
+    # Register all drafters first, because each one's credit depends on the others.
     seats = _seat_drafters(leader, session)
     give_way(leader, session)
     for seat in seats:
@@ -192,13 +192,13 @@ def attach_drafters(leader: LeaderState, session: Session) -> None:
             cache_domain=drafter_domain(session) if not seat.guest and neighbour.has(Feature.REMEMBERING) else None,
         )
         leader.out.append(Send(*key, attach))
-        if credit:  # It reads the prompt while the target does.
+        if credit:  # The drafter prefills the prompt while the target does.
             seat.unread = 0
         _local_drafts.schedule(leader, session, seat)
 
 
 def _seat_drafters(leader: LeaderState, session: Session) -> list[DrafterSeat]:
-    """The seats that were taken now."""
+    """Select and register additional drafters, and return their new seats."""
     seats: list[DrafterSeat] = []
     seated = {seat.entry.node_id for seat in session.drafters.values()}
     if len(session.drafters) >= session.max_drafters and (session.guest is None or not session.max_drafters):
@@ -222,11 +222,11 @@ def _seat_drafters(leader: LeaderState, session: Session) -> list[DrafterSeat]:
         if guest:
             if full:
                 least = min(session.drafters.values(), key=lambda seat: (not seat.rests, seat.help))
-                release_drafter(leader, session, least, "makes room for the session's guest")
-            # When it goes, the seat is for a member, or for its own next link, which may be up already.
+                release_drafter(leader, session, least, "is replaced by the session's guest")
+            # When the guest disconnects, refill its seat: with a cluster member, or with its own new link.
             session.passed_over = True
         elif neighbour.drafts >= DRAFTED and _has_member_with(session, entry.model):
-            # If each session took every replica, all would be full at once, and a further one would bring no room.
+            # If every session used every replica, all would fill up together, and scaling out would add no capacity.
             session.passed_over = True
             continue
         key = (link, leader.open_channel(link))
@@ -244,14 +244,14 @@ def _has_member_with(session: Session, model: str) -> bool:
 
 
 def replace_drafter(leader: LeaderState, session: Session) -> None:
-    """A drafter has gone: one with the same model, which was passed over for it, may take its place."""
+    """Replace a drafter that has left, if another one was skipped earlier."""
     if session.passed_over and session.wants_workers:
         attach_drafters(leader, session)
 
 
 def attached(leader: LeaderState, session: Session, seat: DrafterSeat, model: str) -> None:
-    """A drafter took the session, and says what it drafts with. What was found out about another model says nothing
-    about this one (clause D-20).
+    """Handle ATTACHED. If the drafter reports a different model than expected, switch to that model's measurements
+    (clause D-20).
     """
     seat.costs.observe_rtt(leader.now - seat.attached_at)
     leader.links[seat.key[0]].draft_failed = False
@@ -264,7 +264,7 @@ def attached(leader: LeaderState, session: Session, seat: DrafterSeat, model: st
 
 
 def tell_the_end(leader: LeaderState, session: Session, outcome: Outcome, now: float) -> None:
-    """Drafters that may remember the answer get its last block too: a form is learned with its end (clause RM-4)."""
+    """Send the last block to drafters that may store the response, so that they learn how it ends (clause RM-4)."""
     for seat in session.drafters.values():
         if seat.remembers:
             steps = advance_for(seat, session, outcome, (seat.last_sent[0] or 1, seat.last_sent[1]), now)
@@ -272,7 +272,7 @@ def tell_the_end(leader: LeaderState, session: Session, outcome: Outcome, now: f
 
 
 def release_drafter(leader: LeaderState, session: Session, seat: DrafterSeat, why: str = "was of no help") -> None:
-    """Send a drafter away (clause D-13)."""
+    """Detach a drafter and exclude it from the session (clause D-13)."""
     leader.out.append(Send(*seat.key, Detach(reason=int(DetachReason.UNHELPFUL))))
     leader.note(f"drafter {seat.entry.number} {why} and is released", session.id)
     session.left_drafters.add(seat.key[0])
@@ -280,7 +280,7 @@ def release_drafter(leader: LeaderState, session: Session, seat: DrafterSeat, wh
 
 
 def _passed_on(client: Key, said: Error) -> Refuse | Send:
-    """A verifier's refusal for the client, with its code even if this version does not know that (clause L-3)."""
+    """Forward a verifier's refusal to the client, preserving even an unknown error code (clause L-3)."""
     if said.code not in ErrorCode._value2member_map_:
         return Send(*client, replace(said, message_type=None, offset=None))
     retry = None if said.retry_ms is None else said.retry_ms / 1000
