@@ -1,1 +1,1 @@
-"""Model state between verifiers: names of blocks, who holds them, who takes them (SPEC.md, sections 14.4 to 14.6)."""
+"""KV cache transfer between verifiers: block names, the sending side and the receiving side (SPEC.md, 14.4 to 14.6)."""

@@ -1,7 +1,8 @@
-"""The side that has state: says what of it there is, and sends that as far as it was granted (SPEC.md, ST-4, ST-5).
+"""Sending side (*holder*) of a KV cache transfer: list the available blocks, then send them (SPEC.md, ST-4, ST-5).
 
-Digests come first, so that a taker knows what to expect. The first blocks are kept from then on; the others are asked
-of the model again when they are sent. What has gone by then ends the transfer, and the taker computes the rest.
+Digests are sent first, so that the receiver (*taker*) knows what to expect. The first blocks stay buffered. The others
+are exported from the model again when they are due. If one was evicted by then, the transfer ends, and the taker
+computes the rest. The taker controls the flow by granting bytes.
 
 ::
 
@@ -21,41 +22,41 @@ from dsdproto.state.taker import ABSENT
 from dsdproto.wire.messages import Fetch, Grant, Held, Part
 
 MOST = 8
-"""Transfers at one time: a taker has two under way."""
+"""Maximum concurrent transfers. Each download uses two."""
 PIECE = 1 << 18
-"""Bytes that are queued on a link at one time for each transfer."""
+"""Maximum bytes that one transfer queues on a link at a time."""
 AHEAD = 2
-"""Blocks that a transfer has in memory while it sends: one that is under way, and the next."""
+"""Blocks that a transfer holds in memory while sending: the current one and the next."""
 KEPT = 16 << 20
-"""Bytes of blocks that a transfer keeps between their digests and their turn."""
+"""Maximum bytes of blocks that a transfer buffers between computing their digests and sending them."""
 IDLE = 10.0
-"""Seconds without a word of the taker after which a transfer ends."""
+"""Seconds without a message from the taker after which a transfer ends."""
 
 
 @dataclass(slots=True)
 class Transfer:
-    """One FETCH."""
+    """State of the upload for one FETCH."""
 
     names: tuple[bytes, ...]
     until: int
     heard: float
     digests: list[bytes] = field(default_factory=list)
-    """of the first names, as far as the model was asked"""
+    """digests computed so far, in the order of ``names``"""
     sent: int = 0
     _next: int = 0
-    """number of the next name whose block is to be sent"""
+    """index in ``names`` of the next block to send"""
     _blocks: deque[memoryview] = field(default_factory=deque)
-    """what is to be sent, the first one perhaps in part"""
+    """blocks queued for sending; the first may be partly sent"""
     _kept: dict[int, bytes] = field(default_factory=dict)
-    """blocks that are here already, by the number of their names"""
+    """buffered blocks, by index in ``names``"""
 
     @property
     def announced(self) -> bool:
-        """HELD was said, or can be."""
+        """Whether all digests are known, so that HELD has been or can be sent."""
         return len(self.digests) == len(self.names)
 
     def wanted(self) -> bytes | None:
-        """Name of the block that the model is to be asked for now, if any."""
+        """Return the name of the block to export from the model next, if any."""
         if not self.announced:
             return self.names[len(self.digests)]
         self._fill()
@@ -66,7 +67,7 @@ class Transfer:
         return self.names[self._next]
 
     def _fill(self) -> None:
-        """Go on to the next block that the model has to be asked for."""
+        """Queue buffered blocks and skip absent ones, up to the next block that needs an export."""
         while self._next < len(self.names):
             if self._next in self._kept and len(self._blocks) < AHEAD:
                 self.block(self._kept.pop(self._next))
@@ -76,9 +77,9 @@ class Transfer:
                 return
 
     def digest(self, digest: bytes | None, data: bytes = b"") -> Held | None:
-        """Digest of the block that was :meth:`wanted`, None if it is not here. Returns what is said after the last.
+        """Record the digest of the :meth:`wanted` block, or None if it is absent. Return HELD after the last one.
 
-        :param data: the block itself, which may save asking for it again.
+        :param data: the block itself, which may be buffered to avoid a second export.
         """
         if digest and data and sum(map(len, self._kept.values())) + len(data) <= KEPT:
             self._kept[len(self.digests)] = data
@@ -86,12 +87,12 @@ class Transfer:
         return Held(digests=b"".join(self.digests)) if self.announced else None
 
     def block(self, data: bytes) -> None:
-        """The block that was :meth:`wanted`, after its digest was announced."""
+        """Queue the :meth:`wanted` block for sending. Call it only after the digests were announced."""
         self._next += 1
         self._blocks.append(memoryview(data))
 
     def parts(self, most: int = PIECE) -> Iterator[Part]:
-        """The next bytes, as far as they are here and granted, and no more than ``most``."""
+        """Yield PART messages for the queued bytes, up to the granted offset and at most ``most`` bytes."""
         if self.announced:
             self._fill()
         while self._blocks and most > 0 and self.sent < self.until:
@@ -106,7 +107,7 @@ class Transfer:
 
 @dataclass(slots=True)
 class Holder:
-    """All transfers to others."""
+    """All of a verifier's uploads."""
 
     transfers: dict[Key, Transfer] = field(default_factory=dict)
 
@@ -119,7 +120,7 @@ class Holder:
         self.transfers[key] = Transfer(split, message.until, now)
 
     def grant(self, key: Key, message: Grant, now: float) -> None:
-        """More may be sent. Raises PeerError when that is less than before."""
+        """Raise a transfer's flow control limit. Raises PeerError if the new limit is lower."""
         transfer = self.transfers[key]
         if message.until < transfer.until:
             text = f"{message.until} bytes granted after {transfer.until}"
@@ -127,14 +128,14 @@ class Holder:
         transfer.until, transfer.heard = message.until, now
 
     def next(self, without: Collection[Key] = ()) -> tuple[Key, bytes] | None:
-        """The transfer whose turn it is, and the name of the block that it needs of the model."""
+        """Return the next transfer in round-robin order that needs a block exported, and the block's name."""
         for key, transfer in self.transfers.items():
             name = None if key in without else transfer.wanted()
             if name is not None:
-                self.transfers[key] = self.transfers.pop(key)  # others go first now
+                self.transfers[key] = self.transfers.pop(key)  # Move it to the back.
                 return key, name
         return None
 
     def late(self, now: float) -> list[Key]:
-        """Transfers whose takers have said nothing for too long, though all was sent that they had granted."""
+        """Return the transfers that have nothing left to export and whose taker has timed out."""
         return [key for key, each in self.transfers.items() if now >= each.heard + IDLE and each.wanted() is None]

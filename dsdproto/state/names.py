@@ -1,5 +1,6 @@
-"""Names of blocks of model state: who computed the same prefix with the same function has them under the same name
-(SPEC.md, clauses ST-14 and ST-15).
+"""Content-addressed names for KV cache blocks (SPEC.md, clauses ST-14 and ST-15).
+
+Verifiers derive the same name if they have the same token prefix, numeric profile, layout and scope.
 """
 
 from __future__ import annotations
@@ -17,39 +18,39 @@ TM1_LAYOUT = "layout=tm-1\n"
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """What a target's state looks like outside of it."""
+    """The format in which a target's KV state is exported."""
 
     profile: bytes
-    """numeric profile, 32 bytes: names the function from prefix to logits"""
+    """numeric profile, 32 bytes: identifies the function from prefix to logits"""
     layout: str
-    """text: names the function from prefix to bytes"""
+    """description that identifies the function from prefix to exported bytes"""
     block_bytes: int
 
 
 def root_name(form: Form, scope: bytes) -> bytes:
-    """n(0), 32 bytes. ``scope``: the session's domain, or d(0) where it has none; 32 bytes."""
+    """Return the root name n(0), 32 bytes. ``scope``, 32 bytes: the session's cache domain, or else its digest d(0)."""
     layout = hashlib.sha256(form.layout.encode()).digest()
     return hashlib.sha256(LABEL + form.profile + layout + scope).digest()
 
 
 def next_name(name: bytes, tokens: Sequence[int]) -> bytes:
-    """n(k + 1) from n(k) and the tokens of a block."""
+    """Return the name n(k + 1), given n(k) and the tokens of block k."""
     return hashlib.sha256(name + struct.pack(f">{len(tokens)}I", *tokens)).digest()
 
 
 def names_from(name: bytes, tokens: Sequence[int]) -> Iterator[bytes]:
-    """The name of each full block behind ``name``, from the front."""
+    """Yield the name of each full block of ``tokens`` in order, chained from ``name``."""
     for end in range(STATE_BLOCK, len(tokens) + 1, STATE_BLOCK):
         name = next_name(name, tokens[end - STATE_BLOCK : end])
         yield name
 
 
 def block_names(form: Form, scope: bytes, tokens: Sequence[int]) -> tuple[bytes, ...]:
-    """The names of all full blocks of a prefix, from the front: number k is of positions 64 k to 64 k + 63."""
+    """Return the names of all full blocks of a prefix. Entry k covers positions 64 k to 64 k + 63."""
     return tuple(names_from(root_name(form, scope), tokens))
 
 
 def kv_layout(layers: int, heads: int, dim: int, hidden: int) -> tuple[str, int]:
-    """The layout `kv-1` in float32, and the bytes of a block: keys and values of each layer, then one hidden state."""
+    """Return the float32 `kv-1` layout and its bytes per block: each layer's keys and values, then one hidden state."""
     text = f"layout=kv-1\nelement=f32le\nlayers={layers}\nheads={heads}\ndim={dim}\nhidden={hidden}\n"
     return text, 4 * (STATE_BLOCK * layers * 2 * heads * dim + hidden)

@@ -1,7 +1,7 @@
-"""The side that fetches state: last block first, and no block counts before its digest was compared (ST-3, ST-4, ST-7).
+"""Receiving side (*taker*) of a KV cache transfer: download blocks, last first, and check digests (ST-3, ST-4, ST-7).
 
-A :class:`Taker` gathers the blocks of one prefix. It asks for them in portions, so that a holder has the first digests
-soon; each portion is a :class:`Portion`, in a channel of its own.
+A :class:`Taker` collects the blocks of one prefix. It requests them in batches, so that the sender (*holder*) can
+report the first digests quickly. Each batch is a :class:`Portion` with its own channel.
 """
 
 from __future__ import annotations
@@ -14,34 +14,34 @@ from dsdproto.registry import DIGEST_BYTES, MAX_BLOCKS, ErrorCode
 from dsdproto.wire.messages import Fetch, Grant, Held, Part
 
 WINDOW = 4 << 20
-"""Bytes that a holder may be ahead of what came."""
+"""Flow control window: bytes that a holder may send beyond those already received."""
 PORTION = 16 << 20
-"""Bytes of the blocks of one FETCH, roughly."""
+"""Approximate total bytes of the blocks in one FETCH."""
 ABSENT = bytes(DIGEST_BYTES)
 
 
 @dataclass(slots=True)
 class Portion:
-    """What one FETCH brings."""
+    """State of the download for one FETCH."""
 
     names: tuple[bytes, ...]
     numbers: tuple[int, ...]
-    """of the blocks, in the order of the names"""
+    """block indices, in the order of ``names``"""
     size: int
-    """bytes of a block"""
+    """bytes per block"""
     until: int = field(default_factory=lambda: WINDOW)
     received: int = 0
     due: list[tuple[int, bytes]] | None = None
-    """(number, digest) of the blocks that are to come, in this order; None: HELD has not come"""
+    """(index, digest) of the outstanding blocks, in arrival order; None until HELD arrives"""
     _data: bytearray = field(default_factory=bytearray)
     _hash: hashlib._Hash = field(default_factory=hashlib.sha256)
 
     def ask(self) -> Fetch:
-        """The message that opens the channel."""
+        """Return the FETCH that opens the channel."""
         return Fetch(names=b"".join(self.names), until=self.until)
 
     def held(self, message: Held) -> None:
-        """What the holder has. Raises PeerError unless there is a digest for each name."""
+        """Record which blocks the holder has. Raises PeerError unless there is a digest for each name."""
         count = len(message.digests) // DIGEST_BYTES
         if count != len(self.names):
             raise PeerError(ErrorCode.STATE_INVALID, "ST-7", f"{count} digests for {len(self.names)} names")
@@ -49,9 +49,9 @@ class Portion:
         self.due = [(number, digest) for number, digest in zip(self.numbers, digests) if digest != ABSENT]
 
     def part(self, message: Part) -> list[tuple[int, bytes]]:
-        """Take the next bytes; returns number and content of each block that is complete with them.
+        """Consume a PART, and return the index and content of each block that it completes.
 
-        Raises PeerError for a gap, a surplus, bytes beyond what was granted, and a block with another digest.
+        Raises PeerError for a gap, excess data, bytes beyond the grant, or a digest mismatch.
         """
         data = message.data
         if message.offset != self.received:
@@ -82,7 +82,7 @@ class Portion:
         return number, block
 
     def grant(self) -> Grant | None:
-        """Room for more, as soon as half of it is used and more is to come."""
+        """Return a GRANT once half of the window is used and the remaining data needs more, otherwise None."""
         rest = len(self.due or ()) * self.size - len(self._data)
         if self.until - self.received > WINDOW // 2 or self.received + rest <= self.until:
             return None
@@ -92,12 +92,12 @@ class Portion:
 
 @dataclass(slots=True)
 class Taker:
-    """The blocks of a prefix, as far as they have come.
+    """Download state of the KV blocks of one prefix.
 
-    :param names: of its blocks, from the front (:func:`~dsdproto.state.names.block_names`).
-    :param size: bytes of a block.
-    :param most: blocks that there is memory for.
-    :param front: blocks that are computed already.
+    :param names: the block names, in order (:func:`~dsdproto.state.names.block_names`).
+    :param size: bytes per block.
+    :param most: maximum number of blocks to buffer.
+    :param front: number of leading blocks that are already computed.
     """
 
     names: tuple[bytes, ...]
@@ -105,24 +105,24 @@ class Taker:
     most: int
     front: int = 0
     blocks: dict[int, bytes] = field(default_factory=dict)
-    """by number; each had the digest that was announced"""
+    """received blocks by index, with verified digests"""
     _asked: int = field(init=False)
-    """lowest number that was asked for"""
+    """lowest block index requested so far"""
     _room: int = field(init=False)
-    """blocks that may still be asked for"""
+    """number of blocks that may still be requested"""
     _stride: int = 1
-    """portions of the usual size that the next one takes the place of"""
+    """size of the next portion, as a multiple of the usual size"""
 
     def __post_init__(self) -> None:
         self.again()
 
     @property
     def wants(self) -> int:
-        """Blocks that are here or may come."""
+        """Number of blocks that are buffered or may still arrive."""
         return min(self.most, len(self.names) - self.front)
 
     def next(self) -> Portion | None:
-        """What to ask for next, the last blocks first. None: all was asked for that is not computed, or fits."""
+        """Return the next portion, last blocks first, or None if nothing is missing or the buffer is fully booked."""
         missing = [number for number in range(self.front, self._asked) if number not in self.blocks]
         count = min(self._stride * max(1, PORTION // self.size), MAX_BLOCKS, self._room)
         numbers = tuple(reversed(missing[max(0, len(missing) - count) :]))
@@ -133,24 +133,24 @@ class Taker:
         return Portion(tuple([self.names[number] for number in numbers]), numbers, self.size)
 
     def lacks(self, portion: Portion) -> None:
-        """HELD has come for a portion: blocks that the holder does not have leave room for those before them.
+        """Handle a portion's HELD: blocks that the holder lacks free up buffer space for earlier ones.
 
-        Whose text only begins like this one has none of the last blocks. So that the way to the first that it has is
-        short, each portion in vain is followed by one of twice the size.
+        A holder that shares only the start of the prefix has none of the last blocks. To reach its blocks quickly, each
+        empty portion doubles the size of the next.
         """
         self._room += len(portion.numbers) - len(portion.due or ())
         self._stride = 1 if portion.due else 2 * self._stride
 
     def again(self) -> None:
-        """Another holder is asked, for all that has not come."""
+        """Restart with another holder, which will be asked for all blocks not received yet."""
         self._asked, self._room, self._stride = len(self.names), self.most - len(self.blocks), 1
 
     def no_more(self) -> None:
-        """Nobody is left to be asked: the memory for what has not come is free."""
+        """Release the buffer space reserved for missing blocks, because no holder is left."""
         self.most = len(self.blocks)
 
     def meet(self, front: int) -> tuple[bytes, ...]:
-        """So many blocks are computed: those that can be put behind them now. They leave the taker."""
+        """Remove and return the consecutive received blocks that follow the first ``front`` computed blocks."""
         self.front = front
         for number in [number for number in self.blocks if number < front]:
             del self.blocks[number]

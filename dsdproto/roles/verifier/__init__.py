@@ -1,26 +1,26 @@
-"""The verifier: many sessions, one target model, one forward at a time (SPEC.md, section "Verify plane").
+"""The verifier: many sessions, one target model, one forward pass at a time (SPEC.md, section "Verify plane").
 
-``machine`` takes events and hands them to the others. Those of the first part are functions over a verifier's
-``state``; none of them returns effects: what should happen goes into ``verifier.out``, in order. Those of the second
-part know no verifier, and can be read by themselves.
+``machine`` dispatches events to the other modules. Those in the first group consist of functions over a verifier's
+``state``. They append effects to ``verifier.out``, in order, instead of returning them. Those in the second group do
+not depend on the verifier, and can be read on their own.
 
 ============= ===============================================================================================
-``state``     what a verifier knows; ``config`` what it is told when it begins
-``requests``  leaders ask: ASSIGN, VERIFY, FOLLOW
-``jobs``      the model's next job is chosen and begins
-``results``   a job is done: verdicts leave
-``leaving``   sessions go
+``state``     the verifier's mutable state; ``config`` holds its settings
+``requests``  handling ASSIGN, VERIFY and FOLLOW from leaders
+``jobs``      scheduling and submitting the model's next job
+``results``   handling a finished job and sending verdicts
+``leaving``   removing sessions
 ------------- -----------------------------------------------------------------------------------------------
-``session``   what is kept of each session
-``checks``    whether what a leader asks is right
-``turns``     what the model does next: a choice, which changes nothing
-``reading``   what is read together with the end of a prompt
-``room``      who waits until the model's cache has room
-``memory``    prefixes that the model has computed; ``cache``: those of sessions that are over
-``followers`` sessions that it computes along, to take them over when their verifier is lost
-``exchange``  state that other verifiers have computed comes, or is given to them
-``grammars``  a session's grammar is opened
-``capacity``  leaders hear how much there is to do
+``session``   the state of each session
+``checks``    validating requests from leaders
+``turns``     choosing the model's next task, without side effects
+``reading``   extra tokens to include in the last prefill chunk
+``room``      the admission queue for sessions that wait for KV cache capacity
+``memory``    prefix reuse between sessions; ``cache`` holds the prefixes of ended sessions
+``followers`` sessions for which this verifier is a hot standby
+``exchange``  KV cache transfers to and from other verifiers
+``grammars``  compiling a session's grammar
+``capacity``  reporting the load to leaders
 ============= ===============================================================================================
 """
 

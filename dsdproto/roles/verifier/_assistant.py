@@ -1,6 +1,6 @@
 """An idle verifier acts as a pipeline stage for another verifier's prefill (clause PF-6).
 
-Its own sessions come first. It refuses a seat while it has any, and gives the seat up when one arrives.
+Its own sessions come first. It refuses a reservation (*seat*) while it has any, and cancels one when a session arrives.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from dsdproto.wire.messages import Seat, Vacate
 ASSISTANT = "assistant"
 """Tags the stage's jobs and timers, as ``(ASSISTANT, inner)``. Alone, it is the idle timer."""
 IDLE_TIMEOUT_S = 60.0
-"""A seat without messages for this long is given up: it holds memory, and pauses followed sessions."""
+"""Seconds without messages after which a seat is released, because it holds memory and pauses followed sessions."""
 
 
 @dataclass(slots=True)
@@ -50,7 +50,7 @@ class Assistant(Speaker):
         return (tag[0] if isinstance(tag, tuple) else tag) == ASSISTANT
 
     def handle(self, event: Event, busy: bool, now: float) -> None:
-        """Take a link event, or one that it :meth:`owns`. ``busy``: the verifier has sessions, or is leaving."""
+        """Handle a link event, or one that it :meth:`owns`. ``busy``: the verifier has sessions or is draining."""
         match event:
             case Received(link, channel, Seat()) if busy:
                 error = PeerError(ErrorCode.OVERLOADED, "LY-2", "this verifier is busy with its own sessions")

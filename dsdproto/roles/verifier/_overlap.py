@@ -18,7 +18,7 @@ class _Span(NamedTuple):
 
 @dataclass(slots=True)
 class Overlap:
-    """Follows what the model is told to share. Equal tokens do not suffice: they may have been computed twice."""
+    """Tracks the forks that the model is told to make. Equal tokens prove no sharing: they may be computed twice."""
 
     _spans: dict[Key, list[_Span]] = field(default_factory=dict)
     _count: int = 0

@@ -1,13 +1,13 @@
-"""A verifier has stages help it with a long prompt (spec/prefill.md). An idle verifier of the same target can be one.
+"""Pipelined prefill: a verifier offloads the last layers of a long prompt to stages (spec/prefill.md).
 
-::
+An idle verifier of the same target can act as a stage. A *seat* is a reserved stage, and a *piece* is a chunk::
 
     verifier: first layers --rows--> stage --rows--> stage
         ^                              |               |
         +------- keys and values ------+---- and rows -+
 
-One prompt at a time goes through, piece by piece, in a session of the model that is nobody's. The prompt's own session
-takes over what is complete at the end, or when a stage fails. So a failure costs the pieces under way and nothing else.
+One prompt at a time runs through the pipeline, in a scratch sequence of the model. The prompt's session adopts the
+completed positions at the end, or when a stage fails. A failure therefore loses only the chunks in flight.
 """
 
 from __future__ import annotations
@@ -30,41 +30,41 @@ from dsdproto.roles.work import Arrived, LayersWork, PipelineItem, VerifyDone
 from dsdproto.wire.messages import Error, Kept, ModelOffer, Passed, Seat, Seated, Vacate
 
 PIPELINE = "pipeline"
-"""Timer: a stage is late. Also the model's name for the prompt that goes through."""
+"""Timer key for stage timeouts. Also the model's key for the scratch sequence."""
 PIECE = 32
-"""Rows that go through at once: enough to be worth streaming the weights, and few beside a prompt."""
+"""Rows per chunk: enough to amortize streaming the weights, but few compared with a prompt."""
 GAIN = 0.85
-"""Share of its time alone that a prompt may be expected to take together."""
+"""Maximum expected time of a pipelined prefill, as a fraction of the time without help."""
 SHUNNED = 60.0
-"""Seconds for which a stage is not asked again that refused, failed or was late."""
+"""Cooldown in seconds for a stage that refused, failed or timed out."""
 BUSY_RETRY_S = 2.0
-"""The same for a stage that has other work."""
+"""Cooldown in seconds for a stage that is busy with other work."""
 MAX_RUNS = 2
-"""For one session. Each run starts at the first position, so a stage that keeps leaving would hold it back for good."""
+"""Maximum attempts per session. Each restarts at position 0, so a flapping stage could otherwise stall it forever."""
 MIN_SAMPLE_S = 2.0
-"""Time that a stage must have worked before a run is stopped for being slow."""
+"""Seconds that a stage must have worked before a run is stopped for being slow."""
 PACE_TTL_S = 600.0
-"""After this, a measured pace is forgotten, so that a stage that was slow gets another chance."""
+"""Seconds after which a stage's measured speed expires, so that a slow stage gets another chance."""
 
 
 @dataclass(frozen=True, slots=True)
 class PipelineConfig:
-    """Of a target whose layers others can compute."""
+    """Settings for a target whose layers other machines can compute."""
 
     own: ModelOffer
-    """all its layers, as a stage would offer them"""
+    """all of the target's layers, in the form of a stage's offer"""
     row_bytes: int
     state_bytes: int
-    """that one layer keeps of one position"""
+    """bytes of KV state per layer and position"""
     open_channel: Callable[[int], int]
-    """gives a fresh channel number on a link"""
+    """returns a new channel number on a link"""
     profile: bytes | None = None
     """numeric profile of the whole target; a verifier with the same one can be a stage (clause PF-6)"""
 
 
 @dataclass(slots=True)
 class _Timing:
-    """What one layer took at a stage and here, summed over the same pieces."""
+    """Seconds per layer on a stage and on this verifier, summed over the same chunks."""
 
     there_s: float = 0.0
     here_s: float = 0.0
@@ -72,12 +72,12 @@ class _Timing:
 
 @dataclass(slots=True, eq=False)
 class _Run:
-    """One prompt on its way."""
+    """One pipelined prefill in progress."""
 
     session: Session
     tokens: tuple[int, ...]
     layers: int
-    """that the verifier computes"""
+    """number of leading layers that the verifier computes itself"""
     seats: list[StageSeat]
     piece: int
     await_seats: bool
@@ -85,19 +85,19 @@ class _Run:
     begun: int = 0
     """positions that have been through the first layers"""
     complete: int = 0
-    """and those that the model has of all layers"""
+    """positions for which the model has the state of all layers"""
     kept: dict[Key, bytearray] = field(default_factory=dict)
-    """by stage: of the ROWS that it answers next"""
+    """KV state received so far for each stage's oldest unanswered ROWS"""
     arrived: deque[Arrived] = field(default_factory=deque)
     seconds: list[float] = field(default_factory=list)
-    """that the first layers took, by piece"""
+    """seconds that the first layers took, by chunk"""
     timings: dict[Key, _Timing] = field(default_factory=dict)
-    """by stage"""
+    """timings by stage"""
     failed: bool = False
 
     @property
     def next(self) -> int:
-        """Rows that may begin now. With a piece at each stage and one waiting, nobody runs dry."""
+        """Number of rows that may start now. One chunk per stage plus one queued keeps every machine busy."""
         if self.await_seats and not all(seat.seated for seat in self.seats):
             return 0
         room = self.begun - self.complete < (len(self.seats) + 2) * self.piece
@@ -106,21 +106,21 @@ class _Run:
 
 @dataclass(slots=True)
 class Pipeline(Speaker):
-    """Says in ``out`` what is to be sent. Without a ``config`` it does nothing."""
+    """Runs pipelined prefills and appends its effects to ``out``. Without a ``config`` it does nothing."""
 
     config: PipelineConfig | None = None
     run: _Run | None = None
     abandoned: bool = False
-    """the model has a prompt that nobody wants any more"""
+    """whether the model still holds the scratch sequence of a canceled run"""
     positions: int = 0
-    """that were read together so far"""
+    """total positions prefilled through the pipeline"""
     _links: dict[int, LinkUp] = field(default_factory=dict)
     _shunned: dict[int, float] = field(default_factory=dict)
-    """by link, until when"""
+    """end of the cooldown, by link"""
     _busy: set[int] = field(default_factory=set)
     """links whose stage had other work when it was last asked"""
     _paces: dict[int, tuple[float, float]] = field(default_factory=dict)
-    """by link: what a layer took there last, in layers here, and when that was measured"""
+    """by link, the stage's time per layer relative to this verifier's, and when it was measured"""
 
     @property
     def seats(self) -> dict[Key, StageSeat]:
@@ -128,14 +128,14 @@ class Pipeline(Speaker):
 
     @property
     def waiting(self) -> set[Key]:
-        """The session for which the model can do nothing until stages have answered."""
+        """The key of the session that is blocked until the stages respond, if any."""
         run = self.run
         return set() if run is None or run.next or run.arrived or run.failed else {run.session.key}
 
-    # ------------------------------------------------------------ who helps
+    # ------------------------------------------------------------ choosing stages
 
     def up(self, event: LinkUp) -> None:
-        """A link came up, or its peer has other models now."""
+        """Handle a new link, or a change in the models that its peer offers."""
         if self.config is None or event.link in (LOCAL_FAR, LOCAL_NEAR):
             return
         self._links.pop(event.link, None)
@@ -164,16 +164,16 @@ class Pipeline(Speaker):
     def look(
         self, inside: Mapping[Any, Session], fetching: Callable[[Key], int], position_s: float | None, now: float
     ) -> None:
-        """Between two jobs: give up a prompt whose session has no room any more, and begin one that is worth it.
+        """Cancel the run if its session was evicted, and start one if worthwhile. Call it between jobs.
 
-        :param fetching: blocks of a session's state that other verifiers are sending.
+        :param fetching: returns the number of a session's KV blocks that other verifiers are sending.
         :param position_s: seconds that the prefill of one position takes here, if known.
         """
         if self.run is not None and inside.get(self.run.session.key) is not self.run.session:
             self._fail()
             self.run, self.abandoned = None, True
         for session in inside.values() if self._links and self.run is None else ():
-            # What others have computed comes sooner by the state plane, or from the session that reads it.
+            # A KV cache download, or a prefix shared with a running session, is faster than the pipeline.
             if session.missing < MIN_POSITIONS or session.shared is not None or fetching(session.key):
                 continue
             if session.assist == 0 or session.assisted_runs >= MAX_RUNS:
@@ -183,7 +183,7 @@ class Pipeline(Speaker):
                 return
 
     def _begin(self, session: Session, verifiers: bool, now: float) -> bool:
-        """Stages have nothing of the text, so all of it goes through, whatever the session has already."""
+        """Start a run if that is faster, and return whether it did. Stages have no cache, so it starts at 0."""
         assert self.config is not None
         positions = session.chain.position - 1
         offers = dict(self._available(positions, verifiers, now))
@@ -249,10 +249,10 @@ class Pipeline(Speaker):
         if min(self._layers * left, restart) < pace * layers * left:
             self._fail()
 
-    # ------------------------------------------------------------ the model's part
+    # ------------------------------------------------------------ local model
 
     def item(self, session: Session) -> PipelineItem | None:
-        """What the model is to do for a session whose prefix is due; None: it reads that alone."""
+        """Return the model's pipeline work for a session's prefill, or None if the session is not pipelined."""
         run = self.run
         if run is None or run.session is not session:
             return None
@@ -263,13 +263,13 @@ class Pipeline(Speaker):
         return PipelineItem(PIPELINE, run.tokens, run.layers, run.begun, run.next, arrived, handed)
 
     def computed(self, item: PipelineItem, done: VerifyDone | None, seconds: float, now: float) -> None:
-        """The model has done that, in so many seconds; None: it failed."""
+        """Handle the model's result for ``item``, which took ``seconds``. ``done`` is None if the job failed."""
         run = self.run
         assert run is not None
         if item.handed is not None:
             self._end(run, done is not None and done.differs)
         elif done is None or len(done.begun) != item.count * self._sizes[0]:
-            # What the model has of it cannot be relied on. The session goes on from what it had.
+            # The scratch sequence is now unreliable. The session continues from its own state.
             self._shun(run.seats, now + SHUNNED)
             self.run, self.abandoned = None, True
         elif item.count and not run.failed:
@@ -286,10 +286,10 @@ class Pipeline(Speaker):
         self._fail()
         self.run = None
 
-    # ------------------------------------------------------------ the stages' part
+    # ------------------------------------------------------------ remote stages
 
     def received(self, event: Received, now: float) -> None:
-        """One of :attr:`seats` says something."""
+        """Handle a message on one of the channels in :attr:`seats`."""
         seat = self.seats[event.link, event.channel]
         try:
             match event.message:
@@ -321,14 +321,14 @@ class Pipeline(Speaker):
         kept = self.run.kept.setdefault(seat.key, bytearray())
         kept += state
         if len(kept) > self.run.piece * (seat.last - seat.first) * self._sizes[1]:
-            raise _invalid(f"{len(kept)} bytes of state, more than any ROWS has")
+            raise _invalid(f"got {len(kept)} bytes of state, more than any ROWS can produce")
 
     def _passed(self, seat: StageSeat, piece: Piece, rows: bytes, now: float) -> None:
         run, places = self.run, piece.work.slots
         assert run is not None
         state, due = bytes(run.kept.pop(seat.key, b"")), len(places) * (seat.last - seat.first) * self._sizes[1]
         if len(state) != due:
-            raise _invalid(f"{len(state)} bytes of state, {due} are due")
+            raise _invalid(f"got {len(state)} bytes of state, expected {due}")
         piece.of.append(state)
         if seat is run.seats[0] and not piece.number:
             run.session.assisted_runs += 1
@@ -350,18 +350,18 @@ class Pipeline(Speaker):
             self.out.append(SetTimer(PIPELINE, max(min(due), now)))
 
     def fired(self, now: float) -> None:
-        """A stage may be late."""
+        """Handle the timer: put overdue stages on cooldown."""
         if late := [seat for seat in self.seats.values() if seat.late is not None and seat.late <= now + 1e-6]:
             self._shun(late, now + SHUNNED)
         self._watch(now)
 
     def _shun(self, seats: list[StageSeat], until: float, closed: bool = False) -> None:
-        """``closed``: their channels are."""
+        """Put stages on cooldown and stop the run. ``closed``: their channels are already closed."""
         self._shunned |= {seat.key[0]: until for seat in seats if seat.key[0] in self._links}
         self._fail(*[seat.key for seat in seats if closed])
 
     def _fail(self, *closed: Key) -> None:
-        """No stage is needed any more."""
+        """Stop the run and release all stages, except on the channels that are already ``closed``."""
         self.out += [Send(*key, Vacate()) for key in self.seats if key not in closed]
         if self.run is not None:
             self.run.failed = True

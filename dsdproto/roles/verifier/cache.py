@@ -1,7 +1,7 @@
-"""What a verifier keeps of sessions that are over: the next question of a chat begins with all that was said before.
+"""A verifier's prefix cache: the KV state of ended sessions, which the next turn of a chat can reuse.
 
-A prefix is kept for sessions of the same *domain* (SPEC.md, clause V-20), for ten minutes, and only in room that no
-running session needs.
+A prefix is available only to sessions of the same cache *domain* (SPEC.md, clause V-20). It is cached for ten minutes,
+and only in memory that no running session needs.
 """
 
 from __future__ import annotations
@@ -14,24 +14,24 @@ from dsdproto.policy._bounds import largest_holder
 
 KEPT_SECONDS = 600.0
 RETURN_SECONDS = 10.0
-"""After a lost link, for the same session alone (clause V-12)."""
+"""Seconds that a prefix is cached after a lost link, for the same session only (clause V-12)."""
 LEAST = 64
-"""Positions below which computing them anew is no matter."""
+"""Minimum prefix length worth caching, in positions. Shorter ones are cheap to recompute."""
 FEW = 16
-"""Positions that are worth sharing with what stays in the cache, such as a system prompt that all chats begin with."""
+"""Minimum positions worth forking from a cached prefix, such as a system prompt that all chats begin with."""
 MOST = 64
-"""Prefixes."""
+"""Maximum number of cached prefixes."""
 TEMPLATE_TAIL = 16
 """Tokens at the end of a prompt that a chat template may write differently in the next turn."""
 
 
 @dataclass(frozen=True, slots=True)
 class Left:
-    """A prefix that a model has computed, under the key of the session that is over."""
+    """A cached prefix. The model holds its KV state under the key of the ended session."""
 
     key: Key
     domain: bytes
-    """whose sessions may go on from it; d(0) of that session: it alone"""
+    """cache domain that may reuse it; the session's initial digest d(0) restricts it to that session"""
     tokens: tuple[int, ...]
     until: float
     prompt: int | None = None
@@ -42,13 +42,13 @@ class Left:
     """node id of that session's leader"""
 
     def is_continued_by(self, length: int) -> bool:
-        """Whether a text with ``length`` tokens in common makes the rest useless: it is short, or a replaced answer."""
+        """Return whether a match of ``length`` tokens makes the rest useless: it is short, or a replaced response."""
         return len(self.tokens) - length < FEW or (self.prompt is not None and length >= self.prompt - 1)
 
 
 @dataclass(slots=True)
 class PrefixCache:
-    """Prefixes, the first to be forgotten first."""
+    """Cached prefixes, ordered by expiry time."""
 
     kept: list[Left] = field(default_factory=list)
 
@@ -63,9 +63,9 @@ class PrefixCache:
         prompt: int | None = None,
         leader: bytes = b"",
     ) -> bool:
-        """Whether a prefix is worth keeping; then the model must not forget it yet.
+        """Cache a prefix if it is worthwhile. If this returns True, the model must not release its KV state yet.
 
-        :param shares: others can read along in it: one that is short is kept if none begins alike.
+        :param shares: the model can fork prefixes, so a short one is cached too, unless a similar one already is.
         :param prompt: length of the session's prompt.
         :param leader: node id of the leader whose share of the cache it takes.
         """
@@ -76,17 +76,17 @@ class PrefixCache:
 
     @property
     def positions(self) -> int:
-        """That all of them take."""
+        """Total length of the cached prefixes."""
         return sum([len(left.tokens) for left in self.kept])
 
     @property
     def next(self) -> float:
-        """When the first of them is to be forgotten."""
+        """The earliest expiry time."""
         return self.kept[0].until
 
     def take(self, domain: bytes, tokens: tuple[int, ...], least: int = LEAST) -> tuple[Key, int] | None:
-        """The prefix of this domain that has most in common with ``tokens``, and how much; it leaves the cache. None:
-        that is less than ``least``.
+        """Remove the domain's best match for ``tokens``, and return its key and the match length. Return None if the
+        match is shorter than ``least``.
         """
         length, best = self.nearest(domain, tokens)
         if best is None or length < least:
@@ -95,7 +95,7 @@ class PrefixCache:
         return best.key, length
 
     def nearest(self, domain: bytes, tokens: tuple[int, ...]) -> tuple[int, Left | None]:
-        """The prefix of this domain that has most in common with ``tokens``, behind how much that is."""
+        """Return the length of the longest match for ``tokens`` in this domain, and the matching prefix."""
         return max(self._matches(domain, tokens), key=lambda each: each[0], default=(0, None))
 
     def source_for(self, domain: bytes, tokens: tuple[int, ...]) -> tuple[int, Left | None]:
@@ -124,12 +124,12 @@ class PrefixCache:
         return self.kept.pop(next((at for at, left in enumerate(self.kept) if left.superseded), oldest)).key
 
     def drop(self, key: Key) -> bool:
-        """Whether something was kept under this key. It is no more."""
+        """Remove the prefix with this key, and return whether there was one."""
         before, self.kept = len(self.kept), [left for left in self.kept if left.key != key]
         return len(self.kept) < before
 
     def shrink(self, positions: int | None, now: float) -> list[Key]:
-        """Whom the model has to forget, so that no more than ``positions`` are kept, and none for too long."""
+        """Evict expired prefixes and those beyond ``positions``. Return the keys that the model must release."""
         gone: list[Key] = []
         while self.kept and self.next <= now:
             gone.append(self.kept.pop(0).key)
@@ -139,7 +139,7 @@ class PrefixCache:
 
 
 def common(one: tuple[int, ...], other: tuple[int, ...]) -> int:
-    """How many leading tokens are equal."""
+    """Return the length of the common prefix of two token sequences."""
     low, high = 0, min(len(one), len(other))
     if one[:high] == other[:high]:
         return high

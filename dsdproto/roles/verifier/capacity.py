@@ -1,4 +1,4 @@
-"""What leaders are told of a verifier: how much it has to do, what room it has, that it is to leave (clause C-15)."""
+"""Report a verifier's load, free capacity and drain deadline to leaders in CAPACITY messages (clause C-15)."""
 
 from __future__ import annotations
 
@@ -9,39 +9,39 @@ from dsdproto.registry import Role
 from dsdproto.wire.messages import Capacity
 
 CAPACITY = "capacity"
-"""Timer: something may have changed that leaders should know."""
+"""Timer: check whether the load has changed enough to report."""
 EVERY = 1.0
-"""Seconds between two CAPACITY."""
+"""Minimum seconds between two CAPACITY messages."""
 SPAN = 4.0
-"""Seconds that ``busy`` looks back on, roughly."""
+"""Approximate window, in seconds, over which ``busy`` is averaged."""
 STEP = 1 / 8
-"""Change of the busy share that is worth a message."""
+"""Minimum change in utilization that is reported."""
 WHOLE = 1 << 16
 
 
 @dataclass(slots=True)
 class CapacityAnnouncer:
-    """Tells leaders, when something has changed and once a second at most."""
+    """Sends CAPACITY to all leaders when the load changes, at most once a second."""
 
     leaders: set[int] = field(default_factory=set)
-    """links"""
+    """links to leaders"""
     leaves: float | None = None
-    """when this node leaves at the latest; None: it stays"""
+    """deadline by which this node will have shut down; None if it is not draining"""
     looks: float = float("-inf")
-    """before this nothing is said"""
+    """earliest time of the next report"""
     busy: float = 0.0
-    """share of the last seconds, smoothed"""
+    """moving average of the utilization, 0 to 1"""
     _worked: float = 0.0
     """seconds of computing since :attr:`_since`"""
     _since: float | None = None
     _told: Capacity | None = None
 
     def worked(self, seconds: float) -> None:
-        """So much computing was done for sessions that somebody waits for."""
+        """Record compute time spent on active sessions, as opposed to followed ones."""
         self._worked += seconds
 
     def meet(self, event: LinkUp, load: tuple[int, int], now: float, effects: list[Effect]) -> None:
-        """A new link: a leader at its other end hears at once how things are."""
+        """Register a new link and, if its peer is a leader, send the current load. ``load``: (sessions, free)."""
         if Role.LEADER in event.peer.roles and event.link != LOCAL_NEAR:  # the leader's end of the local link
             self.leaders.add(event.link)
             said = self._capacity(load, now)
@@ -49,7 +49,7 @@ class CapacityAnnouncer:
             effects.append(Send(event.link, 0, said))
 
     def tell(self, load: tuple[int, int], now: float, effects: list[Effect], at_once: bool = False) -> None:
-        """Tell every leader what has changed since the last time."""
+        """Send CAPACITY to every leader if the load has changed since the last report, or if ``at_once``."""
         if not self.leaders:
             return
         self._look_back(now)
@@ -58,7 +58,7 @@ class CapacityAnnouncer:
         if at_once or self._told is None or _differ(said, self._told):
             self._told = said
             effects += [Send(link, 0, said) for link in sorted(self.leaders)]
-        if load[0] or self.busy >= STEP:  # that may be over before anything else happens here
+        if load[0] or self.busy >= STEP:  # The load may drop without any further event, so poll.
             effects.append(SetTimer(CAPACITY, self.looks))
 
     def _look_back(self, now: float) -> None:
@@ -81,7 +81,7 @@ class CapacityAnnouncer:
 
 
 def _differ(one: Capacity, other: Capacity) -> bool:
-    """Whether a leader would want to know."""
+    """Return whether the difference between two reports is worth sending."""
     busy = abs((one.busy or 0) - (other.busy or 0)) >= STEP * WHOLE
     return busy or (one.sessions, one.room) != (other.sessions, other.room)
 

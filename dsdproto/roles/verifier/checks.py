@@ -1,4 +1,4 @@
-"""Whether what a leader asks of a verifier is right: ASSIGN against the model, VERIFY against the session."""
+"""Validate a leader's requests to a verifier: ASSIGN against the model, VERIFY and FOLLOW against the session."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ from dsdproto.wire.parameters import Parameters
 
 
 class Asked(Protocol):
-    """A session, as VERIFY is compared with it."""
+    """The session state that VERIFY and FOLLOW are validated against."""
 
     contract: Contract
     chain: PrefixChain
-    """up to the last VERDICT"""
+    """verified prefix as of the last VERDICT"""
     round: int
-    """of the last VERIFY"""
+    """round number of the last VERIFY"""
 
 
 def check_target(assign: Assign, offer: ModelOffer, *methods: Method) -> None:
-    """Refuse a session that is not for this target (clauses S-3 to S-6). ``methods``: those that it has."""
+    """Raise PeerError if ASSIGN does not match this target or its supported ``methods`` (clauses S-3 to S-6)."""
     contract = assign.contract
     check_vocabulary(contract, offer, "verifier")
     check_method(contract, *methods)
@@ -54,9 +54,9 @@ def check_target(assign: Assign, offer: ModelOffer, *methods: Method) -> None:
 
 
 def check_parameters(contract: Contract, offer: ModelOffer) -> Parameters | None:
-    """What the contract asks for beyond its Sampling; None: nothing that changes a token.
+    """Return the contract's parameters beyond its Sampling, or None if it has none that affect the output.
 
-    Refuses what this verifier would have to leave out (clauses S-PAR-1, S-PAR-4).
+    Raises PeerError for parameters that this verifier does not support (clauses S-PAR-1, S-PAR-4).
     """
     asked = parameters_of(contract)
     check_engine(asked, offer)
@@ -64,7 +64,7 @@ def check_parameters(contract: Contract, offer: ModelOffer) -> Parameters | None
 
 
 def prefix_of(assign: Assign, max_context: int) -> PrefixChain:
-    """The verified prefix that ASSIGN names. Refuses one that cannot go on (clauses S-7, V-1, V-9)."""
+    """Return the verified prefix in ASSIGN. Raises PeerError if it cannot be extended (clauses S-7, V-1, V-9)."""
     contract = assign.contract
     check_token_ids(assign.committed, contract, "ASSIGN.committed", "V-1")
     chain = chain_of(contract, assign.committed)
@@ -87,28 +87,28 @@ def prefix_of(assign: Assign, max_context: int) -> PrefixChain:
 
 
 def audited_prefix(assign: Assign, start: int, max_context: int) -> PrefixChain:
-    """Text that is to be judged from position ``start`` on: it may end the stream, but not go on behind its end (clause
-    V-25).
+    """Return the tokens to audit from position ``start``. They may include the end of the stream. Raises PeerError if
+    they continue past it (clause V-25).
     """
     contract = assign.contract
     check_token_ids(assign.committed, contract, "ASSIGN.committed", "V-1")
     chain, prompt = chain_of(contract, assign.committed), len(contract.prompt)
     if chain.position > max_context:
-        text = f"the text has {chain.position} tokens, this verifier's context holds {max_context}"
+        text = f"the audited sequence has {chain.position} tokens, this verifier's context holds {max_context}"
         raise PeerError(ErrorCode.CONTEXT_TOO_LONG, "S-7", text)
     if not prompt <= start < chain.position or not assign.follow:
-        text = f"an audit with `follow` {assign.follow}, from position {start} on, of {prompt} to {chain.position}"
+        text = f"invalid audit: `follow` is {assign.follow}, start is {start}, output is {prompt} to {chain.position}"
         raise PeerError(ErrorCode.CONTRACT_INVALID, "V-25", text)
     for position, token in enumerate(assign.committed[:-1], start=prompt + 1):
         finish = finish_at(contract, position, token, max_context)
         if finish is not None:
-            text = f"the stream ends ({finish.name}) at position {position}, and the text to be judged goes on"
+            text = f"the stream ends ({finish.name}) at position {position}, but the audited sequence continues"
             raise PeerError(ErrorCode.CONTRACT_INVALID, "V-25", text)
     return chain
 
 
 def check_verify(verify: Verify, session: Asked, max_nodes: int, max_context: int) -> None:
-    """Refuse a round out of turn, another prefix, and trees that cannot be verified (clauses V-2, V-4, V-5)."""
+    """Raise PeerError for a wrong round number, a wrong prefix or an invalid tree (clauses V-2, V-4, V-5)."""
     if verify.round != session.round + 1:
         raise PeerError(
             ErrorCode.MESSAGE_INVALID,
@@ -121,7 +121,7 @@ def check_verify(verify: Verify, session: Asked, max_nodes: int, max_context: in
             ErrorCode.PREFIX_UNKNOWN,
             "V-4",
             f"base {verify.base.hex()[:16]} at position {verify.position} is not this verifier's prefix, "
-            f"{session.chain.short.hex()[:16]} at {session.chain.position}; ASSIGN the session anew",
+            f"{session.chain.short.hex()[:16]} at {session.chain.position}; ASSIGN the session again",
         )
     if len(verify.tokens) > max_nodes:
         raise PeerError(
@@ -139,13 +139,13 @@ def check_verify(verify: Verify, session: Asked, max_nodes: int, max_context: in
 
 
 def check_follow(follow: Follow, session: Asked, max_context: int) -> None:
-    """Refuse another prefix, and tokens that no session can go on from (clause V-14)."""
+    """Raise PeerError for a wrong prefix, or for tokens that are invalid or end the stream (clause V-14)."""
     if (follow.position, follow.base) != (session.chain.position, session.chain.short):
         raise PeerError(
             ErrorCode.PREFIX_UNKNOWN,
             "V-14",
             f"base {follow.base.hex()[:16]} at position {follow.position} is not this verifier's prefix, "
-            f"{session.chain.short.hex()[:16]} at {session.chain.position}; ASSIGN the session anew",
+            f"{session.chain.short.hex()[:16]} at {session.chain.position}; ASSIGN the session again",
         )
     check_token_ids(follow.tokens, session.contract, "FOLLOW.tokens", "V-14", ErrorCode.ADVANCE_INVALID)
     for position, token in enumerate(follow.tokens, start=follow.position + 1):

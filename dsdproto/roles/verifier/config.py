@@ -1,4 +1,4 @@
-"""What a verifier is told when it begins, and what it counts."""
+"""Verifier configuration and counters."""
 
 from __future__ import annotations
 
@@ -15,55 +15,55 @@ from dsdproto.wire.messages import ModelOffer
 
 @dataclass(frozen=True, slots=True)
 class VerifierConfig:
-    """The target that a verifier offers, its limits, and how it makes batches."""
+    """The target that a verifier offers, its limits, and its batching policy."""
 
     offer: ModelOffer
-    """what HELLO says of the target; ``profile`` is set where it promises equal bits"""
+    """the target as announced in HELLO; ``profile`` is set only if it guarantees bit-identical logits"""
     max_nodes: int = 63
     """largest tree of one VERIFY"""
     max_rows: int = 64
-    """rows of one forward"""
+    """maximum rows per forward pass"""
     forwards: int = 1
-    """that may be under way at one time: more than one where the target's layers lie on several machines"""
+    """maximum concurrent forward passes; more than one only for a model split across machines"""
     max_sessions: int = 64
-    """that are computed at one time"""
+    """maximum concurrently running sessions"""
     max_waiting: int = 0
-    """sessions beyond these that may wait for room"""
+    """maximum additional sessions that may wait in the queue"""
     max_wait: float = 600.0
-    """seconds that a new session may have to wait, as far as one can tell. Beyond, it is refused: who is served when
-    nobody waits for the answer any more takes the room of those who would still be in time"""
+    """maximum expected queueing time of a new session, in seconds. Beyond it the session is refused, because serving a
+    client that has given up takes capacity from those that are still waiting"""
     positions: int | None = None
-    """that the model's cache holds, of all sessions together; None: no limit"""
+    """total KV cache capacity in positions; None for no limit"""
     keeps: bool = False
-    """the model can go on from the prefix of a session that is over (clause V-20)"""
+    """whether the model can reuse the prefix of an ended session (clause V-20)"""
     shares: bool = False
-    """sessions that run can have the beginning of their prefixes in common"""
+    """whether running sessions can share a common prefix"""
     remembers: bool = False
-    """what was read of a text is scored without another forward"""
+    """whether the model can score prefilled positions without another forward pass"""
     checks: bool = False
-    """the target promises equal bits, so that what other verifiers said can be held against it (clause V-21)"""
+    """whether the target guarantees bit-identical logits, so that it can check other verifiers (clause V-21)"""
     state: Form | None = None
-    """in which the target's state can leave it and come in; None: it stays where it is (clause ST-1)"""
+    """format for exporting and importing KV state; None disables transfers (clause ST-1)"""
     transferring: Transferring = field(default_factory=Transferring)
-    """when to fetch state that others have"""
+    """policy for downloading KV state from other verifiers"""
     notary: Notary | None = None
-    """signs what is verified, for sessions that ask for it; None: such sessions are refused (clause V-24)"""
+    """signer for sessions that request a receipt; if None, such sessions are refused (clause V-24)"""
     batching: Callable[[int], Batching] = Fifo
-    """makes what forms batches of at most ``max_rows``"""
+    """factory for the batching policy, called with ``max_rows``"""
     cache_layout: CacheLayout = field(default_factory=CacheLayout)
 
 
 @dataclass(slots=True)
 class VerifierCounters:
-    """For status and benchmarks. ``forwards`` counts jobs that scored at least one session."""
+    """Counters for status output and benchmarks. ``forwards`` counts jobs that scored at least one session."""
 
     forwards: int = 0
     beside: int = 0
-    """of these, how many began while another one was at other machines"""
+    """forward passes that started while another was running on remote stages"""
     prefills: int = 0
     verdicts: int = 0
     rows: int = 0
     nodes: int = 0
     refused: int = 0
     followed: int = 0
-    """positions computed for sessions that another verifier had"""
+    """positions computed as a hot standby for other verifiers' sessions"""

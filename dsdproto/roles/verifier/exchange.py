@@ -1,13 +1,13 @@
-"""A verifier's state plane: what it gives to others, and what it takes for its own sessions (SPEC.md, 14.4 to 14.6).
+"""KV cache transfers between verifiers, which the protocol calls the *state plane* (SPEC.md, 14.4 to 14.6).
 
-::
+The *taker* downloads blocks of a prefix, last block first, from a *holder* that has computed them::
 
-    taker:   ASSIGN, sources --> DIALING --LinkUp--> ASKING --HELD--> TAKING --blocks meet the front--> (none)
+    taker:   ASSIGN, sources --> DIALING --LinkUp--> ASKING --HELD--> TAKING --prefill reaches the blocks--> (none)
                                     |                  |                 |
                                     +------------------+-----------------+--- fails: the next source, or none
     holder:  FETCH --> digests --> HELD --> PART ... --> DONE
 
-Nothing waits for any of this: the verifier computes the prefix from the front meanwhile.
+Nothing blocks on a transfer. The taker prefills from the start of the prefix in the meantime.
 """
 
 from __future__ import annotations
@@ -29,21 +29,21 @@ from dsdproto.state.taker import Portion, Taker
 from dsdproto.wire.messages import Done, Error, Fetch, Grant, Held, Part
 
 SENT = "state sent"
-"""Timer: what was queued for a transfer has left."""
+"""Timer: the data queued for a transfer has been sent."""
 LATE = "state late"
-"""Timer: a taker may have said nothing for too long."""
+"""Timer: check for uploads whose taker has timed out."""
 SHUNNED = 600.0
-"""Seconds for which a holder of wrong state is not asked again (clauses ST-7 and ST-10)."""
+"""Cooldown in seconds for a holder that sent invalid state (clauses ST-7 and ST-10)."""
 SHARE = 4
-"""While sessions are served, transfers to others get one part in so many of the time (clause ST-5)."""
+"""While sessions are active, uploads get 1/SHARE of the verifier's time (clause ST-5)."""
 SAVED, STEP = 0.05, 0.001
-"""Seconds of it that they may save up, and that are worth waking up for."""
+"""Maximum time budget that uploads can accumulate, and the minimum worth waking up for, in seconds."""
 TURN = "state turn"
-"""Timer: transfers may have some of the verifier's time again."""
+"""Timer: uploads have time budget again."""
 
 
 class Computing(Protocol):
-    """A verifier's session, as far as this plane goes."""
+    """The view of a verifier's session that transfers need."""
 
     key: Key
     chain: PrefixChain
@@ -58,81 +58,81 @@ class Computing(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Prefix:
-    """What the model has computed under a key."""
+    """A token prefix whose KV state the model holds under ``key``."""
 
     key: Key
     scope: bytes
-    """whose it is (clause ST-14)"""
+    """the cache domain or session that may access it (clause ST-14)"""
     tokens: tuple[int, ...]
 
 
 @dataclass(slots=True)
 class _Taking:
-    """The state of one session that is on its way."""
+    """A download of one session's KV state."""
 
     key: Key
     taker: Taker
     sources: list[bytes]
-    """node ids that are still to be asked"""
+    """node ids of the sources not tried yet"""
     node: bytes = b""
-    """who is asked"""
+    """node id of the current source"""
     since: float | None = None
     """when the first blocks were announced"""
     front: int = 0
-    """positions that were computed then"""
+    """positions prefilled locally at that time"""
     received: int = 0
-    """bytes that have come since"""
+    """bytes received since that time"""
     senders: set[bytes] = field(default_factory=set)
     portions: dict[Key, Portion] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
 class StateCounters:
-    """For status and benchmarks."""
+    """Counters for status output and benchmarks."""
 
     adopted: int = 0
-    """positions that were fetched instead of computed"""
+    """positions downloaded instead of computed"""
     given: int = 0
-    """bytes that others got"""
+    """bytes uploaded"""
     refused: int = 0
-    """times that state was not what it should be"""
+    """number of times that downloaded state was invalid"""
 
 
 @dataclass(slots=True)
 class Exchange(Speaker):
-    """Both sides of the plane, for one verifier, which takes from ``out`` what is to be done."""
+    """One verifier's uploads and downloads of KV state. The verifier collects the effects from ``out``."""
 
     form: Form | None
-    """of this target's state; None: it stays here"""
+    """format of the target's KV state; None disables transfers"""
     policy: Transferring = field(default_factory=Transferring)
     counters: StateCounters = field(default_factory=StateCounters)
     links: dict[int, LinkUp] = field(default_factory=dict)
     holder: Holder = field(default_factory=Holder)
     shunned: dict[bytes, float] = field(default_factory=dict)
-    """node ids, and until when they are not asked"""
+    """end of the cooldown, by node id"""
     _items: dict[Key, dict[bytes, ExportItem]] = field(default_factory=dict)
-    """by transfer, what of the names that were asked for the model may have"""
+    """for each upload, the requested blocks that the model may have, by name"""
     _sending: set[Key] = field(default_factory=set)
-    """transfers whose last bytes have not left yet"""
+    """uploads whose queued bytes have not been sent yet"""
     _asked: Key | None = None
-    """the transfer for which the model is at work"""
+    """the upload for which the model is exporting a block"""
     _may: float = 0.0
-    """seconds that transfers may take while sessions are served"""
+    """remaining time budget for uploads while sessions are active, in seconds"""
     _seen: float = 0.0
-    """when that was counted last"""
+    """time at which the budget was last updated"""
     _takings: dict[Key, _Taking] = field(default_factory=dict)
-    """by session"""
+    """downloads by session"""
     _portions: dict[Key, _Taking] = field(default_factory=dict)
-    """by channel"""
+    """downloads by channel"""
     _numbers: dict[int, int] = field(default_factory=dict)
     """next channel, by link that this side dialed"""
     _reaching: set[bytes] = field(default_factory=set)
     """node ids of holders that are being dialed"""
 
-    # ------------------------------------------------------------ events of the plane
+    # ------------------------------------------------------------ events
 
     def up(self, event: LinkUp, now: float) -> None:
-        """A connection of this plane came up."""
+        """Handle a new state plane connection."""
         self.links[event.link] = event
         if event.dialer:
             self._reaching.discard(event.peer.node_id)
@@ -140,10 +140,10 @@ class Exchange(Speaker):
             for taking in [each for each in self._takings.values() if each.node == event.peer.node_id]:
                 if not taking.portions:
                     self._ask(taking, event.link)
-            self._tidy()  # perhaps whoever needed it is gone
+            self._tidy()  # The session that needed the connection may have ended.
 
     def down(self, link: int, now: float) -> None:
-        """It is gone, with all that was under way."""
+        """Handle a lost connection: abort its uploads, and move its downloads to the next source."""
         self.links.pop(link, None)
         self._numbers.pop(link, None)
         for key in [key for key in self.holder.transfers if key[0] == link]:
@@ -153,19 +153,19 @@ class Exchange(Speaker):
                 self._next_source(taking, now)
 
     def unreached(self, node: bytes, now: float) -> None:
-        """A holder has no address that is known here, or does not answer there."""
+        """Handle a holder that has no known address or could not be reached."""
         self._reaching.discard(node)
         for taking in [each for each in self._takings.values() if each.node == node and not each.portions]:
             self._next_source(taking, now)
 
     def _check_share(self, link: int) -> None:
-        """Keep the last transfer for other verifiers (clause ST-5)."""
+        """Raise PeerError if one peer would use all upload slots, leaving none for others (clause ST-5)."""
         taker = self.links[link].peer.node_id
         if sum([self.links[each].peer.node_id == taker for each, _ in self.holder.transfers]) >= MAX_TRANSFERS - 1:
             raise PeerError(ErrorCode.OVERLOADED, "ST-5", "this verifier has its share of the transfers of state")
 
     def received(self, event: Received, prefixes: Iterable[Prefix], now: float) -> None:
-        """Take a message; ``prefixes``: what the model has computed. Refuses by effect."""
+        """Handle a message. ``prefixes``: all that the model has computed. Errors become Refuse effects."""
         key, message = (event.link, event.channel), event.message
         try:
             match message:
@@ -190,7 +190,7 @@ class Exchange(Speaker):
                 self._lose(key, now)
 
     def fired(self, key: object, now: float) -> None:
-        """A timer of this plane."""
+        """Handle a state plane timer."""
         if key == LATE:
             for late in self.holder.late(now):
                 self._end(late)
@@ -200,10 +200,10 @@ class Exchange(Speaker):
             self._sending.discard(key[1])
             self._send(key[1])
 
-    # ------------------------------------------------------------ what others get
+    # ------------------------------------------------------------ uploads
 
     def _find(self, message: Fetch, prefixes: Iterable[Prefix]) -> dict[bytes, ExportItem]:
-        """Where the model has what is asked for, by name (clause ST-9)."""
+        """Return where the model holds each requested block, by block name (clause ST-9)."""
         names, found = message.names, dict[bytes, ExportItem]()
         if self.form is None:
             return found
@@ -216,7 +216,7 @@ class Exchange(Speaker):
         return found
 
     def next_export(self, now: float, busy: bool) -> ExportItem | None:
-        """What the model is to be asked for now, if it is the turn of transfers. ``busy``: sessions are waited for."""
+        """Return the next block for the model to export, if the budget allows. ``busy``: sessions are active."""
         self._may, self._seen = min(SAVED, self._may + (now - self._seen) / SHARE), now
         if self._asked is not None:
             return None
@@ -236,7 +236,7 @@ class Exchange(Speaker):
         return None
 
     def exported(self, found: tuple[bytes, bytes] | None, took: float) -> None:
-        """The model's answer: a block and its digest; None: it has not, or no longer."""
+        """Handle an export result: a block and its digest, or None if the model does not have the block."""
         key, self._asked, self._may = self._asked, None, max(-SAVED, self._may - took)
         transfer = self.holder.transfers.get(key) if key is not None else None
         if key is None or transfer is None:
@@ -256,7 +256,7 @@ class Exchange(Speaker):
             self._send(key)
 
     def _send(self, key: Key) -> None:
-        """Queue a piece, unless the last one is still on its way out."""
+        """Queue the next data of an upload, unless the previous data is still being sent."""
         transfer = self.holder.transfers.get(key)
         if transfer is None or key in self._sending:
             return
@@ -276,10 +276,10 @@ class Exchange(Speaker):
         self._items.pop(key, None)
         self._sending.discard(key)
 
-    # ------------------------------------------------------------ what it gets
+    # ------------------------------------------------------------ downloads
 
     def begin(self, session: Computing, sources: bytes, now: float) -> None:
-        """A session came whose state others may have."""
+        """Start downloading a new session's KV state from ``sources``, if that is worthwhile."""
         tokens = session.chain.tokens[:-1]  # the last position belongs to the next score
         if self.form is None or not self.policy.pays(len(tokens) - session.covered):
             return
@@ -295,11 +295,11 @@ class Exchange(Speaker):
         self._next_source(taking, now)
 
     def wants(self, key: Key) -> int:
-        """Blocks of a session that others are to give."""
+        """Return the number of blocks that a session's download holds or still expects."""
         return self._takings[key].taker.wants if key in self._takings else 0
 
     def _next_source(self, taking: _Taking, now: float) -> None:
-        """Ask the next of those who may have it; there is none: what has come is still of use."""
+        """Continue with the next source. If none is left, the blocks already received are still used."""
         self._hang_up(taking)
         taking.taker.again()
         taking.node, taking.since, taking.received = b"", None, 0
@@ -321,7 +321,7 @@ class Exchange(Speaker):
         self._tidy()
 
     def _lose(self, channel: Key, now: float) -> None:
-        """A channel of this side ended before its blocks had come."""
+        """Handle a download channel that ended before all of its blocks arrived."""
         taking = self._portions.pop(channel, None)
         if taking is not None:
             del taking.portions[channel]
@@ -363,8 +363,8 @@ class Exchange(Speaker):
                 self._next_source(taking, now)
 
     def meet(self, session: Computing, now: float) -> tuple[int, Sequence[bytes]]:
-        """Blocks that can be put behind what is computed of a session, and the position of the first; none: go on
-        computing. A transfer that is of no more use ends here.
+        """Return the start position and the downloaded blocks that continue the session's computed prefix. If there are
+        none, the prefill continues. A download that is too slow is aborted here.
         """
         taking = self._takings.get(session.key)
         if taking is None:
@@ -380,13 +380,13 @@ class Exchange(Speaker):
         return STATE_BLOCK * number, blocks
 
     def computed(self, session: Computing) -> None:
-        """More of a session is computed: nothing more may be needed of others."""
+        """End the session's download if the computed prefix now covers all of its blocks."""
         taking = self._takings.get(session.key)
         if taking is not None and session.cached >= STATE_BLOCK * len(taking.taker.names):
             self.drop(session.key)
 
     def adopted(self, session: Computing, before: int, differs: bool, now: float) -> None:
-        """Blocks were put behind ``before`` positions, or dropped, as they are not what this target computes."""
+        """Record an import after position ``before``. ``differs``: the model rejected the blocks as incorrect."""
         taking = self._takings.get(session.key)
         if differs and taking is not None:
             self._shun(taking.senders, now)
@@ -397,14 +397,14 @@ class Exchange(Speaker):
             self.counters.adopted += session.cached - before
 
     def drop(self, key: Key) -> None:
-        """A session is over, or has all that it needs."""
+        """End the download of a session that has ended or needs no more state."""
         taking = self._takings.pop(key, None)
         if taking is not None:
             self._hang_up(taking)
             self._tidy()
 
     def _tidy(self) -> None:
-        """Close connections to holders that nothing is asked of any more."""
+        """Close connections to holders that no download is using."""
         asked = {taking.node for taking in self._takings.values()}
         for link in [link for link in self._numbers if self.links[link].peer.node_id not in asked]:
             del self._numbers[link]
@@ -417,7 +417,7 @@ class Exchange(Speaker):
         taking.portions.clear()
 
     def _shun(self, nodes: Iterable[bytes], now: float) -> None:
-        """They gave wrong state."""
+        """Put nodes that sent invalid state on cooldown."""
         self.counters.refused += 1
         self.shunned = {node: until for node, until in self.shunned.items() if now < until}
         for node in nodes:

@@ -1,14 +1,12 @@
-"""Sessions that a verifier follows: it computes along, nobody waits for it, and everybody else comes first.
+"""Schedule *followers*: sessions of other verifiers for which this one keeps a KV cache as a hot standby.
 
-::
+They run at the lowest priority, because no user is waiting for them (SPEC.md, clauses V-14 to V-16)::
 
-    ASSIGN follow 1 --> BEHIND --all computed: FOLLOWED--> ABREAST --FOLLOW--> BEHIND ...
-                           +------------ VERIFY: a session like any other ------+
+    ASSIGN follow 1 --> BEHIND --all computed: FOLLOWED--> CAUGHT UP --FOLLOW--> BEHIND ...
+                           +------------ VERIFY: becomes a normal session ------+
 
-SPEC.md, clauses V-14 to V-16.
-
-Text of another verifier that is to be judged (an *audit*, clause V-25) is a follower that is told nothing more. It gets
-no share of the time of others, and no room in which something is kept.
+An *audit* (clause V-25) rechecks another verifier's output. It is a follower that receives no further tokens. It gets
+no guaranteed share of the time, and never displaces cached prefixes.
 """
 
 from __future__ import annotations
@@ -24,26 +22,26 @@ from dsdproto.prefix import PrefixChain
 from dsdproto.roles.work import Walked
 
 FOLLOW = "follow"
-"""Timer: followers may have some of the verifier's time again."""
+"""Timer: followers may run again."""
 PIECE = 16
-"""Positions computed for a follower at once: a VERIFY that comes meanwhile waits for no more."""
+"""Maximum positions per follower job, which bounds the delay for a VERIFY that arrives meanwhile."""
 SHARE = 16
-"""While somebody else is served, followers get one part in so many of the time."""
+"""While other sessions are active, followers get 1/SHARE of the verifier's time."""
 QUIET = 0.25
-"""Seconds without a VERIFY after which nobody else is being served."""
+"""Seconds without a VERIFY after which the verifier counts as idle."""
 MOST_OWED = 2
 CHECK_EVERY = 4
-"""One FOLLOW in so many is judged as a draft would be, and not only read (clause V-21)."""
+"""One in this many FOLLOW messages is verified like a draft instead of only prefilled (clause V-21)."""
 
 
 class Reader(Tenant, Protocol):
-    """A verifier's session, as far as following goes."""
+    """The view of a verifier's session that following needs."""
 
     key: Key
     chain: PrefixChain
     cached: int
     assigned: bool
-    """ASSIGNED was sent: no FOLLOWED comes before it"""
+    """whether ASSIGNED was sent; FOLLOWED must not precede it"""
 
     @property
     def missing(self) -> int:
@@ -62,39 +60,39 @@ class Follower(Generic[S]):
     told: int = 0
     """FOLLOW messages so far"""
     check: int | None = None
-    """what lies behind this position is to be judged, not only read"""
+    """position from which tokens are verified instead of only prefilled"""
     differs: int | None = None
-    """first position at which this target says another token, until that was said"""
+    """first position at which this target chooses a different token; cleared once reported"""
     audit: bool = False
-    """all that lies behind ``check`` is judged"""
+    """whether all tokens from ``check`` on are verified"""
     own: tuple[int, int] | None = None
-    """of an audit: the target's own token at ``differs``, and its margin"""
+    """for an audit, this target's token at ``differs``, and its margin"""
 
 
 @dataclass(slots=True)
 class Followers(Generic[S]):
-    """All that a verifier follows; the one that was heard of last stands last."""
+    """All sessions that a verifier follows or audits, the most recently updated last."""
 
     all: dict[Key, Follower[S]] = field(default_factory=dict)
     asked: float = float("-inf")
-    """when a VERIFY came or was answered last"""
+    """time of the last VERIFY or VERDICT"""
     served: float = float("-inf")
-    """when anybody else was computed for, or taken in, last: a VERIFY is about to come"""
+    """last time that a normal session was computed or admitted, which suggests that a VERIFY is imminent"""
     _rests: float = float("-inf")
-    """until when they get nothing, unless nobody else is served"""
+    """time until which followers may not run, unless the verifier is idle"""
     _last: Hashable | None = None
 
     def take(self, session: S, owed: list[int], admission: Admission[S]) -> bool:
-        """Follow a session from here on; False: there is no room for that."""
+        """Start following a session. Return False if there is no capacity."""
         if admission.waiting or not self._fits(admission, session):
             return False
         self.all[session.key] = Follower(session, owed)
         return True
 
     def audit(self, session: S, start: int, admission: Admission[S], kept: int) -> bool:
-        """Judge a session's text from position ``start`` on; False: there is no room for that.
+        """Start auditing a session from position ``start``. Return False if there is no capacity.
 
-        :param kept: positions of sessions that are over, which others may want to go on from.
+        :param kept: positions reserved for the cached prefixes of ended sessions.
         """
         growth = sum([admission.forecast.growth(each) for each in admission.inside.values()])
         self.all[session.key] = Follower(session, [session.chain.position], check=start, audit=True)
@@ -104,14 +102,14 @@ class Followers(Generic[S]):
         return True
 
     def heard(self, key: Key) -> Follower[S]:
-        """Its leader has said something: others go first when room is needed."""
+        """Return a follower and mark it as most recently updated, so that it is evicted last."""
         follower = self.all[key] = self.all.pop(key)
         return follower
 
     def in_the_way(self, admission: Admission[S], kept: int = 0) -> list[S]:
-        """Whose room others need, the one that was heard of longest ago first. They are followed no more.
+        """Evict and return the followers whose capacity is needed, least recently updated first.
 
-        :param kept: as of :meth:`audit`: audits make way for that, too.
+        :param kept: see :meth:`audit`. Audits are also evicted in favor of these positions.
         """
         gone: list[S] = []
         for key in [key for key, each in self.all.items() if each.audit]:
@@ -122,7 +120,7 @@ class Followers(Generic[S]):
         return gone
 
     def _fits(self, admission: Admission[S], also: S | None = None, more: int = 0) -> bool:
-        """Whether there is room for all of them beside those that are served, ``also``, and ``more`` positions."""
+        """Return whether all followers fit alongside the admitted sessions, ``also``, and ``more`` positions."""
         sessions = [follower.session for follower in self.all.values()]
         sessions += [] if also is None else [also]
         inside = list(admission.inside.values())
@@ -131,17 +129,17 @@ class Followers(Generic[S]):
         if admission.positions is None:
             return True
         expected = [each.size for each in sessions] + [each.size for each in inside]
-        if also is not None:  # whoever comes must not have to go at once
+        if also is not None:  # Allow for growth, so that a new follower is not evicted right away.
             expected += [admission.forecast.growth(each) for each in (*inside, also)]
         return sum(expected) + more <= admission.positions
 
     @property
     def size(self) -> int:
-        """Positions that they take."""
+        """KV cache positions used by all followers."""
         return sum([follower.session.size for follower in self.all.values()])
 
     def next(self, now: float, without: Collection[Key]) -> tuple[Follower[S] | None, float | None]:
-        """Whose turn it is now that the verifier has nothing else to do, and else when to look again, if at all."""
+        """Return (the follower to run next, None), or else (None, the time to check again if there is one)."""
         works = {key: each for key, each in self.all.items() if self._works(each) and key not in without}
         idle = max(self.asked, self.served) + QUIET
         behind = {key: each for key, each in works.items() if now >= idle or not each.audit}
@@ -155,13 +153,13 @@ class Followers(Generic[S]):
         return behind[key], None
 
     def begin(self, follower: Follower[S]) -> None:
-        """It has its turn now. What could be judged is not, where its prefix has to be read first."""
+        """Record that a follower's job starts. Skip its spot check if its prefix has to be prefilled first."""
         self._last = follower.session.key
         if follower.check is not None and follower.session.cached < follower.check - 1 and not follower.audit:
             follower.check = None
 
     def overdue(self, now: float) -> bool:
-        """Whether no gap between others' rounds has come for so long that their share has to be taken from these."""
+        """Return whether followers have waited so long for an idle gap that they must preempt other sessions."""
         return now >= self._rests + QUIET and any(self._works(each) and not each.audit for each in self.all.values())
 
     @staticmethod
@@ -170,9 +168,9 @@ class Followers(Generic[S]):
 
     @staticmethod
     def judged(follower: Follower[S], walk: Walked, position: int) -> None:
-        """What another verifier said was held against this target (clauses V-21 and V-25).
+        """Record the result of checking another verifier's tokens against this target (clauses V-21 and V-25).
 
-        :param position: of the end of the text.
+        :param position: length of the session's token sequence.
         """
         session, check = follower.session, follower.check
         assert check is not None
@@ -190,11 +188,11 @@ class Followers(Generic[S]):
             follower.check = at if at < position else None
 
     def worked(self, seconds: float, now: float) -> None:
-        """They had so much of the verifier's time."""
+        """Record that a follower's job took ``seconds``, and pause followers to keep them within their share."""
         self._rests = now + (SHARE - 1) * seconds
 
     def answers(self) -> Iterable[tuple[Key, int, int | None]]:
-        """FOLLOWED that is due, by key: position, and where the target says something else. Each is given once."""
+        """Yield (key, position, first mismatch or None) once for each FOLLOWED that is due."""
         for key, follower in self.all.items():
             if not follower.session.assigned:
                 continue

@@ -1,4 +1,4 @@
-"""Sessions with a grammar: it is opened beside the forwards, and ASSIGNED waits for it (SPEC.md, clause S-PAR-8)."""
+"""Compile a session's grammar concurrently with forward passes. ASSIGNED waits for it (SPEC.md, clause S-PAR-8)."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from dsdproto.roles.verifier.session import Session
 from dsdproto.roles.work import GrammarDone, GrammarWork
 
 GRAMMAR = "grammar"
-"""Job, with the session's key: its grammar is being opened."""
+"""Tag of the job ``(GRAMMAR, session key)``, which compiles a grammar."""
 
 
 def opening(session: Session) -> list[Compute]:
-    """What has to be done before the session can be judged; its prefix may be read meanwhile."""
+    """Return the job that compiles the session's grammar, if it has one. Prefill may run in the meantime."""
     asked = session.parameters
     if asked is None or asked.engine is None or asked.kind is None or asked.grammar is None:
         return []
@@ -22,7 +22,7 @@ def opening(session: Session) -> list[Compute]:
 
 
 def opened(session: Session, event: Computed) -> None:
-    """Take the matcher. Raises PeerError(GRAMMAR_INVALID), or COMPUTE_FAILED where the engine broke."""
+    """Store the compiled matcher. Raises PeerError(GRAMMAR_INVALID), or COMPUTE_FAILED if the engine failed."""
     done: GrammarDone | None = event.result
     if done is None:
         raise PeerError(ErrorCode.COMPUTE_FAILED, "V-8", f"the grammar could not be opened: {event.error}")

@@ -1,4 +1,4 @@
-"""The model's next job: chosen as soon as the last one is done, and made of everybody who waits by then."""
+"""Continuous batching: when the model finishes a job, build the next one from all sessions that are waiting."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from dsdproto.roles.work import PrefillItem, VerifyWork
 
 
 def gather(verifier: VerifierState, now: float) -> None:
-    """Give sessions that were answered just now the time to come back, as far as that pays."""
+    """Delay the next batch for the sessions that just got a verdict, if waiting for them is worthwhile."""
     if len(verifier.sessions) < 2:
         return
     room = None if verifier.together is None else verifier.together - len(verifier.requests)
@@ -42,7 +42,7 @@ def begin(verifier: VerifierState, now: float) -> None:
     if verifier.gathering.open:
         if verifier.together is None or len(verifier.requests) < verifier.together:
             return
-        verifier.gathering.end()  # nobody else has a place in the next forward
+        verifier.gathering.end()  # The next batch is full.
     if running:
         if sum([bool(job.sessions) for job in running.values()]) < count:
             _begin_beside(verifier, now)
@@ -55,7 +55,7 @@ def begin(verifier: VerifierState, now: float) -> None:
 
 
 def _abreast(verifier: VerifierState) -> int:
-    """How many forwards should be under way, and with that how many sessions share the next one."""
+    """Return the number of forward passes to keep in flight, and set the size of the next batch accordingly."""
     asking = [session for job in verifier.running.values() for session in job.sessions] + verifier.requests
     count = verifier.abreast([session.rows for session in asking]) if len(asking) > 1 else 1
     verifier.together = None if count == 1 else -(-len(asking) // count)
@@ -63,9 +63,9 @@ def _abreast(verifier: VerifierState) -> int:
 
 
 def _begin_beside(verifier: VerifierState, now: float) -> None:
-    """Other machines have all that is under way: begin a forward for sessions that wait.
+    """Start another forward pass for waiting sessions while all running passes are on remote stages.
 
-    All else happens between forwards: who has room is settled, and who is followed has a turn.
+    Admission and followers are handled only when no pass is in flight.
     """
     if verifier.queue.admission.unsettled(now):
         return
@@ -74,7 +74,7 @@ def _begin_beside(verifier: VerifierState, now: float) -> None:
     if task is None or not task.batch or verifier.memory.concerns(verifier.computing):
         return
     if any(job.prefill is not None for job in verifier.running.values()):
-        task = replace(task, prefill=None)  # whoever shares these machines waits for one piece of a prompt, not for two
+        task = replace(task, prefill=None)  # Sessions in the pipeline should wait for one prefill chunk, not two.
     verifier.counters.beside += 1
     _submit(verifier, task, now)
 
@@ -106,12 +106,12 @@ def _choose(verifier: VerifierState, now: float) -> Task | None:
         verifier.out.append(SetTimer(FOLLOW, later))
     if opening:
         verifier.out.append(SetTimer(OPENS, min(opening.values())))
-        return None  # errands go along with what begins then
+        return None  # Pending cache operations go with the job that starts then.
     return Task() if verifier.memory.waits or verifier.pipeline.abandoned else None
 
 
 def _settle(verifier: VerifierState, now: float) -> None:
-    """Who has room for the next job."""
+    """Admit, evict and time out sessions before the next job."""
     entered, gone = verifier.queue.settle(now, verifier.out)
     for session in gone:
         session.away = session.idle_since is not None
@@ -120,7 +120,7 @@ def _settle(verifier: VerifierState, now: float) -> None:
         welcome(verifier, session, now)
     kept = verifier.memory.reserved(verifier.config.cache_layout) if verifier.followers.all else 0
     for session in verifier.followers.in_the_way(verifier.queue.admission, kept) if verifier.followers.all else ():
-        text = "the room of this follower is needed for sessions that are waited for"
+        text = "this follower was evicted to free capacity for active sessions"
         refuse(verifier, session.key, PeerError(ErrorCode.OVERLOADED, "V-9", text))
     _forget_kept(verifier, now)
     for session, error in verifier.queue.late(now):
@@ -128,7 +128,7 @@ def _settle(verifier: VerifierState, now: float) -> None:
 
 
 def _forget_kept(verifier: VerifierState, now: float) -> None:
-    """Prefixes of sessions that are over have the room that nobody needs."""
+    """Trim the prefix cache to the capacity that running sessions and followers do not need."""
     if not verifier.memory.cache.kept:
         return
     free, inside = verifier.config.positions, verifier.queue.admission.inside.values()

@@ -1,4 +1,4 @@
-"""Sessions go: their leader lets go of them, its link breaks, they are refused, or their room is needed."""
+"""Remove sessions from a verifier: on RELEASE, a lost link, an error or eviction."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dsdproto.roles.verifier.state import VerifierState
 
 
 def link_lost(verifier: VerifierState, key: Key, now: float) -> None:
-    """The link broke. Its leader may be back soon, or another one with the same session (clause V-12)."""
+    """Drop a session whose link failed, but cache its prefix briefly in case a leader resumes it (clause V-12)."""
     session = verifier.sessions[key]
     if verifier.config.keeps:
         verifier.memory.keep(session, session.chain.digest_at(0), now, RETURN_SECONDS)
@@ -18,7 +18,7 @@ def link_lost(verifier: VerifierState, key: Key, now: float) -> None:
 
 
 def released(verifier: VerifierState, key: Key, now: float) -> None:
-    """The leader lets go: what the stream came to says how long others will get, and its prefix may be of use."""
+    """Handle RELEASE: update the output length forecast, and cache the session's prefix for reuse."""
     session = verifier.sessions.get(key)
     if session is None:
         return
@@ -29,7 +29,7 @@ def released(verifier: VerifierState, key: Key, now: float) -> None:
 
 
 def drop(verifier: VerifierState, key: Key) -> None:
-    """Nothing more is done for it. What the model has of it goes too, unless it is kept."""
+    """Remove a session. Its KV state is released too, unless the prefix cache has taken it."""
     session = verifier.sessions.pop(key, None)
     if session is None:
         return
@@ -45,12 +45,12 @@ def drop(verifier: VerifierState, key: Key) -> None:
 
 
 def refuse(verifier: VerifierState, key: Key, error: PeerError) -> None:
-    """Let it go, and tell its leader why."""
+    """Remove a session and send the error to its leader."""
     drop(verifier, key)
     verifier.out.append(Refuse(*key, error))
 
 
 def give_up_room(verifier: VerifierState, session: Session) -> None:
-    """What was computed of it has to go."""
+    """Release the KV state of an evicted session."""
     session.cached, session.shared = 0, None
     verifier.memory.forget(session.key, verifier.sessions)

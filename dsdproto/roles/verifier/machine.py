@@ -1,4 +1,4 @@
-"""The verifier: many sessions, one target model, one forward at a time (SPEC.md, section "Verify plane").
+"""The verifier: many sessions, one target model, one forward pass at a time (SPEC.md, section "Verify plane").
 
 A session lives in one channel::
 
@@ -8,22 +8,22 @@ A session lives in one channel::
                              v                        v
                            IDLE ---- VERIFY ----> WAITING ----> in a batch ----> VERDICT ----> IDLE
                              |                                                       |
-                             +---- RELEASE, ERROR, link lost: forgotten <------------+ stream ended: ENDED
+                             +---- RELEASE, ERROR, link lost: removed <--------------+ stream ended: ENDED
 
-There is one job in flight at most; more where the target's layers lie on several machines, which else wait for one
-another (:mod:`dsdproto.policy.abreast`). When it ends, the next is formed from everybody who waits by then: continuous
-batching. With several sessions the verdicts go out first, and the next job begins only when those sessions had the time
-to come back for which waiting pays (:mod:`dsdproto.policy.gathering`): they would otherwise miss every other forward.
-A prompt is computed in chunks beside the others' verifications, so a long one delays nobody much.
+At most one job is in flight, except for a split model, whose machines would otherwise wait for each other
+(:mod:`dsdproto.policy.abreast`). When a job ends, the next is formed from all waiting sessions (continuous batching).
+With several sessions, the verdicts are sent first, and the next job is briefly delayed for their next requests
+(:mod:`dsdproto.policy.gathering`). They would otherwise miss every other pass. Prompts are prefilled in chunks
+alongside verification, so a long prompt causes little delay.
 
-A session that it merely *follows*, to take it over when its verifier is lost, is computed when nobody else has anything
-to do (:mod:`dsdproto.roles.verifier.followers`).
+A session that this verifier only *follows*, as a hot standby, is computed when there is no other work
+(:mod:`dsdproto.roles.verifier.followers`).
 
-Sessions beyond what the model's cache holds wait for room, before ASSIGNED or in mid-stream
-(:mod:`dsdproto.roles.verifier.room`): only those inside are computed.
+Sessions that do not fit into the KV cache are queued, before ASSIGNED or mid-stream
+(:mod:`dsdproto.roles.verifier.room`). Only admitted sessions are computed.
 
-What another verifier has computed of a session may be fetched from there (:mod:`dsdproto.roles.verifier.exchange`).
-Stages and idle verifiers help with a long prompt (:mod:`dsdproto.roles.verifier._pipeline`), and it does the same for
+A session's KV state can be downloaded from another verifier (:mod:`dsdproto.roles.verifier.exchange`). Stages and idle
+verifiers help to prefill long prompts (:mod:`dsdproto.roles.verifier._pipeline`), and this verifier does the same for
 others (:mod:`dsdproto.roles.verifier._assistant`).
 """
 
@@ -73,7 +73,7 @@ class Verifier(VerifierState):
         return self.announcer
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """Take one event; ``now`` in seconds. Never raises for anything that a peer did."""
+        """Process one event and return its effects. ``now`` is in seconds. A peer's misbehavior never raises."""
         match event:
             case Received() if event.link in self.exchange.links:
                 self.exchange.received(event, self._prefixes(), now)
@@ -144,26 +144,26 @@ class Verifier(VerifierState):
         return self.taken()
 
     def leave(self, within: float, now: float) -> list[Effect]:
-        """Take no more sessions, and tell leaders to take theirs elsewhere within so many seconds (clause C-15)."""
+        """Start draining: refuse new sessions, and ask leaders to move theirs in ``within`` seconds (clause C-15)."""
         self.announcer.leaves = now + within
         self.announcer.tell(self._load(), now, self.out, at_once=True)
         return self.taken()
 
     def _prefixes(self) -> Iterator[Prefix]:
-        """All that the model has computed, for whoever asks by name (clause ST-9)."""
+        """Yield all prefixes that the model has computed, for serving KV state downloads (clause ST-9)."""
         for session in self.sessions.values():
             if session.cached >= STATE_BLOCK:
                 yield Prefix(session.key, session.scope, session.chain.tokens[: session.cached])
         for left in self.memory.cache.kept:
             yield Prefix(left.key, left.domain, left.tokens)
 
-    # What a head has reasons of its own for (dsdproto.roles.head).
+    # Overridden by the verifier of a split model (dsdproto.roles.head).
 
     def _assign(self, key: Key, assign: Assign, now: float) -> None:
         requests.take_assign(self, key, assign, now)
 
     def _load(self) -> tuple[int, int]:
-        """Sessions that it verifies, and how many more it would take."""
+        """Return the number of sessions being verified, and how many more would be accepted."""
         return self.served, 0 if self.queue.admission.waiting else max(0, self.config.max_sessions - self.served)
 
     def _received(self, event: Received, now: float) -> None:
@@ -175,7 +175,7 @@ class Verifier(VerifierState):
                 requests.take_verify(self, key, verify, now)
             case Follow() as follow:
                 requests.take_follow(self, key, follow, now)
-                # A VERIFY right behind it (clause L-16) is computed in one forward with these tokens.
+                # Wait briefly, so that a VERIFY right after it (clause L-16) shares a forward pass with these tokens.
                 if not self.gathering.open:
                     self.out.append(SetTimer(BEGIN, now + self.gathering.begin()))
             case Release():
@@ -187,6 +187,6 @@ class Verifier(VerifierState):
                 raise PeerError(
                     ErrorCode.MESSAGE_UNEXPECTED,
                     "V-1",
-                    f"{type(other).__name__} is not for a verifier",
+                    f"{type(other).__name__} is not valid for a verifier",
                     scope=Scope.SESSION,
                 )

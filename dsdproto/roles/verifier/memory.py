@@ -1,7 +1,7 @@
-"""Prefixes that a model has computed: which session goes on from what another one has left, or reads beside it.
+"""Plan KV cache reuse: start a session from a cached prefix, or fork the prefix of a running session.
 
-Nothing is computed here. What the model has to do about it waits for its next job (:meth:`Memory.errands`).
-Drafters use it too, through the methods that take keys.
+This module only does the accounting. The resulting cache operations are queued for the model's next job
+(:meth:`Memory.errands`). Drafters use it too, through the methods that take keys.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ Errands = tuple[tuple[Key, ...], tuple[tuple[Key, Key], ...], tuple[tuple[Key, K
 @dataclass(slots=True)
 class Memory:
     cache: PrefixCache = field(default_factory=PrefixCache)
-    """what sessions that are over have left"""
+    """prefixes of ended sessions"""
     reused: int = 0
-    """positions that needed not be computed again"""
+    """total positions reused instead of recomputed"""
     release: list[Key] = field(default_factory=list)
     adopt: list[tuple[Key, Key]] = field(default_factory=list)
     share: list[tuple[Key, Key, int]] = field(default_factory=list)
@@ -38,9 +38,9 @@ class Memory:
         return self.cache
 
     def go_on(self, session: Session, beside: Iterable[Session] | None) -> None:
-        """From what an earlier session has left, or one `beside` it reads, if the text begins alike (clause V-20).
+        """Start a session from the best matching prefix, either cached or of a running session (clause V-20).
 
-        `beside`: None where the model cannot share what it has computed.
+        `beside`: the running sessions, or None if the model cannot share prefixes between sessions.
         """
         domain, tokens = session.domain, session.chain.tokens[:-1]
         found = self.cache.take(session.chain.digest_at(0), tokens)
@@ -98,7 +98,7 @@ class Memory:
         return self.cache.positions - (self.overlap.saved if layout.zero_copy else 0)
 
     def reserved(self, layout: CacheLayout) -> int:
-        """The part of :meth:`used` that followers and audits must leave alone."""
+        """Return the part of :meth:`used` that followers and audits must not displace."""
         useful = sum([len(left.tokens) for left in self.cache.kept if not left.superseded])
         return max(0, min(useful, self.used(layout)))
 
@@ -116,7 +116,7 @@ class Memory:
             self._evict(self.cache.evict(too_many))
 
     def _evict(self, key: Key) -> None:
-        """A session that was about to fork the prefix takes it over instead."""
+        """Release an evicted prefix. A session that was about to fork it takes it over instead."""
         fork = next((each for each in self.share if each[0] == key), None)
         if fork is None:
             self.forget(key, {})
@@ -125,12 +125,12 @@ class Memory:
             self._rename(*fork)
 
     def new_expiry(self) -> float | None:
-        """When the next prefix expires, if that has changed since the last call. The caller sets a timer for it."""
+        """Return the next expiry time if it has changed since the last call. The caller sets a timer for it."""
         before, self._timer = self._timer, self.cache.next if self.cache.kept else None
         return None if self._timer == before else self._timer
 
     def shared_prefixes(self, running: Mapping[Hashable, Session], followed: Iterable[Session]) -> set[Key]:
-        """Sessions that wait until another one has read what both begin with; once it has, they go on from there."""
+        """Fork the shared prefixes that are now computed, and return the sessions that still wait for theirs."""
         waiting = set()
         for session in [each for each in (*running.values(), *followed) if each.shared is not None]:
             assert session.shared is not None
@@ -148,20 +148,20 @@ class Memory:
     fronts = shared_prefixes  # its earlier name
 
     def keep(self, session: Session, name: bytes, now: float, seconds: float, shares: bool = False) -> bool:
-        """Put what is computed of a session in the cache, for others that know ``name``; returns whether it is worth
-        that. `shares` as of :meth:`PrefixCache.keep`.
+        """Cache a session's computed prefix under the domain ``name``, and return whether it was worth caching. For
+        `shares`, see :meth:`PrefixCache.keep`.
         """
         computed, prompt = session.chain.tokens[: session.cached], len(session.contract.prompt)
         session.kept = self.cache.keep(session.key, name, computed, now, seconds, shares, prompt, session.leader)
         return session.kept
 
     def doubt(self, key: Key, sessions: Mapping[Key, Session]) -> None:
-        """A forward failed whose session is over: what it left is not to be relied on."""
+        """Discard the cached prefix of an ended session whose forward pass failed, because it may be corrupt."""
         if self.cache.drop(key):
             self.forget(key, sessions)
 
     def forget(self, key: Key, sessions: Mapping[Key, Session]) -> None:
-        """The model is told with the next job. A state that was not handed on yet still lies where it was."""
+        """Queue the release of a KV cache. If a rename to ``key`` is pending, release the old key instead."""
         self.overlap.truncate(key, 0)
         self._cancel_forks(key, sessions)
         for handed in self.adopt:
@@ -172,7 +172,7 @@ class Memory:
         self.release.append(key)
 
     def _cancel_forks(self, key: Key, sessions: Mapping[Key, Session]) -> None:
-        """Sessions that were to get positions from ``key`` prefill them instead."""
+        """Cancel pending forks from ``key``. Those sessions prefill the positions instead."""
         orphans = [new for source, new, _ in self.share if source == key]
         self.share = [each for each in self.share if key not in each[:2]]
         for orphan in orphans:
@@ -184,16 +184,16 @@ class Memory:
 
     @property
     def waits(self) -> bool:
-        """Whether there is anything for the model to do."""
+        """Whether any cache operations are pending."""
         return bool(self.release or self.adopt or self.share)
 
     def concerns(self, sessions: Collection[Key]) -> bool:
-        """Whether any of it changes what the model has of these."""
+        """Return whether a pending cache operation modifies one of ``sessions``."""
         changed = {*self.release, *[key for pair in self.adopt for key in pair], *[new for _, new, _ in self.share]}
         return not changed.isdisjoint(sessions)
 
     def errands(self) -> Errands:
-        """What the model has to do before anything else; it is taken from here."""
+        """Return and clear the pending cache operations, which the model must apply before any other work."""
         found = tuple(self.release), tuple(self.adopt), tuple(self.share)
         self.release, self.adopt, self.share = [], [], []
         return found

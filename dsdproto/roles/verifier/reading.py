@@ -1,7 +1,7 @@
-"""The end of a prompt is read together with all that surely follows, as each forward streams the whole model.
+"""Add the tokens that are certain to follow to the last prefill chunk, since each pass streams all weights.
 
-The last position belongs to the first request, and what a grammar forces to the second one. A model that remembers what
-it has read answers both without a forward if it has read them before.
+Normally the prompt's last position is computed with the first VERIFY, and tokens forced by a grammar with the second.
+A model that retains its prefill results (``config.remembers``) can then serve both without a forward pass.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ from dsdproto.roles.verifier.config import VerifierConfig
 from dsdproto.roles.verifier.session import Session
 
 OPENS = "opens"
-"""Timer: a grammar takes longer than a last piece waits for it."""
+"""Timer: the last prefill chunk stops waiting for the grammar to compile."""
 OPENS_WITHIN = 0.01
-"""Seconds. Most grammars take one or two milliseconds, a forward takes ten and more."""
+"""Seconds to wait for a grammar. Most compile in 1 or 2 ms, while a forward pass takes 10 ms or more."""
 
 
 def next_piece(session: Session, piece: int, config: VerifierConfig) -> tuple[tuple[int, ...], int]:
-    """The text to be read for a session, and how many positions of it now.
+    """Return the tokens to prefill for a session, and how many positions to compute in this job.
 
-    :param piece: positions that are read at once, but for what goes along with the last ones.
+    :param piece: the chunk size in positions. The last chunk may exceed it by the added tokens.
     """
     tokens = session.chain.tokens
     if not config.remembers or session.missing > piece:
@@ -32,7 +32,7 @@ def next_piece(session: Session, piece: int, config: VerifierConfig) -> tuple[tu
 
 
 def wait_for_grammars(sessions: Iterable[Session], piece: int, now: float) -> dict[Key, float]:
-    """Sessions whose last piece waits to hear what their grammars force, and until when at most."""
+    """Return the deadline of each session whose last chunk waits for the tokens that its grammar forces."""
     return {
         session.key: session.entered + OPENS_WITHIN
         for session in sessions

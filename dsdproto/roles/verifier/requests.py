@@ -1,4 +1,4 @@
-"""What leaders ask for: ASSIGN, with what it takes until ASSIGNED, VERIFY and FOLLOW."""
+"""Handle requests from leaders: ASSIGN (up to the ASSIGNED response), VERIFY and FOLLOW."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from dsdproto.wire.messages import Assign, Assigned, Follow, Verify
 
 
 def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -> None:
-    drop(verifier, key)  # a channel is opened once, but that is for the connection to see to
+    drop(verifier, key)  # Defensive: the connection already ensures that a channel is opened only once.
     audit, longest = assign.audit, verifier.config.offer.max_context
     check_target(assign, verifier.config.offer, Method.COUPLED)
     parameters = check_parameters(assign.contract, verifier.config.offer)
     check_notary(assign, verifier.config.notary)
     count = verifier.served
     if verifier.announcer.leaves is not None:
-        raise PeerError(ErrorCode.OVERLOADED, "V-9", "this verifier is about to leave and takes no more sessions")
+        raise PeerError(ErrorCode.OVERLOADED, "V-9", "this verifier is shutting down and accepts no new sessions")
     if count >= verifier.config.max_sessions + verifier.config.max_waiting:
         text = f"{count} sessions, which is this verifier's limit"
         raise PeerError(ErrorCode.OVERLOADED, "V-9", text, retry=verifier.queue.turnover.come_back(now, count))
@@ -39,7 +39,7 @@ def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -
     if audit is None and key[0] != LOCAL_FAR:
         _check_share(verifier, leader, bool(assign.follow), now)
     if audit is not None and not verifier.config.checks:
-        text = "this verifier's target does not promise equal bits, so it cannot judge what others say"
+        text = "this verifier's target is not batch-invariant, so it cannot audit other verifiers"
         raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "V-25", text)
     chain = prefix_of(assign, longest) if audit is None else audited_prefix(assign, audit, longest)
     since = now - (assign.age_ms or 0) / 1000
@@ -62,7 +62,7 @@ def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -
 
 
 def _check_share(verifier: VerifierState, leader: bytes, follow: bool, now: float) -> None:
-    """Keep the last places for other leaders. Idle sessions that gave up their room still count."""
+    """Raise PeerError if a leader is over its fair share of session slots. Evicted idle sessions still count."""
     own = [key for key, session in verifier.sessions.items() if session.leader == leader]
     served = sum([key not in verifier.followers.all for key in own])
     # Followed sessions yield to served ones, but a VERIFY makes them served without another check.
@@ -77,7 +77,7 @@ def _check_share(verifier: VerifierState, leader: bytes, follow: bool, now: floa
 
 
 def grammar_opened(verifier: VerifierState, key: Key, event: Computed, now: float) -> None:
-    """A session's grammar is ready, or the engine does not take it."""
+    """Handle the result of compiling a grammar: accept the session, or refuse it if compilation failed."""
     session = verifier.sessions.get(key)
     if session is None:
         return
@@ -90,14 +90,14 @@ def grammar_opened(verifier: VerifierState, key: Key, event: Computed, now: floa
 
 
 def welcome(verifier: VerifierState, session: Session, now: float) -> None:
-    """It has room for the first time, or again."""
+    """Set up a session that was just admitted or readmitted, reusing a cached prefix if possible."""
     verifier.memory.go_on(session, verifier.queue.admission.inside.values() if verifier.config.shares else None)
     session.invited = True
     _accept(verifier, session, now)
 
 
 def _accept(verifier: VerifierState, session: Session, now: float) -> None:
-    """ASSIGNED, as soon as it has room and its grammar is there."""
+    """Send ASSIGNED once the session is admitted and its grammar is compiled."""
     if session.assigned or session.opening or not session.invited:
         return
     session.assigned = True
@@ -157,7 +157,7 @@ def take_verify(verifier: VerifierState, key: Key, verify: Verify, now: float) -
 
 
 def take_follow(verifier: VerifierState, key: Key, follow: Follow, now: float) -> None:
-    """Somebody else verifies the session, and this is what came of it (clause V-14)."""
+    """Handle FOLLOW, which carries tokens that another verifier has verified (clause V-14)."""
     session = verifier.sessions.get(key)
     if session is None:
         raise PeerError(ErrorCode.SESSION_UNKNOWN, "V-1", "FOLLOW in a channel without ASSIGN")
@@ -171,7 +171,7 @@ def take_follow(verifier: VerifierState, key: Key, follow: Follow, now: float) -
         session.away = False
     follower = verifier.followers.heard(key)
     if len(follower.owed) >= MOST_OWED:
-        text = f"{len(follower.owed)} FOLLOWED are owed for this session already"
+        text = f"{len(follower.owed)} FOLLOWED responses are already outstanding for this session"
         raise PeerError(ErrorCode.OVERLOADED, "V-15", text)
     if verifier.config.checks and not session.missing and not follower.told % CHECK_EVERY:
         follower.check = session.chain.position
@@ -183,16 +183,16 @@ def take_follow(verifier: VerifierState, key: Key, follow: Follow, now: float) -
 
 def _begin_to_follow(verifier: VerifierState, session: Session, owed: list[int]) -> None:
     if not verifier.followers.take(session, owed, verifier.queue.admission):
-        text = "no room for a session to follow beside those that are served"
+        text = "no capacity to follow another session alongside the active ones"
         raise PeerError(ErrorCode.OVERLOADED, "V-9", text)
 
 
 def _begin_to_audit(verifier: VerifierState, session: Session, start: int, now: float) -> None:
-    """Judge what another verifier said, all by itself: nothing of others is taken over (clause V-25)."""
+    """Start an audit. It recomputes everything, without cached or downloaded state (clause V-25)."""
     session.ended = session.invited = True
     session.domain = session.sources = None
     kept = verifier.memory.reserved(verifier.config.cache_layout)
     if not verifier.followers.audit(session, start, verifier.queue.admission, kept):
-        text = "no room for a text to judge beside the sessions that are served, and what is kept of others"
+        text = "no capacity for an audit alongside the active sessions and cached prefixes"
         raise PeerError(ErrorCode.OVERLOADED, "V-9", text)
     _accept(verifier, session, now)

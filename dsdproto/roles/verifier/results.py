@@ -1,4 +1,4 @@
-"""A job is done: verdicts leave, prefixes have grown, and who could not be computed is refused."""
+"""Handle a finished model job: send verdicts, record prefill progress, and fail sessions that had errors."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def take_result(verifier: VerifierState, event: Computed, now: float) -> None:
     job = verifier.running.pop(event.job, None)
     if job is None:
         raise LocalError(f"job {event.job} ended, but in flight are {list(verifier.running)}")
-    begun, verifier.ended = max(job.started, verifier.ended), now  # what two did at a time counts once
+    begun, verifier.ended = max(job.started, verifier.ended), now  # Count the overlap of concurrent jobs once.
     if job.gives:
         verifier.exchange.exported(event.result and event.result.exported, now - job.started)
         return
@@ -58,7 +58,7 @@ def take_result(verifier: VerifierState, event: Computed, now: float) -> None:
             _fail(verifier, session, walk)
         else:
             session.idle_since = verifier.followers.asked = now
-            # A part of somebody's prefix that was read in the same job came first.
+            # A prefill chunk in the same job ran first, so it counts as queueing time.
             waited = job.started - session.pending_since
             waited += max(0.0, now - job.started - done.seconds) if job.prefill is not None else 0.0
             verifier.out.append(Send(*session.key, _verdict(verifier, session, walk, done, waited)))
@@ -66,7 +66,7 @@ def take_result(verifier: VerifierState, event: Computed, now: float) -> None:
 
 
 def _piped(verifier: VerifierState, job: Job, done: VerifyDone | None, now: float) -> None:
-    """The model has done its share of a prompt that stages help with."""
+    """Pass the local model's result for a pipelined prefill to the pipeline."""
     assert job.pipeline is not None and job.prefill is not None
     scoring = done.seconds if done and job.sessions else 0.0
     verifier.pipeline.computed(job.pipeline, done, now - job.started - scoring, now)
@@ -74,7 +74,7 @@ def _piped(verifier: VerifierState, job: Job, done: VerifyDone | None, now: floa
 
 
 def _prefilled(verifier: VerifierState, job: Job, session: Session, done: VerifyDone, now: float) -> None:
-    """More of a prefix is computed, here or elsewhere."""
+    """Record prefill progress, whether computed locally or imported."""
     assert isinstance(done.prefilled, int)
     before, session.cached = session.cached, max(session.cached, min(done.prefilled, session.chain.position))
     if job.blocks:
@@ -88,11 +88,11 @@ def _prefilled(verifier: VerifierState, job: Job, session: Session, done: Verify
 
 
 def _followed(verifier: VerifierState, job: Job, follower: Follower[Session], event: Computed, now: float) -> None:
-    """A piece of work for a follower is done (clauses V-15 and V-21)."""
+    """Handle a finished job for a followed or audited session (clauses V-15 and V-21)."""
     verifier.followers.worked(now - job.started, now)
     session, before = follower.session, follower.session.cached
     if session.key in verifier.memory.release:
-        return  # it gave up its room meanwhile
+        return  # The session was evicted while the job ran.
     done: VerifyDone | None = event.result
     if done is None:
         _fail(verifier, session, str(event.error))
@@ -106,7 +106,7 @@ def _followed(verifier: VerifierState, job: Job, follower: Follower[Session], ev
 
 
 def _judged(verifier: VerifierState, follower: Follower[Session], walk: Walked | str) -> None:
-    """What the session's verifier said was held against this target (clauses V-21 and V-25)."""
+    """Handle the result of checking another verifier's tokens against this target (clauses V-21 and V-25)."""
     if isinstance(walk, str):
         _fail(verifier, follower.session, walk)
     else:

@@ -1,4 +1,4 @@
-"""Which sessions of a verifier have room, and what the others are told (SPEC.md, clauses V-9, V-17 and V-18)."""
+"""A verifier's admission queue, and PROGRESS reports for waiting sessions (SPEC.md, clauses V-9, V-17 and V-18)."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from dsdproto.registry import ErrorCode, Feature
 from dsdproto.wire.messages import Progress, Verify
 
 MAKE_ROOM = "make room"
-"""Timer: somebody inside has been idle for so long that its room is for those who wait."""
+"""Timer: an admitted session may have been idle long enough to be evicted for a queued one."""
 READ = "read"
-"""Timer, with the session's key: its prefix is read, and by now a VERIFY should have come."""
+"""Timer, with the session's key: its prefill is complete, and a VERIFY should have arrived by now."""
 SOONEST, LATEST = 1.0, 5.0
-"""Seconds between two PROGRESS of a session: when its numbers have changed, and when they have not."""
+"""Seconds between two PROGRESS messages of a session: if its numbers have changed, and if they have not."""
 
 
 class WaitingSession(Tenant, Protocol):
@@ -26,14 +26,14 @@ class WaitingSession(Tenant, Protocol):
     key: Key
     cached: int
     round: int
-    """of its last VERIFY; 0: none has come"""
+    """round number of its last VERIFY; 0 before the first"""
     pending: Verify | None
     assigned: bool
-    """it had room before"""
+    """whether it was admitted before, and ASSIGNED was sent"""
     entered: float
-    """when it first had"""
+    """time of its first admission"""
     told: tuple[float, int, int]
-    """when it was told its place in line and the positions computed, and these"""
+    """(time, queue position, computed positions) of its last PROGRESS"""
 
     @property
     def missing(self) -> int:
@@ -42,7 +42,7 @@ class WaitingSession(Tenant, Protocol):
 
     @property
     def progress(self) -> int:
-        """Positions that its leader is told of."""
+        """Computed positions to report to its leader."""
         ...
 
 
@@ -51,24 +51,24 @@ S = TypeVar("S", bound=WaitingSession)
 
 @dataclass(slots=True)
 class AdmissionQueue(Generic[S]):
-    """Lets sessions in, sends some out again, and tells those who wait."""
+    """Admits and evicts sessions, and reports progress for those that wait."""
 
     admission: Admission[S]
     max_waiting: int
     max_wait: float
     turnover: Turnover = field(default_factory=Turnover)
     features: dict[int, frozenset[int]] = field(default_factory=dict)
-    """by link"""
+    """negotiated features by link"""
     displaced: int = 0
-    """sessions that had to give up their room so far"""
+    """number of evictions so far"""
     _looks: float = 0.0
-    """when the timer is set for"""
+    """deadline of the MAKE_ROOM timer"""
     _told: float = 0.0
-    """when anybody was told something last"""
+    """time of the last round of PROGRESS reports"""
 
     @property
     def free_places(self) -> int:
-        """How many more sessions would get room, or a place in the queue that is served within ``max_wait``."""
+        """Number of additional sessions that would be admitted now, or from the queue within ``max_wait``."""
         admission, inside, places = self.admission, len(self.admission.inside), self.max_waiting
         if between := self.turnover.between(inside):
             places = int(min(places, self.max_wait / between))
@@ -76,9 +76,9 @@ class AdmissionQueue(Generic[S]):
         return places - len(admission.waiting) + (0 if admission.waiting else admission.sessions - inside)
 
     def enter(self, guest: S, now: float, effects: list[Effect]) -> bool:
-        """A session comes; whether it has room at once.
+        """Admit or queue a new session, and return whether it was admitted.
 
-        Raises PeerError(OVERLOADED) where nobody more may wait, or where it would have to do so in silence.
+        Raises PeerError(OVERLOADED) if the queue is full or too slow, or if the leader does not support PROGRESS.
         """
         if self.admission.arrive(guest):
             guest.entered = now
@@ -92,32 +92,32 @@ class AdmissionQueue(Generic[S]):
         return False
 
     def late(self, now: float) -> list[tuple[S, PeerError]]:
-        """Who waited for its first room for so long that nobody may want it any more, and what to say."""
+        """Return the sessions that were never admitted and have exceeded ``max_wait``, each with its error."""
         found: list[tuple[S, PeerError]] = []
         for guest in self.admission.waiting:
             if now < guest.since + self.max_wait:
-                break  # they wait in the order in which they came
+                break  # The queue is in arrival order.
             if not guest.assigned:
                 found.append((guest, self._full(now)))
         return found
 
     def _full(self, now: float) -> PeerError:
         inside, waiting = len(self.admission.inside), len(self.admission.waiting)
-        text = f"{inside} sessions are all that this verifier holds now, and {waiting} wait"
+        text = f"this verifier is full: {inside} sessions are running and {waiting} are queued"
         return PeerError(ErrorCode.OVERLOADED, "V-9", text, retry=self.turnover.come_back(now, inside))
 
     def come_back(self, guest: S, now: float, effects: list[Effect]) -> None:
-        """A session whose room was given away is asked for again."""
+        """Readmit or queue an evicted session that has received a new request."""
         if not self.admission.arrive(guest) and self._hears(guest):
             self._tell(guest, now, effects)
 
     def ended(self, guest: S, now: float) -> None:
-        """Its leader has what it wanted of a session."""
+        """Record the output length and duration of a session that its leader has released."""
         self.admission.forecast.ended(guest.grown)
         self.turnover.ended(now - guest.entered)
 
     def settle(self, now: float, effects: list[Effect]) -> tuple[list[S], list[S]]:
-        """Between two jobs: (who came in, whose computed prefix has to go)."""
+        """Run admission between two jobs. Return the admitted sessions, and those whose KV state must be released."""
         entered, gone = self.admission.settle(now)
         self.displaced += len(gone)
         for guest in entered:
@@ -129,7 +129,7 @@ class AdmissionQueue(Generic[S]):
         return entered, gone
 
     def tell(self, guests: Iterable[S], now: float, effects: list[Effect]) -> None:
-        """Work was done: those who wait for room or for a verdict hear of it, now and then."""
+        """Send rate-limited PROGRESS for sessions that are queued or await a verdict. Call it after each job."""
         if now < self._told + SOONEST:
             return
         self._told = now
@@ -142,8 +142,8 @@ class AdmissionQueue(Generic[S]):
                 self._tell(guest, now, effects)
 
     def has_read(self, guest: S, now: float, effects: list[Effect]) -> None:
-        """A piece of its prefix was computed. If it was the last one, and no VERIFY has come for a while, its leader
-        waits for that to move the session here (clause L-17).
+        """Send PROGRESS if the prefill is complete and no VERIFY has arrived for a while. The leader is then waiting
+        for this report to migrate the session here (clause L-17).
         """
         if guest.missing or guest.round or guest.pending is not None or not self._hears(guest):
             return

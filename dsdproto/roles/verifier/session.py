@@ -1,4 +1,4 @@
-"""What a verifier keeps of each session, and of the forward that is under way."""
+"""A verifier's state for each session and for each job in flight."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ RETURN_GAIN = 0.25
 
 @dataclass(slots=True)
 class Session:
-    """One channel of a leader."""
+    """One session, which corresponds to one channel from a leader."""
 
     key: Key
     contract: Contract
     chain: PrefixChain
     since: float
-    """when its leader got it"""
+    """time at which the session reached its leader"""
     nodes: int
-    """largest tree of a request"""
+    """maximum rows of one VERIFY"""
     cached: int = 0
     round: int = 0
     pending: Verify | None = None
@@ -37,49 +37,49 @@ class Session:
     answered: float | None = None
     """when the last VERDICT was sent, until the next VERIFY"""
     returns: float | None = None
-    """seconds from a VERDICT to the next VERIFY, usually"""
+    """moving average of the seconds from a VERDICT to the next VERIFY"""
     ended: bool = False
     assigned: bool = False
     """ASSIGNED was sent"""
     entered: float = 0.0
     away: bool = False
-    """its room was given away while nobody asked for it"""
+    """whether it was evicted while idle"""
     idle_since: float | None = None
     told: tuple[float, int, int] = (0.0, 0, 0)
     domain: bytes | None = None
     sources: bytes | None = None
     """node ids of verifiers that may have its state"""
     kept: bool = False
-    """its prefix outlives it"""
+    """whether its prefix has moved to the prefix cache"""
     shared: tuple[Key, int] | None = None
-    """who is reading what both begin with, and how long that is"""
+    """(key, length) of a common prefix that another session is prefilling"""
     parameters: Parameters | None = None
     logprobs: int | None = None
-    """of ASSIGN"""
+    """the ``logprobs`` field of ASSIGN"""
     notary: Notary | None = None
-    """signs its verdicts, where they are wanted signed"""
+    """signer of its verdicts, if a receipt was requested"""
     verifies_from: int | None = None
-    """position of the first VERIFY since others verified the session (clause V-24)"""
+    """position of the first VERIFY since another verifier last ran the session (clause V-24)"""
     opening: bool = False
-    """its grammar is being opened: ASSIGNED waits for that (clause S-PAR-8)"""
+    """whether its grammar is being compiled; ASSIGNED waits for that (clause S-PAR-8)"""
     matcher: GrammarMatcher | None = None
     begins: tuple[int, ...] = ()
-    """with what every text of its grammar begins"""
+    """tokens that its grammar forces at the start of the output"""
     invited: bool = False
-    """it has, or had, room: ASSIGNED waits for nothing else"""
+    """whether it has ever been admitted, so that ASSIGNED no longer waits for capacity"""
     prefilled: int = 0
-    """positions that prefills have computed for it here; the rest of ``cached`` came from others (clause V-26)"""
+    """positions prefilled for it here; the rest of ``cached`` was reused or downloaded (clause V-26)"""
     piped: int = 0
-    """positions that stages have helped to compute, and that it has yet to take over"""
+    """positions completed by a pipelined prefill that it has not adopted yet"""
     leader: bytes = b""
-    """node id"""
+    """node id of its leader"""
     assist: int | None = None
-    """of ASSIGN: who may help with its prefill (clause PF-5)"""
+    """the ``assist`` field of ASSIGN: which machines may help with its prefill (clause PF-5)"""
     assisted_runs: int = 0
-    """times that other machines have begun to help with its prefill"""
+    """number of pipelined prefills started for it"""
 
     def asked(self, now: float) -> None:
-        """A VERIFY came."""
+        """Record the arrival of a VERIFY, to update :attr:`returns`."""
         if self.answered is not None:
             took = now - self.answered
             self.returns = took if self.returns is None else self.returns + RETURN_GAIN * (took - self.returns)
@@ -92,17 +92,17 @@ class Session:
 
     @property
     def scope(self) -> bytes:
-        """Whose state it is, in the names of its blocks (clause ST-14)."""
+        """The cache domain, or else the session's own digest, that is hashed into its block names (clause ST-14)."""
         return self.domain or self.chain.digest_at(0)
 
     @property
     def progress(self) -> int:
-        """Positions that its leader is told of."""
+        """Computed positions to report to its leader."""
         return max(self.cached, self.piped)
 
     @property
     def covered(self) -> int:
-        """Leading positions that need not be fetched: they are computed, or another session has them read."""
+        """Leading positions that need no download, because they are computed or another session is prefilling them."""
         return self.cached if self.shared is None else max(self.cached, self.shared[1])
 
     @property
@@ -124,7 +124,7 @@ class Session:
         return max(0, self.chain.position - 1 - self.cached)
 
     def is_behind(self, piece: int) -> bool:
-        """Whether its prefix is to be read on its own. Forced text is not: it is computed with the next request."""
+        """Return whether it needs a separate prefill. Grammar-forced tokens are computed with the next VERIFY."""
         return self.missing > 0 and not self.ended and (self.answered is None or self.missing >= piece)
 
     @property
@@ -138,26 +138,26 @@ class Session:
 
 @dataclass(slots=True)
 class Job:
-    """What the model is at work on."""
+    """A job that the model is running."""
 
     number: int
     started: float
     sessions: list[Session]
     prefill: Session | None
     follower: Follower[Session] | None = None
-    """for whom alone it is: its prefix is read (``prefill``) or checked"""
+    """the follower, if the job only prefills (``prefill``) or checks a followed session"""
     blocks: int = 0
-    """of ``prefill`` that others had computed"""
+    """number of downloaded KV blocks that the job imports for ``prefill``"""
     gives: bool = False
-    """it is for another verifier alone"""
+    """whether the job only exports KV state for another verifier"""
     pipeline: PipelineItem | None = None
-    """what it does of ``prefill``, where stages help with that"""
+    """the job's local share of ``prefill``, if that is pipelined across stages"""
 
 
 def score_item(session: Session, request: Verify | None, max_context: int, judges: bool = False) -> ScoreItem:
-    """The tree of a request, for the model.
+    """Convert a VERIFY into a work item for the model.
 
-    :param judges: what another verifier said is held against this target (clause V-21).
+    :param judges: the tokens are another verifier's output, to be checked against this target (clause V-21).
     """
     assert request is not None
     contract, position = session.contract, request.position
@@ -180,8 +180,8 @@ def score_item(session: Session, request: Verify | None, max_context: int, judge
 
 
 def signed(session: Session, profile: bytes) -> tuple[int | None, bytes | None]:
-    """Time and signature for a verdict whose tokens ``session.chain`` holds by now (clause V-24); None where nobody
-    asked for them."""
+    """Return the time and signature for a verdict whose tokens are already in ``session.chain`` (clause V-24). Both are
+    None if no receipt was requested."""
     if session.notary is None:
         return None, None
     assert session.verifies_from is not None

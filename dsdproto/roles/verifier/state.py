@@ -1,4 +1,4 @@
-"""What a verifier knows, and what it is about to say: the ground on which all its parts stand."""
+"""The mutable state and pending effects that all of the verifier's modules share."""
 
 from __future__ import annotations
 
@@ -21,16 +21,14 @@ from dsdproto.roles.verifier.room import AdmissionQueue
 from dsdproto.roles.verifier.session import Job, Session
 
 FORGET = "forget"
-"""Timer: a prefix was kept for long enough."""
+"""Timer: a cached prefix has expired."""
 BEGIN = "begin"
-"""Timer: whoever is waited for after the last verdicts is late."""
+"""Timer: the batching delay is over, so the next job may begin."""
 
 
 @dataclass(slots=True)
 class VerifierState(Speaker):
-    """The parts of a verifier are functions over this. Nothing is returned: what should happen goes into :attr:`out`,
-    in order.
-    """
+    """State that the verifier's functions operate on. They append their effects to :attr:`out`, in order."""
 
     config: VerifierConfig
     counters: VerifierCounters = field(default_factory=VerifierCounters)
@@ -42,24 +40,24 @@ class VerifierState(Speaker):
     announcer: CapacityAnnouncer = field(default_factory=CapacityAnnouncer)
     exchange: Exchange = field(init=False)
     requests: list[Session] = field(default_factory=list)
-    """sessions with a VERIFY that no job has taken up, the oldest first"""
+    """sessions with a VERIFY that is not in a job yet, oldest first"""
     running: dict[int, Job] = field(default_factory=dict)
-    """what the model is at work on, by number; more than one only for a target in parts"""
+    """jobs in flight by number; more than one only for a split model"""
     jobs: int = 0
-    """that there were so far"""
+    """number of jobs submitted so far"""
     last_prefill: Key | None = None
-    """whose prefix was read last"""
+    """the session that was prefilled last"""
     gathering: Gathering = field(default_factory=Gathering)
     forward: float = 0.0
-    """seconds that the last one took"""
+    """seconds that the last forward pass took"""
     together: int | None = None
-    """sessions that share the next forward at most, where others are to go beside it; None: any number"""
+    """maximum sessions in the next batch while several passes run concurrently; None for no limit"""
     ended: float = 0.0
-    """when the model's last result came"""
+    """time of the model's last result"""
     pieces: Pieces = field(default_factory=Pieces)
     pipeline: Pipeline = field(default_factory=Pipeline)
     node_ids: dict[int, bytes] = field(default_factory=dict)
-    """by link"""
+    """peer's node id, by link"""
     assistant: Assistant = field(default_factory=Assistant)
 
     def __post_init__(self) -> None:
@@ -71,37 +69,37 @@ class VerifierState(Speaker):
 
     @property
     def job(self) -> Job | None:
-        """What the model began first of all that it is at work on."""
+        """The oldest job in flight."""
         return next(iter(self.running.values()), None)
 
     @property
     def computing(self) -> set[Key]:
-        """Sessions that the model is at work on."""
+        """Keys of the sessions in the jobs in flight."""
         found = {session.key for job in self.running.values() for session in job.sessions}
         found |= {job.prefill.key for job in self.running.values() if job.prefill is not None}
         return found | {job.follower.session.key for job in self.running.values() if job.follower is not None}
 
     @property
     def served(self) -> int:
-        """Sessions that it verifies: all but those that it merely follows."""
+        """Number of sessions being verified, not counting followed ones."""
         return len(self.sessions) - len(self.followers.all)
 
     @property
     def busy(self) -> bool:
-        """Whether it has no time for another verifier's prefill."""
+        """Whether the verifier has sessions or is draining, so that it cannot assist another verifier's prefill."""
         return self.served > 0 or self.announcer.leaves is not None
 
-    # What a head has more to say about (dsdproto.roles.head).
+    # Overridden by the verifier of a split model (dsdproto.roles.head).
 
     def stopped(self) -> bool:
-        """All that is under way waits for other machines, so that the model could begin something else."""
+        """Return whether all jobs in flight are waiting for remote stages, so that the model can start another."""
         return False
 
     def abreast(self, rows: Sequence[int]) -> int:
-        """How many forwards should be under way for sessions that want so many rows each."""
+        """Return the number of forward passes to keep in flight, given the ``rows`` of each session."""
         return 1
 
     @property
     def piece(self) -> int:
-        """Positions of a prefix that are read at once."""
+        """The current prefill chunk size, in positions."""
         return self.pieces.most(others=len(self.queue.admission.inside) > 1)

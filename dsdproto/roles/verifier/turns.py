@@ -1,4 +1,4 @@
-"""What a verifier's model does next: a choice, which changes nothing. Doing it is the verifier's part."""
+"""Choose the next task for a verifier's model. The choice has no side effects; ``jobs`` submits it."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from dsdproto.wire.messages import Verify
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """One job of the model. A task without anything is good for the errands that go along with any job."""
+    """Contents of one model job. An empty task only applies the pending cache operations that go with every job."""
 
     batch: Sequence[Session] = ()
-    """whose requests are scored"""
+    """sessions whose VERIFY is scored"""
     prefill: Session | None = None
-    """whose prefix is read on"""
+    """session whose next chunk is prefilled"""
     follower: Follower[Session] | None = None
-    """for whom alone it is: its prefix is read (``prefill``) or judged (``check``)"""
+    """the follower, if the task only prefills (``prefill``) or checks (``check``) a followed session"""
     check: Verify | None = None
     export: ExportItem | None = None
-    """what another verifier is given"""
+    """KV block to export for another verifier"""
 
 
 def next_task(
@@ -40,14 +40,14 @@ def next_task(
     now: float,
     most: int | None = None,
 ) -> Task | None:
-    """Those that are served come first; followers get what is left, or their share where nothing is (clause V-16).
+    """Return the next task, or None. Followers get idle time, or a minimum share if there is none (clause V-16).
 
-    :param queue: sessions with a request, the oldest first.
-    :param inside: sessions that have room.
-    :param waiting: sessions for which another one is reading: they are left alone.
-    :param piece: positions of a prefix that are read at once.
-    :param last: whose prefix was read last.
-    :param most: sessions to be scored; the others get a forward beside this one.
+    :param queue: sessions with a request, oldest first.
+    :param inside: admitted sessions.
+    :param waiting: sessions to skip, for example because another session is prefilling their shared prefix.
+    :param piece: prefill chunk size, in positions.
+    :param last: the session that was prefilled last.
+    :param most: maximum sessions to score. The others go into a concurrent forward pass.
     """
     if followers.overdue(now) and (task := _for_a_follower(followers, waiting, now)) is not None:
         return task
@@ -69,7 +69,7 @@ def _for_a_follower(followers: Followers[Session], waiting: Collection[Key], now
     session, check = follower.session, follower.check
     if check is None or session.cached < check - 1:
         return Task(prefill=session, follower=follower)
-    # An audit that has found another token asks for the target's own one there, with its margin.
+    # After a mismatch, an audit requests this target's own token at that position, and its margin.
     tokens = () if follower.audit and follower.differs is not None else session.chain.tokens[check : check + PIECE]
     request = Verify(round=0, position=check, base=session.chain.digest_at(check)[:16], tokens=tokens)
     return Task(follower=follower, check=request)
