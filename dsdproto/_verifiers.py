@@ -1,4 +1,7 @@
-"""Several targets behind the verifier role of one node. To leaders they are one verifier with several offers."""
+"""Serve several target models from one node's verifier role. Leaders see one verifier with several model offers.
+
+Each model has its own :class:`Verifier`, called a *member*. This module routes events and effects between them.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ from dsdproto.wire.messages import Assign, Capacity, ModelOffer, Seat, Vacate
 
 @dataclass(frozen=True, slots=True)
 class Of:
-    """A timer's key, a job or a piece of work of the member with this number."""
+    """Wrapper that tags a timer key, job id or work item with the number of the member that owns it."""
 
     member: int
     inner: Any
@@ -44,23 +47,23 @@ class Of:
 
 @dataclass(slots=True)
 class Verifiers:
-    """``handle(event, now) -> effects``, as of one verifier.
+    """Multiplexer with the ``handle(event, now) -> effects`` interface of a single verifier.
 
-    The oldest member speaks for all in CAPACITY, and has the state plane to itself: its channels are numbered by the
-    member, and two members would take the same numbers. The others read a session's text anew instead of fetching it.
+    Only the oldest member sends CAPACITY and uses the state plane (KV cache transfers). Each member numbers its own
+    state channels, so two members would collide. The other members prefill a session instead of downloading its state.
 
-    :param links: those that are up, as the node keeps them (``NodeMachine.links``).
+    :param links: the node's live table of connected links (``NodeMachine.links``).
     """
 
     links: dict[int, LinkUp]
     members: dict[int, Verifier] = field(default_factory=dict)
-    """by number. What belongs to member 0 is not wrapped in :class:`Of`, so it may be one that ran alone before"""
+    """verifiers by member number. Member 0's keys are not wrapped in :class:`Of`, so it may have run alone before"""
     offers: dict[int, tuple[ModelOffer, ...]] = field(default_factory=dict)
     _owners: dict[Key, int] = field(default_factory=dict)
     _count: int = 0
 
     def add(self, verifier: Verifier, offers: tuple[ModelOffer, ...], now: float) -> tuple[int, list[Effect]]:
-        """Take a new verifier in; gives its number. ``offers``: what peers are to hear of it."""
+        """Add a verifier and return its member number and the effects. ``offers``: the models to announce for it."""
         self._count += 1
         number = self._count
         self.members[number], self.offers[number] = verifier, offers
@@ -71,7 +74,7 @@ class Verifiers:
         return number, effects
 
     def remove(self, number: int) -> list[Effect]:
-        """Forget a member. Its sessions end with an error, and its stages are free for another head."""
+        """Remove a member. Its sessions end with an error, and its pipeline stages are released."""
         planes = [link for link, up in self.links.items() if up.state and number == self._oldest]
         member = self.members.pop(number)
         del self.offers[number]
@@ -83,7 +86,7 @@ class Verifiers:
         return [self._shown(), *effects, *(CloseLink(link, error.text) for link in planes)]
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """Take one event; ``now`` in seconds."""
+        """Process one event and return its effects. ``now`` is in seconds."""
         match event:
             case TimerFired(key=Of(member, inner)):
                 return self._ask(member, TimerFired(inner), now)
@@ -127,7 +130,7 @@ class Verifiers:
         return 0 if 0 in self.members else self._oldest
 
     def _serving(self, assign: Assign) -> int:
-        """Who has the model that is asked for. Where nobody has, the oldest says why not."""
+        """Return the member that has the requested model, or else the oldest, which will send the refusal."""
         contract = assign.contract
         name = assign.model or contract.model
         for number, member in self.members.items():
@@ -141,7 +144,7 @@ class Verifiers:
         return [] if member is None else self._own(number, member.handle(event, now), now)
 
     def _own(self, number: int, effects: Iterable[Effect], now: float) -> list[Effect]:
-        """A member's effects as those of the role."""
+        """Translate a member's effects into effects of the whole role, and track which member owns each channel."""
 
         def marked(inner: Hashable) -> Any:
             return Of(number, inner) if number else inner

@@ -126,7 +126,7 @@ class Channels:
         speaker = plane.opener if by_opener else plane.answerer
         if spec.plane != plane.name or speaker not in spec.senders or BY_OPENER.get(kind, by_opener) != by_opener:
             end = "opener" if by_opener else "answerer"
-            text = f"{kind.__name__.upper()} from the {end} of a {plane.name} channel, who is a {speaker.name.lower()}"
+            text = f"{kind.__name__.upper()} from the {end} of a {plane.name} channel (role: {speaker.name.lower()})"
             raise _unexpected("CH-6", text, spec.type)
         if by_opener or kind is plane.closing or kind in BEFORE_ANSWER:
             return

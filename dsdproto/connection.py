@@ -259,10 +259,10 @@ class Connection:
         if kind in OPENING and self.channels.opened_by(True) >= self.peer.limits.max_channels:
             limit = self.peer.limits.max_channels
             self.channels.use_number(channel, True)
-            return self._unsendable(channel, ErrorCode.OVERLOADED, "CH-5", f"the peer takes {limit} channels at most")
+            return self._unsendable(channel, ErrorCode.OVERLOADED, "CH-5", f"the peer allows at most {limit} channels")
         if len(payload) > self.peer.limits.max_payload:
             limit = self.peer.limits.max_payload
-            text = f"{kind.__name__.upper()} of {len(payload)} bytes, the peer takes {limit} at most"
+            text = f"{kind.__name__.upper()} has {len(payload)} bytes, but the peer accepts at most {limit}"
             return self._too_long(channel, kind, "F-2", text)
         self._put(type_of(message), channel, payload)
         if not routine:
@@ -303,7 +303,7 @@ class Connection:
                 events.append(Received(self.link, frame.channel, message))
                 return
             if not self.open and frame.type not in _HANDSHAKE_TYPES:
-                text = f"frame type {frame.type:#04x} where {self._them.expected()} belongs"
+                text = f"got frame type {frame.type:#04x}, expected {self._them.expected()}"
                 raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "C-4", text)
             if self.channels.is_closed(frame.channel):
                 payload_item(frame)  # garbage stays garbage
@@ -413,7 +413,7 @@ class Connection:
                 raise PeerError(ErrorCode.ROLE_UNSUPPORTED, "C-9", text)
         limit = self._hello.limits.max_channels
         if not sender_is_me and self.channels.opened_by(False) >= limit:
-            raise PeerError(ErrorCode.OVERLOADED, "CH-5", f"{limit} channels are open, more are not accepted")
+            raise PeerError(ErrorCode.OVERLOADED, "CH-5", f"{limit} channels are open, which is the limit")
 
     def _message(self, frame: Frame, message: Any, now: float, events: list[Event]) -> None:
         if frame.channel != 0:
@@ -431,7 +431,7 @@ class Connection:
                 self._emit(0, m.Pong(sequence=message.sequence))
             case m.Pong():
                 if message.sequence != self._ping:
-                    text = f"PONG {message.sequence} answers no PING of this side"
+                    text = f"PONG {message.sequence} does not match any PING that was sent"
                     raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "H-2", text)
                 self._ping, self.rtt = None, now - self._pinged
             case m.Goodbye():
@@ -461,7 +461,7 @@ class Connection:
     def _meet(self, peer: m.Hello) -> None:
         """HELLO came: is it who TLS says, of our cluster, and can we talk? (C-5 to C-8)"""
         if self._peer_id is not None and peer.node_id != self._peer_id:
-            text = "the node id in HELLO is not that of the certificate's key"
+            text = "the node id in HELLO does not match the certificate's key"
             raise PeerError(ErrorCode.IDENTITY_MISMATCH, "C-5", text)
         if peer.node_id == self._hello.node_id:
             raise PeerError(ErrorCode.IDENTITY_MISMATCH, "C-5", "the peer has this node's own id; it dialed itself")
@@ -549,7 +549,7 @@ class Connection:
         self._allowance = min(float(ALLOWANCE), self._allowance + gained)
         self._refilled = now
         if self._allowance < 1:
-            text = f"more than {ALLOWANCE} PING, unknown, status or faulty frames, beyond {REFILL_PER_SECOND} a second"
+            text = f"over {ALLOWANCE} PING, unknown, status or invalid frames beyond the rate of {REFILL_PER_SECOND}/s"
             raise PeerError(ErrorCode.FLOODED, "C-11", text)
         self._allowance -= 1
 

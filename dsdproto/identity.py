@@ -57,7 +57,7 @@ def checked_text(data: bytes) -> str:
     body = base64.b32encode(data).decode().rstrip("=").lower()
     if len(body) > MAX_CHECKED_CHARACTERS:
         limit = MAX_CHECKED_CHARACTERS * 5 // 8
-        raise IdentityError(f"{len(data)} bytes are too long for one checked text; at most {limit} fit")
+        raise IdentityError(f"{len(data)} bytes are too long to encode with check digits; the limit is {limit}")
     return body + _check_digits(body)
 
 
@@ -71,15 +71,15 @@ def parse_checked(text: str, what: str) -> bytes:
         if character not in VALUES:
             hint = {"0": " (the letter o?)", "1": " (the letter l or i?)", "8": " (the letter b?)"}.get(character, "")
             raise IdentityError(
-                f"{what}: {character!r} at place {position} is no character of base32, a-z and 2-7{hint}."
+                f"{what}: {character!r} at position {position} is not a base32 character (a-z, 2-7){hint}."
                 " Copy it again."
             )
     if not 3 <= len(plain) <= MAX_CHECKED_CHARACTERS + 2:
-        raise IdentityError(f"{what}: {len(plain)} characters; that is no {what}. Copy the whole of it.")
+        raise IdentityError(f"{what}: {len(plain)} characters are not a valid {what}. Copy all of it.")
     body, digits = plain[:-2], plain[-2:]
     if _check_digits(body) != digits:
         raise IdentityError(
-            f"{what}: the check digits {digits!r} do not fit; a character is wrong, missing or out of place."
+            f"{what}: the check digits {digits!r} do not match; a character is wrong, missing or out of place."
             " Copy it again."
         )
     try:
@@ -127,8 +127,8 @@ def parse_node_id(text: str) -> bytes:
     plain = re.sub(r"[-\s]", "", text)
     if len(plain) != NODE_ID_CHARACTERS:
         raise IdentityError(
-            f"node id: {len(plain)} characters without hyphens, where {NODE_ID_CHARACTERS} belong."
-            " Copy the whole of it from `dsdp status -v` on that node."
+            f"node id: got {len(plain)} characters without hyphens, expected {NODE_ID_CHARACTERS}."
+            " Copy all of it from `dsdp status -v` on that node."
         )
     return parse_checked(text, "node id")
 
@@ -148,7 +148,7 @@ def _supported(key: object) -> None:
         if isinstance(key.curve, ec.SECP256R1):
             return
         raise IdentityError(f"keys on curve {key.curve.name} are not used by this protocol; make one on P-256")
-    raise IdentityError(f"a {type(key).__name__} is no key of this protocol; make one on P-256 (or Ed25519)")
+    raise IdentityError(f"{type(key).__name__} is not a supported key type; generate a P-256 (or Ed25519) key")
 
 
 def load_spki(spki: bytes) -> PublicKey:
@@ -156,7 +156,7 @@ def load_spki(spki: bytes) -> PublicKey:
     try:
         key = load_der_public_key(spki)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise IdentityError(f"no public key in DER SubjectPublicKeyInfo form: {error}") from None
+        raise IdentityError(f"not a public key in DER SubjectPublicKeyInfo form: {error}") from None
     _supported(key)
     assert isinstance(key, (ec.EllipticCurvePublicKey, ed25519.Ed25519PublicKey))
     if spki_of(key) != spki:
@@ -242,9 +242,9 @@ class JoinToken:
             if len(getattr(self, name)) != size:
                 raise IdentityError(f"join token: {name} has {size} bytes, not {len(getattr(self, name))}")
         if not 0 <= self.expires < 1 << 64:
-            raise IdentityError(f"join token: expiry {self.expires} is no unsigned 64-bit number of seconds")
+            raise IdentityError(f"join token: expiry {self.expires} is not an unsigned 64-bit number of seconds")
         if not 1 <= len(self.addresses) <= 255:
-            raise IdentityError(f"join token: {len(self.addresses)} addresses; it holds 1 to 255")
+            raise IdentityError(f"join token: has {len(self.addresses)} addresses; 1 to 255 are allowed")
         body = b"".join(getattr(self, name) for name, _ in _TOKEN_SIZES) + self.expires.to_bytes(8, "big")
         body += bytes([len(self.addresses)])
         for address in self.addresses:
@@ -258,10 +258,10 @@ class JoinToken:
         plain = _BYTE_ORDER_MARK.sub("", re.sub(r"[\s\0]", "", text)).lower()
         if not plain.startswith(TOKEN_PREFIX):
             if re.match(r"dsdp-join-\d+-", plain):
-                raise IdentityError("join token: of another protocol version. Upgrade the older of the two nodes.")
+                raise IdentityError("join token: it is for another protocol version. Upgrade the older node.")
             raise IdentityError(
                 f"join token: a token begins with {TOKEN_PREFIX!r}."
-                " `dsdp up` prints one on the machine that began the cluster, and so does `dsdp token`."
+                " `dsdp up` prints one on the machine that created the cluster, and so does `dsdp token`."
             )
         data = parse_checked(plain[len(TOKEN_PREFIX) :], "join token")
         fields: dict[str, bytes] = {}
@@ -270,17 +270,17 @@ class JoinToken:
             fields[name] = data[at : at + size]
             at += size
         if len(data) < at + 9:
-            raise IdentityError(f"join token: {len(data)} bytes are too few. Copy the whole of it.")
+            raise IdentityError(f"join token: {len(data)} bytes are too few. Copy all of it.")
         expires = int.from_bytes(data[at : at + 8], "big")
         addresses, at = [], at + 9
         for _ in range(data[at - 1]):
             end = at + 1 + data[at] if at < len(data) else len(data) + 1
             if end > len(data):
-                raise IdentityError("join token: it ends within its addresses. Copy the whole of it.")
+                raise IdentityError("join token: its address list is truncated. Copy all of it.")
             addresses.append(_checked_address(data[at + 1 : end].decode("latin-1")))
             at = end
         if at != len(data) or not addresses:
-            raise IdentityError("join token: its list of addresses does not fill it. Make a new one.")
+            raise IdentityError("join token: its address list does not match its length. Create a new token.")
         return cls(expires=expires, addresses=tuple(addresses), **fields)
 
     def expired(self, unix_seconds: float) -> bool:
@@ -295,5 +295,5 @@ _TOKEN_SIZES = (("cluster", 16), ("authority", 32), ("secret_id", 8), ("secret",
 def _checked_address(address: str) -> str:
     match = re.fullmatch(r"(\[[0-9A-Fa-f:.%a-z]+\]|[!-9;-Z^-~]+):([0-9]{1,5})", address)
     if match is None or not 1 <= int(match[2]) <= 65535 or len(address) > 255:
-        raise IdentityError(f"join token: {address!r} is no address of the form host:port")
+        raise IdentityError(f"join token: {address!r} is not an address of the form host:port")
     return address

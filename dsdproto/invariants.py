@@ -71,12 +71,12 @@ def _check_session(session: Session, leader: Leader) -> None:
             f"a verification at {session.in_flight.subtree.position} is in flight, the prefix is at {chain.position}",
         )
         _must(session.verifier is not None and session.verifier.ready, "a verification is in flight without a verifier")
-    _must(session.id in leader.sessions, "a session that its leader does not know")
+    _must(session.id in leader.sessions, "a session that is not registered with its leader")
     allowed = session.max_followers + 1  # one more while a session moves (clause L-1)
     _must(len(session.followers) <= allowed, f"{len(session.followers)} followers of {allowed}")
     for key, follower in session.followers.items():
-        _must(key in leader.seats and leader.seats[key].session is session, "a follower whose messages go elsewhere")
-        _must(follower.told <= chain.position, f"a follower was told of position {follower.told}")
+        _must(key in leader.seats and leader.seats[key].session is session, "a follower's channel is misrouted")
+        _must(follower.told <= chain.position, f"a follower was sent unverified position {follower.told}")
         _must(session.verifier is None or key[0] != session.verifier.key[0], "a verifier that follows its own session")
 
 
@@ -88,7 +88,7 @@ def check_drafter(drafter: Drafter) -> None:
         seen: set[int] = set()
         for node in tree.nodes:
             _must(node.live, f"node {node.number} is in the tree, but not live")
-            _must(node.parent is tree.root or (node.parent is not None and node.parent.live), "a node hangs loose")
+            _must(node.parent is tree.root or (node.parent is not None and node.parent.live), "an orphaned node")
             if node.number is not None:
                 _must(node.number not in seen and node.number <= tree.sent, f"node number {node.number} twice")
                 seen.add(node.number)
@@ -101,14 +101,14 @@ def check_verifier(verifier: Verifier) -> None:
     followers = verifier.followers.all
     served = len(verifier.sessions) - len(followers)
     _must(served <= config.max_sessions + config.max_waiting, f"{served} sessions")
-    _must(len(admission.inside) <= config.max_sessions, f"{len(admission.inside)} sessions at work")
+    _must(len(admission.inside) <= config.max_sessions, f"{len(admission.inside)} sessions admitted")
     for session in verifier.sessions.values():
         _must(session.cached <= session.chain.position, "more positions computed than the prefix has")
         _must(session.pending is not None or not session.in_job, "a session in a job without a request")
     for key, follower in followers.items():
-        _must(verifier.sessions.get(key) is follower.session, "a follower that is no session")
+        _must(verifier.sessions.get(key) is follower.session, "a follower without a session")
         _must(key not in admission.inside and follower.session.pending is None, "a follower that is served")
-        _must(len(follower.owed) <= MOST_OWED, f"{len(follower.owed)} FOLLOWED are owed")
+        _must(len(follower.owed) <= MOST_OWED, f"{len(follower.owed)} FOLLOWED are outstanding")
 
 
 def check_client(client: Client) -> None:
@@ -122,8 +122,8 @@ def check_stream(seen: Sequence[int], expected: Sequence[int], complete: bool) -
     Says at which token the two part.
     """
     for index, (got, want) in enumerate(zip(seen, expected)):
-        _must(got == want, f"token {index} of the stream is {got}, the target alone says {want}")
-    _must(len(seen) <= len(expected), f"{len(seen)} tokens, the target alone gives {len(expected)}")
+        _must(got == want, f"token {index} of the stream is {got}, but the target alone generates {want}")
+    _must(len(seen) <= len(expected), f"{len(seen)} tokens, but the target alone generates {len(expected)}")
     if complete:
         _must(len(seen) == len(expected), f"the stream ended after {len(seen)} of {len(expected)} tokens")
 

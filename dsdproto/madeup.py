@@ -1,4 +1,4 @@
-"""HELLO and contract of nodes and sessions that nobody runs: for simulations, benchmarks and tests."""
+"""Build HELLO messages and session contracts for fake nodes in simulations, benchmarks and tests."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from dsdproto.wire.messages import Contract, Hello, Limits, ModelOffer, Sampling
 
 
 def node_id(name: str) -> bytes:
-    """The name itself: a real one is the digest of a key."""
+    """Return ``name`` padded to the length of a node id. A real node id is the digest of a public key."""
     return name.encode().ljust(NODE_ID_BYTES, b"\0")
 
 
 def hello(name: str, roles: Sequence[int], models: Sequence[ModelOffer] = (), **changes: Any) -> Hello:
-    """Of a node that has these roles and no features. ``changes``: further fields of HELLO."""
+    """Return the HELLO of a node with these roles and no features. ``changes`` overrides its fields."""
     made = Hello(
         version_min=VERSION,
         version_max=VERSION,
@@ -44,7 +44,10 @@ def contract(
     seed: int = 0,
     **changes: Any,
 ) -> Contract:
-    """Of a `solo` session with any target of this vocabulary, (size, digest). ``changes``: further fields."""
+    """Return the contract of a `solo` session that accepts any target model with this vocabulary.
+
+    ``vocabulary`` is (size, digest). ``changes`` overrides the contract's fields.
+    """
     sampling = Sampling(
         method=int(Method.COUPLED),
         temperature=round(temperature * 65536),

@@ -275,7 +275,7 @@ class NodeMachine:
             elif link != LOCAL_FAR and not up.state and not up.guest:
                 knows = Feature.LAYERS in up.features
                 offers = Offers(models=self.hello.models)
-                out.append(Send(link, 0, offers) if knows else CloseLink(link, "this node has other models now"))
+                out.append(Send(link, 0, offers) if knows else CloseLink(link, "this node's models have changed"))
 
 
 def _as_guest(event: LinkUp) -> LinkUp:

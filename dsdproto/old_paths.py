@@ -1,6 +1,6 @@
-"""Import paths of earlier versions: each gives the module that is elsewhere now, itself.
+"""Import hook that keeps the import paths of earlier releases working, as aliases of the moved modules.
 
-Programs written against earlier versions import by the old paths; the sources here use the new ones.
+The old paths are for external programs. Code in this repository uses the new ones.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ MOVED |= {
     "dsdproto.roles.verifier_state": "dsdproto.roles.verifier.exchange",
     "dsdproto.roles.leader_seats": "dsdproto.roles.leader.choosing",
 }
-"""Old path to new one, of the core's modules."""
+"""New import path by old path, for the modules of ``dsdproto``."""
 CHANGED = frozenset(
     f"dsdproto.roles.leader.{name}" for name in ["balance", "choosing", "commit", "following", "waiting", "workers"]
 )
-"""Modules whose functions are called in another way now: under its old path each offers them as they were."""
+"""Modules whose function signatures changed. Their old paths provide wrappers with the old signatures."""
 
 
 def present(path: str, moved: Mapping[str, str]) -> str | None:
-    """The new path of a module that moved, by itself or with a package around it; None: it did not."""
+    """Return the new path of a module if it or one of its parent packages has moved, otherwise None."""
     parts = path.split(".")
     for end in range(len(parts), 1, -1):
         if now := moved.get(".".join(parts[:end])):
@@ -40,14 +40,14 @@ def present(path: str, moved: Mapping[str, str]) -> str | None:
 
 
 class _Loader(Loader):
-    """Gives the module of another name instead of a new one."""
+    """Loader that resolves an old path to the module at the new path."""
 
     def __init__(self, now: str) -> None:
         self.now = now
 
     def exec_module(self, module: ModuleType) -> None:
-        # The import system returns what it finds here afterwards. Had create_module returned the module, its __spec__
-        # would have been replaced by that of the old name.
+        # The import system returns whatever is in sys.modules after this call. Returning the module from create_module
+        # instead would overwrite its __spec__ with that of the old name.
         now = importlib.import_module(self.now)
         if self.now in CHANGED:
             vars(module).update(importlib.import_module("dsdproto.roles.leader.old_calls").offered(now))
@@ -55,14 +55,14 @@ class _Loader(Loader):
             sys.modules[module.__name__] = now
 
     def get_code(self, fullname: str) -> CodeType | None:
-        """``python -m`` with an old path runs this."""
+        """Return the moved module's code, so that ``python -m`` works with an old path."""
         spec = importlib.util.find_spec(self.now)
         assert spec is not None and isinstance(spec.loader, InspectLoader)
         return spec.loader.get_code(self.now)
 
 
 class _Finder(MetaPathFinder):
-    """Asked before the others: a file that another version left behind would give a second module."""
+    """Finder for old paths. It runs first, so that a stale file from another version is not imported as a duplicate."""
 
     def __init__(self, moved: Mapping[str, str]) -> None:
         self.moved = moved
@@ -79,6 +79,6 @@ class _Finder(MetaPathFinder):
 
 
 def install(moved: Mapping[str, str]) -> None:
-    """From here on, the old paths of this table can be imported."""
+    """Make the old paths in ``moved`` importable."""
     if not any(isinstance(finder, _Finder) and finder.moved is moved for finder in sys.meta_path):
         sys.meta_path.insert(0, _Finder(moved))

@@ -136,7 +136,7 @@ class Ballot:
     def check_known(report: Enlisted, chain: PrefixChain) -> None:
         """Raises PeerError(LEDGER_MISMATCH) for commits that this leader does not have (clause Q-31)."""
         if report.committed > chain.position:
-            raise mismatch("Q-31", f"{report.committed} tokens committed there, this log has {chain.position}")
+            raise mismatch("Q-31", f"the voter has {report.committed} committed tokens, this log has {chain.position}")
 
     @property
     def ready_to_adopt(self) -> bool:
@@ -157,9 +157,9 @@ class Ballot:
         best = self.best.report
         assert best is not None
         if chain.position + len(best.tokens) != best.position:
-            raise mismatch("Q-31", f"the best log ends at {best.position}, but its rest has {len(best.tokens)} tokens")
+            raise mismatch("Q-31", f"the best log ends at {best.position}, but its tail has {len(best.tokens)} tokens")
         if PrefixChain(chain.digest, best.tokens).digest != best.digest:
-            raise mismatch("Q-31", f"the best log's rest from {chain.position} does not lead to its digest")
+            raise mismatch("Q-31", f"the best log's tail from {chain.position} does not match its digest")
         chain.extend(best.tokens)
         self.adopted, self.height = True, best.height
         return best.finish

@@ -143,7 +143,7 @@ class Ledger:
             raise mismatch(
                 "Q-23",
                 f"PREPARE of height {prepare.height}, but this log holds other tokens up to {self.height} "
-                f"of view {self.view}: a leader never says two things at one height",
+                f"of view {self.view}: a leader must not propose two blocks at one height",
             )
 
     def _check_committed(self, prepare: Prepare, end: int) -> None:

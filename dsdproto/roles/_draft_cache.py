@@ -29,13 +29,13 @@ class DraftSession(Protocol):
 
 @dataclass(slots=True)
 class DraftCache:
-    """Decides which KV caches the draft model keeps, forks and releases. The model is told with its next job."""
+    """Decides which KV caches the draft model keeps, forks and releases. The model applies this with its next job."""
 
     memory: Memory = field(default_factory=Memory)
     _ended: list[Key] = field(default_factory=list)
 
     def start(self, session: DraftSession, running: Iterable[DraftSession]) -> None:
-        """Give a new session the longest prefix that is computed in its domain."""
+        """Start a new session from the longest prefix that is already computed in its cache domain."""
         domain, tokens = session.cache_domain, session.tokens[:-1]
         if domain is None:
             return
@@ -48,14 +48,14 @@ class DraftCache:
             session.cached = self.memory.reuse(session.key, domain, tokens, shares=True)
 
     def keep(self, session: DraftSession, now: float) -> None:
-        """Cache the prefix of a session that ends in order, if it has a domain. :meth:`end` must follow."""
+        """Cache the prefix of a session that ended normally, if it has a domain. :meth:`end` must follow."""
         domain, computed = session.cache_domain, session.tokens[: session.cached]
         cache, prompt = self.memory.cache, len(session.contract.prompt)
         if domain is not None and cache.keep(session.key, domain, computed, now, prompt=prompt, leader=session.leader):
             self._ended.append(session.key)
 
     def end(self, key: Key) -> None:
-        """Release a session's KV cache, unless it was kept."""
+        """Release a session's KV cache, unless :meth:`keep` cached it."""
         if key not in self._ended:
             self.memory.forget(key, {})
 

@@ -11,7 +11,7 @@ class Turn:
 
     channel: int
     nodes: int | None
-    """expand so many nodes in one step and answer with :class:`TurnDone`; 0: wait; None: run freely"""
+    """number of nodes to expand in one step before replying with :class:`TurnDone`; 0: wait; None: run freely"""
 
 
 @dataclass(frozen=True, slots=True)

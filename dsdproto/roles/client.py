@@ -334,7 +334,7 @@ class Client:
             raise PeerError(ErrorCode.ADVANCE_INVALID, "S-8", text)
         before = (self.chain.last,) if length else ()
         if stop and any(token in stop for token in (*before, *tokens[:-1])):
-            text = "BLOCK holds a token behind a stop token, which ended the stream"
+            text = "BLOCK has a token after a stop token, which ended the stream"
             raise PeerError(ErrorCode.ADVANCE_INVALID, "S-8", text)
 
     def _end(self, end: End) -> list[Effect]:

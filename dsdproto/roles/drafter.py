@@ -249,7 +249,7 @@ class Drafter(Speaker):
                 raise PeerError(
                     ErrorCode.MESSAGE_UNEXPECTED,
                     "D-1",
-                    f"{type(other).__name__} is not for a drafter at this point",
+                    f"{type(other).__name__} is not valid for a drafter at this point",
                     scope=Scope.SESSION,
                 )
 
@@ -294,7 +294,7 @@ class Drafter(Speaker):
             )
         if not self.admission.arrive(session):
             self.admission.leave(session)
-            text = f"the cache holds {self.config.positions} positions, too few for one more of {chain.position}"
+            text = f"the KV cache of {self.config.positions} positions cannot fit another session of {chain.position}"
             raise PeerError(ErrorCode.OVERLOADED, "D-2", text)
         if self.config.prefix_cache and attach.cache_domain and key[0] in self._leaders:
             session.cache_domain = self._leaders[key[0]] + attach.cache_domain
@@ -310,7 +310,7 @@ class Drafter(Speaker):
             raise PeerError(
                 ErrorCode.ADVANCE_INVALID,
                 "D-7",
-                f"ref {advance.ref} is no node of this channel that hangs below the last announced prefix",
+                f"ref {advance.ref} is not a node of this channel that descends from the last announced prefix",
             )
         path = [*tree.path_to(node), *advance.tokens]
         if advance.position != tree.root.position + len(path):

@@ -1,13 +1,13 @@
-"""The engine seat: the verifier role of an engine that generates by itself and waits for nobody (SPEC.md, V-19).
+"""Verifier role for an inference engine that runs its own decode loop, such as vLLM (SPEC.md, V-19).
 
-A verifier computes when it is asked. An engine such as vLLM goes on whether a VERIFY is there or not. So its stream is
-the truth, and each VERIFY is answered from it: what the engine has said since the last VERDICT walks down the tree, and
-where it leaves the tree, that is the VERDICT. A tree that comes late is worth what is left of it::
+A normal verifier computes on request, but such an engine keeps generating whether or not a VERIFY is pending. Its
+output is therefore authoritative. The tokens generated since the last VERDICT are matched against the draft tree, and
+the point where they leave the tree determines the VERDICT. A late tree is useful only for the part still ahead::
 
     engine:   expect(session)    said(session, tokens) ...          forget(session)
     leader:          ASSIGN            VERIFY -> VERDICT ...                RELEASE
 
-The engine's next drafts come out of the leader's trie, which knows more than the VERIFY that is open: see
+The engine takes its next drafts from the leader's trie, which is more up to date than the pending VERIFY. See
 :func:`drafts_after`.
 """
 
@@ -27,38 +27,38 @@ from dsdproto.trie import DraftTrie
 from dsdproto.wire.messages import Assign, Assigned, Contract, Error, ModelOffer, Release, Seat, Verdict, Verify
 
 METHODS = (Method.COUPLED, Method.OWN)
-"""The engine chooses its tokens itself: which rule it keeps to is known to whoever opens the session."""
+"""Accepted verification methods. The engine samples by itself, and the session's client knows by which method."""
 UNKNOWN_MARGIN = 0
 
 
 @dataclass(slots=True)
 class _Seat:
-    """One session at its leader."""
+    """State of one session that the leader has assigned to the engine."""
 
     key: Key
     contract: Contract
     chain: PrefixChain
-    """up to the last VERDICT"""
+    """verified prefix as of the last VERDICT"""
     round: int = 0
     verify: Verify | None = None
-    """not answered yet"""
+    """the pending VERIFY, if any"""
 
 
 @dataclass(slots=True)
 class EngineSeats:
-    """``handle(event, now) -> effects`` in the place of a verifier, for one engine.
+    """Adapter that gives one engine a verifier's ``handle(event, now) -> effects`` interface.
 
-    :param offer: of the engine's model. A name that no other verifier of the cluster has keeps the sessions here.
-    :param max_nodes: largest tree that a leader may ask for: the drafts of one step of the engine.
+    :param offer: the engine's model. A name that is unique in the cluster keeps its sessions on this node.
+    :param max_nodes: largest draft tree that a leader may send, which is the number of drafts per engine step.
     """
 
     offer: ModelOffer
     max_nodes: int
     streams: dict[bytes, list[int]] = field(default_factory=dict)
-    """what the engine has said after the prompt, by session"""
+    """tokens that the engine has generated, by session"""
     verdicts: int = 0
     accepted: int = 0
-    """drafted tokens that the engine said too, whether it had the drafts in time or not"""
+    """draft tokens that matched the engine's output, whether or not they reached the engine in time"""
     _applied: dict[bytes, bytes | None] = field(default_factory=dict)
     """parameters of a contract that the engine applies by itself, by session"""
     _seats: dict[bytes, _Seat] = field(default_factory=dict)
@@ -67,15 +67,15 @@ class EngineSeats:
     # ------------------------------------------------------------ the engine's side
 
     def expect(self, session: bytes, parameters: bytes | None = None) -> None:
-        """The engine begins this session; no other is taken.
+        """Register a session that the engine is starting. Unregistered sessions are refused.
 
-        :param parameters: of its contract, which the engine applies in its own arithmetic; drafters guess by them.
+        :param parameters: the contract's parameters. The engine applies them in its own arithmetic; drafters use them.
         """
         self.streams.setdefault(session, [])
         self._applied[session] = parameters
 
     def said(self, session: bytes, tokens: Sequence[int]) -> list[Effect]:
-        """The engine has chosen ``tokens``, which come after all that it said before. Unknown sessions are fine."""
+        """Append ``tokens`` to the engine's output and return any resulting verdict. Unknown sessions are ignored."""
         effects: list[Effect] = []
         if session in self.streams:
             self.streams[session] += tokens
@@ -83,12 +83,12 @@ class EngineSeats:
         return effects
 
     def forget(self, session: bytes) -> None:
-        """The engine is done with it. Its leader is told by whoever opened the session, with CLOSE."""
+        """Unregister a finished session. The session's client notifies the leader with CLOSE."""
         self.streams.pop(session, None)
         self._applied.pop(session, None)
 
     def ahead(self, session: bytes) -> list[int]:
-        """What the engine has said since the last VERDICT."""
+        """Return the tokens that the engine has generated since the last VERDICT."""
         seat = self._seats.get(session)
         stream = self.streams.get(session, [])
         return stream if seat is None else stream[seat.chain.position - len(seat.contract.prompt) :]
@@ -96,7 +96,7 @@ class EngineSeats:
     # ------------------------------------------------------------ the leader's side
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """Take one event. Never raises for anything that a peer did."""
+        """Process one event and return its effects. A peer's misbehavior never raises."""
         effects: list[Effect] = []
         match event:
             case Received(link, channel, message):
@@ -130,25 +130,25 @@ class EngineSeats:
             case Seat():
                 raise PeerError(ErrorCode.MODEL_UNAVAILABLE, "LY-2", "this verifier's engine cannot compute layers")
             case _:
-                text = f"{type(message).__name__.upper()} is not what a leader sends to a verifier"
+                text = f"unexpected {type(message).__name__.upper()} from a leader to a verifier"
                 raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "V-1", text)
 
     def _assign(self, key: Key, assign: Assign, effects: list[Effect]) -> None:
         stream = self.streams.get(assign.session)
         if key[0] != LOCAL_FAR or stream is None:
-            text = f"{self.offer.name!r} computes its own engine's requests and no others"
+            text = f"{self.offer.name!r} only serves requests that its own engine started"
             raise PeerError(ErrorCode.MODEL_UNAVAILABLE, "V-19", text)
         check_target(assign, self.offer, *METHODS)
         if assign.logprobs is not None:
-            text = f"{self.offer.name!r} does not say how likely its tokens are"
+            text = f"{self.offer.name!r} does not report logprobs"
             raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "S-23", text)
         check_notary(assign, None)
         if parameters_of(assign.contract) is not None and assign.contract.parameters != self._applied[assign.session]:
-            text = f"{self.offer.name!r} applies what its own request asks for, not the parameters of a contract"
+            text = f"{self.offer.name!r} applies the parameters of its engine's request, and the contract's differ"
             raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "S-PAR-1", text)
         chain = prefix_of(assign, self.offer.max_context)
         if list(assign.committed) != stream[: len(assign.committed)]:
-            raise PeerError(ErrorCode.PREFIX_UNKNOWN, "V-19", "the engine said something else than `committed`")
+            raise PeerError(ErrorCode.PREFIX_UNKNOWN, "V-19", "`committed` does not match the engine's output")
         self._seats[assign.session] = _Seat(key, assign.contract, chain)
         self._by_key[key] = assign.session
         answer = Assigned(
@@ -166,7 +166,7 @@ class EngineSeats:
             del self._seats[session]
 
     def _settle(self, session: bytes, effects: list[Effect]) -> None:
-        """Answer the open VERIFY if the engine's tokens have left its tree, or ended the stream."""
+        """Send the verdict for the pending VERIFY once the engine's output has left its tree or ended the stream."""
         seat = self._seats.get(session)
         if seat is None or seat.verify is None:
             return
@@ -199,7 +199,7 @@ class EngineSeats:
 
 
 def drafts_after(trie: DraftTrie, ahead: Sequence[int], most: int) -> tuple[int, ...]:
-    """The likeliest chain of up to ``most`` draft tokens behind what the engine has said since the trie's root."""
+    """Return the likeliest chain of up to ``most`` drafts after ``ahead``, the engine's tokens past the trie's root."""
     node: int | None = None
     for token in ahead:
         child = trie.children(node).get(token)

@@ -1,14 +1,15 @@
-"""The other machines of a target that lies on several: who has which layers, what rows go there (SPEC.md, LY-1 to 9).
+"""Manage the remote stages of a split model: assign layers to them and route activations (SPEC.md, LY-1 to 9).
 
-A *part* is a run of layers that the model at the head sends rows to, and keeps these rows for. Mostly one stage
-computes it; where one was lost, several may take its place::
+The *head* is the verifier that computes the first layers. A *part* is a range of later layers. The head's model sends
+*rows* (hidden states) to it and retains them for replay. A *seat* is a stage's assignment to some layers. One stage
+usually computes a whole part, but several may replace one that failed::
 
     part:   VACANT --offers cover it--> SEAT to each --SEATED--> READY --rows--> READY
                ^                                                   |
-               +------------- a stage is lost, silent, or errs ----+
+               +------ a stage disconnects, times out or fails ----+
 
-A forward that asks for a part that is not ready waits. What a new stage does not know, the head's model sends again: it
-is told once that there is a new one.
+A forward pass waits while a part that it needs is not ready. The head's model is notified once of a replacement stage,
+and then resends the rows that this stage lacks.
 """
 
 from __future__ import annotations
@@ -44,60 +45,60 @@ from dsdproto.roles.work import LayersWork, RowsGiven, RowsWanted
 from dsdproto.wire.messages import Error, ModelOffer, Passed, Seat, Seated, Vacate
 
 GROUP = "group"
-"""Timers: (GROUP, None) for whatever is late, (GROUP, key) when a stage's link has room for the next message."""
+"""Timer tag: (GROUP, None) for timeouts, (GROUP, key) when a stage's link can take the next message."""
 PIECE = 1 << 19
-"""Bytes of rows in one message (clause LY-8)."""
+"""Maximum bytes of rows in one message (clause LY-8)."""
 MOMENT = 0.001
-"""Seconds from now that the timer fires at the earliest: the last bit of a clock's number is no time to wait for."""
+"""Minimum timer delay in seconds, so that a clock rounding error cannot cause a busy loop."""
 SHUNNED = 10.0
-"""Seconds for which a stage is not asked again that refused, erred or was silent."""
+"""Cooldown in seconds for a stage that refused, failed or timed out."""
 
 
 @dataclass(frozen=True, slots=True)
 class GroupConfig:
     own: ModelOffer
-    """what the head holds, as a stage would offer it: the others need the same name, vocabulary and ``profile_text``"""
+    """the head's layers, as a stage's offer. Stages need the same name, vocabulary and ``profile_text``"""
     layers: int
-    """of the whole target"""
+    """number of layers in the whole model"""
     payload: int = MAX_PAYLOAD
-    """bytes that this node takes in one message"""
+    """maximum payload that this node accepts, in bytes"""
     patience: float = 10.0
-    """seconds that sessions wait for layers that nobody has"""
+    """seconds that sessions wait for unavailable layers"""
 
 
 @dataclass(slots=True)
 class Group(Speaker):
-    """Takes what links and stages bring, and says in ``out`` what is to be done.
+    """State machine for a head's stages. It handles link events and stage messages, and appends effects to ``out``.
 
-    :param open_channel: gives a fresh channel number on a link (``NodeMachine.channel``).
+    :param open_channel: returns a new channel number on a link (``NodeMachine.channel``).
     """
 
     config: GroupConfig
     open_channel: Callable[[int], int]
     layout: Layout | None = None
-    """None: there never was a machine for every layer yet"""
+    """the model's split; None until every layer has been offered by some machine"""
     parts: list[Part] = field(default_factory=list)
     seats: dict[Key, tuple[Part, StageSeat]] = field(default_factory=dict)
     given_up: bool = False
-    """some layers have been on no machine for so long that nobody should wait for them"""
+    """whether some layers have been unavailable for so long that sessions should stop waiting"""
     losses: int = 0
-    """stages that were lost"""
+    """number of stages lost so far"""
     _links: dict[int, LinkUp] = field(default_factory=dict)
     _shunned: dict[bytes, float] = field(default_factory=dict)
-    """node ids, and until when they are not asked"""
+    """end of the cooldown, by node id"""
     _forwards: dict[Any, Forward] = field(default_factory=dict)
-    """by job, in the order in which they asked"""
+    """pending forward passes by job, in request order"""
     _alarm: float | None = None
     _rests: float = 0.0
-    """until when nothing is asked for, as others want it too"""
+    """end of the backoff during which no seats are requested, because another head may want them"""
     _luck: float = 0.0
-    """from 0 to 1, by node"""
+    """backoff jitter from 0 to 1, derived from the node id"""
 
-    # ------------------------------------------------------------ how things are
+    # ------------------------------------------------------------ status
 
     @property
     def missing(self) -> str:
-        """Which layers nobody has, for people; empty: none."""
+        """Human-readable description of the unavailable layers; empty if there are none."""
         if self.layout is not None:
             lost = [part.why for part in self.parts if part.vacant and part.why]
             return "; ".join(lost and lost + self._other_files)
@@ -106,72 +107,72 @@ class Group(Speaker):
         if not ranges:
             return ""
         others = [_named(up) for up in self._links.values() if any(unlike(self.config.own, x) for x in up.peer.models)]
-        text = f"no machine that is connected has {ranges} of {self.config.own.name!r}"
+        text = f"no connected machine has {ranges} of {self.config.own.name!r}"
         if told := self._other_files:
             return "; ".join([text, *told])
-        return text + (f" for this one's engine; {' and '.join(others)} computes with another" if others else "")
+        return text + (f" for this machine's engine; {' and '.join(others)} uses a different one" if others else "")
 
     @property
     def _other_files(self) -> list[str]:
-        """A sentence about machines that have another model by this name, if there are any."""
+        """A warning about machines that have a different model of the same name, or an empty list."""
         own = self.config.own
         found = [_named(up) for up in self._links.values() if any(of_other_files(own, x) for x in up.peer.models)]
         return [about_other_files(own.name, found)] if found else []
 
     @property
     def elsewhere(self) -> list[tuple[int, int]]:
-        """Layers that other machines have, whether they compute them for this head or not yet."""
+        """Layer ranges on other machines, whether already assigned to this head or only offered."""
         seated = {(seat.first, seat.last) for _, seat in self.seats.values()}
         return sorted(seated | {(each.first, each.last) for each in self._offers(float("inf"))})
 
     @property
     def ready(self) -> bool:
-        """All layers have a place."""
+        """Whether every layer is assigned to a machine that has accepted it."""
         return self.layout is not None and all(part.lost is None for part in self.parts)
 
     @property
     def waits(self) -> bool:
-        """The model waits for layers that nobody has."""
+        """Whether a forward pass is blocked on unassigned layers."""
         return any(forward.part.vacant for forward in self._forwards.values())
 
     @property
     def asked(self) -> Set[Any]:
-        """Jobs whose next step is not the model's but another machine's."""
+        """Jobs that are waiting for a remote stage."""
         return self._forwards.keys()
 
     @property
     def stages(self) -> list[StageSeat]:
-        """All that compute for this head, in the order of their layers."""
+        """The stages assigned to this head, in layer order."""
         return [seat for part in self.parts for seat in part.seats]
 
     @property
     def _others(self) -> tuple[int, int]:
-        """Layers that the head does not hold."""
+        """The range of layers that the head does not hold."""
         assert self.config.own.layers is not None
         return self.config.own.layers[1], self.config.layers
 
     # ------------------------------------------------------------ links and messages
 
     def up(self, event: LinkUp, now: float) -> None:
-        """A link came up, or its peer has other models now."""
+        """Handle a new link, or a change in the models that its peer offers."""
         if event.link in (LOCAL_FAR, LOCAL_NEAR):
             self._luck = hashlib.sha256(event.peer.node_id).digest()[0] / 256
         elif not event.state:
             self._links[event.link] = event
-            if Role.STAGE in event.peer.roles:  # whatever was wrong with it, or with others, may be over
+            if Role.STAGE in event.peer.roles:  # The reason for a cooldown or backoff may be gone.
                 self._rests = now
                 self._shunned.pop(event.peer.node_id, None)
             self._look(now)
 
     def down(self, link: int, reason: str, now: float) -> None:
-        """It is gone."""
+        """Handle a lost link, and look for replacements for its stages."""
         self._links.pop(link, None)
         for key in [key for key in self.seats if key[0] == link]:
             self._lose(key, reason, now)
         self._look(now)
 
     def received(self, event: Received, now: float) -> None:
-        """One of :attr:`seats` says something."""
+        """Handle a message on one of the channels in :attr:`seats`."""
         key = (event.link, event.channel)
         part, seat = self.seats[key]
         match event.message:
@@ -191,15 +192,15 @@ class Group(Speaker):
                     self._took(part, seat, piece, passed.rows, now)
                     self._go_ahead()
             case Vacate():
-                self._lose(key, "it gave them up", now)
+                self._lose(key, "it released the layers", now)
                 self._look(now)
             case Error(text=text):
                 self._shun(key, text, now)
 
-    # ------------------------------------------------------------ who has what
+    # ------------------------------------------------------------ layer assignment
 
     def _offers(self, now: float) -> dict[Holding, ModelOffer]:
-        """Layers of this target that others could compute who have no seat yet."""
+        """Return the compatible layer ranges offered by stages that have no seat yet."""
         taken, found = {key[0] for key in self.seats}, {}
         for link, up in self._links.items():
             shunned = now < self._shunned.get(up.peer.node_id, now)
@@ -211,7 +212,7 @@ class Group(Speaker):
         return found
 
     def _look(self, now: float) -> None:
-        """Give out seats for layers that nobody has."""
+        """Assign vacant layers to available stages."""
         self._shunned = {node: until for node, until in self._shunned.items() if now < until}
         if self.layout is None:
             self._form(self._offers(now))
@@ -228,7 +229,7 @@ class Group(Speaker):
                 self._seat(part, holding, now)
 
     def _form(self, offers: dict[Holding, ModelOffer]) -> None:
-        """Cut the target, if there is somebody for each layer."""
+        """Fix the model's layout, if the offers cover every layer."""
         found = chain(*self._others, list(offers))
         if found is None:
             return
@@ -249,14 +250,14 @@ class Group(Speaker):
         self.out.append(Send(*seat.key, message))
 
     def _shun(self, key: Key, why: str, now: float) -> None:
-        """Do without a stage that refuses, errs or is silent, and look for another one."""
+        """Put a stage that refused, failed or timed out on cooldown, and look for a replacement."""
         self._shunned[self._links[key[0]].peer.node_id] = now + SHUNNED
         self._lose(key, why, now)
         self._look(now)
 
     def _let_go(self, now: float) -> None:
-        """Have nothing while not everything can be had: another head may wait for it, and have the rest. Both try again
-        after a while, which is another one for each.
+        """Release all stages while the pipeline is incomplete. Another head may hold the rest and be waiting for these.
+        Each head retries after a different delay, which breaks the deadlock.
         """
         self._rests = now + SHUNNED * (0.5 + self._luck)
         for key in list(self.seats):
@@ -264,7 +265,7 @@ class Group(Speaker):
             self._lose(key, "", now)
 
     def _lose(self, key: Key, why: str, now: float) -> None:
-        """A seat is over; ``why``: the stage is lost."""
+        """Remove a seat. ``why`` is the reason for losing the stage, or empty if it was released on purpose."""
         part, seat = self.seats.pop(key)
         self.losses += seat.seated and bool(why)
         part.seats.remove(seat)
@@ -274,7 +275,7 @@ class Group(Speaker):
         part.lost = now if part.lost is None else part.lost
         if why:
             them = "it" if seat.last == seat.first + 1 else "them"
-            part.why = f"{said(seat.first, seat.last)} lay on {seat.name} ({why}), and no other machine holds {them}"
+            part.why = f"{said(seat.first, seat.last)} ran on {seat.name} ({why}), and no other machine holds {them}"
         for forward in self._forwards.values():
             if forward.part is part:
                 forward.results = []
@@ -284,7 +285,7 @@ class Group(Speaker):
     # ------------------------------------------------------------ rows
 
     def wanted(self, job: Any, wanted: RowsWanted, now: float) -> None:
-        """The model cannot go on without these rows."""
+        """Send rows that the model needs computed to the stages of their part."""
         part = self.parts[wanted.part]
         heard = part.told if wanted.heard is None else wanted.heard
         self._forwards[job] = Forward(job, part, wanted.work, wanted.forward, heard)
@@ -312,13 +313,13 @@ class Group(Speaker):
             self._go_ahead()
 
     def _go_ahead(self) -> None:
-        """The model need not wait for rows that it does not want back, but for a stage that has too many of them."""
+        """Unblock forward passes that need no rows back, unless the first stage is backlogged."""
         for forward in list(self._forwards.values()):
             if forward.results and not forward.work.wanted and not forward.part.seats[0].busy:
                 self._give(forward, RowsGiven(b""))
 
     def _next(self, part: Part, seat: StageSeat, now: float) -> None:
-        """Send what a stage may have next: one message at a time waits for the link."""
+        """Send a stage its next message, if allowed. Only one message at a time is queued on the link."""
         message = seat.next(now, back=seat is not part.seats[-1])
         if message is not None:
             self.out.append(Send(*seat.key, message))
@@ -326,10 +327,10 @@ class Group(Speaker):
                 self.out.append(AfterSent(seat.key[0], (GROUP, seat.key)))
 
     def _took(self, part: Part, seat: StageSeat, piece: Piece, rows: bytes, now: float) -> None:
-        """A stage has computed a piece: it goes on to the next one, or to the model."""
+        """Pass a chunk that a stage has computed to the next stage, or back to the model."""
         work = piece.work
         if piece.turn != part.turn:
-            return  # somebody was lost meanwhile, and it is asked for again
+            return  # A stage was lost meanwhile, so the chunk will be requested again.
         if seat is not part.seats[-1]:
             after = part.seats[part.seats.index(seat) + 1]
             work = LayersWork(work.slots, work.parents, rows, work.wanted)
@@ -345,10 +346,10 @@ class Group(Speaker):
         del self._forwards[forward.job]
         self.out.append(Compute(forward.job, replace(given, forward=forward.number)))
 
-    # ------------------------------------------------------------ time
+    # ------------------------------------------------------------ timers
 
     def fired(self, key: Any, now: float) -> None:
-        """A timer of the group is due."""
+        """Handle a :data:`GROUP` timer."""
         if key is not None:
             if key in self.seats:
                 self._next(*self.seats[key], now)
@@ -358,14 +359,14 @@ class Group(Speaker):
         for _, seat in list(self.seats.values()):
             if seat.late is None or now < seat.late:
                 continue
-            # Who is late is left alone where nobody could do better, but for one who never took the seat.
+            # Keep a slow stage if there is no replacement, unless it never accepted its seat.
             if seat.refuses(now) or chain(seat.first, seat.last, list(self._offers(now))):
                 self.out.append(Send(*seat.key, Vacate()))
-                self._shun(seat.key, "it does not answer", now)
+                self._shun(seat.key, "it is not responding", now)
         self._go_on(now)
 
     def settle(self, now: float) -> None:
-        """After each event: let go what is of no use, and have the timer fire when something will be late."""
+        """Give up on layers that have been missing for too long, and set the next timeout. Call it after each event."""
         patience = self.config.patience
         vacant = [part for part in self.parts if part.vacant]
         if self.ready:
@@ -381,7 +382,7 @@ class Group(Speaker):
         if not times:
             return
         due = min(times)
-        if due <= now:  # there is nobody better
+        if due <= now:  # A stage is overdue, but has no replacement.
             due = now + LEAST
         due = max(due, now + MOMENT)
         if self._alarm is None or due < self._alarm:
@@ -390,10 +391,10 @@ class Group(Speaker):
 
 
 def _named(up: LinkUp) -> str:
-    """A machine, for people."""
+    """Return a human-readable name for a link's peer."""
     return node_id_text(up.peer.node_id)[:13] + (f" at {up.place}" if up.place else "")
 
 
 def covers(one: Holding, other: Holding) -> bool:
-    """Whether ``other`` is a part of ``one``."""
+    """Return whether ``other`` is a subrange of ``one`` on the same machine."""
     return one.machine == other.machine and one.first <= other.first and other.last <= one.last

@@ -1,7 +1,7 @@
-"""The head: a verifier whose target lies on several machines (SPEC.md, 14.7 to 14.9).
+"""The head: the verifier of a model that is split across several machines (SPEC.md, 14.7 to 14.9).
 
-To leaders it is a verifier like any other, as soon as all layers have a place. Its model computes the first layers, and
-asks for the others in the middle of a forward; :class:`~dsdproto.roles.group.Group` gets them computed.
+Once all layers are assigned, leaders see an ordinary verifier. The head's model computes the first layers and requests
+the others during the forward pass. :class:`~dsdproto.roles.group.Group` has remote stages compute them.
 """
 
 from __future__ import annotations
@@ -22,31 +22,31 @@ from dsdproto.roles.work import RowsWanted, VerifyDone
 from dsdproto.wire.messages import Assign, Progress
 
 COME_BACK = 5.0
-"""Seconds after which it makes sense to ask again for a target of which some layers are missing."""
+"""Retry delay, in seconds, sent with a refusal because some layers are unavailable."""
 
 
 @dataclass(eq=False)
 class Head(Verifier):
-    """``handle(event, now) -> effects``, as of any verifier. ``config.offer`` says what the target will be.
+    """Verifier of a split model, with ``handle(event, now) -> effects``. ``config.offer`` starts out provisional.
 
-    :param group: the other machines.
-    :param complete: gives the configuration of the verifier once it is known how the target is cut, and with it the
-        offer, which has the numeric profile of the whole (clause LY-9). From then on the model is asked.
+    :param group: the remote stages.
+    :param complete: returns the final configuration once the layout is known. Its offer has the numeric profile of the
+        whole model (clause LY-9). The model receives work only after this call.
     """
 
     group: Group = field(kw_only=True)
     complete: Callable[[Layout], VerifierConfig] = field(kw_only=True)
     watch: Stopwatch = field(default_factory=Stopwatch)
     _cut: bool = False
-    """it is known who could compute what"""
+    """whether the layout is known"""
     _offered: bool = False
-    """and all of them did take their seats once"""
+    """whether the model was announced, which happens once all stages have accepted their layers"""
     _given_up: bool = False
     _told: float = float("-inf")
-    """when those who wait for missing layers heard of it"""
+    """time of the last PROGRESS to sessions that wait for missing layers"""
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """Take one event; ``now`` in seconds. Never raises for anything that a peer did."""
+        """Process one event and return its effects. ``now`` is in seconds. A peer's misbehavior never raises."""
         group, effects = self.group, list[Effect]()
         if isinstance(event, Computed) and event.job in self.running:
             self._timed(event, now)
@@ -104,15 +104,15 @@ class Head(Verifier):
         return min(abreast(len(rows), total, machines, away), self.config.forwards)
 
     def _form(self, layout: Layout) -> None:
-        """There is somebody for each layer."""
+        """Apply the final configuration, now that every layer has a machine."""
         self._cut = True
         self.config, features = self.complete(layout), self.queue.features
         self.__post_init__()
         self.queue.features = features
 
     def _tell(self) -> None:
-        """Sessions have no room here while layers are missing, and have it again then: leaders may take them elsewhere
-        meanwhile (V-18).
+        """Report sessions as queued while layers are missing, and as admitted afterward. Leaders may move queued
+        sessions to another verifier (V-18).
         """
         waiting = [each for each in self.sessions.values() if each.key not in self.followers.all]
         for place, session in enumerate(waiting, start=1):

@@ -1,5 +1,7 @@
-"""How a target judges one session's tree: the walk, and what the grammar forces behind it (clauses S-SAMP-12, V-22),
-and how likely it held each token to be (V-23)."""
+"""Verify one session's draft tree against the target model's logits.
+
+This finds the accepted path, the tokens that a grammar forces after it, and logprobs (clauses S-SAMP-12, V-22, V-23).
+"""
 
 from __future__ import annotations
 
@@ -23,13 +25,13 @@ def judged(
     by: Adjuster | None,
     masked: Masked | None = None,
 ) -> Walked:
-    """What a verdict says of ``item``.
+    """Return the contents of the verdict for ``item``.
 
-    :param row_of: the target's row after each node of the tree, float32 [vocabulary]; 0 is the prefix.
-    :param by: applies the item's parameters, if it has any.
-    :param masked: as of :meth:`Adjuster.along`.
+    :param row_of: returns the target's logits after a tree node, float32 [vocabulary]. Node 0 is the prefix.
+    :param by: applies the item's grammar, bias and penalties, if it has any.
+    :param masked: see :meth:`Adjuster.along`.
 
-    Raises RowError, TreeError, and GrammarError where the text so far is none of the grammar's.
+    Raises RowError, TreeError, and GrammarError if the tokens so far violate the grammar.
     """
     rows = row_of if by is None else by.along(item.prefix, item.tokens, row_of, masked)
 
@@ -39,7 +41,7 @@ def judged(
     done = walk(item.tokens, item.parents, row, sampler, len(item.prefix), item.limit, item.stop_tokens)
     forced: tuple[int, ...] = ()
     said: tuple[Logprob, ...] = ()
-    if item.logprobs is not None:  # of the target's own rows, which forced text has none of (clause V-23)
+    if item.logprobs is not None:  # Logprobs need the target's raw logits, which forced tokens lack (clause V-23).
         along = zip((0, *done.accepted), done.tokens)
         said = tuple(logprob_of(row_of(node), token, item.logprobs) for node, token in along)
     elif by is not None and not (done.stopped or item.judges):

@@ -1,4 +1,7 @@
-"""How a target is cut into parts, and whose layers are of it (SPEC.md, LY-1 and LY-9)."""
+"""Layout of a split model, and checks that a stage's layers belong to that model (SPEC.md, LY-1 and LY-9).
+
+The *head* is the verifier that holds the first layers. In this module, ``own`` is the offer that describes them.
+"""
 
 from __future__ import annotations
 
@@ -12,26 +15,26 @@ from dsdproto.wire.messages import ModelOffer
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """How a target is cut."""
+    """How a model's layers are divided among machines."""
 
     parts: tuple[tuple[int, int], ...]
-    """first layer and the one behind the last, of each part but the head's"""
+    """(first layer, last layer + 1) of each part except the head's"""
     digests: tuple[bytes, ...]
-    """of all layers, the head's included"""
+    """digest of each layer, including the head's"""
     slots: int
-    """positions that every machine has memory for, and whoever may take over from it"""
+    """KV cache positions that every machine has memory for, and that a replacement must have too"""
     max_context: int
-    """positions that every machine takes in a row, drafts included: a verifier offers less"""
+    """longest sequence that every machine supports, including drafts; the verifier offers less"""
 
 
 def digests_of(offer: ModelOffer) -> dict[int, bytes]:
-    """By layer."""
+    """Return the offer's layer digests by layer index."""
     digests, first = offer.digests or b"", (offer.layers or (0, 0))[0]
     return {first + at // DIGEST_BYTES: digests[at : at + DIGEST_BYTES] for at in range(0, len(digests), DIGEST_BYTES)}
 
 
 def fits(own: ModelOffer, offer: ModelOffer, layout: Layout | None) -> bool:
-    """Whether layers that somebody offers are of the target that the head has ``own`` layers of, as far as is known."""
+    """Return whether the offered layers are compatible with the head's model, as far as can be checked."""
     if offer.role != Role.STAGE or offer.layers is None or of_other_files(own, offer):
         return False
     if (offer.name, offer.vocabulary_digest, offer.profile_text) != (
@@ -49,15 +52,15 @@ def fits(own: ModelOffer, offer: ModelOffer, layout: Layout | None) -> bool:
 
 
 def unlike(own: ModelOffer, offer: ModelOffer) -> bool:
-    """Whether somebody offers layers of a target by this name that are computed in another way."""
+    """Return whether a stage offers a model of the same name with a different ``profile_text``."""
     return (offer.role, offer.name) == (Role.STAGE, own.name) and offer.profile_text != own.profile_text
 
 
 def of_other_files(own: ModelOffer, offer: ModelOffer) -> bool:
-    """Whether somebody offers layers of another model by this name, such as another revision.
+    """Return whether a stage offers a different model under the same name, such as another revision.
 
-    A head cannot tell from the digests of layers that it lacks. So with its layers a node names all the weights, in
-    ``profile``; one that does not is believed. The configuration is the line ``config=`` of ``profile_text``.
+    A head cannot check the digests of layers that it lacks, so nodes also identify the full weights in ``profile``. A
+    node that omits it is trusted. The model configuration is the ``config=`` line of ``profile_text``.
     """
     if (offer.role, offer.name) != (Role.STAGE, own.name):
         return False
@@ -70,14 +73,14 @@ def of_other_files(own: ModelOffer, offer: ModelOffer) -> bool:
 
 
 def about_other_files(name: str, machines: Sequence[str]) -> str:
-    """For people: what to do about machines whose offers are :func:`of_other_files`."""
+    """Return advice for the user about machines for which :func:`of_other_files` is true."""
     remove = f"run `dsdp models --remove {name.removesuffix(':q4')}` on each machine with older files"
-    advice = remove if "/" in name else "give all machines the same files"  # ORG/NAME is fetched anew
-    return f"{' and '.join(machines)} has another revision of it than its head: {advice}, then start them again"
+    advice = remove if "/" in name else "give all machines the same files"  # ORG/NAME is downloaded again
+    return f"{' and '.join(machines)} has a different revision of the model than the head: {advice}, then restart them"
 
 
 def cut(own: ModelOffer, found: Iterable[tuple[Holding, ModelOffer]]) -> Layout:
-    """The layout of a target whose other layers these machines compute, in their order."""
+    """Return the layout in which the machines in ``found``, in order, compute the layers after the head's."""
     digests, parts = digests_of(own), []
     slots, context = own.slots or MAX_VOCABULARY, own.max_context
     for holding, offer in found:

@@ -1,4 +1,4 @@
-"""What a head's group keeps of the layers that others compute, and of the forwards that need them."""
+"""State of a split model's remote layer ranges and pending forward passes, for :mod:`dsdproto.roles.group`."""
 
 from __future__ import annotations
 
@@ -12,38 +12,38 @@ from dsdproto.roles.work import LayersWork
 
 @dataclass(slots=True, eq=False)
 class Part:
-    """Layers that the model sends rows to."""
+    """A range of layers, ``first`` to ``last`` (exclusive), that remote stages compute."""
 
     first: int
     last: int
     seats: list[StageSeat] = field(default_factory=list)
-    """in the order of their layers"""
+    """the assigned stages, in layer order"""
     lost: float | None = None
-    """since when some of its layers cannot be computed; None: all can"""
+    """time since which some of its layers have been unavailable; None if all are available"""
     why: str = ""
     turn: int = 0
-    """counts up when a stage is lost"""
+    """generation number, incremented whenever a stage is lost"""
     renewed: int = 0
-    """the last such turn after which a machine lacks what was sent before"""
+    """the latest generation in which a stage lacks rows that were sent earlier"""
     told: int = 0
-    """the last one that the model was told"""
+    """the latest such generation that was reported to the model"""
 
     @property
     def vacant(self) -> list[tuple[int, int]]:
-        """Layers that nobody has a seat for."""
+        """Layer ranges that are not assigned to any stage."""
         return gaps(self.first, self.last, [(seat.first, seat.last) for seat in self.seats])
 
 
 @dataclass(slots=True, eq=False)
 class Forward:
-    """Rows that the model waits for."""
+    """A forward pass that is waiting for a part to compute its rows."""
 
     job: Any
     part: Part
     work: LayersWork
     number: int
-    """of the model's executor"""
+    """id of the forward pass in the model's executor"""
     heard: int
-    """which turn of its part the model knew of when it asked"""
+    """the part's generation as known to the model when it made the request"""
     results: list[bytes | None] = field(default_factory=list)
-    """of each piece; empty: nothing is under way"""
+    """result of each chunk; empty if nothing is in flight"""

@@ -1,4 +1,4 @@
-"""Who signs what a verifier verified (SPEC.md, clause V-24): keys and clocks are the node's."""
+"""Interface for signing verified tokens (SPEC.md, clause V-24). The node supplies the key and the clock."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from dsdproto.wire.messages import Assign
 
 
 class Notary(Protocol):
-    """Signs with the key of the node."""
+    """Signer that uses the node's private key."""
 
     @property
     def certificate(self) -> bytes:
-        """Of the key, DER."""
+        """The certificate of the signing key, in DER format."""
         ...
 
     def sign(self, stretch: bytes) -> tuple[int, bytes]:
-        """The time, in seconds since 1970 UTC, and the signature of the statement with ``stretch`` and it."""
+        """Return the current Unix time in seconds, and the signature of a statement with ``stretch`` and that time."""
         ...
 
 
 def check_notary(assign: Assign, notary: Notary | None) -> None:
-    """Refuse a session that wants signatures where nobody signs."""
+    """Raise PeerError if the session requests a receipt and this verifier cannot sign."""
     if assign.receipt and notary is None:
-        text = "this verifier signs nothing: it has no certificate"
+        text = "this verifier cannot sign receipts: it has no certificate"
         raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "S-24", text)

@@ -1,13 +1,13 @@
-"""The stage: some layers of another node's target, and nothing else of it (SPEC.md, 14.7 to 14.9).
+"""The stage role: compute a range of layers for another node's model (SPEC.md, 14.7 to 14.9).
 
-::
+The *head* is the verifier that owns the model. It reserves the stage with SEAT, then sends hidden states in ROWS::
 
     FREE --SEAT--> SEATING --SEATED--> TAKEN --ROWS--> computes --PASSED--> TAKEN
       ^              |                   |
-      +--------------+--- VACATE, ERROR, link lost: all forgotten
+      +--------------+--- VACATE, ERROR, link lost: all state is discarded
 
-Its head says where in its memory each position goes, so there are no sessions here, and nothing is looked up. What is
-checked is that a position has those before it.
+The head picks the KV cache slot of each position, so a stage has no sessions and does no lookups. It only checks that
+the predecessors of each position are present.
 """
 
 from __future__ import annotations
@@ -39,19 +39,19 @@ from dsdproto.wire.messages import Error, Kept, ModelOffer, Passed, Rows, Seat, 
 
 @dataclass(slots=True)
 class _Tenant:
-    """The head that has the layers."""
+    """The head that has reserved this stage."""
 
     key: Key
     node: bytes
     work: SeatWork
     positions: dict[int, int] = field(default_factory=dict)
-    """by place: which position of its text it holds"""
+    """sequence position stored in each KV cache slot"""
     seated: bool = False
     job: int = 0
     waiting: deque[Rows] = field(default_factory=deque)
-    """what is to be computed, the first perhaps at this moment"""
+    """ROWS messages to compute; the first may be in progress"""
     answers: deque[Kept | Passed] = field(default_factory=deque)
-    """that wait for the link: the state of some rows is more than may be queued there"""
+    """responses not sent yet, because the KV state of one ROWS can exceed the link's send queue"""
     sending: bool = False
 
     @property
@@ -61,10 +61,10 @@ class _Tenant:
 
 @dataclass(slots=True)
 class StageCounters:
-    """For status and benchmarks."""
+    """Counters for status output and benchmarks."""
 
     heads: int = 0
-    """that had a seat"""
+    """number of reservations accepted"""
     rows: int = 0
     refused: int = 0
 
@@ -73,24 +73,24 @@ class StageCounters:
 class Stage(Speaker):
     """``handle(event, now) -> effects`` for the stage role of one node.
 
-    :param offers: what HELLO says that it holds: ``layers`` and ``digests`` are set.
+    :param offers: the models announced in HELLO, with ``layers`` and ``digests`` set.
     """
 
     offers: tuple[ModelOffer, ...]
     counters: StageCounters = field(default_factory=StageCounters)
     tenant: _Tenant | None = None
     _nodes: dict[int, bytes] = field(default_factory=dict)
-    """who is at the other end of each link"""
+    """peer's node id, by link"""
     _parts: dict[int, int] = field(default_factory=dict)
-    """bytes of a KEPT, by link that may carry one"""
+    """maximum bytes per KEPT message, for each link that supports them"""
     _jobs: int = 0
     _job: tuple[int, _Tenant | None] | None = None
-    """number of the job in flight, and for whom it is; nobody: it only gives room back"""
+    """number and owner of the job in flight; a job without an owner only frees memory"""
     _vacates: bool = False
-    """the model has something of a head that is gone"""
+    """whether the model still holds state of a previous head"""
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """Take one event; ``now`` in seconds. Never raises for anything that a peer did."""
+        """Process one event and return its effects. ``now`` is in seconds. A peer's misbehavior never raises."""
         match event:
             case LinkUp():
                 self._nodes[event.link] = event.peer.node_id
@@ -127,18 +127,18 @@ class Stage(Speaker):
                     self._vacate()
 
     def _seat(self, key: Key, seat: Seat) -> None:
-        """Raises PeerError where it cannot be had (clause LY-2)."""
+        """Reserve the stage for a head. Raises PeerError if the request cannot be met (clause LY-2)."""
         offer = next((offer for offer in self.offers if offer.name == seat.model), None)
         first, last = (0, 0) if offer is None or offer.layers is None else offer.layers
         if offer is None or not first <= seat.first < seat.last <= last:
             there = ", ".join([f"{each.name!r}, {said(*each.layers)}" for each in self.offers if each.layers])
-            text = f"no {said(seat.first, seat.last)} of {seat.model!r} here; there is {there or 'nothing'}"
+            text = f"this stage lacks {said(seat.first, seat.last)} of {seat.model!r}; it has {there or 'nothing'}"
             raise PeerError(ErrorCode.MODEL_UNAVAILABLE, "LY-2", text)
         if seat.max_context > offer.max_context:
-            text = f"a context of {seat.max_context}, these layers take {offer.max_context}"
+            text = f"a context of {seat.max_context} was requested, but these layers support {offer.max_context}"
             raise PeerError(ErrorCode.CONTEXT_TOO_LONG, "LY-2", text)
         if offer.slots is not None and seat.slots > offer.slots:
-            text = f"{seat.slots} positions, there is memory for {offer.slots}"
+            text = f"{seat.slots} positions were requested, but there is memory for {offer.slots}"
             raise PeerError(ErrorCode.COMPUTE_FAILED, "LY-2", text)
         node, tenant = self._nodes.get(key[0], b""), self.tenant
         if tenant is not None:
@@ -149,7 +149,7 @@ class Stage(Speaker):
         self.tenant = _Tenant(key, node, SeatWork(seat.first, seat.last, seat.slots, seat.max_context))
 
     def _rows(self, tenant: _Tenant, rows: Rows) -> None:
-        """Raises PeerError for what cannot be computed (clauses LY-4 and LY-5)."""
+        """Validate and queue a ROWS message. Raises PeerError if it is invalid (clauses LY-4 and LY-5)."""
         if not tenant.seated or tenant.unanswered >= UNANSWERED_ROWS:
             when = f"while {tenant.unanswered} are unanswered" if tenant.seated else "before SEATED"
             text = f"ROWS {rows.job} {when}"
@@ -159,9 +159,9 @@ class Stage(Speaker):
         positions, seat = tenant.positions, tenant.work
         for slot, parent in zip(rows.slots, rows.parents, strict=True):
             if slot >= seat.slots:
-                raise _invalid(f"place {slot}, there are {seat.slots}")
+                raise _invalid(f"slot {slot} is out of range: there are {seat.slots}")
             if slot != parent and parent not in positions:
-                raise _invalid(f"place {slot} behind {parent}, which holds nothing")
+                raise _invalid(f"slot {slot} follows slot {parent}, which is empty")
             positions[slot] = 0 if slot == parent else positions[parent] + 1
             if positions[slot] >= seat.max_context:
                 raise _invalid(f"position {positions[slot]} in a context of {seat.max_context}")
@@ -175,13 +175,13 @@ class Stage(Speaker):
             self._vacate()
 
     def _vacate(self) -> None:
-        """Forget the head and all that is its (clause LY-3)."""
+        """Drop the head and schedule the release of its state (clause LY-3)."""
         self.tenant, self._vacates = None, True
 
     # ------------------------------------------------------------ jobs
 
     def _start(self) -> None:
-        """Have the next thing computed; one at a time."""
+        """Start the next job, unless one is in flight."""
         if self._job is not None:
             return
         tenant = self.tenant
@@ -205,7 +205,7 @@ class Stage(Speaker):
             raise LocalError(f"job {event.job} ended, but the one in flight is {self._job and self._job[0]}")
         (_, tenant), self._job = self._job, None
         if tenant is None or tenant is not self.tenant:
-            return  # whoever wanted it is gone
+            return  # The head that requested it is gone.
         result, error = event.result, event.error
         if error is not None or isinstance(result, str):
             self._refuse(tenant.key, PeerError(ErrorCode.COMPUTE_FAILED, "LY-2", error or result))
@@ -223,7 +223,7 @@ class Stage(Speaker):
             self.out.append(Send(*tenant.key, Seated()))
 
     def _answer(self, tenant: _Tenant) -> None:
-        """Send what is ready. Behind a KEPT, the next message waits until that has left (clause LY-8)."""
+        """Send queued responses. After a KEPT, wait until it has been written to the link (clause LY-8)."""
         while tenant.answers and not tenant.sending:
             answer = tenant.answers.popleft()
             self.out.append(Send(*tenant.key, answer))
@@ -233,7 +233,7 @@ class Stage(Speaker):
 
 
 def said(first: int, last: int) -> str:
-    """A range of layers, ``last`` exclusive, for people."""
+    """Format a range of layers for display. ``last`` is exclusive."""
     return f"layer {first}" if last == first + 1 else f"layers {first} to {last - 1}"
 
 

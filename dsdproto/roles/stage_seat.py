@@ -1,4 +1,7 @@
-"""A stage as its head sees it: rows that are to go there, and how long answers take (SPEC.md, LY-5, LY-7 and LY-8)."""
+"""Client-side state of one pipeline stage: its queue of rows and its response times (SPEC.md, LY-5, LY-7 and LY-8).
+
+The *head*, the verifier that owns the model, keeps one :class:`StageSeat` for each stage that it has reserved.
+"""
 
 from __future__ import annotations
 
@@ -13,62 +16,62 @@ from dsdproto.roles.work import LayersWork
 from dsdproto.wire.messages import Passed, Rows
 
 ROUNDS = 8
-"""Usual times that an answer may take while somebody else could give it."""
+"""Response timeout as a multiple of the usual response time. It applies only if a replacement stage exists."""
 LEAST = 1.0
-"""Seconds that any answer may take."""
+"""Minimum response timeout in seconds."""
 UNKNOWN = 10.0
-"""Seconds for the first answers, of which nothing is known yet."""
+"""Response timeout in seconds until a response time has been measured."""
 SEATING = 60.0
-"""Seconds that a stage may take to make room."""
+"""Seconds that a stage may take to allocate memory and send SEATED."""
 GAIN = 0.2
 FIXED = 8
-"""Rows that a message costs by itself, roughly."""
+"""Approximate fixed cost of a message, in rows."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Piece:
-    """Some rows of a forward."""
+    """A chunk of the rows of one forward pass."""
 
     of: list[bytes | None]
-    """where the result belongs"""
+    """list that collects the results of all chunks"""
     number: int
     work: LayersWork
     turn: int
-    """of its part: what was asked before a stage was lost is void"""
+    """generation of its layer range when it was queued; chunks from before a stage was lost are discarded"""
 
 
 @dataclass(slots=True, eq=False)
 class StageSeat:
-    """One stage, for the layers that it computes here."""
+    """One reserved stage, which computes layers ``first`` to ``last``."""
 
     key: Key
     name: str
-    """of its machine, for people"""
+    """human-readable name of its machine"""
     first: int
     last: int
     """exclusive"""
     most: int
-    """bytes of rows that fit into a message there, and into its answer"""
+    """maximum bytes of rows in a request or response"""
     since: float
     seated: bool = False
     job: int = 0
     queue: deque[Piece] = field(default_factory=deque)
     _unanswered: deque[tuple[Piece, bool, float]] = field(default_factory=deque)
-    """whether rows are to come back, and when it was sent"""
+    """chunks in flight, each with whether output rows are expected, and its send time"""
     _answered: float = 0.0
-    """when the last answer came"""
+    """time of the last response"""
     cost: CostModel = field(default_factory=CostModel)
     away: float = 0.0
-    """seconds that rows and their answer are on their way, smoothed"""
+    """moving average of the network round-trip time, in seconds"""
     _pace: float = 0.0
-    """seconds for a row, the slowest of late; 0: unknown"""
+    """decaying maximum of the seconds per row; 0 if unknown"""
     last_s: float = 0.0
-    """seconds that the last answer took, with the link but without waiting for earlier answers"""
+    """seconds that the last response took, including the network but not the wait for earlier responses"""
 
     def next(self, now: float, back: bool) -> Rows | None:
-        """What it is sent now; None: nothing waits, or it has enough to do.
+        """Return the next ROWS to send, or None if the queue is empty or too many are in flight.
 
-        :param back: somebody else has to compute on with what it gives.
+        :param back: always request the output rows, because a later stage needs them.
         """
         if not self.queue or len(self._unanswered) >= UNANSWERED_ROWS:
             return None
@@ -79,17 +82,17 @@ class StageSeat:
         return Rows(job=self.job, slots=work.slots, parents=work.parents, rows=work.rows, quiet=None if back else 1)
 
     def passed(self, passed: Passed, now: float) -> Piece:
-        """What an answer belongs to. Raises PeerError for one that nothing was asked for."""
+        """Return the chunk that a PASSED belongs to. Raises PeerError if it is out of order or has the wrong size."""
         due = self.job - len(self._unanswered) + 1
         if not self._unanswered or passed.job != due:
-            text = f"an answer to job {passed.job}, where {due} is next"
+            text = f"got a response to job {passed.job}, expected {due}"
             raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "LY-5", text, scope=Scope.SESSION)
         piece, back, sent = self._unanswered.popleft()
         size = len(piece.work.rows) if back else 0
         if len(passed.rows) != size:
-            text = f"{len(passed.rows)} bytes of rows, {size} are due"
+            text = f"got {len(passed.rows)} bytes of rows, expected {size}"
             raise PeerError(ErrorCode.MESSAGE_INVALID, "LY-5", text, scope=Scope.SESSION)
-        # What waited for the answer before did not take that long itself.
+        # Exclude the time spent waiting for the previous response.
         seconds = now - max(sent, self._answered)
         self._pace = max(seconds / (len(piece.work.slots) + FIXED), 0.9 * self._pace)
         self._answered, self.last_s = now, seconds
@@ -100,16 +103,16 @@ class StageSeat:
 
     @property
     def busy(self) -> bool:
-        """It has enough to do for now."""
+        """Whether the stage's window of outstanding chunks is full."""
         return len(self.queue) + len(self._unanswered) >= UNANSWERED_ROWS
 
     def refuses(self, now: float) -> bool:
-        """It has not said whether it takes the seat, and will not."""
+        """Return whether the wait for SEATED has timed out."""
         return not self.seated and now >= self.since + SEATING
 
     @property
     def late(self) -> float | None:
-        """When it will have taken too long; None: nothing is asked of it."""
+        """The deadline for the stage's next response, or None if nothing is pending."""
         if not self.seated:
             return self.since + UNKNOWN
         if not self._unanswered:
@@ -120,7 +123,7 @@ class StageSeat:
 
 
 def cut(work: LayersWork, most: int) -> list[LayersWork]:
-    """The same rows in pieces of at most ``most`` bytes, or of one row."""
+    """Split ``work`` into chunks of at most ``most`` bytes, with at least one row each."""
     size = len(work.rows) // len(work.slots)
     step = min(max(1, most // size), MAX_ROWS)
     pieces = []

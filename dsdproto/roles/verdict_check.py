@@ -21,7 +21,7 @@ def check_verdict(
     Raises PeerError(VERDICT_INVALID).
     """
     if verdict.round != number:
-        raise _invalid("V-2", f"verdict for round {verdict.round}, asked was {number}")
+        raise _invalid("V-2", f"verdict for round {verdict.round}, expected {number}")
     if verdict.accepted > len(subtree.tokens):
         raise _invalid("V-6", f"accepted node {verdict.accepted} of a tree of {len(subtree.tokens)}")
     path = path_to(verdict.accepted, subtree.parents)
@@ -41,7 +41,7 @@ def check_verdict(
     finish = None
     for index, token in enumerate(tokens):
         if finish is not None:
-            raise _invalid("V-6", f"the verdict goes on after token {index}, which ended the stream")
+            raise _invalid("V-6", f"the verdict continues after token {index}, which ended the stream")
         digest, position = extend_digest(digest, token), position + 1
         finish = finish_at(contract, position, token, max_context)
     short = short_digest(digest)
@@ -50,7 +50,7 @@ def check_verdict(
     if (None if finish is None else int(finish)) != verdict.finish:
         raise _invalid("V-6", f"finish {verdict.finish}, but by the contract it is {finish and int(finish)}")
     if finish is None and verdict.token is None:
-        raise _invalid("V-6", "no token of the target's own, although the stream goes on")
+        raise _invalid("V-6", "no token from the target, although the stream continues")
     return path, tokens
 
 

@@ -115,7 +115,7 @@ class Voter:
                 self._let_go(record.session)  # a store may keep no more of a session than this
                 continue
             if seat is None:
-                raise LocalError(f"a stored {type(record).__name__} of session {record.session.hex()}, never founded")
+                raise LocalError(f"a stored {type(record).__name__} of unknown session {record.session.hex()}")
             match record:
                 case Promised():
                     seat.ledger.replay_promise(record)
@@ -181,7 +181,7 @@ class Voter:
                 effects.append(Deliver(Note(f"the leader gave up: {message.text}", session)))
                 self._leader_gone(key, now, effects)
             case _:
-                text = f"{type(message).__name__} is not what a voter takes at this point"
+                text = f"{type(message).__name__} is not valid for a voter at this point"
                 raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "Q-10", text, scope=Scope.SESSION)
 
     # ------------------------------------------------------------ promises
@@ -192,7 +192,7 @@ class Voter:
         if sender != group[leader_of(message.view, len(group))]:
             raise mismatch("Q-11", f"ENLIST of view {message.view} from a node that does not lead it")
         if message.committed < len(message.contract.prompt):
-            raise mismatch("Q-17", f"ENLIST knows {message.committed} tokens, the prompt has more")
+            raise mismatch("Q-17", f"ENLIST reports {message.committed} committed tokens, fewer than the prompt has")
         seat = self.seats.get(message.session)
         if message.session in self.forgotten:
             raise self._unknown(message.session, "Q-63")
@@ -206,7 +206,7 @@ class Voter:
             text = f"the leader of view {message.view} opened another channel"
             effects.append(Refuse(*seat.leader, PeerError(ErrorCode.SESSION_EXISTS, "Q-16", text)))
         if (message.model, message.profile) != (ledger.model, ledger.profile):
-            text = "the stream goes on with another numeric profile: resume"
+            text = "the stream continues with another numeric profile: resume"
             effects += self.readers.leave(message.session, text, waiting=False)
         seat.leader, seat.active = key, now
         self._by_leader[key] = seat
@@ -243,7 +243,7 @@ class Voter:
         if leader != self.node_id and free > 0 and not within_share(held, free, GATEWAY_RATIO):
             return f"this leader has {held} sessions, which is its share of this voter's limit"
         if len(self.seats) >= self.config.max_sessions and not self._make_room(effects):
-            return f"{len(self.seats)} sessions that go on, which is this voter's limit"
+            return f"{len(self.seats)} active sessions, which is this voter's limit"
         return ""
 
     def _make_room(self, effects: list[Effect]) -> bool:
@@ -257,7 +257,7 @@ class Voter:
     def _check_promise(self, seat: Seat, message: Enlist, group: tuple[bytes, ...], own: bool) -> None:
         ledger = seat.ledger
         if (message.contract, group) != (ledger.contract, ledger.group):
-            raise mismatch("Q-12", "ENLIST with another contract or group than this session was founded with")
+            raise mismatch("Q-12", "ENLIST with a different contract or group than this session started with")
         if message.view < ledger.promised or (own and message.view == ledger.promised):
             clause = "Q-13" if message.view < ledger.promised else "Q-15"
             text = f"view {message.view}, but view {ledger.promised} was promised"
@@ -346,7 +346,7 @@ class Voter:
         self._let_go(session)
         if seat.leader is not None:
             self._by_leader.pop(seat.leader, None)
-        effects += self.readers.leave(session, "this voter let go of the session")
+        effects += self.readers.leave(session, "this voter released the session")
         effects += [CancelTimer(("suspect", session)), CancelTimer(("forget", session))]
         effects.append(Persist(Forgotten(session=session), ()))
 

@@ -1,7 +1,7 @@
-"""The row that a choice is made from: grammar, logit bias, penalties (SPEC.md, clauses S-PAR-2, S-PAR-4, S-PAR-5).
+"""Apply a grammar, logit bias and penalties to a row of logits (SPEC.md, clauses S-PAR-2, S-PAR-4, S-PAR-5).
 
-In integers between the target's float32 and the result's, so that every implementation gets the same bits. Tokens that
-nothing applies to keep theirs.
+Input and output are float32, but the arithmetic is done in integers, so that every implementation gets the same bits.
+Logits of unaffected tokens are unchanged.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from dsdproto.sampling.parameters import ParameterError
 from dsdproto.wire.parameters import BIAS_ZERO, PENALTY_ZERO, Q16, Parameters
 
 UNIT_SHIFT = fixed.FRACTION_BITS - 16
-"""From 1/65536 to 2^-24."""
+"""Left shift that converts units of 1/65536 to units of 2^-24."""
 MOST = fixed.LOGIT_MAX << fixed.FRACTION_BITS
 MASKED = np.float32(-np.inf)
 Masked = Callable[[int, np.ndarray], np.ndarray | None]
-"""From a node and a mask, bool [vocabulary], to the target's row there with -inf where the mask is False; None: the
-whole row costs no more."""
+"""Function from a tree node and a mask, bool [vocabulary], to the node's logits with -inf where the mask is False. It
+returns None if computing the full row would be just as cheap."""
 
 
 class Counts:
-    """How often each token occurs in a text that grows.
+    """Occurrence counts of each token in a growing sequence.
 
-    :param prompt: leading tokens that :attr:`said` leaves out.
-    :param window: latest tokens that :attr:`seen` looks at; None: all.
+    :param prompt: number of leading tokens that :attr:`said` excludes.
+    :param window: number of latest tokens that :attr:`seen` covers; None for all.
     """
 
     def __init__(self, vocabulary_size: int, prompt: int, window: int | None) -> None:
@@ -40,11 +40,11 @@ class Counts:
         self.seen = np.zeros(vocabulary_size, np.int32)
         """occurrences in the window, prompt included"""
         self.ever = np.zeros(vocabulary_size, np.bool_)
-        """it occurs, or did when the window was elsewhere"""
+        """whether the token occurs anywhere in the sequence, even outside the window"""
         self._prompt, self._window = prompt, window
 
     def go(self, text: Sequence[int]) -> None:
-        """Be where ``text`` ends. What it has in common with the last one is not counted anew."""
+        """Update the counts to match ``text``. If it extends the previous sequence, only new tokens are counted."""
         before = len(self.text)
         if list(text[:before]) != self.text:
             self.text, before = [], 0
@@ -64,7 +64,7 @@ class Counts:
         self.ever[self.text[before:]] = True
 
     def take(self, token: int) -> None:
-        """One more token."""
+        """Append one token."""
         at = len(self.text)
         self.text.append(token)
         self.said[token] += at >= self._prompt
@@ -79,10 +79,10 @@ def _occurrences(tokens: Sequence[int], size: int) -> np.ndarray:
 
 
 class Adjuster:
-    """Applies one session's parameters to the rows along the one path that a verifier walks.
+    """Applies one session's parameters to the logits along the path that a verifier accepts.
 
-    :param prompt: tokens of the prompt.
-    :param matcher: of the parameters' grammar, if they have one.
+    :param prompt: length of the prompt in tokens.
+    :param matcher: matcher for the grammar in ``parameters``, if there is one.
     """
 
     def __init__(
@@ -109,28 +109,28 @@ class Adjuster:
         return self._bias is not None or self._counts is not None
 
     def begin(self, prefix: Sequence[int]) -> None:
-        """The next row is that after ``prefix``, prompt included."""
+        """Position the adjuster after ``prefix``, which includes the prompt."""
         if self.matcher is not None:
             self._stream = list(prefix[self._prompt :])
         if self._counts is not None:
             self._counts.go(prefix)
 
     def take(self, token: int) -> None:
-        """The next row is that after one more token."""
+        """Advance the adjuster by one token."""
         if self.matcher is not None:
             self._stream.append(token)
         if self._counts is not None:
             self._counts.take(token)
 
     def row(self, row: np.ndarray) -> np.ndarray:
-        """The target's ``row``, float32 [vocabulary], with everything applied; the very same one if that is nothing.
+        """Return the adjusted logits, float32 [vocabulary]. If nothing applies, return ``row`` itself.
 
-        Raises RowError for a row that nothing may be chosen from, and GrammarError.
+        Raises RowError if no token can be sampled from ``row``, and GrammarError.
         """
         if not (self.penalises or self.matcher):
             return row
-        if not row.max() > MASKED:  # neither a mask nor a penalty is to hide that the model has failed
-            raise RowError("the target's row holds NaN, or no token at all")
+        if not row.max() > MASKED:  # A mask or penalty must not hide a model failure.
+            raise RowError("the target's logits contain NaN or are all -inf")
         if self.matcher is not None:
             row = constrained(row, self.matcher.allowed(self._stream))
         return self._penalised(row) if self.penalises else row
@@ -142,9 +142,9 @@ class Adjuster:
         row_of: Callable[[int], np.ndarray],
         masked: Masked | None = None,
     ) -> Callable[[int], np.ndarray]:
-        """``row_of`` for a :func:`~dsdproto.sampling.walk.walk` down the tree of ``tokens`` below ``prefix``, adjusted.
+        """Wrap ``row_of`` so that a :func:`~dsdproto.sampling.walk.walk` of the tree gets adjusted logits.
 
-        :param masked: gives what a grammar leaves of a row, where that costs less than the row.
+        :param masked: computes only the logits that the grammar allows, where that is cheaper than the full row.
         """
         self.begin(prefix)
 
@@ -153,14 +153,14 @@ class Adjuster:
                 self.take(tokens[node - 1])
             if masked is not None and self.matcher is not None:
                 left = masked(node, self.matcher.allowed(self._stream))
-                if left is not None and left.max() > MASKED:  # else the whole row says why
+                if left is not None and left.max() > MASKED:  # Otherwise the full row shows the cause.
                     return self._penalised(left) if self.penalises else left
             return self.row(row_of(node))
 
         return row
 
     def forced(self, last: int, most: int) -> tuple[int, ...]:
-        """At most ``most`` tokens that the grammar leaves no choice about behind the last row's token, ``last``."""
+        """Return up to ``most`` tokens that the grammar forces after ``last``, the token chosen from the last row."""
         if self.matcher is None or most <= 0:
             return ()
         return tuple(self.matcher.forced([*self._stream, last])[:most])
@@ -192,15 +192,15 @@ class Adjuster:
 
 
 def constrained(row: np.ndarray, allowed: np.ndarray) -> np.ndarray:
-    """The row with everything masked out that a grammar excludes (clause S-PAR-4)."""
+    """Return the logits with -inf for every token that the grammar excludes (clause S-PAR-4)."""
     row = np.where(allowed, row, MASKED)
-    if row.max() == MASKED:  # the model has ruled out all that is right: then all of it is alike
+    if row.max() == MASKED:  # The model gave -inf to every allowed token, so make them equally likely.
         row = np.where(allowed, np.float32(0), MASKED)
     return row
 
 
 def _repeated(units: np.ndarray, repetition: int) -> np.ndarray:
-    """Divided by ``repetition`` / 65536 where positive, else multiplied; rounded down, within 64 bits."""
+    """Divide positive values by ``repetition`` / 65536 and multiply the others, rounding down, within 64 bits."""
     quotient, rest = np.divmod(units, repetition)
     less = (quotient << 16) + (rest << 16) // repetition
     more = (units >> 16) * repetition + ((units & 0xFFFF) * repetition >> 16)
@@ -216,12 +216,12 @@ def parameters_from_floats(
     min_p: float = 0.0,
     bias: Mapping[int, float] | None = None,
 ) -> Parameters:
-    """From what a user types: rounds to the nearest unit. What changes nothing is left out.
+    """Convert user-supplied floats to fixed-point Parameters, rounding to nearest. Neutral values are omitted.
 
-    :param window: latest tokens that ``repetition`` looks at; None: all.
-    :param bias: logits by token.
+    :param window: number of latest tokens that ``repetition`` covers; None for all.
+    :param bias: logit bias by token id.
 
-    Raises ParameterError, by the names that most programs have for them (``frequency_penalty``, ``logit_bias``).
+    Raises ParameterError, which uses the conventional names (``frequency_penalty``, ``logit_bias``).
     """
     bias = {token: value for token, value in sorted((bias or {}).items()) if value}
     if len(bias) > MAX_BIASED:
@@ -248,7 +248,7 @@ def _units(name: str, value: float, low: float, high: float) -> int:
 
 
 def penalised(row: np.ndarray, text: Sequence[int], prompt: int, parameters: Parameters) -> np.ndarray:
-    """The row after ``text``, of which the first ``prompt`` tokens are the prompt, with bias and penalties."""
+    """Return ``row``, the logits after ``text``, with bias and penalties. ``prompt`` is the prompt's length."""
     adjuster = Adjuster(parameters, prompt, len(row))
     adjuster.begin(text)
     return adjuster.row(row)

@@ -1,7 +1,7 @@
-"""Grammars: which tokens may come next. The interface, and a toy engine that every implementation has.
+"""Interface for grammar-constrained decoding, and a toy grammar engine that every implementation provides.
 
-An engine knows one vocabulary and opens grammars in it; a matcher is one session's place in one grammar. Nobody speaks
-of an engine's states: a caller names the tokens since the prompt, so that any verifier can take over.
+An engine compiles grammars for one vocabulary. A matcher tracks one session's position in one grammar. Matcher state is
+never exposed: callers pass all tokens since the prompt, so that any verifier can take over a session.
 """
 
 from __future__ import annotations
@@ -16,59 +16,59 @@ from dsdproto.registry import MAX_FORCED, GrammarKind
 
 
 class GrammarError(DsdpError, ValueError):
-    """A grammar that its engine does not take (the text names the keyword), or tokens that the grammar excludes."""
+    """The engine rejects a grammar (the message names the keyword), or the tokens violate the grammar."""
 
 
 class GrammarStuck(GrammarError):
-    """The grammar itself is at fault in the middle of a text: it leaves no token, or passes a limit of its engine."""
+    """The grammar cannot continue mid-output: it allows no token, or exceeds a limit of its engine."""
 
 
 class GrammarMatcher(Protocol):
-    """One session's place in one grammar.
+    """One session's position in one grammar.
 
-    ``stream``: all tokens since the prompt. A matcher keeps its place from call to call and goes back by itself where
-    another stream is named. Both methods raise GrammarError.
+    ``stream`` is all tokens since the prompt. A matcher keeps its state between calls, and rolls back automatically if
+    ``stream`` diverges from the previous one. Both methods raise GrammarError.
     """
 
     def allowed(self, stream: Sequence[int]) -> np.ndarray:
-        """What may follow ``stream``: bool [vocabulary], at least one True. The caller does not write to it.
+        """Return the mask of allowed next tokens: bool [vocabulary], at least one True. Callers must not modify it.
 
-        A stop token is allowed exactly where the text is complete, any other special token never.
+        Stop tokens are allowed exactly where the output is complete. Other special tokens are never allowed.
         """
 
     def forced(self, stream: Sequence[int]) -> list[int]:
-        """The tokens that must follow ``stream``: each is the only one that :meth:`allowed` names in its place.
+        """Return the tokens that must follow ``stream``, each being the only one that :meth:`allowed` permits.
 
-        Ends with a stop token at the latest, and after MAX_FORCED tokens; may end sooner, and may be empty.
+        The list ends at a stop token or after MAX_FORCED tokens. It may end sooner, and may be empty.
         """
 
 
 class GrammarEngine(Protocol):
-    """The grammars of one vocabulary."""
+    """Compiler of grammars for one vocabulary."""
 
     name: str
-    """stands for everything that the masks depend on (clause S-PAR-3): engines of one name give the same ones"""
+    """identifies everything that the masks depend on (clause S-PAR-3): equal names mean equal masks"""
 
     def open(self, kind: int, grammar: bytes, stop_tokens: Sequence[int]) -> GrammarMatcher:
-        """A place before the first token. Called in any thread; may take long.
+        """Compile a grammar and return a matcher at its start. May be slow, and may be called from any thread.
 
         :param kind: a :class:`~dsdproto.registry.GrammarKind`.
 
-        Raises GrammarError for a kind that this engine does not have, and for a grammar that it does not take.
+        Raises GrammarError if this engine does not support the kind, or rejects the grammar.
         """
 
 
-# ---------------------------------------------------------------- the toy
+# ---------------------------------------------------------------- the toy engine
 
 STATE_BYTES = 5
 MAX_STATES = 51
 RESIDUES = 4
 COMPLETE = 1 << RESIDUES
-"""In a state's first byte: the text may end here."""
+"""Flag in a state's first byte: the output may end in this state."""
 
 
 class TableEngine:
-    """``table/1`` (clause S-PAR-7): a table of states in which a token counts by its remainder modulo 4."""
+    """``table/1`` (clause S-PAR-7): a state machine whose input is the token id modulo 4."""
 
     name = "table/1"
 
@@ -92,7 +92,7 @@ class TableEngine:
 
 
 class TableMatcher:
-    """A place in a table, found anew for each stream."""
+    """Matcher for a ``table/1`` grammar. It replays the whole stream on every call."""
 
     def __init__(self, table: bytes, vocabulary_size: int, stop_tokens: Sequence[int]) -> None:
         self._table = table

@@ -1,4 +1,4 @@
-"""How likely a target holds tokens to be, in integers (SPEC.md, clause S-SAMP-15)."""
+"""Compute token log probabilities in fixed-point arithmetic (SPEC.md, clause S-SAMP-15)."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from dsdproto.sampling.parameters import Q16
 from dsdproto.wire.logprobs import Logprob
 
 FACTOR = fixed.scale_factor(Q16)
-"""Whatever the session's temperature is."""
+"""Scale factor for temperature 1, which logprobs use regardless of the session's temperature."""
 COST_SHIFT = 12
-"""From 2^-24 to 1/4096 of a bit."""
+"""Right shift that converts units of 2^-24 bit to units of 1/4096 bit."""
 
 
 def logprob_of(row: np.ndarray, token: int, likeliest: int) -> Logprob:
-    """What the target thought of ``token``.
+    """Return the log probability of ``token``, and of the top alternatives.
 
-    :param row: float32 [vocabulary], as the target gave it: without grammar, bias and penalties.
-    :param likeliest: how many of the tokens that rank first are wanted as well.
+    :param row: the target's raw logits, float32 [vocabulary], before grammar, bias and penalties.
+    :param likeliest: number of top-ranked tokens to include.
     """
     logits = fixed.logit_q24_array(row)
     drops = fixed.drop_q24_array(logits.max() - logits, FACTOR)

@@ -167,7 +167,7 @@ class _Reader:
         """(major type, argument, offset behind the head) of the item at ``at``."""
         payload = self.payload
         if at >= len(payload):
-            raise _error(ErrorCode.CBOR_MALFORMED, "B-1", "the payload ends where an item belongs", at)
+            raise _error(ErrorCode.CBOR_MALFORMED, "B-1", "the payload ends where an item is expected", at)
         major, info = payload[at] >> 5, payload[at] & 31
         if major in _FORBIDDEN:
             raise _error(ErrorCode.CBOR_MALFORMED, "B-2", f"{_FORBIDDEN[major]} is not allowed", at)
@@ -219,5 +219,5 @@ class _Reader:
                 self.payload[inside:end].decode()
             except UnicodeDecodeError as error:
                 where = inside + error.start
-                raise _error(ErrorCode.CBOR_MALFORMED, "B-7", "text that is no UTF-8", where) from None
+                raise _error(ErrorCode.CBOR_MALFORMED, "B-7", "text that is not UTF-8", where) from None
         return end

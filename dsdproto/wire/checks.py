@@ -67,7 +67,7 @@ def _tree(parents: bytes | None, count: int) -> None:
     _one_each("parents", parents, count)
     for index, parent in enumerate(parents):
         if parent > index:
-            text = f"node {index + 1} hangs below node {parent}; a parent must come before its children"
+            text = f"node {index + 1} has parent {parent}; a parent must come before its children"
             raise field_fault(CLAUSE_TREE, "parents", text)
 
 
@@ -98,7 +98,7 @@ def _offer(offer: messages.ModelOffer) -> None:
     if layers is None:
         return
     if len(layers) != 2 or layers[0] >= layers[1]:
-        text = f"{list(layers)}; the first layer and the one behind the last belong there"
+        text = f"{list(layers)}; expected the first layer and the one after the last"
         raise field_fault(CLAUSE_LAYERS, "layers", text)
     if digests is not None and len(digests) != DIGEST_BYTES * (layers[1] - layers[0]):
         raise field_fault(CLAUSE_LAYERS, "digests", f"{len(digests)} bytes; {DIGEST_BYTES} for each layer are needed")
@@ -165,7 +165,7 @@ def _verify(verify: messages.Verify) -> None:
 @_check(messages.Verdict)
 def _verdict(verdict: messages.Verdict) -> None:
     if verdict.token is None and verdict.finish is None:
-        raise field_fault(CLAUSE_VERDICT, "token", "absent although the stream goes on (no finish)")
+        raise field_fault(CLAUSE_VERDICT, "token", "absent although the stream continues (no finish)")
 
 
 @_check(messages.Seat)
@@ -178,6 +178,6 @@ def _seat(seat: messages.Seat) -> None:
 def _rows(rows: messages.Rows) -> None:
     count = len(rows.slots)
     if len(rows.parents) != count:
-        raise field_fault(CLAUSE_ROWS, "parents", f"{len(rows.parents)} for {count} places; there must be one each")
+        raise field_fault(CLAUSE_ROWS, "parents", f"{len(rows.parents)} for {count} slots; there must be one each")
     if len(rows.rows) % count:
         raise field_fault(CLAUSE_ROWS, "rows", f"{len(rows.rows)} bytes for {count} rows of one length")

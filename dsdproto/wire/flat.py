@@ -1,7 +1,7 @@
-"""Reads and writes the payloads that nearly all traffic consists of, in one pass and without CBOR items in between.
+"""Fast path of the codec: read and write the most common payloads in one pass, without intermediate CBOR items.
 
-Flat are messages of unsigned integers, byte strings and token strings. What comes out here is right in every respect,
-and equal to what the way over :mod:`dsdproto.wire.schema` gives; anything else is None, and for that way to judge.
+A message is *flat* if it has only unsigned integers, byte strings and token strings. A result is fully validated and
+equals that of :mod:`dsdproto.wire.schema`. For anything else the functions return None, and that general path decides.
 """
 
 from __future__ import annotations
@@ -17,36 +17,36 @@ from dsdproto.wire.schema import SPECS
 from dsdproto.wire.tokens import TOKEN_BYTES, pack_tokens, unpack_tokens
 
 UINT, BYTES, OTHER = 0, 2, -1
-"""Major types of CBOR; OTHER: a field that is not read here, so that it must be absent."""
+"""CBOR major types. OTHER marks a field that the fast path cannot read, so it must be absent."""
 EMPTY_MAP = 0xA0
 LONG_KEY = 24
-"""Keys from this one on take two bytes, of which this is the first."""
+"""Smallest map key that takes two bytes. It is also the first of those bytes."""
 LONGER = {
     24: (Struct(">B").unpack_from, 1, 24),
     25: (Struct(">H").unpack_from, 2, 1 << 8),
     26: (Struct(">I").unpack_from, 4, 1 << 16),
     27: (Struct(">Q").unpack_from, 8, 1 << 32),
 }
-"""Additional information of arguments with bytes of their own: what reads them, how many they are, and the smallest
-argument that needs them (clause B-4)."""
+"""For each CBOR additional information value with a separate argument: its unpack function, its size in bytes, and the
+smallest argument that needs this size (clause B-4)."""
 SHORTEST = (
     *[(Struct(">BBB").pack, 24)] * 9,
     *[(Struct(">BBH").pack, 25)] * 8,
     *[(Struct(">BBI").pack, 26)] * 16,
     *[(Struct(">BBQ").pack, 27)] * 32,
 )
-"""By the bits of such an argument, 0 to 64: what writes key, head and argument, and the additional information."""
+"""By argument bit length, 0 to 64: the pack function for key, head and argument, and the additional information."""
 _short = Struct("BB").pack
 
 
 class FlatField(NamedTuple):
-    """One field of a message, ready to be read."""
+    """Precomputed description of one message field."""
 
     key: int
     major: int
     low: int
     high: int
-    """bounds of the integer, or of the bytes of the string"""
+    """bounds of the integer, or of the string's length in bytes"""
     unpack: Callable[[bytes], Any] | None
     put: Callable[[Any, Any], None]
     optional: bool
@@ -54,7 +54,7 @@ class FlatField(NamedTuple):
 
 @cache
 def flat_fields(cls: type) -> tuple[FlatField, ...]:
-    """The fields of a record class, keys ascending; none when a mandatory one makes it unreadable here."""
+    """Return the fields of a record class in key order, or an empty tuple if the fast path cannot handle the class."""
     fields = []
     for field in SPECS[cls].fields:
         kind, put = field.kind, vars(cls)[field.name].__set__
@@ -74,12 +74,12 @@ def flat_fields(cls: type) -> tuple[FlatField, ...]:
 
 @cache
 def _plain_fields(cls: type) -> tuple[tuple[Any, ...], ...]:
-    """The same behind the key's first byte, as plain tuples, which Python takes apart twice as fast as named ones."""
+    """Return (first key byte, *field) for each field, as plain tuples, which unpack twice as fast as named ones."""
     return tuple((min(field.key, LONG_KEY), *field) for field in flat_fields(cls))
 
 
 def read_flat(cls: type, payload: bytes) -> Any | None:
-    """The message of class ``cls`` in a payload; None when the payload is wrong or not flat."""
+    """Decode a payload as a message of class ``cls``. Return None if it is invalid or not flat."""
     fields = _plain_fields(cls)
     if not fields:
         return None
@@ -128,7 +128,7 @@ def read_flat(cls: type, payload: bytes) -> Any | None:
 
 @cache
 def _named_fields(cls: type) -> tuple[tuple[Any, ...], ...]:
-    """What writing needs of each field: name, key, the type of its values, bounds, and whether it may be absent."""
+    """Return (name, key, value type, lower bound, upper bound, optional) for each field, for encoding."""
     if cls not in SPECS:
         return ()
     types = {Uint: int, Bytes: bytes, Tokens: tuple}
@@ -139,7 +139,7 @@ def _named_fields(cls: type) -> tuple[tuple[Any, ...], ...]:
 
 
 def write_flat(message: Any) -> bytes | None:
-    """The payload of a message; None when the message is wrong or not flat."""
+    """Encode a message's payload. Return None if the message is invalid or not flat."""
     cls: type = type(message)
     fields = _named_fields(cls)
     if not fields:

@@ -73,7 +73,7 @@ class Uint(Kind):
         if type(item) is int and self.min <= item <= self.max:
             return item
         if type(item) is not int:
-            raise bounds_fault(f"{shown(item)} where an unsigned integer belongs")
+            raise bounds_fault(f"{shown(item)} where an unsigned integer is expected")
         raise bounds_fault(f"{item} is outside {self.min}..{self.max}")
 
 
@@ -84,7 +84,7 @@ class Bytes(Kind):
 
     def from_item(self, item: Any) -> bytes:
         if type(item) is not bytes:
-            raise bounds_fault(f"{shown(item)} where a byte string belongs")
+            raise bounds_fault(f"{shown(item)} where a byte string is expected")
         if not self.min <= len(item) <= self.max:
             raise bounds_fault(f"a byte string of {len(item)} bytes; {span(self.min, self.max)} are allowed")
         return item
@@ -97,7 +97,7 @@ class Text(Kind):
 
     def from_item(self, item: Any) -> str:
         if type(item) is not str:
-            raise bounds_fault(f"{shown(item)} where a text string belongs")
+            raise bounds_fault(f"{shown(item)} where a text string is expected")
         try:
             size = len(item.encode())
         except UnicodeEncodeError as error:
@@ -114,7 +114,7 @@ class Tokens(Kind):
 
     def to_item(self, value: Any) -> bytes:
         if type(value) is not tuple:
-            raise bounds_fault(f"{shown(value)} where a tuple of token ids belongs")
+            raise bounds_fault(f"{shown(value)} where a tuple of token ids is expected")
         self._count(len(value))
         try:
             return pack_tokens(value)
@@ -123,7 +123,7 @@ class Tokens(Kind):
 
     def from_item(self, item: Any) -> tuple[int, ...]:
         if type(item) is not bytes:
-            raise bounds_fault(f"{shown(item)} where a token string (bytes) belongs")
+            raise bounds_fault(f"{shown(item)} where a token string (bytes) is expected")
         try:
             value = unpack_tokens(item)
         except ValueError as error:
@@ -144,20 +144,20 @@ class Uints(Kind):
 
     def to_item(self, value: Any) -> list[int]:
         if type(value) is not tuple:
-            raise bounds_fault(f"{shown(value)} where a tuple of unsigned integers belongs")
+            raise bounds_fault(f"{shown(value)} where a tuple of unsigned integers is expected")
         plain = [int(v) if isinstance(v, int) and type(v) is not bool else v for v in value]
         return self._checked(plain)
 
     def from_item(self, item: Any) -> tuple[int, ...]:
         if type(item) is not list:
-            raise bounds_fault(f"{shown(item)} where an array of unsigned integers belongs")
+            raise bounds_fault(f"{shown(item)} where an array of unsigned integers is expected")
         return tuple(self._checked(item))
 
     def _checked(self, items: list[Any]) -> list[int]:
         if len(items) > self.max_items:
             raise bounds_fault(f"{len(items)} items; at most {self.max_items} are allowed")
         if len(items) < self.min_items:
-            raise bounds_fault(f"{len(items)} items; at least {self.min_items} belong there")
+            raise bounds_fault(f"{len(items)} items; at least {self.min_items} are required")
         for index, item in enumerate(items):
             if type(item) is not int or not 0 <= item <= self.max:
                 raise bounds_fault(f"{shown(item)} is outside 0..{self.max}").inside(f"[{index}]", index)

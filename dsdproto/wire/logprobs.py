@@ -1,6 +1,6 @@
-"""How likely the target held tokens to be, as VERDICT and BLOCK carry it (SPEC.md, clause S-23).
+"""Wire encoding of token log probabilities in VERDICT and BLOCK (SPEC.md, clause S-23).
 
-Probabilities are costs: -log2 p in 1/4096 bit, so that they are integers, and equal wherever the logits are.
+Each is sent as a *cost*, -log2 p in units of 1/4096 bit. Costs are integers, so equal logits give equal values.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from dsdproto.wire.messages import Contract
 
 COST_BYTES = 3
 UNITS = 1 << 12
-"""Of a cost, in one bit."""
+"""Cost units per bit."""
 
 
 class Logprob(NamedTuple):
-    """What the target thought of one token of the stream."""
+    """The log probability of one generated token, and of the top alternatives."""
 
     cost: int
     likeliest: tuple[tuple[int, int], ...] = ()
-    """(token, cost) of those that it held to be likeliest in this place, in rank"""
+    """(token, cost) of the likeliest tokens at this position, best first"""
 
 
 def pack_logprobs(found: Sequence[Logprob]) -> bytes:
@@ -33,15 +33,15 @@ def pack_logprobs(found: Sequence[Logprob]) -> bytes:
 def unpack_logprobs(
     data: bytes | None, wanted: int | None, count: int, contract: Contract, code: ErrorCode
 ) -> tuple[Logprob, ...]:
-    """One for each of ``count`` tokens; none where nobody asked for them.
+    """Decode the logprobs of ``count`` tokens. Return an empty tuple if none were requested.
 
-    :param wanted: ``logprobs`` of OPEN.
-    :param code: of the PeerError that is raised where ``data`` is not what was asked for.
+    :param wanted: the ``logprobs`` field of OPEN.
+    :param code: error code of the PeerError that is raised if ``data`` does not match the request.
     """
     if wanted is None and data is None:
         return ()
     if wanted is None or data is None:
-        there = "`logprobs`, which nobody asked for" if wanted is None else "no `logprobs`, which were asked for"
+        there = "`logprobs` was sent but not requested" if wanted is None else "the requested `logprobs` is missing"
         raise PeerError(code, "S-23", there, scope=Scope.SESSION)
     width = 1 + 2 * min(wanted, contract.vocabulary_size)
     if len(data) != COST_BYTES * width * count:
@@ -52,6 +52,6 @@ def unpack_logprobs(
     for at in range(0, len(numbers), width):
         tokens, costs = numbers[at + 1 : at + width : 2], numbers[at + 2 : at + width : 2]
         if max(tokens, default=0) >= contract.vocabulary_size:
-            raise PeerError(code, "S-23", f"`logprobs` names {max(tokens)}, which is no token", scope=Scope.SESSION)
+            raise PeerError(code, "S-23", f"`logprobs` has the invalid token id {max(tokens)}", scope=Scope.SESSION)
         found.append(Logprob(numbers[at], tuple(zip(tokens, costs))))
     return tuple(found)

@@ -1,7 +1,7 @@
-"""What a contract may ask for beyond :class:`~dsdproto.wire.messages.Sampling`: a grammar, logit bias, penalties,
+"""Optional sampling parameters beyond :class:`~dsdproto.wire.messages.Sampling`: a grammar, logit bias, penalties and
 min-p (SPEC.md, section "Parameters").
 
-The map travels as a byte string, so that whoever only stores a contract need not read it.
+The map is embedded in the contract as a byte string, so that nodes that only store contracts need not parse it.
 """
 
 from __future__ import annotations
@@ -21,46 +21,46 @@ __all__ = ["BIAS_ZERO", "PENALTY_ZERO", "GrammarKind", "Parameters", "decode_par
 CLAUSE = "S-PAR-1"
 Q16 = 1 << 16
 BIAS_ZERO = 100 * Q16
-"""A bias of 0; what is below lowers the logit."""
+"""Encoded value of a zero bias. Smaller values lower the logit."""
 PENALTY_ZERO = 2 * Q16
-"""A frequency or presence penalty of 0."""
+"""Encoded value of a zero frequency or presence penalty."""
 
 
 @record
 class Parameters:
-    """Integers in 1/65536. What is absent is off."""
+    """Sampling parameters. Fractional values are in units of 1/65536. An absent field is disabled."""
 
     engine: str | None = tstr(1, max=128, default=None)
-    """whose masks count (clause S-PAR-3); there if and only if ``grammar`` is"""
+    """grammar engine that defines the masks (clause S-PAR-3); present if and only if ``grammar`` is"""
     kind: int | None = uint(2, max=Q16 - 1, default=None)
-    """a :class:`~dsdproto.registry.GrammarKind`; likewise"""
+    """a :class:`~dsdproto.registry.GrammarKind`; present if and only if ``grammar`` is"""
     grammar: bytes | None = bstr(3, min=1, max=MAX_GRAMMAR, default=None)
     bias_tokens: tuple[int, ...] = tokens(4, min_items=1, max_items=MAX_BIASED, default=())
     """ascending, no duplicates"""
     bias_values: tuple[int, ...] = uints(5, max=2 * BIAS_ZERO, min_items=1, max_items=MAX_BIASED, default=())
-    """one each, added to the logit; :data:`BIAS_ZERO` is 0"""
+    """one value per bias token, added to its logit; :data:`BIAS_ZERO` encodes 0"""
     repetition: int | None = uint(6, min=Q16 // 4, max=4 * Q16, default=None)
-    """divides positive logits of tokens that occurred, and multiplies the others"""
+    """repetition penalty: for tokens that have occurred, divides positive logits and multiplies negative ones"""
     window: int | None = uint(7, min=1, max=(1 << 32) - 1, default=None)
-    """latest tokens that ``repetition`` looks at, prompt included; absent: all"""
+    """number of latest tokens that ``repetition`` covers, including the prompt; all if absent"""
     frequency: int | None = uint(8, max=2 * PENALTY_ZERO, default=None)
-    """subtracted for each time that a token occurred after the prompt; :data:`PENALTY_ZERO` is 0"""
+    """subtracted from a logit for each occurrence of the token after the prompt; :data:`PENALTY_ZERO` encodes 0"""
     presence: int | None = uint(9, max=2 * PENALTY_ZERO, default=None)
-    """subtracted once if it did"""
+    """subtracted from a logit once if the token occurred after the prompt"""
     min_p: int | None = uint(10, min=1, max=Q16, default=None)
-    """least probability, relative to the best token's"""
+    """minimum probability, relative to the best token's"""
 
 
 def encode_parameters(parameters: Parameters) -> bytes:
-    """What belongs into the contract. Raises LocalError when a value breaks the table."""
+    """Encode parameters for a contract. Raises LocalError if a value violates the schema."""
     return encode_payload(parameters)
 
 
 @lru_cache(maxsize=64)
 def decode_parameters(data: bytes, *, ignore_unknown: bool = False) -> Parameters:
-    """What a contract asks for.
+    """Decode a contract's parameters.
 
-    :param ignore_unknown: for those who do not apply the parameters, as drafters.
+    :param ignore_unknown: skip unknown keys, for nodes that need not apply every parameter, such as drafters.
 
     Raises PeerError: PARAMETERS_UNSUPPORTED for a key that is not in the table, CONTRACT_INVALID for anything else.
     """

@@ -36,7 +36,7 @@ class Sub(Kind):
 
     def to_item(self, value: Any) -> dict[int, Any]:
         if type(value) is not self.record:
-            raise bounds_fault(f"{shown(value)} where a {self.record.__name__} belongs")
+            raise bounds_fault(f"{shown(value)} where a {self.record.__name__} is expected")
         return record_to_item(value)
 
     def from_item(self, item: Any) -> Any:
@@ -50,12 +50,12 @@ class Array(Kind):
 
     def to_item(self, value: Any) -> list[dict[int, Any]]:
         if type(value) is not tuple:
-            raise bounds_fault(f"{shown(value)} where a tuple of {self.record.__name__} belongs")
+            raise bounds_fault(f"{shown(value)} where a tuple of {self.record.__name__} is expected")
         return self._each(list(value), Sub(self.record).to_item)
 
     def from_item(self, item: Any) -> tuple[Any, ...]:
         if type(item) is not list:
-            raise bounds_fault(f"{shown(item)} where an array of {self.record.__name__} belongs")
+            raise bounds_fault(f"{shown(item)} where an array of {self.record.__name__} is expected")
         return tuple(self._each(item, Sub(self.record).from_item))
 
     def _each(self, items: list[Any], convert: Callable[[Any], Any]) -> list[Any]:
@@ -261,7 +261,7 @@ def record_from_item(cls: type[T], item: Any) -> T:
     """
     spec = SPECS[cls]
     if type(item) is not dict:
-        raise bounds_fault(f"{shown(item)} where a map belongs")
+        raise bounds_fault(f"{shown(item)} where a map is expected")
     # Filled through the slots themselves: half the price of calling the constructor of a frozen dataclass.
     built = object.__new__(cls)
     known = 0
@@ -298,7 +298,7 @@ def validate(value: Any) -> None:
 def to_item(value: Any) -> dict[int, Any]:
     """The CBOR item of a record that was built here. Raises LocalError."""
     if type(value) not in SPECS:
-        raise LocalError(f"{shown(value)} is no record of the message table")
+        raise LocalError(f"{shown(value)} is not a record of the message table")
     try:
         return record_to_item(value)
     except Fault as fault:
