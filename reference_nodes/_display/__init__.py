@@ -1,1 +1,1 @@
-"""What people read about a cluster: machine names, the status overview, and progress on stderr."""
+"""Human-readable output about a cluster: machine names, the status overview, and progress on stderr."""

@@ -1,4 +1,4 @@
-"""Models for commands: found here or fetched, with a bar on stderr."""
+"""Locate or download models for CLI commands, with a progress bar on stderr."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def ensure_model(
     option: str = "--model",
     in_part: bool = False,
 ) -> ModelFiles:
-    """What :func:`dsdpmodels.obtaining.obtain` gives, and whoever waits sees how far it is.
+    """Call :func:`dsdpmodels.obtaining.obtain` with a progress bar, and return the model's files.
 
     Raises ModelError and UnsupportedModel.
     """
@@ -38,8 +38,10 @@ def ensure_model(
 
 
 def ensure_layers(name: str, layers: str | None = None, compute: Compute | None = None) -> ModelFiles:
-    """The same for whoever computes some layers of a target, as ``--layers`` has them: of a model of the hub that is
-    not here, their tensors alone are fetched. None: they are yet to be chosen, for which the headers are enough.
+    """Like :func:`ensure_model`, for a node that runs only some layers of a target (pipeline parallelism).
+
+    ``layers`` has the syntax of ``--layers``. For a Hugging Face model that is not on disk, only those layers' tensors
+    are downloaded. None means that the layers are not chosen yet, so only the file headers are needed.
 
     Raises ModelError and UnsupportedModel.
     """
@@ -57,7 +59,7 @@ def ensure_layers(name: str, layers: str | None = None, compute: Compute | None 
 
 
 def read_vocabulary(name: str, *, served: bytes | None = None) -> Vocabulary:
-    """A :class:`~reference_nodes.text.vocabulary.Vocabulary`; whoever waits for its files sees how far they are."""
+    """Load a :class:`~reference_nodes.text.vocabulary.Vocabulary`, with a progress bar for any download."""
     from reference_nodes.text.vocabulary import Vocabulary
 
     progress = Progress()
@@ -75,10 +77,11 @@ def ensure_models(
     *,
     layers: str | None = None,
 ) -> None:
-    """All that a node with these roles loads. A mere drafter needs of its target no more than the tokenizer. `layers`:
-    those of the target that are loaded, if not all; whoever does that looks whether there is memory for them.
+    """Download everything that a node with these roles loads. A drafter usually needs only the target's tokenizer.
 
-    Raises ModelError and UnsupportedModel, also where this machine cannot hold them all at once.
+    `layers` selects some of the target's layers; the code that loads them checks that they fit in memory.
+
+    Raises ModelError and UnsupportedModel, including when the models do not fit in memory together.
     """
     from dsdpmodels.room import check_room, wanted
 
@@ -86,7 +89,7 @@ def ensure_models(
     if Role.DRAFTER in roles and draft_model is not None:
         files = ensure_model(draft_model, compute=compute, option="--draft-model")
         loaded.append(wanted(files, draft_model, "--draft-model", compute))
-        shared = files.kind == "draft"  # which shares tensors with its target
+        shared = files.kind == "draft"  # This kind shares tensors with its target.
         whole = whole or shared
     if model is not None and layers is not None and not shared:
         ensure_layers(model, layers, compute)

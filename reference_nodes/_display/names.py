@@ -1,7 +1,7 @@
-"""What people call the machines of a cluster. Names are for reading: only a node id says who somebody is.
+"""Display names for the machines of a cluster. Names are only for display: the node ID is what identifies a node.
 
-A machine that joined has its name in its certificate. The one that began the cluster has the default name there, and
-so has one whose certificate was renewed; such a machine tells its host name in its status document.
+A machine that joined has its name in its certificate. The machine that created the cluster has the default name there,
+as does one whose certificate was renewed. Those machines report their host name in their status document.
 """
 
 from __future__ import annotations
@@ -24,42 +24,42 @@ from reference_nodes.running import Node
 from reference_nodes.trust.certificates import certificate_name
 
 LONGEST = 48
-"""Characters of a name that are shown; our own authority issues no longer one."""
+"""Maximum characters of a name to display. DSDP's own certificate authority issues no longer names."""
 SPOKEN = 13
-"""Characters of a node id's text that :mod:`dsdproto.roles.group` names a machine by."""
+"""Length of the node ID prefix that :mod:`dsdproto.roles.group` uses in its messages."""
 PATIENCE = 1.0
-"""Seconds that anybody waits for a peer's status document."""
+"""Seconds to wait for a peer's status document."""
 
 
 def machine_name(node: Node, node_id: bytes) -> str:
-    """The name of this node's machine, or of one that it has been linked to: one line that is safe to print.
+    """Return the display name of this node or of a current or former peer, as one line that is safe to print.
 
-    Where two have one name, the short node id follows in brackets. Where no name is known, it is the short node id.
+    If two machines share a name, the short node ID follows in parentheses. An unnamed machine gets its short node ID.
     """
-    if node_id in node.guests.known:  # It must not pass for a machine of the cluster.
+    if node_id in node.guests.known:  # A guest must not be mistaken for a cluster member.
         return StatusView(f"guest {node.guests.known[node_id] or short_node_id(node_id)}").text
     names = node.peers.names | {node.node_id: _own_name(node)}
     name = names.get(node_id, DEFAULT_NAME)
     if name in ("", DEFAULT_NAME):
         return short_node_id(node_id)
     namesakes = {other for other, called in names.items() if called == name and other != node_id}
-    if set(node.hello.roles) == {Role.CLIENT}:  # a machine's client has the name of its node
+    if set(node.hello.roles) == {Role.CLIENT}:  # A machine's client and its node share a name.
         namesakes.discard(node.node_id)
-    if node.link_to(node_id) is not None:  # a machine that was set up anew takes its name back
+    if node.link_to(node_id) is not None:  # A reinstalled machine takes over its old name.
         namesakes = {other for other in namesakes if node.link_to(other) is not None}
     shown = StatusView(name).text[:LONGEST]
     return f"{shown} ({short_node_id(node_id)})" if namesakes else shown
 
 
 def with_names(node: Node, text: str) -> str:
-    """With names in place of the beginnings of node ids, by which the role machines speak of their peers."""
+    """Replace the node ID prefixes in a message from the role state machines with machine names."""
     for node_id in node.peers.names:
         text = text.replace(node_id_text(node_id)[:SPOKEN], machine_name(node, node_id))
     return text
 
 
 async def peer_status(link: Link) -> StatusView:
-    """Ask a peer for its status document, and return it attributed; empty if the link ends or it is no JSON."""
+    """Fetch a peer's status document and apply :func:`attributed`. Empty if the link closes or the JSON is invalid."""
     with suppress(trio.EndOfChannel, ValueError):
         if link.up:
             return StatusView(attributed(from_json(await link.ask_status()), link.peer_id, link.certified))
@@ -67,9 +67,9 @@ async def peer_status(link: Link) -> StatusView:
 
 
 async def learn_name(node: Node, link: Link, *others: bytes) -> None:
-    """Ask a peer for its name, unless its certificate has it, and for those of ``others`` that are not known here.
+    """Ask a peer for its name, unless its certificate has it, and for the names of any unknown nodes in ``others``.
 
-    An answer that comes after :data:`PATIENCE` still counts.
+    Waits at most :data:`PATIENCE` seconds, but a later response is still recorded.
     """
     names, answered = node.peers.names, trio.Event()
     unknown = [each for each in others if names.get(each, DEFAULT_NAME) == DEFAULT_NAME]
@@ -89,12 +89,12 @@ async def learn_name(node: Node, link: Link, *others: bytes) -> None:
 
 
 async def drafter_names(node: Node, drafters: Mapping[int, DrafterEntry]) -> dict[int, str]:
-    """The machine of each drafter of a session. A client has no links to drafters, so its leaders tell."""
+    """Return machine names by drafter number. A client has no links to drafters, so it asks its leaders."""
     prune_names(node.peers.names, node.peers.links.values())
     for link in node.links_to(Role.LEADER) if drafters else ():
         await learn_name(node, link, *(entry.node_id for entry in drafters.values()))
     for entry in drafters.values():
-        node.peers.names.setdefault(entry.node_id, "")  # nobody is asked again after each answer
+        node.peers.names.setdefault(entry.node_id, "")  # Avoids asking again after every response.
     return {number: machine_name(node, entry.node_id) for number, entry in drafters.items()}
 
 

@@ -1,4 +1,4 @@
-"""Whether all is well with a cluster, and who helps how much, in people's words. From status documents; no I/O."""
+"""Build the summary of ``dsdp status`` from status documents: health, and what each machine contributes. No I/O."""
 
 from __future__ import annotations
 
@@ -16,34 +16,34 @@ NOTHING = StatusView(None)
 NOTICEABLE = 1.05
 """The smallest speedup that is reported as one."""
 QUORUM = 3
-"""Voters that a group needs to lose one."""
+"""Number of voters that a commit group needs to survive the loss of one."""
 
 
 @dataclass(slots=True)
 class _Machine:
-    """A node that serves: one that was asked, or that such a one is linked to."""
+    """A serving node that was either queried or is linked to a queried node."""
 
     node: str
     name: str
     roles: set[str]
     targets: list[str]
     document: StatusView = NOTHING
-    """empty: it was not asked"""
+    """Its status document; empty if it was not queried."""
     linked: set[str] = field(default_factory=set)
 
     @property
     def computes(self) -> list[str]:
-        """Its targets, but for one that lacks layers now."""
+        """Return the target models that this machine can run now, omitting a split model with missing layers."""
         group = self.document["group"]
         return [name for name in self.targets if name != group["model"].text or group["whole"]]
 
 
 class Overview:
-    """What some nodes of a cluster say, taken together.
+    """The combined view of several nodes' status documents.
 
-    :param documents: one for each node that was asked; one that did not answer has ``asked_at`` and ``error``.
-    :param members: names of the machines that belong to the cluster, by node id; an empty name is not known.
-    :param has_tokenizer: whether this machine has that of a model.
+    :param documents: one per queried node; for a node that did not respond, it has ``asked_at`` and ``error``.
+    :param members: names of the cluster's machines, by node ID; an empty name is unknown.
+    :param has_tokenizer: returns whether this machine has a model's tokenizer.
     """
 
     def __init__(
@@ -61,16 +61,16 @@ class Overview:
         self._leads = bool(leaders)
         self._serving = [each for each in self._machines if each.computes and leaders & {each.node, *each.linked}]
         self.answering = sorted({name for each in self._serving for name in each.computes})
-        """names of the models that a leader can have computed now"""
+        """Names of the models that a leader can serve now."""
         unlimited = [each for each in self._documents if not is_limited(each)]
         wanted = {each[part]["model"].text for each in unlimited for part in ("up", "group", "stage")}
         self.down = sorted(wanted - {"", *self.answering})
-        """names of those that are meant to answer, and do not"""
+        """Names of the models that should be available, but are not."""
         self.ready = bool(self.answering) and not self.down
-        """whether the cluster can answer"""
+        """Whether the cluster can serve requests."""
 
     def missing(self) -> dict[str, str]:
-        """Return the names of the members that no node which answered is linked to, by node id."""
+        """Return the names of the members that no responding node is linked to, by node ID."""
         if self._documents and not any(each["leader"] for each in self._documents):
             return {}  # Only a leader is linked to all of them.
         present = {entry["node"].text for each in self._documents for entry in (each, *each["links"])}
@@ -79,7 +79,7 @@ class Overview:
         return {node: names.get(node) or StatusView(name).text or short(node) for node, name in absent.items()}
 
     def lines(self) -> list[str]:
-        """Whether the model answers, and then each thing that is wrong with what to do about it."""
+        """Return a headline that says whether the model is available, then each problem with its remedy."""
         troubles = list(dict.fromkeys(self._troubles()))
         if not self._machines:
             return ["No machine of this cluster tells how it is.", *troubles, NOBODY]
@@ -97,14 +97,14 @@ class Overview:
 
     def _troubles(self) -> Iterator[str]:
         yield from self._errors
-        # This one is about the whole cluster, and each machine has it: the first one is quoted.
+        # Every machine reports the same cluster-wide problem, so only the first one is quoted.
         senders = {each.document["up"]["trouble"].text: each.name for each in reversed(self._machines)}
         yield from (f"{name}: {text.rstrip('.')}." for text, name in senders.items() if text)
         for machine in self._machines:
             document = machine.document
             for notice in document["notices"]:
                 yield f"{machine.name}: {notice['text'].text} {notice['advice'].text}"
-            # An address that a machine once had is dialed for ever, so it is news only where nobody else is there.
+            # Stale addresses are dialed forever, so a dial error matters only if the machine has no links at all.
             for peer in () if machine.linked else document["dialing"]:
                 if peer["error"].text:
                     yield f"{machine.name} cannot reach {peer['peer'].text}: {peer['error'].text}"
@@ -114,7 +114,7 @@ class Overview:
                 yield f"This machine has no tokenizer for {model}. {tokenizer_advice(model)}"
 
     def _lost_models(self) -> Iterator[str]:
-        """Models that left with their last verifier, and that no machine of ``dsdp up`` takes over or can load."""
+        """Report models whose last verifier left, unless a ``dsdp up`` machine is taking over or can load them."""
         known = {*self.answering, *self.down}
         known |= {name.text for each in self._documents for name in each["up"]["loadable"]}
         for machine in self._machines:
@@ -125,7 +125,7 @@ class Overview:
                     yield f"{lost} Start it again, or serve the model on another machine."
 
     def _lacks(self) -> list[str]:
-        """Why a model does not answer, but for missing layers: of those its head has a notice."""
+        """Explain why a model is unavailable. Missing layers are omitted: the first stage has a notice for them."""
         busy = [f"{each.name} is {doing}." for each in self._machines if (doing := each.document["up"]["doing"].text)]
         if busy:
             return [*busy, "Ask again when that is done."]
@@ -141,7 +141,7 @@ class Overview:
         return [f"No leader reaches a machine with {what}. Run `dsdp up --model {model}` on one that has room for it."]
 
     def parts(self) -> dict[str, str]:
-        """By the name of each machine: what it does, and what that brings. Leaders first."""
+        """Return a description of each machine's roles and contribution, by machine name, leaders first."""
         accepted: Counter[str] = Counter()
         tokens, guests = 0.0, set[str]()
         for document in self._documents:
@@ -197,7 +197,7 @@ class Overview:
         return told + (", and is paused because it would add no speed" if rests and all(rests) else "")
 
     def speed(self) -> list[str]:
-        """What drafts bring at each machine that computes a model, where that was measured."""
+        """Return lines with the measured speedup from drafting at each verifier."""
         measured = [pace for each in self._documents for pace in each["leader"]["paces"] if pace["speedup"].number]
         paces = {pace["verifier"].text: pace for pace in measured}
         lines = []
@@ -214,7 +214,7 @@ class Overview:
         return lines
 
     def _contributions(self, verifier: _Machine, speedups: StatusView) -> Iterator[str]:
-        """Say what each further machine adds to the best that the cluster could do without it."""
+        """Report how much each other machine adds to the best speed that the cluster could reach without it."""
         for other in self._machines:
             gain = speedups[other.node].number
             if other is verifier or "stage" in other.roles or ("drafter" in other.roles and not gain):
@@ -227,7 +227,7 @@ class Overview:
                 yield f"{other.name} does not make answers on {verifier.name} faster.{spare}"
 
     def survival(self) -> str:
-        """Whether an answer outlives any one machine; empty where the documents do not tell."""
+        """Describe whether a response survives the loss of any one machine; empty if that is unknown."""
         for machine in sorted(self._machines, key=lambda each: "leader" not in each.roles):
             if text := machine.document["up"]["survival"]["text"].text:
                 return text
@@ -242,7 +242,7 @@ class Overview:
         }
         if missing := [need for need, lacking in needs.items() if lacking]:
             return f"An answer can be lost with a machine. To outlive any one, it needs: {', '.join(missing)}."
-        # Two heads may lean on one stage.
+        # Two pipelines may share one stage, which is then a single point of failure.
         split = any("stage" in each.roles for each in self._machines)
         return "" if split else "With --commit quorum an answer outlives any one machine."
 
@@ -253,12 +253,12 @@ def tokenizer_advice(model: str) -> str:
 
 
 def share_text(share: float) -> str:
-    """In percent. Who has helped at all does not get a 0."""
+    """Format a fraction as a percentage. A small positive fraction is never rounded to 0."""
     return "under 1 %" if 0 < share < 0.01 else f"{100 * min(share, 1):.0f} %"
 
 
 def _unread(document: StatusView) -> str:
-    """Why a node that was asked is not among the machines."""
+    """Return why a queried node provided no usable status document."""
     foreign = f"{document['asked_at'].text} answers in a form that is not known here: see `dsdp status --json`."
     return document["error"]["text"].text or foreign
 
@@ -301,7 +301,7 @@ def _said(names: list[str], one: str, several: str) -> str:
 
 
 def _layers(span: StatusView) -> str:
-    """Documents leave out the last number of a range."""
+    """Format a layer range. In status documents, the end of a range is exclusive."""
     match [int(each.number) for each in span]:
         case [first, end]:
             return f"layer {first}" if end == first + 1 else f"layers {first} to {end - 1}"

@@ -13,14 +13,14 @@ COLOUR = re.compile(r"(\x1b\[\d*m)")
 BAR = 24
 REDRAW_SECONDS = 0.1
 LOG_SECONDS = 15.0
-"""Between lines about one stage, where there is no terminal."""
+"""Seconds between progress lines for one stage, when the output is not a terminal."""
 SILENCE_SECONDS = 10.0
 _heard = [0.0]
-"""when something was last told"""
+"""Monotonic time of the last message or progress update."""
 
 
 class Progress:
-    """``bar(stage, done, total)`` on stderr: a bar on a terminal; elsewhere a line per stage, and one now and then."""
+    """A ``(stage, done, total)`` progress callback. Draws a bar on a terminal; otherwise prints periodic lines."""
 
     def __init__(self, unit: str = "", stream: TextIO | None = None) -> None:
         self._stream = stream or sys.stderr
@@ -64,17 +64,17 @@ class Progress:
 
 
 def say(text: str) -> None:
-    """One line about what goes on, for people: on stderr, so that it never mixes with results."""
+    """Print a status line to stderr, so that it never mixes with results."""
     _heard[0] = time.monotonic()
     print(coloured(text), file=sys.stderr, flush=True)
 
 
 def say_in_silence(text: str) -> None:
-    """:func:`say`, unless a line came or a bar moved a moment ago."""
+    """Call :func:`say`, unless there was other output in the last :data:`SILENCE_SECONDS`."""
     if time.monotonic() - _heard[0] > SILENCE_SECONDS:
         say(text)
 
 
 def coloured(value: Any) -> str:
-    """As :func:`~reference_nodes.plain.plain`, with colours."""
+    """Sanitize text like :func:`~reference_nodes.plain.plain`, but keep color escape codes."""
     return "".join(part if COLOUR.fullmatch(part) else plain(part) for part in COLOUR.split(str(value)))

@@ -1,6 +1,6 @@
-"""The one parser of other nodes' status documents, which may be of any version and hold anything (clause C-12).
+"""The only parser of other nodes' status documents, which may be of any version and hold anything (clause C-12).
 
-Whoever receives a document passes it through :func:`attributed`, and shows only what :func:`believed` leaves of it.
+Pass each received document through :func:`attributed`, and display only the fields that :func:`believed` returns.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from reference_nodes.paths import DEFAULT_NAME, name_of_host
 from reference_nodes.plain import plain
 
 LARGEST = 1 << 63
-"""No counter gets so far; sums of smaller numbers still fit a float."""
+"""Upper bound on accepted numbers. No counter gets this large, and sums of smaller numbers still fit a float."""
 MAX_TEXT_CHARS = 2000
 UNPRINTABLE = re.compile("[\ud800-\udfff\u202a-\u202e\u2066-\u2069]")
-"""Lone surrogates, which JSON allows and no stream can encode, and marks that reverse the rest of a line."""
+"""Lone surrogates, which JSON allows but no stream can encode, and bidirectional text overrides."""
 OWN_FIELDS = ("node", "asked_at", "certified_roles", "notices")
 ROLE_FIELDS = {"leader": ("leader", "links", "departed"), "verifier": ("verifier", "group"), "stage": ("stage",)}
-"""What a machine with limited roles is believed in: its own fields, and those of each role that it may have."""
+"""Fields that are trusted from a role-restricted node, by certified role, in addition to :data:`OWN_FIELDS`."""
 
 
 @dataclass(frozen=True, slots=True)
 class StatusView:
-    """A JSON value. What is missing, or has another type than the reader expects, reads as empty."""
+    """A tolerant view of a JSON value. A missing value, or one of an unexpected type, reads as empty."""
 
     value: object
 
@@ -57,15 +57,15 @@ class StatusView:
 
     @property
     def number(self) -> float:
-        """Never negative, and finite."""
+        """The value if it is a finite, non-negative number; otherwise 0."""
         return self.value if isinstance(self.value, int | float) and 0 <= self.value < LARGEST else 0
 
 
 def attributed(document: object, sender: bytes, certified: Collection[Role] | None) -> dict[str, Any]:
-    """Return a peer's document with what its certificate proves, and without the fields that are the receiver's.
+    """Return a peer's document with its certified identity and roles, and without fields that only the receiver sets.
 
-    :param sender: the peer's node id, which replaces the one that it claims.
-    :param certified: the roles that it is limited to; None: it may have all.
+    :param sender: the peer's authenticated node ID, which replaces the one that it claims.
+    :param certified: the roles that its certificate allows; None allows all.
     """
     found = {key: field.value for key, field in StatusView(document).items() if key not in ("asked_at", "error")}
     if "node" in found:
@@ -79,12 +79,12 @@ def is_limited(document: StatusView) -> bool:
 
 
 def knows_cluster(document: StatusView) -> bool:
-    """Return whether the sender is believed when it says which other machines there are."""
+    """Return whether the sender is trusted to report the cluster's other machines."""
     return not is_limited(document) or any(role.text == "leader" for role in document["certified_roles"])
 
 
 def believed(document: StatusView) -> StatusView:
-    """Return what the sender may assert. A machine with limited roles speaks of these, and not for the cluster."""
+    """Return the fields that the sender may assert. A role-restricted node reports only on its own roles."""
     if not is_limited(document):
         return document
     roles = {role.text for role in document["certified_roles"]}
@@ -92,7 +92,7 @@ def believed(document: StatusView) -> StatusView:
     name = document["machine_name"].text or _released_name(document)
     return StatusView({
         **{key: document[key].value for key in keys},
-        "machine_name": re.sub(r"[^A-Za-z0-9._-]+", "-", name).strip("-")[:48],  # A name begins lines: no sentences.
+        "machine_name": re.sub(r"[^A-Za-z0-9._-]+", "-", name).strip("-")[:48],  # Keeps a name from faking a message.
         "roles": [role.text for role in document["roles"] if role.text in roles],
         "models": [offer.value for offer in document["models"] if offer["role"].text in roles],
         "dialing": None if document["links"] else document["dialing"].value,
@@ -101,14 +101,14 @@ def believed(document: StatusView) -> StatusView:
 
 
 def short(node: str) -> str:
-    """The short form of a node id's text."""
+    """Return the short form of a node ID."""
     return node.replace("-", "")[:SHORT_CHARACTERS]
 
 
 def names_in(*documents: StatusView) -> dict[str, str]:
-    """Names of machines by the text of their node ids. What a node says of itself goes before what others say of it.
+    """Return machine names by node ID. A node's own report takes precedence over what other nodes call it.
 
-    Where two have one name, the short node id follows in brackets.
+    If two machines share a name, the short node ID follows in parentheses.
     """
     lists = [(*each["leader"]["totals"]["drafters"], *each["departed"], *each["links"]) for each in documents]
     entries = [entry for each in lists for entry in each]
@@ -120,6 +120,6 @@ def names_in(*documents: StatusView) -> dict[str, str]:
 
 
 def _released_name(document: StatusView) -> str:
-    """Version 0.3.0 tells the name of its identity and its host name."""
+    """Return the name in a version 0.3.0 document, which has an identity name and a host name."""
     name = document["name"].text
     return name_of_host(document["machine"].text) if name == DEFAULT_NAME else name

@@ -1,4 +1,4 @@
-"""What ``dsdp check`` shows of a receipt: all that the signatures cover and that has a say in the answer."""
+"""Format a receipt for ``dsdp check``: every signed field that affects the response."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ BOUNDS = {
 
 
 def content_of(receipt: Receipt, vocabulary: Vocabulary, forced: int) -> dict[str, Any]:
-    """Fields of ``--json``. Texts are made of the signed tokens, by the tokenizer of the model that computed here."""
+    """Return the receipt's fields for ``--json``. Text is decoded from the signed tokens with the local tokenizer."""
     contract, tokens, sampling = receipt.contract, receipt.tokens, receipt.contract.sampling
     asked = parameters_of(contract) or Parameters()
     finish = finish_at(contract, len(contract.prompt) + len(tokens), tokens[-1], NO_LIMIT)
@@ -47,7 +47,7 @@ def content_of(receipt: Receipt, vocabulary: Vocabulary, forced: int) -> dict[st
         ],
         "penalties": _penalties(asked),
     }
-    # Stop tokens bind an answer that ends where the model would go on, or goes on where the model has ended it.
+    # Stop tokens are a constraint if the response ends on a custom one, or continues past one of the model's own.
     other_stops = (stopped and tokens[-1] not in own) or not own.isdisjoint(said)
     return {
         "prompt": _text(vocabulary, contract.prompt),
@@ -70,12 +70,12 @@ def content_of(receipt: Receipt, vocabulary: Vocabulary, forced: int) -> dict[st
 
 
 def token_text(vocabulary: Vocabulary, token: int) -> str:
-    """Of one token, with the space that it may begin with."""
+    """Return the text of one token, including any leading space."""
     return vocabulary.bytes_of(token).decode(errors="backslashreplace")
 
 
 def _text(vocabulary: Vocabulary, tokens: Sequence[int]) -> str:
-    """With special tokens, since they steer a model too. The test model's tokens are their numbers."""
+    """Decode tokens, keeping special tokens because they steer a model too. The test model's are shown as IDs."""
     return vocabulary.whole(tokens) or vocabulary.decode(tokens)
 
 
@@ -98,7 +98,7 @@ def _penalties(asked: Parameters) -> dict[str, float]:
 
 
 def content_lines(report: dict[str, Any]) -> Iterator[str]:
-    """The same for people."""
+    """Yield the result of :func:`content_of` as human-readable lines."""
     yield from _quoted("question", report["prompt"])
     yield from _quoted("answer", report["answer"])
     yield f"ended: {ENDS[report['finish']]}" + (f", {last['text']!r}" if (last := report["stop_token"]) else "")
@@ -115,7 +115,7 @@ def content_lines(report: dict[str, Any]) -> Iterator[str]:
 
 
 def same_text(report: dict[str, Any]) -> str:
-    """The verdict on an answer that the model gives here too."""
+    """Return the verdict for a response that the local model reproduced."""
     model, tokens = report["model"], report["tokens"]
     if not report["bound_by"]:
         return f"the same: {model} says all {tokens} tokens here too"
@@ -125,7 +125,7 @@ def same_text(report: dict[str, Any]) -> str:
 
 
 def _quoted(title: str, text: str) -> Iterator[str]:
-    """With a margin, so that no line of the text passes for one of the check."""
+    """Yield text with a margin, so that none of its lines can be mistaken for the command's own output."""
     yield f"{title}:"
     yield from (f"  | {line}" for line in plain(text).split("\n"))
 

@@ -1,4 +1,4 @@
-"""What commands say of where a model is computed, and of what that means for the text."""
+"""Messages about the engine and device that run a model, and whether its output is bit-identical."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ NO_BITS = (
 
 
 def engine_rows(model: str | None, compute: Compute, in_part: bool = False) -> dict[str, str]:
-    """``engine`` and ``gpu``, where there is something to say. Before the model is loaded, which fills the GPU.
+    """Return the start screen's ``engine`` and ``gpu`` rows, if any. Call this before the model takes GPU memory.
 
-    Blocks for as long as :func:`dsdpmodels.choice.choose`, and raises the same.
+    Blocks and raises like :func:`dsdpmodels.choice.choose`.
     """
     from dsdpmodels._gpu_advice import gpu_text
     from dsdpmodels.choice import choose
@@ -33,7 +33,7 @@ def engine_rows(model: str | None, compute: Compute, in_part: bool = False) -> d
 
 
 def promise_text(node: Node) -> str:
-    """Empty unless its target promises no equal bits."""
+    """Return a warning if the node's target does not guarantee bit-identical output, or else an empty string."""
     from dsdpmodels.base import promises_bits
 
     texts = [offer.profile_text or "" for offer in node.hello.models if offer.role == Role.VERIFIER]
@@ -46,7 +46,7 @@ def promise_text(node: Node) -> str:
 
 
 def gpu_findings() -> list[Finding]:
-    """For ``dsdp doctor``: none without a GPU."""
+    """Return the GPU findings for ``dsdp doctor``; empty if there is no GPU."""
     from dsdpsystem._cards import found_gpus
     from dsdpsystem._install import install_command
     from reference_nodes.cli.diagnose import Finding, Severity

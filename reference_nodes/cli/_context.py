@@ -1,4 +1,4 @@
-"""What a node says at its start about the context of its target: how long it is, why, and which option changes it."""
+"""Describe a target's context length for the start screen: its size, what limits it, and how to change it."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ if TYPE_CHECKING:
 
 
 def context_of(node: Node) -> int | None:
-    """Tokens of prompt and answer; None: it has no target, or one that still lacks layers."""
+    """Return the context length in tokens, or None if the node has no target or the target still lacks layers."""
     return next((offer.max_context for offer in node.hello.models if offer.role == Role.VERIFIER), None)
 
 
 def context_text(node: Node) -> str:
-    """For people; empty where :func:`context_of` has none."""
+    """Describe the context length and its limit; empty if :func:`context_of` returns None."""
     from dsdpmodels.files._context import own_context
     from dsdpmodels.files.models_store import locate_some
 
     config, context = node.config, context_of(node)
     if context is None:
         return ""
-    # A machine that took the model over while it ran was configured without a target.
+    # A node that took over the model at run time has no target in its configuration.
     text, directory = f"{context:,} tokens", locate_some(config.target).path if config.target else None
     if directory is None:
         return text

@@ -1,5 +1,6 @@
-"""Clause numbers are for those who build nodes. On a terminal they leave the sentence, and follow on a line of their
-own; errors, logs and ``--json`` keep them where they are.
+"""Move references to clauses of the specification, such as C-12, out of messages for the terminal.
+
+They matter only to implementers, so they get a line of their own. Exceptions, logs and ``--json`` keep them inline.
 """
 
 from __future__ import annotations
@@ -8,15 +9,15 @@ import re
 
 _CLAUSE = r"[A-Z]+(?:-[A-Z]+)?-\d+"
 _CITED = re.compile(rf" \(clause ({_CLAUSE})\)|\b[A-Z_]+ \(({_CLAUSE})\): ")
-"""As our own errors cite one, and as :class:`dsdproto.errors.PeerError` does."""
+"""A clause reference in a local error message, or in a :class:`dsdproto.errors.PeerError`."""
 
 
 def in_words(text: str) -> str:
-    """Without the clauses that it cites."""
+    """Return the text without its clause references."""
     return _CITED.sub("", text)
 
 
 def with_details(text: str) -> str:
-    """With the clauses that it cites on a last line."""
+    """Return the text with its clause references moved to a last line."""
     clauses = dict.fromkeys(ours or peers for ours, peers in _CITED.findall(text))
     return in_words(text) + (f"\n  details: clause {', '.join(clauses)} of the protocol" if clauses else "")

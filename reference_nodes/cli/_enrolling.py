@@ -1,4 +1,4 @@
-"""A token in the environment: machines that nobody attends join with it by themselves."""
+"""Join a cluster automatically with the token in ``$DSDP_TOKEN``, for unattended machines."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from reference_nodes.renewal import authority_of
 from reference_nodes.trust import NodeIdentity, TrustError, load_identity
 
 AGAIN = (0.5, 5.0)
-"""Seconds until the first machine is tried again: at first, and at most."""
+"""Initial and maximum seconds between attempts to join."""
 
 
 def token_in_environment() -> str | None:
-    """Unlike a command line, the environment is not shown to other users."""
+    """Return ``$DSDP_TOKEN``, if set. Unlike a command line, the environment is hidden from other users."""
     return os.environ.get("DSDP_TOKEN", "").strip() or None
 
 
 def good_identity(home: Path, name: str, token: str) -> NodeIdentity | None:
-    """That of this name, if it is of the token's cluster and its certificate holds. Raises IdentityError."""
+    """Return the named identity if it is valid and in the token's cluster, or else None. Raises IdentityError."""
     cluster = JoinToken.parse(token).cluster
     try:
         identity = load_identity(home, name)
@@ -34,8 +34,10 @@ def good_identity(home: Path, name: str, token: str) -> NodeIdentity | None:
 
 
 async def enrol(home: Path, name: str, token: str) -> NodeIdentity:
-    """Join. A machine that has no good certificate waits for the first machine as long as that takes, since those of a
-    fleet start in any order; another one tries once.
+    """Join the token's cluster and return the identity.
+
+    A machine without a valid certificate retries until the first machine is reachable, because a fleet's machines
+    start in any order. A machine with a valid certificate tries at most once.
 
     Raises what :func:`~reference_nodes.joining.join.join` raises.
     """
@@ -57,7 +59,7 @@ async def enrol(home: Path, name: str, token: str) -> NodeIdentity:
 
 
 def fleet_peers(identity: NodeIdentity, token: str | None) -> tuple[str, ...]:
-    """The token of a fleet names a node's own port."""
+    """Return the peer addresses in a fleet token. Unlike other tokens, it holds the node's main port."""
     if token is None or not identity.in_fleet:
         return ()
     return tuple(address_text(*place) for place in places_in(JoinToken.parse(token)))

@@ -1,4 +1,4 @@
-"""Asks the nodes that this machine knows of, for ``status`` and ``doctor``. Of a stale address nothing is said."""
+"""Query nodes at their saved addresses, for ``status`` and ``doctor``. Stale addresses are ignored silently."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ Documents = list[dict[str, Any]]
 async def with_known(
     identity: NodeIdentity, announced: Callable[[], Awaitable[Documents]], seconds: float
 ) -> Documents:
-    """The status documents that ``announced`` gives, and those of the other nodes that answer at a known address.
+    """Return the status documents from ``announced``, plus those of other nodes that respond at a saved address.
 
-    :param seconds: for each step of asking one address. All are asked at once, and while ``announced`` runs.
+    :param seconds: timeout for each step of one query. All queries run concurrently with ``announced``.
     """
     answers: dict[str, dict[str, Any]] = {}
 
@@ -67,13 +67,13 @@ def known_members(identity: NodeIdentity) -> dict[str, str]:
 
 
 def _linked(document: StatusView) -> set[str]:
-    """The nodes that a node is linked to, without mere clients."""
+    """Return the IDs of a node's peers, except those that are only clients."""
     return {link["node"].text for link in document["links"] if link["roles"].value != ["client"]}
 
 
 @asynccontextmanager
 async def answering(addresses: Iterable[str], identity: NodeIdentity) -> AsyncIterator[dict[bytes, tuple[str, int]]]:
-    """Tries all addresses for the time of the block. The table fills with (host, port) by the node that is there."""
+    """Probe all addresses while the block runs. Yields a dict that fills with (host, port) by node ID."""
     found: dict[bytes, tuple[str, int]] = {}
 
     async def knock(host: str, port: int) -> None:

@@ -28,7 +28,7 @@ from reference_nodes.trust.members import Member, members
 from reference_nodes.trust.revoked import EPOCH_FILE
 
 COLLECT_S = 2.0
-"""Time for finding the nodes and receiving their lists, before a new one is signed."""
+"""Seconds to find nodes and receive their revocation lists, before a new list is signed."""
 CONFIRM_S = 3.0
 POLL_S = 0.05
 
@@ -40,7 +40,7 @@ class Delivery:
     changed: bool
     confirmed: dict[bytes, str]
     unconfirmed: dict[bytes, str]
-    """connected, but did not send the list back"""
+    """Machines that were connected, but did not send the new list back."""
     unreached: dict[bytes, str]
 
     def document(self) -> dict[str, Any]:
@@ -114,7 +114,7 @@ async def publish(args: argparse.Namespace, cluster: Cluster, change: Callable[[
 
 
 def _client_identity(cluster: Cluster) -> NodeIdentity:
-    """Return an identity to connect with. The authority is here, so a missing or expired one is no obstacle."""
+    """Return an identity to connect with. This machine has the CA, so it creates or renews one if needed."""
     home = cluster.directory.parent
     if not node_dir(home, CLIENT_NAME).exists():
         return create_identity(cluster, home, CLIENT_NAME)

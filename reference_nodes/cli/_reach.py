@@ -1,4 +1,4 @@
-"""What the commands say about being reached from elsewhere: ``--advertise``, and the interfaces of VPNs."""
+"""Help other machines reach this one: the ``--advertise`` option, and hints about unused VPN interfaces."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ def _place(text: str, port: int) -> tuple[str, int] | None:
 
 
 def advertised(given: Iterable[str], port: int) -> tuple[str, ...]:
-    """The values of ``--advertise`` as addresses; ``port`` stands in where none is written."""
+    """Return the values of ``--advertise`` as addresses, with ``port`` as the default port."""
     return tuple(address_text(*place) for text in given if (place := _place(text, port)))
 
 
 def unused_vpns(hosts: Sequence[str]) -> list[tuple[Interface, list[Interface]]]:
-    """Each VPN of this machine in which ``hosts`` are not reached, with the interfaces at which they are."""
+    """Return each VPN interface that has none of ``hosts``, paired with the interfaces that have one."""
     from reference_nodes.network.interfaces import list_interfaces
 
     present = [item for item in list_interfaces() if item.addresses and not item.loopback]

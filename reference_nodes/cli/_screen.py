@@ -1,4 +1,4 @@
-"""The one writer of stdout and stderr while an answer is shown, so that no status erases or splits its text."""
+"""Coordinate stdout and stderr while a response streams, so that status lines never erase or split its text."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from reference_nodes._display.progress import COLOUR
 from reference_nodes.text.waiting import CLEAR
 
 UNCERTAIN = re.compile("[^ -~\xa1-\xac\xae-\u02ff\u0370-\u0482\u2010-\u2027]")
-"""Characters that terminals give other widths than one column, or may: all but Latin, Greek, Cyrillic, punctuation."""
+"""Characters that may not be one column wide: all except Latin, Greek, Cyrillic and punctuation."""
 BELOW = "\x1bD\x1b[A\x1b7\x1b[B\r{}\x1b8"
-"""Writes into the next row and comes back. The row is made first, as scrolling would spoil the saved position."""
+"""Escape codes to write on the next row and return. The row is created first: scrolling breaks a saved position."""
 ERASE_BELOW = "\x1b[J"
 USUAL_WIDTH = 80
 
 
 def same_place(out: TextIO, err: TextIO) -> bool:
-    """Whether what is written to the two may be read in one place. A pipe may end on the terminal, as with `tee`."""
+    """Return whether both streams may appear in one place. A pipe may end on the terminal, as with `tee`."""
     if out.isatty() and err.isatty():
         return True
     try:
@@ -34,11 +34,11 @@ def same_place(out: TextIO, err: TextIO) -> bool:
 
 
 class Screen(io.TextIOBase):
-    """Stands in for stderr during one answer. Any thread may write.
+    """A thread-safe replacement for stderr during one response.
 
-    What is written after :data:`CLEAR` is the *status*: one line on a terminal, until text or another status comes.
-    Anything else is *notes*. Where those would land inside the answer, they wait for its end, and the latest one is
-    the status meanwhile.
+    Text that starts with :data:`CLEAR` is the *status*: one terminal line, shown until output or a new status arrives.
+    Any other text is a *note*. Notes that would interrupt the response are held until it ends, and the latest one is
+    shown as the status meanwhile.
     """
 
     def __init__(self, out: TextIO, err: TextIO) -> None:
@@ -46,11 +46,11 @@ class Screen(io.TextIOBase):
         self._shared = same_place(out, err)
         self._lock = threading.RLock()
         self.begun = False
-        """some of the answer is out, and its last line is not ended"""
+        """Whether part of the response has been written, and its last line is still open."""
         self._column: int | None = 0
-        """columns since the last line end on stderr's terminal, wrapped rows included; None: not known"""
+        """Columns written since the last newline on stderr's terminal, across wrapped rows; None if unknown."""
         self._erase = ""
-        """takes away the status that is drawn"""
+        """Escape codes that erase the current status."""
         self._notes = ""
 
     def isatty(self) -> bool:
@@ -60,7 +60,7 @@ class Screen(io.TextIOBase):
         return self._err.fileno()
 
     def answer(self, text: str) -> None:
-        """More of the answer, which may be coloured."""
+        """Write more of the response, which may contain color codes."""
         if not text:
             return
         with self._lock:
@@ -80,7 +80,7 @@ class Screen(io.TextIOBase):
         return len(text)
 
     def end(self, line_end: bool) -> None:
-        """End the answer's last line if that is wanted, and tell what had to wait."""
+        """Finish the response, with a newline if ``line_end`` is set, and print the notes that were held."""
         with self._lock:
             self._status("")
             if line_end:
@@ -109,7 +109,7 @@ class Screen(io.TextIOBase):
         erase, self._erase, draw = self._erase, "", ""
         if text and self.isatty():
             width = self._width()
-            # A status that wraps could not be taken away.
+            # A status that wraps could not be erased.
             text = UNCERTAIN.sub("?", COLOUR.sub("", text))[: (width or USUAL_WIDTH) - 1]
             if self._column == 0:
                 erase, draw, self._erase = CLEAR, text, CLEAR
@@ -120,7 +120,7 @@ class Screen(io.TextIOBase):
             _put(self._err, erase + draw)
 
     def _width(self) -> int:
-        """In columns; 0: the terminal does not say."""
+        """Return the terminal's width in columns, or 0 if unknown."""
         try:
             return os.get_terminal_size(self._err.fileno()).columns
         except (OSError, ValueError):

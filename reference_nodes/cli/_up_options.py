@@ -1,6 +1,6 @@
-"""``dsdp up`` remembers its options: those of earlier starts are laid under those that are typed.
+"""Save the options of ``dsdp up`` between starts. Options on the command line override saved ones.
 
-Which options there are, and how their values are checked, is read from the command's parser.
+The set of options, and the validation of their values, come from the command's argument parser.
 """
 
 from __future__ import annotations
@@ -27,24 +27,26 @@ from reference_nodes.trust import read_identity
 from reference_nodes.up._options import FILE, change_options, read_options
 
 NEVER = ("help", "name", "home", "json", "forget")
-"""These say which file is meant, or are about one start alone."""
+"""Options that are never saved, because they select the options file or apply to only one start."""
 RIVALS = (("http", "no-http"), ("api-key", "api-key-file"), ("public-url", "no-http"), ("remember", "no-http"))
-"""One that is typed drops the other."""
+"""Pairs of conflicting options. Passing one removes the other from the saved options."""
 OF_THE_CLUSTER = ("model", "draft-model", "roles", "peer", "advertise")
-"""These stay behind when a machine goes to another cluster."""
+"""Options that are dropped when the machine joins another cluster."""
 TO_THE_CLUSTER = ("peer", "interface", "no-mdns")
-"""Without these a machine that has joined may not find its cluster again."""
+"""Options that a machine may need to find its cluster again. Saved after a join even if the start then fails."""
 RENAMED = {"read-prompts": "assist-prefill"}
-"""Current keys by their released ones, which files, ``--forget`` and readers of ``--json`` may still use."""
+"""Maps old option names to current ones. Files, ``--forget`` and readers of ``--json`` may still use the old."""
 HIDDEN = "(hidden)"
 
 Check = Callable[[argparse.Namespace], object]
-"""Raises DsdpError for options that cannot work, and changes nothing."""
+"""A validator without side effects, which raises DsdpError for invalid options."""
 
 
 class Options:
-    """The options of one start. Making it lays the kept ones into ``args``, and sets two more fields there: ``typed``,
-    the dests that were on the command line, and ``kept``, the file and its options as ``--json`` shows them.
+    """The options of one start. The constructor merges the saved options into ``args`` and adds two fields to it.
+
+    ``typed`` holds the argparse dests that were on the command line. ``kept`` holds the options file's path and
+    contents, as ``--json`` shows them.
 
     Raises :class:`UsageError`, and what ``check`` raises.
     """
@@ -82,7 +84,7 @@ class Options:
 
     @contextmanager
     def tried(self) -> Iterator[None]:
-        """Around the start. Says what is taken from the file, and what of it may be why the start failed."""
+        """Wrap the node's start. Print the saved options, and point to any that may have caused a failure."""
         if words := self._words(self._earlier):
             self._tell("saved options", f"{words}\n{'':14}in {self._path}; undo with --forget NAME")
         try:
@@ -100,7 +102,7 @@ class Options:
                     say(f"note: not kept, since the start failed: {rest}")
 
     def took(self) -> None:
-        """Keep what was typed: it has proved good, or was handed to the node that runs."""
+        """Save the command-line options, once the start has succeeded or the running node has received them."""
         self._taken = True
         self._keep(self._typed)
         if self._runs and (self._args.forget or self._typed.keys() - {"model"}):
@@ -115,7 +117,7 @@ class Options:
         return renamed | found
 
     def _lay(self, key: str, value: Any, folder: Path) -> Any:
-        """Put a value into ``args``, with a path that begins at ``folder`` made absolute; gives it as TOML has it."""
+        """Set a value in ``args``, resolving relative paths against ``folder``. Return its TOML form."""
         action = self._actions[key]
         if isinstance(value, Path):
             value = Path(_absolute(folder, str(value)))
@@ -125,7 +127,7 @@ class Options:
         return _stored(value)
 
     def _parsed(self, key: str, value: Any) -> Any:
-        """A value of the file, as the parser would give it from the command line."""
+        """Parse and validate a value from the file, as the parser would on the command line."""
         if key not in self._actions:
             raise self._wrong(key, f"there is no such option to keep; {self._nearest(key)}")
         action = self._actions[key]
@@ -146,7 +148,7 @@ class Options:
         return parsed if several else parsed[0]
 
     def _check(self, check: Check) -> None:
-        """A kept option is to blame where the fault is another one, or none, without it."""
+        """Validate the options. An error is blamed on a saved option if resetting that option changes or fixes it."""
         fault = _fault(check, vars(self._args))
         if fault is None:
             return
@@ -176,8 +178,8 @@ class Options:
     # ------------------------------------------------------------ to the file
 
     def _keep(self, typed: Mapping[str, Any]) -> None:
-        """Only what this start changes is written: a node that runs, or a person, may have changed the rest since."""
-        moved = self._cluster != _cluster_of(self._directory)  # then the old file went with the old identity
+        """Write only this start's changes, because a running node or the user may have edited the rest meanwhile."""
+        moved = self._cluster != _cluster_of(self._directory)  # The old file was archived with the old identity.
         changes = {**dict.fromkeys(self._dropped), **(self._earlier if moved else {}), **typed}
         changes |= {old: None for old, new in RENAMED.items() if new in changes}
         try:
@@ -189,7 +191,7 @@ class Options:
             self._args.kept = None
             say(f"note: the next start will not know these options: {error}")
 
-    # ------------------------------------------------------------ for people
+    # ------------------------------------------------------------ display
 
     def _shown(self, values: Mapping[str, Any]) -> dict[str, Any]:
         return {
@@ -199,7 +201,7 @@ class Options:
         }
 
     def _words(self, values: Mapping[str, Any]) -> str:
-        """As they would be typed."""
+        """Format options as they would appear on the command line."""
         return " ".join(
             f"--{key}" if each is True else f"--{key} {each if each is HIDDEN else quoted(str(each))}"
             for key, value in self._shown(values).items()
@@ -212,7 +214,7 @@ class Options:
 
 
 def keepable(parser: argparse.ArgumentParser) -> dict[str, argparse.Action]:
-    """The options that are kept, by their keys in the file."""
+    """Return the options that can be saved, by their keys in the file."""
     return {
         max(action.option_strings, key=len).removeprefix("--"): action
         for action in parser._actions
@@ -221,10 +223,10 @@ def keepable(parser: argparse.ArgumentParser) -> dict[str, argparse.Action]:
 
 
 def _typed(args: argparse.Namespace) -> frozenset[str]:
-    """The dests that were on the command line, be it with their default values."""
+    """Return the argparse dests that were on the command line, even if given their default values."""
     dests = [action.dest for action in args.parser._actions if action.dest != "help"]
-    words = getattr(args, "command_line", ["up"])  # a program that parsed for itself has left no words
-    # The parser gives no default to a field that is there already.
+    words = getattr(args, "command_line", ["up"])  # Missing if another program called the parser itself.
+    # argparse does not apply a default to a field that already exists.
     again = args.parser.parse_args(words[words.index("up") + 1 :], argparse.Namespace(**dict.fromkeys(dests)))
     changed = {dest for dest in dests if getattr(args, dest) != args.parser.get_default(dest)}
     return frozenset(changed | {dest for dest in dests if getattr(again, dest) is not None})
@@ -245,7 +247,7 @@ def _absolute(folder: Path, path: str) -> str:
 
 
 def _is_path(folder: Path, model: str) -> bool:
-    """A name that is known everywhere stays that name, whatever lies in the folder."""
+    """Return whether a model argument is a path. Built-in names take precedence over files in ``folder``."""
     name = model.removesuffix(Q4)
     if name in ("", "tm-1", "ngram", *PULLABLE, *SHIPPED):
         return False

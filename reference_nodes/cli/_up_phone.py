@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("dsdp.up")
 
 GUEST_URL_FILE = "node.guest"
-"""Beside the identity's key: the node's process ID and its current guest URL, which is a secret."""
+"""File in the identity directory with the node's process ID and its current guest URL, which is a secret."""
 
 
 def read_guest_url(directory: Path) -> str | None:

@@ -1,4 +1,4 @@
-"""``dsdp up`` beside a running node: pass it a new model and wait for the outcome, or say where it is."""
+"""Handle ``dsdp up`` when the node is already running: switch it to a new model, or print its URLs."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class NotChanged(NodeError):
 
 
 async def talk_to_node(args: argparse.Namespace, settings: UpSettings, directory: Path) -> None:
-    """Return once a requested model answers. Raises :class:`NotChanged`, ModelError, BackendError."""
+    """Return once a requested model is available. Raises :class:`NotChanged`, ModelError, BackendError."""
     identity = read_identity(directory)
     source = await _request(settings, directory, identity.roles is not None) if "model" in args.typed else None
     config, _ = await client_config(args, asking_identity(identity))
@@ -114,7 +114,7 @@ async def _wait_for(node: Node, node_id: bytes, source: Source) -> None:
 
 
 async def _activity(node: Node, node_id: bytes) -> str:
-    """Return what the node is fetching or loading, for display."""
+    """Return what the node is downloading or loading, for display."""
     with suppress(trio.EndOfChannel, ValueError, KeyError):
         return StatusView(from_json(await node.peers.links[node.link_to(node_id) or -1].ask_status()))["up"][
             "doing"

@@ -1,4 +1,4 @@
-"""What ``dsdp up`` prints of its machine: at the start, and when its part changes."""
+"""The output of ``dsdp up``: its start screen, and updates when the machine's part (roles and models) changes."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def tell_ready(
 
 
 def tell_news(news: str | Part | tuple[bool, str], as_json: bool) -> None:
-    """Print a line of text, the machine's part, or whether answers survive the loss of a machine."""
+    """Print a message, the machine's new roles and models, or whether responses survive the loss of a machine."""
     if isinstance(news, str):
         say(plain(news))
     elif isinstance(news, tuple) and as_json:

@@ -1,4 +1,4 @@
-"""The start of ``dsdp up``: from its options to a running node."""
+"""Start ``dsdp up``: create or join the cluster, choose this machine's roles, and run the node."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from reference_nodes.up.memory import keep, recall
 
 
 def start(args: argparse.Namespace, http: HttpOptions | None, took: Callable[[], None]) -> int:
-    """Serve until stopped, and return the exit code. ``took`` is called once the options have proved good."""
+    """Serve until stopped, and return the exit code. ``took`` is called once the options are known to work."""
     directory = node_dir(home_of(args), args.name)
     settings = settings_of(args)
     if settings.joining:
@@ -137,7 +137,7 @@ async def _up(
 
 
 async def _network(args: argparse.Namespace, place: Place) -> NodeConfig:
-    """Return the node's configuration without its part."""
+    """Return the node's configuration, before roles and models are assigned."""
     args.host = None
     hosts, interfaces = serving_places(args)
     if fault := "" if args.no_mdns else await multicast_fault(interfaces):

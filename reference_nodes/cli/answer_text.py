@@ -1,4 +1,4 @@
-"""What people see of an answer of ``dsdp run`` and ``dsdp demo``: the text while it comes, and the figures under it."""
+"""Display a response for ``dsdp run`` and ``dsdp demo``: the streamed text, and the statistics below it."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
     from reference_nodes.text.vocabulary import Vocabulary
 
 STOPPED = "stop_string"
-"""How an answer ends at a stop string; other ends have the names of the protocol."""
+"""Finish reason for a response that ended at a stop string. Other reasons use the protocol's names."""
 
 
 def tell_stall(stall: Stall) -> None:
-    """Say on stderr what happens to a stream that was interrupted."""
+    """Report an interrupted stream, and its recovery, on stderr."""
     if stall.resumed is None:
         say(f"\nnote: interrupted after {stall.position} tokens: {in_words(stall.reason)}; looking for a way on")
     elif stall.seconds is None:
@@ -32,8 +32,10 @@ def tell_stall(stall: Stall) -> None:
 
 
 class Shower:
-    """Turns committed tokens into text, and shows it at once unless ``painter`` is None. For programs that pass it to
-    :func:`~reference_nodes.text.generation.generate` as ``show``; ``stream`` and ``say`` do the same.
+    """Decodes committed tokens and prints them immediately, unless ``painter`` is None.
+
+    Pass it as ``show`` to :func:`~reference_nodes.text.generation.generate`, or use that function's ``stream`` and
+    ``say`` arguments, which do the same.
 
     :param stops: strings that end the text.
     """
@@ -53,11 +55,11 @@ class Shower:
 
     @property
     def tokens(self) -> int:
-        """How many tokens the text has, up to the stop string's last one."""
+        """Number of tokens in the text, up to the end of the stop string."""
         return self._pieces.tokens
 
     def finish(self) -> None:
-        """What was held back because a character was not complete."""
+        """Flush text that was held back because a character was incomplete."""
         self._out(self._pieces.finish())
 
     def _out(self, pieces: Sequence[Piece]) -> None:
@@ -67,13 +69,13 @@ class Shower:
 
 
 def wire_bytes(node: Node, number: int) -> int:
-    """Bytes on the wire of one link so far, both directions, TLS records included."""
+    """Return the bytes sent and received on one link so far, including TLS overhead."""
     link = node.peers.links.get(number)
     return 0 if link is None else link.traffic.wire.received + link.traffic.wire.sent
 
 
 def document(done: Generation, text: str, delivery: int | None) -> dict[str, Any]:
-    """What ``--json`` prints. ``delivery``: bytes on the wire between this client and the leader; None: it was lost."""
+    """Return the ``--json`` report. ``delivery`` is the bytes exchanged with the leader; None if the link was lost."""
     from reference_nodes.text.figures import drafter_list, finish_name, ratio, summary
 
     return {
@@ -99,7 +101,7 @@ def document(done: Generation, text: str, delivery: int | None) -> dict[str, Any
 def summary_text(
     done: Generation, report: dict[str, Any], painter: Painter, machines: Mapping[int, str] | None = None
 ) -> str:
-    """The figures under the text. ``machines``: their names, by the numbers of the drafters."""
+    """Format the statistics below the response. ``machines`` maps drafter numbers to machine names."""
     from dsdpmodels.base import NOT_IDENTICAL
 
     speedup = report.get("speedup_estimated")
@@ -118,7 +120,7 @@ def summary_text(
     if not report["bit_identical"]:
         rows["with or without drafts"] = NOT_IDENTICAL
     if done.stalls:
-        # A voter tells neither who proposed what nor what it cost (clause Q-54).
+        # A voter that takes over reports neither token origins nor statistics (clause Q-54).
         rows = {name: text for name, text in rows.items() if name not in ("guesses", "per round", "delivery")}
         stalls = ", ".join(f"{stall.seconds or 0:.2f} s" for stall in done.stalls)
         why = "another node took over" if any(stall.view for stall in done.stalls) else "the link was cut"
@@ -127,7 +129,7 @@ def summary_text(
 
 
 def _drafted(done: Generation, painter: Painter, machines: Mapping[int, str]) -> str:
-    """How much of the text was drafted, and by whom, each in its colour."""
+    """Describe each drafter's share of the text, in that drafter's color."""
     shares = {number: count / len(done.tokens) for number, count in done.by_drafter.items() if number}
     parts = []
     for number in sorted(shares, key=lambda number: -shares[number]):
@@ -140,7 +142,7 @@ def _drafted(done: Generation, painter: Painter, machines: Mapping[int, str]) ->
 
 
 def legend(done: Generation, painter: Painter) -> str:
-    """Who proposed how many of the tokens, each in its colour."""
+    """List how many tokens each source proposed, in that source's color."""
     parts = []
     for number, share in done.by_drafter.items():
         entry = done.drafters.get(number)

@@ -55,7 +55,7 @@ def add(parsers: Any) -> None:
 def run(args: argparse.Namespace) -> int:
     from reference_nodes.embedded import connect
 
-    sampling_of(args)  # refuses what makes no sense before anybody is asked
+    sampling_of(args)  # Reject invalid options before connecting.
     cluster = connect(
         *args.peer,
         model=args.model,
@@ -68,7 +68,7 @@ def run(args: argparse.Namespace) -> int:
     terminal = sys.stdin.isatty()
     if terminal:
         with contextlib.suppress(ImportError):
-            import readline  # noqa: F401  (gives input() editing and the questions from before)
+            import readline  # noqa: F401  (gives input() line editing and history)
     with cluster:
         if terminal and not args.quiet:
             say("/help says what there is; Ctrl-D leaves")
@@ -82,7 +82,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def question(read: Callable[[str], str]) -> str | None:
-    """The next one, of several lines where it begins so; None: there are no more."""
+    """Read the next message, which may span lines if it starts with triple quotes. Return None at end of input."""
     try:
         text = read(PROMPT)
         if not text.startswith(FENCE):
@@ -115,8 +115,8 @@ def _piped() -> Callable[[str], str]:
 
 
 def piped(data: BinaryIO) -> Iterator[str]:
-    """Lines in whatever encoding their bytes speak of. A file is read at once; a program may wait for an answer before
-    it writes its next line.
+    """Yield lines in their detected encoding. A file is read at once, but a pipe line by line, because the writer may
+    wait for a response before it sends its next line.
 
     Raises :class:`~reference_nodes.textfiles.TextError`, which names the line.
     """
@@ -129,7 +129,7 @@ def piped(data: BinaryIO) -> Iterator[str]:
 
 
 class Chat:
-    """What was said so far, and what the next line does to it."""
+    """The state of one chat: its history, its system prompt and its slash commands."""
 
     def __init__(self, args: argparse.Namespace, cluster: Cluster) -> None:
         self._args, self._cluster = args, cluster
@@ -137,10 +137,10 @@ class Chat:
         self.system = None if args.system is None else typed(args.system, "--system")
         self.messages: list[dict[str, str]] = []
         self.unanswered = 0
-        """questions that ended with an error"""
+        """Number of messages that failed with an error."""
 
     def take(self, line: str) -> bool:
-        """A question, or a command: a slash and one word. Whether the conversation goes on."""
+        """Handle a message or a slash command. Return whether the chat continues."""
         command, _, rest = line.partition(" ")
         if not COMMAND.fullmatch(command):
             if line:

@@ -1,4 +1,4 @@
-"""``dsdp check``: who signed an answer, and whether the model says the same here."""
+"""``dsdp check``: verify a receipt's signatures, and recompute its response on this machine."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from reference_nodes.text.vocabulary import Vocabulary
 
 BITS = 1 << 24
-"""Of a margin, in one bit or one unit of a logit."""
+"""Fixed-point scale of a margin: this value is one bit when sampling, or one logit when decoding greedily."""
 
 
 def add(parsers: Any) -> None:
@@ -67,7 +67,7 @@ def run(args: argparse.Namespace) -> int:
         _tell_signers(receipt, signers, own)
     check_profile(receipt)
     if compute.device == "auto" and not re.search(r"kernels=(llama\.cpp|torch) ", receipt.profile_text):
-        compute = replace(compute, device="cpu")  # a GPU would take the model to another engine than the receipt's
+        compute = replace(compute, device="cpu")  # A GPU would select a different engine than the receipt's.
     compute = replace(compute, packing=LATEST_PACKING if PACKING_CLASS in receipt.profile_text.split() else 1)
     name = args.model or receipt.model
     ensure_model(name, compute=compute)
@@ -85,7 +85,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _replayed(receipt: Receipt, target: LoadedTarget) -> Difference | None:
-    """Raises CannotCheck."""
+    """Recompute the response with a progress bar, and return the first difference, if any. Raises CannotCheck."""
     from reference_nodes.receipts import replay
 
     progress, count = Progress(), len(receipt.tokens)
@@ -96,7 +96,7 @@ def _replayed(receipt: Receipt, target: LoadedTarget) -> Difference | None:
 
 
 def _own_cluster(args: argparse.Namespace, receipt: Receipt) -> bool | None:
-    """Whether the authority is that of this machine's node; None: it has none."""
+    """Return whether the receipt's certificate authority is this machine's, or None if it has no identity."""
     from reference_nodes.trust import NoIdentity, load_identity
 
     try:

@@ -1,4 +1,4 @@
-"""The commands of ``dsdp`` in the order of its help: what each does in a few words, and the module that does it."""
+"""The commands of ``dsdp`` in ``--help`` order, with their summaries and the modules that implement them."""
 
 from __future__ import annotations
 
@@ -50,10 +50,10 @@ WORKSHOP = ("bench", "profile", "record", "sim")
 """Commands that no node needs. They are loaded by name: nothing here imports ``dsdplab``."""
 
 WITHOUT_TLS = ("init", "leave", "backup", "renew", "drain", "list", "qr", "sim")
-"""Commands to which ``SSLKEYLOGFILE`` means nothing."""
+"""Commands that make no TLS connections, and so ignore ``SSLKEYLOGFILE``."""
 
 
 def module_of(command: str) -> str:
-    """The module whose ``add(parsers)`` makes the command's parser."""
+    """Return the name of the module whose ``add(parsers)`` creates the command's parser."""
     package = "dsdplab" if command in WORKSHOP else "reference_nodes"
     return f"{package}.cli.{command}" + ("" if command == "sim" else "_command")

@@ -1,4 +1,4 @@
-"""``dsdp drain``: end this machine's node without a pause for anybody."""
+"""``dsdp drain``: hand off active sessions, then stop this machine's node."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from reference_nodes.errors import NodeError
 
 LOOK_EVERY = 0.1
 TAKEN_WITHIN = 1.0
-"""Seconds after which a node that has not taken the request gets the signal instead."""
+"""Seconds to wait for the node to pick up the request file, before a signal is sent instead."""
 
 
 class NotRunning(NodeError):
@@ -48,7 +48,10 @@ def run(args: argparse.Namespace) -> int:
 
 
 async def _ask(directory: Path, process: int) -> None:
-    """By a file. Nodes up to version 0.3.0 know only the signal, and a second call would end a node at once."""
+    """Request a drain through a file. Fall back to a signal, which is all that nodes up to version 0.3.0 support.
+
+    The node must never get both, because a second request stops it immediately.
+    """
     from reference_nodes.leaving import DRAIN
     from reference_nodes.process_file import REQUEST, ask_to_drain, process_of, take_request
 

@@ -1,4 +1,4 @@
-"""Models for commands: found here or fetched, with a progress bar on stderr."""
+"""Locate or download models for CLI commands, with a progress bar on stderr."""
 
 from reference_nodes._display.fetching import ensure_layers, ensure_model, ensure_models, read_vocabulary
 

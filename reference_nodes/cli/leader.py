@@ -1,4 +1,4 @@
-"""One leader, as ``dsdp run`` asks it: which model it serves, an answer with its figures, why drafts are missing."""
+"""The client side of ``dsdp run``: find a leader and its model, stream a response, and print its statistics."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ if TYPE_CHECKING:
 
 DEFAULT_MODEL = "smollm2"
 STATUS_SECONDS = 1.0
-"""How long a leader may take to say what its drafters bring."""
+"""Seconds to wait for the leader's status document."""
 ANY_CONTEXT = 1 << 40
-"""The cluster says where the context ends: `--max-tokens` stands in the contract as it was given."""
+"""Placeholder context length. The cluster enforces the real one, so `--max-tokens` enters the contract unchanged."""
 
 
 @dataclass(frozen=True, slots=True)
 class Leader:
-    """Made by :func:`open_leader`."""
+    """A connection to one leader, with its model's tokenizer. Created by :func:`open_leader`."""
 
     args: argparse.Namespace
     node: Node
@@ -64,9 +64,9 @@ class Leader:
     quorum: bool
 
     async def answer(self, prompt: Prompt) -> dict[str, Any]:
-        """Show an answer while it comes, and its figures unless they are not wanted; gives what ``--json`` prints.
+        """Stream a response, print its statistics unless they are disabled, and return the ``--json`` report.
 
-        Raises :class:`UsageError` for an empty prompt and for a schema that is not taken; BackendError, SessionFailed.
+        Raises :class:`UsageError` for an empty prompt or an unsupported schema; BackendError, SessionFailed.
         """
         args, link = self.args, self.link
         turns = [{"role": role, "content": content} for role, content in prompt.messages or (("user", prompt.text),)]
@@ -87,7 +87,7 @@ class Leader:
         except RequestError as error:
             if error.code == "empty_prompt" or error.param == "--schema":
                 raise UsageError(error.text) from error
-            if isinstance(error.__cause__, BackendError):  # of a chat template; `--json` prints its code
+            if isinstance(error.__cause__, BackendError):  # A chat template error; `--json` prints its code.
                 raise error.__cause__ from None
             raise
         except SessionFailed as error:
@@ -123,7 +123,7 @@ class Leader:
 
 @asynccontextmanager
 async def open_leader(args: argparse.Namespace) -> AsyncIterator[Leader]:
-    """Find a leader, and the tokenizer of what it serves. Raises NoLeader, and what :func:`vocabulary_for` raises."""
+    """Connect to a leader and load its model's tokenizer. Raises NoLeader, and as :func:`vocabulary_for` does."""
     config, fault = await client_config(args)
     async with open_node(config) as node:
         try:
@@ -147,10 +147,10 @@ async def open_leader(args: argparse.Namespace) -> AsyncIterator[Leader]:
 
 
 async def _with_model(args: argparse.Namespace, node: Node, link: Link, voting: bool) -> tuple[Link, dict[str, bytes]]:
-    """The leader to ask, and the targets that it is asked about, with their vocabularies' digests.
+    """Return the leader to use, and the vocabulary digests of the candidate target models, by name.
 
-    That is the model of ``--model``, or else the cluster's, wherever it is served or can be loaded. Where no machine
-    knows of it, they are the targets of the leader behind ``link``.
+    The target is ``--model``, or else the cluster's model, wherever it is served or can be loaded. If no machine knows
+    that model, the candidates are the targets of the leader at ``link``.
     """
 
     def served(*links: Link) -> dict[str, bytes]:
@@ -196,25 +196,25 @@ async def _model_behind(node: Node, link: Link) -> dict[str, bytes]:
 
 
 def _silent(text: str) -> None:
-    """For ``--quiet``."""
+    """Discard a message, for ``--quiet``."""
 
 
 def vocabulary_for(
     wanted: str | None, offered: Sequence[str], digests: Mapping[str, bytes] | None = None
 ) -> Vocabulary:
-    """The tokenizer of the model that answers: the one that was asked for, else what the leader offers.
+    """Return the tokenizer of the requested model, or else of the model that the leader offers.
 
-    :param offered: targets that the leader says it has. It may have others, at verifiers that a client does not see.
-    :param digests: of their vocabularies.
+    :param offered: targets that the leader announces. It may have others, on verifiers that a client cannot see.
+    :param digests: vocabulary digests of those targets, by name.
 
-    Raises :class:`UsageError` where the model or its tokenizer is not known; ModelError, BackendError.
+    Raises :class:`UsageError` if the model or its tokenizer is unknown; ModelError, BackendError.
     """
     from dsdpmodels.files.hub_cache import parse_name
 
     if wanted is None and len(offered) > 1 and DEFAULT_MODEL not in offered:
         raise UsageError(f"this leader serves {' and '.join(offered)}: name one with --model")
     name = wanted or (offered[0] if len(offered) == 1 else DEFAULT_MODEL)
-    # The name of a folder on another machine may be typed here, where it is no path.
+    # The user may type the name of a directory on another machine, which is not a valid path here.
     if name in offered and not (wanted and os.path.exists(wanted)):
         try:
             return read_vocabulary(name, served=(digests or {}).get(name))
@@ -236,21 +236,21 @@ def vocabulary_for(
 
 
 async def leader_status(link: Link) -> dict[str, Any]:
-    """What a leader says of itself, or nothing where it takes too long."""
+    """Return the leader's status document, or an empty dict on timeout."""
     with trio.move_on_after(STATUS_SECONDS):
         return {key: field.value for key, field in (await peer_status(link)).items()}
     return {}
 
 
 async def tell_passed(link: Link) -> None:
-    """Say why nobody drafted, where the leader knows."""
+    """Print the leader's notices about drafters that it skipped because of a different vocabulary."""
     for notice in StatusView(await leader_status(link))["notices"]:
         if notice["code"].text == "other-vocabulary":
             say(f"note: the leader says: {notice['text'].text} {notice['advice'].text}")
 
 
 async def estimated_speedup(link: Link) -> float | None:
-    """What a leader says of its drafters: tokens per second over those of the target alone; None: it cannot tell."""
+    """Return the leader's estimate of the speedup from drafting over the target alone, or None if unknown."""
     paces = StatusView(await leader_status(link))["leader"]["paces"]
     known = [pace["speedup"].number for pace in paces if pace["speedup"].number]
     return statistics.median(known) if known else None

@@ -48,7 +48,7 @@ def run(args: argparse.Namespace) -> int:
     if has_authority := cluster_dir(home).exists():
         try:
             in_use = not founded_alone(load_cluster(cluster_dir(home)))
-        except TrustError:  # A damaged or expired authority serves nobody.
+        except TrustError:  # No other machine can depend on a damaged or expired CA.
             in_use = False
         if in_use and not args.force:
             raise NodeError(

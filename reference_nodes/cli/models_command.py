@@ -1,4 +1,4 @@
-"""``dsdp models``: what is on this machine, what a model is and which engine computes it, and a way to be rid of it."""
+"""``dsdp models``: list, inspect, export or remove the models on this machine."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def _remove_with_warning(args: argparse.Namespace) -> None:
 
 
 def explained(name: str, compute: Compute) -> dict[str, Any]:
-    """What a model is, as far as it is here or the hub tells it without the weights, and what drafts for it.
+    """Return a model's details and suitable draft models, without downloading its weights.
 
     Raises ModelError, UnsupportedModel.
     """
@@ -126,12 +126,12 @@ def explained(name: str, compute: Compute) -> dict[str, Any]:
             files, fetched = stack.enter_context(without_weights(name)), False
         found = _about(files, compute, fetched)
     if found.get("kind") in ("ngram", "server") or "vocabulary" not in found:
-        return found  # it drafts only
+        return found  # A draft-only model.
     return found | {"draft_models": drafts_for(name)}
 
 
 def _about(files: ModelFiles, compute: Compute, fetched: bool) -> dict[str, Any]:
-    """Configuration, tokenizer and chat template are in `files.path`, whether the weights are ``fetched`` or not."""
+    """Return a model's details. `files.path` has its configuration and tokenizer even if it is not ``fetched``."""
     from dsdpmodels import shelf
     from dsdpmodels._gpu_advice import gpu_text
     from reference_nodes.draft_models import size_of_files
@@ -150,7 +150,7 @@ def _about(files: ModelFiles, compute: Compute, fetched: bool) -> dict[str, Any]
 
 
 def _forms(files: ModelFiles) -> dict[str, Any]:
-    """``calls``: the name of the form, "unknown" for one that is not read, None where the template has no tools."""
+    """Return the tool-call format ("unknown" if unparsable, None without tools) and whether the model reasons."""
     from dsdpmodels.base import UnsupportedModel
     from dsdpmodels.files.tokens import Text
     from reference_nodes.text.vocabulary import dialect_in
@@ -165,7 +165,7 @@ def _forms(files: ModelFiles) -> dict[str, Any]:
 
 
 def drafts_for(target: str) -> list[dict[str, Any]]:
-    """What drafts for a target: ``speedup`` as it was measured on this machine, or as it is likely; None: not known."""
+    """Return a target's draft models. ``speedup`` is measured on this machine, estimated, or None if unknown."""
     from reference_nodes.draft_models import candidates
     from reference_nodes.paths import home
     from reference_nodes.up.memory import remembered
@@ -181,7 +181,7 @@ def drafts_for(target: str) -> list[dict[str, Any]]:
 
 
 def text_of(found: dict[str, Any]) -> str:
-    """What `shelf.about` found, for people."""
+    """Format the result of :func:`explained` as text."""
     rows: dict[str, Any] = {"architecture": found.get("architecture") or found.get("kind")}
     if found.get("parameters"):
         kinds = ", ".join(
@@ -217,7 +217,7 @@ def text_of(found: dict[str, Any]) -> str:
 
 
 def _row(draft: dict[str, Any]) -> tuple[str, str, str]:
-    """Of the table of draft models."""
+    """Return one row of the table of draft models."""
     if draft["speedup"] is None:
         return draft["model"], _yes(draft["fetched"]), "-"
     how = "measured here" if draft["measured"] else "estimated"
@@ -229,7 +229,7 @@ def _yes(true: bool) -> str:
 
 
 def size_text(size: int) -> str:
-    """As people write it.
+    """Format a size in bytes as MB or GB.
 
     >>> size_text(269_000_000), size_text(5_100_000_000)
     ('269 MB', '5.1 GB')

@@ -1,4 +1,4 @@
-"""Which extra of this distribution brings a package that is missing."""
+"""Find which optional extra installs a missing package, for error messages."""
 
 from __future__ import annotations
 
@@ -8,26 +8,26 @@ import sys
 from pathlib import Path
 
 BROUGHT_BY = {"ifaddr": "zeroconf", "markupsafe": "jinja2", "zmq": "pyzmq"}
-"""Packages whose name, or whose name in imports, the distribution's list does not have."""
+"""Maps the import names of transitive or differently named packages to the requirement that installs them."""
 USUAL = "nodes,models"
-"""Stands for what a plain install brings."""
+"""The extras that are equivalent to a default install."""
 
 
 def missing_extra(package: str) -> str | None:
-    """The extra, or extras, to install where ``import package`` fails; None: none brings it, so it is a fault."""
-    from dsdpsystem._copy import requirements  # here, since it may be the package that is missing
+    """Return the extras to install when ``import package`` fails, or None if no extra has it, which is a bug."""
+    from dsdpsystem._copy import requirements  # Deferred, because this may be the missing package.
 
     top = package.partition(".")[0]
     wanted = _plain(BROUGHT_BY.get(top, top))
     bringing = [extra for extra, listed in requirements().items() if wanted in map(_plain, listed)]
-    # An extra goes first: a plain install leaves out what has no wheel for this platform.
+    # Prefer an extra: a default install omits packages that have no wheel for this platform.
     return next((extra for extra in bringing if extra), USUAL) if bringing else None
 
 
 def missing_text(package: str) -> str | None:
-    """One line with what to install, or None as :func:`missing_extra`."""
+    """Return a one-line install hint, or None if no extra has the package."""
     top = package.partition(".")[0]
-    if top in ("dsdplab", "dsdpmodels", "dsdpsystem"):  # they ship with this package: a clone was installed long ago
+    if top in ("dsdplab", "dsdpmodels", "dsdpsystem"):  # These ship with dsdp, so the editable install is outdated.
         command = shlex.join([sys.executable, "-m", "pip", "install", "-e", str(Path(__file__).parents[2])])
         return f"{top} came after this clone was installed: {command}"
     from dsdpsystem._install import install_command
@@ -37,5 +37,5 @@ def missing_text(package: str) -> str | None:
 
 
 def _plain(requirement: str) -> str:
-    """The name of its package, in one spelling."""
+    """Return the normalized package name of a requirement."""
     return re.sub(r"[-_.]+", "-", re.split(r"[^\w.-]", requirement)[0]).lower()

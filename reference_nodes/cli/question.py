@@ -1,4 +1,4 @@
-"""What ``dsdp run`` and ``dsdp chat`` let a question have besides its text."""
+"""Request options that ``dsdp run`` and ``dsdp chat`` share."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def add_question(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
-    """What a question can have besides its text, and how to find who answers."""
+    """Add the options for the model, sampling, drafting, failover and finding the cluster."""
     parser.add_argument(
         "--model",
         "-m",
@@ -83,7 +83,7 @@ def add_question(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
 
 
 def request_of(args: argparse.Namespace, asked: str | Sequence[Mapping[str, str]]) -> Request:
-    """A conversation, or a raw prompt, with the options of :func:`add_question`. Raises UsageError."""
+    """Build a request from messages or a raw prompt, and the options of :func:`add_question`. Raises UsageError."""
     from reference_nodes.text.request import Request
 
     return Request(
@@ -105,7 +105,7 @@ def request_of(args: argparse.Namespace, asked: str | Sequence[Mapping[str, str]
 
 
 def some_text(text: str) -> str:
-    """An argparse type: a text that is not empty."""
+    """Validate a non-empty string, as an argparse type."""
     if not text:
         raise argparse.ArgumentTypeError("it is empty")
     return text

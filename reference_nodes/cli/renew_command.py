@@ -1,4 +1,4 @@
-"""``dsdp renew``: new certificates for the identities of the authority's machine."""
+"""``dsdp renew``: renew the certificates of the identities on the certificate authority's machine."""
 
 from __future__ import annotations
 

@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from reference_nodes.trust.members import Member
 
 SHORTEST = 6
-"""Characters of a node id that may stand for it."""
+"""Minimum length of a node ID prefix."""
 PENDING_FILE = "revoked-pending"
-"""Next to the authority: one line for each change that no node has confirmed."""
+"""File in the CA's directory with one line for each change that no node has confirmed."""
 
 
 def add(parsers: Any) -> None:
@@ -116,7 +116,7 @@ def _report(args: argparse.Namespace, cluster: Cluster, who: str, delivery: Deli
     from reference_nodes.paths import replace_file
     from reference_nodes.trust.revoked import read_revoked
 
-    # A change that reached nobody is remembered, so that repeating the command can succeed.
+    # Record a change that reached no node, so that repeating the command can succeed.
     pending, change = cluster.directory / PENDING_FILE, json.dumps([who, args.undo]).encode()
     earlier = pending.read_bytes().splitlines() if pending.exists() else []
     failure = ""
@@ -144,7 +144,7 @@ def _report(args: argparse.Namespace, cluster: Cluster, who: str, delivery: Deli
 
 
 def find(text: str, joined: Sequence[Member]) -> list[bytes]:
-    """Ids of the machine that ``text`` means, its client's too. Raises :class:`UsageError`."""
+    """Return the node and client IDs of the machine with this name or ID prefix. Raises :class:`UsageError`."""
     plain = text.replace("-", "").lower()
     matches = [
         member

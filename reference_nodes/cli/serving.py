@@ -1,4 +1,4 @@
-"""A node that runs until somebody ends it: signals, its links, the HTTP side, and the word about a failure."""
+"""Run a node for ``dsdp up`` and ``dsdp serve``: handle signals, serve HTTP, and report links and failures."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ if TYPE_CHECKING:
     from reference_nodes.node import Node, NodeConfig
 
 FAILED = 70
-"""Exit code after a fault of the node itself."""
+"""Exit code after an internal error in the node."""
 
 Ready = Callable[["Node", "HttpSide | None"], None]
 
 
 def json_ready(node: Node, side: HttpSide | None, **more: Any) -> None:
-    """The JSON line of a node that listens. ``more``: what else the command says, or says in its own way."""
+    """Print the ``ready`` event as a JSON line. ``more`` adds or overrides fields."""
     from dsdproto.identity import node_id_text
     from reference_nodes.node import announced_hosts
 
@@ -61,15 +61,16 @@ async def serve(
     clients: bool = True,
     beside: Callable[[Node], Awaitable[None]] | None = None,
 ) -> int:
-    """Run a node until SIGINT, SIGTERM, `dsdp drain` or, if asked for, the end of stdin; returns the exit code. What
-    others can take over goes there first (:mod:`reference_nodes.leaving`).
+    """Run a node until SIGINT, SIGTERM, `dsdp drain` or, with ``until_eof``, the end of stdin. Return the exit code.
 
-    :param ready: called once it listens.
-    :param command: that the user typed, for messages.
-    :param clients: tell of links to mere clients too.
-    :param beside: runs as long as the node.
+    Sessions that other nodes can take over are handed off first (:mod:`reference_nodes.leaving`).
 
-    Raises what :func:`reference_nodes.node.open_node` raises, and ConfigError of the HTTP side.
+    :param ready: called once the node is listening.
+    :param command: the subcommand's name, for messages.
+    :param clients: also report links to nodes that are only clients.
+    :param beside: a background task that runs as long as the node.
+
+    Raises what :func:`reference_nodes.node.open_node` raises, and ConfigError from the HTTP server.
     """
     from reference_nodes.draft_models._store import persist
     from reference_nodes.http import serve_http
@@ -111,7 +112,7 @@ async def serve(
                         nursery.start_soon(beside, node)
                     await _report_links(node, as_json, clients, http is not None)
             except HostFailed as error:
-                # The host has logged what led to it, with a traceback.
+                # The host has already logged the cause, with a traceback.
                 if isinstance(error.__cause__, JournalError):
                     say(f"dsdp {command}: the votes cannot be stored, which ends the node: {error.__cause__}")
                 else:
@@ -122,7 +123,7 @@ async def serve(
 
 
 def tell(text: str) -> None:
-    """What goes on while a node starts, which may take minutes: in the log's form where it has such lines."""
+    """Report startup progress, which may take minutes. Use the log if INFO is on and stderr is not a terminal."""
     log = logging.getLogger("dsdp.serve")
     if log.isEnabledFor(logging.INFO) and not sys.stderr.isatty():
         log.info("%s", text)
@@ -136,7 +137,7 @@ async def _pass_on_signals(signals: AsyncIterator[int], call: trio.MemorySendCha
 
 
 async def _pass_on_requests(directory: Path, call: trio.MemorySendChannel[int]) -> None:
-    """Those of `dsdp drain`."""
+    """Poll for `dsdp drain` requests and forward them like signals."""
     from reference_nodes.leaving import REQUESTED
     from reference_nodes.process_file import REQUEST_EVERY, take_request
 
@@ -147,14 +148,15 @@ async def _pass_on_requests(directory: Path, call: trio.MemorySendChannel[int]) 
 
 
 async def _end_on_eof(scope: trio.CancelScope) -> None:
-    """Whoever started us holds the other end of stdin, and lets go of it however it dies."""
+    """Cancel the scope when stdin closes, which happens however the parent process exits."""
     await stdin_ended()
     scope.cancel()
 
 
 async def _report_links(node: Node, as_json: bool, clients: bool, http: bool) -> None:
-    """One line for each link that comes or goes, and for other models of this node, for ever. A node that serves
-    ``http`` also tells the context of each target that comes: its programs depend on it.
+    """Print a line whenever a link opens or closes, or this node's models change. Runs until cancelled.
+
+    With ``http``, also print the context length of each newly linked target, because API clients depend on it.
     """
     from reference_nodes._display.names import learn_name, machine_name
 
@@ -168,7 +170,7 @@ async def _report_links(node: Node, as_json: bool, clients: bool, http: bool) ->
                 json_line(event="serves", models=names, max_context=context_of(node))
             else:
                 print(f"serves   {', '.join(names)}", flush=True)
-                if context_of(node) not in (context, None):  # a target in parts has become whole
+                if context_of(node) not in (context, None):  # A split model now has all of its layers.
                     print(f"context  {context_text(node)}", flush=True)
             context = context_of(node)
         live = {
@@ -186,7 +188,7 @@ async def _report_links(node: Node, as_json: bool, clients: bool, http: bool) ->
             for offer in link.peer.models if link.peer is not None and http and not as_json else ():
                 if offer.role == Role.VERIFIER:
                     print(f"context  {offer.max_context:,} tokens of {plain(offer.name)} there", flush=True)
-        if not new:  # links may have changed while a name was asked for
+        if not new:  # Otherwise links may have changed during the name lookup.
             await node.peers.wait_for_change()
 
 

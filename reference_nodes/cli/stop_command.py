@@ -39,7 +39,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 async def _check_model(args: argparse.Namespace) -> None:
-    """Raise NodeError unless stopping the node is a fair way to unload ``args.model``."""
+    """Raise NodeError unless the node has ``args.model`` loaded and serves no other target."""
     from reference_nodes.cli._loaded import loaded_here, names_of
 
     nodes = await loaded_here(args)

@@ -1,4 +1,4 @@
-"""``dsdp up``: from nothing to a machine that serves in a cluster."""
+"""``dsdp up``: create or join a cluster, and serve with automatically chosen roles."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def run(args: argparse.Namespace) -> int:
     from reference_nodes.cli._up_options import Options
 
     begin_log("WARNING", "%(levelname)s %(name)s: %(message)s")
-    # A token in the environment is there at each start, and a machine that has joined begins as before.
+    # $DSDP_TOKEN is present at every start, so ignore it once the machine has joined.
     standing = token_in_environment()
     if args.token is None and standing is not None and not good_identity(home_of(args), args.name, standing):
         args.token = standing
@@ -141,7 +141,7 @@ def start(args: argparse.Namespace, http: HttpOptions | None, took: Callable[[],
 
 
 def _check(args: argparse.Namespace) -> None:
-    """Raises what is wrong with the options, as far as that is known before a token is spent or a model fetched."""
+    """Raise for invalid options that can be detected before a token is used up or a model is downloaded."""
     from reference_nodes.cli.network import serving_places
 
     compute_of(args)
@@ -157,7 +157,7 @@ def _check(args: argparse.Namespace) -> None:
 
 
 def _tell_unused_key(args: argparse.Namespace) -> None:
-    """Who sets a new key in the environment believes that the old one is void."""
+    """Warn if a saved API key overrides the environment's, since the user would assume the old key is invalid."""
     from reference_nodes.http.options import KEY_VARIABLE
 
     for name in ("api_key", "api_key_file"):
@@ -167,7 +167,7 @@ def _tell_unused_key(args: argparse.Namespace) -> None:
 
 
 def _http(args: argparse.Namespace) -> HttpOptions | None:
-    """The HTTP side is open unless it was forbidden, or its packages are missing and nobody asked for it."""
+    """Return the HTTP options, or None with --no-http, or if packages are missing and --http was not given."""
     from importlib.util import find_spec
 
     from reference_nodes.cli.packages import missing_text

@@ -1,7 +1,7 @@
-"""The cluster from inside another program, which may have an event loop of its own, or none (``import dsdp``).
+"""The Python client behind ``import dsdp``, for programs with or without an event loop.
 
-A node of the client kind runs in a thread of its own; what it says comes through a mailbox that can be read from
-ordinary code, from asyncio and from Trio.
+A client node runs in a background thread. Its output arrives through a queue (``Mailbox``) that synchronous code,
+asyncio and Trio can all read.
 """
 
 from reference_nodes.embedded.answer import Answer, Usage

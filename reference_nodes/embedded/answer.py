@@ -1,4 +1,4 @@
-"""A text while it comes, for whoever iterates over it."""
+"""A streaming response of the Python client, with synchronous and asynchronous iteration."""
 
 from __future__ import annotations
 
@@ -28,17 +28,17 @@ from reference_nodes.trust import TrustError
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """What an answer took."""
+    """Token counts and timings of one response."""
 
     prompt_tokens: int
     completion_tokens: int
     accepted: int
-    """tokens of the answer that a drafter had proposed"""
+    """Number of response tokens that a drafter proposed."""
     tokens_per_second: float
-    """after the first token"""
+    """Generation speed after the first token."""
     first_token_seconds: float
     cached_tokens: int = 0
-    """of the prompt, that needed no prefill"""
+    """Number of prompt tokens that were cached and needed no prefill."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,9 +55,9 @@ _Item = tuple[Part, ...] | _End | Exception | None
 
 
 class Answer:
-    """Iterate with ``for`` or ``async for``: each item is some more text. Leaving the loop early ends the answer.
+    """A streaming response. Iterate with ``for`` or ``async for`` to get text chunks; leaving the loop cancels it.
 
-    The cluster is asked when the iteration begins. It raises :class:`dsdp.Error` where there is no answer, or no more.
+    The request is sent when iteration begins. Iteration raises :class:`dsdp.Error` if it is rejected or fails midway.
     """
 
     def __init__(self, thread: Callable[[], NodeThread], request: Request) -> None:
@@ -66,24 +66,24 @@ class Answer:
         self._scope = trio.CancelScope()
         self._asked: NodeThread | None = None
         self._process = 0
-        """that asked"""
+        """ID of the process that sent the request."""
         self._over = False
         self.text = ""
-        """all that has come so far"""
+        """The text received so far."""
         self.thought = ""
-        """what the model has thought so far, which is no part of the text"""
+        """The model's reasoning so far, which is not part of ``text``."""
         self.calls: list[Call] = []
-        """of tools, each with ``name`` and ``arguments`` in JSON; known at the end"""
+        """Tool calls, each with ``name`` and JSON ``arguments``. Set at the end."""
         self.model = ""
-        """that answered; empty until the end"""
+        """Name of the model that responded. Empty until the end."""
         self.finish: str | None = None
-        """``stop`` or ``length`` at the end"""
+        """Finish reason: ``stop`` or ``length``. Set at the end."""
         self.usage: Usage | None = None
-        """known at the end"""
+        """Token counts and timings. Set at the end."""
         self.drafted_by: dict[str, int] = {}
-        """tokens of the answer by the name of the machine that proposed them, most first; known at the end"""
+        """Number of accepted draft tokens by machine name, largest first. Set at the end."""
         self.receipt: dict[str, Any] | None = None
-        """known at the end, where it was asked for: as JSON it is a file for ``dsdp check``"""
+        """The signed receipt, if requested. Set at the end. Save it as JSON for ``dsdp check``."""
 
     def __iter__(self) -> Iterator[str]:
         for pieces in self.pieces():
@@ -103,12 +103,12 @@ class Answer:
             self.close()
 
     def pieces(self) -> Iterator[tuple[Piece, ...]]:
-        """As iteration, with who proposed each piece: (text, number of the drafter), 0 for the target itself."""
+        """Iterate over tuples of (text, drafter number) pairs. Drafter 0 is the target itself."""
         with closing(self.parts()) as blocks:
             yield from filter(None, (tuple(pieces_of(parts)) for parts in blocks))
 
     def parts(self) -> Generator[tuple[Part, ...], None, None]:
-        """As :meth:`pieces`, with thoughts and calls as they come: each has ``kind``, ``text``, ``origin``."""
+        """Like :meth:`pieces`, but include reasoning and tool calls. Each part has ``kind``, ``text``, ``origin``."""
         try:
             if not self._over:
                 self._ask()
@@ -119,19 +119,19 @@ class Answer:
             self.close()
 
     def read(self) -> str:
-        """Wait for the end; the whole text."""
+        """Wait for the response to finish, and return its text."""
         for _ in self:
             continue
         return self.text
 
     def close(self) -> None:
-        """End it, whether it is over or not. The text so far stays."""
+        """Cancel the response if it is still running. The text received so far is kept."""
         self._over = True
         if self._asked is not None and self._asked.alive:
             self._asked.soon(self._scope.cancel)
 
     def _comes(self) -> bool:
-        """Whether there is more to wait for. Raises UsageError where it comes to another process."""
+        """Return whether more items will arrive. Raises UsageError in a process forked after the request."""
         if not self._over and self._process != os.getpid():
             raise UsageError("this answer comes to the process that asked for it, before the fork: ask again here")
         return not self._over
@@ -157,7 +157,7 @@ class Answer:
         return ()
 
     async def _answer(self, thread: NodeThread) -> None:
-        """In the node's thread: from the cluster to the mailbox."""
+        """Run the request in the node's thread, and put its output in the mailbox."""
         last: _Item = None
         try:
             with self._scope:
@@ -171,7 +171,7 @@ class Answer:
                     drafted_by = await _drafted_by(thread.node, answer)
                     last = _End(target.name, answer.finish or "", usage, receipt, answer.calls, drafted_by)
         except trio.Cancelled:
-            try:  # A revoked node stops, and its answers must not look complete.
+            try:  # A revoked node stops, and its responses must not look complete.
                 if thread.node.identity is not None:
                     thread.node.identity.check_membership()
             except TrustError as error:
@@ -190,7 +190,7 @@ async def _drafted_by(node: Node, answer: Reading) -> dict[str, int]:
 
 
 def _receipt(node: Node, answer: Reading) -> dict[str, Any]:
-    """Raises NoReceipt."""
+    """Return the response's receipt as a JSON document. Raises NoReceipt."""
     return receipt_of(answer.session, None if node.identity is None else node.identity.authority).document()
 
 

@@ -1,4 +1,4 @@
-"""The cluster as an object: :func:`connect`, then :meth:`Cluster.stream`."""
+"""The entry point of the Python client: call :func:`connect`, then :meth:`Cluster.stream`."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ LEADER_SECONDS = 10.0
 MOST_DRAFTERS = (1 << 16) - 1
 
 Message = Mapping[str, str]
-"""``role`` (system, user, assistant) and ``content``"""
+"""A chat message, with ``role`` (system, user or assistant) and ``content``."""
 
 
 class Cluster:
     """A connection to a cluster, opened when it is first needed or by ``with`` or ``async with``.
 
-    Made by :func:`connect`. Any number of answers may be read at once, from any threads.
+    Create one with :func:`connect`. Any number of responses may be read concurrently, from any threads.
     """
 
     def __init__(
@@ -60,7 +60,7 @@ class Cluster:
         _ALL.add(self)
 
     def __reduce__(self) -> tuple[object, ...]:
-        """In another process it connects anew."""
+        """Pickle only the settings, so that another process opens its own connection."""
         where = (self._peers, self._model, self._home, self._name, self._interfaces, self._mdns, self._wait)
         return Cluster, where
 
@@ -93,35 +93,38 @@ class Cluster:
         must_call: bool = False,
         thinking: bool | None = None,
     ) -> Answer:
-        """Ask for an answer, to be read with ``for`` or ``async for``.
+        """Return a streaming response, to be read with ``for`` or ``async for``.
 
-        :param prompt: a question, or a whole conversation: ``[{"role": "user", "content": "Hi"}, ...]``.
-        :param system: what comes before the conversation.
-        :param max_tokens: None: as many as the context holds.
-        :param temperature: 0 always takes the likeliest token.
-        :param top_p: above 0 and at most 1; ``top_k``: 0 takes all.
-        :param seed: the same seed gives the same text; None: another one each time.
+        :param prompt: a user message, or a whole conversation: ``[{"role": "user", "content": "Hi"}, ...]``.
+        :param system: system prompt.
+        :param max_tokens: maximum tokens to generate; None means as many as fit in the context.
+        :param temperature: sampling temperature; 0 is greedy.
+        :param top_p: nucleus sampling threshold, above 0 and at most 1.
+        :param top_k: sample from this many of the most likely tokens; 0 disables the limit.
+        :param seed: the same seed gives the same text; None picks a random seed.
         :param stop: strings that end the text and are not part of it.
-        :param raw: the prompt as it is, without the model's chat template.
-        :param drafts: False leaves the drafters out. The text is the same, later.
-        :param quorum: the answer goes on when a machine dies; ``"auto"``: where three voters are connected.
-        :param model: where the cluster serves several.
-        :param min_p: leaves out tokens that are less likely than this share of the likeliest one.
-        :param frequency_penalty: taken from a token's logit for each time that the answer has it, -2 to 2;
-            ``presence_penalty``: once, if it has it.
-        :param repetition_penalty: 0.25 to 4; above 1 makes tokens of prompt and answer less likely, below 1 more.
-        :param repetition_window: latest tokens that this looks at; None: all.
-        :param logit_bias: added to logits, -100 to 100, by token id.
-        :param schema: a JSON schema, or a class of pydantic: the answer is JSON that fits it.
-        :param receipt: have the answer signed; :attr:`Answer.receipt` is then what anybody can check it with.
-        :param drafters: most that draft for it.
-        :param followers: further verifiers that may read along, so that it goes on at once when its own is lost; 0: no
-            other machine gets the text for that, or to help with its prefill.
+        :param raw: do not apply the model's chat template.
+        :param drafts: False disables speculative decoding, which gives the same text more slowly.
+        :param quorum: let the response survive a machine failure; ``"auto"`` does so if three voters are connected.
+        :param model: model to use, if the cluster serves several.
+        :param min_p: exclude tokens whose probability is below this fraction of the most likely token's.
+        :param frequency_penalty: subtracted from a token's logit for each time it occurs in the response, -2 to 2.
+        :param presence_penalty: subtracted once from a token's logit if it occurs in the response, -2 to 2.
+        :param repetition_penalty: 0.25 to 4; above 1 discourages tokens from the prompt and response, below 1 favors
+            them.
+        :param repetition_window: number of recent tokens that the repetition penalty covers; None means all.
+        :param logit_bias: values to add to logits, -100 to 100, by token ID.
+        :param schema: a JSON schema or a pydantic model class that the response must match.
+        :param receipt: request a signed receipt, :attr:`Answer.receipt`, with which anyone can verify the response.
+        :param drafters: maximum number of drafters.
+        :param followers: number of standby verifiers that keep a copy of the KV cache, to take over at once if the
+            verifier fails. With 0, no other machine sees the text as a standby or to help with its prefill.
         :param tools: functions that the model may call, each with ``name``, ``description`` and a JSON schema of its
-            ``parameters``; see :attr:`Answer.calls`. ``must_call``: the answer is calls that fit their schemas.
-        :param thinking: whether a model that can do without thinks first; None: as its chat template has it.
+            ``parameters``; see :attr:`Answer.calls`.
+        :param must_call: constrain the response to tool calls that match their schemas.
+        :param thinking: turn reasoning on or off, if the model supports both; None uses the chat template's default.
 
-        Raises :class:`dsdp.Error` for arguments that make no sense; the rest comes out of the iteration.
+        Raises :class:`dsdp.Error` for invalid arguments. Other errors are raised during iteration.
         """
         stops = (stop,) if isinstance(stop, str) else tuple(stop)
         if not all(stops):
@@ -169,11 +172,11 @@ class Cluster:
         return self.ask(request)
 
     def ask(self, request: Request) -> Answer:
-        """As :meth:`stream`, for a request that is made already."""
+        """Like :meth:`stream`, for a request that is already built."""
         return Answer(self._open, request)
 
     def close(self) -> None:
-        """End the connection and all answers. Using the cluster again opens it again."""
+        """Close the connection and cancel all responses. Using the cluster again reconnects."""
         with self._opening:
             thread, self._thread = self._thread, None
         if thread is not None:
@@ -214,17 +217,17 @@ _ALL: WeakSet[Cluster] = WeakSet()
 
 
 def _start_anew() -> None:
-    """In a process that was forked off there is no thread of a node, and nobody who would let go of a lock."""
+    """Reset every cluster after a fork: the child has no node thread, and an inherited lock would stay held."""
     for cluster in list(_ALL):
         cluster._unopened()
 
 
-if hasattr(os, "register_at_fork"):  # which Windows has not
+if hasattr(os, "register_at_fork"):  # Not available on Windows.
     os.register_at_fork(after_in_child=_start_anew)
 
 
 def _tool(given: Mapping[str, Any]) -> Tool:
-    """As chat templates take it, of a function alone or in OpenAI's wrapping. Raises :class:`UsageError`."""
+    """Normalize a tool, bare or in OpenAI's wrapper, for chat templates. Raises :class:`UsageError`."""
     function = given.get("function", given) if isinstance(given, Mapping) else None
     if not isinstance(function, Mapping) or not TOOL_NAME.fullmatch(str(function.get("name", ""))):
         raise UsageError(
@@ -244,17 +247,17 @@ def connect(
     mdns: bool = True,
     wait: float = LEADER_SECONDS,
 ) -> Cluster:
-    """The cluster that this machine belongs to (``dsdp up``, ``dsdp join``). Connects when it is first used.
+    """Return a client for this machine's cluster (see ``dsdp up``, ``dsdp join``). It connects on first use.
 
-    :param peers: ``HOST:PORT`` of nodes; without any, those that this machine's node knows, and those that multicast
-        DNS finds.
-    :param model: the one to ask where the cluster serves several. A model of the hub is known by its name; of any other
-        give a folder with its tokenizer.
-    :param home: where identities are kept; None: ``$DSDP_HOME``, or the user's data directory.
-    :param name: which identity to use; None: the one for asking.
-    :param interfaces: to look for nodes on; by default the usual ones.
-    :param mdns: False: multicast DNS is not used.
-    :param wait: seconds for a leader to answer.
+    :param peers: ``HOST:PORT`` addresses of nodes. By default, it uses the addresses that this machine's node has
+        saved, and multicast DNS.
+    :param model: model to use, if the cluster serves several. Give a Hugging Face model by name, and any other model
+        as a directory that has its tokenizer.
+    :param home: data directory with the identities; None means ``$DSDP_HOME``, or the user's data directory.
+    :param name: name of the identity to use; None means this machine's client identity.
+    :param interfaces: network interfaces to discover nodes on; by default they are chosen automatically.
+    :param mdns: False disables discovery by multicast DNS.
+    :param wait: seconds to wait for a leader.
     """
     base = usual_home() if home is None else Path(home).expanduser().absolute()
     return Cluster(peers, model, base, asking_name(base, name), interfaces, mdns, wait)

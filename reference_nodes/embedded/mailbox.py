@@ -1,4 +1,4 @@
-"""From one thread to whoever waits in another, in ordinary code or in a coroutine of asyncio or Trio."""
+"""A queue between threads that can be read from synchronous code, asyncio or Trio."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Item = TypeVar("Item")
 
 
 class Mailbox(Generic[Item]):
-    """Items in order, without a bound. ``put`` from any thread; one reader at a time."""
+    """An unbounded FIFO queue. Any thread may ``put``; only one reader may wait at a time."""
 
     def __init__(self) -> None:
         self._items: deque[Item] = deque()
@@ -30,14 +30,14 @@ class Mailbox(Generic[Item]):
             wake()
 
     def get(self) -> Item:
-        """Wait for the next item. Blocks the thread; Ctrl-C ends the waiting."""
+        """Block the thread until the next item arrives, and return it. Ctrl-C interrupts the wait."""
         with self._changed:
             while not self._items:
                 self._changed.wait()
             return self._items.popleft()
 
     async def aget(self) -> Item:
-        """The same in a coroutine, without holding up others."""
+        """Wait for the next item without blocking the event loop, and return it."""
         while True:
             with self._changed:
                 if self._items:
@@ -47,7 +47,7 @@ class Mailbox(Generic[Item]):
 
 
 async def in_thread(function: Callable[[], Item]) -> Item:
-    """What ``function`` returns, without holding up the event loop that this coroutine runs in."""
+    """Run ``function`` in a worker thread under asyncio or Trio, and return its result."""
     if sniffio.current_async_library() == "trio":
         import trio
 
@@ -58,7 +58,7 @@ async def in_thread(function: Callable[[], Item]) -> Item:
 
 
 def _waiter() -> tuple[Callable[[], Awaitable[object]], Callable[[], object]]:
-    """(to be awaited here, to be called once from any thread)."""
+    """Return (wait, wake): await ``wait`` in this event loop, and call ``wake`` once from any thread."""
     if sniffio.current_async_library() == "trio":
         import trio
 
@@ -71,7 +71,7 @@ def _waiter() -> tuple[Callable[[], Awaitable[object]], Callable[[], object]]:
 
 
 def _unless_over(soon: Callable[[Callable[[], object]], object], wake: Callable[[], object]) -> None:
-    """The reader's event loop may have ended meanwhile, and the reader with it."""
+    """Schedule ``wake`` in the reader's event loop, unless that loop has already closed."""
     try:
         soon(wake)
     except RuntimeError:

@@ -1,4 +1,4 @@
-"""A node that runs in a thread of its own, beside whatever program has asked for it."""
+"""Run a client node in a background thread of the calling program."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from reference_nodes.text.catalogue import Catalogue
 
 
 class NodeThread:
-    """Runs until :meth:`close`, or until the program ends.
+    """A node with its own thread and Trio event loop. Runs until :meth:`close`, or until the program exits.
 
-    :param configure: makes the node's configuration; runs in the thread.
-    :param models: whose tokenizers are on this machine, besides those that are known by name.
-    :param wait: seconds until a leader must have answered.
+    :param configure: returns the node's configuration; runs in the thread.
+    :param models: models whose tokenizers are on this machine, in addition to those that are found by name.
+    :param wait: seconds to wait for a leader.
 
     Raises what ``configure`` and :func:`~reference_nodes.node.open_node` raise, and NoLeader.
     """
@@ -44,28 +44,28 @@ class NodeThread:
 
     @property
     def alive(self) -> bool:
-        """False too in a process that was forked off: threads stay behind."""
+        """Whether the thread is running. False in a forked child, which inherits no threads."""
         return self._thread.is_alive()
 
     def model(self) -> str | None:
-        """The target that was named; None: whichever is served. Call it in the node's thread.
+        """Return the target that the user named, or None for whichever is served. Call this in the node's thread.
 
-        A name means that model, also where another one of its vocabulary is served. A path may be a mere tokenizer.
+        A name selects exactly that model, even if another with its vocabulary is served. A path may be only a tokenizer.
         """
         names = [name for name in self._models if not os.path.exists(os.path.expanduser(name))]
         return self.catalogue.chosen() or (names[0] if names and self.catalogue.offers() else None)
 
     def start(self, task: Callable[..., Awaitable[None]], *args: Any) -> None:
-        """Start ``task`` beside the node. It must not raise."""
+        """Start ``task`` in the node's event loop. The task must not raise."""
         trio.from_thread.run_sync(self._nursery.start_soon, task, *args, trio_token=self._token)
 
     def soon(self, function: Callable[[], object]) -> None:
-        """Call it in the node's thread, unless that has ended."""
+        """Schedule ``function`` in the node's thread, unless the thread has exited."""
         with suppress(trio.RunFinishedError):
             self._token.run_sync_soon(function)
 
     def close(self) -> None:
-        """End the node in good order."""
+        """Shut the node down cleanly, and wait for its thread to exit."""
         self.soon(self._end.set)
         self._thread.join()
 

@@ -1,6 +1,6 @@
-"""Between a question and its text, for every way to ask: the command line, HTTP, a Python program.
+"""The text layer between a request and a token session, shared by the command line, the HTTP API and the Python client.
 
-``request`` says what is wanted, ``catalogue`` which targets there are, ``vocabulary`` turns text into ids and back.
-``reading`` follows a session, and everything that asks is built on it: ``answer`` for who wants text while it comes,
-``generation`` for who wants all of it. What it cost is in ``figures``.
+``request`` describes a request, ``catalogue`` lists the target models, and ``vocabulary`` tokenizes and detokenizes.
+``reading`` consumes a session. On top of it, ``answer`` streams a response and ``generation`` collects a whole one.
+``figures`` holds a response's statistics.
 """

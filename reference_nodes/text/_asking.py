@@ -1,4 +1,4 @@
-"""What the machines of ``dsdp up`` can do for somebody who asks: say which model is theirs, and load another."""
+"""Query the machines of ``dsdp up`` for the cluster's default model, and have them load other models on demand."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from reference_nodes.running import Node
 from reference_nodes.text.errors import RequestError
 
 EVERY = 0.4
-"""Seconds from one question how far a model is to the next."""
+"""Seconds between polls while a model loads."""
 GONE = 10.0
-"""Seconds for which no machine may know of a model that is waited for: one that takes other roles is away briefly."""
+"""Seconds that an awaited model may go unreported. A machine disconnects briefly when its roles change."""
 PATIENCE = 600.0
-"""Seconds that a request waits for a model, which in turn may wait for another one's answers to end."""
+"""Seconds that a request waits for a model to load, which may first need another model's responses to finish."""
 
 
 async def told(node: Node) -> list[StatusView]:
-    """Return the state of the cluster's models, as the section ``up`` of a status document has it; empty if unknown."""
+    """Return the state of the cluster's models, in the form of a status document's ``up`` section; empty if unknown."""
     if node.upkeep is not None:
         return [StatusView(node.upkeep.document())]
     peers = await node.reports.gather()
@@ -32,24 +32,25 @@ async def told(node: Node) -> list[StatusView]:
 
 
 async def cluster_model(node: Node) -> str | None:
-    """The model that answers where none is named; None: no machine says."""
+    """Return the cluster's default model, or None if no machine reports one."""
     return next(iter(names(await told(node), "model")), None)
 
 
 async def loadable(node: Node) -> list[str]:
-    """Models that a machine has on its disk, and would load."""
+    """Return the models that some machine has on disk and would load on demand."""
     return names(await told(node), "loadable")
 
 
 async def have_loaded(
     node: Node, text: str, offered: Callable[[], Collection[str]], say: Callable[[str], None] = lambda text: None
 ) -> str | None:
-    """Wait until the model that a user means by ``text`` is among those ``offered``; gives its name. None: no machine
-    has it on its disk. Nothing is ever fetched for it.
+    """Request the model that ``text`` refers to, wait until it is among those ``offered``, and return its name.
 
-    :param say: takes one line when the waiting begins.
+    Returns None if no machine has the model on disk. Nothing is ever downloaded.
 
-    Raises :class:`RequestError` where it cannot be loaded, or takes too long.
+    :param say: called with one line when the wait begins.
+
+    Raises :class:`RequestError` if the model cannot be loaded, or on timeout.
     """
     sections = await told(node)
     name = meant(text, names(sections, "loadable", "loading", "refused", "served"))
@@ -77,7 +78,7 @@ async def have_loaded(
 
 
 def names(sections: list[StatusView], *keys: str) -> list[str]:
-    """The models that these fields name: one, a list, or the keys of an object."""
+    """Return the model names in these fields, each of which is a name, a list of names, or an object keyed by name."""
     values = [section[key].value for section in sections for key in keys]
     found = [each for value in values for each in (value if isinstance(value, list | dict) else [value])]
     return list(dict.fromkeys(each for each in found if isinstance(each, str)))

@@ -1,4 +1,4 @@
-"""Identify whom a task works for, and share worker threads fairly between callers."""
+"""Track which caller a task serves, and share worker threads fairly between callers."""
 
 from __future__ import annotations
 

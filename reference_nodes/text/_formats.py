@@ -1,4 +1,4 @@
-"""Formats of strings that the engine keeps only nearly, or does not know: as patterns. No I/O."""
+"""Regexes for JSON Schema string formats that the grammar engine enforces loosely or does not know. No I/O."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ TIME = rf"{HOUR}:[0-5][0-9](\.[0-9]{{1,6}})?(Z|[+-]{HOUR})"
 INNER = "[a-zA-Z0-9-]"
 LABEL = f"[a-zA-Z0-9]({INNER}{{0,2}}[a-zA-Z0-9]|{INNER}([a-zA-Z0-9]{INNER}|-[a-zA-Z0-9]){INNER}{{0,58}}[a-zA-Z0-9])?"
 FORMATS = {"date": DATE, "date-time": f"{DATE}T{TIME}", "time": TIME, "hostname": rf"{LABEL}(\.{LABEL})*"}
-"""Patterns where the engine's own takes days that no calendar has, seconds that no clock shows, and the like."""
+"""Replacements for built-in formats of the engine that accept invalid values, such as impossible dates and times."""
 HOST_LENGTH = 253
 
 STANDARD = frozenset((
     *FORMATS, "duration", "email", "idn-email", "idn-hostname", "ipv4", "ipv6", "uri", "uri-reference", "iri",
     "iri-reference", "uuid", "uri-template", "json-pointer", "relative-json-pointer", "regex",
 ))  # fmt: skip
-"""Those of JSON Schema 2020-12. Any other one means something to its author alone."""
+"""The formats of JSON Schema 2020-12. Any other format is application-specific."""
 
 
 def _uuid(version: str, variant: str) -> str:
@@ -41,7 +41,7 @@ PYDANTIC = {
     "ipv4interface": f"{IPV4}/(3[0-2]|[12]?[0-9])",
     "fraction": "-?[0-9]+(/[1-9][0-9]*)?",
 }
-"""What pydantic writes without a pattern; empty: any string does."""
+"""Formats that pydantic emits without a pattern. An empty regex allows any string."""
 URI_LETTER = "([-A-Za-z0-9._~!$&'()*+,;=:@/?]|%[0-9A-Fa-f]{2})"
 CLOSER = {
     "uuid": UUID,
@@ -49,6 +49,6 @@ CLOSER = {
     "email": rf"[A-Za-z0-9_+-]+(\.[A-Za-z0-9_+-]+)*@{LABEL}(\.{LABEL})+",
     "uri": rf"[a-z][a-z0-9+.-]*://[A-Za-z0-9.-]+(:[0-9]+)?([/?]{URI_LETTER}*)?(#{URI_LETTER}*)?",
 }
-"""Usual texts of formats that the engine knows in JSON alone."""
+"""Regexes for the common values of formats that the engine supports only inside JSON."""
 ZOD_DURATION = r"^P(?:(\d+W)|(?!.*W)(?=\d|T\d)(\d+Y)?(\d+M)?(\d+D)?(T(?=\d)(\d+H)?(\d+M)?(\d+([.,]\d+)?S)?)?)$"
-"""Stands beside the format ``duration``, whose texts all fit it."""
+"""The pattern that zod emits with the format ``duration``. It is redundant: every such duration matches it."""

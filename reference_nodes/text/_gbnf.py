@@ -1,7 +1,7 @@
-"""Reads GBNF, the grammars of llama.cpp. No I/O.
+"""Parse GBNF, llama.cpp's grammar format. No I/O.
 
-It takes all that llama.cpp does but for the names of tokens, and a little more: underscores in names, a rule over
-several lines, and any punctuation behind a backslash.
+Accepts everything that llama.cpp does except token references. It also accepts underscores in names, rules that span
+several lines, and any punctuation after a backslash.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 DEEPEST = 100
-"""Levels of groups and repetitions."""
+"""Maximum nesting depth of groups and repetitions."""
 MOST_TIMES = 100_000
 LAST = 0x10FFFF
 BLANKS = re.compile(r"(?:[ \t\r\n]|#[^\r\n]*+)*+")
@@ -24,19 +24,19 @@ TIMES: dict[str, tuple[int, int | None]] = {"*": (0, None), "+": (1, None), "?":
 
 
 class GbnfError(ValueError):
-    """A grammar that is not taken; the text says why, and where."""
+    """An invalid or unsupported grammar. The message gives the reason and the position."""
 
 
 @dataclass(frozen=True, slots=True)
 class Text:
-    """These letters, one after the other."""
+    """A literal string."""
 
     letters: str
 
 
 @dataclass(frozen=True, slots=True)
 class Letters:
-    """One letter out of ranges of code points, both ends included."""
+    """A character class: one character from inclusive ranges of code points."""
 
     ranges: tuple[tuple[int, int], ...]
     negated: bool = False
@@ -68,12 +68,12 @@ Expression: TypeAlias = Text | Letters | Rule | Sequence | Choice | Repeat
 
 
 def read_gbnf(text: str) -> dict[str, Expression]:
-    """The rules by name; of two with one name the later counts, as in llama.cpp. Raises :class:`GbnfError`."""
+    """Return the rules by name. The last definition of a name wins, as in llama.cpp. Raises :class:`GbnfError`."""
     return _Reader(text).rules()
 
 
 class _Reader:
-    """Its methods give an expression together with its height, which later steps follow by recursion."""
+    """A recursive-descent parser. Methods return an expression with its height, to bound later recursion over it."""
 
     def __init__(self, text: str) -> None:
         self._text, self._at = text, 0
@@ -139,7 +139,7 @@ class _Reader:
             first = last = self._letter("`]`")
             if not self._text.startswith("-]", self._at) and self._skip("-"):
                 last = self._letter("`]`")
-            # Halves of characters stand in no text, and the engine takes no range that ends with one.
+            # Surrogates never occur in text, and the grammar engine rejects a range that ends with one.
             ranges += [(first, min(last, 0xD7FF)), (max(first, 0xE000), min(last, LAST))]
         if not (kept := tuple((first, last) for first, last in ranges if first <= last)):
             raise self._fault("the class has no letter")
@@ -166,7 +166,7 @@ class _Reader:
         return least, most
 
     def _next(self) -> str:
-        """The next sign behind blanks and comments, which is not taken; empty at the end."""
+        """Skip whitespace and comments, and return the next character without consuming it; empty at the end."""
         self._take(BLANKS)
         return self._text[self._at : self._at + 1]
 

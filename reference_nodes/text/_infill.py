@@ -15,16 +15,16 @@ from reference_nodes.text.vocabulary import Vocabulary
 
 
 class Marks(NamedTuple):
-    """The tokens of one family."""
+    """The fill-in-the-middle special tokens of one model family."""
 
     prefix: str
     suffix: str
     middle: str = ""
-    """empty: the suffix comes first, and the model goes on from the prefix"""
+    """If empty, the suffix comes first and the model continues from the prefix."""
     file: str = ""
-    """stands before the name of each file, where the model has learnt to read several"""
+    """The token before each file name, for models trained on multi-file context."""
     ends: tuple[str, ...] = ()
-    """with which the model ends the middle, beside its usual ones"""
+    """Tokens that end the completion, in addition to the model's usual stop tokens."""
 
 
 FAMILIES = (
@@ -39,19 +39,22 @@ FAMILIES = (
 
 
 def marks_of(vocabulary: Vocabulary) -> Marks | None:
-    """None: the vocabulary has no such tokens."""
+    """Return the vocabulary's fill-in-the-middle tokens, or None if it has none."""
     return next((marks for marks in FAMILIES if None not in map(vocabulary.id_of, filter(None, marks[:3]))), None)
 
 
 def infill_ends(vocabulary: Vocabulary) -> tuple[int, ...]:
-    """Tokens that end the middle."""
+    """Return the IDs of the tokens that end a fill-in-the-middle completion."""
     marks = marks_of(vocabulary)
     tokens = () if marks is None else (*marks[:4], *marks.ends)
     return tuple(number for number in map(vocabulary.id_of, tokens) if number is not None)
 
 
 def infill_prompt(vocabulary: Vocabulary, prefix: str, infill: Infill, most: int) -> list[int]:
-    """Ids. Such a token in the user's code stays text. ``most``: how many are of use. Raises RequestError, TooLong."""
+    """Return the prompt's token IDs. Special tokens in the user's code are encoded as plain text.
+
+    ``most`` is the maximum useful number of tokens. Raises RequestError, TooLong.
+    """
     if (marks := marks_of(vocabulary)) is None:
         text = f"{vocabulary.name} has no tokens for fill-in-the-middle: ask a model for code, such as Qwen2.5-Coder."
         raise RequestError(text, param="suffix", code="unsupported_parameter")
@@ -61,7 +64,7 @@ def infill_prompt(vocabulary: Vocabulary, prefix: str, infill: Infill, most: int
 
 
 def _parts(vocabulary: Vocabulary, marks: Marks, prefix: str, infill: Infill) -> Iterator[tuple[str, str]]:
-    """Each is a token, perhaps none, and the text behind it."""
+    """Yield pairs of a special token, which may be empty, and the text after it."""
     named = vocabulary.id_of(marks.file) is not None
     for name, text in infill.files:
         yield (marks.file, f"{name}\n{text}") if named else ("", f"{text}\n\n")

@@ -1,7 +1,7 @@
-"""Threads for the work that a request takes before the cluster is asked.
+"""Thread pools for preparing requests, such as tokenizing prompts and compiling grammars.
 
-Trio has forty threads for everybody, and cannot end one. Here each kind of work waits in a lane of its own, so that
-costly requests hold up only their like. Who is cancelled while waiting has begun nothing.
+Trio shares 40 threads between all tasks and cannot interrupt one. Each kind of work therefore has its own pool, or
+*lane*, so that expensive requests delay only each other. Work that is cancelled while queued never starts.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from reference_nodes.text.request import Request
 
 Result = TypeVar("Result")
 LONG_BYTES = 1 << 18
-"""From here on a text belongs into :attr:`Lane.LONG`."""
+"""Minimum input size for :attr:`Lane.LONG`."""
 THREADS = 2
-"""Of each lane. They share one interpreter with the node, so more of them would only slow that down."""
+"""Threads per lane. They share the interpreter with the node, so more would only slow the node down."""
 
 
 class Lane(enum.Enum):
@@ -31,16 +31,16 @@ _pools = {lane: FairThreads(THREADS) for lane in Lane}
 
 
 def lane_for(size: int, grammar: bool = False) -> Lane:
-    """``size``: bytes or characters that are to be read. ``grammar``: one is to be made or tried."""
+    """Choose a lane for ``size`` bytes or characters of input. ``grammar``: the work builds or checks a grammar."""
     return Lane.LONG if size >= LONG_BYTES else Lane.GRAMMAR if grammar else Lane.USUAL
 
 
 def size_of_request(request: Request) -> int:
-    """About how many characters a chat template would get to see; the count ends at :data:`LONG_BYTES`."""
+    """Estimate the characters that the chat template would process. Counting stops at :data:`LONG_BYTES`."""
     around = request.infill and (request.infill.suffix, request.infill.files)
     return size_of((request.messages, request.prompt, around, request.tools, request.variables), LONG_BYTES)
 
 
 async def in_lane(lane: Lane, work: Callable[[], Result]) -> Result:
-    """Run ``work`` in a thread, when its turn has come."""
+    """Run ``work`` in one of the lane's threads, and return its result."""
     return await _pools[lane].run(work)

@@ -1,9 +1,9 @@
-"""GBNF as a Lark grammar with the same texts. No I/O.
+"""Convert GBNF to an equivalent Lark grammar for the grammar engine, llguidance. No I/O.
 
-llama.cpp matches letter by letter. The engine first cuts a text into lexemes, each as long as it can be, and never
-takes a cut back: in ``name "." ext`` the name would swallow the dot. No cut can go wrong in two cases, and only these
-are written here. A grammar without recursion is one lexeme, which is also the fastest. In any other one, each lexeme
-is one letter.
+llama.cpp matches character by character. The engine first splits text into lexemes, greedily and without backtracking:
+in ``name "." ext``, the name would swallow the dot. The output therefore takes one of two forms that cannot be split
+wrongly. A grammar without recursion becomes a single lexeme, which is also fastest. In any other grammar, each lexeme
+is one character.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ EMPTY = Sequence(())
 
 
 def as_lark(text: str) -> str:
-    """A grammar in Lark, as it is or from GBNF. Raises :class:`GbnfError`."""
+    """Return a Lark grammar unchanged, or convert a GBNF grammar to Lark. Raises :class:`GbnfError`."""
     if LARK.search(text):
         return text
     rules = _used(read_gbnf(text))
     try:
         TopologicalSorter({name: set(_names(body)) for name, body in rules.items()}).prepare()
-        letter = "R"  # Lark makes lexemes of names in capitals.
+        letter = "R"  # In Lark, uppercase names are lexemes.
     except CycleError:
         letter = "r"
     names = {name: f"{letter}{number}" for number, name in enumerate(rules)}
@@ -43,7 +43,7 @@ def as_lark(text: str) -> str:
 
 
 def _used(rules: Mapping[str, Expression]) -> dict[str, Expression]:
-    """Those that the root leads to, the root first."""
+    """Return the rules that are reachable from the root, starting with the root."""
     found: dict[str, Expression] = {}
     left = [ROOT]
     while left:
@@ -57,7 +57,7 @@ def _used(rules: Mapping[str, Expression]) -> dict[str, Expression]:
 
 
 def _names(expression: Expression) -> Iterator[str]:
-    """Of the rules that it refers to."""
+    """Yield the names of the rules that an expression refers to."""
     left = [expression]
     while left:
         match left.pop():
@@ -70,7 +70,7 @@ def _names(expression: Expression) -> Iterator[str]:
 
 
 def _looped(name: str, body: Expression) -> Expression:
-    """``x ::= a x | b`` as ``a* b``: an Earley parser slows down with each round of such recursion."""
+    """Rewrite ``x ::= a x | b`` as ``a* b``, because an Earley parser slows down with each level of right recursion."""
     again, out = _split(name, body)
     if again is None:
         return body
@@ -80,7 +80,7 @@ def _looped(name: str, body: Expression) -> Expression:
 
 
 def _split(name: str, body: Expression) -> tuple[Expression | None, Expression | None]:
-    """(what stands before the rule's own name at its very end, what ends otherwise); None where there is nothing."""
+    """Split a rule into (what precedes a trailing self-reference, the other alternatives). Either may be None."""
     match body:
         case Rule() if body.name == name:
             return EMPTY, None
@@ -104,7 +104,7 @@ def _one_of(options: list[Expression | None]) -> Expression | None:
 
 
 def _written(expression: Expression, called: Callable[[str], str], whole: bool) -> Iterator[str]:
-    """In Lark, as one item. ``whole``: a string may be one lexeme."""
+    """Yield an expression as one Lark item, in pieces. With ``whole``, a string may be a single lexeme."""
     match expression:
         case Rule(name):
             yield called(name)

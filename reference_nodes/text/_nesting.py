@@ -1,4 +1,4 @@
-"""How deep and how large JSON is, found without recursion. No I/O."""
+"""Measure the depth and size of a JSON value without recursion. No I/O."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from typing import Any
 
 HOLDERS = (dict, list, tuple)
 VALUE = 16
-"""Characters that a value counts as, beside its text."""
+"""Characters of overhead counted for each item of an array or object."""
 
 
 def deeper_than(value: Any, levels: int) -> bool:
-    """Whether more than so many objects and arrays lie within each other."""
+    """Return whether objects and arrays are nested more than ``levels`` deep."""
     level = [value] if isinstance(value, HOLDERS) else []
     while level and levels:
         inner = (node.values() if isinstance(node, dict) else node for node in level)
@@ -20,7 +20,7 @@ def deeper_than(value: Any, levels: int) -> bool:
 
 
 def size_of(value: Any, most: int) -> int:
-    """About how many characters it has. The count ends at ``most``, so it takes no longer for more."""
+    """Estimate a value's size in characters. Counting stops at ``most``, which bounds the time."""
     size, left = 0, [value]
     while left and size < most:
         node = left.pop()

@@ -1,7 +1,7 @@
-"""Patterns of schemas, which are JavaScript's, in the syntax of the engine, which is Rust's. No I/O.
+"""Translate JSON Schema patterns (JavaScript regexes) to the grammar engine's syntax (Rust regexes). No I/O.
 
-Validators differ in a few letters: what is a blank, and what a dot takes. Here a pattern allows only what all of them
-do. Every step is linear in the length of the pattern, since Python's ``re`` keeps all other threads waiting.
+Validators disagree on a few characters: what counts as whitespace, and what a dot matches. A translated pattern allows
+only what they all accept. Every step is linear in the pattern's length, because Python's ``re`` blocks other threads.
 """
 
 from __future__ import annotations
@@ -13,26 +13,26 @@ from collections.abc import Iterator, Sequence
 SIGN = re.compile(
     r"\\u[dD][89abAB]\w\w\\u[dD][c-fC-F]\w\w|\\[pPux]\{[^{}]{1,64}\}|\\u\w{4}|\\x\w\w|\\c[a-zA-Z]|\\?.", re.DOTALL
 )
-"""One letter, or one escape."""
+"""One character or one escape sequence."""
 SYNTAX = re.compile(r"\(\?<?[=!]|\(\?P?<\w+>|\(\?[a-zA-Z-]*[:)]|\{(?:\d+(?:,\d*)?|,\d+)\}|[()|^$*+?]")
-"""What is neither a letter nor a class."""
+"""Regex syntax other than characters and classes: groups, quantifiers, anchors and alternation."""
 CLOSED_LATER = re.compile(r"(?:[^\[\]\\]|\\.)*+\]")
 UNKEPT = re.compile(r"\(\?<?[=!]|\\[bBk1-9]")
-"""Look-around, the borders of words, and references to groups."""
+"""Unsupported syntax: look-around, word boundaries and backreferences."""
 SURELY_BLANK, PERHAPS_BLANK = r"[\s--\x85]", r"[\s\x1c-\x1f\x{feff}]"
 ANY = r"[\s\S]"
 
 
 class Unkept(ValueError):
-    """A pattern asks for something that the engine cannot keep; the text says what."""
+    """A pattern or schema uses a feature that the grammar engine cannot enforce. The message names the feature."""
 
 
 def translated(pattern: str) -> list[str]:
-    """Patterns for the engine, such that a text which fits all of them fits ``pattern``. Raises :class:`Unkept`."""
+    """Return engine patterns such that a string matching all of them matches ``pattern``. Raises :class:`Unkept`."""
     pieces, found = list(_pieces(pattern)), []
     dots = any(piece.startswith("(?") and "s" in piece and "<" not in piece for piece in pieces)
     at = 1
-    # Look-ahead at the very beginning is a second pattern for the same text.
+    # A look-ahead at the very start becomes a second pattern for the same string.
     if pieces[:1] == ["^"] and _end(pieces, 0, "|") == len(pieces):
         while at < len(pieces) and pieces[at] in ("(?=", "(?!") and (end := _end(pieces, at + 1, ")")) < len(pieces):
             inner = pieces[at + 1 : end]
@@ -42,7 +42,7 @@ def translated(pattern: str) -> list[str]:
 
 
 def whole_text(pattern: str) -> str:
-    """For a terminal of Lark, which has no anchors: the texts in which a translated pattern is found.
+    """Convert a translated pattern to a full-match regex without anchors, as a Lark terminal requires.
 
     Raises :class:`Unkept`.
     """
@@ -50,7 +50,7 @@ def whole_text(pattern: str) -> str:
 
 
 def _unanchored(pieces: list[str], begun: bool, ended: bool) -> str:
-    """``begun``, ``ended``: an anchor stands before the pieces, or behind them."""
+    """Remove anchors. ``begun`` and ``ended`` say whether an anchor precedes or follows the pieces."""
     options, at = [], 0
     while at <= len(pieces):
         end = _end(pieces, at, "|")
@@ -67,12 +67,12 @@ def _unanchored(pieces: list[str], begun: bool, ended: bool) -> str:
 
 
 def literal(text: str) -> str:
-    """The pattern of just this text."""
+    """Escape text so that it matches literally."""
     return "".join(map(_letter, text))
 
 
 def _pieces(pattern: str) -> Iterator[str]:
-    """Letters, escapes, whole classes and pieces of syntax."""
+    """Split a pattern into characters, escapes, whole classes and syntax elements."""
     at = 0
     while at < len(pattern):
         if pattern[at] == "[":
@@ -87,7 +87,7 @@ def _pieces(pattern: str) -> Iterator[str]:
 
 def _class_end(pattern: str, begin: int) -> int:
     at = begin + 1 + pattern.startswith("^", begin + 1)
-    # To JavaScript `[^]` is any letter. Who writes `[^]]` means what Python reads: any letter but the bracket.
+    # In JavaScript, `[^]` matches any character. But `[^]]` is meant as Python reads it: anything but a bracket.
     if pattern.startswith("]", at) and CLOSED_LATER.match(pattern, at + 1):
         at += 1
     for sign in SIGN.finditer(pattern, at):
@@ -97,7 +97,7 @@ def _class_end(pattern: str, begin: int) -> int:
 
 
 def _end(pieces: Sequence[str], begin: int, wanted: str) -> int:
-    """Where ``wanted`` first stands outside of all groups that begin from here on; the length if nowhere."""
+    """Return the index of the first ``wanted`` outside any group opened from ``begin`` on, or else the length."""
     depth = 0
     for at in range(begin, len(pieces)):
         if pieces[at] == wanted and not depth:
@@ -107,7 +107,7 @@ def _end(pieces: Sequence[str], begin: int, wanted: str) -> int:
 
 
 def _written(pieces: Sequence[str], dots: bool) -> str:
-    """``dots``: a flag lets the dot take every letter."""
+    """Translate pieces to the engine's syntax. ``dots``: the ``s`` flag is set, so a dot matches any character."""
     for piece in pieces:
         if UNKEPT.fullmatch(piece):
             kind = "look-around" if piece[0] == "(" else "a word's border" if piece[1] in "bB" else "a back-reference"
@@ -116,7 +116,7 @@ def _written(pieces: Sequence[str], dots: bool) -> str:
 
 
 def _without(pieces: Sequence[str]) -> str:
-    """For texts that do not begin with a match of ``pieces``, in the forms that generators of schemas write."""
+    """Translate the negative look-ahead ``(?!pieces)``. Only forms that schema generators emit are supported."""
     pieces = pieces[1:] if pieces[:1] == ["^"] else pieces
     anywhere, whole = pieces[:2] == [".", "*"], pieces[1:] == ["*", "$"]
     letters = pieces[:1] if whole else pieces[2:] if anywhere else pieces
@@ -135,7 +135,7 @@ def _without(pieces: Sequence[str]) -> str:
 
 
 def _set(piece: str, wide: bool = False) -> str:
-    """A letter or a class. ``wide``: with the letters that validators differ in; else without them."""
+    """Translate a character or class. ``wide`` includes the characters that validators disagree on."""
     if piece == ".":
         return r"[^\n]" if wide else r"[^\n\r\x{2028}\x{2029}]"
     if not piece.startswith("["):
@@ -172,5 +172,5 @@ def _sign(sign: str, wide: bool) -> str:
 
 
 def _letter(letter: str) -> str:
-    """To Rust ``&&``, ``--`` and ``~~`` are operators in a class, and ``\\<`` is the beginning of a word."""
+    """Escape a character. In Rust, ``&&``, ``--`` and ``~~`` are class operators, and ``\\<`` is a word boundary."""
     return f"\\{letter}" if letter in r"\.+*?()|[]{}^$&-~" else letter

@@ -1,4 +1,4 @@
-"""What the target gets to read of a request: its tokens, how many they are, and which turns make room. No I/O."""
+"""Build a request's prompt tokens, count them, and truncate conversations that exceed the context. No I/O."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ from reference_nodes.text.request import Message, Request, Tool
 
 TOO_LONG = "context_length_exceeded"
 ANSWER_SHARE = 4
-"""A truncated conversation leaves one in so many tokens of the context to the answer, unless fewer are asked for."""
+"""Truncation reserves 1/N of the context for the response, or ``max_tokens`` if that is smaller."""
 
 
 class Fitted(NamedTuple):
-    """A prompt that the target's context holds."""
+    """A prompt that fits in the target's context."""
 
     tokens: list[int]
     left_out: int
-    """messages that made room"""
+    """Number of messages that were dropped to make it fit."""
 
 
 def prompt_of(target: Target, request: Request) -> list[int]:
-    """What the target gets to read. Raises :class:`RequestError` for a prompt that it cannot take."""
+    """Return the prompt's token IDs. Raises :class:`RequestError` if the target cannot accept the prompt."""
     return fitted(target, request).tokens
 
 
 def fitted(target: Target, request: Request) -> Fitted:
-    """The prompt; without its oldest turns where it is too long and the request allows that. Raises RequestError."""
+    """Build the prompt, dropping the oldest turns if it is too long and the request allows. Raises RequestError."""
     try:
         return Fitted(_whole(target, request), 0)
     except RequestError as error:
@@ -48,7 +48,7 @@ def fitted(target: Target, request: Request) -> Fitted:
 
 
 def length_of(target: Target, request: Request) -> int:
-    """Tokens of a conversation, also of one that the context does not hold. Raises :class:`RequestError`."""
+    """Count a conversation's tokens, even if it exceeds the context. Raises :class:`RequestError`."""
     try:
         return len(_whole(target, request))
     except RequestError as error:
@@ -59,19 +59,19 @@ def length_of(target: Target, request: Request) -> int:
 
 
 def _turns(messages: Sequence[Message]) -> list[int]:
-    """Where a shorter conversation may begin, the latest place first. No call is parted from its result there."""
+    """Return the indices where truncation may start, latest first. None separates a tool call from its result."""
     spoken = [number for number, message in enumerate(messages) if message["role"] != "system"]
     return [number for number in spoken[:0:-1] if messages[number]["role"] == "user"]
 
 
 def _behind(request: Request, first: int) -> Request:
-    """Without what comes before a message, but with all that the system said."""
+    """Return the request without the messages before index ``first``, except for system messages."""
     kept = (message for message in request.messages[:first] if message["role"] == "system")
     return replace(request, messages=(*kept, *request.messages[first:]))
 
 
 def _fitting_turns(target: Target, request: Request, turns: Sequence[int]) -> int:
-    """How many of the latest turns leave room for an answer; at least one."""
+    """Return how many of the latest turns leave space for a response; at least one."""
     room = target.max_context // ANSWER_SHARE
     most = target.max_context - min(request.max_tokens or room, room)
 
@@ -81,7 +81,7 @@ def _fitting_turns(target: Target, request: Request, turns: Sequence[int]) -> in
         except RequestError:
             return True
 
-    # The search begins at the end, so that its cost follows the context and not the length of the conversation.
+    # Search from the end, so that the cost depends on the context length and not on the conversation's length.
     beyond = 2
     while beyond <= len(turns) and not too_many(beyond):
         beyond *= 2
@@ -92,7 +92,7 @@ def _fitting_turns(target: Target, request: Request, turns: Sequence[int]) -> in
 def _whole(target: Target, request: Request) -> list[int]:
     vocabulary, most = target.vocabulary, target.max_context
     field = "messages" if request.messages else "prompt"
-    if len(request.messages) + len(request.tools) > most:  # no template writes less than a token for each
+    if len(request.messages) + len(request.tools) > most:  # Every template writes at least one token for each.
         raise _too_long(target, None, field)
     with _refusing(target, field):
         if request.messages:
@@ -120,7 +120,7 @@ def _conversation(target: Target, request: Request) -> tuple[Sequence[Message], 
 
 @contextmanager
 def _refusing(target: Target, field: str) -> Iterator[None]:
-    """Makes a :class:`RequestError` of whatever the tokenizer and the chat template raise."""
+    """Convert any error from the tokenizer or the chat template to a :class:`RequestError`."""
     try:
         yield
     except RequestError:
@@ -130,13 +130,13 @@ def _refusing(target: Target, field: str) -> Iterator[None]:
     except TooLong as error:
         raise _too_long(target, None, field) from error
     except Exception as error:
-        # A template is a program of the model's author; it says in its own words what it does not take.
+        # A chat template is a program by the model's author, and raises its own error messages.
         why = str(error).removeprefix(f"{target.vocabulary.files.path}: ")
         raise RequestError(f"{target.name} does not take these messages: {why}.", param="messages") from error
 
 
 def _too_long(target: Target, tokens: int | None, field: str) -> RequestError:
-    """`tokens`: of the prompt; None: they were not counted to the end."""
+    """Return the error for a prompt that exceeds the context. `tokens` is None if counting stopped early."""
     most = target.max_context
     held = f"the context of {target.name} holds {most}, the answer included"
     text = f"The prompt has {tokens or f'over {most}'} tokens; {held}."

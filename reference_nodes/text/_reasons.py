@@ -1,4 +1,4 @@
-"""Says why there is no answer in the words of ``dsdp status``: a refusal on the wire knows less than its leader."""
+"""Add the diagnosis of ``dsdp status`` to a failed request, since the protocol's error has less detail."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from reference_nodes.sessions import SessionFailed
 from reference_nodes.text.errors import RequestError
 
 NO_MODEL = (ErrorCode.MODEL_UNAVAILABLE, ErrorCode.OVERLOADED, ErrorCode.VERIFIER_LOST)
-"""How sessions end when a model, or some of its layers, is nowhere."""
+"""Error codes with which a session fails when no node has the model, or some of its layers."""
 
 
 async def explain(node: Node, error: Exception, model: str | None) -> None:
-    """Where ``model`` or all models are down, put what the leaders say into the error's message. Attributes stay."""
+    """If ``model`` or all models are down, replace the error's message with the leaders' status. Keeps attributes."""
     match error:
         case SessionFailed(failure=failure) if failure.code in NO_MODEL:
             clause = f" (clause {failure.clause})" if failure.clause else ""

@@ -1,4 +1,4 @@
-"""References of a schema that point elsewhere than at its definitions, as those of OpenAPI do. No I/O."""
+"""Normalize a schema's ``$ref``s that point outside its definitions, as OpenAPI's do. No I/O."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ USUAL = re.compile(r"#(/(\$defs|definitions)/[^/]*)?")
 
 
 def gathered(schema: Mapping[str, Any], most: int) -> dict[str, Any] | None:
-    """A copy that has in ``$defs`` whatever the schema refers to in other places; None: over ``most`` characters.
+    """Return a copy with all such references' targets in ``$defs``, or None if they exceed ``most`` characters.
 
-    Nothing would look at a schema below an unknown keyword, and one inside of another schema may be rewritten there.
+    Otherwise a schema under an unknown keyword would never be checked, and one inside another could be rewritten.
     """
     whole, more = json.loads(json.dumps(schema)), dict[str, Any]()
     left = [whole]

@@ -1,4 +1,4 @@
-"""Whether there are voters enough for the commit profile `quorum`."""
+"""Check whether enough voters are connected for the commit profile `quorum`."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ if TYPE_CHECKING:
 
 VOTERS = 3
 GATHER_SECONDS = 1.0
-"""How long `--commit auto` looks for voters, and `--commit quorum` for those that the text could go on at."""
+"""Seconds to wait for voters: `--commit auto` to choose a profile, `--commit quorum` to have failover peers."""
 
 
 async def gather_voters(node: Node, since: float | None = None) -> bool:
-    """Whether as many voters are connected as a group usually has; waits a moment for them.
+    """Wait briefly for :data:`VOTERS` voters to connect, and return whether they have.
 
-    :param since: when that moment began, on Trio's clock; None: now.
+    :param since: start of the waiting period on Trio's clock; None means now.
     """
     import trio  # `dsdp run --help` works without it
 

@@ -1,4 +1,4 @@
-"""One answer of the cluster as text: who proposed each piece, where it ends, what it cost.
+"""Send a request to the cluster and stream the response as text, with token origins, finish reason and usage.
 
 ::
 
@@ -43,11 +43,11 @@ from reference_nodes.text.vocabulary import Vocabulary
 
 SHORT_CHARACTERS = 4000
 FIGURES_SECONDS = 1.0
-"""How long a leader may take to say what an answer cost that ended at a stop string."""
+"""Seconds to wait for the leader's statistics after a response ends at a stop string."""
 
 
 class Answer(Reading):
-    """What happens to one answer. Made by :func:`open_answer`."""
+    """An async iterator over the events of one response. Created by :func:`open_answer`."""
 
     def __init__(
         self,
@@ -60,20 +60,20 @@ class Answer(Reading):
         spare: float | None = FIGURES_SECONDS,
     ) -> None:
         vocabulary, bound = target.vocabulary, request.shape is not None or request.calls.binds
-        # A grammar counts the space that a tokenizer would take off the beginning of a text.
+        # A grammar sees the leading space that a tokenizer would strip from the start of a text.
         stream = vocabulary.stream(begin=bool(request.messages) and not bound)
         reader = reader_for(request, vocabulary, session.contract.prompt)
-        spare = None if request.receipt else spare  # Signatures come with the figures, and are waited for.
+        spare = None if request.receipt else spare  # Signatures arrive with the statistics, so wait for them.
         specials = vocabulary.specials
         if request.infill is not None:
             specials = {**specials, **dict.fromkeys(infill_ends(vocabulary), "")}
         super().__init__(node, session, begin, stream, request.stop, spare, reader, specials)
         self.target = target
         self.left_out = left_out
-        """the oldest messages that made room in the context, system messages apart"""
+        """Number of oldest non-system messages that were dropped to fit the context."""
 
     async def __anext__(self) -> Item:
-        """Text that is not certain yet is no news. Raises SessionFailed."""
+        """Return the next event, skipping blocks whose text is all held back. Raises SessionFailed."""
         while True:
             item = await super().__anext__()
             if not isinstance(item, Said) or item.parts or self.finish is not None:
@@ -81,41 +81,41 @@ class Answer(Reading):
 
     @property
     def stalls(self) -> int:
-        """How often it stood still until another node took over."""
+        """Number of times that the stream stalled until another node took over."""
         return len(self.done.stalls)
 
     @property
     def stats(self) -> Stats | None:
-        """None: not known, as where another node took the stream over."""
+        """The leader's statistics, or None if unknown, as after a failover."""
         return self.done.stats
 
     @property
     def stop(self) -> str | None:
-        """The stop string that ended it."""
+        """The stop string that ended the response, if any."""
         return self._pieces.stop
 
     @property
     def calls(self) -> list[Call]:
-        """Of tools, as far as they have come."""
+        """The tool calls received so far."""
         return self._pieces.calls.all()
 
     @property
     def tokens(self) -> int:
-        """Of the text."""
+        """Number of tokens in the response."""
         return len(self.done.tokens)
 
     @property
     def accepted(self) -> int:
-        """Of them those that were drafted."""
+        """Number of response tokens that a drafter proposed."""
         return self._pieces.accepted
 
     @property
     def cached(self) -> int:
-        """Tokens of the prompt that needed no prefill; 0 until the end, and where nobody knows."""
+        """Number of prompt tokens that needed no prefill; 0 until the end, or if unknown."""
         return min((self.stats and self.stats.cached) or 0, len(self.session.contract.prompt))
 
     def usage(self) -> dict[str, Any]:
-        """OpenAI's ``usage``. Rejected ones are all that were drafted in vain; left out where nobody knows."""
+        """Return OpenAI's ``usage``. Rejected tokens are all unused drafts, and are omitted if unknown."""
         prompt = len(self.session.contract.prompt)
         details = {"accepted_prediction_tokens": self.accepted}
         if self._pieces.thought_tokens:
@@ -131,7 +131,7 @@ class Answer(Reading):
         }
 
     def timings(self) -> dict[str, Any]:
-        """llama.cpp's ``timings``; the time to the first token counts as the prompt's."""
+        """Return llama.cpp's ``timings``. The time to first token counts as prompt time."""
         prompt = len(self.session.contract.prompt) - self.cached
         reading, speaking = self.done.first, self.done.last - self.done.first
         drafted = 0 if self.stats is None else self.stats.drafted
@@ -146,19 +146,19 @@ class Answer(Reading):
 
 
 def reader_for(request: Request, vocabulary: Vocabulary, prompt: Sequence[int]) -> Reader | None:
-    """What tells the thoughts and calls of an answer from its text; None: it is all text."""
+    """Return the parser that separates reasoning and tool calls from text, or None if everything is text."""
     calls = binds_calls(request)
     bound = calls or request.shape is not None
     if not (request.messages or bound or request.thoughts in ("apart", "begun")):
         return None
     dialect, thinking = vocabulary.dialect, request.thoughts == "begun" or is_thinking(vocabulary, prompt)
-    # Under a grammar only what it allows is read: anything else that looks like a thought or a call is the answer.
+    # Under a grammar, parse only what it allows. Anything else that looks like reasoning or a call is plain text.
     thoughts = [dialect.thought] if dialect.thought and not (bound and thinking is None) else []
     forms = [dialect.calls] if calls else [] if bound else dialect.forms()
     begun, words = bool(thinking and thoughts), not request.calls.demanded
     # A stream cannot take a malformed call back, and clients complete partial JSON. A grammar rules such calls out.
     streamed = () if request.whole_calls or not request.stream else None if bound else request.calls.eager
-    # Waiting for an end tag delays all text, so a stream does that only where a thought is due.
+    # Waiting for an end tag delays all text, so a stream does that only where reasoning is expected.
     # It would also let the model run past a stop string.
     due = request.variables.get("enable_thinking") is True and vocabulary.has_thinking_switch
     expect_thought = bool(request.messages) and thinking is False and not request.stop and (due or not request.stream)
@@ -181,19 +181,19 @@ def _pace(name: str, tokens: int, seconds: float) -> dict[str, float]:
 async def open_answer(
     node: Node, target: Target, request: Request, *, leader: bytes | None = None, spare: float | None = FIGURES_SECONDS
 ) -> AsyncIterator[Answer]:
-    """Ask the cluster. Leaving the block early ends the session.
+    """Send a request and yield its response. Leaving the block early ends the session.
 
-    :param leader: node id of whom to ask; None: one that has the target itself, else any.
-    :param spare: as of :class:`~reference_nodes.text.reading.Reading`.
+    :param leader: node ID of the leader to use; None prefers one that runs the target itself.
+    :param spare: see :class:`~reference_nodes.text.reading.Reading`.
 
-    Raises :class:`RequestError` for a prompt that the target cannot take; NoLeader, SessionFailed.
+    Raises :class:`RequestError` for a prompt that the target cannot accept; NoLeader, SessionFailed.
     """
     if request.quorum == "auto":
-        # Voters are waited for only while the node is new, so that the later questions of a chat lose no time.
+        # Wait for voters only just after the node starts, so that later messages of a chat are not delayed.
         possible = not request.receipt and request.logprobs is None
         request = replace(request, quorum=possible and await gather_voters(node, node.since))
     begin = time.perf_counter()
-    # A long text would keep the node from its other work; for a short one the way to a thread and back costs more.
+    # A long prompt would block the event loop. For a short one, switching threads costs more than it saves.
     bound = request.shape is not None or request.calls.binds
     size = size_of_request(request)
     make = partial(_contract, target, request)
@@ -218,13 +218,14 @@ async def open_answer(
 
 
 def _is_remembered(whose: str, request: Request) -> bool:
-    """``whose``: see ``NodeConfig.remember``. A guest has agreed to nothing."""
+    """Return whether drafters may store the response (``whose`` is ``NodeConfig.remember``). Guests never opt in."""
     return request.guest is None and (whose == "all" or (whose == "salted" and request.cache_salt is not None))
 
 
 def _domain(node: Node, salt: str | None, guest: bytes | None) -> bytes | None:
-    """Whose sessions may share computed text (clause V-20): nobody who knows the salt alone can name it, and no salt
-    leads into a guest's (clause G-6).
+    """Return the domain whose sessions may share a prefix cache (clause V-20).
+
+    It cannot be derived from the salt alone, and no salt gives access to a guest's domain (clause G-6).
     """
     if salt is None and guest is None:
         return None
@@ -234,7 +235,7 @@ def _domain(node: Node, salt: str | None, guest: bytes | None) -> bytes | None:
 
 
 def _contract(target: Target, request: Request) -> tuple[Contract, int]:
-    """What the cluster is asked for, and how many messages were left out of it."""
+    """Return the session's contract, and the number of messages that were dropped from the prompt."""
     (prompt, left_out), vocabulary = fitted(target, request), target.vocabulary
     room = target.max_context - len(prompt)
     seed = int.from_bytes(os.urandom(8)) if request.seed is None else request.seed
@@ -254,7 +255,7 @@ def _contract(target: Target, request: Request) -> tuple[Contract, int]:
 
 
 def _leader(node: Node, target: Target, voting: bool) -> bytes | None:
-    """Another node that leads and has the target itself; None: whichever leader there is, this node first."""
+    """Return a peer leader that runs the target itself, or None to use any leader, preferring this node."""
     if Role.LEADER in node.host.machine.roles:
         return None
     for link in node.nearest(Role.LEADER, Role.VERIFIER, *([Role.VOTER] if voting else [])):

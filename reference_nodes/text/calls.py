@@ -1,4 +1,4 @@
-"""Calls of tools as a grammar, in the way that a model's chat template teaches them. No I/O."""
+"""Build grammars that constrain tool calls to the format of the model's chat template. No I/O."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ ANY = {"type": "object"}
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """What a request says about calls, besides naming tools."""
+    """A request's tool-call settings, apart from the list of tools."""
 
     demanded: bool = False
-    """the answer has to be a call"""
+    """Whether the response must be a tool call."""
     only: str | None = None
-    """the one tool that may be called"""
+    """The only tool that may be called, if any."""
     strict: frozenset[str] = frozenset()
-    """tools whose arguments fit their schemas in any case; those of the others do where a call is demanded"""
+    """Tools whose arguments always match their schemas. Other tools' arguments do only if ``demanded`` is set."""
     eager: frozenset[str] = frozenset()
-    """tools whose arguments are streamed even without a grammar, at the risk of invalid JSON"""
+    """Tools whose arguments are streamed even without a grammar, at the risk of invalid JSON."""
 
     @property
     def binds(self) -> bool:
@@ -37,12 +37,12 @@ class Wanted:
 
 @dataclass(frozen=True, slots=True)
 class Manner:
-    """How a model writes calls in JSON. A ``Dialect`` knows the other forms too."""
+    """How a model writes JSON tool calls. A ``Dialect`` also covers the other formats."""
 
     marked: bool
-    """between the marks; else an answer is one call, or none"""
+    """Whether calls are wrapped in ``<tool_call>`` tags. Otherwise a response is one bare call, or has none."""
     lines: bool = False
-    """the marks have lines of their own"""
+    """Whether the tags are on lines of their own."""
     arguments: str = "arguments"
 
     @property
@@ -51,14 +51,14 @@ class Manner:
 
 
 def manner_of(template: str) -> Manner:
-    """``template``: all that the model's chat template can write."""
+    """Detect the JSON tool-call format from the literal text of a chat template."""
     marked = BEGIN in template
-    named = not marked and '"parameters": ' in template  # as Llama 3 has it
+    named = not marked and '"parameters": ' in template  # Llama 3's format
     return Manner(marked, f"{BEGIN}\n" in template, "parameters" if named else "arguments")
 
 
 def shapes_of_tools(tools: Sequence[Mapping[str, Any]], wanted: Wanted) -> Iterator[Shape]:
-    """The arguments of each tool that may be called. Raises RequestError."""
+    """Yield the argument grammar of each tool that may be called. Raises RequestError."""
     size = 0
     for number, tool in enumerate(tools):
         if wanted.only in (None, _name(tool)):
@@ -73,10 +73,10 @@ def shapes_of_tools(tools: Sequence[Mapping[str, Any]], wanted: Wanted) -> Itera
 def shape_of_calls(
     tools: Sequence[Mapping[str, Any]], wanted: Wanted, manner: Dialect | Manner, several: bool, answer: Shape | None
 ) -> Shape:
-    """An answer that is a call, or has some.
+    """Return the grammar of a response that must or may contain tool calls.
 
-    :param several: the answer may have any number of them.
-    :param answer: JSON that it is where it has none; None: any text.
+    :param several: allow any number of calls.
+    :param answer: JSON grammar for a response without calls; None allows any text.
 
     Raises RequestError.
     """
@@ -91,7 +91,7 @@ def shape_of_calls(
 
 
 def _either(answer: Shape, tools: Sequence[tuple[str, str, str]], arguments: str) -> Shape:
-    """JSON that is the answer or a call. Both begin alike, so one schema has to tell them apart."""
+    """Return a grammar for a JSON response or a bare JSON call. Both start alike, so they must share one schema."""
     schema = json.loads(answer.text)
     shared = {keyword: schema.pop(keyword) for keyword in ("$defs", "definitions", "x-guidance") if keyword in schema}
     calls = []
@@ -114,7 +114,7 @@ def _name(tool: Mapping[str, Any]) -> str:
 
 
 def told(messages: Sequence[Mapping[str, Any]], tools: Sequence[Mapping[str, Any]]) -> tuple[Mapping[str, Any], ...]:
-    """A conversation that names the tools in its system prompt, for a template that has no place for them."""
+    """Return the messages with the tools listed in the system prompt, for a template without tool support."""
     listed = "\n".join(json.dumps(tool["function"], ensure_ascii=False) for tool in tools)
     text = f'Answer with a call of one of these functions, as {{"name": ..., "arguments": {{...}}}}:\n{listed}'
     if messages and messages[0]["role"] == "system":

@@ -1,4 +1,4 @@
-"""Which targets can be asked for through a node, and the tokenizer of each."""
+"""The target models that can be requested through a node, and their tokenizers."""
 
 from __future__ import annotations
 
@@ -26,35 +26,35 @@ from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
 
 UNKNOWN_CONTEXT = 1 << 18
-"""Where nobody says how much a target holds: the longest stream that can be handed over."""
+"""Context length in tokens to assume if no verifier announces one: the longest stream that can be handed over."""
 AGAIN_SECONDS = 60.0
-"""After which a tokenizer that could not be had is looked for again: a hub may have been out of reach."""
+"""Seconds before a failed tokenizer lookup is retried, since the model hub may have been unreachable."""
 MAX_IDLE_TOKENIZERS = 8
-"""Tokenizers that stay loaded for targets that no verifier announces."""
+"""Maximum number of tokenizers that stay loaded for targets that no verifier announces."""
 
 DEFAULT_SECONDS = 2.0
-"""For which a client believes what it has heard of the cluster's model."""
+"""Seconds that a client caches the name of the cluster's default model."""
 AWAY_SECONDS = 5
-"""After which a target that restarts may be back."""
+"""Retry-after hint in seconds, for a target that may be restarting."""
 PLACEHOLDER_NAMES = ("", "google/gemini-2.5-flash")
 """What llama.vim and llama.vscode send as the model when their user has named none."""
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """One model that answers."""
+    """A model that can serve requests."""
 
     name: str
     vocabulary: Vocabulary
     max_context: int
     offered: bool
-    """a verifier in sight has announced it; else a leader may know one"""
+    """Whether a connected verifier announces it. If not, a leader may still know such a verifier."""
     engine: str | None = None
-    """that reads grammars for it, as most of its verifiers have it (clause S-PAR-3); None: none is in sight"""
+    """The grammar engine that most of its verifiers have (clause S-PAR-3); None if none is known."""
 
 
 def engine_of(offers: Iterable[ModelOffer], name: str) -> str | None:
-    """What reads schemas and patterns for most verifiers of a target; None: none of them says."""
+    """Return the most common engine for schemas and regexes among a target's verifiers, or None if none has one."""
     found = Counter(engine for offer in offers if offer.name == name for engine in (offer.grammars or "").splitlines())
     del found[TableEngine.name]
     return max(sorted(found), key=lambda engine: found[engine], default=None)
@@ -67,25 +67,25 @@ def announced_targets(node: Node) -> Iterator[ModelOffer]:
 
 
 class Catalogue:
-    """The targets that verifiers in sight announce, and those named here. Tokenizers are read once."""
+    """The targets that connected verifiers announce, plus those configured locally. Tokenizers are cached."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._named: dict[str, Vocabulary] = {}
         self._known: dict[tuple[str, bytes], Vocabulary] = {}
-        """by name and digest: models of one vocabulary may have templates of their own"""
+        """Tokenizers by name and digest, because models with one vocabulary may have different chat templates."""
         self._missing: dict[tuple[str, bytes], tuple[str, float]] = {}
-        """why, and until when nobody looks again"""
+        """Failed lookups: the error, and the earliest time to retry."""
         self._files: bytes | None = None
-        """digest of the cluster's model, when this node last had it loaded"""
+        """Digest of the cluster's model when this node last had it loaded."""
         self._reading = trio.Lock()
         self._seen: dict[str, None] = {}
-        """names of targets that are announced, or were recently"""
+        """Names of targets that are announced, or were recently."""
         self._default: tuple[str | None, float] = (None, -math.inf)
-        """the cluster's model as other machines said it, and until when that counts"""
+        """The cluster's default model as other machines reported it, and when that entry expires."""
 
     async def name(self, models: Iterable[str]) -> None:
-        """Read the tokenizers of models that are on this machine, as ``locate`` takes them.
+        """Load the tokenizers of local models, given as names or paths that ``locate`` accepts.
 
         Raises ModelError, BackendError, UsageError.
         """
@@ -94,7 +94,7 @@ class Catalogue:
             self._named[vocabulary.name] = vocabulary
 
     def offers(self) -> dict[str, ModelOffer]:
-        """Announced targets by name; of equal names the one with the smallest context."""
+        """Return the announced targets by name. If several share a name, the one with the smallest context wins."""
         found: dict[str, ModelOffer] = {}
         for offer in announced_targets(self._node):
             other = found.get(offer.name)
@@ -107,13 +107,13 @@ class Catalogue:
         return found
 
     async def watch(self) -> None:
-        """Remember who was there: a target that restarts will be back."""
+        """Record announced targets until cancelled, so that a restarting one is reported as unavailable, not unknown."""
         while True:
             self.offers()
             await self._node.peers.wait_for_change()
 
     def _absent(self, name: str | None, known: str) -> RequestError:
-        """Why there is no target of that name. ``known``: those that there are, as text."""
+        """Return the error for a target that is not served. ``known`` lists the available targets."""
         if not known:
             return RequestError("No verifier is connected now.", code="model_unavailable", retry=AWAY_SECONDS)
         if name and meant(name, self._seen):
@@ -123,7 +123,7 @@ class Catalogue:
         return RequestError(f"{what}; there are: {known}.", param="model", code="model_not_found")
 
     async def all(self) -> list[Target]:
-        """Every target that can be asked for by name."""
+        """Return every target that can be requested by name."""
         self._forget_replaced()
         offers = self.offers()
         targets = []
@@ -139,7 +139,7 @@ class Catalogue:
         return targets
 
     def _forget_replaced(self) -> None:
-        """Other files under the same name may have another tokenizer or template (clause PL-5)."""
+        """Evict the tokenizer if the model's files changed, since it or the template may differ (clause PL-5)."""
         report = self._node.placement
         if report and report.holds and report.ready and (desired := report.desired) and desired.weights != self._files:
             self._files = desired.weights
@@ -147,11 +147,11 @@ class Catalogue:
             self._known = {key: each for key, each in self._known.items() if key[0] != desired.name}
 
     async def loadable(self) -> list[str]:
-        """Names of models that nobody serves now, and that a machine of the cluster loads when a request names them."""
+        """Return the models that are not served now, but that some machine would load on request."""
         return [name for name in await loadable(self._node) if name not in self.offers()]
 
     def chosen(self) -> str | None:
-        """The served model that was named here; None: none was, or several."""
+        """Return the locally configured model that is being served, or None unless there is exactly one."""
         offers = self.offers()
         found = {served for name in self._named if (served := meant(name, offers))}
         return found.pop() if len(found) == 1 else None
@@ -164,9 +164,9 @@ class Catalogue:
             raise RequestError(f"{error}.", param="model", code="model_not_found") from error
 
     async def find(self, name: str | None, *, load: bool = True) -> Target:
-        """The target of that name; None: the cluster's, or the only one. Raises :class:`RequestError`.
+        """Return the named target; for None, the cluster's default or only one. Raises :class:`RequestError`.
 
-        :param load: where a machine of ``dsdp up`` has it on its disk, wait until that has loaded it.
+        :param load: if a ``dsdp up`` machine has the model on disk, wait until it has loaded it.
         """
         name = None if name in PLACEHOLDER_NAMES else await self.served_name(name)
         wanted = name or await self._cluster_model()
@@ -188,7 +188,7 @@ class Catalogue:
             text = f"{name!r} is served, but this node has no tokenizer for it: {why}. {tokenizer_advice(name)}"
             raise RequestError(text, code="no_tokenizer")
         if name and self._node.config.host is None and (named := meant(name, self._named)):
-            # A mere client does not see the verifiers behind a leader. The leader refuses a name that none has.
+            # A client-only node cannot see a leader's verifiers. The leader rejects a name that none of them serves.
             return Target(named, self._named[named], UNKNOWN_CONTEXT, True)
         raise self._absent(name, ", ".join(map(repr, targets or offers)))
 
@@ -198,10 +198,10 @@ class Catalogue:
         return self._default[0]
 
     async def _vocabulary(self, offer: ModelOffer) -> Vocabulary | None:
-        """Files that were named for this model go first, then what its name says.
+        """Return an offer's tokenizer, preferring locally configured files to a lookup by name.
 
-        Another model of the same vocabulary may have another chat template and other stop tokens. It stands in only if
-        it was named for no other purpose, which is never so under ``dsdp up``.
+        Another model with the same vocabulary may have a different chat template and stop tokens. It substitutes only
+        if it was configured for no other purpose, which is never the case under ``dsdp up``.
         """
         key, offered = _key(offer), self.offers()
         for name, vocabulary in self._named.items():
@@ -218,7 +218,7 @@ class Catalogue:
         key = _key(offer)
         _, until = self._missing.get(key, ("", 0.0))
         if key in self._known or trio.current_time() < until:
-            return  # while this task waited
+            return  # Another task may have done the lookup while this one waited for the lock.
         try:
             read = partial(Vocabulary, offer.name, served=offer.vocabulary_digest)
             self._known[key] = await trio.to_thread.run_sync(read)

@@ -1,4 +1,4 @@
-"""From what an answer has to look like to the contract's parameters: which grammar, which engine, who thinks first."""
+"""Turn a request's output constraints into contract parameters: the grammar, its engine, and reasoning before it."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ TOKEN = re.compile(r"<\[([0-9]{1,9})\]>")
 
 
 def parameters_of(request: Request, target: Target, prompt: Sequence[int]) -> Parameters:
-    """What the contract asks for beside its sampling. Raises :class:`RequestError`."""
+    """Return the contract's extra parameters, such as grammar and logit bias. Raises :class:`RequestError`."""
     asked = request.parameters or Parameters()
     if asked.bias_tokens and asked.bias_tokens[-1] >= target.vocabulary.size:
         text = f"{asked.bias_tokens[-1]} is no token of {target.name}."
@@ -48,23 +48,23 @@ def parameters_of(request: Request, target: Target, prompt: Sequence[int]) -> Pa
 
 
 def binds_calls(request: Request) -> bool:
-    """Whether a grammar says how the answer's calls are written."""
+    """Return whether a grammar constrains the response's tool calls."""
     wanted, answer = request.calls, request.shape
     if answer is not None and answer.kind != GrammarKind.JSON_SCHEMA and not wanted.demanded:
-        return False  # Whoever asks for certain words wants them, and no call.
+        return False  # A regex, choice or custom grammar asks for specific text, not for a tool call.
     return bool(request.tools) and (wanted.binds or answer is not None)
 
 
 def bound(
     shape: Shape, vocabulary: Vocabulary, prompt: Sequence[int], engine: str, words: bool = True
 ) -> dict[str, Any]:
-    """The parameters' fields that make an answer to ``prompt`` look like that. Raises GrammarError.
+    """Return the parameter fields that constrain the response to ``prompt`` to ``shape``. Raises GrammarError.
 
-    :param words: as of :func:`~reference_nodes.text.shapes.behind_thought`.
+    :param words: see :func:`~reference_nodes.text.shapes.behind_thought`.
     """
     thinking = is_thinking(vocabulary, prompt)
     whole = shape if thinking is None else behind_thought(shape, thinking, vocabulary.dialect, words)
-    # The grammar is tried without the tokenizer, where a byte stands in for each special token.
+    # The grammar is validated without the tokenizer, so a byte stands in for each special token.
     tried = TOKEN.sub(lambda found: "<[1]>" if int(found[1]) in vocabulary.specials else found[0], whole.text)
     _check(whole.kind, (whole.text if whole is shape and words else tried).encode())
     return {"engine": engine, "kind": int(whole.kind), "grammar": whole.text.encode()}
@@ -81,17 +81,17 @@ def _engine(target: Target, param: str) -> str:
 
 
 SHARED = ("$defs", "definitions", "x-guidance")
-"""Keywords of a whole schema that its parts need too."""
+"""Top-level schema keywords that its subschemas also need."""
 UNKEPT = ("Unimplemented keys", "Unknown format")
-"""How the engine begins to say that it does not know a keyword."""
+"""Prefixes of the engine's error messages for unsupported keywords."""
 MOST_TRIED, SEARCH_SECONDS = 60, 0.5
-"""Parts that are held to be at fault, and for how long: most take a millisecond, but any may take its whole budget."""
+"""Limits on the search for an invalid subschema. Most checks take a millisecond, but any may use its whole budget."""
 _check = lru_cache(maxsize=64)(check_grammar)
-"""Remembers what is right."""
+"""Caches successful checks."""
 
 
 def _refusal(request: Request, shape: Shape, error: GrammarError) -> RequestError:
-    """Names the field at fault: of several tools, the one whose schema is refused by itself."""
+    """Return an error that names the invalid field: among several tools, the one whose schema fails on its own."""
     for part in _some(shapes_of_tools(request.tools, request.calls)) if shape.param == "tools" else ():
         try:
             _check(part.kind, part.text.encode())
@@ -111,7 +111,7 @@ def _some(parts: Iterable[Part]) -> Iterator[Part]:
 
 
 def _place(shape: Shape, fault: str) -> str:
-    """Where in a schema something is at fault: the innermost part that is refused by itself, in the same words."""
+    """Locate an error in a schema: the innermost subschema that fails on its own with the same message."""
     whole = json.loads(shape.text) if shape.kind == GrammarKind.JSON_SCHEMA else None
     if not isinstance(whole, dict) or reason_of(whole):
         return ""

@@ -1,4 +1,4 @@
-"""Why the cluster is not even asked."""
+"""The error for a request that is rejected before it reaches the cluster."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from dsdproto.errors import DsdpError
 
 
 class RequestError(DsdpError):
-    """A request that cannot be put to the cluster.
+    """A request that cannot be sent to the cluster.
 
     :param text: a sentence: what was wrong, where, what to do.
     :param code: a short stable name, for programs.
-    :param param: the part of the request at fault: ``messages``, ``prompt`` or ``model``.
-    :param retry: seconds until asking again makes sense, where somebody could tell.
+    :param param: the invalid request field, such as ``messages``, ``prompt`` or ``model``.
+    :param retry: seconds to wait before retrying, if known.
     """
 
     def __init__(

@@ -1,6 +1,6 @@
-"""Keywords that engines keep only nearly: said in others that they keep, or refused. No I/O.
+"""Rewrite or reject JSON Schema keywords that the grammar engine enforces only approximately. No I/O.
 
-What results may be closer than what was given, so that some right answers cannot come; a wrong one never does.
+The result may be stricter than the original schema: it may exclude some valid responses, but allows no invalid one.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from reference_nodes.text.keywords import resolve, schemas_in
 from reference_nodes.text.one_of import part_options
 
 NUMBERS = {"minimum": math.inf, "exclusiveMinimum": math.inf, "maximum": -math.inf, "exclusiveMaximum": -math.inf}
-"""Bounds, and where to go from each to be inside."""
+"""Numeric bound keywords, each with the direction that leads into the allowed range."""
 EXACT = 1 << 53
 WIDEST = int(math.nextafter(1 << 63, 0))
-"""The engine writes the digits of a bound from an integer of 64 bits."""
+"""The largest usable bound, because the engine converts bounds to 64-bit integers."""
 COUNTS = tuple(f"{end}{what}" for end in ("min", "max") for what in ("Length", "Items", "Properties"))
 KINDS: dict[str, tuple[type, str]] = {
     **dict.fromkeys(COUNTS, (int, "a whole number")),
@@ -27,13 +27,13 @@ KINDS: dict[str, tuple[type, str]] = {
     **dict.fromkeys(("properties", "patternProperties"), (dict, "an object")),
     **dict.fromkeys(("pattern", "format"), (str, "a string")),
 }
-"""What the value of a keyword is, where something here reads it."""
+"""Expected type and its description, for each keyword that this module reads."""
 
 
 def made_exact(asked: dict[str, Any], given: Mapping[str, Any], lenient: bool) -> str:
-    """Change ``asked`` so that whatever the engine allows fits ``given``. What stands against it; empty: nothing.
+    """Modify ``asked`` so that all output the engine allows is valid under ``given``. Return an error message or "".
 
-    :param lenient: what else would be refused is left out of account, but for numbers that would come out as others.
+    :param lenient: ignore what cannot be enforced instead of rejecting it, except numbers that would be altered.
     """
     schemas = list(schemas_in(asked))
     for place, schema in schemas:
@@ -60,14 +60,14 @@ def _kinds(schema: dict[str, Any], lenient: bool) -> str:
 
 
 def _numbers(schema: dict[str, Any]) -> str:
-    """The engine reads numbers as binary64, which has not all integers beyond 2^53."""
+    """Tighten or reject large numbers. The engine reads them as binary64, which is inexact beyond 2^53."""
     for keyword, inside in NUMBERS.items():
         bound = schema.get(keyword)
         if isinstance(bound, int | float) and abs(bound) > EXACT:
             if abs(bound) > WIDEST and (bound < 0) != (inside > 0):
                 return f"`{keyword}` leaves no number of 64 bits, and larger ones cannot be kept"
             near = float(max(-WIDEST, min(bound, WIDEST)))
-            # The engine goes by that number, or by the shortest digits that stand for it.
+            # The engine uses either the float's exact value or its shortest decimal form.
             while any(each > bound if inside < 0 else each < bound for each in (near, Decimal(repr(near)))):
                 near = math.nextafter(near, inside)
             schema[keyword] = int(near)
@@ -79,7 +79,7 @@ def _numbers(schema: dict[str, Any]) -> str:
 
 
 def _strange(value: Any) -> float | None:
-    """A number in JSON that the engine would write with other digits."""
+    """Return a number in a JSON value that the engine would output with different digits, or None."""
     if isinstance(value, int | float):
         return value if abs(value) > EXACT else None
     inner = value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ()
@@ -87,7 +87,7 @@ def _strange(value: Any) -> float | None:
 
 
 def _count(schema: Mapping[str, Any]) -> str:
-    """Properties without a name in the schema may come twice, which makes them one."""
+    """Reject a `minProperties` that cannot be enforced: undeclared keys may repeat, and then count only once."""
     least, needed = schema.get("minProperties"), schema.get("required")
     named = len(set(map(str, needed))) if isinstance(needed, list) else 0
     closed = schema.get("additionalProperties") is False and "patternProperties" not in schema
@@ -97,7 +97,7 @@ def _count(schema: Mapping[str, Any]) -> str:
 
 
 def _strings(schema: dict[str, Any], lenient: bool) -> str:
-    """Patterns in the engine's syntax, and formats as patterns."""
+    """Translate patterns to the engine's syntax, and formats to patterns. Return an error message or ""."""
     own = schema.pop("pattern", None)
     patterns = []
     try:
@@ -134,9 +134,9 @@ def _keys(patterns: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _format(schema: dict[str, Any], described: bool) -> str:
-    """Take out a format that the engine is not to see; the pattern that stands for it, or an empty string.
+    """Remove a format that the engine must not see, and return the pattern that replaces it, or an empty string.
 
-    :param described: the schema has a pattern of its own, which is how zod says what its own formats mean.
+    :param described: the schema has its own pattern, which is how zod defines its custom formats.
     """
     name = schema.get("format")
     if name in FORMATS:
@@ -153,7 +153,7 @@ def _format(schema: dict[str, Any], described: bool) -> str:
 
 
 def _names(schema: dict[str, Any], document: Mapping[str, Any]) -> None:
-    """``propertyNames`` as dictionaries and records have it, said with ``patternProperties``."""
+    """Rewrite ``propertyNames``, as generated for dictionaries and records, with ``patternProperties``."""
     names = schema.get("propertyNames")
     if isinstance(names, dict) and names.keys() == {"$ref"}:
         names = resolve(names["$ref"], document)
@@ -169,7 +169,7 @@ def _names(schema: dict[str, Any], document: Mapping[str, Any]) -> None:
 
 
 def _pattern_of(names: Mapping[str, Any]) -> str:
-    """That says the same as a schema of strings with one demand; empty: there is none."""
+    """Return the pattern equivalent to a string schema with a single constraint, or an empty string."""
     words = [names["const"]] if "const" in names else names.get("enum")
     if len(names) == 1 and words and all(isinstance(word, str) for word in words):
         return f"^({'|'.join(map(literal, words))})$"

@@ -1,6 +1,6 @@
-"""Whether schemas exclude each other: ``oneOf`` among such says the same as ``anyOf``, which engines can keep.
+"""Prove that JSON schemas are mutually exclusive, so that ``oneOf`` equals ``anyOf``, which engines can enforce.
 
-It looks for a proof. Where it finds none, they may still exclude each other. No I/O.
+The search is incomplete: schemas may be exclusive even if it finds no proof. No I/O.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ from reference_nodes.text.keywords import resolve
 
 KINDS = ("null", "boolean", "number", "string", "array", "object")
 NAMES = {type(None): "null", bool: "boolean", int: "number", float: "number", str: "string", list: "array"}
-"""Kinds of values; all others are objects."""
+"""JSON type names by Python type. Any other type is an object."""
 BOUNDS = {"string": "Length", "array": "Items", "object": "Properties"}
-"""How the keywords end that bound a size."""
+"""Suffix of the min/max size keywords, by JSON type."""
 STEPS = 20_000
-"""Schemas looked at, for all proofs about a document."""
+"""Maximum number of schemas to examine, over all proofs for one document."""
 WORDS = 16
-"""Values of an ``enum``, or names of properties, that count as one step."""
+"""Number of ``enum`` values or property names that count as one step."""
 DEPTH = 12
-"""Levels of properties and items, which may go round in a circle."""
+"""Maximum depth of properties and items to follow, since references may be cyclic."""
 
 Placed: TypeAlias = tuple[Any, Any]
 """A schema, and the document that its ``$ref``s point into."""
@@ -29,20 +29,20 @@ Parts: TypeAlias = list[tuple[Mapping[str, Any], Any]]
 
 
 class Exclusion:
-    """Proofs about the schemas of one document, which share an effort."""
+    """Proves exclusion between the schemas of one document, within a shared budget of steps."""
 
     def __init__(self, steps: int = STEPS) -> None:
         self._left = steps
 
     def spend(self, steps: int) -> bool:
-        """Count work; whether it may be done."""
+        """Charge steps to the budget, and return whether any remain."""
         self._left -= steps
         return self._left > 0
 
     def overlap(self, asked: Sequence[Placed], given: Sequence[Placed]) -> tuple[int, int] | None:
-        """Numbers of two schemas such that an answer to the first may fit the second too. None: there are none.
+        """Return indices of two schemas such that output for the first may also match the second, or None.
 
-        :param asked: what answers are held to: the schemas of ``given``, or closer ones.
+        :param asked: the schemas that constrain the output: those of ``given``, or stricter ones.
         """
         for first, second in permutations(range(len(given)), 2):
             if not self.impossible((asked[first], given[second])):
@@ -50,12 +50,12 @@ class Exclusion:
         return None
 
     def impossible(self, schemas: Iterable[Placed], depth: int = 0) -> bool:
-        """Whether it is certain that nothing fits all of them."""
+        """Return whether it can be proved that no value matches all of the schemas."""
         parts = [part for placed in schemas for part in _parts(*placed)]
         return depth < DEPTH and all(self._never(kind, parts, depth) for kind in KINDS)
 
     def _never(self, kind: str, parts: Parts, depth: int) -> bool:
-        """Whether no value of that kind fits all parts."""
+        """Return whether no value of this JSON type matches all parts."""
         schemas = [schema for schema, _ in parts]
         listed = sum(len(_list(schema, "enum")) + len(_list(schema, "required")) for schema in schemas)
         if not self.spend(len(parts) + listed // WORDS):
@@ -73,7 +73,7 @@ class Exclusion:
         return self._no_option(kind, parts, depth)
 
     def _no_option(self, kind: str, parts: Parts, depth: int) -> bool:
-        """Whether each alternative of some part is excluded."""
+        """Return whether every alternative of an ``anyOf`` or ``oneOf`` in the parts is impossible."""
         for number, (schema, document) in enumerate(parts):
             for keyword in ("anyOf", "oneOf"):
                 if isinstance(schema.get(keyword), list):
@@ -85,7 +85,7 @@ class Exclusion:
 
 
 def _parts(schema: Any, document: Any) -> Parts:
-    """A schema and those that are laid over it."""
+    """Return a schema together with those that it includes through ``$ref`` and ``allOf``."""
     found: Parts = []
     left, seen = [schema], set()
     while left:
@@ -113,20 +113,20 @@ def _may_be(kind: str, schema: Mapping[str, Any]) -> bool:
 
 
 def _whole(schema: Mapping[str, Any]) -> bool:
-    """Whether numbers have to be integers."""
+    """Return whether numbers must be integers."""
     kinds = _list(schema, "type") or [schema.get("type")]
     return "integer" in kinds and "number" not in kinds
 
 
 def words_of(schema: Any) -> set[tuple[str, Hashable]] | None:
-    """The values that a schema names, each with its kind. None: it names none."""
+    """Return a schema's ``const`` or ``enum`` values, each with its JSON type, or None if it has neither."""
     if not isinstance(schema, Mapping) or not ("const" in schema or isinstance(schema.get("enum"), list)):
         return None
     return {_word(value) for value in ([schema["const"]] if "const" in schema else schema["enum"])}
 
 
 def _word(value: Any) -> tuple[str, Hashable]:
-    """Equal for what JSON Schema holds to be equal: 1 and 1.0, but not 1 and true."""
+    """Return a hashable key with JSON Schema's equality: 1 equals 1.0, but not true."""
     kind = NAMES.get(type(value), "object")
     if kind == "array":
         return kind, tuple(map(_word, value))
@@ -134,7 +134,7 @@ def _word(value: Any) -> tuple[str, Hashable]:
 
 
 def _no_room(kind: str, schemas: Sequence[Mapping[str, Any]]) -> bool:
-    """Whether the bounds exclude everything."""
+    """Return whether the min and max bounds contradict each other."""
     if kind in BOUNDS:
         least, most = (_numbers(schemas, f"{end}{BOUNDS[kind]}") for end in ("min", "max"))
         return max(least, default=0) > min(most, default=float("inf"))
@@ -153,7 +153,7 @@ def _numbers(schemas: Sequence[Mapping[str, Any]], keyword: str) -> list[float]:
 
 
 def _within(kind: str, value: Any, schemas: Sequence[Mapping[str, Any]]) -> bool:
-    """Whether the bounds and types leave a value."""
+    """Return whether a value satisfies the bounds and types."""
     if kind == "number":
         if value % 1 and any(map(_whole, schemas)):
             return False
@@ -162,7 +162,7 @@ def _within(kind: str, value: Any, schemas: Sequence[Mapping[str, Any]]) -> bool
 
 
 def _needed(kind: str, parts: Parts) -> Iterable[list[Placed]]:
-    """For each property or item that has to be there: what it has to fit."""
+    """Yield, for each required property or item, the schemas that it must match."""
     if kind == "object":
         names = [name for schema, _ in parts for name in _list(schema, "required") if isinstance(name, str)]
         for name in dict.fromkeys(names):
@@ -174,7 +174,7 @@ def _needed(kind: str, parts: Parts) -> Iterable[list[Placed]]:
 
 
 def _property(schema: Mapping[str, Any], name: str) -> Any:
-    """True where nothing is said, or what is said is hard to tell."""
+    """Return the schema of a property, or True if it is unconstrained or hard to determine."""
     named = schema.get("properties")
     if isinstance(named, Mapping) and name in named:
         return named[name]
@@ -182,7 +182,7 @@ def _property(schema: Mapping[str, Any], name: str) -> Any:
 
 
 def _firsts(schema: Mapping[str, Any]) -> list[Any]:
-    """Schemas of items with a place of their own."""
+    """Return the schemas of an array's positional items."""
     return _list(schema, "prefixItems") or _list(schema, "items")
 
 
@@ -194,7 +194,7 @@ def _item(schema: Mapping[str, Any], place: int) -> Any:
 
 
 def tag_of(options: Sequence[Any]) -> str | None:
-    """A property that has other words in each object, as unions of classes have it."""
+    """Return a discriminator: a property whose constant values differ in each option, as in a tagged union."""
     objects = [isinstance(option, Mapping) and _may_be("object", option) for option in options]
     given = [option.get("properties") if may_be else None for option, may_be in zip(options, objects)]
     named = [properties for properties in given if isinstance(properties, Mapping)]

@@ -1,4 +1,4 @@
-"""What a session gave, from a client's side: the tokens, who proposed them, and how long it took."""
+"""The client's record of a session: its tokens, which drafter proposed each, and timings."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ class Stall:
     """An interruption of a stream. Times in seconds."""
 
     position: int
-    """tokens that had come, without the prompt"""
+    """Number of tokens received before the interruption, excluding the prompt."""
     reason: str
     begin: float
-    """since OPEN, when the last token before it had come"""
+    """Time from the OPEN message to the last token before the interruption."""
     resumed: float | None = None
-    """from the last token before it until a voter took over; the last time, if several did"""
+    """Time from ``begin`` until a voter took over; the latest takeover if there were several."""
     view: int = 0
-    """that the stream went on in"""
+    """The view (leadership term) in which the stream resumed."""
     seconds: float | None = None
-    """from the last token before it to the next one"""
+    """Time from ``begin`` to the next token."""
 
     def document(self) -> dict[str, Any]:
-        """For ``--json``."""
+        """Return the fields for ``--json``."""
         return {
             "at_token": self.position,
             "reason": self.reason,
@@ -46,7 +46,7 @@ class Stall:
 
 @dataclass(slots=True)
 class Generation:
-    """What a session gave. Times in seconds from OPEN."""
+    """The result of a session. Times are in seconds since its OPEN message."""
 
     model: str = ""
     profile: str = ""
@@ -56,25 +56,25 @@ class Generation:
     finish: Finish | int = Finish.CLOSED
     stats: Stats | None = None
     first: float = 0.0
-    """until the first committed token"""
+    """Time of the first committed token."""
     seconds: float = 0.0
-    """until the end of the stream"""
+    """Time of the end of the stream."""
     last: float = 0.0
-    """until the last token so far"""
+    """Time of the latest token."""
     stalls: list[Stall] = field(default_factory=list)
     text: str = ""
-    """what the tokens say; empty where nobody wanted it"""
+    """The decoded text; empty if decoding was not requested."""
     stopped: bool = False
-    """by a stop string, to whose end the tokens go"""
+    """Whether a stop string ended the text. ``tokens`` then runs to the end of that string."""
     receipt: Receipt | None = None
-    """with all tokens that were signed, also those behind a stop string"""
+    """The receipt, with all signed tokens, including any after a stop string."""
     claimed: bool = True
-    """all of it came under one numeric profile that its verifiers claimed (clause S-17)"""
+    """Whether all tokens came from verifiers that claimed the same numeric profile (clause S-17)."""
     thought: str = ""
-    """what the model thought apart from :attr:`text`"""
+    """The model's reasoning, which is not part of :attr:`text`."""
 
     def note(self, item: Item, now: float) -> None:
-        """Something came, ``now`` seconds after OPEN."""
+        """Record a session event that arrived ``now`` seconds after OPEN."""
         match item:
             case Started(model, digest, profile):
                 self.model, self.profile, self.claimed = model, profile, any(digest)
@@ -96,9 +96,9 @@ class Generation:
 
     @property
     def bit_identical(self) -> bool:
-        """Whether it is promised to be the target's own stream, bit for bit.
+        """Whether the stream is guaranteed to be bit-identical to the target's output without drafts.
 
-        Verifiers of version 0.3.0 claim a profile in any case, and take the promise back in its text.
+        Verifiers of version 0.3.0 always claim a profile, and withdraw the guarantee in the profile's text.
         """
         return self.claimed and promises_bits(self.profile)
 
@@ -121,13 +121,13 @@ class Generation:
 
     @property
     def waste(self) -> dict[str, int]:
-        """Drafted tokens that were of no use, by cause."""
+        """Number of unused draft tokens, by cause."""
         counts = self.stats.waste if self.stats else ()
         return {cause.value: count for cause, count in zip(WASTE_CAUSES, counts) if count}
 
     @property
     def by_drafter(self) -> dict[int, int]:
-        """Committed tokens by who proposed them; 0 is the target."""
+        """Number of committed tokens by drafter number; 0 is the target."""
         return dict(sorted(Counter(self.origins).items()))
 
 
@@ -136,7 +136,7 @@ def finish_name(finish: Finish | int) -> str:
 
 
 def summary(generations: list[Generation]) -> dict[str, Any]:
-    """Counts over all of ``generations``, by the names that papers on speculative decoding use."""
+    """Return totals over ``generations``, under the names that papers on speculative decoding use."""
     tokens = sum(len(item.tokens) for item in generations)
     rounds = sum(item.rounds for item in generations)
     drafted = sum(item.drafted for item in generations)
@@ -158,7 +158,7 @@ def summary(generations: list[Generation]) -> dict[str, Any]:
 
 
 def drafter_list(generations: list[Generation]) -> list[dict[str, Any]]:
-    """Each drafter that a token came from, with its share."""
+    """Return each drafter with its number of committed tokens."""
     found: dict[tuple[bytes, str], dict[str, Any]] = {}
     for item in generations:
         for number, entry in sorted(item.drafters.items()):
@@ -169,5 +169,5 @@ def drafter_list(generations: list[Generation]) -> list[dict[str, Any]]:
 
 
 def ratio(part: float, whole: float) -> float | None:
-    """``part / whole`` to four places; None where there is nothing to divide by."""
+    """Return ``part / whole`` rounded to four places, or None if ``whole`` is 0."""
     return round(part / whole, 4) if whole else None

@@ -1,4 +1,4 @@
-"""Ask for tokens or text, and get all of it with what it cost."""
+"""Run a session to completion, and return its tokens, text and statistics."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from reference_nodes.text.pieces import Piece, Stream, pieces_of
 from reference_nodes.text.reading import Reading, Said
 
 News = Callable[[Waiting | None], None]
-"""Takes what a session waits for, each time that it changes; None: it goes on."""
+"""Callback for changes in a session's queue or prefill status; None means that it is no longer waiting."""
 Show = Callable[[tuple[int, ...], bytes], None]
-"""Takes committed tokens and, for each, the number of the drafter that proposed it (0: the target's own)."""
+"""Callback for committed tokens and, for each, the number of the drafter that proposed it (0 is the target)."""
 Say = Callable[[Sequence[Piece]], None]
-"""Takes text while it comes."""
+"""Callback for streamed text."""
 Watch = Callable[[Stall], None]
-"""Takes a stall when it begins, when a voter serves the rest, and when tokens come again."""
+"""Callback for a stall: when it begins, when a voter takes over, and when tokens resume."""
 
 
 async def generate(
@@ -53,13 +53,13 @@ async def generate(
     say: Say | None = None,
     receipt: bool = False,
 ) -> Generation:
-    """Run one session to its end. Raises NoLeader, SessionFailed; NoReceipt where one was wanted and none came.
+    """Run one session to its end. Raises NoLeader, SessionFailed; NoReceipt if a requested receipt is missing.
 
-    :param domain: as of :func:`~reference_nodes.client.open_session`, like ``followers``.
-    :param enough: looked at after each block; once it is true, no more is asked for.
-    :param stream: makes text of the tokens, for ``say`` and :attr:`Generation.text`.
+    :param domain: passed to :func:`~reference_nodes.client.open_session`, as is ``followers``.
+    :param enough: called after each block; the session ends once it returns true.
+    :param stream: detokenizer, for ``say`` and :attr:`Generation.text`.
     :param stops: strings that end the text.
-    :param receipt: as of :func:`~reference_nodes.client.open_session`, for :attr:`Generation.receipt`.
+    :param receipt: request a signed receipt, for :attr:`Generation.receipt`.
     """
     begin = time.perf_counter()
     opening = open_session(
@@ -90,7 +90,7 @@ async def read_all(
     receipt: bool = False,
     think: Say | None = None,
 ) -> Generation:
-    """Read an open session to its end; arguments and errors are those of :func:`generate`. ``think`` takes thoughts."""
+    """Read an open session to its end, with the arguments and errors of :func:`generate`. ``think`` gets reasoning."""
     session, done = reading.session, reading.done
     ending = False
     stall: Stall | None = None
@@ -123,7 +123,7 @@ async def read_all(
 
 @asynccontextmanager
 async def _telling(node: Node, session: Session, news: News | None) -> AsyncIterator[None]:
-    """Meanwhile, ``news`` hears why nothing comes."""
+    """Report changes in the session's waiting status to ``news`` while the block runs."""
 
     async def tell() -> None:
         assert news is not None

@@ -1,4 +1,4 @@
-"""Where a JSON schema holds other schemas. No I/O."""
+"""Walk the subschemas of a JSON schema. No I/O."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from dsdpmodels.files._json_pointer import resolve as resolve
 NAMED = ("properties", "patternProperties", "$defs", "definitions")
 LISTED = ("anyOf", "oneOf", "allOf", "prefixItems", "items")
 INNER = ("items", "additionalItems", "additionalProperties", "not", "if", "then", "else", "contains", "propertyNames")
-"""Keywords that hold schemas: by name, in a list, one. ``items`` had a list in earlier drafts."""
+"""Keywords that hold subschemas: by name, as a list, or singly. ``items`` could be a list in earlier drafts."""
 
 
 def schemas_in(schema: Any, place: str = "#") -> Iterator[tuple[str, dict[str, Any]]]:
-    """It and all schemas in it, each behind those that it holds, with their places as a ``$ref`` has them."""
+    """Yield (``$ref`` path, subschema) for a schema and all of its subschemas, children first."""
     if not isinstance(schema, dict):
         return
     for keyword, value in schema.items():

@@ -1,4 +1,4 @@
-"""``oneOf``, which engines take for ``anyOf``: it has to mean the same, or is refused. No I/O."""
+"""Check ``oneOf``: grammar engines treat it as ``anyOf``, so it is rejected unless the two are equivalent. No I/O."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from reference_nodes.text.keywords import resolve, schemas_in
 
 
 def part_options(asked: dict[str, Any], given: Mapping[str, Any]) -> str:
-    """See to it that an answer fits one schema of each ``oneOf`` only. What is wrong, in a sentence; empty: nothing.
+    """Ensure that output matches exactly one option of each ``oneOf``. Return an error message, or "" on success.
 
-    :param asked: what answers will be held to: ``given``, or closer. Objects that differ in the words of one property
-        get it among those that are ``required``, and can be nothing but objects: else an answer could fit any of them.
+    :param asked: the schema that will constrain the output: ``given``, or stricter. It is modified in place: options
+        with a discriminator property become objects that require it, since output could otherwise match any of them.
     """
     exclusion = Exclusion()
     for place, schema in list(schemas_in(asked)):
@@ -39,12 +39,12 @@ def part_options(asked: dict[str, Any], given: Mapping[str, Any]) -> str:
 
 
 def _whole(option: Any, document: Any) -> Any:
-    """A schema, or the one that it only refers to."""
+    """Resolve a schema that is only a ``$ref``; return any other unchanged."""
     return resolve(option["$ref"], document) if isinstance(option, dict) and option.keys() == {"$ref"} else option
 
 
 def _size(option: Any) -> int:
-    """Steps that it takes to look for a tag in it."""
+    """Return the steps that it takes to search an option for a discriminator."""
     named = option.get("properties", {}) if isinstance(option, dict) else {}
     words = sum(len(inner.get("enum", ())) for inner in named.values() if isinstance(inner, dict))
     return 1 + (len(named) + words) // WORDS

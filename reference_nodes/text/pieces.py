@@ -1,6 +1,6 @@
-"""Tokens to the parts of an answer, each with who proposed it: thoughts first, then calls, then stop strings.
+"""Turn committed tokens into reasoning, tool calls and text, and track which drafter proposed each piece.
 
-A stop string ends the text wherever its tokens begin, but never a thought or a call.
+Stop strings are applied last. They end the text regardless of token boundaries, but never reasoning or a tool call.
 """
 
 from __future__ import annotations
@@ -14,25 +14,25 @@ from reference_nodes.text.parsing import Calls, Kind, Reader, Span
 from reference_nodes.text.parsing import overlap as overlap
 
 Piece = tuple[str, int]
-"""Text, and the number of who proposed it; 0 is the target."""
+"""Text, and the number of the drafter that proposed it; 0 is the target."""
 
 
 class Part(NamedTuple):
-    """A piece of a thought, of the text or of a call."""
+    """A piece of reasoning, text or a tool call."""
 
     kind: Kind
     text: str
     origin: int = 0
-    """who proposed a thought or text; 0 is the target"""
+    """For reasoning or text: the number of the drafter that proposed it; 0 is the target."""
 
 
 def pieces_of(parts: Iterable[Part], kind: Kind = Kind.TEXT) -> list[Piece]:
-    """The parts of one kind."""
+    """Return the parts of one kind as (text, origin) pairs."""
     return [(part.text, part.origin) for part in parts if part.kind is kind]
 
 
 class Stream(Protocol):
-    """Ids in, text out as soon as it is certain."""
+    """An incremental detokenizer, which returns text as soon as later tokens cannot change it."""
 
     def push(self, ids: Sequence[int]) -> str: ...
 
@@ -40,7 +40,7 @@ class Stream(Protocol):
 
 
 class Mute:
-    """For who wants no text."""
+    """A detokenizer that returns no text, for callers that need only tokens."""
 
     def push(self, ids: Sequence[int]) -> str:
         return ""
@@ -51,23 +51,23 @@ class Mute:
 
 @dataclass(slots=True)
 class _Chunk:
-    """Text that became certain with one token."""
+    """Text that the detokenizer released after one token."""
 
     end: int
-    """in all that the reader got"""
+    """End offset in the parser's input."""
     origin: int
     special: str
-    """its text, where it is a special token: that may be a mark or a stop string, and is never shown"""
+    """The token's text if it is a special token. It may be a delimiter or a stop string, and is never shown."""
     tokens: range
-    """that it took, by their numbers in the answer; empty once they are counted"""
+    """Indices in the response of the chunk's tokens; empty once they have been counted."""
 
 
 class Pieces:
-    """Committed tokens in, parts out as soon as they are certain.
+    """Converts committed tokens to parts, and returns each part as soon as it is final.
 
-    :param stops: strings that end the text and are not part of it; none of them empty.
-    :param reader: tells thoughts and calls from text; None: all is text.
-    :param specials: as :attr:`~reference_nodes.text.vocabulary.Vocabulary.specials`.
+    :param stops: non-empty strings that end the text and are not part of it.
+    :param reader: separates reasoning and tool calls from text; None treats everything as text.
+    :param specials: see :attr:`~reference_nodes.text.vocabulary.Vocabulary.specials`.
     """
 
     def __init__(
@@ -80,41 +80,41 @@ class Pieces:
         self._stream, self._reader, self._specials = stream, reader, specials or {}
         self._cutter, self._stops = StopCutter(stops), "\0".join(stops)
         self._chunks: deque[_Chunk] = deque()
-        """that the reader may still hold"""
+        """Chunks that the parser may still be holding back."""
         self._waiting: deque[tuple[str, _Chunk]] = deque()
-        """pushed into the cutter, and not out yet"""
+        """Text that was passed to the stop-string cutter and has not been released yet."""
         self._read = self._chunked = self._length = 0
-        """characters that the reader got; tokens that these took; characters of the text that are out"""
+        """Characters passed to the parser; the tokens that they came from; characters of text released."""
         self.places: list[int] = []
-        """for each token whose text is out, at which character that begins"""
+        """Character offset in the text of each released token."""
         self.spoken: list[int] = []
-        """the numbers of those tokens in the answer"""
+        """Indices of those tokens in the response."""
         self.calls = Calls()
         self.tokens = self.accepted = self.thought_tokens = 0
-        """of the answer, up to the stop string's last one; of them those that were drafted, and those of thoughts"""
+        """Response tokens up to the end of the stop string; how many were drafted; how many were reasoning."""
 
     @property
     def stopped(self) -> bool:
-        """Whether a stop string has ended the text: no more comes."""
+        """Whether a stop string has ended the text."""
         return self._cutter.found is not None
 
     @property
     def stop(self) -> str | None:
-        """The stop string that did."""
+        """The stop string that ended the text, if any."""
         return self._cutter.found
 
     def push(self, tokens: Sequence[int], origins: Sequence[int] = b"") -> list[Piece]:
-        """The text of :meth:`sort`."""
+        """Like :meth:`sort`, but return only the text."""
         return pieces_of(self.sort(tokens, origins))
 
     def finish(self) -> list[Piece]:
-        """The text of :meth:`end`."""
+        """Like :meth:`end`, but return only the text."""
         return pieces_of(self.end())
 
     def sort(self, tokens: Sequence[int], origins: Sequence[int] = b"") -> list[Part]:
-        """:param origins: for each token who proposed it; empty: nobody knows."""
+        """Add tokens and return the parts that are now final. ``origins`` has their drafter numbers, if known."""
         out: list[Part] = []
-        # Token by token: where a text ends must not depend on the blocks that it came in.
+        # One token at a time, so that where the text ends does not depend on block boundaries.
         for token, origin in zip(tokens, origins or bytes(len(tokens))):
             if self.stopped:
                 break
@@ -127,7 +127,7 @@ class Pieces:
         return out
 
     def end(self, cut: bool = False) -> list[Part]:
-        """What was held back, at the end of the stream. ``cut``: the model had more to say."""
+        """End the stream, and return the parts that were held back. ``cut``: the token limit was reached."""
         if self.stopped:
             return []
         out = self._feed(self._stream.finish(), 0)
@@ -172,7 +172,7 @@ class Pieces:
             text, at = text[len(piece) :], at + len(piece)
 
     def _release(self, text: str) -> list[Part]:
-        """Give text that is certain back to who proposed it."""
+        """Split released text into parts, restoring the origin of each."""
         found, left = [], len(text)
         while left:
             piece, chunk = self._waiting.popleft()
@@ -188,22 +188,22 @@ class Pieces:
 
 
 class StopCutter:
-    """Text in, text out; what may be the beginning of a stop string waits for the rest.
+    """Cuts streamed text at a stop string, holding back any text that may be the start of one.
 
-    The text ends before the stop string that is complete first; of those that end together, before the longest. So the
-    result depends on the text alone and not on how it was cut into pieces: drafts change the pieces.
+    The text ends before the stop string that completes first; on a tie, before the longest. The result therefore
+    depends only on the text and not on its chunking, which drafts change.
     """
 
     def __init__(self, stops: Sequence[str]) -> None:
-        """:param stops: none of them empty."""
+        """:param stops: non-empty stop strings."""
         self._stops = tuple(stops)
         self._reach = max(map(len, self._stops), default=1) - 1
         self._held = ""
         self.found: str | None = None
-        """the stop string that ended the text; after that nothing more comes out"""
+        """The stop string that ended the text. No more text is returned after it."""
 
     def push(self, text: str) -> str:
-        """The text that is certain by now; may be empty."""
+        """Add text, and return what can no longer be part of a stop string; may be empty."""
         if self.found is not None:
             return ""
         text = self._held + text
@@ -217,7 +217,7 @@ class StopCutter:
         return text[: len(text) - held]
 
     def finish(self) -> str:
-        """What was held back, at the end of the stream."""
+        """End the stream, and return the text that was held back."""
         held, self._held = self._held, ""
         return held
 

@@ -1,4 +1,4 @@
-"""Files of prompts as people keep them: JSON lines, a JSON list, a table from a spreadsheet, or a prompt a line."""
+"""Read files of prompts: JSON lines, a JSON list, a CSV or TSV table, or one prompt per line."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from reference_nodes.errors import UsageError
 from reference_nodes.textfiles import TextError, from_json, lines, read, table
 
 FIELDS = ("prompt", "question", "instruction", "text", "query", "input", "content")
-"""Names under which a prompt is looked for. ``prompt`` is the one, whatever else there is; of the others only one."""
+"""Field names that may hold the prompt. ``prompt`` always wins; without it, exactly one of the others must be set."""
 KINDS = ("class", "category")
 SHOWN = 60
 _FENCE = re.compile(r"\s*(`{3,}|~{3,})[ \w-]*$", re.MULTILINE)
@@ -23,18 +23,18 @@ _FENCE = re.compile(r"\s*(`{3,}|~{3,})[ \w-]*$", re.MULTILINE)
 class Prompt:
     text: str
     raw: bool = False
-    """as it is, without the model's chat template"""
+    """Whether to skip the model's chat template."""
     kind: str = ""
-    """what sort of question it is; figures are given for each sort"""
+    """The prompt's category. Benchmarks report results per category."""
     messages: tuple[tuple[str, str], ...] = ()
-    """(role, content) of a conversation that ``text`` is the last word of; (): that alone"""
+    """(role, content) pairs of a conversation that ends with ``text``; empty if ``text`` is the only message."""
 
 
 def read_prompts(path: Path, limit: int = 0) -> list[Prompt]:
-    """One ``{"prompt": "..."}`` a line, with a ``"class"`` or without; ``limit`` 0 reads all.
+    """Read at most ``limit`` prompts, or all if it is 0. Each line is ``{"prompt": "..."}``, optionally with "class".
 
-    Also a JSON list of them, ``{"messages": [...]}`` as chat programs have it, a table whose first row names the
-    columns (``.csv``, ``.tsv``), and a prompt a line (``.txt``).
+    Also accepts a JSON list of these, chat-style ``{"messages": [...]}``, a table with a header row (``.csv``,
+    ``.tsv``), and one prompt per line (``.txt``).
 
     Raises :class:`UsageError` naming the line.
     """
@@ -53,7 +53,7 @@ def read_prompts(path: Path, limit: int = 0) -> list[Prompt]:
 
 
 def _entries(path: Path, text: str) -> Iterator[tuple[str, Any]]:
-    """(where it stands, what it is) of each prompt."""
+    """Return (location for error messages, entry) for each prompt."""
     suffix, text = path.suffix.lower(), _unfenced(text)
     if suffix in (".csv", ".tsv", ".tab"):
         return _rows(path, text)
@@ -76,7 +76,7 @@ def _objects(text: str) -> Iterator[tuple[str, Any]]:
         try:
             whole = from_json(text)
         except ValueError:
-            whole = None  # lines after all; the first that is none is named
+            whole = None  # Try JSON lines instead, which reports the first invalid line.
         if isinstance(whole, list) and all(isinstance(entry, (dict, str)) for entry in whole):
             yield from ((f"entry {number}", entry) for number, entry in enumerate(whole, 1))
             return
@@ -91,11 +91,11 @@ def _objects(text: str) -> Iterator[tuple[str, Any]]:
 
 
 class _Wrong(str):
-    """A line that is no JSON object."""
+    """A line that is not a JSON object."""
 
 
 def _rows(path: Path, text: str) -> Iterator[tuple[str, dict[str, str]]]:
-    """The rows of a table, by the names of its columns."""
+    """Return the rows of a table, each keyed by column name."""
     try:
         found = table(text, str(path), lambda names: any(name in FIELDS for name in names))
     except TextError as error:
@@ -133,7 +133,7 @@ def _unknown(entry: Any, where: str) -> UsageError:
 
 
 def conversation(value: Any, where: str) -> tuple[tuple[str, str], ...]:
-    """``[{"role": ..., "content": ...}, ...]`` that a user's words end. Raises :class:`UsageError`."""
+    """Validate ``[{"role": ..., "content": ...}, ...]``, which must end with a user. Raises :class:`UsageError`."""
     if not isinstance(value, list) or not value:
         raise UsageError(f'{where}: messages must be a list of {{"role": ..., "content": ...}}')
     found = []

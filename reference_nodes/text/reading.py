@@ -1,4 +1,4 @@
-"""A session while it is read: its tokens as text, where that ends, and what it cost."""
+"""Consume a session's token stream: decode it to text, apply stop strings, and collect statistics."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ from reference_nodes.text.pieces import Mute, Part, Piece, Pieces, Stream, piece
 
 @dataclass(frozen=True, slots=True)
 class Said:
-    """More tokens, and the text that is certain with them: what may begin a stop string waits for what follows."""
+    """Newly committed tokens, and the text that they make final. A possible start of a stop string is held back."""
 
     pieces: tuple[Piece, ...]
-    """each with the number of who proposed it; 0 is the target"""
+    """(text, drafter number) pairs; 0 is the target."""
     tokens: tuple[int, ...] = ()
     origins: bytes = b""
-    """for each token who proposed it"""
+    """The drafter number of each token."""
     parts: tuple[Part, ...] = ()
-    """the same pieces among those of thoughts and calls, in the order in which they were said"""
+    """The same text interleaved with reasoning and tool calls, in output order."""
 
     @property
     def text(self) -> str:
@@ -40,10 +40,10 @@ class Said:
 
 
 class Judged(NamedTuple):
-    """A token of the text, and what the target thought of it."""
+    """A token of the text, with the target's log probabilities for it."""
 
     place: int
-    """the character that its text begins at"""
+    """Character offset of the token in the text."""
     token: int
     said: Logprob
 
@@ -52,13 +52,13 @@ Item = Said | Interrupted | Resumed
 
 
 class Reading:
-    """An asynchronous iterator of what happens to one session.
+    """An async iterator over the events of one session.
 
-    :param begin: clock of :func:`time.perf_counter` from which times count.
-    :param stream: makes text of tokens; None: nobody wants any.
-    :param stops: strings that end the text and are not part of it. The cluster is then to do no more.
-    :param spare: seconds that a leader has to say what such a text cost; None: as long as it takes.
-    :param reader: as of :class:`~reference_nodes.text.pieces.Pieces`, like ``specials``.
+    :param begin: the :func:`time.perf_counter` value that times are measured from.
+    :param stream: detokenizer; None produces no text.
+    :param stops: strings that end the text and are not part of it. They also end the session.
+    :param spare: seconds to wait for the leader's statistics after a stop string; None waits indefinitely.
+    :param reader: passed to :class:`~reference_nodes.text.pieces.Pieces`, as is ``specials``.
     """
 
     def __init__(
@@ -74,17 +74,17 @@ class Reading:
     ) -> None:
         self.begin = begin
         self.done = Generation()
-        """what came so far"""
+        """The results so far."""
         self.finish: str | None = None
-        """``stop`` or ``length``, once it is over"""
+        """Finish reason, ``stop`` or ``length``, once the response has ended."""
         self._node, self.session = node, session
         self._pieces = Pieces(stream or Mute(), stops, reader, specials)
         self._judged: list[tuple[int, Logprob]] = []
-        """tokens with what the target thought of them, where that was asked for"""
+        """Tokens with their log probabilities, if those were requested."""
         self._spare = spare
 
     async def begun(self) -> None:
-        """Until the cluster has taken the request: what it refuses, it refuses before. Raises SessionFailed."""
+        """Wait until the cluster has accepted the request; any rejection comes before that. Raises SessionFailed."""
         while self.session.started is None:
             self._note(await anext(self.session))
 
@@ -121,12 +121,12 @@ class Reading:
         return said
 
     def judged(self, begin: int = 0) -> list[Judged]:
-        """The tokens whose text is out, from number ``begin`` on, where logprobs were asked for."""
+        """Return the released tokens with their log probabilities, from index ``begin`` on, if those were requested."""
         spoken = zip(self._pieces.places[begin:], self._pieces.spoken[begin:])
         return [Judged(place, *self._judged[number]) for place, number in spoken if number < len(self._judged)]
 
     def _end(self) -> Said:
-        """The stream is over: what was held back belongs to it."""
+        """Set the finish reason at the end of the stream, and return the text that was held back."""
         cut = self.done.finish in (Finish.LENGTH, Finish.CONTEXT_FULL)
         parts = self._pieces.end(cut)
         self.finish = "length" if cut and not self._pieces.stopped else "stop"
@@ -134,14 +134,14 @@ class Reading:
         return Said(tuple(pieces_of(parts)), parts=tuple(parts))
 
     async def end_early(self) -> None:
-        """The text is whole, as at a stop string: the cluster is to do no more, and to say what it did."""
+        """End the session because the text is complete, as at a stop string, and collect its statistics."""
         if self.finish is not None:
             return
         self.finish, self.done.stopped = "stop", True
         if self._spare is None:
             await self._rest()
             return
-        with trio.move_on_after(self._spare), suppress(SessionFailed):  # the text is whole; only its figures are lost
+        with trio.move_on_after(self._spare), suppress(SessionFailed):  # A failure now loses only the statistics.
             await self._rest()
 
     async def _rest(self) -> None:

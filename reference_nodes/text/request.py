@@ -1,4 +1,4 @@
-"""What is asked for, in whatever way it was said."""
+"""A generation request, independent of the API that it came through."""
 
 from __future__ import annotations
 
@@ -16,87 +16,87 @@ DRAFTERS = 8
 FOLLOWERS = 1
 
 Message = Mapping[str, Any]
-"""``role`` and ``content``, and what templates may know besides."""
+"""A chat message: ``role``, ``content``, and any other fields that chat templates use."""
 Tool = Mapping[str, Any]
-"""A function that the model may want called, as chat templates take it."""
+"""A function that the model may call, in the form that chat templates take."""
 
 
 @dataclass(frozen=True, slots=True)
 class Infill:
-    """What a model gets beside the prompt, when it is to fill in the middle."""
+    """The context of a fill-in-the-middle request, apart from the prefix, which is the prompt."""
 
     suffix: str
-    """stands behind the answer"""
+    """The text that follows the completion."""
     files: tuple[tuple[str, str], ...] = ()
-    """others that may help, each with its name and its text"""
+    """Other files for context, as (name, content) pairs."""
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """One answer that is asked for."""
+    """A request for one response."""
 
     model: str | None
-    """None: the only one"""
+    """None selects the default model."""
     messages: tuple[Message, ...]
-    """of a chat: ``role`` and ``content`` each; empty: a plain completion"""
+    """Chat messages, each with ``role`` and ``content``; empty for a plain completion."""
     prompt: str | tuple[int, ...]
-    """of a plain completion: text, or ids"""
+    """The text or token IDs of a plain completion."""
     max_tokens: int | None
-    """None: as many as the context holds"""
+    """None allows as many as fit in the context."""
     sampling: SamplingParameters
     seed: int | None
-    """u64; None: another one each time"""
+    """An unsigned 64-bit seed; None picks a random one."""
     stop: tuple[str, ...]
     stream: bool
     include_usage: bool
-    """a last chunk with the usage, in a stream"""
+    """Whether a stream ends with a usage chunk."""
     drafts: bool
-    """False: the target alone"""
+    """False disables speculative decoding."""
     quorum: bool | Literal["auto"]
-    """the answer goes on when a machine dies; auto: where three voters are connected, and no receipt or logprobs are
-    asked for"""
+    """Whether the response survives a machine failure. "auto" enables this if three voters are connected and neither a
+    receipt nor logprobs are requested."""
     tools: tuple[Tool, ...] = ()
-    """that the model may want called"""
+    """Tools that the model may call."""
     parameters: Parameters | None = None
-    """a grammar, logit bias, penalties"""
+    """Extra contract parameters: grammar, logit bias and penalties."""
     cache_salt: str | None = None
-    """requests share computed text with those of the same salt alone; None: with those without any"""
+    """Only requests with the same salt share a prefix cache. Requests without a salt share one with each other."""
     one_call: bool = False
-    """of all that the model wants, only the first"""
+    """Whether to return only the first tool call."""
     variables: Mapping[str, Any] = field(default_factory=dict)
-    """that the chat template may know, such as ``enable_thinking``"""
+    """Variables for the chat template, such as ``enable_thinking``."""
     shape: Shape | None = None
-    """what the answer has to look like"""
+    """The grammar that the response must match."""
     calls: Wanted = field(default_factory=Wanted)
-    """whether it has to call a tool, and in which way"""
+    """Whether and how the model must call a tool."""
     stop_tokens: tuple[int, ...] = ()
-    """that end the answer besides the model's own"""
+    """Token IDs that end the response, in addition to the model's own."""
     ignore_eos: bool = False
-    """the model's own do not end it"""
+    """Whether to ignore the model's own stop tokens."""
     count: int = 1
-    """answers, each with a seed of its own"""
+    """Number of responses, each with its own seed."""
     logprobs: int | None = None
-    """how likely was each token, and so many of the likeliest in its place? None: nobody asks"""
+    """Return each token's log probability, and this many top alternatives; None disables logprobs."""
     receipt: bool = False
-    """have it signed"""
+    """Whether to request a signed receipt."""
     ignored: tuple[str, ...] = ()
-    """fields that are not known here, and were left out"""
+    """Names of unknown request fields that were ignored."""
     truncate: bool = False
-    """a conversation that the context does not hold loses its oldest turns; else it is refused"""
+    """Whether to drop the oldest turns of a conversation that exceeds the context, instead of rejecting it."""
     thoughts: Literal["auto", "inline", "apart", "begun"] = "auto"
-    """auto: those of a chat come apart from its text; inline: a chat's go back into the text on their way to the
-    client; apart: those of a plain completion come apart too; begun: and its prompt ends within one"""
+    """How to return reasoning. auto: separate it in chats. inline: put it back into a chat's text for the client.
+    apart: also separate it in plain completions. begun: like apart, and the prompt ends inside a reasoning block."""
     infill: Infill | None = None
-    """of a plain completion: the answer is what belongs between the prompt and a suffix"""
+    """Makes a plain completion a fill-in-the-middle request."""
     drafters: int = DRAFTERS
-    """most that draft for it, if ``drafts``"""
+    """Maximum number of drafters, if ``drafts`` is set."""
     followers: int = FOLLOWERS
-    """verifiers that may read along, so that it goes on at once when its own is lost; 0: no other one gets the text"""
+    """Number of standby verifiers that can take over at once. With 0, no other verifier receives the text."""
     wait: float = LEADER_WAIT
-    """seconds for a leader to be there"""
+    """Seconds to wait for a leader."""
     patience: float = PATIENCE
-    """seconds without a new token after which an interrupted answer of a quorum fails"""
+    """Seconds without a new token after which an interrupted quorum response fails."""
     guest: bytes | None = None
-    """node id of the guest who asks; it may draft for the answer"""
+    """Node ID of the guest that sent the request, which may draft for its own response."""
     whole_calls: bool = False
-    """the API sends each tool call in one piece, also in a stream"""
+    """Whether the API sends each tool call in one piece, even in a stream."""

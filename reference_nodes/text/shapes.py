@@ -1,6 +1,6 @@
-"""What an answer has to look like: JSON of a schema, a pattern, one of some words. Each is the text of a grammar.
+"""Grammars for structured output (*shapes*): a JSON schema, a regex, or a choice of strings.
 
-JSON is written as ``json.dumps`` does it: so most of it is forced, and no model gets lost in white space.
+JSON is spaced as by ``json.dumps``, so most of its syntax is forced and a model cannot loop on whitespace.
 """
 
 from __future__ import annotations
@@ -24,46 +24,46 @@ from reference_nodes.text.parsing import THINK, Dialect, regex, thought_grammar
 from reference_nodes.text.parsing import quoted as quoted
 
 ESCAPES, CONTROL = r"nrbtf\"", re.compile(r"\\u00[01]|\x7f")
-"""What may follow a backslash, unless the schema itself needs more. Else a property could be written as `\\u0061`, and
-would not have to fit what the schema says of `a`."""
+"""Characters allowed after a backslash, unless the schema itself needs more. Otherwise a key could be written as
+`\\u0061`, and bypass the schema of the property `a`."""
 SPACING = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
 STRICT = "x-strict"
-"""``false`` at the top of a schema says what ``strict: false`` does, for doors that have no such field."""
+"""Top-level schema keyword. ``false`` acts like ``strict: false``, for APIs that have no such field."""
 MOST_BYTES, DEEPEST = 4 * MAX_GRAMMAR, 100
-"""Of a schema with all its notes."""
+"""Maximum size in bytes and nesting depth of a schema, including its annotations."""
 NOTES = frozenset((
     "title", "description", "examples", "default", "$comment", "deprecated", "readOnly", "writeOnly", "x-guidance",
     "components", STRICT,
 ))  # fmt: skip
-"""Keywords that demand nothing. What a prompt says about them is another matter."""
+"""Annotation keywords, which do not constrain the output, although a prompt may still mention them."""
 OPENING = ("additionalProperties", "patternProperties", "unevaluatedProperties", "minProperties")
-"""Keywords that say something of properties without a name."""
+"""Keywords that concern undeclared properties."""
 LITERAL = re.compile(r'"(?:\\.|[^"\\])*+"?|//[^\n]*|/(?:\\.|[^/\\\n])*+/?|#[^\n]*|(?<![\w-])start(?![\w-])')
-"""In a Lark grammar: what may hold any letters, and the name of its first rule. What is not closed matches too, or the
-search would begin anew at each of its quotes."""
+"""Matches strings, regexes, comments and the name ``start`` in a Lark grammar. Unterminated literals match too, or the
+search would restart at each of their quotes."""
 THINKER = Dialect(THINK)
 
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """A grammar that somebody asked for."""
+    """A grammar that constrains a response."""
 
     kind: GrammarKind
     text: str
     param: str
-    """the request's field that it comes from"""
+    """The request field that the grammar came from, for error messages."""
 
 
 def json_shape(schema: Mapping[str, Any] | bool, param: str, lenient: bool = False) -> Shape:
-    """Of JSON that fits a schema.
+    """Return the grammar for JSON that matches a schema.
 
-    :param lenient: keywords that the engine does not know are left out of account; else it refuses them by name.
+    :param lenient: ignore keywords that the grammar engine does not support, instead of rejecting them by name.
     """
     return Shape(GrammarKind.JSON_SCHEMA, schema_text(schema, param, lenient), param)
 
 
 def schema_of(given: Any) -> Mapping[str, Any]:
-    """The schema of a class of pydantic, or a schema as it is. Raises :class:`UsageError` for anything else."""
+    """Return a pydantic model's schema, or a schema unchanged. Raises :class:`UsageError` for anything else."""
     describe = getattr(given, "model_json_schema", None)
     schema = describe() if callable(describe) else given
     if not isinstance(schema, Mapping):
@@ -72,7 +72,7 @@ def schema_of(given: Any) -> Mapping[str, Any]:
 
 
 def schema_text(schema: Mapping[str, Any] | bool, param: str, lenient: bool = False) -> str:
-    """A schema as the engine gets it. Raises :class:`RequestError` for one that it would keep only nearly."""
+    """Prepare a schema for the grammar engine. Raises :class:`RequestError` if it cannot be enforced exactly."""
     if isinstance(schema, bool):
         return json.dumps(schema)
     lenient = lenient or schema.get(STRICT) is False
@@ -87,7 +87,7 @@ def schema_text(schema: Mapping[str, Any] | bool, param: str, lenient: bool = Fa
 
 
 def _measured(schema: Mapping[str, Any], param: str) -> dict[str, Any]:
-    """A copy with its references gathered, of a schema that is within the limits. Raises :class:`RequestError`."""
+    """Check a schema's size and depth, and return a copy with normalized references. Raises :class:`RequestError`."""
     if deeper_than(schema, DEEPEST):
         raise _not_taken(param, f"it is nested more than {DEEPEST} levels deep; put parts of it into `$defs`")
     try:
@@ -104,15 +104,15 @@ def _not_taken(param: str, fault: str) -> RequestError:
 
 
 def _plain(schema: Any, close: bool) -> Any:
-    """Without notes. ``close``: objects have the properties that are named, and no others that a model may think of."""
+    """Strip annotations. With ``close``, objects allow only declared properties, so a model cannot invent others."""
     if not isinstance(schema, Mapping):
         return schema
     found: dict[str, Any] = {}
     for keyword, value in schema.items():
         if keyword == "uniqueItems" and value is False:
-            continue  # generators of schemas write what demands nothing
+            continue  # Schema generators emit this, but it constrains nothing.
         if keyword.startswith(("min", "max")) and isinstance(value, float) and value.is_integer():
-            value = int(value)  # the engine wants no 2.0, which is the same in JSON
+            value = int(value)  # The engine rejects 2.0, which equals 2 in JSON.
         if keyword in NAMED and isinstance(value, Mapping):
             found[keyword] = {name: _plain(inner, close) for name, inner in value.items()}
         elif keyword in LISTED and isinstance(value, list):
@@ -132,18 +132,18 @@ def regex_shape(pattern: str, param: str) -> Shape:
 
 
 def choice_shape(words: Sequence[str], param: str) -> Shape:
-    # As one lexeme: the engine's parser takes no more than 2,000 alternatives.
+    # A single lexeme, because the engine's parser accepts at most 2,000 alternatives.
     return Shape(GrammarKind.LARK, f"start: CHOICE\nCHOICE: {' | '.join(map(quoted, words))}\n", param)
 
 
 def behind_thought(shape: Shape, begun: bool, dialect: Dialect = THINKER, words: bool = True) -> Shape:
-    """The same for a model that thinks first.
+    """Return a grammar that allows a reasoning block before ``shape``.
 
-    :param begun: the prompt ends with the mark that begins a thought; else the model may leave it out.
-    :param words: False for a shape of calls, which has all the marks that it needs.
+    :param begun: the prompt ends with the tag that opens the reasoning block; otherwise the block is optional.
+    :param words: False for a tool-call grammar, which already has all the delimiters that it needs.
     """
     own = "dsdp_"
-    if own in shape.text.lower():  # The names of the rules that are added must be none of the grammar's own.
+    if own in shape.text.lower():  # The added rules' names must not clash with the grammar's own.
         own += f"{sha256(shape.text.encode()).hexdigest()[:16]}_"
     if shape.kind == GrammarKind.LARK:
         answer = LITERAL.sub(lambda found: f"{own}answer" if found[0] == "start" else found[0], shape.text)

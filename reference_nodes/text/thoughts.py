@@ -1,4 +1,4 @@
-"""Models that think first: where a prompt leaves them, and the readers of ``<think>`` alone that programs may use."""
+"""Reasoning models: detect whether a prompt ends inside a reasoning block (*thought*), and parse ``<think>`` blocks."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from reference_nodes.text.vocabulary import Vocabulary
 
 BEGIN, END = THINK.begin, THINK.end
 LAST = 8
-"""Tokens at the end of a prompt that may begin or end a thought."""
+"""Number of trailing prompt tokens to search for a tag that opens or closes reasoning."""
 
 
 def is_thinking(vocabulary: Vocabulary, prompt: Sequence[int]) -> bool | None:
-    """Whether the prompt ends in a thought. None: the model does not think, or has done so."""
+    """Return whether the prompt ends inside reasoning; None if the model does not reason or has finished reasoning."""
     if (form := vocabulary.dialect.thought) is None:
         return None
     end = vocabulary.whole(prompt[-LAST:]).rstrip()
@@ -22,10 +22,10 @@ def is_thinking(vocabulary: Vocabulary, prompt: Sequence[int]) -> bool | None:
 
 
 def stream_of(vocabulary: Vocabulary, prompt: Sequence[int], bound: bool, goes_on: bool = False) -> Stream:
-    """Makes text of an answer.
+    """Return a detokenizer for a response.
 
-    :param bound: it has to look like something, so the thought before it is left out.
-    :param goes_on: it continues the prompt's own text, and is no message of its own.
+    :param bound: a grammar constrains the response, so any reasoning before it is dropped.
+    :param goes_on: the response continues the prompt's text, instead of starting a new message.
     """
     thinking = is_thinking(vocabulary, prompt) if bound else None
     stream: Stream = vocabulary.stream(begin=not (bound or goes_on))
@@ -33,32 +33,32 @@ def stream_of(vocabulary: Vocabulary, prompt: Sequence[int], bound: bool, goes_o
 
 
 def thought_and_text(spans: Iterable[Span]) -> tuple[str, str]:
-    """What of either is among the spans."""
+    """Return (reasoning, text), each joined from the spans of that kind."""
     found = list(spans)
     thought, text = ("".join(span.text for span in found if span.kind is kind) for kind in (Kind.THOUGHT, Kind.TEXT))
     return thought, text
 
 
 class ThoughtReader:
-    """Text in; out come the thought that it begins with, and what follows it, each as soon as it is certain.
+    """Splits streamed text into a leading ``<think>`` block and the rest, returning each as soon as it is unambiguous.
 
-    :param begun: it begins in the middle of a thought; else there may be none.
+    :param begun: the text starts inside the block; otherwise the block is optional.
     """
 
     def __init__(self, begun: bool) -> None:
         self._reader = Reader([THINK], begun)
 
     def push(self, text: str) -> tuple[str, str]:
-        """(more of the thought, more of the rest); either may be empty."""
+        """Add text, and return (new reasoning, new text); either may be empty."""
         return thought_and_text(self._reader.push(text))
 
     def finish(self) -> tuple[str, str]:
-        """What was held back, at the end of the answer."""
+        """End the input, and return the (reasoning, text) that was held back."""
         return thought_and_text(self._reader.finish())
 
 
 class Afterwards:
-    """A stream of text without the thought that it begins with. ``begun``: as of :class:`ThoughtReader`."""
+    """A detokenizer that drops a leading ``<think>`` block. For ``begun``, see :class:`ThoughtReader`."""
 
     def __init__(self, stream: Stream, begun: bool) -> None:
         self._stream, self._reader = stream, ThoughtReader(begun)

@@ -1,6 +1,6 @@
-"""Prompts for commands that are given none: reasoning, prose and code, as targets and drafters differ in all three.
+"""Default prompts for commands. They cover reasoning, prose and code, since draft acceptance differs between these.
 
-Benchmarks whose figures go into tables ask :func:`questions`, public ones, so that others can compare.
+Benchmarks with published results use the public prompts of :func:`questions`, so that others can compare.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ USUAL = (
 )
 
 QUESTIONS = resources.files("reference_nodes") / "questions" / "questions.jsonl"
-"""Public ones, a JSON object a line."""
+"""The bundled public prompts, as JSON lines."""
 
 
 def questions(limit: int = 0) -> list[Prompt]:
-    """The first ``limit`` of the questions that ship here, 0: all 24; classes take turns."""
+    """Return the first ``limit`` bundled prompts, or all 24 if it is 0. Their categories are interleaved."""
     with resources.as_file(QUESTIONS) as path:
         return read_prompts(Path(path), limit)

@@ -1,4 +1,4 @@
-"""Prompts to ids and committed ids to text, for any model, TM-1 included. Reads tokenizer files, never weights."""
+"""Tokenize prompts and detokenize output for any model, including the test model TM-1. Never reads weights."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from reference_nodes.text.prompt_files import Prompt
 
 
 def dialect_in(text: Text) -> Dialect:
-    """How the model of this tokenizer and chat template thinks and calls tools. Raises UnsupportedModel."""
+    """Detect the reasoning and tool-call formats of a tokenizer's chat template. Raises UnsupportedModel."""
     return dialect_of(text.as_it_is, text.written, {mark: number for number, mark in text.specials.items()})
 
 
 class Vocabulary:
-    """What a client must know of the target: its name, its vocabulary, and how text becomes ids."""
+    """What a client needs of a target model: its name, vocabulary, tokenizer and chat template."""
 
     def __init__(self, name: str, *, served: bytes | None = None, progress: Progress = quiet) -> None:
-        """``name`` as :func:`dsdpmodels.files.models_store.locate_text` takes it: no weights are needed.
+        """Load the tokenizer of ``name``, as :func:`dsdpmodels.files.models_store.locate_text` resolves it.
 
-        :param served: the name is what another node calls its target, and this the digest of its vocabulary. It never
-            means a path on this machine.
-        :param progress: hears how much of the tokenizer's files has come, where they are fetched.
+        :param served: the vocabulary digest, if ``name`` is another node's name for its target. Such a name is never
+            treated as a local path.
+        :param progress: receives download progress for the tokenizer's files.
 
         Raises ModelError, BackendError, UsageError.
         """
@@ -49,9 +49,9 @@ class Vocabulary:
             self._text = Text(self.files.path)
 
     def encode(self, prompt: Prompt, most: int | None = None) -> list[int]:
-        """Ids of a prompt, chat template included unless it is raw. ``most``: how many are of use.
+        """Return a prompt's token IDs, with the chat template unless it is raw. ``most`` is the useful maximum.
 
-        Raises :class:`UsageError` for an empty one, TooLong perhaps where there are more than ``most``.
+        Raises :class:`UsageError` for an empty prompt. May raise TooLong if there are more than ``most`` tokens.
         """
         if not prompt.raw:
             messages = prompt.messages or (("user", prompt.text),)
@@ -62,7 +62,7 @@ class Vocabulary:
 
     @property
     def takes_tools(self) -> bool:
-        """Whether the model's chat template has a place for tools."""
+        """Whether the model's chat template supports tools."""
         return self._text is not None and self._text.takes_tools
 
     @property
@@ -72,17 +72,17 @@ class Vocabulary:
 
     @property
     def template(self) -> str:
-        """All that the model's chat template can write by itself, in pieces."""
+        """The literal text fragments that the model's chat template can output."""
         return "" if self._text is None else self._text.written
 
     @cached_property
     def dialect(self) -> Dialect:
-        """How the model thinks and calls tools. Raises UnsupportedModel for a broken chat template."""
+        """The model's reasoning and tool-call formats. Raises UnsupportedModel for a broken chat template."""
         return Dialect() if self._text is None else dialect_in(self._text)
 
     @cached_property
     def specials(self) -> Mapping[int, str]:
-        """Tokens that are no part of a text, as they are written; those that end an answer as empty text."""
+        """The text of each special token, by ID. End-of-sequence tokens map to an empty string."""
         return {} if self._text is None else self._text.specials | dict.fromkeys(self._text.eos_ids, "")
 
     def encode_chat(
@@ -92,11 +92,11 @@ class Vocabulary:
         variables: Mapping[str, Any] | None = None,
         most: int | None = None,
     ) -> list[int]:
-        """Ids of a conversation, ``role`` and ``content`` each, that the model answers to.
+        """Return the prompt token IDs for a conversation, whose messages have ``role`` and ``content``.
 
         ``variables`` and ``most``: see :meth:`dsdpmodels.files.tokens.Text.encode_chat`.
 
-        Raises :class:`UsageError` for an empty one, UnsupportedModel where the model's template refuses it, TooLong.
+        Raises :class:`UsageError` if it is empty, UnsupportedModel if the model's template rejects it, and TooLong.
         """
         if self._text is None:
             return self._some(self._bytes("\n".join(message["content"] for message in messages)))
@@ -108,13 +108,13 @@ class Vocabulary:
         tools: Sequence[Mapping[str, Any]] | None = None,
         variables: Mapping[str, Any] | None = None,
     ) -> int:
-        """Tokens of a conversation of any length; see :meth:`dsdpmodels.files.tokens.Text.count_chat`."""
+        """Count the tokens of a conversation of any length; see :meth:`dsdpmodels.files.tokens.Text.count_chat`."""
         if self._text is None:
             return sum(len(message["content"].encode()) + 1 for message in messages) - 1
         return self._text.count_chat(messages, tools, variables)
 
     def _bytes(self, text: str) -> list[int]:
-        """TM-1 has no text: its prompts are bytes."""
+        """Map the text's bytes to token IDs, for TM-1, which has no tokenizer."""
         return [4 + byte % (self.size - 4) for byte in text.encode()]
 
     @staticmethod
@@ -124,42 +124,42 @@ class Vocabulary:
         return ids
 
     def id_of(self, token: str) -> int | None:
-        """Of an entry of the vocabulary; None: there is none."""
+        """Return the ID of a token, or None if it is not in the vocabulary."""
         return None if self._text is None or not token else self._text.id_of(token)
 
     def encode_parts(self, parts: Sequence[tuple[str, str]], control: Iterable[str], most: int) -> list[int]:
-        """See :meth:`dsdpmodels.files.tokens.Text.encode_parts`. Raises TooLong perhaps, as :meth:`encode` does."""
+        """See :meth:`dsdpmodels.files.tokens.Text.encode_parts`. May raise TooLong, as :meth:`encode` does."""
         assert self._text is not None
         self._text.check_length("".join(text for _, text in parts), most)
         return self._text.encode_parts(parts, control)
 
     def encode_more(self, text: str) -> list[int]:
-        """Ids of text that another text goes on with; empty for the test model."""
+        """Return the token IDs of text that continues another text; empty for the test model."""
         return [] if self._text is None else self._text.encode(text, begin=False)
 
     @property
     def stop_tokens(self) -> tuple[int, ...]:
-        """Ids that end an answer."""
+        """IDs of the tokens that end a response."""
         return (EOS,) if self._text is None else self._text.eos_ids
 
     def decode(self, ids: Sequence[int]) -> str:
         return " ".join(map(str, ids)) if self._text is None else self._text.decode(ids)
 
     def whole(self, ids: Sequence[int]) -> str:
-        """Text with special tokens as they are written."""
+        """Decode token IDs, including special tokens."""
         return "" if self._text is None else self._text.whole(ids)
 
     def bytes_of(self, token: int) -> bytes:
-        """What a token writes into a text, a part of a letter perhaps; special ones as they are written."""
+        """Return a token's bytes, which may be part of a character. A special token gives its literal text."""
         return str(token).encode() if self._text is None else self._text.bytes_of(token)
 
     def stream(self, begin: bool = True) -> Stream:
-        """Makes text of ids. ``begin``: see :meth:`dsdpmodels.files.tokens.Text.stream`."""
+        """Return an incremental detokenizer. For ``begin``, see :meth:`dsdpmodels.files.tokens.Text.stream`."""
         return Numbers() if self._text is None else self._text.stream(begin)
 
 
 class Numbers:
-    """TM-1 has no text: its tokens are shown as their ids."""
+    """The detokenizer for TM-1, which has no text: it shows token IDs."""
 
     def __init__(self) -> None:
         self._first = True

@@ -1,4 +1,4 @@
-"""Why nothing comes yet, for who waits for an answer at a terminal."""
+"""Show a request's queue position or prefill progress on the terminal, until its first token arrives."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ CLEAR = "\r\x1b[K"
 
 
 def waiting_text(news: Waiting) -> str:
-    """In a few words."""
+    """Describe the queue position or prefill progress in a few words."""
     if news.place > 1:
         return f"waiting, {news.place - 1} before you"
     if news.place == 1:
@@ -20,9 +20,9 @@ def waiting_text(news: Waiting) -> str:
 
 
 class WaitingLine:
-    """On a terminal one line that changes and goes when tokens come; elsewhere a line whenever the place changes.
+    """Shows one updating line on a terminal, erased when tokens arrive. Otherwise prints a line per queue position.
 
-    Beside an answer's text, use it inside :class:`~reference_nodes.cli.output.WholeAnswer`, which finds it a place.
+    Next to streamed text, use it inside :class:`~reference_nodes.cli.output.WholeAnswer`, which keeps the two apart.
     """
 
     def __init__(self, stream: TextIO | None = None) -> None:

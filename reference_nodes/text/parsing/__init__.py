@@ -1,7 +1,8 @@
-"""What a model says, in its family's own form: thoughts, words and calls of tools. No I/O.
+"""Parse model output into reasoning, text and tool calls, in each model family's own format. No I/O.
 
-A form is a row of ``_forms``. :class:`Reader` and the grammars both come from that row, and :func:`dialect_of` finds it
-by letting the model's chat template write a call.
+In names here, a *thought* is a reasoning block, a *form* is an output format, and a *mark* is a fixed delimiter such as
+``<tool_call>``. Each format is an entry in ``_forms``, which drives both :class:`Reader` and the grammars.
+:func:`dialect_of` detects a model's formats by rendering a sample tool call with its chat template.
 """
 
 from ._cursor import overlap

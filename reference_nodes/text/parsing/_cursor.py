@@ -1,7 +1,8 @@
-"""A place in a text that is still being written.
+"""A cursor for parsing text that is still streaming in.
 
-Methods that look at the text are generators: they yield while too little has come to decide. What is built of them
-reads like a parser of whole texts, and its result cannot depend on the pieces in which the text came.
+Methods that inspect the text are generators, which yield until enough text has arrived to decide. A parser built on
+them reads like one for complete text, and its result cannot depend on how the text was chunked. A *mark* is a fixed
+delimiter such as ``<tool_call>``.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import TypeVar
 Result = TypeVar("Result")
 Waits = Generator[None, None, Result]
 Sink = Callable[[str], object]
-"""Takes text as soon as the cursor has passed it."""
+"""Callback that receives text as soon as the cursor has consumed it."""
 
 SPACE = re.compile(r"\s*")
 TAG = re.compile(r"(<[^<>]+>|\[/?[A-Z_]+\]|to=)")
@@ -24,7 +25,7 @@ MAX_REPEATS = 4
 
 @cache
 def words_of(mark: str) -> tuple[str, ...]:
-    """The parts of a mark between which models put white space, or leave it out."""
+    """Split a mark at the places where models may add or omit whitespace."""
     return tuple(filter(None, re.split(r"\s+|(?<=[>\]])(?=[<\[])", mark)))
 
 
@@ -34,33 +35,33 @@ def _any_of(words: tuple[str, ...]) -> re.Pattern[str]:
 
 
 def overlap(text: str, mark: str) -> int:
-    """How many letters at the end of a text may begin ``mark``."""
+    """Return the length of the longest suffix of ``text`` that is a proper prefix of ``mark``."""
     return next((n for n in range(min(len(mark) - 1, len(text)), 0, -1) if mark.startswith(text[-n:])), 0)
 
 
 class Cursor:
-    """Whoever has more text adds it to :attr:`text`, and resumes the generator."""
+    """A position in a growing text. To feed it, append to :attr:`text` and resume the generator."""
 
     def __init__(self, text: str = "", over: bool = False, lenient: bool = False) -> None:
         self.text, self.at = text, 0
         self.over = over
-        """no more text comes"""
+        """Whether the input has ended."""
         self.cut = False
-        """the text is over because of the token limit"""
+        """Whether the input ended because of the token limit."""
         self.lenient = lenient
-        """tags may be missing, repeated or truncated"""
+        """Whether to tolerate missing, repeated and truncated tags."""
         self.starved = False
-        """something was not found because the text ended"""
+        """Whether a match failed because the input ended."""
 
     def peek(self, count: int = 1) -> Waits[str]:
-        """The next letters; fewer at the end."""
+        """Return the next ``count`` characters without consuming them; fewer at the end of the input."""
         while len(self.text) < self.at + count and not self.over:
             yield
         self.starved |= self.at == len(self.text)
         return self.text[self.at : self.at + count]
 
     def take(self, word: str) -> Waits[bool]:
-        """Pass a word if it stands here."""
+        """Consume ``word`` if it is next, and return whether it was."""
         while not self.text.startswith(word, self.at):
             if not word.startswith(self.text[self.at : self.at + len(word)]):
                 return False
@@ -72,7 +73,7 @@ class Cursor:
         return True
 
     def run(self, letters: re.Pattern[str], sink: Sink | None = None) -> Waits[str]:
-        """Pass all letters of a class, which ``letters`` repeats with a star."""
+        """Consume and return a run of characters. ``letters`` is a pattern of the form ``[...]*``."""
         begin = self.at
         while True:
             found = letters.match(self.text, self.at)
@@ -84,7 +85,7 @@ class Cursor:
             yield
 
     def mark(self, *choices: str) -> Waits[bool]:
-        """Pass the first of the marks that stands here. White space behind it is passed only where the mark has it."""
+        """Consume the first of the marks that is next. Trailing whitespace is consumed only if the mark has it."""
         begin = self.at
         for mark in choices:
             for word in words_of(mark):
@@ -100,7 +101,7 @@ class Cursor:
         return False
 
     def skip_repeats(self, tag: str) -> Waits[None]:
-        """Pass further copies of a tag that has just been passed."""
+        """Consume further copies of a tag that has just been consumed."""
         end, starved = self.at, self.starved
         for _ in range(MAX_REPEATS):
             yield from self.run(SPACE)
@@ -117,7 +118,7 @@ class Cursor:
         return result
 
     def truncated(self, word: str, follows: Callable[[], Waits[bool]], minimum: int = 0) -> Waits[bool]:
-        """Pass the longest proper prefix of a word, of ``minimum`` letters or more, after which ``follows`` holds."""
+        """Consume the longest proper prefix of a word, at least ``minimum`` long, after which ``follows`` is true."""
         start = self.at
         for letter in word[:-1]:
             if not (yield from self.take(letter)):
@@ -130,9 +131,9 @@ class Cursor:
         return False
 
     def damaged(self, mark: str) -> Waits[bool]:
-        """Pass a mark whose tags may be missing, repeated or truncated. Its other words must all be there.
+        """Consume a mark whose tags may be missing, repeated or truncated. Its other words must all be present.
 
-        Less than half of its last tag is not passed, since any text may begin like that.
+        Less than half of its last tag is not consumed, since ordinary text may begin that way.
         """
         start, words = self.at, TAG.sub(r" \1 ", mark).split()
         for number, word in enumerate(words, 1):
@@ -149,11 +150,11 @@ class Cursor:
         return self.at > start
 
     def skip(self, count: int, sink: Sink) -> None:
-        """Pass letters that have already come."""
+        """Consume ``count`` characters that have already arrived."""
         self._pass(self.at + count, sink)
 
     def until(self, words: tuple[str, ...], sink: Sink) -> Waits[bool]:
-        """Pass all before the first of the words. False: none came."""
+        """Consume everything before the first of ``words``. Return False if the input ends first."""
         while True:
             found = _any_of(words).search(self.text, self.at)
             end = len(self.text)
@@ -169,7 +170,7 @@ class Cursor:
             yield
 
     def through(self, mark: str, sink: Sink, ends: Callable[[], Waits[bool]] | None = None) -> Waits[bool]:
-        """Pass all up to a mark, and the mark. ``ends``: says by what follows whether it is one, or only its text."""
+        """Consume up to and including a mark. ``ends`` looks ahead to tell a real delimiter from literal text."""
         word = words_of(mark)[0]
         while (yield from self.until((mark[: mark.index(word)] + word, word), sink)):
             at = self.at

@@ -1,4 +1,4 @@
-"""Which forms are a model's own: its chat template writes a call, and the row that reads it back is the one."""
+"""Detect a model's output formats: render a sample tool call with its chat template, and see which format parses it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ._forms import BARE, CALLS, HERMES, THOUGHTS, CallForm, ThoughtForm
 from ._reader import Calls, Reader
 
 Write = Callable[[Sequence[Mapping[str, Any]], Sequence[Mapping[str, Any]]], str]
-"""Messages and tools as the chat template writes them, just as they are; empty where it refuses."""
+"""Renders messages and tools, unmodified, with the chat template. Returns "" if the template rejects them."""
 
 ARGUMENTS = {"city": "Tromsø", "days": 2}
 SCHEMA = {"type": "object", "required": list(ARGUMENTS), "properties": {
@@ -26,28 +26,28 @@ RESULT = {"role": "tool", "tool_call_id": CALL["id"], "name": "forecast", "conte
 
 @dataclass(frozen=True, slots=True)
 class Dialect:
-    """How one model thinks and calls."""
+    """One model's formats for reasoning and tool calls."""
 
     thought: ThoughtForm | None = None
-    """None: it does not think"""
+    """The reasoning format, or None if the model does not reason."""
     calls: CallForm = BARE
-    """what a grammar has it write"""
+    """The tool-call format that grammars enforce."""
     known: bool = False
-    """that is its own form; else it is the nearest one"""
+    """Whether ``calls`` is the model's own format, and not just the closest match."""
     strange: bool = False
-    """its template writes calls in a form that no row reads, or refuses to"""
+    """Whether the template renders tool calls in an unsupported format, or refuses to render them."""
     tokens: Mapping[str, int] = field(default_factory=dict)
-    """its special tokens, by their text"""
+    """The model's special token IDs, by text."""
 
     def forms(self) -> list[CallForm]:
-        """Those that are read where no grammar binds: its own, and the two that any model may have picked up."""
+        """Return the formats to parse without a grammar: the model's own, Hermes and bare JSON, or all if unknown."""
         names = (self.calls.name, HERMES.name, BARE.name)
         others = [form for form in CALLS if form != self.calls and (form.name in names or not self.known)]
         return [self.calls, *others] if self.known else sorted([self.calls, *others], key=CALLS.index)
 
 
 def dialect_of(write: Write, literals: str, tokens: Mapping[str, int]) -> Dialect:
-    """``literals``: all that the chat template can write by itself. ``tokens``: the special ones, by their text."""
+    """Detect a model's formats. ``literals`` is the template's literal text; ``tokens`` has special IDs by text."""
     thought = next((form for form in THOUGHTS if _thinks(form, literals)), None)
     asked = write([QUESTION], TOOLS)
     whole = write([QUESTION, {"role": "assistant", "content": "", "tool_calls": [CALL]}, RESULT], TOOLS)
@@ -56,7 +56,7 @@ def dialect_of(write: Write, literals: str, tokens: Mapping[str, int]) -> Dialec
     reply = turn[next((at for at, (one, other) in enumerate(zip(turn, prompt)) if one != other), len(prompt)) :]
     if fitting := [form for form in CALLS if _reads(form, thought, reply if form.anchored else turn)]:
         return Dialect(thought, max(fitting, key=lambda form: _likeness(form, turn)), True, tokens=tokens)
-    # Some templates only tell the model how to call, and leave its earlier calls to the client.
+    # Some templates only instruct the model how to call tools, and leave earlier calls to the client.
     named = [form for form in CALLS if not form.anchored and _is_named(form, literals, tokens)]
     strange = "Troms" in turn or bool(asked and not whole and not named)
     named = named or [form for form in CALLS if form.name == BARE.name]
@@ -82,7 +82,7 @@ def _reads(form: CallForm, thought: ThoughtForm | None, text: str) -> bool:
 
 
 def _likeness(form: CallForm, text: str) -> int:
-    """Of several spellings, that one is best whose marks stand in the text letter by letter."""
+    """Score a variant of a format by how many of its marks appear verbatim in the text."""
     return sum(len(mark) if mark in text else -len(mark) for mark in form.marks() if mark != form.between)
 
 

@@ -1,7 +1,7 @@
-"""How the families of models write thoughts and calls, as rows of data.
+"""The reasoning and tool-call formats (*forms*) of the model families, as data.
 
-A *mark* is text that a form prescribes. Grammars write it as it stands here, and the reader takes it with any white
-space between its words. To add a family, add a row, and a template that writes it to the tests.
+A *mark* is a fixed delimiter of a format. Grammars enforce it exactly as written here, while the parser accepts any
+whitespace between its words. To add a family, add an entry here, and a chat template that uses it to the tests.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ from enum import Enum
 
 @dataclass(frozen=True, slots=True)
 class ThoughtForm:
-    """How a model sets its thoughts apart."""
+    """The delimiters of a model's reasoning."""
 
     begin: str
     end: str
     opener: str = ""
-    """where an answer consists of messages: stands between ``end``, which ends each of them, and the next one"""
+    """For responses made of messages: the mark that opens the next message, after ``end`` has closed one."""
     words: tuple[str, ...] = ()
-    """begin a message that is meant for the user; the first one is the usual one"""
+    """Headers of a message for the user. The first is the usual one."""
     strays: tuple[str, ...] = ()
-    """headers without a message, which models write before the real header"""
+    """Headers without a message, which models may write before the real header."""
 
 
 THINK = ThoughtForm("<think>", "</think>")
@@ -46,23 +46,23 @@ THOUGHTS = (
 
 @dataclass(frozen=True, slots=True)
 class Notation:
-    """How values are written."""
+    """The syntax of argument values."""
 
     quote: str = '"'
-    """around strings; empty: an argument that is a string stands as it is, and any other one is JSON"""
+    """The string delimiter. If empty, string arguments are written verbatim and all others as JSON."""
     comma: str = ", "
     colon: str = ": "
     sorts: bool = False
-    """arguments come in the order of the alphabet"""
+    """Whether arguments are in alphabetical order."""
 
 
 JSON, PYTHON, UNQUOTED = Notation(), Notation("'"), Notation("")
 GEMMA = Notation('<|"|>', ",", ":", sorts=True)
-"""Its strings have no escapes, its keys have no quotes, and all its objects are sorted."""
+"""Gemma's notation: strings have no escapes, keys have no quotes, and all objects are sorted."""
 
 
 class Slot(Enum):
-    """What differs from call to call."""
+    """A placeholder for a variable part of a tool call."""
 
     NAME = "name"
     ID = "id"
@@ -74,35 +74,35 @@ NAME, ID, ARGUMENTS = Slot
 
 @dataclass(frozen=True, slots=True)
 class Envelope:
-    """A JSON object that holds name and arguments. The reader takes its members in any order."""
+    """A JSON object with the tool's name and arguments. The parser accepts its members in any order."""
 
     usual: tuple[str | Slot, ...]
 
 
 Element = str | tuple[str, ...] | Slot | Envelope
-"""A mark, a choice of marks, or what stands between marks."""
+"""An element of a tool call: a mark, a choice of marks, a placeholder or a JSON envelope."""
 
 
 @dataclass(frozen=True, slots=True)
 class CallForm:
-    """How a model writes calls: ``opening``, then one ``call`` or several with ``between``, then ``closing``."""
+    """A tool-call format: ``opening``, then one or more ``call`` separated by ``between``, then ``closing``."""
 
     name: str
-    """rows of one name are spellings of one form, and a model may use any of them"""
+    """Entries with the same name are variants of one format, and a model may use any of them."""
     call: tuple[Element, ...]
     opening: str = ""
     between: str | None = ""
-    """None: an answer has one call at most"""
+    """None if a response has at most one call."""
     closing: str = ""
     pair: tuple[str, str, str] | None = None
-    """marks before an argument's key, between key and value, and behind the value; None: arguments are one object"""
+    """Marks before an argument's key, between key and value, and after the value; None if arguments are one object."""
     notation: Notation = JSON
     anchored: bool = False
-    """a call begins a message, and never stands behind words"""
+    """Whether a call must start a message, and so never follows text."""
 
     @property
     def lead(self) -> str:
-        """The mark that calls begin with; empty: there is none."""
+        """The mark that calls begin with; empty if there is none."""
         return self.opening or (self.call[0] if isinstance(self.call[0], str) else "")
 
     @property
@@ -119,12 +119,12 @@ class CallForm:
         return replace(self, opening="", call=(inner, *self.call[1:])) if inner else None
 
     def elements(self) -> Iterator[str | tuple[str, ...] | Slot]:
-        """Of one call, as it is usually written."""
+        """Yield the elements of one call, in their usual order."""
         for element in self.call:
             yield from element.usual if isinstance(element, Envelope) else (element,)
 
     def marks(self) -> Iterator[str]:
-        """All that it has."""
+        """Yield every mark of the format."""
         for element in (self.opening, *self.elements(), self.between, self.closing, self.pair):
             yield from choices_of(element) if isinstance(element, str | tuple) else ()
 
@@ -138,12 +138,12 @@ def _envelope(arguments: str = "arguments") -> Envelope:
 
 
 def hermes(gap: str, arguments: str = "arguments") -> CallForm:
-    """JSON within ``<tool_call>``. ``gap``: between the marks and the JSON."""
+    """Return the format with JSON inside ``<tool_call>`` tags. ``gap`` separates the tags from the JSON."""
     return CallForm("Hermes", (f"<tool_call>{gap}", _envelope(arguments), f"{gap}</tool_call>"), between="\n")
 
 
 def bare_json(arguments: str) -> CallForm:
-    """An answer that is nothing but JSON. ``arguments``: what it calls them."""
+    """Return the format in which the whole response is a JSON call. ``arguments`` is the arguments' key."""
     return CallForm("JSON", (_envelope(arguments),), between=None, anchored=True)
 
 

@@ -1,4 +1,4 @@
-"""Grammars that have a model think and call in its own form. Whatever they allow, the reader reads."""
+"""Lark grammars for reasoning and tool calls in a model's own format. The parser accepts all that they allow."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ IDS = "/[A-Za-z0-9]{1,9}/"
 
 
 def thought_grammar(dialect: Dialect, begun: bool, answer: str, prefix: str, words: bool) -> str:
-    """The rules from ``start`` on, of a thought and then the rule ``answer``.
+    """Return the ``start`` rule and its helpers, for a reasoning block followed by the rule named ``answer``.
 
-    :param begun: the prompt ends within the thought; else the model may leave it out.
-    :param prefix: of the names of the rules that are added.
-    :param words: the answer is text for the user, which some forms begin with a mark.
+    :param begun: the prompt ends inside the reasoning block; otherwise the block is optional.
+    :param prefix: prefix for the names of the added rules.
+    :param words: the response is text for the user, which some formats start with a header.
     """
     form, rules = dialect.thought, Rules(dialect.tokens, prefix)
     assert form is not None
@@ -34,20 +34,20 @@ def thought_grammar(dialect: Dialect, begun: bool, answer: str, prefix: str, wor
 def calls_grammar(
     dialect: Dialect, tools: Sequence[tuple[str, str, str]], *, several: bool, demanded: bool, answer: str | None
 ) -> str:
-    """A Lark grammar of what stands behind the thought.
+    """Return a Lark grammar for the part of a response after the reasoning.
 
-    :param tools: for each its name, the schema of its arguments as the engine takes it, and what errors call that.
-    :param several: any number of calls may come.
-    :param demanded: the answer is calls alone.
-    :param answer: the schema of an answer without calls; None: any text.
+    :param tools: for each tool, its name, its argument schema as prepared for the engine, and its name in errors.
+    :param several: allow any number of calls.
+    :param demanded: the response must consist only of calls.
+    :param answer: the schema of a response without calls; None allows any text.
 
-    Raises RequestError for a schema that cannot be kept in this form.
+    Raises RequestError for a schema that cannot be enforced in this format.
     """
     form, thought, rules = dialect.calls, dialect.thought, Rules(dialect.tokens)
     one = _call(rules, form, tools)
     more = []
     if several and form.between is not None:
-        loose = form.between == "\n"  # Templates of one form differ in the line ends between calls, and behind them.
+        loose = form.between == "\n"  # Templates of one format differ in the newlines between and after calls.
         more = [f"({GAP if loose else rules.mark(form.between)} {' '.join(one)})*", *([GAP] if loose else [])]
     atoms = [*rules.atoms(form.opening), *one, *more, *rules.atoms(form.closing)]
     calls = " ".join([GAP, *atoms] if thought and not thought.opener and not form.anchored else atoms)
@@ -66,14 +66,14 @@ def calls_grammar(
 
 
 def _unthought(dialect: Dialect, text: str) -> str:
-    """Else a thought would count as text, and a call that the model only thinks of would have to be made in it."""
+    """Exclude text that opens a reasoning block, or a call that the model only considers there would be enforced."""
     if dialect.thought is None or dialect.thought.opener:
         return text
     return f"({text} & ~(/\\s*/ {quoted(dialect.thought.begin.strip())} {ANY}))"
 
 
 def _call(rules: Rules, form: CallForm, tools: Sequence[tuple[str, str, str]]) -> list[str]:
-    """The atoms of one call: what all tools have in common, around the choice among them."""
+    """Return the grammar atoms of one call: the parts common to all tools, around a choice between the tools."""
     elements = list(form.elements())
     first, last = elements.index(NAME), elements.index(ARGUMENTS)
 

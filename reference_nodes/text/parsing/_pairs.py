@@ -1,8 +1,8 @@
-"""Arguments that are written as key-value pairs, as in Qwen's XML, converted to a JSON object.
+"""Parse tool-call arguments that are written as key-value pairs, as in Qwen's XML, into a JSON object.
 
 Unquoted strings have no escapes, so one missing tag could merge two values, or two calls. A lenient cursor recovers
-from that where the schema and the following text leave no doubt. Otherwise the object stays unclosed, so that nobody
-takes it for valid.
+from that where the schema and the following text leave no doubt. Otherwise the object stays unclosed, so that no client
+mistakes it for valid.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ KEY_LETTERS, IDENTIFIER = re.compile(r'[^\n<>"]*'), re.compile(r"[\w.$@-]*")
 
 
 class PairReader:
-    """Reads the arguments of one call of the tool ``name``. ``schemas``: of all tools, by name."""
+    """Parses the arguments of one call to the tool ``name``. ``schemas`` has every tool's schema, by name."""
 
     def __init__(self, cursor: Cursor, form: CallForm, name: str, schemas: Mapping[str, Any]) -> None:
         assert form.pair is not None
@@ -28,20 +28,20 @@ class PairReader:
         self._tail = words_of(form.tail)
         self._declared, self._required = property_names(self._schema)
         self._values: dict[str, list[str]] = {}
-        """the JSON of each argument so far, in pieces"""
+        """The JSON of each argument so far, in chunks."""
         self._maybe_swallowed: set[str] = set()
-        """keys whose argument may have been read as a part of another value"""
+        """Keys whose argument may have been parsed as part of another value."""
         self._ambiguous = False
         self._literal_until = 0
-        """end tags of the call before this position are known to be part of a value"""
+        """Position before which the call's end tags are known to be part of a value."""
 
     def begins(self) -> Waits[bool]:
-        """Whether arguments, or their end, follow. The cursor stays."""
+        """Return whether arguments, or their end, follow. Does not move the cursor."""
         cursor = self._cursor
         return (yield from cursor.ahead(cursor.mark(self._tail[0]))) or bool((yield from cursor.ahead(self._key())))
 
     def copy(self, out: Sink) -> Waits[bool]:
-        """Pass all arguments and write them to ``out``. Return whether the object is complete."""
+        """Consume all arguments and write them to ``out``. Return whether the object is complete."""
         out("{")
         while key := (yield from self._key()):
             # A truncated tag runs on into its value, up to the next ">".
@@ -73,7 +73,7 @@ class PairReader:
         return complete and (not duplicate or "".join(pieces) == "".join(earlier or ()))
 
     def _key(self) -> Waits[str]:
-        """Pass everything up to an argument's value and return its key. Empty: there is none, and the cursor stays."""
+        """Consume up to an argument's value and return its key. If there is none, return "" without moving."""
         cursor, start = self._cursor, self._cursor.at
         if (yield from cursor.mark(self._open or (self._form.notation.comma if self._values else ""))):
             yield from cursor.run(SPACE)
@@ -91,7 +91,7 @@ class PairReader:
         return ""
 
     def _end_of_call(self) -> Waits[bool]:
-        """Whether the arguments end here. Passes only the remains of a truncated end tag."""
+        """Return whether the arguments end here. Consumes only the remains of a truncated end tag."""
         cursor, form = self._cursor, self._form
         start, starved, cursor.starved = cursor.at, cursor.starved, False
         found = yield from cursor.mark(self._tail[0])
@@ -109,7 +109,7 @@ class PairReader:
         return False
 
     def _value_ends(self) -> Waits[bool]:
-        """Whether what follows can follow a value. The cursor stays."""
+        """Return whether the next text can follow a value. Does not move the cursor."""
         cursor = self._cursor
         if (yield from cursor.ahead(self._key())):
             return True
@@ -118,7 +118,7 @@ class PairReader:
     # ---------------------------------------------------------------- the end of an unquoted value
 
     def _raw_value(self, sink: Sink) -> Waits[bool]:
-        """Pass an unquoted value and its end tag. False: the answer ended first."""
+        """Consume an unquoted value and its end tag. Return False if the response ends first."""
         cursor, start = self._cursor, self._cursor.at
         if not cursor.lenient:
             return (yield from cursor.through(self._close, sink, self._value_ends))
@@ -155,7 +155,7 @@ class PairReader:
         return False
 
     def _next_part(self, value_start: int) -> Waits[bool]:
-        """Whether a new argument or the end of the call follows, although no end tag has closed the value."""
+        """Return whether a new argument or the end of the call follows, although no end tag closed the value."""
         cursor = self._cursor
         own_line = cursor.at == value_start or "\n" not in self._close or (yield from cursor.peek()) == "\n"
         if key := (yield from self._key()):

@@ -1,4 +1,4 @@
-"""The one reader of what models say: text with its special tokens in, thoughts, words and calls out."""
+"""The streaming parser that splits model output, with its special tokens, into reasoning, text and tool calls."""
 
 from __future__ import annotations
 
@@ -21,44 +21,44 @@ NAME_LETTERS = re.compile(r"[A-Za-z0-9_.:/-]*")
 TOOL_NAME = re.compile(r"[A-Za-z0-9_.:/-]{1,128}")
 NAME_KEYS, ARGUMENT_KEYS = ("name", "tool_name"), ("arguments", "parameters", "args")
 IDLE_KEYS = ("id", "tool_call_id", "type")
-"""Of a call that is a JSON object. With any other key before its arguments it is none."""
+"""Keys that are ignored in a JSON tool call. An object with any unknown key before its arguments is not a call."""
 
 
 class Kind(StrEnum):
-    """What a piece of an answer is."""
+    """The kind of a span of a response. ``THOUGHT`` is reasoning."""
 
     THOUGHT = "thought"
     TEXT = "text"
     CALL = "call"
-    """a call begins; the piece is the tool's name"""
+    """The start of a tool call. The span's text is the tool's name."""
     ARGUMENTS = "arguments"
-    """more JSON of the latest call"""
+    """More JSON arguments of the latest call."""
     CUT = "cut"
-    """the answer was cut within the latest call"""
+    """The token limit cut off the latest call."""
 
 
 class Span(NamedTuple):
-    """A piece of an answer."""
+    """A parsed piece of a response."""
 
     kind: Kind
     text: str
     at: int = 0
-    """of a thought or text: where it stands in all that the reader got"""
+    """For reasoning or text: the character offset in the parser's input."""
 
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """A call that the model wants."""
+    """A tool call by the model."""
 
     name: str
     arguments: str
-    """JSON as the model wrote it; without a grammar it may be broken"""
+    """JSON as the model wrote it. Without a grammar, it may be invalid."""
     cut: bool = False
-    """the answer reached its longest before the arguments were whole"""
+    """Whether the response hit the token limit before the arguments were complete."""
 
 
 class Calls:
-    """Puts calls together from their pieces."""
+    """Assembles tool calls from their spans."""
 
     def __init__(self) -> None:
         self._calls: list[tuple[str, list[str]]] = []
@@ -77,22 +77,22 @@ class Calls:
 
 
 class Reader:
-    """Text in, in any pieces; out comes each part as soon as it is certain. Time is linear in the text.
+    """Parses a response in chunks of any size, in linear time, and emits each span as soon as it is unambiguous.
 
-    A call is read only of a tool that there is. What looks like one and is none is text. Within a thought, calls count
-    only if they end the answer and the thought was never closed.
+    Only calls to declared tools are recognized; anything else that looks like a call is text. Inside a reasoning block
+    (*thought*), calls count only if they end the response and the block was never closed.
 
-    :param thoughts: the forms in which the model may think.
-    :param begun: the text begins within a thought of the first form.
-    :param forms: in which it may call, the likeliest first.
-    :param tools: as chat templates take them.
-    :param one: only the first call is wanted.
-    :param words: False where the answer consists of calls: text can then only be the beginning of one that was cut.
-    :param lenient: recover from missing, repeated and truncated tags. False where a grammar rules them out.
-    :param streamed: tools whose arguments come out while they are written; None: all. A malformed call of one ends
-        as invalid JSON. Other calls are held back until they are complete, and a malformed one is text.
-    :param expect_thought: a thought of the first form may lack its opening tag. Text at the start is then held back
-        until an end tag shows that it was one, or the answer ends.
+    :param thoughts: the reasoning formats to recognize.
+    :param begun: the text starts inside a reasoning block of the first format.
+    :param forms: the tool-call formats to recognize, most likely first.
+    :param tools: the tools, in the form that chat templates take.
+    :param one: emit only the first call.
+    :param words: False if the response consists of calls, so that any text is the start of a truncated call.
+    :param lenient: recover from missing, repeated and truncated tags. False if a grammar rules them out.
+    :param streamed: tools whose arguments are emitted incrementally; None means all. A malformed call to one of these
+        ends as invalid JSON. Other calls are held back until they are complete, and a malformed one is text.
+    :param expect_thought: a reasoning block of the first format may lack its opening tag. Text at the start is then
+        held back until an end tag shows that it was reasoning, or the response ends.
     """
 
     def __init__(
@@ -124,31 +124,31 @@ class Reader:
         self._cursor, self._out = Cursor(lenient=lenient), list[Span]()
         self._calling = False
         self._rejected = False
-        """the latest call was malformed, so no other form may reinterpret it"""
+        """Whether the latest call was malformed, so that no other format may reinterpret it."""
         self._called = 0
         self._read = 0
-        """all text before it belongs to something"""
+        """Position up to which all text has been classified."""
         self._named = False
-        """the JSON that is being read has named a tool"""
+        """Whether the JSON being parsed has named a tool."""
         self._steps = self._answer(begun)
 
     def wants(self, token: str) -> bool:
-        """Whether it has to see the text of a special token that comes next."""
+        """Return whether the parser needs the text of this special token, which comes next."""
         return self._calling or token in self._marks
 
     def push(self, text: str) -> list[Span]:
-        """What is certain with some more text."""
+        """Add text, and return the spans that are now unambiguous."""
         self._cursor.text += text
         next(self._steps, None)
         out, self._out = self._out, []
         return out
 
     def finish(self, cut: bool = False) -> list[Span]:
-        """What was held back. ``cut``: the model had more to say."""
+        """End the input, and return the spans that were held back. ``cut``: the token limit was reached."""
         self._cursor.over, self._cursor.cut = True, cut
         return self.push("")
 
-    # ---------------------------------------------------------------- thoughts and words
+    # ---------------------------------------------------------------- reasoning and text
 
     def _answer(self, begun: bool) -> Waits[None]:
         cursor, fresh = self._cursor, True
@@ -162,7 +162,7 @@ class Reader:
                 if (yield from self._marked(fresh)):
                     fresh = True
                     continue
-                # Going on behind what was tried, and not behind its first letter, keeps the time linear.
+                # Resuming after the failed attempt, and not after its first character, keeps the time linear.
                 reached, cursor.at = max(cursor.at, self._read + 1), self._read
                 recover = fresh and cursor.lenient and self._read == start and not self._rejected
                 if recover and (thought := (yield from self._damaged_header())):
@@ -178,7 +178,7 @@ class Reader:
             fresh = False
 
     def _say(self, kind: Kind, text: str) -> None:
-        """``text``: what the cursor has just passed."""
+        """Emit the text that the cursor has just consumed."""
         if text and (self._words or kind is Kind.THOUGHT):
             at = self._cursor.at - len(text)
             if self._out and (last := self._out[-1]).kind is kind and last.at + len(last.text) == at:
@@ -186,7 +186,7 @@ class Reader:
             self._out.append(Span(kind, text, at))
 
     def _marked(self, fresh: bool) -> Waits[bool]:
-        """Pass what is not words. False: nothing of the kind is here, and the cursor is behind what seemed to be."""
+        """Consume reasoning, a message boundary or calls. On False, the cursor is at the end of the failed attempt."""
         cursor = self._cursor
         for thought in self._thoughts if fresh else ():
             if (yield from cursor.mark(thought.begin)):
@@ -213,8 +213,8 @@ class Reader:
         return False
 
     def _is_meant(self, form: CallForm, begin: int) -> bool:
-        """Whether text that ends too early is surely the beginning of a call."""
-        if form.anchored:  # Where an answer consists of messages, words would have a mark before them.
+        """Return whether truncated text is certainly the start of a call."""
+        if form.anchored:  # In a response made of messages, text would have its own header.
             return self._named or bool(self._frames)
         return self._cursor.text[begin:].lstrip().startswith(words_of(form.lead)[0])
 
@@ -224,7 +224,7 @@ class Reader:
         if cursor.lenient and form.opener:  # The next message ends it too.
             ends += (form.opener, form.words[0])
         yield from cursor.until((*ends, *self._leads) if cursor.lenient else ends, think)
-        # From the first tag of a call on, text is held back until it is known whether the thought gets closed.
+        # From the first tag of a call on, text is held back until it is known whether the reasoning block is closed.
         held: list[str] = []
         self._calling = True
         closed = yield from cursor.until(ends, held.append)
@@ -241,7 +241,7 @@ class Reader:
     # ---------------------------------------------------------------- recovery
 
     def _trailing_calls(self, text: str) -> None:
-        """Deliver the calls at the end of an unclosed thought. ``text``: its rest, which the cursor has passed."""
+        """Emit the calls at the end of an unclosed reasoning block. ``text`` is its already consumed remainder."""
         reader = Reader((), False, self._forms, self._tools, streamed=())
         spans = [*reader.push(text), *reader.finish()]
         count = max((n for n, span in enumerate(spans, 1) if span.kind is Kind.TEXT), default=0)
@@ -252,7 +252,7 @@ class Reader:
             self._tell(span.kind, span.text)
 
     def _is_unopened_thought(self) -> Waits[bool]:
-        """Whether an end tag shows that the answer began with a thought. The cursor stays at the start."""
+        """Return whether an end tag shows that the response began with reasoning. The cursor stays at the start."""
         cursor, form, held = self._cursor, self._thoughts[0], list[str]()
         end = form.end.strip()
         yield from cursor.until((end, *self._leads), held.append)
@@ -268,7 +268,7 @@ class Reader:
         return all(span.kind is not Kind.CUT for span in (*reader.push(text), *reader.finish(cut=True)))
 
     def _opener(self) -> Waits[None]:
-        """Pass the opener of the next message, even a damaged one."""
+        """Consume the opener of the next message, even a damaged one."""
         for form in self._thoughts if self._cursor.lenient else ():
             yield from self._cursor.damaged(form.opener)
 
@@ -283,7 +283,7 @@ class Reader:
             cursor.at = end
 
     def _damaged_header(self) -> Waits[ThoughtForm | None]:
-        """Pass the damaged header of a thought or of text, if one is here. Return the form if it begins a thought."""
+        """Consume a damaged header of reasoning or text, if one is next. Return the format if it opens reasoning."""
         cursor, start, matches = self._cursor, self._cursor.at, []
         for form in self._thoughts:
             for mark in (form.begin, *form.words) if form.opener or start == 0 else ():
@@ -295,7 +295,7 @@ class Reader:
             return None
         end, is_thought, form = max(matches, key=lambda match: match[:2])
         is_thought |= form.begin.startswith(cursor.text[start:end])  # Truncated, both headers may look alike.
-        # Where text has no header, only an end tag proves that this was a thought.
+        # Where text has no header, only an end tag proves that this was reasoning.
         if form.opener or (yield from cursor.ahead(cursor.until((form.end.strip(),), lambda text: None))):
             cursor.at = end
             return form if is_thought else None
@@ -304,7 +304,7 @@ class Reader:
     # ---------------------------------------------------------------- calls
 
     def _calls(self, form: CallForm) -> Waits[bool]:
-        """False: what stands between :attr:`_read` and the cursor is no call."""
+        """Parse calls in one format. On False, the text between :attr:`_read` and the cursor is not a call."""
         cursor = self._cursor
         if not (yield from cursor.mark(form.opening)):
             return False
@@ -337,7 +337,7 @@ class Reader:
         raise AssertionError(f"the form {form.name} has no arguments")
 
     def _name(self) -> Waits[str]:
-        """Of a tool that there is; else empty."""
+        """Consume and return the name of a declared tool, or return an empty string."""
         yield from self._cursor.run(SPACE)
         letters = yield from self._cursor.run(NAME_LETTERS)
         # A colon may belong to the name, or to the form.
@@ -346,7 +346,7 @@ class Reader:
         return name
 
     def _deliver(self, name: str, copy: Callable[[Sink], Waits[bool]]) -> Waits[bool]:
-        """Deliver a call, whose arguments ``copy`` reads. False: it is malformed and stays text."""
+        """Emit a call whose arguments ``copy`` parses. Return False if it is malformed and remains text."""
         cursor, held, atomic = self._cursor, list[str](), name not in self._streamed
         if not atomic:
             self._tell(Kind.CALL, name)
@@ -390,7 +390,7 @@ class Reader:
     # ---------------------------------------------------------------- calls that are JSON
 
     def _envelopes(self) -> Waits[bool]:
-        """One, or several: as a list, or as Llama parts them."""
+        """Parse one or more JSON calls: as a list, or separated as Llama writes them."""
         cursor = self._cursor
         listed = yield from cursor.mark("[")
         while (yield from self._envelope()):
@@ -436,7 +436,7 @@ def _is_object(text: str) -> bool:
 
 
 def _unwrapped(arguments: str) -> str:
-    """Some models write their arguments as OpenAI's API has them: JSON within a string."""
+    """Unwrap arguments that are JSON inside a string, which some models copy from OpenAI's API."""
     with suppress(ValueError):
         if arguments.startswith('"'):
             return str(json.loads(arguments))

@@ -1,4 +1,4 @@
-"""A Lark grammar in the making, for llguidance: marks with special tokens in them, and text that a mark ends."""
+"""A builder of Lark grammars for llguidance, with support for delimiters (*marks*) that contain special tokens."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ANY = r"/[\s\S]*/"
 
 
 def regex(pattern: str) -> str:
-    """A pattern as Lark has it."""
+    """Return a pattern as a Lark regex literal."""
     return "/" + re.sub(r"\\.|/|\n", lambda found: {"/": r"\/", "\n": r"\n"}.get(found[0], found[0]), pattern) + "/"
 
 
@@ -21,10 +21,10 @@ def either(options: Iterable[str]) -> str:
 
 
 class Rules:
-    """Rules by their bodies, each written once.
+    """A set of Lark rules, deduplicated by body.
 
-    :param tokens: special ones by their text; a grammar has to name them by id.
-    :param prefix: of all names.
+    :param tokens: special token IDs by text, since a grammar must refer to them by ID.
+    :param prefix: prefix for all rule names.
     """
 
     def __init__(self, tokens: Mapping[str, int], prefix: str = "") -> None:
@@ -34,7 +34,7 @@ class Rules:
         self._count = 0
 
     def name(self) -> str:
-        """For a rule that is defined later."""
+        """Return a new name, for a rule that is defined later."""
         self._count += 1
         return f"{self._prefix}r{self._count}"
 
@@ -43,19 +43,19 @@ class Rules:
         return name
 
     def rule(self, body: str) -> str:
-        """The name of a rule with this body."""
+        """Return the name of a rule with this body, defining it if needed."""
         if body not in self._names:
             self._names[body] = self.define(self.name(), body)
         return self._names[body]
 
     def lexeme(self, body: str) -> str:
-        """The name of a terminal with this body."""
+        """Return the name of a terminal with this body, defining it if needed."""
         if (key := f"lexeme {body}") not in self._names:
             self._names[key] = self.define(self.name().upper(), body)
         return self._names[key]
 
     def atoms(self, mark: str) -> list[str]:
-        """The lexemes of a mark. They are short, as the lexer takes the longest one and never goes back."""
+        """Split a mark into lexemes. They are short because the lexer is greedy and never backtracks."""
         found: list[str] = []
         for piece in filter(None, re.split(r"(\s|(?<=[>\]])(?=[<\[]))", mark)):
             special = [token for token in self._tokens if token in piece]
@@ -67,11 +67,11 @@ class Rules:
         return " ".join(self.atoms(mark))
 
     def without(self, text: str, mark: str) -> str:
-        """Those of the texts of a terminal in which the mark does not begin."""
+        """Restrict the terminal ``text`` to strings that do not contain the mark's first word."""
         return f"({text} & ~({ANY} {quoted(words_of(mark)[0])} {ANY}))"
 
     def closed(self, text: str, atoms: list[str]) -> str:
-        """The texts of a terminal, and a mark. They are one lexeme, or the text would swallow the mark's beginning."""
+        """Append a mark's atoms to a terminal. The mark's start joins the lexeme, or the text would swallow it."""
         count = next(n for n, atom in enumerate(atoms) if atom not in ('"\\n"', '" "'))
         count += atoms[count].startswith('"')
         return " ".join([self.lexeme(" ".join([text, *atoms[:count]])), *atoms[count:]])

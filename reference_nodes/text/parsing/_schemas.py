@@ -1,6 +1,6 @@
-"""The schema of a tool's arguments as rules, in the notation of a form.
+"""Compile the JSON schema of a tool's arguments to Lark rules, in the notation of a tool-call format.
 
-The engine knows schemas only as JSON, so it gets all that a form writes as JSON. The rest is compiled here.
+The grammar engine applies schemas only to JSON, so it handles whatever a format writes as JSON. The rest is done here.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ UNKEPT = frozenset((
     "dependencies",
 ))  # fmt: skip
 TOGETHER = ({"properties", "additionalProperties"}, {"items", "prefixItems"})
-"""Keywords whose meaning depends on each other."""
+"""Groups of keywords whose meanings depend on each other."""
 MOST_STEPS = 20_000
-"""Schemas that are looked at for one tool. References within `anyOf` can double them at each level."""
+"""Maximum number of schemas to examine for one tool. References within `anyOf` can double it at each level."""
 INTEGER = r"-?(0|[1-9][0-9]*)"
 NUMBERS = {"integer": INTEGER, "number": rf"{INTEGER}(\.[0-9]+)?([eE][+-]?[0-9]+)?"}
 KEY = r"/[A-Za-z_][A-Za-z0-9_]*/"
-"""Of a property that the schema does not name."""
+"""The key of a property that the schema does not declare."""
 PYTHON_LETTER = r"""([^'\\]|\\[\\'"nrt])"""
 
 
 class Arguments:
-    """Of one tool. ``schema``: as the engine takes it; ``param``: what errors call it."""
+    """Compiles one tool's arguments. ``schema`` is prepared for the engine; ``param`` is its name in errors."""
 
     def __init__(self, rules: Rules, form: CallForm, schema: str, param: str) -> None:
         self._rules, self._form, self._notation, self._param = rules, form, form.notation, param
@@ -49,7 +49,7 @@ class Arguments:
         self._steps = 0
 
     def grammar(self) -> str:
-        """An expression of the rules. Raises :class:`RequestError`."""
+        """Add the rules, and return the Lark expression for the arguments. Raises :class:`RequestError`."""
         if self._notation.sorts:
             for place, part in schemas_in(self._whole):
                 if "properties" in part and (place == "#" or self._notation == GEMMA):
@@ -80,7 +80,7 @@ class Arguments:
         shared = {"x-guidance": self._whole["x-guidance"] | spacing}
         if whole or '"$ref"' not in json.dumps(schema):
             return self._rules.rule(f"%json {json.dumps(schema | shared, ensure_ascii=False)}")
-        # A part of a schema needs the definitions, and `#` has to go on meaning the whole.
+        # A subschema needs the definitions, and `#` must still refer to the whole schema.
         shared |= {keyword: self._whole[keyword] for keyword in SHARED[:2] if keyword in self._whole}
         if '"$ref": "#"' in self._text:
             own = {keyword: value for keyword, value in self._whole.items() if keyword not in SHARED}
@@ -88,10 +88,10 @@ class Arguments:
         text = json.dumps(schema | shared, ensure_ascii=False).replace('"$ref": "#"', '"$ref": "#/$defs/-"')
         return self._rules.rule(f"%json {text}")
 
-    # ---------------------------------------------------------------- schemas as a choice among plain ones
+    # ---------------------------------------------------------------- flattening schemas into alternatives
 
     def _options(self, schema: Any) -> Iterator[Schema]:
-        """Schemas of one `type` each, without references and choices, of which a value has to fit one."""
+        """Yield the alternatives of a schema, each with one `type` and no top-level references or choices."""
         self._steps += 1
         if self._steps > MOST_STEPS:
             raise Unkept(f"more than {MOST_STEPS} choices")
@@ -115,7 +115,7 @@ class Arguments:
         return target
 
     def _both(self, one: Any, other: Schema) -> Any:
-        """A schema that demands what two do."""
+        """Merge two schemas into one that requires both."""
         if not isinstance(one, dict):
             return other if one is True else False
         both = other | one
@@ -144,7 +144,7 @@ class Arguments:
     # ---------------------------------------------------------------- objects and arrays
 
     def _object(self, schema: Schema, top: bool = False) -> str:
-        """``top``: it is the arguments themselves."""
+        """Return the expression for an object. ``top``: the object is the call's arguments, not a nested value."""
         self._check(schema)
         pair, rules = self._form.pair if top else None, self._rules
         needed, other = schema.get("required", []), schema.get("additionalProperties", True)
@@ -160,7 +160,7 @@ class Arguments:
             free = f"{KEY} & ~{either(map(quoted, named))}" if named else KEY
             members.append((self._member(None, other, pair, rules.lexeme(free)), "*"))
         comma = "" if pair and pair[0] else rules.mark(self._notation.comma)
-        # Any member up to the first one that is needed may come first; all behind it come with a comma.
+        # Any member up to the first required one may come first. Every later member follows a comma.
         options, rest = list[str](), ""
         for member, count in reversed(members):
             again = f"({comma} {member}){count} {rest}"
@@ -200,7 +200,7 @@ class Arguments:
     # ---------------------------------------------------------------- values
 
     def _value(self, schema: Any) -> str:
-        """In a notation whose strings have quotes."""
+        """Return the rule for a value, in a notation with quoted strings."""
         key = json.dumps(schema)
         if key not in self._named:
             name = self._named[key] = self._rules.name()
@@ -242,7 +242,7 @@ class Arguments:
         return either(map(quoted, (quoted(value), *raw, *([] if "\\U" in repr(value) else [repr(value)]))))
 
     def _string(self, schema: Schema) -> str:
-        """A terminal of its texts."""
+        """Return a terminal for the strings that match the schema."""
         self._check(schema)
         if "enum" in schema:
             return either(map(quoted, schema["enum"]))
@@ -260,7 +260,7 @@ class Arguments:
         return f"({' & '.join(parts)})" if parts else ANY
 
     def _unquoted(self, schema: Any, mark: str) -> str:
-        """A value and the mark behind it, where strings stand as they are."""
+        """Return the expression for a value and its closing mark, in a notation with unquoted strings."""
         rules, atoms = self._rules, self._rules.atoms(mark)
         if schema in (True, {}):
             return rules.closed(rules.without(ANY, mark), atoms)
@@ -277,7 +277,7 @@ class Arguments:
             elif option["type"] != "string":
                 others.append(option)
         if taken := sorted({BEGINS[option["type"]] for option in options if option in others or _is_few(option)}):
-            # The reader would take such a string for a value of another type, which it need not fit.
+            # The parser would read such a string as a value of another type, whose schema it may not match.
             strings = [rf"({text} & ~(/\s*({'|'.join(taken)})/ {ANY}))" for text in strings]
         found = [rules.closed(either([*strings, *words]), atoms)] if strings or words else []
         if others:
@@ -292,7 +292,7 @@ def _lengths(schema: Schema) -> str:
 
 
 def _values(schema: Schema) -> list[Any]:
-    """All that fit, where they can be listed; else none."""
+    """Return all values that match the schema if they can be enumerated, or else an empty list."""
     found: list[Any] = schema.get("enum", {"boolean": [True, False], "null": [None]}.get(schema["type"], []))
     return found
 
@@ -302,6 +302,6 @@ def _is_few(schema: Schema) -> bool:
 
 
 def _spellings(value: Any) -> list[str]:
-    """Templates write `true` or `True`, as their authors happened to."""
+    """Return a value's JSON and Python spellings, since templates may write `true` or `True`."""
     word = json.dumps(value)
     return [word, *(python for python, same in WORDS.items() if same == word)]

@@ -1,7 +1,7 @@
-"""Values as models write them become JSON, letter by letter.
+"""Convert argument values from a model's notation to JSON, character by character.
 
-What is JSON already is not touched, so a number keeps its digits. What a model gets wrong without doubt about its
-meaning is mended: a line end in a string, Python's words and quotes, a comma too many.
+Valid JSON is copied unchanged, so a number keeps its digits. Unambiguous mistakes are repaired: a newline in a string,
+Python's literals and quotes, and a trailing comma.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from ._cursor import SPACE, Cursor, Sink, Waits
 from ._forms import GEMMA, JSON, PYTHON, Notation
 
 Ends = Callable[[], Waits[bool]]
-"""Whether what follows the cursor is what follows an argument. It leaves the cursor where it is."""
+"""Returns whether the text after the cursor can follow an argument, without moving the cursor."""
 RawValue = Callable[[Sink], Waits[bool]]
-"""Passes a text without escapes, and the mark that ends it. False: the mark never came."""
+"""Consumes text without escapes, and its closing delimiter. Returns False if the delimiter never arrives."""
 
 TYPES = {dict: "object", list: "array", str: "string", bool: "boolean", int: "integer", float: "number"}
 EVERY = frozenset((*TYPES.values(), "null"))
@@ -28,7 +28,7 @@ BEGINS = {
     "object": r"\{", "array": r"\[", "boolean": "true|false|True|False", "null": "null|None", "integer": r"-?[0-9]",
     "number": r"-?[0-9]",
 }  # fmt: skip
-"""How values begin that are no strings."""
+"""Patterns for the start of a value of each non-string type."""
 WORDS = {"True": "true", "False": "false", "None": "null"}
 OPENS, CLOSES = {"{": "{", "[": "[", "(": "["}, {"}": "}", "]": "]", ")": "]"}
 WORD = re.compile(r"""[^\n,:{}\[\]()<"']*""")
@@ -37,12 +37,12 @@ ESCAPE = re.compile(r"""["\\/bfnrt']|u[0-9a-fA-F]{4}|x[0-9a-fA-F]{2}""")
 
 
 def type_of(value: object) -> str:
-    """As JSON Schema calls it."""
+    """Return a value's JSON Schema type name."""
     return TYPES.get(type(value), "null")
 
 
 def types_of(schema: Any, name: str) -> frozenset[str]:
-    """The types that the property ``name`` of a tool's arguments may have; all where the schema does not say."""
+    """Return the allowed types of a tool's argument ``name``; all types if the schema does not say."""
     found = set[str]()
     objects = _options(schema, schema)
     for option in (each for whole in objects for each in _options(_property(whole, name), schema)):
@@ -69,7 +69,7 @@ def _property(schema: Mapping[str, Any], name: str) -> Any:
 
 
 def _options(schema: Any, whole: Any) -> list[Mapping[str, Any]]:
-    """A schema and all that it refers to or consists of, each once."""
+    """Return a schema and all schemas that it refers to or combines, each once."""
     found: dict[int, Mapping[str, Any]] = {}
     left = [schema]
     while left:
@@ -82,9 +82,9 @@ def _options(schema: Any, whole: Any) -> list[Mapping[str, Any]]:
 
 
 def copy_value(cursor: Cursor, out: Sink, notation: Notation = JSON, ends: Ends | None = None) -> Waits[bool]:
-    """Pass one value, and write it as JSON. False: it broke off.
+    """Consume one value and write it to ``out`` as JSON. Return False if it is incomplete.
 
-    :param ends: for Python's notation, in which templates leave quotes within strings as they are.
+    :param ends: detects the end of a string in Python notation, where templates do not escape inner quotes.
     """
     quotes = ('"', "'", GEMMA.quote) if notation == GEMMA else ('"', "'")
     depth, held = 0, ""
@@ -134,7 +134,7 @@ def _first(cursor: Cursor, words: tuple[str, ...]) -> Waits[str]:
 
 
 def quoted(text: str) -> str:
-    """A string in JSON, and in Lark."""
+    """Return a string literal that is valid in both JSON and Lark."""
     return json.dumps(text, ensure_ascii=False)
 
 
@@ -143,7 +143,7 @@ def _escaping(out: Sink) -> Sink:
 
 
 def _string(cursor: Cursor, out: Sink, quote: str, closes: Ends | None) -> Waits[bool]:
-    """The rest of a string whose first quote has been passed."""
+    """Copy the rest of a string whose opening quote has been consumed."""
     letters = _escaping(out)
     if quote not in PLAIN:
         return (yield from _as_it_is(out, partial(cursor.through, quote)))
@@ -165,14 +165,14 @@ def _string(cursor: Cursor, out: Sink, quote: str, closes: Ends | None) -> Waits
 
 
 def _as_it_is(out: Sink, raw: RawValue) -> Waits[bool]:
-    """The rest of a string without escapes."""
+    """Copy the rest of a string that has no escapes."""
     if closed := (yield from raw(_escaping(out))):
         out('"')
     return closed
 
 
 def copy_unquoted(cursor: Cursor, out: Sink, types: frozenset[str], raw: RawValue) -> Waits[bool]:
-    """Pass a value and its end tag. Only its ``types`` tell ``2`` from ``"2"``. False: it broke off."""
+    """Consume a value and its end tag; return False if incomplete. Only ``types`` tells ``2`` from ``"2"``."""
     begin = cursor.at
     yield from cursor.run(SPACE)
     head = yield from cursor.peek(len("false"))
@@ -191,7 +191,7 @@ def copy_unquoted(cursor: Cursor, out: Sink, types: frozenset[str], raw: RawValu
 
 
 def _typed(text: str, types: frozenset[str]) -> str:
-    """As JSON of one of the types; else as a string, of which the client can tell the model what is wrong."""
+    """Return text as JSON of one of the types, or else as a string, so the client can report the error to the model."""
     cursor, pieces = Cursor(text.strip(), over=True), list[str]()
     next(copy_value(cursor, pieces.append), None)
     written = "".join(pieces)
