@@ -137,9 +137,9 @@ class Cluster:
             given = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else list(prompt)
             messages = (*([] if system is None else [{"role": "system", "content": system}]), *given)
         elif system is not None or not isinstance(prompt, str):
-            raise UsageError("a raw prompt is one text, without a system prompt: the model gets it as it is")
+            raise UsageError("a raw prompt must be a single string, without a system prompt")
         if (must_call and not tools) or (tools and raw):
-            raise UsageError("a call needs `tools`, and those need a conversation: a raw prompt has no place for them")
+            raise UsageError("`must_call` requires `tools`, and `tools` cannot be used with a raw prompt")
         request = Request(
             model=model,
             messages=messages,

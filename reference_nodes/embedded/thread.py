@@ -50,7 +50,7 @@ class NodeThread:
     def model(self) -> str | None:
         """Return the target that the user named, or None for whichever is served. Call this in the node's thread.
 
-        A name selects exactly that model, even if another with its vocabulary is served. A path may be only a tokenizer.
+        A name selects that model, even if another with its vocabulary is served. A path may be only a tokenizer.
         """
         names = [name for name in self._models if not os.path.exists(os.path.expanduser(name))]
         return self.catalogue.chosen() or (names[0] if names and self.catalogue.offers() else None)

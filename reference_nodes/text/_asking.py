@@ -68,7 +68,7 @@ async def have_loaded(
                 raise RequestError(f"{name!r} cannot be loaded: {refusal}", param="model", code="model_not_found")
             known = now if name in names(sections, "loadable", "loading") else known
             if now > known + GONE or now > begin + PATIENCE:
-                why = f"{name!r} has not been loaded within {now - begin:.0f} s; `dsdp status` says what goes on."
+                why = f"{name!r} has not been loaded within {now - begin:.0f} s; see `dsdp status` for its progress."
                 raise RequestError(why, param="model", code="model_unavailable", retry=GONE)
             await trio.sleep(EVERY)
             sections = await told(node)

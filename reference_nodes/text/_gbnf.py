@@ -129,7 +129,7 @@ class _Reader:
         while not self._skip('"'):
             letter = self._letter('`"`')
             if letter > LAST or 0xD800 <= letter <= 0xDFFF:
-                raise self._fault(f"U+{letter:X} is no character")
+                raise self._fault(f"U+{letter:X} is not a valid character")
             letters.append(chr(letter))
         return Text("".join(letters))
 
@@ -142,12 +142,12 @@ class _Reader:
             # Surrogates never occur in text, and the grammar engine rejects a range that ends with one.
             ranges += [(first, min(last, 0xD7FF)), (max(first, 0xE000), min(last, LAST))]
         if not (kept := tuple((first, last) for first, last in ranges if first <= last)):
-            raise self._fault("the class has no letter")
+            raise self._fault("the character class is empty")
         return Letters(kept, negated)
 
     def _letter(self, end: str) -> int:
         if not (found := self._take(LETTER)):
-            raise self._fault(f"{end} is expected" if self._at == len(self._text) else "the escape is not known")
+            raise self._fault(f"{end} is expected" if self._at == len(self._text) else "unknown escape sequence")
         digits = found[1] or found[2] or found[3]
         return int(digits, 16) if digits else ord(found[5] or ESCAPES.get(found[4], found[4]))
 
@@ -162,7 +162,7 @@ class _Reader:
         least = int(count[1])
         most = int(count[3]) if count[3] else None if count[2] else least
         if not least <= (least if most is None else most) <= MOST_TIMES:
-            raise self._fault(f"a count goes from its least to its most, and up to {MOST_TIMES}")
+            raise self._fault(f"a repetition count must satisfy min <= max <= {MOST_TIMES}")
         return least, most
 
     def _next(self) -> str:

@@ -56,7 +56,7 @@ def infill_prompt(vocabulary: Vocabulary, prefix: str, infill: Infill, most: int
     ``most`` is the maximum useful number of tokens. Raises RequestError, TooLong.
     """
     if (marks := marks_of(vocabulary)) is None:
-        text = f"{vocabulary.name} has no tokens for fill-in-the-middle: ask a model for code, such as Qwen2.5-Coder."
+        text = f"{vocabulary.name} has no tokens for fill-in-the-middle: use a code model, such as Qwen2.5-Coder."
         raise RequestError(text, param="suffix", code="unsupported_parameter")
     if len(infill.files) > most:
         raise TooLong(most)

@@ -36,7 +36,7 @@ def as_lark(text: str) -> str:
         written.append(f"{names[name]}: ")
         for piece in _written(body, names.__getitem__, whole=letter == "R"):
             if (size := size + len(piece)) > MAX_GRAMMAR:
-                raise GbnfError(f"written for the engine, it has more than {MAX_GRAMMAR} characters")
+                raise GbnfError(f"after conversion to Lark, it has more than {MAX_GRAMMAR} characters")
             written.append(piece)
         written.append("\n")
     return "".join(written)

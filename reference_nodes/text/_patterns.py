@@ -110,7 +110,7 @@ def _written(pieces: Sequence[str], dots: bool) -> str:
     """Translate pieces to the engine's syntax. ``dots``: the ``s`` flag is set, so a dot matches any character."""
     for piece in pieces:
         if UNKEPT.fullmatch(piece):
-            kind = "look-around" if piece[0] == "(" else "a word's border" if piece[1] in "bB" else "a back-reference"
+            kind = "look-around" if piece[0] == "(" else "a word boundary" if piece[1] in "bB" else "a back-reference"
             raise Unkept(f"{kind}, `{piece}`")
     return "".join(piece if SYNTAX.fullmatch(piece) or (dots and piece == ".") else _set(piece) for piece in pieces)
 

@@ -106,7 +106,7 @@ def _whole(target: Target, request: Request) -> list[int]:
     if not prompt:
         raise RequestError("The prompt is empty.", param=field, code="empty_prompt")
     if max(prompt) >= vocabulary.size:
-        raise RequestError(f"{max(prompt)} is no token of {target.name}.", param=field, code="invalid_value")
+        raise RequestError(f"{max(prompt)} is not a token of {target.name}.", param=field, code="invalid_value")
     if len(prompt) >= most:
         raise _too_long(target, len(prompt), field)
     return prompt
@@ -132,12 +132,12 @@ def _refusing(target: Target, field: str) -> Iterator[None]:
     except Exception as error:
         # A chat template is a program by the model's author, and raises its own error messages.
         why = str(error).removeprefix(f"{target.vocabulary.files.path}: ")
-        raise RequestError(f"{target.name} does not take these messages: {why}.", param="messages") from error
+        raise RequestError(f"{target.name} does not accept these messages: {why}.", param="messages") from error
 
 
 def _too_long(target: Target, tokens: int | None, field: str) -> RequestError:
     """Return the error for a prompt that exceeds the context. `tokens` is None if counting stopped early."""
     most = target.max_context
-    held = f"the context of {target.name} holds {most}, the answer included"
+    held = f"the context of {target.name} holds {most}, including the response"
     text = f"The prompt has {tokens or f'over {most}'} tokens; {held}."
     return RequestError(f"{text} {remedy(target.vocabulary.files.path, most, tokens)}", param=field, code=TOO_LONG)

@@ -107,7 +107,7 @@ class Catalogue:
         return found
 
     async def watch(self) -> None:
-        """Record announced targets until cancelled, so that a restarting one is reported as unavailable, not unknown."""
+        """Record announced targets until cancelled, so that a restarting one counts as unavailable, not unknown."""
         while True:
             self.offers()
             await self._node.peers.wait_for_change()
@@ -117,10 +117,10 @@ class Catalogue:
         if not known:
             return RequestError("No verifier is connected now.", code="model_unavailable", retry=AWAY_SECONDS)
         if name and meant(name, self._seen):
-            text = f"The model {name!r} was served here, and is not now; there are: {known}."
+            text = f"The model {name!r} is not available right now. Available models: {known}."
             return RequestError(text, param="model", code="model_unavailable", retry=AWAY_SECONDS)
         what = f"The model {name!r} is not served here" if name else "`model` is missing"
-        return RequestError(f"{what}; there are: {known}.", param="model", code="model_not_found")
+        return RequestError(f"{what}. Available models: {known}.", param="model", code="model_not_found")
 
     async def all(self) -> list[Target]:
         """Return every target that can be requested by name."""
@@ -184,7 +184,7 @@ class Catalogue:
         if name is None and not targets:
             name = next(iter(offers), None)
         if name in offers:
-            why, _ = self._missing.get(_key(offers[name]), ("name its files with --model", 0.0))
+            why, _ = self._missing.get(_key(offers[name]), ("give the path to its files with --model", 0.0))
             text = f"{name!r} is served, but this node has no tokenizer for it: {why}. {tokenizer_advice(name)}"
             raise RequestError(text, code="no_tokenizer")
         if name and self._node.config.host is None and (named := meant(name, self._named)):

@@ -32,10 +32,12 @@ def parameters_of(request: Request, target: Target, prompt: Sequence[int]) -> Pa
     """Return the contract's extra parameters, such as grammar and logit bias. Raises :class:`RequestError`."""
     asked = request.parameters or Parameters()
     if asked.bias_tokens and asked.bias_tokens[-1] >= target.vocabulary.size:
-        text = f"{asked.bias_tokens[-1]} is no token of {target.name}."
+        text = f"{asked.bias_tokens[-1]} is not a token of {target.name}."
         raise RequestError(text, param="logit_bias", code="invalid_value")
     if strange := [token for token in request.stop_tokens if token >= target.vocabulary.size]:
-        raise RequestError(f"{strange[0]} is no token of {target.name}.", param="stop_token_ids", code="invalid_value")
+        raise RequestError(
+            f"{strange[0]} is not a token of {target.name}.", param="stop_token_ids", code="invalid_value"
+        )
     vocabulary, shape = target.vocabulary, request.shape
     if calls := binds_calls(request):
         shape = shape_of_calls(request.tools, request.calls, vocabulary.dialect, not request.one_call, shape)
@@ -75,7 +77,7 @@ def _engine(target: Target, param: str) -> str:
         if target.offered:
             text = f"{target.name} is served without grammars: its node has no llguidance, or no tokenizer for it."
             raise RequestError(text, param=param, code="unsupported_value")
-        text = "No verifier is in sight that says how it reads grammars: ask a node that is connected to one."
+        text = "No connected verifier announces a grammar engine: use a node that is connected to one."
         raise RequestError(text, param=param, code="model_unavailable")
     return target.engine
 
@@ -100,8 +102,8 @@ def _refusal(request: Request, shape: Shape, error: GrammarError) -> RequestErro
             break
     place = "" if isinstance(error, OverBudget) else _place(shape, str(error))
     unkept = str(error).startswith(UNKEPT)
-    advice = f' With `"{STRICT}": false` at the top of the schema it is left out of account.' if unkept else ""
-    text = f"`{shape.param}` is not taken: {error}{place}.{advice}"
+    advice = f' Set `"{STRICT}": false` at the top of the schema to ignore it.' if unkept else ""
+    text = f"`{shape.param}` was rejected: {error}{place}.{advice}"
     return RequestError(text, param=shape.param, code="invalid_value")
 
 

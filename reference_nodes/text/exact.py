@@ -65,7 +65,7 @@ def _numbers(schema: dict[str, Any]) -> str:
         bound = schema.get(keyword)
         if isinstance(bound, int | float) and abs(bound) > EXACT:
             if abs(bound) > WIDEST and (bound < 0) != (inside > 0):
-                return f"`{keyword}` leaves no number of 64 bits, and larger ones cannot be kept"
+                return f"`{keyword}` excludes every 64-bit number, and larger ones cannot be enforced"
             near = float(max(-WIDEST, min(bound, WIDEST)))
             # The engine uses either the float's exact value or its shortest decimal form.
             while any(each > bound if inside < 0 else each < bound for each in (near, Decimal(repr(near)))):
@@ -74,7 +74,7 @@ def _numbers(schema: dict[str, Any]) -> str:
     for keyword in ("const", "enum"):
         strange = _strange(schema.get(keyword))
         if strange is not None:
-            return f"`{keyword}` has {strange}, which is too large to come out right: write it as a string"
+            return f"`{keyword}` has {strange}, which is too large to generate exactly: write it as a string"
     return ""
 
 
@@ -93,7 +93,7 @@ def _count(schema: Mapping[str, Any]) -> str:
     closed = schema.get("additionalProperties") is False and "patternProperties" not in schema
     if closed or not isinstance(least, int) or least <= named + 1:
         return ""
-    return f"`minProperties` can ask for {named + 1} here, one more than `required` names"
+    return f"`minProperties` can be at most {named + 1} here, one more than `required` lists"
 
 
 def _strings(schema: dict[str, Any], lenient: bool) -> str:

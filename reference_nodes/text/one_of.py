@@ -32,7 +32,7 @@ def part_options(asked: dict[str, Any], given: Mapping[str, Any]) -> str:
         both = exclusion.overlap([(option, asked) for option in options], [(option, given) for option in original])
         if both is not None:
             return (
-                f"an answer could fit schemas {both[0]} and {both[1]} of `oneOf` at once, as far as can be told "
+                f"a response might match schemas {both[0]} and {both[1]} of `oneOf` at once "
                 f"(at {place}). Write `anyOf`, or give each a required property with a `const` of its own"
             )
     return ""

@@ -128,7 +128,7 @@ def _prompt(entry: Any, where: str) -> Prompt:
 
 def _unknown(entry: Any, where: str) -> UsageError:
     found = str(entry) if isinstance(entry, str) else json.dumps(entry, ensure_ascii=False)
-    more = " (an array of prompts goes over several lines only as one JSON list)" if found.strip() in ("[", "{") else ""
+    more = " (multi-line JSON must be a single valid list of prompts)" if found.strip() in ("[", "{") else ""
     return UsageError(f'{where}: expected {{"prompt": "some text"}}, found {found[:SHOWN]!r}{more}')
 
 
@@ -142,10 +142,8 @@ def conversation(value: Any, where: str) -> tuple[tuple[str, str], ...]:
         if isinstance(content, list) and all(isinstance(part, dict) and part.get("type") == "text" for part in content):
             content = "".join(str(part.get("text", "")) for part in content)
         if role not in ("system", "developer", "user", "assistant") or not isinstance(content, str):
-            raise UsageError(
-                f"{where}: message {number} must have a role (system, user, assistant) and a text as its content"
-            )
+            raise UsageError(f"{where}: message {number} must have a role (system, user, assistant) and text content")
         found.append(("system" if role == "developer" else role, content))
     if found[-1][0] != "user":
-        raise UsageError(f"{where}: the last message is the {found[-1][0]}'s; a user's has to end the conversation")
+        raise UsageError(f"{where}: the last message has the role {found[-1][0]}; it must be a user message")
     return tuple(found)

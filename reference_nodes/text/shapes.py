@@ -67,7 +67,7 @@ def schema_of(given: Any) -> Mapping[str, Any]:
     describe = getattr(given, "model_json_schema", None)
     schema = describe() if callable(describe) else given
     if not isinstance(schema, Mapping):
-        raise UsageError(f"a schema is an object or a class of pydantic, not {type(given).__name__}")
+        raise UsageError(f"a schema must be a mapping or a pydantic model class, not {type(given).__name__}")
     return schema
 
 
@@ -93,14 +93,14 @@ def _measured(schema: Mapping[str, Any], param: str) -> dict[str, Any]:
     try:
         size = len(json.dumps(schema, ensure_ascii=False).encode())
     except UnicodeEncodeError as error:
-        raise _not_taken(param, f"it holds half a character, {error.object[error.start]!a}") from error
+        raise _not_taken(param, f"it contains a lone surrogate, {error.object[error.start]!a}") from error
     if size > MOST_BYTES or (found := gathered(schema, MOST_BYTES)) is None:
         raise _not_taken(param, f"it has more than {MOST_BYTES} bytes")
     return found
 
 
 def _not_taken(param: str, fault: str) -> RequestError:
-    return RequestError(f"`{param}` is not taken: {fault}.", param=param, code="invalid_value")
+    return RequestError(f"`{param}` was rejected: {fault}.", param=param, code="invalid_value")
 
 
 def _plain(schema: Any, close: bool) -> Any:

@@ -36,10 +36,10 @@ class Vocabulary:
         known = None if served is None else recall(name, served)
         self.files: ModelFiles = known or locate_text(name, progress, foreign=served is not None)
         if self.files.kind in ("ngram", "draft"):
-            raise UsageError(f"{name} only drafts; name the target model, for example smollm2")
+            raise UsageError(f"{name} is only a draft model; specify the target model, for example smollm2")
         self.size, self.digest = vocabulary_of(self.files)
         if served not in (None, self.digest):
-            raise ModelError(f"another model is called {name} here: name the files of the one that is served")
+            raise ModelError(f"a different model is called {name} here: give the path of the one that is served")
         self.name = self.files.name
         self._text: Text | None = None
         if self.files.kind == "tm-1":

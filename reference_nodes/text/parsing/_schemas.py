@@ -59,14 +59,12 @@ class Arguments:
         try:
             objects = [option for option in self._options(self._whole) if option["type"] == "object"]
             if not objects or any("enum" in option for option in objects):
-                raise Unkept("arguments that are no object with properties")
+                raise Unkept("arguments that are not an object with properties")
             return either(self._object(option, top=True) for option in objects)
         except (Unkept, RecursionError) as error:
             what = error if isinstance(error, Unkept) else "references that lead back to themselves"
-            advice = "" if self._lenient else " Without `strict` it is left out of account."
-            text = (
-                f"`{self._param}` is not taken: it has {what}, which calls in the form {self._form.name} cannot keep."
-            )
+            advice = "" if self._lenient else " Omit `strict` to ignore it."
+            text = f"`{self._param}` was rejected: it has {what}, which {self._form.name} tool calls cannot enforce."
             raise RequestError(text + advice, param=self._param, code="invalid_value") from error
 
     def _unkept(self, what: str) -> None:
@@ -111,7 +109,7 @@ class Arguments:
 
     def _target(self, reference: Any) -> Any:
         if not isinstance(target := resolve(reference, self._whole), dict | bool):
-            raise Unkept(f"the reference {reference!r}, which leads nowhere")
+            raise Unkept(f"the reference {reference!r} without a target")
         return target
 
     def _both(self, one: Any, other: Schema) -> Any:
@@ -123,7 +121,7 @@ class Arguments:
             both[keyword] = [*one[keyword], *other[keyword]]
         differ = [key for key in one if key not in ("required", "allOf") and other.get(key, one[key]) != one[key]]
         if differ or any(group & one.keys() and group & other.keys() for group in TOGETHER):
-            self._unkept("schemas that lie over each other")
+            self._unkept("overlapping schemas")
         return both
 
     def _by_type(self, schema: Schema) -> Iterator[Schema]:
@@ -135,7 +133,7 @@ class Arguments:
             yield from (schema | {"type": name} for name in types)
             return
         if others := sorted(schema.keys() - {"type", "const" if "const" in schema else "enum"}):
-            self._unkept(f"`{others[0]}` beside given values")
+            self._unkept(f"`{others[0]}` combined with `const` or `enum`")
         values = [schema["const"]] if "const" in schema else schema["enum"]
         for name in dict.fromkeys(map(type_of, values)):
             if name in types or (name == "integer" and "number" in types):
@@ -206,7 +204,7 @@ class Arguments:
             name = self._named[key] = self._rules.name()
             options = [self._plain(option) for option in self._options(schema)]
             if not options:
-                raise Unkept("a value that nothing fits")
+                raise Unkept("a schema that no value matches")
             self._rules.define(name, either(options))
         return self._named[key]
 
@@ -283,7 +281,7 @@ class Arguments:
         if others:
             found.append(f"{self._json(others[0] if len(others) == 1 else {'anyOf': others})} {' '.join(atoms)}")
         if not found:
-            raise Unkept("a value that nothing fits")
+            raise Unkept("a schema that no value matches")
         return either(found)
 
 

@@ -204,4 +204,4 @@ def _typed(text: str, types: frozenset[str]) -> str:
 
 
 def _refuse(word: str) -> None:
-    raise ValueError(f"{word} is no JSON")
+    raise ValueError(f"{word} is not valid JSON")
