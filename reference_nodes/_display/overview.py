@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 
 from reference_nodes._display.status_view import StatusView, believed, is_limited, knows_cluster, names_in, short
 
-NOBODY = "Run `dsdp up` on a machine of the cluster. If it runs, `dsdp doctor` says why it is not found."
-NO_LEADER = "No machine in reach takes questions. Run `dsdp up` on one that has the model."
-GETTING_READY = "The machines that hold its layers are getting ready. Ask again in a moment."
-HEALING = "A machine that has room takes it over by itself. Ask again in a minute."
+NOBODY = "Run `dsdp up` on a machine of the cluster. If it is already running, run `dsdp doctor` to diagnose."
+NO_LEADER = "No leader is reachable. Run `dsdp up` on a machine that has the model."
+GETTING_READY = "The machines that hold its layers are still starting. Try again in a moment."
+HEALING = "A machine with enough free memory will load it automatically. Try again in a minute."
 NOTHING = StatusView(None)
 NOTICEABLE = 1.05
 """The smallest speedup that is reported as one."""
@@ -82,18 +82,21 @@ class Overview:
         """Return a headline that says whether the model is available, then each problem with its remedy."""
         troubles = list(dict.fromkeys(self._troubles()))
         if not self._machines:
-            return ["No machine of this cluster tells how it is.", *troubles, NOBODY]
+            return ["No node of this cluster reported its status.", *troubles, NOBODY]
         if not any(map(knows_cluster, self._documents)):
-            return ["Unknown: only machines with limited roles answered.", *troubles, "Ask a leader, with --peer."]
-        says = [_said(self.answering, "answers", "answer"), _said(self.down, "does not answer", "do not answer")]
-        state = "; ".join(filter(None, says)) or "no model answers"
+            return ["Unknown: only machines with limited roles responded.", *troubles, "Query a leader with --peer."]
+        says = [
+            _said(self.answering, "is available", "are available"),
+            _said(self.down, "is unavailable", "are unavailable"),
+        ]
+        state = "; ".join(filter(None, says)) or "no model is available"
         if not self.ready:
             return [f"Not ready: {state}.", *troubles, *self._lacks()]
         if troubles:
-            return [f"{state}, but not all is well.", *troubles]
+            return [f"{state}, but there are problems.", *troubles]
         if any(each.document for each in self._serving):
             return [f"All is well: {state}."]
-        return [f"All is well, as far as the machines that were asked can tell: {state}."]
+        return [f"All is well, as far as the queried machines can tell: {state}."]
 
     def _troubles(self) -> Iterator[str]:
         yield from self._errors
@@ -128,7 +131,7 @@ class Overview:
         """Explain why a model is unavailable. Missing layers are omitted: the first stage has a notice for them."""
         busy = [f"{each.name} is {doing}." for each in self._machines if (doing := each.document["up"]["doing"].text)]
         if busy:
-            return [*busy, "Ask again when that is done."]
+            return [*busy, "Try again when that is done."]
         groups = [group for each in self._documents if (group := each["group"]) and not group["whole"]]
         if groups:
             return [] if any(group["missing"] for group in groups) else [GETTING_READY]
@@ -138,7 +141,7 @@ class Overview:
             return [NO_LEADER]
         model = self.down[0] if self.down else "MODEL"
         what = model if self.down else "a model"
-        return [f"No leader reaches a machine with {what}. Run `dsdp up --model {model}` on one that has room for it."]
+        return [f"No leader reaches a machine with {what}. Run `dsdp up --model {model}` on one with enough memory."]
 
     def parts(self) -> dict[str, str]:
         """Return a description of each machine's roles and contribution, by machine name, leaders first."""
@@ -158,27 +161,27 @@ class Overview:
             rows[f"{name} ({short(node)})" if name in rows else name] = f"is not connected{drafted}"
         names = names_in(*self._documents)
         for node in filter(accepted.get, shares):
-            what = "drafts for its own questions:" if node in guests else "has left; it drafted"
+            what = "drafts for its own requests:" if node in guests else "has left; it drafted"
             rows[names.get(node, short(node))] = f"{what} {shares[node]} of the text"
         return rows
 
     def _part(self, machine: _Machine, share: str) -> Iterator[str]:
         document, group, stage = machine.document, machine.document["group"], machine.document["stage"]
         if "leader" in machine.roles:
-            yield "takes questions"
+            yield "accepts requests"
         if whole := [name for name in machine.targets if name != group["model"].text]:
-            yield f"computes {', '.join(whole)}"
+            yield f"runs {', '.join(whole)}"
         if group:
-            yield f"computes {_layers(group['here'])} of {group['model'].text}"
+            yield f"runs {_layers(group['here'])} of {group['model'].text}"
         if stage:
-            yield f"{'computes' if stage['head'] else 'holds'} {_layers(stage['layers'])} of {stage['model'].text}"
+            yield f"{'runs' if stage['head'] else 'holds'} {_layers(stage['layers'])} of {stage['model'].text}"
         elif "stage" in machine.roles:
             yield "holds layers of a model"
         heads = ["its draft head"] * any(offer["draft_head"] for offer in document["models"])
         if "drafter" in machine.roles or heads:
             yield self._drafts(machine, heads + _offered(document, "drafter"), share)
         if "voter" in machine.roles and machine.roles <= {"voter", "client"}:
-            yield "keeps a copy of running answers"
+            yield "replicates responses in progress"
         if doing := document["up"]["doing"].text:
             yield f"is {doing}"
         if document["leader"]["leaving"] or document["verifier"]["leaving"]:
@@ -221,10 +224,10 @@ class Overview:
                 continue
             gain /= max(1.0, *(speedups[each.node].number for each in self._machines if each is not other))
             if gain >= NOTICEABLE:
-                yield f"{other.name} makes answers on {verifier.name} an estimated {100 * (gain - 1):.0f} % faster."
+                yield f"{other.name} makes responses on {verifier.name} an estimated {100 * (gain - 1):.0f} % faster."
             else:
                 spare = " It can serve other requests at the same time." if other.computes else ""
-                yield f"{other.name} does not make answers on {verifier.name} faster.{spare}"
+                yield f"{other.name} does not make responses on {verifier.name} faster.{spare}"
 
     def survival(self) -> str:
         """Describe whether a response survives the loss of any one machine; empty if that is unknown."""
@@ -241,10 +244,10 @@ class Overview:
             "a second machine with the model": min(copies.values()) < 2,
         }
         if missing := [need for need, lacking in needs.items() if lacking]:
-            return f"An answer can be lost with a machine. To outlive any one, it needs: {', '.join(missing)}."
+            return f"A machine failure can lose a response. Failover needs: {', '.join(missing)}."
         # Two pipelines may share one stage, which is then a single point of failure.
         split = any("stage" in each.roles for each in self._machines)
-        return "" if split else "With --commit quorum an answer outlives any one machine."
+        return "" if split else "With --commit quorum, a response survives the failure of any one machine."
 
 
 def tokenizer_advice(model: str) -> str:
@@ -259,7 +262,7 @@ def share_text(share: float) -> str:
 
 def _unread(document: StatusView) -> str:
     """Return why a queried node provided no usable status document."""
-    foreign = f"{document['asked_at'].text} answers in a form that is not known here: see `dsdp status --json`."
+    foreign = f"{document['asked_at'].text} sent its status in an unknown format: see `dsdp status --json`."
     return document["error"]["text"].text or foreign
 
 

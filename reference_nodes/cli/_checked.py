@@ -16,14 +16,14 @@ from reference_nodes.text.vocabulary import Vocabulary
 
 ENDS = {
     "stop_token": "by a stop token",
-    "length": "cut off at the limit that the asker set",
-    "unfinished": "cut off before its end: by a stop string, a full context, or whoever asked",
+    "length": "cut off at the request's token limit",
+    "unfinished": "cut off early by a stop string, a full context, or the client",
 }
 BOUNDS = {
     "grammar": "a grammar",
     "logit_bias": "a logit bias",
     "penalties": "penalties",
-    "stop_tokens": "other stop tokens than the model's",
+    "stop_tokens": "custom stop tokens",
 }
 
 
@@ -99,8 +99,8 @@ def _penalties(asked: Parameters) -> dict[str, float]:
 
 def content_lines(report: dict[str, Any]) -> Iterator[str]:
     """Yield the result of :func:`content_of` as human-readable lines."""
-    yield from _quoted("question", report["prompt"])
-    yield from _quoted("answer", report["answer"])
+    yield from _quoted("prompt", report["prompt"])
+    yield from _quoted("response", report["answer"])
     yield f"ended: {ENDS[report['finish']]}" + (f", {last['text']!r}" if (last := report["stop_token"]) else "")
     yield f"sampling: {_listed(report['sampling'])}"
     yield f"stop tokens: {', '.join(repr(each['text']) for each in report['stop_tokens']) or 'none'}"
@@ -111,17 +111,17 @@ def content_lines(report: dict[str, Any]) -> Iterator[str]:
     if report["penalties"]:
         yield f"penalties: {_listed(report['penalties'])}"
     if report["model_in_file"] != report["model"]:
-        yield f"not checked: the file calls the model {report['model_in_file']!r}, which nobody signed"
+        yield f"not checked: the file calls the model {report['model_in_file']!r}, but that name is not signed"
 
 
 def same_text(report: dict[str, Any]) -> str:
     """Return the verdict for a response that the local model reproduced."""
     model, tokens = report["model"], report["tokens"]
     if not report["bound_by"]:
-        return f"the same: {model} says all {tokens} tokens here too"
+        return f"the same: {model} reproduces all {tokens} tokens on this machine"
     bound = " and ".join(BOUNDS[name] for name in report["bound_by"])
     forced = f" ({report['forced_tokens']} of {tokens} tokens were forced)" if report["grammar"] else ""
-    return f"the same, but bound by {bound}{forced}: this does not show what {model} says by itself"
+    return f"the same, but constrained by {bound}{forced}: this does not show what {model} generates on its own"
 
 
 def _quoted(title: str, text: str) -> Iterator[str]:

@@ -12,8 +12,8 @@ if TYPE_CHECKING:
     from reference_nodes.node import Node
 
 NO_BITS = (
-    '"bit-identical to the target alone" does not hold here: logits depend a little on what is computed beside them, '
-    "so drafts can tip a near tie. Every token is still the target's own choice. Receipts cannot be checked"
+    "output is not guaranteed to be bit-identical to the target alone: logits depend slightly on the batch, "
+    "so drafts can flip a near tie. Every token is still the target's own choice. Receipts cannot be checked"
 )
 
 
@@ -40,9 +40,9 @@ def promise_text(node: Node) -> str:
     if all(map(promises_bits, texts)):
         return ""
     if node.config.layers is not None or node.config.compute.device == "cpu":
-        return f"{NO_BITS}. `--engine own` brings the promise back, for models of the Llama type"
-    tried = f", and {EQUAL_BITS}=1 tries for it on the GPU" if any("kernels=torch " in text for text in texts) else ""
-    return f"{NO_BITS}. `--device cpu` brings the promise back{tried}"
+        return f"{NO_BITS}. `--engine own` restores the guarantee for Llama-type models"
+    tried = f", and {EQUAL_BITS}=1 attempts it on the GPU" if any("kernels=torch " in text for text in texts) else ""
+    return f"{NO_BITS}. `--device cpu` restores the guarantee{tried}"
 
 
 def gpu_findings() -> list[Finding]:

@@ -33,11 +33,11 @@ def context_text(node: Node) -> str:
         return f"{text}, the model's own limit"
     wanted = min(asked or CONTEXT, own or asked or CONTEXT)
     if context >= wanted:
-        return f"{text}; --max-context gives " + ("another number" if own is None else f"up to {own:,}")
+        return f"{text}; --max-context sets " + ("another limit" if own is None else f"up to {own:,}")
     if config.compute.cache_tokens:
-        return f"{text}: --cache-tokens holds no more; raise it, or leave it out"
+        return f"{text}, limited by --cache-tokens; raise or omit that option"
     if config.layers is not None:
-        return f"{text}: the memory of its machines holds no more; `--max-context {wanted}` on each takes fewer layers"
+        return f"{text}, limited by the stages' memory; with `--max-context {wanted}`, each takes fewer layers"
     if asked:
-        return f"{text}: the free memory holds no more; take a smaller model, or overrule it with --cache-tokens"
-    return f"{text}: the KV cache's share of the free memory holds no more; `--max-context {wanted}` takes a larger one"
+        return f"{text}, limited by free memory; use a smaller model, or override the limit with --cache-tokens"
+    return f"{text}, limited by the KV cache's share of free memory; `--max-context {wanted}` raises that share"

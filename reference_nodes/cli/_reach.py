@@ -31,9 +31,9 @@ def add_advertise(parser: argparse._ActionsContainer) -> None:
 def _advertisable(text: str) -> str:
     found = _place(text, 1)
     if found is None or split_way(found[0])[0] == EACH or not _IN_TOKEN.fullmatch(into_token(address_text(*found))):
-        raise argparse.ArgumentTypeError(f"{text!r} is no address; write HOST, HOST:PORT, [IPV6]:PORT or wss://NAME")
+        raise argparse.ArgumentTypeError(f"{text!r} is not an address; use HOST, HOST:PORT, [IPV6]:PORT or wss://NAME")
     if found[0] in ("0.0.0.0", "::"):
-        raise argparse.ArgumentTypeError(f"{text!r} means every address, and a newcomer needs one that leads here")
+        raise argparse.ArgumentTypeError(f"{text!r} is a wildcard address; joining machines need one they can dial")
     return text
 
 
@@ -57,4 +57,4 @@ def unused_vpns(hosts: Sequence[str]) -> list[tuple[Interface, list[Interface]]]
 
 
 def tell_of_vpn(vpn: Interface, command: str) -> None:
-    say(f"note: machines in the VPN of {vpn.name} ({vpn.addresses[0]}) do not reach this one. For them: {command}")
+    say(f"note: machines in the VPN of {vpn.name} ({vpn.addresses[0]}) cannot reach this one. To allow it: {command}")

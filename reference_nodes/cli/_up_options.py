@@ -99,14 +99,14 @@ class Options:
                 way = {key: value for key, value in self._typed.items() if key in TO_THE_CLUSTER}
                 self._keep(way)
                 if rest := self._words({key: value for key, value in self._typed.items() if key not in way}):
-                    say(f"note: not kept, since the start failed: {rest}")
+                    say(f"note: not saved, because the start failed: {rest}")
 
     def took(self) -> None:
         """Save the command-line options, once the start has succeeded or the running node has received them."""
         self._taken = True
         self._keep(self._typed)
         if self._runs and (self._args.forget or self._typed.keys() - {"model"}):
-            say("note: the node that runs takes a new --model only; other changes hold from its next start on")
+            say("note: the running node applies only --model; other changes take effect at its next start")
 
     # ------------------------------------------------------------ from the file
 
@@ -129,7 +129,7 @@ class Options:
     def _parsed(self, key: str, value: Any) -> Any:
         """Parse and validate a value from the file, as the parser would on the command line."""
         if key not in self._actions:
-            raise self._wrong(key, f"there is no such option to keep; {self._nearest(key)}")
+            raise self._wrong(key, f"not an option that can be saved; {self._nearest(key)}")
         action = self._actions[key]
         if action.nargs == 0:
             if not isinstance(value, bool):
@@ -138,7 +138,7 @@ class Options:
         several = isinstance(action.default, list)
         values = value if several and isinstance(value, list) else [value]
         if not all(type(each) in (str, int, float) and "\0" not in str(each) for each in values):
-            raise self._wrong(key, f"it must be {'a list of texts' if several else 'one number, or a text'} in quotes")
+            raise self._wrong(key, f"it must be {'a list of strings' if several else 'a number or a string'} in quotes")
         try:
             parsed = [action.type(str(each)) if callable(action.type) else str(each) for each in values]
         except (argparse.ArgumentTypeError, ValueError) as error:
@@ -162,18 +162,18 @@ class Options:
         key = name if name in found else name.lstrip("-").replace("_", "-")
         key = RENAMED.get(key, key)
         if key not in found and key not in self._actions:
-            raise UsageError(f"--forget {name}: there is no such option to keep; {self._nearest(key)}")
+            raise UsageError(f"--forget {name}: not an option that can be saved; {self._nearest(key)}")
         return key
 
     def _nearest(self, key: str) -> str:
         near = difflib.get_close_matches(key, self._actions, 1, 0.75)
-        return f"perhaps {near[0]} is meant" if near else f"there are: {', '.join(self._actions)}"
+        return f"the closest match is {near[0]}" if near else f"choose from: {', '.join(self._actions)}"
 
     def _wrong(self, key: str, text: str) -> UsageError:
         return UsageError(f"{self._path}: {key}: {text.rstrip('.')}. {self._remedy(key)}")
 
     def _remedy(self, key: str) -> str:
-        return f"Mend it there, or drop it with `{self._command} --forget {quoted(key)}`"
+        return f"Fix it in that file, or remove it with `{self._command} --forget {quoted(key)}`"
 
     # ------------------------------------------------------------ to the file
 
@@ -189,7 +189,7 @@ class Options:
                 self._tell("now saved", self._words(self._saved()) or "none")
         except (UsageError, OSError, ValueError) as error:
             self._args.kept = None
-            say(f"note: the next start will not know these options: {error}")
+            say(f"note: could not save the options for the next start: {error}")
 
     # ------------------------------------------------------------ display
 

@@ -76,12 +76,12 @@ async def _request(settings: UpSettings, directory: Path, limited: bool) -> Sour
     with trio.move_on_after(ACCEPT_TIMEOUT_S):
         while (directory / REQUEST_FILE).exists():
             await trio.sleep(POLL_INTERVAL_S)
-        say(f"the node that runs here changes to {source.name}; Ctrl-C ends this waiting, not the change")
+        say(f"the running node is switching to {source.name}; Ctrl-C stops waiting, but does not cancel the switch")
         return source
     (directory / REQUEST_FILE).unlink(missing_ok=True)
     raise NotChanged(
-        "the node that runs under this name does not take another model.",
-        "If it is still starting, wait for it. One of `dsdp serve` or of an earlier version has to be ended first.",
+        "the running node did not accept the request to switch models.",
+        "If it is still starting, wait for it. A `dsdp serve` node or an earlier version must be stopped first.",
     )
 
 
@@ -101,7 +101,7 @@ async def _wait_for(node: Node, node_id: bytes, source: Source) -> None:
             reasons = [x.reason for x in report.models if x.name == source.name and x.state == ModelState.FAILED]
             if desired.model != source.name or desired.weights not in ("", source.weights):
                 if reasons or trio.current_time() > began + ACCEPT_TIMEOUT_S:  # Version 0.4.0 checks after accepting.
-                    reason = reasons[0] if reasons else "its terminal says why the node has not taken it"
+                    reason = reasons[0] if reasons else "the node rejected the model; see its terminal"
                     raise NotChanged(
                         f"{StatusView(reason).text.rstrip('.')}.", f"The cluster keeps {plain(desired.model)}."
                     )

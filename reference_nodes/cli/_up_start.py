@@ -93,9 +93,7 @@ async def _up(
             settings, roles=args.roles or tuple(sorted(certified - {Role.CLIENT, Role.STAGE})), limited=True
         )
         if not settings.roles and Role.CLIENT not in certified:
-            raise UsageError(
-                "this machine joined as a stage alone: start it with `dsdp serve --model MODEL --layers auto`"
-            )
+            raise UsageError("this machine may only be a stage: start it with `dsdp serve --model MODEL --layers auto`")
         http = http if Role.CLIENT in certified else None
     running, page, guest_urls = False, None, GuestUrls(place.identity.directory, args.json)
     if http is not None and not args.unattended:
@@ -123,7 +121,7 @@ async def _up(
             part = await controller.prepare(Preparation(settings, place.identity, config.peers, config.interfaces).run)
             config = with_part(config, part)
             if args.audit and Role.LEADER not in part.roles:
-                say("note: --audit has no effect here: pass it on the machine that leads answers")
+                say("note: --audit has no effect here: pass it on the leader's machine")
             advice = await trio.to_thread.run_sync(advise, config.target) if config.target and not part.layers else None
             computed = config.target or config.draft, config.compute, part.layers is not None
             rows = await trio.to_thread.run_sync(engine_rows, *computed, abandon_on_cancel=True)

@@ -23,12 +23,12 @@ STOPPED = "stop_string"
 def tell_stall(stall: Stall) -> None:
     """Report an interrupted stream, and its recovery, on stderr."""
     if stall.resumed is None:
-        say(f"\nnote: interrupted after {stall.position} tokens: {in_words(stall.reason)}; looking for a way on")
+        say(f"\nnote: interrupted after {stall.position} tokens: {in_words(stall.reason)}; trying to resume")
     elif stall.seconds is None:
-        who = f"a voter serves the rest, view {stall.view}," if stall.view else "the rest is served"
+        who = f"a voter took over in view {stall.view}" if stall.view else "reconnected"
         say(f"note: {who} after {stall.resumed:.2f} s")
     else:
-        say(f"note: the text goes on after {stall.seconds:.2f} s")
+        say(f"note: the response resumed after {stall.seconds:.2f} s")
 
 
 class Shower:
@@ -109,22 +109,22 @@ def summary_text(
         "drafted": _drafted(done, painter, machines or {}),
         "tokens": f"{report['tokens']}, ended by {report['finish']}",
         "speed": f"{done.rate:.1f} tokens/s, first after {1000 * done.first:.0f} ms",
-        "beside the target alone": f"{speedup:.1f} times as fast (estimated)" if speedup else "not known yet",
-        "guesses": f"{done.drafted} tokens, of which {done.accepted} accepted ({percent(report['acceptance_rate'])})",
+        "speedup": f"{speedup:.1f} times as fast (estimated)" if speedup else "not known yet",
+        "proposed": f"{done.drafted} tokens, of which {done.accepted} accepted ({percent(report['acceptance_rate'])})",
         "per round": f"{shown(report['mean_acceptance_length'])} tokens; "
-        f"{shown(report['target_forwards_per_token'])} target forwards per token",
-        "delivery": f"{shown(report['delivery_bytes_per_committed_token'])} bytes per token between leader and here",
+        f"{shown(report['target_forwards_per_token'])} target forward passes per token",
+        "delivery": f"{shown(report['delivery_bytes_per_committed_token'])} bytes per token between leader and client",
     }
     if not done.drafted:
-        del rows["beside the target alone"], rows["guesses"]
+        del rows["speedup"], rows["proposed"]
     if not report["bit_identical"]:
         rows["with or without drafts"] = NOT_IDENTICAL
     if done.stalls:
         # A voter that takes over reports neither token origins nor statistics (clause Q-54).
-        rows = {name: text for name, text in rows.items() if name not in ("guesses", "per round", "delivery")}
+        rows = {name: text for name, text in rows.items() if name not in ("proposed", "per round", "delivery")}
         stalls = ", ".join(f"{stall.seconds or 0:.2f} s" for stall in done.stalls)
-        why = "another node took over" if any(stall.view for stall in done.stalls) else "the link was cut"
-        rows["stood still"] = f"{stalls}, while {why}"
+        why = "another node took over" if any(stall.view for stall in done.stalls) else "the connection was down"
+        rows["stalled"] = f"{stalls}, while {why}"
     return figures(rows)
 
 

@@ -59,9 +59,9 @@ class Asker:
                     try:
                         document = from_json(event.message.document)
                     except ValueError as error:
-                        raise StatusFailed(f"{self._where} answered with what is no JSON: {error}.") from error
+                        raise StatusFailed(f"{self._where} responded with invalid JSON: {error}.") from error
                     if not isinstance(document, dict):
-                        raise StatusFailed(f"{self._where} answered with JSON that is no object.")
+                        raise StatusFailed(f"{self._where} responded with JSON that is not an object.")
                     return document
 
     async def _up(self) -> None:
@@ -79,7 +79,7 @@ class Asker:
                 self._identity.trust_store.add(from_message(event.message))
                 self._identity.check_membership()
             if isinstance(event, LinkDown):
-                raise StatusFailed(f"{self._where} ended the connection: {event.reason}.")
+                raise StatusFailed(f"{self._where} closed the connection: {event.reason}.")
         return events
 
     async def _flush(self) -> None:
@@ -98,8 +98,8 @@ async def open_asker(address: str, identity: NodeIdentity, *, seconds: float = S
     if tls.peer_node_id(stream) == identity.node_id:
         await trio.aclose_forcefully(stream)
         raise OwnNode(
-            f"{address} is the node of this machine; it runs, and tells its figures to other identities only.",
-            "Start it once with `dsdp up TOKEN` and a new token: that gives this machine an identity for asking.",
+            f"{address} is this machine's node. It is running, but cannot be queried with its own identity.",
+            "Start it once with `dsdp up TOKEN` and a new token: that gives this machine a client identity.",
         )
     hello = Hello(
         version_min=VERSION,
@@ -131,7 +131,7 @@ async def open_asker(address: str, identity: NodeIdentity, *, seconds: float = S
             with trio.fail_after(seconds):
                 await asker._up()
         except trio.TooSlowError:
-            raise StatusFailed(f"{address} did not say hello within {seconds:g} s.") from None
+            raise StatusFailed(f"{address} did not send HELLO within {seconds:g} s.") from None
         except (trio.BrokenResourceError, trio.ClosedResourceError) as fault:
             raise tls.explain(address, fault) from fault
         yield asker
@@ -150,6 +150,6 @@ async def ask_status(address: str, identity: NodeIdentity, *, seconds: float = S
                 certified = certified_roles(tls.peer_certificate(asker._stream))
                 return attributed(await asker.status(), tls.peer_node_id(asker._stream), certified)
         except trio.TooSlowError:
-            raise StatusFailed(f"{address} did not answer within {seconds:g} s.") from None
+            raise StatusFailed(f"{address} did not respond within {seconds:g} s.") from None
         except (trio.BrokenResourceError, trio.ClosedResourceError) as fault:
             raise tls.explain(address, fault) from fault

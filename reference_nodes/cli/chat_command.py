@@ -71,7 +71,7 @@ def run(args: argparse.Namespace) -> int:
             import readline  # noqa: F401  (gives input() line editing and history)
     with cluster:
         if terminal and not args.quiet:
-            say("/help says what there is; Ctrl-D leaves")
+            say("Type /help for commands, or press Ctrl-D to exit.")
         chat = Chat(args, cluster)
         if args.question is not None and not chat.take(typed(args.question, "the question").strip()):
             return 0
@@ -156,11 +156,11 @@ class Chat:
             case "/again" if self.messages:
                 self._ask(self.messages[:-1], again=True)
             case "/again":
-                say("nothing was asked yet")
+                say("there is no response to regenerate yet")
             case "/quit" | "/exit" | "/bye":
                 return False
             case _:
-                say(f"there is no {command}; /help says what there is")
+                say(f"unknown command {command}; type /help for a list")
         return True
 
     def _ask(self, messages: Sequence[dict[str, str]], again: bool = False) -> None:
@@ -181,7 +181,7 @@ class Chat:
                 except KeyboardInterrupt:
                     answer.close()
         except DsdpError as error:
-            say(with_details(f"{error} (/clear forgets the conversation)" if self.messages else str(error)))
+            say(with_details(f"{error} (/clear resets the conversation)" if self.messages else str(error)))
             self.unanswered += 1
             return
         self.messages = [*messages, {"role": "assistant", "content": answer.text}]
@@ -192,7 +192,7 @@ class Chat:
 def _figures(answer: Answer) -> str:
     usage = answer.usage
     if usage is None:
-        return "ended here"
+        return "stopped"
     cut = ", cut by --max-tokens" if answer.finish == "length" else ""
     tokens = max(usage.completion_tokens, sum(answer.drafted_by.values()))
     shares = [f"{share_text(count / tokens)} by {machine}" for machine, count in answer.drafted_by.items()]

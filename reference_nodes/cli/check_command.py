@@ -60,7 +60,7 @@ def run(args: argparse.Namespace) -> int:
     try:
         receipt = Receipt.parse(from_json(read(args.file)))
     except ValueError as error:
-        raise BadReceipt(f"{args.file} is no JSON: {error}.") from error
+        raise BadReceipt(f"{args.file} is not valid JSON: {error}.") from error
     signers = check_signatures(receipt)
     own = _own_cluster(args, receipt)
     if not args.json:
@@ -112,7 +112,7 @@ def _tell_signers(receipt: Receipt, signers: list[Signer], own: bool | None) -> 
     for each in signers:
         when = f"{each.signed_at:%Y-%m-%d %H:%M:%S} UTC"
         print(f"tokens {each.first} to {each.last} signed on {when} by {node_id_text(each.node_id)}")
-    whose = "this machine's own" if own else "compare it with what `dsdp status` says on a machine that you trust"
+    whose = "this machine's own" if own else "compare it with `dsdp status` on a machine that you trust"
     print(f"cluster {cluster_id_of(receipt.authority).hex()}: {whose}")
 
 
@@ -122,7 +122,7 @@ def _told(receipt: Receipt, model: str, found: Difference, vocabulary: Vocabular
     unit = "bits" if receipt.contract.sampling.temperature else "of a logit"
     answered, own = (repr(token_text(vocabulary, token)) for token in (found.answered, found.own))
     return (
-        f"different: token {found.number} of {len(receipt.tokens)} is {answered}; {model} says {own} here, "
+        f"different: token {found.number} of {len(receipt.tokens)} is {answered}; {model} generates {own} here, "
         f"{found.margin / BITS:.4g} {unit} ahead of its next choice"
     )
 

@@ -111,7 +111,7 @@ class Demo:
         measured.draft_bytes = (await self.cluster.wire()).since(before, "draft")
         measured.delivery_bytes = wire_bytes(self.cluster.node, link) - delivery
         if not self.args.json and sys.stderr.isatty():
-            say(self.painter.dim(f"the same on the target alone, and {repeat - 1} more of each ..."))
+            say(self.painter.dim(f"running the target alone, then {repeat - 1} more run(s) of each ..."))
         measured.text = measured.drafted[0].text
         measured.plain.append(await self.generate(contract, 0))
         for turn in range(1, repeat):
@@ -199,13 +199,13 @@ class Demo:
             f"{shown(draft)} with the drafters, {shown(delivery)} delivery",
             "with drafters": f"{report['tokens_per_s']:.1f} tokens/s",
             "target alone": f"{report['plain_tokens_per_s']:.1f} tokens/s",
-            "speedup": f"{report['speedup']:.2f}x ({taken}, in turn)",
+            "speedup": f"{report['speedup']:.2f}x ({taken}, alternating)",
             "identical to target alone": "yes" if report["identical"] else "NO",
         }
         if report["model"].startswith("tm-1") and not report["accepted"]:
-            rows["no draft accepted"] = "the test model answers before drafts arrive; a real one gives them time"
+            rows["no draft accepted"] = "the test model finishes before drafts arrive; try a real model"
         if report["lost_nodes"]:
-            rows["ended on their own"] = ", ".join(report["lost_nodes"])
+            rows["exited unexpectedly"] = ", ".join(report["lost_nodes"])
         if len(self.done) > 1:
             same = sum(item.identical for item in self.done)
             rows["identical to target alone"] += f" ({same} of {len(self.done)} prompts)"

@@ -129,7 +129,7 @@ async def _demo(args: argparse.Namespace, drafters: list[str], logs: Path) -> in
         args.model, members, say, logs=logs, mdns=not args.no_mdns, target_options=target_options
     ) as cluster:
         if not args.json:
-            met = f"{len(members) + 1} node processes, met {met_text(cluster)}, linked over mutual TLS 1.3"
+            met = f"{len(members) + 1} node processes, found {met_text(cluster)}, connected over mutual TLS 1.3"
             print(f"\n{painter.bold('DSDP demo')}: {met}")
             rows = {"target": f"{args.model} at {cluster.target.address}"}
             rows |= {child.name: f"{name} at {child.address}" for child, name in zip(cluster.drafters, drafters)}
@@ -140,7 +140,7 @@ async def _demo(args: argparse.Namespace, drafters: list[str], logs: Path) -> in
             await demo.measure(prompt)
         report = demo.report(drafters)
         for child in cluster.lost:
-            say(str(child.fault("ended on its own during the demo; the text does not depend on it")))
+            say(str(child.fault("exited during the demo; this does not affect the text")))
     if args.json:
         print(json.dumps(report))
     else:

@@ -80,7 +80,7 @@ class Finding:
 BY_ADDRESS = Finding(
     "peers-by-address",
     Severity.INFO,
-    "no other node announces itself here. That does no harm: this machine knows where they are, and they answer.",
+    "no other node announces itself here. That is fine: the other nodes respond at their saved addresses.",
 )
 
 Ask = Callable[[str, int], Awaitable[list[Finding]]]
@@ -141,9 +141,9 @@ def _double(identity: NodeIdentity, ports: set[int]) -> Finding:
     return Finding(
         "double-identity",
         Severity.ERROR,
-        f"several nodes run as {identity.name} (at ports {', '.join(map(str, sorted(ports)))}); such nodes are never "
-        "linked with each other.",
-        "End all but one, start the others with `dsdp up TOKEN --name NEW`, or run one node with the --roles of all.",
+        f"several nodes run as {identity.name} (at ports {', '.join(map(str, sorted(ports)))}); nodes that share "
+        "an identity never connect to each other.",
+        "Stop all but one. Start the others with `dsdp up TOKEN --name NEW`, or give one node all of their --roles.",
     )
 
 
@@ -195,7 +195,7 @@ def check_interfaces(
             findings.append(Finding("interface", Severity.OK, f"using {item.name} ({addresses})."))
     for item in available:
         if item.name not in names and not item.loopback:
-            reason = item.skip or "others were named"
+            reason = item.skip or "other interfaces were selected"
             findings.append(
                 Finding(
                     "interface-skipped",
@@ -228,15 +228,15 @@ async def check_multicast(interface: Interface, *, seconds: float = LISTEN_SECON
                         return Finding(
                             "multicast",
                             Severity.OK,
-                            f"multicast DNS goes out of {interface.name} and comes back to this machine.",
+                            f"multicast DNS works on {interface.name}: this machine receives its own packets.",
                         )
     except MulticastUnavailable as fault:
         return _from_error(fault)
     return Finding(
         "multicast-silent",
         Severity.ERROR,
-        f"this machine does not hear its own multicast DNS on {interface.name} within {seconds:g} s.",
-        f"{firewall_hint()} Or do without: --peer HOST:PORT.{permission_hint()}",
+        f"this machine did not receive its own multicast DNS packets on {interface.name} within {seconds:g} s.",
+        f"{firewall_hint()} Or skip discovery: --peer HOST:PORT.{permission_hint()}",
     )
 
 
@@ -276,12 +276,12 @@ async def check_announcements(
             Finding(
                 "serves-loopback-only",
                 Severity.WARNING,
-                "the node of this machine listens on loopback only: no other machine can reach it.",
-                "Start it without --host, or with the --interface that leads to the others.",
+                "this machine's node listens on loopback only: no other machine can reach it.",
+                "Start it without --host, or with the --interface that reaches the other machines.",
             )
         )
     advice = {
-        "other-cluster": "To use it, run `dsdp up TOKEN` there, with a token of this cluster's first machine.",
+        "other-cluster": "To use it, run `dsdp up TOKEN` there, with a token from this cluster's first machine.",
         "other-version": "Upgrade the older of the two.",
         "malformed": "Another program uses the service type _dsdp._tcp, or that node's software is faulty.",
     }
@@ -292,9 +292,9 @@ async def check_announcements(
                 "no-peer",
                 Severity.WARNING,
                 f"no other node of this cluster announced itself within {seconds:g} s.",
-                "Is `dsdp up` running there? If the self-test above was good, look at what lies between: "
-                "guest networks and many Wi-Fi access points keep their stations apart or drop multicast, "
-                f"routers and VPNs do not carry it. {firewall_hint()} Or do without: --peer HOST:PORT."
+                "Is `dsdp up` running there? If the self-test above passed, check the network in between: "
+                "guest networks and many Wi-Fi access points isolate their clients or drop multicast, "
+                f"and routers and VPNs do not forward it. {firewall_hint()} Or skip discovery: --peer HOST:PORT."
                 f"{permission_hint()}",
             )
         )
@@ -318,7 +318,7 @@ async def probe(
             first = await _first_message(stream)
     except trio.TooSlowError:
         text = f"{where} finished the TLS handshake, but sent no HELLO within {timeout:g} s."
-        return Finding("no-hello", Severity.ERROR, text, "That node is overloaded or stopped; its own log says more.")
+        return Finding("no-hello", Severity.ERROR, text, "That node is overloaded or stopped; see its log.")
     except PeerError as fault:
         return Finding("not-dsdp", Severity.ERROR, f"{where} does not send valid DSDP: {fault}.", "Upgrade that node.")
     except (trio.BrokenResourceError, trio.ClosedResourceError) as fault:

@@ -78,7 +78,7 @@ async def _drain(args: argparse.Namespace) -> int:
     try:
         await _ask(directory, process)
     except PermissionError as error:
-        raise NotRunning(f"the node (process {process}) is another user's.", "Drain it as that user.") from error
+        raise NotRunning(f"the node (process {process}) belongs to another user.", "Drain it as that user.") from error
     if not args.json:
         say("stopping: waiting for active sessions to finish or move")
     while process_of(directory) == process:

@@ -57,10 +57,10 @@ async def _join(args: argparse.Namespace) -> int:
         )
         return 0
     print(f"joined cluster {identity.cluster_id.hex()}")
-    print(f"this node is {node_id_text(identity.node_id)}, good until {identity.expires:%Y-%m-%d}")
+    print(f"this node is {node_id_text(identity.node_id)}, valid until {identity.expires:%Y-%m-%d}")
     if identity.roles is not None:
-        print(f"it may be {roles_text(identity.roles)}, and nothing else")
+        print(f"its roles are limited to: {roles_text(identity.roles)}")
     if identity.in_fleet:
-        print(f"it is of a fleet: its certificate ends at {identity.expires:%H:%M} UTC unless a node runs with it")
-    print("next: `dsdp up`, which finds out what this machine is good for, and serves")
+        print(f"it is in a fleet: its certificate expires at {identity.expires:%H:%M} UTC unless a node renews it")
+    print("next: run `dsdp up` to choose this machine's roles and start the node")
     return 0

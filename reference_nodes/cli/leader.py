@@ -94,7 +94,7 @@ class Leader:
             name = self.vocabulary.name
             if error.failure.code == ErrorCode.MODEL_UNAVAILABLE and self.offered and name not in self.offered:
                 served = f"this leader serves {' or '.join(self.offered)}, not {name}"
-                raise UsageError(f"{served} ({error.failure.text}): omit --model, or ask another --peer") from error
+                raise UsageError(f"{served} ({error.failure.text}): omit --model, or use another --peer") from error
             if error.failure.code == ErrorCode.CONTEXT_TOO_LONG:
                 tokens = len(prompt_of(self._target(), request))
                 error.args = (f"{error}. {remedy(self.vocabulary.files.path, tokens, tokens)}",)
@@ -133,7 +133,7 @@ async def open_leader(args: argparse.Namespace) -> AsyncIterator[Leader]:
             if fault:
                 say(f"note: {fault}")
             if client_name(args) != CLIENT_NAME and not args.peer:
-                say("note: this machine's own node is not seen by its own identity: join once more for another")
+                say("note: this machine's node cannot be reached with its own identity; join again for a client one")
             raise
         link, offers = await _with_model(args, node, link, quorum)
         if not offers and not args.model:
@@ -142,7 +142,7 @@ async def open_leader(args: argparse.Namespace) -> AsyncIterator[Leader]:
         vocabulary = await trio.to_thread.run_sync(vocabulary_for, args.model, offered, offers)
         if quorum and not await gather_voters(node) and not args.quiet:
             known = len(node.links_to(Role.VOTER))
-            say(f"note: connected to {known} voter(s); where these die, nobody is left to ask. See --peer.")
+            say(f"note: connected to {known} voter(s); if they fail, the response cannot resume. Add more with --peer.")
         yield Leader(args, node, link, vocabulary, offered, quorum)
 
 
@@ -188,7 +188,7 @@ async def _model_behind(node: Node, link: Link) -> dict[str, bytes]:
             started = await anext(session)
     except SessionFailed as error:
         if error.failure.code == ErrorCode.VOCABULARY_MISMATCH:
-            raise UsageError("name the leader's model with --model; `dsdp status` says which it has") from error
+            raise UsageError("specify the leader's model with --model; `dsdp status` shows it") from error
         await explain(node, error, None)
         raise
     assert isinstance(started, Started)
@@ -212,7 +212,7 @@ def vocabulary_for(
     from dsdpmodels.files.hub_cache import parse_name
 
     if wanted is None and len(offered) > 1 and DEFAULT_MODEL not in offered:
-        raise UsageError(f"this leader serves {' and '.join(offered)}: name one with --model")
+        raise UsageError(f"this leader serves {' and '.join(offered)}: choose one with --model")
     name = wanted or (offered[0] if len(offered) == 1 else DEFAULT_MODEL)
     # The user may type the name of a directory on another machine, which is not a valid path here.
     if name in offered and not (wanted and os.path.exists(wanted)):
@@ -223,7 +223,7 @@ def vocabulary_for(
                 raise
             raise UsageError(
                 f"the leader serves {name}, whose tokenizer is not on this machine: copy the model's folder without "
-                f"the weights (tokenizer.json, config.json and what lies beside them) and name it, --model PATH/{name}"
+                f"the weights (tokenizer.json, config.json and the other small files) and pass --model PATH/{name}"
             ) from error
     try:
         vocabulary = read_vocabulary(name)
@@ -246,7 +246,7 @@ async def tell_passed(link: Link) -> None:
     """Print the leader's notices about drafters that it skipped because of a different vocabulary."""
     for notice in StatusView(await leader_status(link))["notices"]:
         if notice["code"].text == "other-vocabulary":
-            say(f"note: the leader says: {notice['text'].text} {notice['advice'].text}")
+            say(f"note: the leader reports: {notice['text'].text} {notice['advice'].text}")
 
 
 async def estimated_speedup(link: Link) -> float | None:

@@ -181,7 +181,7 @@ async def open_local(
 
     Raises ChildFailed, ModelError, NodeError. All processes end with the block, however it ends.
     """
-    fault = await loopback_fault() if mdns else "not asked for"
+    fault = await loopback_fault() if mdns else "multicast DNS disabled"
     if mdns and fault:
         say(f"multicast DNS does not work on this machine ({fault}); the nodes get each other's addresses instead")
     async with AsyncExitStack() as stack:
@@ -192,7 +192,7 @@ async def open_local(
         identity = create_identity(authority, home, CLIENT)
         children = await stack.enter_async_context(open_children(home, logs))
         network = ("--no-mdns",) if fault else ("--interface", LOOPBACK)
-        say(f"starting the target {model} and {len(leaders) + len(drafters)} more")
+        say(f"starting the target {model} and {len(leaders) + len(drafters)} more node(s)")
         roles = ("--roles", "leader,verifier", "--model", model)
         share = cores_each(drafters)
         options = (*roles, "--host", LOOPBACK, *target_options, *network)
@@ -237,7 +237,7 @@ async def open_local(
             # A node that died is the better explanation of whatever its end caused here.
             ended = await children.wait_ended(SETTLE_SECONDS)
             if ended is not None and not isinstance(error, ChildFailed):
-                raise ended.fault(f"ended on its own, and so: {error}") from error
+                raise ended.fault(f"exited unexpectedly, which caused: {error}") from error
             raise
 
 

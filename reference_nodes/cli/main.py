@@ -129,7 +129,7 @@ def _run(words: list[str]) -> int:
     except OSError as error:
         return _failed(args, str(error), type(error).__name__, 1)
     except MemoryError as error:
-        return _failed(args, f"memory ran out: {error}. End other programs, or take a smaller model", "memory", 1)
+        return _failed(args, f"out of memory: {error}. Close other programs, or use a smaller model", "memory", 1)
 
 
 def missing_text_of_nodes() -> str | None:

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from dsdpmodels.files.models_store import ModelFiles
 
 _CALLS = {
-    None: "only where a request demands one: its chat template has no place for tools",
-    "unknown": "not understood: they come as text, unless a request demands one",
+    None: "only if a request requires one: its chat template does not support tools",
+    "unknown": "unknown format: returned as text, unless a request requires one",
 }
 
 
@@ -91,7 +91,7 @@ def remove(model: str, as_json: bool) -> None:
 
     gone = shelf.remove(model)
     freed = {"removed": gone.name, "bytes": gone.size}
-    print(json.dumps(freed) if as_json else f"{gone.name} is removed, {size_text(gone.size)} freed")
+    print(json.dumps(freed) if as_json else f"removed {gone.name}, {size_text(gone.size)} freed")
 
 
 def _remove_with_warning(args: argparse.Namespace) -> None:
@@ -193,15 +193,15 @@ def text_of(found: dict[str, Any]) -> str:
     if found.get("bytes_per_position") or found.get("bytes_per_session"):
         tokens = min(found["context"] or CONTEXT, CONTEXT)
         size = tokens * found["bytes_per_position"] + found["bytes_per_session"]
-        rows["KV cache"] = f"{size_text(size)} for a text of {tokens} tokens"
+        rows["KV cache"] = f"{size_text(size)} for a sequence of {tokens} tokens"
     if "vocabulary" in found:
         rows["vocabulary"] = f"{found['vocabulary']} tokens"
     if "vocabulary_digest" in found:
         rows["vocabulary"] += f", {found['vocabulary_digest'][:12]}"
         rows["chat template"] = "yes" if found["chat_template"] else "none: prompts are continued as they are"
     if "calls" in found:
-        rows["tool calls"] = _CALLS.get(found["calls"], f"read, in the form {found['calls']}")
-        rows["thoughts"] = "read, and kept apart from the answer" if found["thoughts"] else "none"
+        rows["tool calls"] = _CALLS.get(found["calls"], f"parsed, in the {found['calls']} format")
+        rows["reasoning"] = "parsed, and returned separately" if found["thoughts"] else "none"
     if "engine" in found:
         rows["engine"] = f"{found['engine']}: {found['why']}" if found["engine"] else f"none: {found['why']}"
     if "gpu" in found:

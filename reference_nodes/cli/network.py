@@ -75,7 +75,7 @@ async def loopback_fault(seconds: float = PROBE_SECONDS) -> str:
                         return ""
     except MulticastUnavailable as error:
         return error.text
-    return f"an announcement on {LOOPBACK} was not heard within {seconds:g} s"
+    return f"an announcement on {LOOPBACK} was not received within {seconds:g} s"
 
 
 async def client_config(args: argparse.Namespace, identity: NodeIdentity | None = None) -> tuple[NodeConfig, str]:

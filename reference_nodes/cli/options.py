@@ -197,7 +197,7 @@ def seconds(text: str) -> float:
     except ValueError:
         value = math.nan
     if not 0 <= value < math.inf:
-        raise argparse.ArgumentTypeError(f"{text!r} is no time; write seconds, 0 or more")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a duration; use a number of seconds, 0 or more")
     return value
 
 
@@ -208,7 +208,7 @@ def share(text: str) -> float:
     except ValueError:
         value = math.nan
     if not 0 <= value <= 1:
-        raise argparse.ArgumentTypeError(f"{text!r} is no number from 0 to 1")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a number from 0 to 1")
     return value
 
 
@@ -235,7 +235,7 @@ def roles(text: str) -> tuple[Role, ...]:
     chosen = set()
     for name in text.replace(" ", "").lower().split(","):
         if name not in known:
-            raise argparse.ArgumentTypeError(f"{name!r} is no role to serve; there are: {', '.join(known)}")
+            raise argparse.ArgumentTypeError(f"{name!r} is not a valid role; choose from: {', '.join(known)}")
         chosen.add(known[name])
     return tuple(sorted(chosen))
 

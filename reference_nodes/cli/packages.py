@@ -29,7 +29,7 @@ def missing_text(package: str) -> str | None:
     top = package.partition(".")[0]
     if top in ("dsdplab", "dsdpmodels", "dsdpsystem"):  # These ship with dsdp, so the editable install is outdated.
         command = shlex.join([sys.executable, "-m", "pip", "install", "-e", str(Path(__file__).parents[2])])
-        return f"{top} came after this clone was installed: {command}"
+        return f"{top} was added after this checkout was installed: {command}"
     from dsdpsystem._install import install_command
 
     extra = missing_extra(package)

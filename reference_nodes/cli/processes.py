@@ -117,7 +117,7 @@ class Nursery:
     async def wait_unlinked(self, child: Child, others: Sequence[Child], seconds: float = READY_SECONDS) -> None:
         """Wait until ``child`` has a link to none of ``others``. Raises :class:`ChildFailed`."""
         gone = {other.node for other in others}
-        await self._wait_until(lambda one: not gone & set(one.links), [child], "keeps its links", seconds)
+        await self._wait_until(lambda one: not gone & set(one.links), [child], "is still connected", seconds)
 
     async def wait_ready(self, *children: Child, seconds: float = READY_SECONDS) -> None:
         """Wait until all of them serve. Raises :class:`ChildFailed`.
@@ -134,7 +134,7 @@ class Nursery:
 
     async def wait_serving(self, child: Child, seconds: float = READY_SECONDS) -> None:
         """Wait until it has a model that is whole. Raises :class:`ChildFailed`."""
-        await self._wait_until(lambda one: bool(one.ready.get("models")), [child], "has no whole model", seconds)
+        await self._wait_until(lambda one: bool(one.ready.get("models")), [child], "lacks some layers", seconds)
 
     async def wait_linked(self, child: Child, others: Sequence[Child], seconds: float = READY_SECONDS) -> None:
         """Wait until ``child`` has a link to each of ``others``. Raises :class:`ChildFailed`."""

@@ -53,7 +53,7 @@ def run(args: argparse.Namespace) -> int:
             with suppress(ModelError):  # an engine that is missing can be installed afterwards
                 served_by(files, Compute())
         except UnsupportedModel as error:
-            raise UnsupportedModel(f"{str(error).rstrip('.')}. With --force it is fetched all the same") from error
+            raise UnsupportedModel(f"{str(error).rstrip('.')}. Use --force to download it anyway") from error
 
     progress = Progress()
     try:

@@ -45,7 +45,7 @@ def run(args: argparse.Namespace) -> int:
     if args.deny is not None:
         node = parse_node_id(args.deny)
         deny(cluster, node)
-        print(json.dumps({"denied": node_id_text(node)}) if args.json else f"{node_id_text(node)} is not renewed again")
+        print(json.dumps({"denied": node_id_text(node)}) if args.json else f"{node_id_text(node)} will not be renewed")
         return 0
     found = [load_identity(base, args.name, check=False)] if args.name else list(identities(base))
     renewed = [renew_here(cluster, identity) for identity in found if identity.cluster_id == cluster.cluster_id]
@@ -57,5 +57,5 @@ def run(args: argparse.Namespace) -> int:
         print(json.dumps({"identities": rows}))
         return 0
     for each in renewed:
-        print(f"{each.name}: good until {each.expires:%Y-%m-%d}")
+        print(f"{each.name}: valid until {each.expires:%Y-%m-%d}")
     return 0

@@ -44,6 +44,6 @@ def run(args: argparse.Namespace) -> int:
         print(json.dumps(restored | delivery.document()))
     else:
         print(f"This machine now holds the certificate authority of cluster {cluster.cluster_id.hex()[:8]}.")
-        print(f"Revocation lists were exchanged with the members in reach.\n{delivery.text()}")
+        print(f"Revocation lists were exchanged with the reachable members.\n{delivery.text()}")
         print("Next: start or restart `dsdp up` here, so that new machines can join.")
     return 0

@@ -108,7 +108,7 @@ def _revoke_fleet(args: argparse.Namespace, cluster: Cluster, fleets: Sequence[K
     _spare_this_machine(args, [fleet_entry(fleet)])
     delivery = run_trio(publish, args, cluster, lambda: revoke_fleet(cluster, fleet, time.time()))
     if unlisted := set(nodes) - set(read_revoked(cluster.directory).nodes):
-        say(f"note: the list has no room to name {len(unlisted)} of its machines; nodes up to 0.4.0 still accept them")
+        say(f"note: {len(unlisted)} of its machines do not fit in the list; nodes up to 0.4.0 still accept them")
     return _report(args, cluster, f"fleet {fleet}", delivery, {"fleet": fleet, "revoked": [*map(node_id_text, nodes)]})
 
 
@@ -157,12 +157,12 @@ def find(text: str, joined: Sequence[Member]) -> list[bytes]:
         return [member.node, *([] if member.client is None else [member.client])]
     if matches:
         ids = ", ".join(node_id_text(member.node)[:13] for member in matches)
-        raise UsageError(f"{text!r} may be any of {ids}: give more of its id")
+        raise UsageError(f"{text!r} matches several machines ({ids}): use a longer ID prefix")
     try:
         return [parse_node_id(text)]
     except IdentityError as error:
         raise UsageError(
-            f"no machine that joined is called {text!r}, and it is no whole node id: {error}; `dsdp revoke` lists them"
+            f"no member is called {text!r}, and it is not a full node ID: {error}; `dsdp revoke` lists them"
         ) from error
 
 
@@ -172,7 +172,7 @@ def _spare_this_machine(args: argparse.Namespace, entries: Sequence[bytes]) -> N
 
     for identity in local_identities(home_of(args)):
         if entries_for(identity.certificate).intersection(entries):
-            raise UsageError(f"that is {identity.name} on this machine, which has the cluster's authority")
+            raise UsageError(f"cannot revoke {identity.name}: it is on this machine, which has the cluster's CA")
 
 
 def _list(joined: Sequence[Member], fleets: Sequence[Kept], revoked: frozenset[bytes], as_json: bool) -> int:
@@ -189,7 +189,7 @@ def _list(joined: Sequence[Member], fleets: Sequence[Kept], revoked: frozenset[b
         shown = [(*row[:4], "revoked" if row[4] else "") for row in rows]
         print(table(("name", "node", "came from", "joined", ""), shown))
     else:
-        say("nobody has joined this cluster yet")
+        say("no machine has joined this cluster yet")
     if tokens:
         lines = [
             (one["id"], ", ".join(one["roles"] or ["all"]), f"{one['joined']} of {one['machines']}", one["expires"])

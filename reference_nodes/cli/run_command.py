@@ -88,7 +88,7 @@ def run(args: argparse.Namespace) -> int:
         from reference_nodes.cli.chat_command import run as chat
 
         if args.raw or args.json or args.schema or args.receipt:
-            raise UsageError("a chat has no --raw, --json, --schema or --receipt: give a prompt")
+            raise UsageError("--raw, --json, --schema and --receipt do not work in a chat: give a prompt")
         args.question = None
         return chat(args)
     sampling_of(args)
@@ -104,9 +104,9 @@ def _check_receipt(args: argparse.Namespace) -> None:
     if args.prompts is not None:
         raise UsageError("--receipt is for one prompt, not for --prompts")
     if args.commit != "solo":
-        raise UsageError(f"--receipt comes with --commit solo only, not {args.commit}: voters keep no signatures")
+        raise UsageError(f"--receipt requires --commit solo, not {args.commit}: voters do not store signatures")
     if args.receipt.is_dir() or not args.receipt.absolute().parent.is_dir():
-        raise UsageError(f"--receipt {args.receipt}: it is a folder, or in none that there is")
+        raise UsageError(f"--receipt {args.receipt}: it is a directory, or its directory does not exist")
 
 
 def read_shape(path: Path) -> Shape:
@@ -116,13 +116,13 @@ def read_shape(path: Path) -> Shape:
     try:
         return json_shape(schema_of(json.loads(read(path))), "--schema")
     except (ValueError, RecursionError) as error:
-        raise UsageError(f"{path} is no JSON schema: {error}") from error
+        raise UsageError(f"{path} is not a JSON schema: {error}") from error
 
 
 def _prompts(args: argparse.Namespace) -> list[Prompt]:
     """What is asked. Raises :class:`UsageError`, TextError."""
     if args.raw and args.system is not None:
-        raise UsageError("--raw gives the model the prompt as it is; a --system prompt needs the chat template")
+        raise UsageError("--system needs the chat template, which --raw disables")
     if args.prompts is not None:
         if args.prompt is not None:
             raise UsageError("give one prompt, or a file with --prompts, not both")

@@ -217,11 +217,11 @@ def http_options(args: argparse.Namespace) -> HttpOptions | None:
     public_url = getattr(args, "public_url", None)
     if args.http is None:
         if public_url is not None:
-            raise UsageError("--public-url goes with --http [HOST:]PORT, whose page invites phones")
+            raise UsageError("--public-url requires --http [HOST:]PORT, because phones use the web UI")
         if getattr(args, "remember", None):
-            raise UsageError("--remember goes with --http [HOST:]PORT: it is for answers to the page and the API")
+            raise UsageError("--remember requires --http [HOST:]PORT: it stores responses of the web UI and the API")
         if args.api_key is not None or args.api_key_file is not None:
-            raise UsageError("an API key goes with --http [HOST:]PORT")
+            raise UsageError("an API key requires --http [HOST:]PORT")
         return None
     host, port = parse_place(args.http)
     key = find_key(args.api_key, args.api_key_file, os.environ)
@@ -232,7 +232,7 @@ def odd(text: str) -> int:
     """An argparse type: a size of a group of voters."""
     size = count(1, MAX_GROUP + 1)(text)
     if size % 2 == 0:
-        raise argparse.ArgumentTypeError(f"{size} is even; a group has an odd number of voters")
+        raise argparse.ArgumentTypeError(f"{size} is even; a commit group needs an odd number of voters")
     return size
 
 
@@ -254,7 +254,7 @@ def run(args: argparse.Namespace) -> int:
     if Role.VERIFIER in args.roles and args.model is None:
         raise UsageError("a verifier needs --model, for example: --model smollm2")
     if args.audit and Role.LEADER not in args.roles:
-        raise UsageError("--audit is for a leader: it is the leader that has answers checked")
+        raise UsageError("--audit requires the leader role, because the leader schedules audits")
     http = http_options(args)
     identity = identity or _identity(args)
     ensure_models(args.roles, args.model, args.draft_model, compute_of(args), layers=args.layers)
@@ -278,7 +278,7 @@ def _missing_layers(args: argparse.Namespace, identity: NodeIdentity) -> str | N
     from reference_nodes.up.trying import _peers_in_reach
 
     if args.model is None:
-        raise UsageError("--layers are those of a --model, for example: --model smollm2-1.7b --layers auto")
+        raise UsageError("--layers requires --model, for example: --model smollm2-1.7b --layers auto")
     files = ensure_layers(args.model, compute=compute_of(args))
     places = None if args.no_mdns or args.peer else looking_places(args, identity)
     layers = layers_here(files, run_trio(_peers_in_reach, identity, tuple(args.peer), places), compute_of(args))
@@ -292,13 +292,13 @@ def _roles_with(layers: str, model: str | None, roles: tuple[Role, ...] | None) 
     Raises :class:`UsageError`.
     """
     if model is None:
-        raise UsageError("--layers are those of a --model, for example: --model smollm2-1.7b --layers 0:12")
+        raise UsageError("--layers requires --model, for example: --model smollm2-1.7b --layers 0:12")
     first = re.match(r"0*:", layers) is not None
     if roles is None:
         return (Role.LEADER, Role.VERIFIER) if first else (Role.STAGE,)
     if first or Role.VERIFIER not in roles:
         return roles if first else tuple(sorted({*roles, Role.STAGE}))
-    raise UsageError(f"layers {layers} are no verifier: the machine with layer 0 is. Leave out --roles")
+    raise UsageError(f"a node with layers {layers} cannot be the verifier, which needs layer 0. Omit --roles")
 
 
 async def _serve(args: argparse.Namespace, http: HttpOptions | None, identity: NodeIdentity) -> int:
@@ -310,7 +310,7 @@ async def _serve(args: argparse.Namespace, http: HttpOptions | None, identity: N
     token = None if args.identity else token_in_environment()
     args.peer = args.peer or fleet_peers(identity, token)
     hosts, interfaces = serving_places(args)
-    late = "" if hosts else f"{', '.join(interfaces)} has no address yet; the node listens there as soon as it has"
+    late = "" if hosts else f"{', '.join(interfaces)} has no address yet; the node will listen once it has one"
     fault = "" if args.no_mdns or late else await multicast_fault(interfaces)
     if fault:
         say(f"note: {fault} Other nodes reach this one with --peer.")
@@ -387,16 +387,16 @@ def tell_ready(node: Node, side: HttpSide | None, as_json: bool, unattended: boo
         json_ready(node, side, roles=names, models=models, **page)
         return
     print(f"node {node_id_text(node.node_id)} ({config.name})")
-    print(f"  serves   {', '.join(names)}{': ' if models else ''}{', '.join(models)}")
+    print(f"  roles      {', '.join(names)}{': ' if models else ''}{', '.join(models)}")
     if config.layers is not None:
-        print(f"  holds    layers {config.layers} of {config.target}")
+        print(f"  layers     {config.layers} of {config.target}")
     if context := context_text(node):
-        print(f"  context  {context}")
+        print(f"  context    {context}")
     places = ", ".join(dict.fromkeys((config.host or "", *config.hosts)))
-    print(f"  listens  {places}, port {node.port}")
+    print(f"  listening  {places}, port {node.port}")
     found = f"announced by multicast DNS on {', '.join(config.interfaces or ())}" if node.announced else "not announced"
-    print(f"  found    {found}", flush=True)
+    print(f"  discovery  {found}", flush=True)
     if side is not None:
-        print(f"  page     {page['page']}\n  API      {side.api}", flush=True)
+        print(f"  web UI     {page['page']}\n  API        {side.api}", flush=True)
     if config.host is not None and all(map(is_loopback, announced_hosts(config))):
-        say("note: loopback only; for other machines name an --interface or a --host")
+        say("note: listening on loopback only; use --interface or --host so that other machines can connect")

@@ -114,9 +114,9 @@ async def serve(
             except HostFailed as error:
                 # The host has already logged the cause, with a traceback.
                 if isinstance(error.__cause__, JournalError):
-                    say(f"dsdp {command}: the votes cannot be stored, which ends the node: {error.__cause__}")
+                    say(f"dsdp {command}: stopping, because the vote journal cannot be written: {error.__cause__}")
                 else:
-                    say(f"dsdp {command}: a bug in this program ends the node: {error}")
+                    say(f"dsdp {command}: stopping because of an internal error (a bug in dsdp): {error}")
                 failed = True
                 nursery.cancel_scope.cancel()
     return FAILED if failed else 0
@@ -187,7 +187,7 @@ async def _report_links(node: Node, as_json: bool, clients: bool, http: bool) ->
             _link_line("linked", *known[link.number], as_json)
             for offer in link.peer.models if link.peer is not None and http and not as_json else ():
                 if offer.role == Role.VERIFIER:
-                    print(f"context  {offer.max_context:,} tokens of {plain(offer.name)} there", flush=True)
+                    print(f"context  {offer.max_context:,} tokens for {plain(offer.name)} on that node", flush=True)
         if not new:  # Otherwise links may have changed during the name lookup.
             await node.peers.wait_for_change()
 

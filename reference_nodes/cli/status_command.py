@@ -25,9 +25,9 @@ LISTEN_SECONDS = 2.0
 SHORT = 9
 WORDS = {
     "nodes": "draft tokens",
-    "displaced": "computed twice",
+    "displaced": "recomputed",
     "changeovers": "moved to another verifier",
-    "finished": "answered",
+    "finished": "completed",
     "paces": "verifiers measured",
 }
 """What the fields of the status document are called here, where their names say little."""
@@ -153,16 +153,16 @@ def _text(document: dict[str, Any]) -> str:
     node = StatusView(document)
     address = node["asked_at"].text
     if error := node["error"]:
-        why = "this node" if error["code"].text == "own-node" else "no answer"
+        why = "this node" if error["code"].text == "own-node" else "no response"
         return f"\n{address}\n{figures({why: error['text'].text})}"
     if not node["node"].text:
-        return f"\n{address}\n  its document has a form that is not known here; --json shows it"
+        return f"\n{address}\n  its status is in an unknown format; --json shows it"
     rows = {
         "node": node["node"].text,
-        "serves": _joined(node["roles"]),
+        "roles": _joined(node["roles"]),
         **({"limited to": _joined(node["certified_roles"])} if is_limited(node) else {}),
         "models": ", ".join(_model(item.value) for item in node["models"]) or "-",
-        "up for": f"{node['uptime_s'].number:.0f} s",
+        "uptime": f"{node['uptime_s'].number:.0f} s",
     }
     for section in ("leader", "voter", "verifier", "drafter"):
         if node[section]:
@@ -173,7 +173,7 @@ def _text(document: dict[str, Any]) -> str:
         if speedup is not None or pace["resting"]:
             rows[f"drafts at {short(pace['verifier'].text)}"] = _pace_text(speedup, bool(pace["resting"]))
     if (audits := node["leader"]["audits"])["share"]:
-        rows["checks"] = _audits_text(audits)
+        rows["audits"] = _audits_text(audits)
     for session in node["voter"]["sessions"]:
         rows[f"votes {session['session'].text[:8]}"] = (
             f"view {session['view'].number} of {short(session['leader'].text)}, {session['state'].text}, "
@@ -189,11 +189,11 @@ def _text(document: dict[str, Any]) -> str:
             f"{wire['received'].number} bytes in, {wire['sent'].number} out"
         )
     for peer in node["dialing"]:
-        rows[f"dialing {peer['peer'].text}"] = peer["error"].text or "no answer yet"
+        rows[f"dialing {peer['peer'].text}"] = peer["error"].text or "no response yet"
     for number, notice in enumerate(node["notices"], 1):
         rows[f"notice {number}"] = f"{notice['text'].text} {notice['advice'].text}"
     if why := node["up"]["why"].text:
-        rows["why this part"] = why
+        rows["why these roles"] = why
     name = names_in(believed(node)).get(node["node"].text, short(node["node"].text))
     return f"\n{name} at {address}\n{figures(rows)}"
 
@@ -208,12 +208,12 @@ def _layers(node: StatusView) -> dict[str, str]:
     if group := node["group"]:
         rows[_range(group["here"])] = f"of {group['model'].text}, which has {group['layers'].number}: here"
         for other in group["others"]:
-            waiting = "" if other["ready"] else ", which makes room for them"
+            waiting = "" if other["ready"] else ", which is still preparing them"
             rows[_range(other["layers"])] = other["machine"].text + waiting
         if group["missing"]:
             rows["missing"] = group["missing"].text
     if stage := node["stage"]:
-        head = f"for {short(stage['head'].text)}" if stage["head"] else "waits for a head"
+        head = f"for {short(stage['head'].text)}" if stage["head"] else "waiting for the first stage"
         rows[_range(stage["layers"])] = f"of {stage['model'].text}: {head}, {stage['rows'].number} rows computed"
     return rows
 
@@ -244,13 +244,13 @@ def _members_text(ballot: StatusView) -> str:
 
 def _audits_text(audits: StatusView) -> str:
     """How many answers were checked, and of whom."""
-    told = f"{100 * audits['share'].number:g} % of the answers by another verifier, {audits['waiting'].number} wait"
+    told = f"{100 * audits['share'].number:g} % of responses, by another verifier; {audits['waiting'].number} queued"
     if left_out := audits["left_out"].number:
-        told += f", {left_out} were left out"
+        told += f", {left_out} skipped"
     for each in audits["verifiers"]:
         wrong, contradicted = each["wrong"].number, each["contradicted"].number
         found = f"wrong {'once' if wrong == 1 else f'{wrong} times'}" if wrong else ""
-        found = found or (f"{contradicted} contradicted" if contradicted else "all well")
+        found = found or (f"{contradicted} contradicted" if contradicted else "no mismatches")
         told += f"; {short(each['node'].text)}: {each['checked'].number} checked, {found}"
     return told
 
@@ -263,9 +263,9 @@ def short(node: str) -> str:
 def _pace_text(speedup: float | None, resting: bool) -> str:
     """What drafts bring. While drafters rest, an older figure above 1 would say the opposite of the rest."""
     if speedup is None or (resting and speedup >= 1.0):
-        return "being measured: drafters rest for a few rounds" if resting else "being measured"
+        return "being measured: drafters are paused for a few rounds" if resting else "being measured"
     told = f"{speedup:.1f} times the target alone (estimated)"
-    return f"{told}; drafters rest, since the target is faster without them" if resting else told
+    return f"{told}; drafters are paused, because the target is faster without them" if resting else told
 
 
 def _counts(section: StatusView) -> Iterator[str]:

@@ -92,7 +92,7 @@ def _roles(text: str) -> frozenset[Role]:
     names = text.replace(" ", "").lower().split(",")
     for name in names:
         if name not in ROLES:
-            raise argparse.ArgumentTypeError(f"{name!r} is no role; there are: {', '.join(ROLES)}")
+            raise argparse.ArgumentTypeError(f"{name!r} is not a valid role; choose from: {', '.join(ROLES)}")
     return frozenset(ROLES[name] for name in (*names, *(["voter"] if "leader" in names else ())))
 
 
@@ -101,11 +101,11 @@ def run(args: argparse.Namespace) -> int:
     from reference_nodes.trust import load_cluster
 
     if args.fleet is not None and (args.count > 1 or args.host or args.port):
-        raise UsageError("a fleet joins at the node's own port: leave out --count, --host and --port; see --advertise")
+        raise UsageError("a fleet joins at the node's own port: omit --count, --host and --port; see --advertise")
     if args.fleet is None and args.lifetime is not None:
-        raise UsageError("--lifetime goes with --fleet")
+        raise UsageError("--lifetime requires --fleet")
     if args.fleet is None and (args.ttl or TTL) >= LONGEST_TTL:
-        args.parser.error(f"argument --ttl: must be in 1..{LONGEST_TTL - 1}; only a --fleet has longer ones")
+        args.parser.error(f"argument --ttl: must be in 1..{LONGEST_TTL - 1}; only a --fleet token lasts longer")
     cluster = load_cluster(cluster_dir(home_of(args)))
     return run_trio(_offer, args, cluster) if args.fleet is None else _fleet(args, cluster)
 
@@ -143,8 +143,8 @@ def _fleet(args: argparse.Namespace, cluster: Cluster) -> int:
         return 0
     print(token.encode())
     until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(token.expires))
-    say(f"{args.fleet} machine(s) at a time join at {', '.join(addresses)} with this in $DSDP_TOKEN, until {until}")
-    say(f"`dsdp revoke --fleet {kept.id}` makes it void, and puts them out")
+    say(f"{args.fleet} machine(s) at a time can join at {', '.join(addresses)} with this $DSDP_TOKEN, until {until}")
+    say(f"`dsdp revoke --fleet {kept.id}` revokes the token and its machines")
     return 0
 
 
@@ -155,9 +155,9 @@ async def _offer(args: argparse.Namespace, cluster: Cluster) -> int:
 
     outside = _node_here(args)[0]
     if args.advertise and args.host and not args.port:
-        raise UsageError("with --host and --advertise, name the --port that is forwarded")
+        raise UsageError("with --host and --advertise, also give the forwarded --port")
     if outside and not args.port:
-        one, note = partial(invite, cluster, outside), "the node that runs on this machine answers it, at its own port"
+        one, note = partial(invite, cluster, outside), "this machine's running node accepts the token on its main port"
     else:
         hosts = args.host or [address for item in choose_interfaces() for address in item.addresses]
         if not hosts:
@@ -165,7 +165,7 @@ async def _offer(args: argparse.Namespace, cluster: Cluster) -> int:
         for vpn, _ in () if args.host or outside else unused_vpns(hosts):
             tell_of_vpn(vpn, f"dsdp token --host {vpn.addresses[0]}")
         one = partial(offer, cluster, hosts, port=args.port, advertised=outside)
-        note = "" if args.port else "behind a firewall, choose the port that it lets through: --port"
+        note = "" if args.port else "behind a firewall, choose an open port with --port"
     show = partial(_show, args=args, note=note)
     for _ in range(args.count):
         _joined(await one(valid_for=float(args.ttl or TTL), on_token=show, roles=args.roles), args)
@@ -186,7 +186,7 @@ def _show(token: JoinToken, args: argparse.Namespace, note: str = "") -> None:
         return
     print(f"on the other machine, run:\n\n  dsdp join {line['token']}\n", flush=True)
     left = math.ceil(token.expires - time.time())
-    say(f"waiting for it at {', '.join(line['addresses'])} for {left} s; Ctrl-C makes the token void")
+    say(f"waiting for it at {', '.join(line['addresses'])} for {left} s; Ctrl-C cancels the token")
     if note:
         say(note)
 

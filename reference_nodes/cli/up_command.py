@@ -149,9 +149,9 @@ def _check(args: argparse.Namespace) -> None:
     if args.no_http and args.http is not None:
         raise UsageError("--http and --no-http contradict each other")
     if args.no_http and getattr(args, "remember", None):
-        raise UsageError("--remember is for answers to the page and the API, and --no-http forbids those")
+        raise UsageError("--remember stores responses of the web UI and the API, which --no-http disables")
     if args.no_http and getattr(args, "public_url", None) is not None:
-        raise UsageError("--public-url is for the page of phones, and --no-http forbids that")
+        raise UsageError("--public-url is for phones using the web UI, which --no-http disables")
     if not args.no_http:
         http_options(argparse.Namespace(**vars(args) | {"http": args.http or str(HTTP_PORT)}))
 
@@ -163,7 +163,7 @@ def _tell_unused_key(args: argparse.Namespace) -> None:
     for name in ("api_key", "api_key_file"):
         if KEY_VARIABLE in os.environ and getattr(args, name) is not None and name not in args.typed:
             option = name.replace("_", "-")
-            say(f"note: ${KEY_VARIABLE} is not used, since --{option} is kept; `--forget {option}` drops that")
+            say(f"note: ${KEY_VARIABLE} is ignored, because --{option} is saved; `--forget {option}` removes it")
 
 
 def _http(args: argparse.Namespace) -> HttpOptions | None:
@@ -178,7 +178,7 @@ def _http(args: argparse.Namespace) -> HttpOptions | None:
     if args.http is None:
         missing = next((name for name in ("starlette", "h11") if find_spec(name) is None), None)
         if missing is not None:
-            say(f"note: no page and no API: {missing_text(missing)}")
+            say(f"note: the web UI and the API are disabled: {missing_text(missing)}")
             return None
         args.http = str(HTTP_PORT)
     options = http_options(args)
