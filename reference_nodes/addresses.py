@@ -1,7 +1,8 @@
-"""Where a node is, as people write it: HOST:PORT, ``dns:NAME:PORT`` for each address of a name, and ``wss://HOST`` or
-``ws://HOST`` for one behind a proxy that passes WebSockets.
+"""Parse and format node addresses.
 
-In a pair (host, port) the host keeps its prefix, so that whatever dials a pair takes all of them.
+The forms are HOST:PORT, ``dns:NAME:PORT`` (every address that the name resolves to), and ``wss://HOST`` or
+``ws://HOST`` (a node behind a WebSocket proxy). In a (host, port) pair the host keeps its prefix, so any code that
+dials a pair supports all forms.
 """
 
 from __future__ import annotations
@@ -11,16 +12,16 @@ import re
 HIGHEST_PORT = (1 << 16) - 1
 EACH = "dns:"
 TUNNELS = {"wss://": 443, "ws://": 80}
-"""With the port that each has where none is written."""
+"""WebSocket URL prefixes and their default ports."""
 TUNNEL_PATH = "/dsdp/link"
 
 _URL = re.compile(rf"(wss?://)(\[[0-9a-f:.]+\]|[a-z0-9._-]+)(?::(\d{{1,99}}))?(?:/|{TUNNEL_PATH})?", re.I | re.A)
 
 
 def split_address(text: str) -> tuple[str, int] | None:
-    """(host, port) of HOST:PORT, [IPV6]:PORT, or of a port alone, whose host is empty; None: it is none of them.
+    """Parse HOST:PORT, [IPV6]:PORT or a bare port (the host is then empty) into (host, port). Return None otherwise.
 
-    The port may be out of range.
+    The port's range is not checked.
     """
     host, colon, port = text.rpartition(":")
     if host.startswith("[") and host.endswith("]"):
@@ -33,7 +34,7 @@ def split_address(text: str) -> tuple[str, int] | None:
 
 
 def split_peer(text: str) -> tuple[str, int] | None:
-    """As :func:`split_address`, with the prefixes, and never without a host."""
+    """Parse like :func:`split_address`, but accept the ``dns:`` and WebSocket prefixes and require a host."""
     if url := _URL.fullmatch(text):
         way = url[1].lower()
         return way + url[2], TUNNELS[way] if url[3] is None else int(url[3])
@@ -44,7 +45,7 @@ def split_peer(text: str) -> tuple[str, int] | None:
 
 
 def peer_address(text: str) -> tuple[str, int] | None:
-    """As :func:`split_peer`, of a place that can be dialed."""
+    """Parse like :func:`split_peer`, but return None unless the port is in 1..65535."""
     found = split_peer(text)
     return found if found and 0 < found[1] <= HIGHEST_PORT else None
 
@@ -52,27 +53,27 @@ def peer_address(text: str) -> tuple[str, int] | None:
 def peer_fault(text: str) -> str:
     """Return why a peer cannot be dialed at this address, or an empty string."""
     if not split_peer(text):
-        return f"{text!r} is no address; write HOST:PORT or [IPV6]:PORT, dns:NAME:PORT, or wss://HOST without a path"
+        return f"{text!r} is not an address; use HOST:PORT, [IPV6]:PORT, dns:NAME:PORT, or wss://HOST without a path"
     return "" if peer_address(text) else f"{text!r}: the port must be in 1..65535"
 
 
 def split_way(host: str) -> tuple[str, str]:
-    """(prefix or nothing, name or address) of the host of a pair."""
+    """Split the host of a (host, port) pair into its prefix (empty if none) and its name or IP address."""
     way = next((way for way in (EACH, *TUNNELS) if host.startswith(way)), "")
     return way, host.removeprefix(way).strip("[]")
 
 
 def address_text(host: str, port: int | str) -> str:
-    """HOST:PORT, or [IPV6]:PORT, behind the prefix that the host has."""
+    """Format an address as HOST:PORT or [IPV6]:PORT, keeping the host's prefix."""
     way, name = split_way(host)
     return f"{way}[{name}]:{port}" if ":" in name else f"{way}{name}:{port}"
 
 
 def into_token(address: str) -> str:
-    """As a join token holds it, whose hosts have no colon (clause W-5)."""
+    """Encode an address for a join token, whose hosts cannot contain a colon (clause W-5)."""
     return address.replace("://", "/", 1)
 
 
 def from_token(address: str) -> str:
-    """The other way round."""
+    """Decode an address from a join token; the inverse of :func:`into_token`."""
     return re.sub(r"^(wss?)/", r"\1://", address)

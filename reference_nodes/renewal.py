@@ -1,9 +1,9 @@
-"""Certificates renew themselves: in the last month a node asks whoever holds its cluster's authority (clause J-12).
+"""Automatic certificate renewal: in a certificate's last month, a node requests a new one (clause J-12).
 
-The machine that ran `dsdp init` has the authority's key: there a node issues what is due by itself, and answers those
-of other machines over the links that they have anyway. What is new on disk is taken up while the node runs, whoever put
-it there; links that are up are not touched. A machine of a fleet renews after half of its certificate's time, and joins
-again with its token where that did not work (clause FL-4).
+The machine that ran `dsdp init` has the key of the cluster's certificate authority (CA). A node there renews its own
+certificate, and serves other machines' requests over their existing links. A new certificate on disk is loaded while
+the node runs, whoever wrote it; open links are not affected. A fleet machine (one that joined with a multi-use token)
+renews halfway through its certificate's lifetime, and rejoins with its token if that fails (clause FL-4).
 """
 
 from __future__ import annotations
@@ -44,18 +44,18 @@ from reference_nodes.trust.members import DENIED, denied
 log = logging.getLogger("dsdp.renewal")
 
 LOOK_EVERY = 60.0
-"""Seconds."""
+"""Maximum seconds between certificate checks."""
 ASK_AGAIN = 3600.0
 STEPS = 16
-"""Looks, at least, in the time in which a certificate is to be renewed."""
+"""Minimum number of checks during a certificate's renewal window."""
 NOT_ANEW = timedelta(days=1)
-"""A certificate younger than this is not replaced: nobody keeps the authority busy."""
+"""A certificate younger than this is not replaced, which limits the load on the CA."""
 
 
 class Renewal:
-    """Keeps the certificate of a node good.
+    """Keeps a node's certificate valid.
 
-    :param use: takes the new identity: from then on links are made with it.
+    :param use: called with the renewed identity, which new links use from then on.
     """
 
     def __init__(self, node: Node, use: Callable[[NodeIdentity], None]) -> None:
@@ -63,7 +63,7 @@ class Renewal:
         self._asked = self._joined = -ASK_AGAIN
 
     async def run(self) -> None:
-        """As long as the node lives."""
+        """Run until cancelled."""
         while True:
             identity, token = self._node.identity, self._node.config.token
             assert identity is not None
@@ -83,7 +83,7 @@ class Renewal:
                 await self._node.peers.wait_for_change()
 
     def _look(self) -> None:
-        """Issue what is due, if the authority is here; take up what is new on disk."""
+        """Renew the certificate if it is due and the CA is on this machine, then load any new one from disk."""
         identity = self._node.identity
         assert identity is not None
         if identity.expires_soon() and (cluster := authority_of(identity)) is not None:
@@ -91,12 +91,12 @@ class Renewal:
         found = read_identity(identity.directory)
         if found.certificate != identity.certificate:
             level = logging.INFO if found.in_fleet else logging.WARNING
-            log.log(level, "this node has a new certificate, good until %s", f"{found.expires:%Y-%m-%d}")
+            log.log(level, "this node has a new certificate, valid until %s", f"{found.expires:%Y-%m-%d}")
             self._node.identity = found
             self._use(found)
 
     def _ask(self, identity: NodeIdentity) -> None:
-        """All peers at once: one of them may hold the authority."""
+        """Request renewal from all peers, since any of them may hold the CA."""
         name = certificate_name(identity.certificate) or identity.name
         request = Renew(name=name, public_key=spki_of(identity.key.public_key()))
         for link in self._node.peers.links.values():
@@ -105,7 +105,7 @@ class Renewal:
                 self._asked = trio.current_time()
 
     def take(self, peer_id: bytes, message: Any) -> Any:
-        """What came from a peer; gives the answer, or None."""
+        """Handle a renewal message from a peer. Return the response, or None."""
         match message:
             case Renew():
                 return Renewed(certificate=self._issued(peer_id, message))
@@ -114,7 +114,7 @@ class Renewal:
         return None
 
     def _issued(self, peer_id: bytes, request: Renew) -> bytes | None:
-        """A certificate for a peer, in DER; None: not here, or not for that one."""
+        """Issue a DER certificate for a peer. Return None if the CA is not on this machine or the peer is refused."""
         identity = self._node.identity
         cluster = None if identity is None else authority_of(identity)
         if cluster is None:
@@ -122,10 +122,10 @@ class Renewal:
         who = node_id_text(peer_id)
         try:
             if node_id_of(load_public_key(request.public_key)) != peer_id or peer_id in barred(cluster):
-                log.warning("not renewing the certificate of %s, who may not have one for this key", who)
+                log.warning("not renewing the certificate of %s: it is barred, or the key is not its own", who)
                 return None
             if (link := self._node.peers.any_link(peer_id)) is None or link.certificate is None:
-                certificate = issue(cluster, request.public_key, request.name)  # A program asks, not a peer.
+                certificate = issue(cluster, request.public_key, request.name)  # A direct call, not a linked peer.
             else:
                 certificate = _anew(cluster, link.certificate, request.name, link.address)
         except (NodeError, DsdpError, OSError) as error:
@@ -140,14 +140,14 @@ class Renewal:
         try:
             certificate = x509.load_der_x509_certificate(der)
             if certificate.not_valid_after_utc > identity.expires:
-                renew_identity(identity, certificate)  # raises BadIdentity for another key or authority
+                renew_identity(identity, certificate)  # raises BadIdentity for a different key or CA
                 self._look()
         except (ValueError, NodeError, OSError) as error:
-            log.warning("a peer sent a certificate that is of no use: %s", error)
+            log.warning("a peer sent an unusable certificate: %s", error)
 
 
 def authority_of(identity: NodeIdentity) -> Cluster | None:
-    """The cluster's authority, if this machine has it beside the identity."""
+    """Return the CA of the identity's cluster if it is stored on this machine, or else None."""
     try:
         cluster = load_cluster(cluster_dir(_base(identity)))
     except (NodeError, OSError):
@@ -156,48 +156,48 @@ def authority_of(identity: NodeIdentity) -> Cluster | None:
 
 
 def renew_here(cluster: Cluster, identity: NodeIdentity) -> NodeIdentity:
-    """A new certificate for an identity on the authority's own machine; one that is new already stays."""
+    """Renew the certificate of an identity on the CA's own machine, unless it was issued recently."""
     if utc_now() - identity.certificate.not_valid_before_utc < NOT_ANEW:
         return identity
     return renew_identity(identity, _anew(cluster, identity.certificate, identity.name, ""))
 
 
 def _anew(cluster: Cluster, old: x509.Certificate, name: str, address: str) -> x509.Certificate:
-    """For the same key, and with the same limits (clauses RC-3, FL-4). Raises NodeError, OSError."""
+    """Reissue a certificate with the same key and restrictions (clauses RC-3, FL-4). Raises NodeError, OSError."""
     key, fleet = old.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo), fleet_of(old)
     if fleet is None:
         return issue(cluster, key, name, roles=certified_roles(old), client_of=parent_node(old))
     if (kept := kept_token(cluster, fleet)) is None:
-        raise NoSeat(f"the token of its fleet {fleet} is void.")
+        raise NoSeat(f"the token of its fleet {fleet} no longer exists.")
     return kept.seat(key, name, address, time.time())
 
 
 async def rejoined(identity: NodeIdentity, token: str) -> NodeIdentity:
-    """With a new certificate, where it is of a fleet and half of the time for renewing has gone by in vain."""
+    """Rejoin with ``token`` if a fleet certificate is still not renewed halfway through its renewal window."""
     if identity.in_fleet and identity.expires - utc_now() < identity.renew_before / 2:
         try:
             return await join(token, _base(identity), identity.name)
         except (DsdpError, OSError) as error:
-            log.warning("the certificate ends at %s UTC, and joining again failed: %s", identity.expires.time(), error)
+            log.warning("the certificate expires at %s UTC, and rejoining failed: %s", identity.expires.time(), error)
     return identity
 
 
 def identities(base: Path) -> Iterator[NodeIdentity]:
-    """All that this machine has, expired ones included."""
+    """Yield all identities on this machine, including expired ones."""
     for directory in sorted((base / "nodes").glob("*")):
         if (directory / "node.key").exists():
             yield load_identity(base, directory.name, check=False)
 
 
 def barred(cluster: Cluster) -> set[bytes]:
-    """Node ids that get no certificate: denied ones, and those that were put out of the cluster."""
+    """Return the IDs of the nodes that may not get a certificate: denied and revoked ones."""
     store = cluster.trust_store
     store.refresh()
     return denied(cluster) | store.entries
 
 
 def deny(cluster: Cluster, node_id: bytes) -> None:
-    """Never again renew this node's certificate over a link."""
+    """Permanently refuse to renew this node's certificate over a link."""
     ids = sorted(node_id_text(each) for each in denied(cluster) | {node_id})
     replace_file(cluster.directory / DENIED, "".join(f"{each}\n" for each in ids).encode(), 0o644)
 

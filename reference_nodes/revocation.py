@@ -23,15 +23,15 @@ from reference_nodes.trust.members import members
 log = logging.getLogger("dsdp.revoked")
 
 LOOK_EVERY = 1.0
-"""Seconds until open links are checked against a list that another process on this machine has stored."""
+"""Seconds between checks of open links against revocation lists that other processes on this machine have stored."""
 REINSTATE_WAIT_S = 6.0
-"""How long a revoked node waits at its start for a list that reinstates it. Peers redial within this time."""
+"""Seconds that a revoked node waits at startup for a list that reinstates it. Peers redial within this time."""
 NAMED = 4
-"""Machines that one log line names."""
+"""Maximum number of machines named in one log line."""
 
 
 class Revocation:
-    """Keeps one node's links in line with the trust store."""
+    """Enforces the trust store's revocation lists on one node's links."""
 
     def __init__(self, node: Node, identity: NodeIdentity) -> None:
         self._node, self._identity = node, identity
@@ -39,7 +39,7 @@ class Revocation:
         self._store.refresh()
         self._enforced = self._store.entries
         self._sent: dict[int, tuple[Revoked, ...]] = {}
-        """by link number"""
+        """the list editions already sent, by link number"""
         self._received: dict[bytes, Revoked] = {}
         """by linked peer: the last list from it that was in force here"""
 
@@ -50,15 +50,15 @@ class Revocation:
         return f"it {REVOKED_TEXT}" if revoked or node_id in self._store.entries else ""
 
     def message(self) -> m.Revoked:
-        """Return the list with the highest number."""
+        """Return the highest-numbered revocation list as a message."""
         return to_message((Revoked(), *self._store.editions)[-1])
 
     def confirmed_by(self, node_id: bytes) -> bool:
-        """Whether a linked peer has sent the current list back, as every node does that adopts it."""
+        """Return whether a linked peer has echoed the current list, which every node does when it adopts one."""
         return (self._received.get(node_id),) == self._store.editions
 
     async def wait_until_member(self) -> None:
-        """Give peers the time to tell a revoked node of `dsdp revoke --undo`. Raises NodeRevoked if none does."""
+        """If this node is revoked, wait for peers to relay a `dsdp revoke --undo`. Raises NodeRevoked if none does."""
         if self._is_revoked():
             self._node.peers.dial_known(map(parse_address, (*self._node.config.known, *known_here(self._identity)[0])))
             with trio.move_on_after(REINSTATE_WAIT_S):
@@ -122,7 +122,7 @@ class Revocation:
         names = {link.peer_id: link.name for link in closed} | {node: known[node] for node in added & known.keys()}
         labels = sorted(f"{name} ({short_node_id(node)})" for node, name in names.items())
         who = ", ".join(labels[:NAMED]) + (f" and {len(labels) - NAMED} more" if len(labels) > NAMED else "")
-        # To a command that only asks a question, this is not news.
+        # Short-lived CLI clients, which do not listen, need no warning.
         level = logging.WARNING if self._node.peers.own else logging.INFO
         log.log(level, "revoked by the cluster's authority: %s", who or f"{len(added)} id(s) unknown to this node")
 

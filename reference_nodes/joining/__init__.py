@@ -1,1 +1,1 @@
-"""How a machine becomes a member of a cluster: a one-time token, a service that takes it, a certificate back."""
+"""Joining a cluster: a new machine presents a one-time token to the join service and receives a certificate."""

@@ -1,4 +1,4 @@
-"""Joining at a node's own port: the node answers the tokens that are kept beside the authority (spec/fleets.md)."""
+"""Serve join requests on a node's own port, using the tokens stored with the cluster's CA (spec/fleets.md)."""
 
 from __future__ import annotations
 
@@ -22,32 +22,32 @@ from reference_nodes.trust.certificates import TrustError
 log = logging.getLogger("dsdp.join")
 
 LOOK_EVERY = 0.25
-"""Seconds between two looks whether the machine has come."""
-ANEW = "Make a new token with `dsdp token`."
+"""Seconds between checks for whether a machine has joined."""
+ANEW = "Create a new token with `dsdp token`."
 
 
 class Reception:
-    """Judges join requests for the stored tokens. :meth:`decide` needs no socket."""
+    """Validates join requests against the stored tokens. :meth:`decide` needs no socket."""
 
     def __init__(self, cluster: Cluster, clock: Callable[[], float] = time.time) -> None:
         self._cluster, self._clock = cluster, clock
         self._wrong: dict[Path, int] = {}
-        """wrong secrets, by the directory of a token for one machine"""
+        """number of wrong secrets per single-use token, keyed by the token's directory"""
 
     async def converse(self, arrival: Arrival) -> None:
-        """One connection, to its end. Raises NodeError where nobody was let in."""
+        """Handle one join connection to completion. Raises NodeError if the peer was not admitted."""
         await answer_join(arrival, self._cluster, self.decide)
 
     def decide(self, request: Join, address: str = "") -> Joined:
-        """Admit or refuse. Raises PeerError(JOIN_REFUSED) with the clause and a text for the newcomer."""
+        """Admit the joining node, or raise PeerError(JOIN_REFUSED) with the clause and a message for it."""
         try:
             token = kept_token(self._cluster, token_id(request.secret_id))
             if token is None or token.abandoned:
                 raise refusal("J-4", UNKNOWN)
             return redeem(self._cluster, token, request, address, self._clock(), lambda: self._count_wrong(token))
         except (OSError, TrustError) as fault:
-            log.warning("nobody can join with this token: %s", fault)
-            raise refusal("J-4", "the first machine cannot use this token's files; its log says why") from None
+            log.warning("this join token cannot be used: %s", fault)
+            raise refusal("J-4", "the first machine cannot use this token's files; see its log") from None
 
     def _count_wrong(self, token: Kept) -> None:
         if token.terms.machines is None:
@@ -65,9 +65,11 @@ async def invite(
     on_token: Callable[[JoinToken], None],
     roles: Roles = None,
 ) -> Admitted:
-    """As :func:`~reference_nodes.joining.join.offer`, but the node that runs on this machine answers the token.
+    """Issue a single-use token and wait until a machine joins with it.
 
-    :param addresses: at which others reach that node's port.
+    Unlike in :func:`~reference_nodes.joining.join.offer`, the node that runs on this machine serves the join.
+
+    :param addresses: the addresses at which other machines reach that node's port.
 
     Raises :class:`OfferEnded`, :class:`TrustError`, OSError.
     """
@@ -79,5 +81,5 @@ async def invite(
             for seat in kept.seats(time.time()):
                 return Admitted(seat.name, seat.node_id, seat.certificate, seat.address)
             await trio.sleep(LOOK_EVERY)
-        raise OfferEnded(f"the token is void after {MAX_WRONG} wrong secrets.", ANEW)
-    raise OfferEnded(f"nobody joined within {valid_for:g} s; the token is void now.", ANEW)
+        raise OfferEnded(f"the token was invalidated after {MAX_WRONG} wrong secrets.", ANEW)
+    raise OfferEnded(f"nobody joined within {valid_for:g} s; the token has expired.", ANEW)

@@ -78,7 +78,7 @@ async def join(
     if token.expired(clock()):
         raise TokenExpired(
             f"the token expired {clock() - token.expires:.0f} s ago by this machine's clock.",
-            "Take the latest one that `dsdp up` or `dsdp token` printed on the first machine, or compare the clocks.",
+            "Use the latest token from `dsdp up` or `dsdp token` on the first machine, or check both clocks.",
         )
     key = known.key if known else new_key()
     client_key = None if name == CLIENT_NAME else _client_key(base, token)
@@ -87,9 +87,9 @@ async def join(
         with trio.fail_after(EXCHANGE_SECONDS):
             joined = await _ask(stream, token, key, name, client_key)
     except trio.TooSlowError:
-        raise JoinBroken(f"the authority did not answer within {EXCHANGE_SECONDS:g} s.", "Try again.") from None
+        raise JoinBroken(f"the join service did not respond within {EXCHANGE_SECONDS:g} s.", "Try again.") from None
     except (trio.BrokenResourceError, trio.ClosedResourceError) as fault:
-        raise JoinBroken(f"the authority hung up: {explain('it', fault).text}", "Ask for a new token.") from fault
+        raise JoinBroken(f"the join service hung up: {explain('it', fault).text}", "Ask for a new token.") from fault
     finally:
         await trio.aclose_forcefully(stream)
     certificate, authority = _check(joined, token, key, joined.certificate)
@@ -115,7 +115,7 @@ def _known_identity(base: Path, name: str, token: JoinToken) -> NodeIdentity | N
         known = load_identity(base, name, check=False)
     except NoIdentity:
         if directory.exists() and any(directory.iterdir()):
-            raise AlreadyThere(f"{directory} is in the way.", "Move it away, or choose another --name.") from None
+            raise AlreadyThere(f"{directory} already exists.", "Move it, or choose another --name.") from None
         return None
     if known.cluster_id != token.cluster:
         raise AlreadyThere(
@@ -164,9 +164,9 @@ async def _reach(token: JoinToken) -> tls.Stream:
             failures.append(fault)
     reasons = " ".join(fault.text for fault in failures)
     raise JoinUnreachable(
-        f"none of the token's addresses led to the authority. {reasons}",
-        "Does `dsdp up` (or `dsdp token`) still run there, are both on one network, does a firewall drop the port?"
-        " Across the internet, that machine names its public address with --advertise."
+        f"cannot reach the join service at any of the token's addresses. {reasons}",
+        "Check that `dsdp up` (or `dsdp token`) is still running there, that both machines are on one network, and that"
+        " no firewall blocks the port. Across the internet, set that machine's public address with --advertise."
         + permission_hint(),
     )
 
@@ -189,9 +189,9 @@ async def _ask(
     try:
         answer = await receive_message(stream, Joined, Error)
     except PeerError as fault:
-        raise JoinBroken(f"the authority's answer is not valid: {fault}") from fault
+        raise JoinBroken(f"the join service's response is not valid: {fault}") from fault
     if isinstance(answer, Error):
-        raise JoinRefused(f"the authority refused: {answer.text}")
+        raise JoinRefused(f"the join service refused: {answer.text}")
     return answer
 
 
@@ -215,9 +215,9 @@ def _check(
         authority = x509.load_der_x509_certificate(joined.authority)
         found, mine = certificate_node_id(authority), certificate_node_id(certificate)
     except (ValueError, UnsupportedKey) as fault:
-        raise JoinBroken(f"the authority's answer holds no usable certificate: {fault}") from fault
+        raise JoinBroken(f"the join service's response has no usable certificate: {fault}") from fault
     if found != token.authority or joined.cluster != token.cluster or found[:16] != token.cluster:
-        raise JoinBroken("the authority's answer is about another cluster than the token's.")
+        raise JoinBroken("the join service's response is for another cluster than the token.")
     if mine != node_id_of(key.public_key()):
-        raise JoinBroken("the authority's certificate is for another key than ours.")
+        raise JoinBroken("the join service issued a certificate for another key than this node's.")
     return certificate, authority

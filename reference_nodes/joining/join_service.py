@@ -97,8 +97,8 @@ async def offer(
         raise OfferEnded(
             f"the join service closed after {MAX_WRONG} wrong secrets."
             if desk.closed
-            else f"nobody joined within {valid_for:g} s; the token is void now.",
-            "Make a new token with `dsdp token`.",
+            else f"nobody joined within {valid_for:g} s; the token has expired.",
+            "Create a new token with `dsdp token`.",
         )
     return desk.admitted
 
@@ -203,7 +203,7 @@ def redeem(
         raise refusal("J-6", str(fault)) from None
     except (OSError, DsdpError) as fault:
         log.warning("refused %s, because its join cannot be recorded: %s", request.name, fault)
-        raise refusal("J-6", "the first machine cannot record the join; its log says why") from None
+        raise refusal("J-6", "the first machine cannot record the join; see its log") from None
     return joined
 
 
@@ -217,7 +217,7 @@ def check_request(request: Join) -> None:
         for key, proof in keys:
             payload = join_payload(request.secret_id, request.secret, key)
             if not verify(load_public_key(key), JOIN_CONTEXT, payload, proof):
-                raise refusal("J-5", "the proof is not a signature by the key that asks to join")
+                raise refusal("J-5", "the proof is not a signature by the joining node's key")
         check_name(request.name)
     except (UnsupportedKey, BadName) as fault:
         raise refusal("J-5", str(fault)) from None
@@ -253,7 +253,7 @@ async def answer_join(arrival: Arrival, cluster: Cluster, decide: Callable[[Join
             try:
                 request = await receive_message(stream, Join, Error)
                 if isinstance(request, Error):  # ERROR is not answered with ERROR (clause E-6)
-                    raise Hung(f"the newcomer gave up: {request.text!r}")
+                    raise Hung(f"the joining node gave up: {request.text!r}")
                 answer = decide(request, arrival.address)
             except PeerError as fault:
                 answer = fault.reply
@@ -270,7 +270,7 @@ async def answer_join(arrival: Arrival, cluster: Cluster, decide: Callable[[Join
     if answer is None:
         raise TimedOut(f"{arrival.address} did not ask to join within {EXCHANGE_SECONDS:g} s.")
     if isinstance(answer, Error):
-        raise JoinRefused(f"it asked to join: {answer.text}")
+        raise JoinRefused(f"its join request failed: {answer.text}")
 
 
 async def _serve_until(desk: JoinDesk, listeners: Sequence[trio.SocketListener]) -> None:
@@ -290,7 +290,7 @@ async def _listen(hosts: Sequence[str], port: int) -> list[trio.SocketListener]:
     faults = []
     for host in hosts:
         if host in UNSPECIFIED:
-            faults.append(f"{host}: means every address, and a newcomer needs one that leads here")
+            faults.append(f"{host}: a wildcard address, but a joining node needs a specific one")
             continue
         try:
             listeners += await trio.open_tcp_listeners(port, host=host)
@@ -300,8 +300,8 @@ async def _listen(hosts: Sequence[str], port: int) -> list[trio.SocketListener]:
         # One port for all addresses is easier to let through a firewall.
         port = port or listeners[0].socket.getsockname()[1]
     if not listeners:
-        advice = "Choose with --host. An address that is forwarded to this machine goes with --advertise."
-        raise JoinError(f"cannot listen for newcomers ({'; '.join(faults) or 'no address'}).", advice)
+        advice = "Choose an address with --host. For an address that is forwarded to this machine, use --advertise."
+        raise JoinError(f"cannot listen for joining nodes ({'; '.join(faults) or 'no address'}).", advice)
     for fault in faults:
         log.warning("not listening on %s", fault)
     return listeners

@@ -58,6 +58,6 @@ async def receive_message(stream: tls.Stream, *kinds: type) -> object:
                 continue  # an odd type that nobody knows: ignored everywhere
             if not isinstance(message, kinds) or frame.channel != 0:
                 expected = " or ".join(kind.__name__ for kind in kinds)
-                text = f"{type(message).__name__} on channel {frame.channel}, where {expected} on channel 0 was due"
+                text = f"{type(message).__name__} on channel {frame.channel}, but expected {expected} on channel 0"
                 raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "J-2", text, message_type=frame.type)
             return message

@@ -1,1 +1,1 @@
-"""Between two machines: finding them, TCP and TLS, links that carry the protocol."""
+"""Networking between nodes: discovery, TCP and TLS transport, and the links that carry the protocol."""

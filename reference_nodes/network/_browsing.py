@@ -1,4 +1,4 @@
-"""Where a client looks for nodes, and whether multicast DNS works there."""
+"""Choose the interfaces on which a client discovers nodes, and check that multicast DNS works on them."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from reference_nodes.trust import NodeIdentity
 def asking_places(wanted: Sequence[str], identity: NodeIdentity | None = None) -> tuple[str, ...]:
     """Return the interfaces on which a client looks for leaders. Raises InterfaceError.
 
-    These are ``wanted`` (names or addresses), or else all real ones, loopback, and those that were named to this
-    machine's node in the cluster of ``identity``.
+    These are ``wanted`` (names or addresses) if given. Otherwise they are all physical interfaces, loopback, and those
+    passed as ``--interface`` to this machine's node in the cluster of ``identity``.
     """
     if wanted:
         return tuple(item.name for item in choose_interfaces(wanted))
@@ -24,7 +24,7 @@ def asking_places(wanted: Sequence[str], identity: NodeIdentity | None = None) -
 
 
 async def multicast_fault(interfaces: tuple[str, ...]) -> str:
-    """Empty if multicast DNS sockets can be opened on ``interfaces``, else why not."""
+    """Return why multicast DNS sockets cannot be opened on ``interfaces``, or an empty string if they can."""
     try:
         async with open_multicast(choose_interfaces(interfaces)):
             return ""

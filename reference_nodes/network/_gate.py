@@ -1,7 +1,8 @@
-"""Who comes to an open port, before he has proved anything: by which way, what for, and what he may cost.
+"""Classify and rate-limit unauthenticated connections.
 
-One port takes links and joins, directly and inside a WebSocket, and guests. The first bytes tell which. Strangers try
-such a port all day, so the gate bounds their connections, their failed handshakes, and the lines of log about them.
+One port accepts links and join requests, directly or inside a WebSocket, and guests (browsers without a certificate).
+The first bytes identify which. A public port is scanned constantly, so the gate limits concurrent handshakes, failed
+handshakes, and log lines about them.
 """
 
 from __future__ import annotations
@@ -28,35 +29,35 @@ from reference_nodes.network.transport import CountingStream, peer_name
 T = TypeVar("T")
 Stay = Callable[[], Awaitable[None]]
 Guests = Callable[[trio.SocketStream, bytes, str], Awaitable[Stay | None]]
-"""(connection, head of its HTTP request, address) -> what serves it from there on; None: it is no guest's"""
+"""(connection, HTTP request head, address) -> the handler for the connection, or None if it is not a guest's"""
 
 HANDSHAKE, HEADER = 0x16, 5
-"""The first byte of TLS, and the bytes before the content of a record."""
+"""The first byte of a TLS handshake, and the length of a TLS record header."""
 ALIVE = b"GET /dsdp/alive "
-"""Of probes and load balancers: the kernel accepts a mere connection also for a node that hangs."""
+"""Liveness request for probes and load balancers. A TCP check is not enough: it succeeds even if the node hangs."""
 METHODS = (b"GET ", b"HEAD ", b"POST ", b"DELETE ")
-"""With which guests' browsers begin."""
+"""Prefixes of the HTTP requests that guests' browsers send."""
 LONGEST_HEAD = 1 << 16
-"""Bytes of a request's head that are waited for; what is longer, its reader refuses."""
+"""Maximum bytes to read of an HTTP request head. The request's handler rejects a longer one."""
 FAILURES = (64, 1.0)
-"""Failed handshakes and joins of one address: at once, and each second after that."""
+"""Rate limit on failed handshakes and joins per address: (burst, refill per second)."""
 ALL_FAILURES = (512, 32.0)
-"""The same of all addresses together from which nobody has got in yet."""
+"""The same limit, shared by all addresses that have not yet completed a handshake."""
 REMEMBERED = 1024
-"""Addresses."""
+"""Maximum number of addresses in each per-address table."""
 SAY_EVERY = 60.0
-"""Seconds."""
+"""Minimum seconds between log lines of one level."""
 
 
 @dataclass(frozen=True, slots=True)
 class Arrival:
-    """A connection whose TLS handshake is still to be done."""
+    """An accepted connection, before its TLS handshake."""
 
     stream: CountingStream
     address: str
-    """HOST:PORT; through a WebSocket, ``ws://HOST:PORT`` with the host that the proxy has seen"""
+    """HOST:PORT; for a WebSocket, ``ws://HOST:PORT`` with the client host that the proxy reported"""
     joins: bool
-    """it asks to join, not for a link"""
+    """whether the peer requests a join rather than a link"""
 
 
 @dataclass(slots=True, eq=False)
@@ -67,7 +68,7 @@ class _Visit:
 
 @dataclass(slots=True)
 class _Budget:
-    """A token bucket, kept as the time at which it is full again."""
+    """A token bucket, stored as the time at which it is full again."""
 
     burst: int
     rate: float
@@ -82,10 +83,12 @@ class _Budget:
 
 
 class Gate:
-    """:param most: visitors at one time.
-    :param log: gets a line a minute at most, of each level.
-    :param usual: errors that are no reason for a warning at this port.
-    :param guests: None: this port has none.
+    """Admission control for the unauthenticated connections of one port.
+
+    :param most: maximum number of concurrent handshakes.
+    :param log: receives at most one line per minute at each level.
+    :param usual: errors that are expected at this port, and are not logged as warnings.
+    :param guests: the handler for guests, or None if this port has none.
     """
 
     def __init__(
@@ -97,10 +100,10 @@ class Gate:
         self._all = _Budget(*ALL_FAILURES)
         self._friends: dict[str, bool] = {}
         self._said: dict[int, tuple[float, int]] = {}
-        """by level: when the next line may be written, and how many were left out"""
+        """by log level: when the next line may be written, and how many were suppressed"""
 
     async def receive(self, transport: trio.SocketStream, meet: Callable[[Arrival], Awaitable[T]]) -> T | None:
-        """What ``meet`` makes of a connection. With None, also after a NodeError, the connection is closed."""
+        """Return the result of the handshake ``meet``. Return None and close the connection if there is none."""
         where = peer_name(transport)
         visit, met, arrival = _Visit(source_of(where)), None, None
         try:
@@ -114,8 +117,8 @@ class Gate:
                 await arrival()
         except NodeError as error:
             self._say(visit.source, str(error), error.code not in AWAY and not isinstance(error, self._usual))
-        except Exception as error:  # A stranger ends his own connection at most, also where he finds a bug.
-            self._say(visit.source, f"a bug of this node: {error!r}")
+        except Exception as error:  # Even a peer that triggers a bug must end only its own connection.
+            self._say(visit.source, f"internal error: {error!r}")
         finally:
             with suppress(ValueError):
                 self._visits.remove(visit)
@@ -124,12 +127,12 @@ class Gate:
         return met
 
     def _make_room(self, visit: _Visit) -> bool:
-        """Where all places are taken, the address that holds most of them gives up its oldest."""
+        """Reserve a slot for ``visit``. If all are taken, evict the oldest of the address that holds the most."""
         if len(self._visits) >= self._most:
             held = Counter(each.source for each in self._visits)
             ((hog, count),) = held.most_common(1)
             if count <= held[visit.source]:
-                self._say(visit.source, f"{self._most} handshakes at one time are the most of a node.")
+                self._say(visit.source, f"this node has reached its limit of {self._most} concurrent handshakes.")
                 return False
             oldest = next(each for each in self._visits if each.source == hog)
             self._visits.remove(oldest)
@@ -141,7 +144,7 @@ class Gate:
         own = _recent(self._budgets, source, self._budgets.get(source) or _Budget(*FAILURES))
         budgets = [own] if source in self._friends else [own, self._all]
         if any(budget.spent for budget in budgets):
-            raise NodeError("too many handshakes have failed just now.")
+            raise NodeError("too many handshakes have failed recently.")
         try:
             met = await meet(arrival)
         except BaseException:
@@ -164,7 +167,7 @@ class Gate:
 
 
 def _recent(table: dict[str, T], key: str, value: T) -> T:
-    """Put it in as the newest, and forget the oldest of too many."""
+    """Insert ``key`` as the newest entry, and evict the oldest if the table is over its limit."""
     table.pop(key, None)
     table[key] = value
     if len(table) > REMEMBERED:
@@ -189,7 +192,7 @@ def _forwarded_ip(entry: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address |
 
 
 def source_of(address: str) -> str:
-    """Who is behind an address. In IPv6 one machine has a whole network."""
+    """Return the rate limit key of an address: its IP, or the /64 for IPv6, where one host has a whole network."""
     ip = _ip(_host(address))
     if ip is None or ip.version == 4 or ip.is_loopback:
         return str(ip or address)
@@ -197,7 +200,7 @@ def source_of(address: str) -> str:
 
 
 async def _arrive(transport: trio.SocketStream, where: str, guests: Guests | None) -> Arrival | Stay | None:
-    """None: it hung up without a word, as probes do. Raises ConnectError."""
+    """Classify a connection by its first bytes. Return None for a probe or an idle hang-up. Raises ConnectError."""
     stream = CountingStream(transport)
     try:
         with trio.fail_after(CONNECT_SECONDS):
@@ -212,7 +215,7 @@ async def _arrive(transport: trio.SocketStream, where: str, guests: Guests | Non
                     return stay
             if begun[:1] == b"G":
                 tunnel, passed = await websockets().accept(transport, begun, where)
-                # Only a proxy of one's own is believed, and that is not out on the internet.
+                # Trust X-Forwarded-For only from the operator's own proxy, which has a non-public address.
                 proxy, visitor = _ip(_host(where)), _forwarded_ip(passed)
                 host = visitor if visitor and proxy and not proxy.is_global else _host(where)
                 where = address_text(f"ws://{host}", where.rpartition(":")[2])
@@ -224,20 +227,20 @@ async def _arrive(transport: trio.SocketStream, where: str, guests: Guests | Non
         if stream.count.received == 0:
             return None
         raise explain(where, fault) from fault
-    # The two have different certificates, and Python's TLS cannot choose by the protocols of a ClientHello. This
-    # look only picks the settings: the handshake checks the protocol.
+    # Links and joins use different certificates, and Python's ssl cannot select one by the ClientHello's ALPN list.
+    # This peek only picks the settings; the handshake still checks the protocol.
     return Arrival(stream, where, _offers(record, ALPN_JOIN) and not _offers(record, ALPN))
 
 
 async def _head(stream: CountingStream, read: bytes) -> bytes:
-    """At least the head of an HTTP request, or as much as came of it."""
+    """Read until the end of the HTTP request head, the size limit, or EOF."""
     while not re.search(rb"\n\r?\n", read) and len(read) < LONGEST_HEAD and (more := await stream.receive_some()):
         read += more
     return read
 
 
 async def _first_record(stream: CountingStream, read: bytes, where: str) -> bytes:
-    """At least the first record of TLS."""
+    """Read at least the first TLS record."""
     while len(read) < HEADER + int.from_bytes(read[3:HEADER]):
         if read and read[0] != HANDSHAKE:
             break

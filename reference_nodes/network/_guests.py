@@ -1,6 +1,6 @@
-"""The links of guests: browsers without a certificate, which draft for their own questions (spec/guests.md).
+"""Links to guests: browsers without a certificate that draft for their own requests (spec/guests.md).
 
-They are kept apart from the links of members, so whatever goes through those never meets a guest.
+They are stored separately from links to cluster members, so code that iterates over member links never sees a guest.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from reference_nodes.runtime.host import Host
 
 MOST_GUESTS = 32
 MOST_ENDING = 4
-"""Connections of one guest: its link, and older ones that are being closed."""
+"""Maximum connections per guest: its current link, plus older ones that are closing."""
 LIMITS = Limits(max_payload=1 << 16, max_channels=1, heartbeat_ms=5000)
-"""A drafter opens no channel and sends little. A phone's radio sleeps, so it gets more time than a member."""
+"""A drafter opens no channels and sends little. The heartbeat is longer than a member's, as phone radios sleep."""
 _FOR_LINK = re.compile(rb"GET %b[ ?]" % TUNNEL_PATH.encode())
 
 Page = Callable[[trio.SocketStream, bytes], Awaitable[None]]
-"""Answers an HTTP request, of which these bytes were read."""
+"""Serves an HTTP request, given the connection and the bytes already read from it."""
 
 
 class _GuestLink(Link):
@@ -41,7 +41,7 @@ class _GuestLink(Link):
         if isinstance(event, LinkUp):
             roles = {*event.peer.roles, *(offer.role for offer in event.peer.models)}
             if {role for role in roles if role in KNOWN_ROLES} != {Role.DRAFTER}:
-                text = "a guest has the role drafter, and no other"
+                text = "a guest must have the drafter role and no other"
                 return self.refuse(0, PeerError(ErrorCode.ROLE_UNSUPPORTED, "G-3", text, scope=Scope.CONNECTION))
             event = replace(event, guest=True)
         elif isinstance(event, Received) and event.channel == 0 and not isinstance(event.message, StatusRequest):
@@ -50,27 +50,27 @@ class _GuestLink(Link):
 
 
 class GuestLinks:
-    """Who is a guest of a node, and the link of each.
+    """The registered guests of a node, and their links.
 
-    :param numbers: for links, shared with those of members.
+    :param numbers: the source of link numbers, shared with member links.
     """
 
     def __init__(self, host: Host, numbers: Iterator[int]) -> None:
         self.known: dict[bytes, str] = {}
-        """by node id: what each calls itself"""
+        """each guest's self-chosen name, by node ID"""
         self.links: dict[bytes, Link] = {}
-        """by node id, from the WebSocket's handshake on"""
+        """by node ID, from the WebSocket handshake onward"""
         self.page: Page | None = None
-        """None: the node's port serves no page"""
+        """handler for the web UI, or None if the node's port does not serve it"""
         self._host, self._numbers = host, numbers
         self._open = Counter[bytes]()
 
     def welcome(self, guest: bytes, name: str = "") -> None:
-        """From now on the key of this node id gets a link."""
+        """Allow the guest with this node ID to open a link."""
         self.known[guest] = name
 
     def put_out(self, guest: bytes) -> None:
-        """End its link, and give it no other."""
+        """Close a guest's link and refuse new ones."""
         self.known.pop(guest, None)
         if (link := self.links.pop(guest, None)) is not None:
             link.close("the guest was put out")
@@ -78,9 +78,9 @@ class GuestLinks:
     async def receive(
         self, transport: trio.SocketStream, head: bytes, where: str
     ) -> Callable[[], Awaitable[None]] | None:
-        """What serves the HTTP request that begins with ``head``; None: it is no guest's.
+        """Return the handler for the HTTP request that begins with ``head``, or None if it is not from a guest.
 
-        Raises NoGuest for a key that gets no link, and what the transport raises.
+        Raises NoGuest if the guest's key is refused. Transport errors propagate.
         """
         if not _FOR_LINK.match(head):
             return None if self.page is None else partial(self.page, transport, head)
@@ -94,7 +94,7 @@ class GuestLinks:
         return guest in self.known and room and Role.LEADER in self._host.machine.roles
 
     async def _run(self, stream: trio.abc.Stream, guest: bytes, where: str) -> None:
-        if not self._takes(guest):  # It may have been put out during the handshake.
+        if not self._takes(guest):  # The guest may have been removed during the handshake.
             return
         if (older := self.links.get(guest)) is not None:
             older.close("the guest has a newer link")
@@ -109,7 +109,7 @@ class GuestLinks:
             if self.links.get(guest) is link:
                 del self.links[guest]
 
-    # A link asks its owner for these three. Who may stay is settled before it begins.
+    # A link calls these three methods on its owner. They do nothing, since a guest is admitted before its link starts.
 
     def admit(self, link: Link) -> str:
         return ""
@@ -122,6 +122,6 @@ class GuestLinks:
 
 
 def _for_guests(hello: Hello) -> Hello:
-    """A guest does not learn what else this node is or has (clause G-3)."""
+    """Return a HELLO that hides this node's other roles and its models from a guest (clause G-3)."""
     features = tuple(feature for feature in hello.features if feature != Feature.PLACEMENT)  # Clause PL-1.
     return replace(hello, roles=(int(Role.LEADER),), models=(), limits=LIMITS, features=features)

@@ -1,7 +1,7 @@
-"""``SSLKEYLOGFILE``: the secrets of TLS connections in a file, with which Wireshark decrypts a capture.
+"""Support ``SSLKEYLOGFILE``, which logs TLS secrets to a file so that Wireshark can decrypt a capture.
 
-Python's own HTTPS clients honour the variable too, without a word, and create the file for everybody to read. So
-commands and nodes call :func:`key_log` before they do anything else.
+Python's HTTPS clients also honor the variable, silently, and create the file world-readable. So commands and nodes
+call :func:`key_log` before doing anything else.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from reference_nodes.errors import NodeError
 log = logging.getLogger("dsdp.tls")
 
 VARIABLE = "SSLKEYLOGFILE"
-ADVICE = f"Unless you are debugging, unset {VARIABLE}, start again and delete the file."
+ADVICE = f"Unless you are debugging, unset {VARIABLE}, restart and delete the file."
 
 _announced: set[Path] = set()
 
@@ -28,15 +28,15 @@ class KeyLogError(NodeError):
 
 
 def asked_for() -> Path | None:
-    """The file that the environment names."""
+    """Return the path in ``SSLKEYLOGFILE``, or None if it is unset."""
     name = os.environ.get(VARIABLE)
     return Path(name).absolute() if name else None
 
 
 def key_log() -> Path | None:
-    """The file to which secrets are appended, or None. A new one is its owner's alone. Warns once for each file.
+    """Return the key log's path, or None. Create a missing file with mode 0600, and warn once per file.
 
-    Raises :class:`KeyLogError`, but not for a file that could be written before: that must not end a running node.
+    Raises :class:`KeyLogError` if the file is not writable, unless it was earlier: that must not stop a running node.
     """
     path = asked_for()
     if path is None:
@@ -46,15 +46,15 @@ def key_log() -> Path | None:
     except OSError as fault:
         text = f"{VARIABLE} names {path}, which cannot be written: {fault.strerror}."
         if path not in _announced:
-            raise KeyLogError(text, "Name a file in a directory of your own, or unset the variable.") from fault
+            raise KeyLogError(text, "Set it to a file in a writable directory, or unset it.") from fault
         log.warning("%s The secrets of some new connections will be missing.", text)
         return None
     if path not in _announced:
         _announced.add(path)
         log.warning(
-            "WARNING: %s is set: the secrets of all TLS connections of this process are written to %s%s. Whoever has "
-            "that file and the traffic can read prompts, answers, KV caches, the secret of a join token, and keys "
-            "sent to the hub or a draft server, and can forge messages while a connection lasts. %s",
+            "WARNING: %s is set: the secrets of all TLS connections of this process are written to %s%s. Anyone with "
+            "that file and the traffic can read prompts, responses, KV caches, join token secrets, and API keys sent "
+            "to Hugging Face or a draft server, and can forge messages while a connection lasts. %s",
             VARIABLE,
             path,
             ", WHICH IS OPEN TO OTHER USERS OF THIS MACHINE" if open_to_others(path) else "",

@@ -1,7 +1,7 @@
-"""What the node of ``dsdp up`` knows of the network. It is kept, so that the next start and the commands that ask on
-this machine begin with it: many networks carry no multicast.
+"""Persist the network addresses that a ``dsdp up`` node has learned.
 
-It lies in the section ``network`` of ``up.json``, whose other sections are :mod:`reference_nodes.up.memory`'s.
+Many networks block multicast, so the next start and the CLI commands on this machine begin with these addresses. They
+are stored in the ``network`` section of ``up.json``. :mod:`reference_nodes.up.memory` owns the other sections.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ SECTION = "network"
 
 @dataclass(frozen=True, slots=True)
 class Known:
-    """Addresses are HOST:PORT, and any of them may be stale."""
+    """A node's stored network state. Addresses are HOST:PORT, and any of them may be stale."""
 
     own: tuple[str, ...] = ()
     """where the node listens"""
     named: tuple[str, ...] = ()
-    """its ``--peer``"""
+    """its ``--peer`` values"""
     interfaces: tuple[str, ...] = ()
-    """its ``--interface``"""
+    """its ``--interface`` values"""
     nodes: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    """where the nodes listen that it was linked to, by their ids; the one that was met last is the last"""
+    """listen addresses of the nodes that it has linked to, by node ID, most recent last"""
     reached: tuple[str, ...] = ()
-    """the node through which it joined; ``peers`` of the file"""
+    """addresses of the node through which it joined; stored under the key ``peers``"""
 
 
 def recall_known(directory: Path) -> Known:
-    """What lies in an identity's directory, as far as it can be read."""
+    """Load the network state from an identity directory, skipping anything unreadable."""
     document = _document(directory)
     section = mapping(document.get(SECTION))
     return Known(
@@ -53,19 +53,19 @@ def recall_known(directory: Path) -> Known:
 
 
 def keep_known(directory: Path, known: Known) -> None:
-    """Raises OSError."""
+    """Save the network state, preserving the file's other sections. Raises OSError."""
     section = asdict(known)
     document = {**_document(directory), "peers": section.pop("reached"), SECTION: section}
     replace_file(directory / FILE, json.dumps(document, indent=1).encode() + b"\n", 0o600)
 
 
 def known_section(directory: Path) -> dict[str, Any]:
-    """This module's part of the file, for whoever writes the rest anew."""
+    """Return this module's section of the file, so that code that rewrites the file can preserve it."""
     return {key: value for key, value in _document(directory).items() if key == SECTION}
 
 
 def recall_all(identity: NodeIdentity) -> list[Known]:
-    """Return what each of this machine's nodes in the cluster of ``identity`` knows."""
+    """Return the stored network state of each of this machine's nodes in the cluster of ``identity``."""
     found = []
     for path in sorted(identity.directory.parent.glob(f"*/{FILE}")):
         with suppress(NodeError):
@@ -75,24 +75,24 @@ def recall_all(identity: NodeIdentity) -> list[Known]:
 
 
 def known_here(identity: NodeIdentity) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """(addresses, interfaces) that this machine's nodes in the cluster of ``identity`` know; their own come first."""
+    """Return the (addresses, interfaces) stored by local nodes of ``identity``'s cluster, own addresses first."""
     found = recall_all(identity)
     others = [addresses for known in found for addresses in (known.named, known.reached, *known.nodes.values())]
     return joined([known.own for known in found] + others), joined(known.interfaces for known in found)
 
 
 def joined(lists: Iterable[Iterable[str]]) -> tuple[str, ...]:
-    """All that they hold, each once, in their order."""
+    """Concatenate the lists, dropping duplicates and preserving order."""
     return tuple(dict.fromkeys(item for items in lists for item in items))
 
 
 def mapping(value: Any) -> dict[str, Any]:
-    """A JSON value that should be an object; an empty one where it is not."""
+    """Return ``value`` if it is a JSON object, or else an empty dict."""
     return value if isinstance(value, dict) else {}
 
 
 def texts(value: Any) -> tuple[str, ...]:
-    """The strings of a JSON value that should be a list of them."""
+    """Return the strings in ``value`` if it is a JSON list, or else an empty tuple."""
     return tuple(item for item in value if isinstance(item, str)) if isinstance(value, list) else ()
 
 

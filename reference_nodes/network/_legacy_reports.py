@@ -1,7 +1,7 @@
 """The adapter for reference nodes up to version 0.4.0, which put their reports into STATUS and poll for them.
 
-This is the only code that acts on the content of STATUS. It is used only on links whose peer is such a node. What it
-reads is held to the bounds of PEER_REPORT, and passes the same check of the certificate's roles.
+This is the only code that acts on the content of STATUS. It is used only on links whose peer is such a node. Its input
+must meet the field limits of PEER_REPORT, and passes the same check against the certificate's roles.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from reference_nodes.textfiles import from_json
 
 POLL_INTERVAL_S = 2.0
 MAX_BYTES_PER_S = 20_000
-"""Of STATUS from one peer. A busy leader's document is long, and delays its rounds."""
+"""Maximum STATUS traffic from one peer. A busy leader's document is long, and sending it delays its rounds."""
 CLIENT_CHECK_S = 0.25
 ACTIVE_S = 10.0
-"""For how long after its last use a model is reported as ACTIVE."""
+"""Seconds after its last use for which a model is reported as ACTIVE."""
 
 Take = Callable[[Link, m.PeerReport], None]
 
@@ -65,7 +65,7 @@ async def poll(link: Link, take: Take) -> None:
 
 
 def from_status(document: object) -> m.PeerReport:
-    """Return the report in any JSON value. It is empty if a field is out of bounds."""
+    """Convert a STATUS document (any JSON value) to a report. The report is empty if a field is out of bounds."""
     status, neighbours = StatusView(document), []
     for link in status["links"]:
         # Version 0.3.0 has no `listens`, but the address of a link that it dialed is as good.

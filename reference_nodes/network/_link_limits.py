@@ -1,4 +1,4 @@
-"""Decide how many links an authenticated peer may hold, and which names a node keeps of departed peers."""
+"""Limit the links that an authenticated peer may hold, and the names of departed peers that a node remembers."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from reference_nodes.network.transport import Opened
 from reference_nodes.trust._limits import certified_roles, fleet_of
 
 MAX_WORKER_LINKS = 16
-"""For an identity that may not be a client. A client needs more, since each `dsdp run` is a link."""
+"""Limit for an identity whose certificate excludes the client role. Clients need more: each `dsdp run` is a link."""
 RESERVED_LINKS = 8
-"""Beyond a node's limit: this many for machines that joined with a plain token, and as many for local commands."""
+"""Extra links beyond a node's limit: this many for peers that joined with a plain token, as many for local commands."""
 MAX_DEPARTED_NAMES = 256
 
 

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable
 
 MAX_MESSAGES = 256
-"""Messages of one level that are remembered, and the most that are logged within :data:`WINDOW_S`."""
+"""Maximum messages per log level that are remembered, and that are logged within :data:`WINDOW_S`."""
 WINDOW_S = 600.0
 
 

@@ -51,7 +51,10 @@ def _load(leader: Leader, links: Sequence[Link]) -> m.LeaderLoad:
 
 
 def leader_load(drafters: Iterable[str], crowd: float, seconds: dict[int, float]) -> m.LeaderLoad:
-    """Return the record for these draft models, this share of 1, and these seconds by number of rows."""
+    """Build a LeaderLoad from draft model names, the verifier's contention and forward pass seconds by row count.
+
+    ``crowd`` is the fraction of the verifier, 0 to 1, that other sessions use.
+    """
     return m.LeaderLoad(
         drafters=tuple(m.ModelName(name=name) for name in dict.fromkeys(drafters))[: m.MAX_MODELS],
         crowd=round(100 * min(crowd, 1.0)),

@@ -16,9 +16,9 @@ from reference_nodes.network.link import Link
 from reference_nodes.network.peers import Peers
 
 MIN_INTERVAL_S = 0.125
-"""Between two reports on one link (clause PL-2)."""
+"""Minimum seconds between two reports on one link (clause PL-2)."""
 RECHECK_S = 1.0
-"""How often the report is compared with the last one sent. Nothing signals a new address."""
+"""Seconds between checks for changes to the report. Polling is needed because nothing signals a new address."""
 GATHER_TIMEOUT_S = 1.0
 
 
@@ -29,11 +29,11 @@ class Peer:
     hello: Hello
     report: PeerReport | None
     limited: bool = False
-    """its certificate limits its roles"""
+    """whether its certificate limits its roles"""
 
 
 class PeerReports:
-    """The reports of one node. ``compose`` returns its own current report."""
+    """Exchanges one node's reports with its peers. ``compose`` returns the node's current report."""
 
     def __init__(self, peers: Peers, compose: Callable[[], PeerReport]) -> None:
         self._peers, self._compose = peers, compose
@@ -42,7 +42,7 @@ class PeerReports:
         self._wake, self._arrived = trio.Event(), trio.Event()
         self._polled: set[Link] = set()
         self.polls_legacy = False
-        """whether to keep polling peers of version 0.4.0, as a member has to"""
+        """whether to keep polling peers of version 0.4.0, which a `dsdp up` node must do"""
 
     def of(self, link: Link) -> PeerReport | None:
         """Return the latest report on a link, or None if one is still expected."""
@@ -103,7 +103,7 @@ class PeerReports:
                 await self._peers.changed.wait()
 
     def _send(self, links: Collection[Link]) -> float:
-        """Send what has changed, and return when to look again."""
+        """Send the report on the links where it has changed, and return the time of the next check."""
         now, first = trio.current_time(), self._compose()
         again, full, brief = now + RECHECK_S, replace(first, load=None), replace(first, load=None, addresses=None)
         self._sent = {link: sent for link, sent in self._sent.items() if link.up}

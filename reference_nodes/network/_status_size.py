@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 MAX_ENTRY_BYTES = 8192
-"""Only a peer with unusually long texts makes a list entry larger than this."""
+"""Only a peer with unusually long strings makes a list entry larger than this."""
 DROP_ORDER = ("sessions", "unused_drafters", "drafters", "dialing", "links")
 """Lists that are emptied one after another, before any others."""
 

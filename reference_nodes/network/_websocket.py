@@ -1,6 +1,6 @@
-"""A WebSocket as a stream of bytes, and the way to one through proxies (spec/websocket.md).
+"""Tunnel a byte stream through a WebSocket, optionally via an HTTP proxy (spec/websocket.md).
 
-What travels in it is a connection between nodes with its own TLS, so whoever ends the outer TLS reads nothing.
+The tunnel carries a node-to-node connection with its own TLS, so a proxy that terminates the outer TLS cannot read it.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ from reference_nodes.network.connect_errors import ConnectError, NoGuest, NoTunn
 
 CHUNK = 1 << 16
 NORMAL, UNSUPPORTED_DATA = 1000, 1003
-"""Codes with which a WebSocket is closed (RFC 6455, section 7.4.1)."""
-ADVICE = f"The proxy has to pass WebSockets at {TUNNEL_PATH} on to the port of a node that runs."
+"""WebSocket close codes (RFC 6455, section 7.4.1)."""
+ADVICE = f"The proxy must forward WebSockets at {TUNNEL_PATH} to the port of a running node."
 NO_HTTP = (RemoteProtocolError, h11.RemoteProtocolError, UnicodeError)
-"""wsproto lets the last one through for a header that is not ASCII."""
+"""Errors that mean the peer sent invalid HTTP. wsproto leaks UnicodeError for a header that is not ASCII."""
 
 Reach = Callable[[str, int], Awaitable[trio.SocketStream]]
 
 
 class WebSocketStream(trio.abc.Stream):
-    """Binary messages carry the bytes, and where one ends means nothing. At most one task reads and one writes."""
+    """A byte stream over binary messages, ignoring their boundaries. At most one task may read and one may write."""
 
     def __init__(self, transport: trio.abc.Stream, socket: WSConnection) -> None:
         self._transport, self._socket = transport, socket
@@ -43,7 +43,7 @@ class WebSocketStream(trio.abc.Stream):
         self._over = False
 
     async def tell(self, event: events.Event) -> None:
-        """Send one event of the WebSocket itself."""
+        """Send one WebSocket event."""
         async with self._writing:
             try:
                 data = self._socket.send(event)
@@ -52,7 +52,7 @@ class WebSocketStream(trio.abc.Stream):
             await self._transport.send_all(data)
 
     async def hear(self) -> events.Event | None:
-        """The next one; None: the peer has hung up. Raises one of :data:`NO_HTTP` during the handshake."""
+        """Return the next event, or None at EOF. May raise one of :data:`NO_HTTP` during the handshake."""
         while (event := next(self._socket.events(), None)) is None:
             if not (data := await self._transport.receive_some(CHUNK)):
                 return None
@@ -66,7 +66,7 @@ class WebSocketStream(trio.abc.Stream):
         await trio.lowlevel.checkpoint_if_cancelled()
         while not (self._unread or self._over):
             match await self.hear():
-                case events.BytesMessage(data=data):  # A long message comes in parts, so none is held whole.
+                case events.BytesMessage(data=data):  # Long messages arrive in fragments, and are never buffered whole.
                     self._unread = bytes(data)
                 case events.Ping() as ping:
                     await self.tell(ping.response())
@@ -93,15 +93,17 @@ class WebSocketStream(trio.abc.Stream):
 
 
 async def accept(transport: trio.abc.Stream, begun: bytes, where: str) -> tuple[WebSocketStream, str]:
-    """Answer an HTTP request, of which ``begun`` was read. Also gives the address that a proxy says it came from, which
-    may be any text. Raises :class:`NoTunnel`, and what the transport raises.
+    """Accept a tunnel's WebSocket handshake. ``begun`` holds the bytes of the HTTP request that were already read.
+
+    Return the stream and the last X-Forwarded-For entry, which is not validated. Raises :class:`NoTunnel`; transport
+    errors propagate.
     """
     stream, request = await _asked(transport, begun, where)
     if request.target != TUNNEL_PATH or TUNNEL_PROTOCOL not in request.subprotocols:
         await transport.send_all(_refusal("400 Bad Request" if request.target == TUNNEL_PATH else "404 Not Found"))
-        raise NoTunnel(f"{where} asks for another WebSocket than {TUNNEL_PROTOCOL} at {TUNNEL_PATH}.")
+        raise NoTunnel(f"{where} requested a WebSocket other than {TUNNEL_PROTOCOL} at {TUNNEL_PATH}.")
     await stream.tell(events.AcceptConnection(subprotocol=TUNNEL_PROTOCOL))
-    # Each proxy adds to the end, and what stands before is the visitor's own word.
+    # Each proxy appends to the header. Earlier entries may have been supplied by the client.
     passed = b",".join(value for name, value in request.extra_headers if name == b"x-forwarded-for")
     return stream, passed.rpartition(b",")[2].strip().decode("latin-1")
 
@@ -109,13 +111,13 @@ async def accept(transport: trio.abc.Stream, begun: bytes, where: str) -> tuple[
 async def accept_guest(
     transport: trio.abc.Stream, begun: bytes, where: str, takes: Callable[[str], bool]
 ) -> tuple[WebSocketStream, str]:
-    """As :func:`accept`, for a guest whose key ``takes`` approves of; also gives that key (clause G-1)."""
+    """Accept a guest's WebSocket if ``takes`` approves its key. Return the stream and the key (clause G-1)."""
     stream, request = await _asked(transport, begun, where)
-    # A browser can set no header here but the list of subprotocols, so the key travels in that.
+    # The subprotocol list is the only header that a browser can set here, so it carries the key.
     keys = [word.removeprefix("key.") for word in request.subprotocols if word.startswith("key.")]
     if request.target != TUNNEL_PATH or GUEST_PROTOCOL not in request.subprotocols or not (keys and takes(keys[0])):
         await transport.send_all(_refusal("403 Forbidden"))
-        raise NoGuest(f"{where} asks for a guest's link with a key that gets none.")
+        raise NoGuest(f"{where} requested a guest link with a key that is not accepted.")
     await stream.tell(events.AcceptConnection(subprotocol=GUEST_PROTOCOL))
     return stream, keys[0]
 
@@ -128,7 +130,7 @@ async def _asked(transport: trio.abc.Stream, begun: bytes, where: str) -> tuple[
         request = await stream.hear()
     except NO_HTTP as error:
         await transport.send_all(_refusal("400 Bad Request"))
-        raise NoTunnel(f"{where} speaks neither TLS nor asks for a WebSocket.", ADVICE) from error
+        raise NoTunnel(f"{where} sent neither a TLS handshake nor a WebSocket request.", ADVICE) from error
     if not isinstance(request, events.Request):
         raise trio.BrokenResourceError
     return stream, request
@@ -139,11 +141,11 @@ def _refusal(status: str) -> bytes:
 
 
 async def dial(host: str, port: int, reach: Reach) -> WebSocketStream:
-    """A WebSocket to ``ws://NAME`` or ``wss://NAME``, through the proxy that the environment names for it.
+    """Open a WebSocket to ``ws://NAME`` or ``wss://NAME``, through the proxy set in the environment, if any.
 
-    :param reach: opens TCP.
+    :param reach: opens a TCP connection.
 
-    Raises :class:`ConnectError`, and what ``reach`` raises.
+    Raises :class:`ConnectError`; errors from ``reach`` propagate.
     """
     (way, name), where = split_way(host), address_text(host, port)
     proxy = _proxy_for(name, port, "https" if way == "wss://" else "http")
@@ -162,14 +164,14 @@ async def dial(host: str, port: int, reach: Reach) -> WebSocketStream:
             case events.AcceptConnection(subprotocol=chosen) if chosen == TUNNEL_PROTOCOL:
                 return stream
             case events.RejectConnection(status_code=status):
-                raise NoTunnel(f"{where} answers with HTTP status {status}, not with a WebSocket.", ADVICE)
+                raise NoTunnel(f"{where} responded with HTTP status {status}, not with a WebSocket.", ADVICE)
             case None:
                 raise trio.BrokenResourceError
         raise NoTunnel(f"{where} has a WebSocket that does not carry {TUNNEL_PROTOCOL}.", ADVICE)
     except BaseException as fault:
         await trio.aclose_forcefully(transport)
         if isinstance(fault, NO_HTTP):
-            raise NoTunnel(f"on the way to {where} somebody does not speak HTTP.", "Check scheme and port.") from fault
+            raise NoTunnel(f"{where}, or a proxy to it, does not speak HTTP.", "Check scheme and port.") from fault
         if isinstance(fault, trio.BrokenResourceError):
             raise explain(where, fault) from fault
         raise
@@ -186,8 +188,8 @@ def _proxy_for(name: str, port: int, scheme: str) -> SplitResult | None:
         if proxy.scheme in ("http", "https") and proxy.hostname and proxy.port != 0:
             return proxy
     # The value stays out of the message, since it may hold a password.
-    advice = f"Write http://HOST:PORT there, unset it, or add {name} to $NO_PROXY."
-    raise NoTunnel(f"${variable.upper()}_PROXY names no HTTP proxy.", advice)
+    advice = f"Set it to http://HOST:PORT, unset it, or add {name} to $NO_PROXY."
+    raise NoTunnel(f"${variable.upper()}_PROXY is not an HTTP proxy URL.", advice)
 
 
 def _in_networks(host: str, no_proxy: str) -> bool:
@@ -209,7 +211,7 @@ async def _reach_proxy(proxy: SplitResult, reach: Reach) -> trio.SocketStream:
 
 
 async def _connect(transport: trio.abc.Stream, proxy: SplitResult, target: str) -> None:
-    """Have a proxy pass the bytes on to ``target`` (RFC 9110, section 9.3.6)."""
+    """Ask the proxy to open a tunnel to ``target`` with CONNECT (RFC 9110, section 9.3.6)."""
     headers = [("Host", target)]
     if proxy.username is not None:
         login = base64.b64encode(unquote(f"{proxy.username}:{proxy.password or ''}").encode()).decode()
@@ -222,12 +224,12 @@ async def _connect(transport: trio.abc.Stream, proxy: SplitResult, target: str) 
     if not 200 <= answer.status_code < 300:
         raise NoTunnel(
             f"the proxy {proxy.hostname} refuses to connect to {target}, with HTTP status {answer.status_code}.",
-            "Write a login as http://USER:PASSWORD@HOST:PORT in $HTTPS_PROXY." if answer.status_code == 407 else "",
+            "Put credentials in $HTTPS_PROXY: http://USER:PASSWORD@HOST:PORT." if answer.status_code == 407 else "",
         )
 
 
 async def _secured(transport: trio.abc.Stream, name: str) -> trio.abc.Stream:
-    """The web's TLS, by the authorities that this system trusts."""
+    """Wrap ``transport`` in TLS, verifying the server against the system's trusted CAs."""
     context = truststore.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
         stream = trio.SSLStream(transport, context, server_hostname=name, https_compatible=True)
@@ -236,7 +238,7 @@ async def _secured(transport: trio.abc.Stream, name: str) -> trio.abc.Stream:
         if isinstance(cause := fault.__cause__, ssl.SSLCertVerificationError):
             raise NoTunnel(
                 f"this system does not trust the certificate of {name}: {cause.verify_message or cause}.",
-                "For an authority of your own, name its file in $SSL_CERT_FILE.",
+                "To trust a private CA, set $SSL_CERT_FILE to its certificate file.",
             ) from fault
         raise ConnectError(explain(name, fault).text, "Check scheme and port.") from fault
     return stream

@@ -1,4 +1,4 @@
-"""Takes connections. Where the process has no file descriptor left for one, it waits in the system's queue."""
+"""Accept loop for listeners. If the process runs out of file descriptors, connections wait in the listen backlog."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ log = logging.getLogger("dsdp.accept")
 SHORT = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS)
 AGAIN_SECONDS = 0.1
 SAY_EVERY = 60.0
-"""Seconds between two words about a shortage that lasts."""
+"""Seconds between warnings while a resource shortage lasts."""
 
 Handler = Callable[[trio.SocketStream], Awaitable[object]]
 
 
 async def accept_all(listeners: Iterable[trio.SocketListener], handler: Handler, nursery: trio.Nursery) -> None:
-    """Until cancelled; closes the listeners then.
+    """Accept connections until cancelled, then close the listeners.
 
-    :param nursery: where ``handler`` runs, once for each connection; it has to close that.
+    :param nursery: runs ``handler`` once per connection. The handler must close the connection.
     """
     async with trio.open_nursery() as accepting:
         for listener in listeners:
@@ -40,7 +40,7 @@ async def _accept(listener: trio.SocketListener, handler: Handler, nursery: trio
                     raise
                 if trio.current_time() >= said + SAY_EVERY:
                     said = trio.current_time()
-                    log.warning("new connections have to wait: %s. See `ulimit -n`", error.strerror)
+                    log.warning("cannot accept new connections for now: %s. See `ulimit -n`", error.strerror)
                 await trio.sleep(AGAIN_SECONDS)
                 continue
             nursery.start_soon(handler, stream)

@@ -112,7 +112,7 @@ _ALERTS = {
     "CERTIFICATE_UNKNOWN": "it does not accept our certificate",
     "UNSUPPORTED_CERTIFICATE": "it does not support our kind of key",
     "CERTIFICATE_REQUIRED": "we showed no certificate",
-    "ACCESS_DENIED": "it does not let this node in",
+    "ACCESS_DENIED": "it denies access to this node",
     "DECRYPT_ERROR": "our signature did not verify",
 }
 _ALERT_ADVICE = {
@@ -160,11 +160,11 @@ def explain(where: str, fault: BaseException) -> ConnectError:
     for number in numbers:
         if number == errno.ECONNREFUSED:
             return Refused(
-                f"{where} refused the connection: the machine is there, but nothing listens on that port.",
+                f"{where} refused the connection: the machine is reachable, but nothing listens on that port.",
                 "Is `dsdp up` (or `dsdp serve`) running there, on this port and on this interface?",
             )
         if number == errno.ETIMEDOUT:
-            return TimedOut(f"{where} did not answer.", "A firewall that drops packets looks like this.")
+            return TimedOut(f"{where} did not answer.", "A firewall may be dropping the packets.")
         if number in _UNREACHABLE:
             advice = f"Check the address and the network.{permission_hint()}"
             return Unreachable(f"{where} cannot be reached: {_UNREACHABLE[number]}.", advice)

@@ -143,7 +143,7 @@ async def open_multicast(interfaces: Sequence[Interface]) -> AsyncIterator[Multi
     if zeroconf is None:
         raise _unavailable(names, "the package zeroconf is not installed")
     if not addresses:
-        raise _unavailable(names, "no interface with an address was named")
+        raise _unavailable(names, "no interface with an address was specified")
     try:
         # zeroconf leaves a socket open when one of several addresses cannot be bound, so that is tried before.
         for address in addresses:
@@ -153,7 +153,7 @@ async def open_multicast(interfaces: Sequence[Interface]) -> AsyncIterator[Multi
         raise _unavailable(names, str(fault)) from fault
     try:
         if not zc.engine.senders:
-            raise _unavailable(names, "the interface does not take part in multicast")
+            raise _unavailable(names, "the interface does not support multicast")
         zc.add_listener(OversizedRecords(zc), None)
         yield Multicast(zc, tuple(interfaces))
     finally:
@@ -256,7 +256,7 @@ class Browser:
         try:
             self._token.run_sync_soon(function, *values)
         except trio.RunFinishedError:
-            log.debug("a report came after the program's end")
+            log.debug("ignoring a multicast DNS update that arrived after shutdown")
 
     # ---- on Trio's thread
 
@@ -358,7 +358,7 @@ class Browser:
     def _resolved(self, name: str, done: Any) -> None:
         self._resolving.discard(name)
         if done.cancelled() or done.exception() is not None or not done.result():
-            self._log_once(logging.INFO, f"ignored: {name!r} does not say where it is")
+            self._log_once(logging.INFO, f"ignored: cannot resolve the address of {name!r}")
         elif name not in self._changed:
             self._note(name, ServiceStateChange.Updated)
 
@@ -382,5 +382,5 @@ async def _finish(close: Any) -> None:
 def _unavailable(names: str, reason: str) -> MulticastUnavailable:
     return MulticastUnavailable(
         f"multicast DNS does not work on {names}: {reason}.",
-        'Nodes can be reached by address all the same: --peer HOST:PORT (docs/networking.md, "Without multicast").',
+        'You can still connect by address: --peer HOST:PORT (docs/networking.md, "Without multicast").',
     )

@@ -24,7 +24,7 @@ IPAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 _VIRTUAL = (
     (r"docker|br-[0-9a-f]{12}$|podman|cni|flannel|cali|lxc|lxd", "container bridge"),
-    (r"veth", "one end of a container's cable"),
+    (r"veth", "virtual Ethernet device of a container"),
     (r"virbr|vmnet|vboxnet|vnet|bridge1\d\d", "network of virtual machines"),
     (r"tun|tap|wg|utun|tailscale|zt|ppp|ipsec", "tunnel: multicast does not pass"),
     (r"awdl|llw|anpi|ap\d", "Apple peer-to-peer link"),
@@ -152,8 +152,8 @@ def comes_late(name: str) -> bool:
 def _find(text: str, available: Sequence[Interface]) -> Interface:
     if text.lower() in _WILDCARDS:
         raise InterfaceError(
-            f"{text!r} means every interface, and a node only uses interfaces that were named.",
-            f"Name one by its name or address. {_overview(available)}",
+            f"{text!r} means every interface, but a node uses only interfaces that are specified explicitly.",
+            f"Specify one by its name or address. {_overview(available)}",
         )
     for item in available:
         if text in (item.name, item.description or item.name):
@@ -175,7 +175,7 @@ def _find(text: str, available: Sequence[Interface]) -> Interface:
 def _overview(available: Sequence[Interface]) -> str:
     if not available:
         return "No interface is up and has an address."
-    return "There are: " + "; ".join(
+    return "Available interfaces: " + "; ".join(
         f"{item.name} ({', '.join(item.addresses or item.ipv6)}{', skipped: ' + item.skip if item.skip else ''})"
         for item in sorted(available, key=lambda item: bool(item.skip))
     )

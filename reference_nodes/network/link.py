@@ -342,7 +342,7 @@ class Link:
         self._last_word = self._connection.closed  # GOODBYE, or an ERROR that ends the connection
         self._queue += data
         if self.queued > self._max_outbound and not self._abandoned:
-            reason = f"the peer reads too slowly: {self.queued} bytes wait for it, the limit is {self._max_outbound}"
+            reason = f"the peer reads too slowly: {self.queued} bytes are queued, the limit is {self._max_outbound}"
             self._abandon(self._connection.close(reason))
         return True
 
@@ -369,7 +369,7 @@ class Link:
         self._kick.set()
 
     def _bug(self, error: Exception) -> None:
-        log.error("link %d with %s: a bug of this node ends the link", self.number, self.address, exc_info=error)
+        log.error("link %d with %s: closing after an internal error", self.number, self.address, exc_info=error)
         self._abandon(self._connection.close(f"internal error: {type(error).__name__}"))
 
     async def _deliver(self, owner: Owner) -> None:

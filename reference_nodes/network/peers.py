@@ -318,7 +318,7 @@ class Peers:
             return
         # The limit applies after the gate, so that probes, guests and the owner still reach a full node.
         if opened is not None and (why := link_refusal(opened, transport, self._open, self._max_links)):
-            self._tell("", f"turning away connections: {why}")
+            self._tell("", f"refusing connections: {why}")
             await trio.aclose_forcefully(opened.stream)
         elif opened is not None:
             await self.run_link(opened, False, opened.address or peer_name(transport))
@@ -420,7 +420,7 @@ class Peers:
             if self._own_port(entry.addresses):
                 log.warning("%s is this node itself; not dialing it again", entry.label)
             elif self._only_asks:
-                log.warning("%s is this machine's own node, which its own identity cannot ask", entry.label)
+                log.warning("%s is this machine's own node; cannot connect with the same identity", entry.label)
             else:
                 self._tell_double(entry.label)
             self._dialed.pop(entry.label, None)
@@ -450,8 +450,8 @@ class Peers:
 
     def _tell_double(self, where: str) -> None:
         text = (
-            f"another node runs at {where} under this node's identity, and the two are never linked. End one of "
-            "them, start this one with `dsdp up TOKEN --name NEW`, or add this node's roles to the --roles of that one"
+            f"another node runs at {where} under this node's identity, so the two cannot connect. Stop one of them, "
+            "start this one with `dsdp up TOKEN --name NEW`, or add this node's roles to the other's --roles"
         )
         self._tell("", text)
 
@@ -492,7 +492,7 @@ class Peers:
             self._tell("", f"refused {link.name} ({short_node_id(peer.node_id)}): {why}", loud)
             return why
         if link.expected is not None and peer.node_id != link.expected:
-            return f"{link.address} is {node_id_text(peer.node_id)}, announced was {node_id_text(link.expected)}"
+            return f"{link.address} is {node_id_text(peer.node_id)}, not the announced {node_id_text(link.expected)}"
         if link.alpn == ALPN_STATE:
             return ""  # beside the link of the two (clause C-14)
         twin = next((other for other in self.links.values() if _same(other, link)), None)

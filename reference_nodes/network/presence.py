@@ -1,8 +1,8 @@
-"""Where a node can be found, kept in line with the machine: addresses change, interfaces come late, machines sleep.
+"""Keep a node's listeners and multicast DNS announcements in sync as addresses change and the machine sleeps.
 
-Every two seconds the machine's interfaces are looked at. An address that is new is listened at, one that is gone is
-let go. Each interface has multicast sockets of its own, which announce only the addresses that are reached through it;
-they are opened anew when its addresses have changed, and after a sleep, in which others have forgotten what was said.
+The interfaces are polled every two seconds. The node listens on each new address and closes listeners on removed ones.
+Each interface has its own multicast sockets, which announce only the addresses reachable through it. They are reopened
+when the interface's addresses change, and after a system sleep, during which peers drop the announcement.
 """
 
 from __future__ import annotations
@@ -24,41 +24,41 @@ from reference_nodes.network.txt import Description
 log = logging.getLogger("dsdp.presence")
 
 LOOK_EVERY = 2.0
-"""Seconds."""
+"""Seconds between polls of the interfaces."""
 ASLEEP = 20.0
-"""Seconds that the machine's clock went on while the program stood still: by then peers have given their links up."""
+"""Seconds of system sleep after which peers are assumed to have dropped their links."""
 ANY = ("0.0.0.0", "::")
 
 
 @dataclass(frozen=True, slots=True)
 class Places:
-    """What a node wants to use now."""
+    """The addresses and interfaces that a node should currently use."""
 
     hosts: tuple[str, ...]
-    """addresses to listen at, best first"""
+    """addresses to listen on, best first"""
     interfaces: tuple[Interface, ...]
-    """to announce it on, and to look for others"""
+    """interfaces on which to announce the node and discover others"""
 
     def announced(self, interface: Interface) -> tuple[str, ...]:
-        """Addresses to announce on an interface: its own. Loopback ones only where there are no others."""
+        """Return the addresses to announce on an interface: its own. Loopback is used only as a last resort."""
         if set(self.hosts) & set(ANY):
             return interface.addresses
         own = tuple(host for host in self.hosts if host in interface.addresses)
         if own or any(host in other.addresses for host in self.hosts for other in self.interfaces):
             return own
-        # The operator named an address here and an interface there, and will know why.
+        # The operator chose an address that is on none of the chosen interfaces. Assume that this is deliberate.
         return tuple(host for host in self.hosts if not is_loopback(host)) or self.hosts
 
 
 @dataclass(slots=True)
 class Heard:
-    """What the browsers of several interfaces say, as one: a node that is found on two links has two addresses."""
+    """Merges the multicast DNS browsers of several interfaces. A node found on two networks has both addresses."""
 
     tell: Callable[[Event], None]
     _by_service: dict[str, dict[str, PeerAddress]] = field(default_factory=dict)
 
     def take(self, interface: str, event: Event) -> None:
-        """What one browser said."""
+        """Handle an event from the browser on ``interface``."""
         match event:
             case Found(peer):
                 found = self._by_service.setdefault(peer.service, {})
@@ -68,7 +68,7 @@ class Heard:
                 self._lose(interface, peer.service)
 
     def forget(self, interface: str) -> None:
-        """Its browser has ended."""
+        """Drop everything found on ``interface``, whose browser has stopped."""
         for service in [service for service, found in self._by_service.items() if interface in found]:
             self._lose(interface, service)
 
@@ -95,15 +95,15 @@ class _Voice:
 
     scope: trio.CancelScope
     addresses: tuple[str, ...]
-    """that are announced there; none: it only listens"""
+    """addresses announced on the interface; empty if the node only browses there"""
 
 
 class Presence:
     """The listeners and announcements of a node.
 
-    :param look: gives what the node wants to use, at each moment.
-    :param description: what it announces while it listens, and by which it knows its own announcement.
-    :param label: by which people know it.
+    :param look: returns the addresses and interfaces that the node should currently use.
+    :param description: announced while the node listens; also used to recognize the node's own announcement.
+    :param label: the node's human-readable name.
     """
 
     def __init__(self, peers: Peers, look: Callable[[], Places], description: Description, label: str) -> None:
@@ -118,16 +118,16 @@ class Presence:
 
     @property
     def hosts(self) -> tuple[str, ...]:
-        """Addresses that it listens at now, best first."""
+        """The addresses that the node currently listens on, best first."""
         return tuple(host for host in self.places.hosts if host in self._listening)
 
     @property
     def announced(self) -> dict[str, tuple[str, ...]]:
-        """By interface, the addresses that are announced there."""
+        """The announced addresses, by interface name."""
         return {interface.name: voice.addresses for interface, voice in self._voices.items() if voice.addresses}
 
     def describe(self, description: Description) -> None:
-        """The node is a new instance: it is announced as that after the next look. What was heard stays known."""
+        """Update the description. A new instance is announced at the next poll; discovered nodes are retained."""
         if description.instance != self._description.instance:
             while self._voices:
                 self._voices.popitem()[1].scope.cancel()
@@ -138,9 +138,9 @@ class Presence:
         listeners: Sequence[trio.SocketListener],
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Serve ``listeners``, announce the node, and follow what changes. Started once it can be found.
+        """Serve ``listeners``, announce the node, and track changes. Reports started once the node is discoverable.
 
-        Raises :class:`~reference_nodes.network.discovery.MulticastUnavailable` where no interface takes part.
+        Raises :class:`~reference_nodes.network.discovery.MulticastUnavailable` if multicast fails on every interface.
         """
         async with trio.open_nursery() as self._nursery:
             for listener in listeners:
@@ -156,15 +156,15 @@ class Presence:
                 await self._follow(time.time() - wall - (trio.current_time() - inner))
 
     async def _follow(self, slept: float) -> None:
-        """Look once more, ``slept`` seconds of the machine's sleep later."""
+        """Poll the interfaces and apply changes. ``slept`` is the seconds of system sleep since the last poll."""
         if slept > ASLEEP:
-            log.warning("this machine slept for %.0f s: links and announcements are made anew", slept)
+            log.warning("this machine slept for %.0f s: reconnecting and announcing the node again", slept)
             self._peers.drop_all(f"this machine slept for {slept:.0f} s")
             self._hush(self._voices)
         said: list[str] = []
         try:
             places = self._look()
-        except OSError as error:  # no descriptor left, say: nothing is known to have changed
+        except OSError as error:  # for example, out of file descriptors: assume that nothing changed
             places = self.places
             said.append(f"the addresses of this machine cannot be read: {error}")
         except NodeError as error:
@@ -196,7 +196,7 @@ class Presence:
         self._nursery.start_soon(serve)
 
     async def _listen(self) -> list[str]:
-        """Listen at the addresses that there are now; what went wrong."""
+        """Open and close listeners to match the current addresses. Return the error messages."""
         faults = []
         for host in set(self._listening) - set(self.places.hosts):
             self._listening.pop(host).cancel()
@@ -212,7 +212,7 @@ class Presence:
     # ------------------------------------------------------------ announcing
 
     async def _speak(self) -> list[NodeError]:
-        """Be present on the interfaces that there are now; what went wrong."""
+        """Open and close multicast sockets to match the current interfaces. Return the errors."""
         wanted = {
             interface: self.places.announced(interface) if self.port is not None else ()
             for interface in self.places.interfaces
@@ -238,7 +238,7 @@ class Presence:
         addresses: tuple[str, ...],
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Announce and look around on one interface until cancelled. Raises MulticastUnavailable."""
+        """Announce and browse on one interface until cancelled. Raises MulticastUnavailable."""
         voice = _Voice(trio.CancelScope(), addresses)
         what = self._description
         with voice.scope:
@@ -248,7 +248,7 @@ class Presence:
                 if addresses and self.port is not None:
                     speaking = announce(multicast, what, self.port, label=self._label, addresses=addresses)
                     await stack.enter_async_context(speaking)
-                # Before anybody else runs: what is heard from here on counts, and is heard once only.
+                # Register before any other task runs, so that each event from here on is handled exactly once.
                 self._voices[interface] = voice
                 task_status.started()
                 async for event in events:

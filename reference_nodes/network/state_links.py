@@ -1,4 +1,4 @@
-"""Connections of the state plane that this node dials: to verifiers whose address it knows (SPEC.md, ST-8, ST-13)."""
+"""Dial state plane connections, which transfer KV caches, to verifiers with known addresses (SPEC.md, ST-8, ST-13)."""
 
 from __future__ import annotations
 
@@ -17,8 +17,10 @@ log = logging.getLogger("dsdp.state")
 
 
 class StateLinks:
-    """:param dial: opens a stream of the state plane.
-    :param post: takes the news that a node cannot be reached.
+    """Opens this node's outgoing state plane connections.
+
+    :param dial: opens a state plane stream.
+    :param post: called when a node cannot be reached.
     """
 
     def __init__(
@@ -39,12 +41,12 @@ class StateLinks:
             try:
                 opened = await self._dial(host, port)
             except NodeError as error:
-                log.info("no state from %s: %s", node_id_text(node_id), error)
+                log.info("cannot get the KV cache from %s: %s", node_id_text(node_id), error)
                 continue
             link = await self._peers.run_link(opened, True, f"{host}:{port}", node_id)
             if link.lived:
-                return  # that it ended was told already
+                return  # the link has already reported its own end
         if not places:
-            log.info("no state from %s: its address is not known here", node_id_text(node_id))
-        with contextlib.suppress(trio.BrokenResourceError):  # the node has ended
+            log.info("cannot get the KV cache from %s: its address is not known here", node_id_text(node_id))
+        with contextlib.suppress(trio.BrokenResourceError):  # the node has shut down
             await self._post(Unreached(node_id))

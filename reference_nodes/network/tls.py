@@ -118,7 +118,7 @@ def require_authority(stream: Stream, pin: bytes) -> None:
     found = certificate_node_id(peer_certificate(stream))
     if found != pin:
         raise WrongCluster(
-            f"the join service proved the key {found.hex()[:16]}..., but the token pins {pin.hex()[:16]}... .",
+            f"the join service presented the key {found.hex()[:16]}..., but the token pins {pin.hex()[:16]}... .",
             "Nothing was sent to it. Check that the token comes from the machine that you meant to reach.",
         )
 
@@ -225,14 +225,14 @@ def require_loopback(host: str, *, allow_plain_loopback: bool) -> None:
     Raises :class:`PlainForbidden`.
     """
     if not allow_plain_loopback:
-        raise PlainForbidden(f"plain TCP with {host} was not asked for.", "Use TLS, or allow_plain_loopback in a test.")
+        raise PlainForbidden(f"plain TCP with {host} is not enabled.", "Use TLS, or allow_plain_loopback in a test.")
     try:
         # Names are not resolved: what "localhost" means could change between this check and the connection.
         loopback = ipaddress.ip_address(host).is_loopback
     except ValueError:
         loopback = False
     if not loopback:
-        raise PlainForbidden(f"plain TCP is for loopback addresses only, and {host} is none.", "Use TLS.")
+        raise PlainForbidden(f"plain TCP is for loopback addresses only, and {host} is not one.", "Use TLS.")
 
 
 async def _reach(host: str, port: int) -> trio.SocketStream:
@@ -240,7 +240,7 @@ async def _reach(host: str, port: int) -> trio.SocketStream:
     try:
         return await trio.open_tcp_stream(host, port)
     except ValueError as fault:  # UnicodeError is one: an empty or an overlong part; others: a null character
-        raise socket.gaierror(socket.EAI_NONAME, "a name cannot look like this") from fault
+        raise socket.gaierror(socket.EAI_NONAME, "malformed host name") from fault
 
 
 def websockets() -> ModuleType:
@@ -267,7 +267,7 @@ async def _dial(host: str, port: int, where: str, context: ssl.SSLContext, alpn:
     except trio.TooSlowError:
         raise TimedOut(
             f"{where} did not {step} within {timeout:g} s.",
-            "A firewall that drops packets, a wrong address or a sleeping machine looks like this.",
+            "Possible causes: a firewall that drops packets, a wrong address, or a sleeping machine.",
         ) from None
     except OSError as fault:
         raise explain(where, fault) from fault
@@ -296,7 +296,7 @@ def _peer_text(transport: trio.SocketStream) -> str:
     try:
         host, port = transport.socket.getpeername()[:2]
     except OSError:
-        return "a peer that has gone"
+        return "a disconnected peer"
     return f"{_bracketed(host)}:{port}"
 
 

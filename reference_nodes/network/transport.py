@@ -163,7 +163,7 @@ def peer_name(transport: trio.SocketStream) -> str:
     try:
         host, port = transport.socket.getpeername()[:2]
     except OSError:
-        return "a peer that has gone"
+        return "a disconnected peer"
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 

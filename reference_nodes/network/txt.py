@@ -68,7 +68,7 @@ def encode_txt(description: Description) -> dict[str, str]:
             raise LocalError(f"{name} has {len(value)} bytes; {size} are needed")
     low, high = description.versions
     if not 1 <= low <= high <= _U16:
-        raise LocalError(f"{low}-{high} is no range of versions")
+        raise LocalError(f"{low}-{high} is not a range of versions")
     roles = sorted(set(description.roles))
     if len(roles) > MAX_ROLES or not all(0 <= role <= _U16 for role in roles):
         raise LocalError(f"roles {roles}: at most {MAX_ROLES} numbers of 16 bits")
@@ -146,14 +146,14 @@ def _versions(text: str) -> tuple[int, int]:
     match = _RANGE.fullmatch(text)
     low, high = map(int, match.groups()) if match else (0, 0)
     if not 1 <= low <= high <= _U16:
-        raise TxtError("DI-4", f"v={text!r:.40} is no range of versions such as 1-1")
+        raise TxtError("DI-4", f"v={text!r:.40} is not a range of versions such as 1-1")
     return low, high
 
 
 def _roles(text: str) -> tuple[int, ...]:
     numbers = text.split(",") if text else []
     if len(numbers) > MAX_ROLES or not all(_NUMBER.fullmatch(number) for number in numbers):
-        raise TxtError("DI-6", f"r={text!r:.40} is no list of role numbers such as 2,3")
+        raise TxtError("DI-6", f"r={text!r:.40} is not a list of role numbers such as 2,3")
     roles = tuple(map(int, numbers))
     if any(role > _U16 for role in roles):
         raise TxtError("DI-6", f"r={text!r:.40}: role numbers have 16 bits")

@@ -1,4 +1,4 @@
-"""Who a node is and whom it trusts: keys, certificates, the cluster's authority."""
+"""Node identity and trust: keys, certificates and the cluster's certificate authority (CA, or "authority")."""
 
 from reference_nodes.trust.authority import Cluster, init_cluster, issue, load_cluster
 from reference_nodes.trust.certificates import (

@@ -1,4 +1,4 @@
-"""Backs up a cluster's certificate authority to one file, and restores it in another home."""
+"""Back up a cluster's certificate authority (CA) to one file, and restore it in another DSDP home directory."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ MAX_BYTES = 64 << 20
 TOP_FILES = (*FILES, MEMBERS_FILE, DENIED, EXPIRY_FILE)
 TOKEN_FILE = re.compile(r"tokens/[0-9a-f]{16}/(terms\.json|[0-9a-f]{64}\.seat)")
 REMINDER_FILE = "backup-suggested"
-"""Exists next to the authority once its owner needs no reminder."""
+"""Marker file in the CA's directory that suppresses the backup reminder."""
 
 
 class BadBackup(TrustError):
@@ -47,7 +47,7 @@ class BadBackup(TrustError):
 
 
 def back_up(cluster: Cluster, target: Path) -> None:
-    """Write the authority, its members, fleets and revocations to ``target``, readable by this user only.
+    """Write the CA, its members, fleets and revocations to ``target``, readable by this user only.
 
     It replaces only an earlier backup of the same cluster. Raises :class:`AlreadyThere`, :class:`TrustError`, OSError.
     """
@@ -75,9 +75,9 @@ def back_up(cluster: Cluster, target: Path) -> None:
 
 
 def restore(source: Path, home: Path) -> Cluster:
-    """Install the authority from a backup, on a member of its cluster or in an empty home.
+    """Install the CA from a backup, on a member of its cluster or in an empty home.
 
-    Raises :class:`BadBackup`, :class:`AlreadyThere`, :class:`TrustError`, OSError; no authority is installed then.
+    Raises :class:`BadBackup`, :class:`AlreadyThere`, :class:`TrustError`, OSError; no CA is installed then.
     """
     files, editions = _read(source)
     target = cluster_dir(home)
@@ -118,7 +118,7 @@ def _merge_into_home(home: Path, cluster: Cluster, editions: list[Revoked]) -> N
 
 
 def _own_members(cluster: Cluster) -> list[Member]:
-    """The first machine never joined, but its successor has to know it by name."""
+    """Return member records for this machine. It never joined, but the machine that restores the CA needs its name."""
     own = {each.name: each.node_id for each in local_identities(cluster.directory.parent, cluster.cluster_id)}
     client, host = own.pop(CLIENT_NAME, None), name_of_host(socket.gethostname())
     names = {node: host if name == DEFAULT_NAME else name for name, node in own.items()}

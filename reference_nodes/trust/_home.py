@@ -1,4 +1,4 @@
-"""The identities of one machine as a whole: listing them, and archiving them when the machine leaves its cluster."""
+"""List a machine's identities, and archive them when the machine leaves its cluster."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from reference_nodes.paths import make_directory
 from reference_nodes.trust.identity import NodeIdentity, read_identity
 
 ARCHIVE = "former"
-"""Directory in a home with one folder for each cluster that was left."""
+"""Subdirectory of the DSDP home with one folder for each cluster that the machine has left."""
 
 
 def identity_directories(home: Path) -> list[Path]:

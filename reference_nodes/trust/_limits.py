@@ -1,6 +1,6 @@
-"""What a certificate limits its node to: some roles, and a fleet (spec/roles.md, spec/fleets.md).
+"""Certificate restrictions: the roles that a node may have, and its fleet (spec/roles.md, spec/fleets.md).
 
-Both are URIs among its alternative names. Every TLS library hands those out, and none refuses a certificate for them.
+Both are URIs in the subject alternative names, which every TLS library exposes and none rejects.
 """
 
 from __future__ import annotations
@@ -16,31 +16,34 @@ from reference_nodes.trust.certificates import TrustError
 CLIENT_URI = "dsdp:client-of:"
 
 Roles = frozenset[Role] | None
-"""None: all."""
+"""A set of allowed roles. None means all roles."""
 
 
 class RoleNotCertified(TrustError):
-    """A node is to have a role that its certificate does not give it."""
+    """A node is configured with a role that its certificate does not allow."""
 
     code = "role-not-certified"
 
 
 def limit_names(roles: Collection[Role] | None, fleet: bytes | None) -> list[x509.GeneralName]:
-    """For a new certificate. Raises :class:`TrustError` for no role at all, which would read as all of them."""
+    """Return the alternative names that restrict a new certificate to ``roles`` and ``fleet``.
+
+    Raises :class:`TrustError` if ``roles`` is empty, since a certificate that lists no role allows all of them.
+    """
     if roles is not None and not roles:
-        raise TrustError("a certificate cannot be limited to no role.")
+        raise TrustError("a certificate must allow at least one role.")
     uris = [ROLE_URI + role.name.lower() for role in sorted(roles or ())]
     return [x509.UniformResourceIdentifier(uri) for uri in (*uris, *([FLEET_URI + fleet.hex()] if fleet else ()))]
 
 
 def certified_roles(certificate: x509.Certificate) -> Roles:
-    """A name that is not known here limits the node like any other, and gives it nothing."""
+    """Return the allowed roles, or None for all. An unknown role name counts as a restriction but grants nothing."""
     named = _behind(ROLE_URI, certificate)
     return frozenset(role for role in Role if role.name.lower() in named) if named else None
 
 
 def fleet_of(certificate: x509.Certificate) -> str | None:
-    """The id of the fleet that it was issued for, which may be any text."""
+    """Return the ID of the certificate's fleet, or None. The ID is not validated."""
     return next(iter(_behind(FLEET_URI, certificate)), None)
 
 
@@ -51,13 +54,13 @@ def parent_node(certificate: x509.Certificate) -> bytes | None:
 
 
 def check_roles(certificate: x509.Certificate, wanted: Iterable[Role]) -> None:
-    """Raises :class:`RoleNotCertified`."""
+    """Raise :class:`RoleNotCertified` unless the certificate allows all ``wanted`` roles."""
     given = certified_roles(certificate)
     if given is not None and (more := set(wanted) - given):
         raise RoleNotCertified(
-            f"this machine joined as {roles_text(given) or 'nothing that is known here'}, "
+            f"this machine joined as {roles_text(given) or 'a role unknown to this version'}, "
             f"and cannot be {roles_text(more)}.",
-            f"For that, join again with a token of `dsdp token --roles {roles_text(given | more, ',')}`.",
+            f"To allow that, join again with a token from `dsdp token --roles {roles_text(given | more, ',')}`.",
         )
 
 

@@ -26,12 +26,12 @@ from reference_nodes.trust.certificates import TrustError, load_public_key
 FILE = "revoked.json"
 EPOCH_PREFIX = b"DSDP list epoch v1\0\0"
 FIRST_EPOCH = bytes(8)
-"""The epoch of an authority that was never restored from a backup."""
+"""The epoch of a certificate authority (CA) that was never restored from a backup. Each restore starts a new one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Revoked:
-    """One edition of the list."""
+    """One signed version ("edition") of the revocation list."""
 
     number: int = 0
     nodes: tuple[bytes, ...] = ()
@@ -68,7 +68,7 @@ def revoked_entries(editions: Iterable[Revoked]) -> frozenset[bytes]:
 
 
 def supersedes(new: Revoked, old: Revoked) -> bool:
-    """Whether the authority knew of ``old`` when it signed ``new``. Only then is a missing entry a removal."""
+    """Return whether the CA knew of ``old`` when it signed ``new``. Only then is a missing entry a removal."""
     if new.number <= old.number:
         return False
     known = version_vector(new)
@@ -85,7 +85,7 @@ def current_editions(editions: Iterable[Revoked]) -> tuple[Revoked, ...]:
 
 
 def genuine(revoked: Revoked, authority: x509.Certificate) -> bool:
-    """Whether the authority of that certificate has signed it."""
+    """Return whether the list is well formed and signed by the CA with the certificate ``authority``."""
     key = load_public_key(authority.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo))
     payload = revoked_payload(revoked.number, b"".join(revoked.nodes))
     whole = all(len(entry) == NODE_ID_BYTES for entry in revoked.nodes)

@@ -1,7 +1,7 @@
-"""The trust store: one machine's answer to "is this peer still a member of the cluster?".
+"""The trust store: a machine's revocation lists, which decide whether a peer is still a member of the cluster.
 
-All identities and processes of a home share ``trust/CLUSTER/``. The store also reads the list next to the authority,
-and the copies that versions up to 0.4.0 kept for each identity.
+All identities and processes of a DSDP home share ``trust/CLUSTER/``. The store also reads the list in the certificate
+authority's directory, and the per-identity copies that versions up to 0.4.0 wrote.
 """
 
 from __future__ import annotations
@@ -72,13 +72,13 @@ class TrustStore:
         self._file, self._reserve = self.directory / FILE, self.directory / "reserve"
         paths = (self._file, self._reserve, cluster_dir(home) / FILE, *home.glob(f"nodes/*/{FILE}"))
         self._contents = dict.fromkeys(paths, b"")
-        """of each file when it was last parsed"""
+        """the content of each file when it was last parsed"""
         self._encoded = b""
         self._warned: set[str] = set()
         self._mutex = threading.RLock()
 
     def is_revoked(self, certificate: x509.Certificate) -> bool:
-        """The membership check. It includes what other processes on this machine have learned."""
+        """Return whether a certificate is revoked, including by lists that other local processes have stored."""
         self.refresh()
         return not self.entries.isdisjoint(entries_for(certificate))
 
@@ -101,7 +101,7 @@ class TrustStore:
             self._contents.setdefault(directory / FILE, b"")
 
     def refresh(self) -> None:
-        """Adopt what is new on disk, and save what is missing there."""
+        """Adopt new lists from disk, and save any that are only in memory."""
         with self._mutex:
             self._load()
             if not self.editions or self._encoded in (self._contents[self._file], self._contents[self._reserve]):
@@ -126,7 +126,7 @@ class TrustStore:
                     replace_file(self._reserve, b"\n" * RESERVE_BYTES, 0o644)
 
     def _adopt(self, edition: Revoked) -> bool:
-        """Return False for a list that would be new, but lacks the authority's signature."""
+        """Adopt a list if it is new. Return False only if it is new but lacks the CA's signature."""
         editions = current_editions((*self.editions, edition))
         if editions != self.editions and edition.number:
             if not genuine(edition, self._authority):
@@ -178,13 +178,13 @@ _stores: WeakValueDictionary[tuple[Path, x509.Certificate], TrustStore] = WeakVa
 
 
 def open_store(directory: Path, authority: x509.Certificate) -> TrustStore:
-    """Return the store for the directory of an identity or an authority. One outside a home has its own store."""
+    """Return the store for an identity's or a CA's directory. A directory outside a home has its own store."""
     home = directory = directory.absolute()
     if directory.parent.name == "nodes":
         home = directory.parent.parent
     elif directory == cluster_dir(directory.parent):
         home = directory.parent
-    # One object for each process, so that all of it enforces a list that cannot be saved.
+    # Share one object per process, so that the whole process enforces a list even if it cannot be saved.
     store = _stores.get((home, authority)) or _stores.setdefault((home, authority), TrustStore(home, authority))
     store.watch(directory)
     return store

@@ -1,7 +1,8 @@
-"""Tokens that are kept beside the authority, so that whichever node runs there answers them (spec/fleets.md).
+"""Join tokens stored with the certificate authority, so that any node on its machine can redeem them (spec/fleets.md).
 
-Each has a folder with its terms, and with a file for each machine that it has let in. It holds the digest of the
-secret, never the secret. Commands and the node change different files, so none has to wait for another.
+A token is single-use, or admits a *fleet* of machines with short-lived certificates. Each token has a folder with its
+policy and one file per enrolled machine. Only the digest of the secret is stored. Commands and the node write different
+files, so they need no shared lock.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from reference_nodes.trust._limits import Roles
 from reference_nodes.trust.authority import NODE_LIFETIME, Cluster, issue
 from reference_nodes.trust.certificates import TrustError, certificate_file, certificate_node_id, load_public_key
 
-USED = "the token was used already, and lets one node in; ask for a new one"
+USED = "the token was used already and admits only one node; ask for a new one"
 FOLDER = "tokens"
 TERMS, HELD = "terms.json", "held"
 FLEET_LIFETIME = timedelta(minutes=15)
@@ -38,25 +39,25 @@ RETENTION_S = 30 * 86400
 
 
 class NoSeat(TrustError):
-    """A token lets no further machine in."""
+    """A token cannot admit another machine."""
 
     code = "no-seat"
 
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """What a token gives."""
+    """A token's policy: which roles it grants, to how many machines, and for how long."""
 
     roles: Roles = None
     machines: int | None = None
-    """of a fleet: that may hold a certificate at one time; None: it lets one machine in"""
+    """for a fleet token, the maximum number of machines with a valid certificate; None for a single-use token"""
     lifetime: timedelta = NODE_LIFETIME
-    """of each certificate"""
+    """lifetime of each certificate"""
 
 
 @dataclass(frozen=True, slots=True)
 class Seat:
-    """A machine that a token has let in."""
+    """The record of a machine that enrolled with a token."""
 
     certificate: x509.Certificate
     name: str
@@ -69,11 +70,11 @@ class Seat:
 
 @dataclass(frozen=True, slots=True)
 class Kept:
-    """One token. Times are seconds since 1970 UTC. What reads or writes raises OSError and :class:`TrustError`."""
+    """A stored token. Times are Unix timestamps. Methods that access files raise OSError and :class:`TrustError`."""
 
     cluster: Cluster
     id: str
-    """its name for people and in certificates; the secret id does not follow from it"""
+    """public ID, shown to users and in certificates; the secret ID cannot be derived from it"""
     digest: bytes
     expires: int
     terms: Terms
@@ -83,7 +84,7 @@ class Kept:
         return self.cluster.directory / FOLDER / self.id
 
     def seats(self, now: float) -> list[Seat]:
-        """The machines whose certificates have not ended. The files of the others are removed."""
+        """Return the enrolled machines with unexpired certificates, and delete the records of the others."""
         return [seat for path in sorted(self.directory.glob("*.seat")) if (seat := _valid_seat(path, now))]
 
     def seat(self, public_key: bytes, name: str, address: str, now: float) -> x509.Certificate:
@@ -93,7 +94,7 @@ class Kept:
         return certificate
 
     def certify(self, public_key: bytes, name: str, now: float) -> x509.Certificate:
-        """Issue a certificate by the token's terms, if it has room. Raises as :meth:`seat`."""
+        """Issue a certificate under the token's policy, if a slot is free. Raises like :meth:`seat`."""
         terms = self.terms
         if terms.machines is None and self.seats(now):
             raise NoSeat(USED)
@@ -121,7 +122,7 @@ class Kept:
         replace_file(self._seat_path(seat.node_id), json.dumps(document).encode(), 0o600)
 
     def void(self) -> None:
-        """Delete the token: it admits and renews nobody from now on."""
+        """Delete the token, so that it admits no machines and renews no certificates."""
         (self.directory / TERMS).unlink(missing_ok=True)
         shutil.rmtree(self.directory, ignore_errors=True)
 
@@ -144,7 +145,7 @@ class Kept:
 
     @property
     def abandoned(self) -> bool:
-        """A token for one machine lasts as long as the command that waits for that machine."""
+        """Whether this is a single-use token whose issuing command has exited, which invalidates it."""
         if self.terms.machines is not None:
             return False
         with suppress(locks.NoLocks, FileNotFoundError), open(self.directory / HELD, "rb") as file:
@@ -153,11 +154,11 @@ class Kept:
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """A token for one machine is void after this block, however the process ends."""
+        """Keep a single-use token valid during the block. It is invalid afterward, even if the process is killed."""
         try:
             with open(self.directory / f".{HELD}", "wb") as file:
                 inherit_owner(self.directory / f".{HELD}")
-                with suppress(locks.NoLocks, PermissionError):  # Windows renames no open file; there it only expires.
+                with suppress(locks.NoLocks, PermissionError):  # Windows cannot rename open files: rely on expiry.
                     locks.take(file)
                     (self.directory / f".{HELD}").rename(self.directory / HELD)
                 yield
@@ -181,7 +182,7 @@ def token_id(secret_id: bytes) -> str:
 
 
 def keep_token(cluster: Cluster, token: JoinToken, terms: Terms, now: float) -> Kept:
-    """Store a token, and remove those that are of no more use. Raises OSError, :class:`TrustError`."""
+    """Store a token, and delete expired and abandoned ones. Raises OSError, :class:`TrustError`."""
     for old in kept_tokens(cluster):
         retention = 0 if old.terms.machines is None else RETENTION_S
         if old.abandoned or (now >= old.expires + retention and not old.seats(now)):
@@ -199,7 +200,7 @@ def keep_token(cluster: Cluster, token: JoinToken, terms: Terms, now: float) -> 
 
 
 def kept_token(cluster: Cluster, name: str) -> Kept | None:
-    """By its id, which may be any text. Raises OSError, and :class:`TrustError` for a damaged one."""
+    """Load the token with the untrusted ID ``name``, or None. Raises OSError, or :class:`TrustError` if damaged."""
     path = cluster.directory / FOLDER / name / TERMS
     if not (name.isascii() and name.isalnum() and len(name) == 16 and path.exists()):
         return None
@@ -212,7 +213,7 @@ def kept_token(cluster: Cluster, name: str) -> Kept | None:
 
 
 def kept_tokens(cluster: Cluster) -> list[Kept]:
-    """All of them, by their ids."""
+    """Return all stored tokens, sorted by ID."""
     paths = sorted((cluster.directory / FOLDER).glob(f"*/{TERMS}"))
     return [kept for path in paths if (kept := kept_token(cluster, path.parent.name))]
 
@@ -228,7 +229,7 @@ def _read_seat(path: Path) -> Seat:
 
 
 def _valid_seat(path: Path, now: float) -> Seat | None:
-    """Read a seat, or remove it if its certificate has expired."""
+    """Read an enrollment record, or delete it if its certificate has expired."""
     with suppress(FileNotFoundError):
         seat = _read_seat(path)
         if seat.certificate.not_valid_after_utc.timestamp() >= now:

@@ -43,7 +43,7 @@ LIFETIME = timedelta(days=3650)
 NODE_LIFETIME = timedelta(days=365)
 CLOCK_SLACK = timedelta(minutes=5)
 """A certificate is valid from this long before it was issued: a clock a little behind still accepts it."""
-BEGIN_ANEW = "Begin a new cluster in another folder: `DSDP_HOME=FOLDER dsdp up`."
+BEGIN_ANEW = "Start a new cluster in another folder: `DSDP_HOME=FOLDER dsdp up`."
 TLS_NAME = "dsdp.internal"
 """dNSName in every node certificate, for TLS stacks that insist on checking a host name.
 
@@ -119,7 +119,7 @@ def init_cluster(directory: Path, name: str, *, now: datetime | None = None) -> 
     except AlreadyThere:
         raise AlreadyThere(
             f"{directory} already holds a cluster; nothing was changed.",
-            "Every node that joined trusts that one. To begin a new cluster, choose another DSDP_HOME, "
+            "Its members trust that certificate authority. To start a new cluster, choose another DSDP_HOME, "
             "or run `dsdp leave` first.",
         ) from None
     return Cluster(directory, key, certificate)
@@ -130,9 +130,9 @@ def load_cluster(directory: Path, *, now: datetime | None = None) -> Cluster:
     key_path, certificate_path = (directory / name for name in FILES)
     if not key_path.exists():
         raise NoCluster(
-            f"{directory} holds no cluster authority.",
-            "Tokens are made on the machine that began the cluster, with `dsdp up` or `dsdp init`. If that machine is "
-            "lost, run `dsdp restore FILE` here; without a backup, run `dsdp leave` and start a new cluster.",
+            f"{directory} holds no cluster certificate authority.",
+            "Tokens are issued on the machine that created the cluster with `dsdp up` or `dsdp init`. If that machine "
+            "is lost, run `dsdp restore FILE` here; without a backup, run `dsdp leave` and start a new cluster.",
         )
     key, certificate = load_key(key_path), load_certificate(certificate_path)
     if not isinstance(key, ec.EllipticCurvePrivateKey) or node_id_of(key.public_key()) != certificate_node_id(

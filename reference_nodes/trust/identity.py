@@ -153,9 +153,9 @@ class NodeIdentity:
 
     def check_validity(self, now: datetime | None = None) -> None:
         """Raises :class:`Expired` or :class:`NotYetValid`, saying what to do."""
-        renew = f"{how_to_renew(self.name)} On the machine that began the cluster, run `dsdp renew` instead."
+        renew = f"{how_to_renew(self.name)} On the machine that created the cluster, run `dsdp renew` instead."
         if self.in_fleet:
-            renew = "It is of a fleet, and ends soon after its node. Start that with the fleet's token in $DSDP_TOKEN."
+            renew = "Fleet certificates are short-lived. Start the node with the fleet's token in $DSDP_TOKEN."
         check_validity(self.certificate, f"the certificate of node {self.name!r}", now, renew)
         check_validity(self.authority, "the cluster's authority", now, BEGIN_ANEW)
 
@@ -168,8 +168,8 @@ def how_to_renew(name: str) -> str:
     """Advice for an identity whose certificate ends. A machine's client is renewed together with its node."""
     named = "" if name in (DEFAULT_NAME, CLIENT_NAME) else f" --name {name}"
     return (
-        f"With a token that `dsdp up` prints on the first machine, `dsdp up TOKEN{named}` here renews the certificate, "
-        f"and so does `dsdp join TOKEN --name {name}` beside a node that runs. The node keeps its key and its id."
+        f"To renew it, get a token from `dsdp up` on the first machine and run `dsdp up TOKEN{named}` here, or "
+        f"`dsdp join TOKEN --name {name}` if the node is running. The node keeps its key and its id."
     )
 
 
@@ -233,8 +233,8 @@ def load_identity(
         named = "" if name == DEFAULT_NAME else f" --name {name}"
         raise NoIdentity(
             f"this machine has no node named {name!r} in {directory.parent}.{known}",
-            f"`dsdp up{named}` begins a cluster here, and `dsdp up TOKEN{named}` joins the one whose first machine "
-            "printed the token. By hand: `dsdp init`, or `dsdp join TOKEN`.",
+            f"`dsdp up{named}` starts a cluster here, and `dsdp up TOKEN{named}` joins the cluster that issued the "
+            "token. For manual setup, use `dsdp init` or `dsdp join TOKEN`.",
         )
     return read_identity(directory, check=check, now=now)
 
@@ -266,7 +266,7 @@ def begin(base: Path, cluster_name: str, name: str = DEFAULT_NAME) -> tuple[Clus
     if node_dir(base, name).exists():
         raise AlreadyThere(
             f"this machine already has a node named {name!r} in {node_dir(base, name)}; nothing was changed.",
-            "`dsdp up` serves with it. To begin another cluster: `dsdp leave`, or `DSDP_HOME=FOLDER dsdp init`.",
+            "`dsdp up` will use it. To start another cluster: `dsdp leave`, or `DSDP_HOME=FOLDER dsdp init`.",
         )
     cluster = init_cluster(cluster_dir(base), cluster_name)
     begin_list(cluster)
@@ -277,8 +277,8 @@ def _check_belonging(identity: NodeIdentity) -> None:
     where = identity.directory
     advice = "Run `dsdp leave` and join again, with `dsdp up TOKEN`."
     if node_id_of(identity.key.public_key()) != certificate_node_id(identity.certificate):
-        raise BadIdentity(f"key and certificate in {where} do not belong together.", advice)
+        raise BadIdentity(f"the key and the certificate in {where} do not match.", advice)
     try:
         identity.certificate.verify_directly_issued_by(identity.authority)
     except (InvalidSignature, ValueError, TypeError):
-        raise BadIdentity(f"the certificate in {where} was not issued by the authority beside it.", advice) from None
+        raise BadIdentity(f"the certificate in {where} was not issued by the CA stored with it.", advice) from None

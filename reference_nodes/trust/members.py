@@ -1,4 +1,4 @@
-"""Who was let into a cluster, kept beside its authority: names are for people, and a machine has two identities."""
+"""The list of machines that joined a cluster, stored with its CA. It maps names to node and client identities."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ log = logging.getLogger("dsdp.join")
 
 FILE = "members.jsonl"
 DENIED = "denied"
-"""File beside the authority: ids of nodes whose certificates are not renewed, one a line."""
+"""File in the CA's directory with the IDs of nodes whose certificates are not renewed, one per line."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,22 +29,22 @@ class Member:
     node: bytes
     """node id, 32 bytes"""
     client: bytes | None
-    """that of its client (clause J-11)"""
+    """node ID of the machine's client identity (clause J-11)"""
     name: str
     address: str
-    """from which it came"""
+    """the address that it joined from"""
     joined: str
-    """when, ISO 8601"""
+    """time of joining, ISO 8601"""
 
 
 def begin_list(cluster: Cluster) -> None:
-    """Of a new cluster: an empty one says that nobody has joined. Older clusters may have members and no list."""
+    """Create a new cluster's empty member list, which shows that nobody has joined. Older clusters may have none."""
     (cluster.directory / FILE).touch()
     inherit_owner(cluster.directory / FILE)
 
 
 def founded_alone(cluster: Cluster) -> bool:
-    """Whether nobody ever joined, as far as one can be sure."""
+    """Return True only if it is certain that no other machine has ever joined."""
     try:
         return (cluster.directory / FILE).stat().st_size == 0 and not fleet_tokens(cluster)
     except (OSError, ValueError, TrustError):
@@ -64,7 +64,7 @@ def member_line(member: Member) -> str:
 
 
 def remember(cluster: Cluster, member: Member) -> None:
-    """Add a line, durably or not at all. Raises OSError."""
+    """Append a member to the list, atomically and durably. Raises OSError."""
     path = cluster.directory / FILE
     with locks.exclusive(cluster.directory / "lock"):
         before = path.read_bytes().splitlines() if path.exists() else []
@@ -87,6 +87,6 @@ def members(directory: Path) -> list[Member]:
 
 
 def denied(cluster: Cluster) -> set[bytes]:
-    """Node ids whose certificates run out. Raises IdentityError where the file holds something else."""
+    """Return the IDs of the nodes that are denied renewal. Raises IdentityError if the file is malformed."""
     path = cluster.directory / DENIED
     return {parse_node_id(line) for line in path.read_text("utf-8").split()} if path.exists() else set()

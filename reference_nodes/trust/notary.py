@@ -1,4 +1,4 @@
-"""Signs with a node's key what its verifier verified (SPEC.md, clause V-24)."""
+"""Sign receipts for verified tokens with the node's key (SPEC.md, clause V-24)."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from reference_nodes.trust.identity import NodeIdentity
 
 
 class NodeNotary:
-    """The notary of a node. Its ``identity`` is replaced when the certificate is renewed."""
+    """A node's receipt signer. Its ``identity`` is replaced when the certificate is renewed."""
 
     def __init__(self, identity: NodeIdentity) -> None:
         self.identity = identity
 
     @property
     def certificate(self) -> bytes:
-        """DER."""
+        """The node's certificate, DER-encoded."""
         return self.identity.certificate.public_bytes(Encoding.DER)
 
     def sign(self, stretch: bytes) -> tuple[int, bytes]:

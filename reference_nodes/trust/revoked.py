@@ -1,4 +1,4 @@
-"""The authority's side of revocation: signs each new edition of the list (clauses J-13, J-14, FL-5)."""
+"""The certificate authority's side of revocation: sign each new edition of the list (clauses J-13, J-14, FL-5)."""
 
 from __future__ import annotations
 
@@ -43,17 +43,17 @@ MAX_WITH_FLEET_MACHINES = MAX_REVOKED * 3 // 4
 
 class _Expiry(NamedTuple):
     time: float
-    """after which no certificate that the entry revokes is valid, in seconds since 1970 UTC"""
+    """Unix time after which no certificate that the entry revokes is valid"""
     fleet: str = ""
     """the revoked fleet that the entry is part of"""
 
 
 _Entries = dict[bytes, _Expiry | None]
-"""An entry without an expiry stays: this authority does not know how long its certificates last."""
+"""Entries and their expiries. An entry without one is permanent, since the CA does not know when it is safe to drop."""
 
 
 def revoke(cluster: Cluster, node_id: bytes, *, undo: bool = False) -> Revoked:
-    """Sign and store an edition with this node, or without it. Raises :class:`TrustError` if the list is full."""
+    """Revoke a node, or reinstate it with ``undo``. Return the new list. Raises :class:`TrustError` if it is full."""
     revoke_nodes(cluster, [node_id], time.time(), undo=undo)
     return read_revoked(cluster.directory)
 
@@ -89,7 +89,7 @@ def revoke_fleet(cluster: Cluster, fleet: str, now: float) -> bool:
 
 
 def begin_epoch(directory: Path) -> None:
-    """Mark an authority as restored, so that its lists cannot replace those that it has not seen (clause J-14)."""
+    """Mark a CA as restored, so that its lists cannot replace those that it has not seen (clause J-14)."""
     replace_file(directory / EPOCH_FILE, secrets.token_hex(len(FIRST_EPOCH)).encode() + b"\n", 0o644)
     # Since the backup, a machine may have been reinstated, renewed and revoked again. A fleet cannot.
     _write_expiries(directory, {entry: expiry for entry, expiry in _read_expiries(directory).items() if expiry.fleet})
@@ -97,7 +97,7 @@ def begin_epoch(directory: Path) -> None:
 
 @contextmanager
 def _next_edition(cluster: Cluster, now: float) -> Iterator[_Entries]:
-    """Yield the entries of all lists that this machine knows, without outdated ones; sign what the block leaves."""
+    """Yield the unexpired entries of all known lists for editing, then sign and store the result."""
     with locks.exclusive(cluster.directory / "lock"):
         store = cluster.trust_store
         store.refresh()
