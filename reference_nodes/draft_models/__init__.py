@@ -1,12 +1,12 @@
-"""Which models draft for a target: every command that needs to know asks here.
+"""Select draft models for a target model. All commands share this logic.
 
 ::
 
-    candidates(target)   what suits it: on this machine, in its family, by way of text; with what it is likely to bring
-    usual(target)        names to begin with, where nobody measures
-    survey(target, ...)  tries them along a text that the target has said; of that only the tokenizer is needed
-    forecast(target)     how long the target itself would take here, before its weights are fetched
-    speedup(cost, ...)   what a draft model that was tried brings to the cluster
+    candidates(target)   list suitable draft models (local, same family, other vocabulary) with estimated speedups
+    usual(target)        choose default draft models without measuring
+    survey(target, ...)  benchmark candidates on a response of the target; needs only the target's tokenizer
+    forecast(target)     estimate the target's forward pass time on this machine before downloading its weights
+    speedup(cost, ...)   compute the cluster's speedup from a benchmarked draft model
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Which models might draft for a target: those on this machine, small relatives of it, and what suits everything."""
+"""List candidate draft models for a target: local models, small models of its family, and universal fallbacks."""
 
 from __future__ import annotations
 
@@ -12,44 +12,45 @@ from reference_nodes.draft_models.here import is_here, is_of_the_hub, judged, pu
 from reference_nodes.draft_models.sizes import FOUR_BITS, HALF, Size, size_of
 
 ANY = f"smollm2{Q4}"
-"""Drafts for every target that has a tokenizer: where the vocabulary is another one, by way of text."""
+"""Fallback draft model for any target with a tokenizer. If the vocabularies differ, its drafts are retokenized."""
 REPEATS = ("ngram", "ngram:3-1")
-"""They have no weights, and suit any vocabulary."""
+"""N-gram lookup drafters, which have no weights and work with any vocabulary."""
 SMALL = 0.5
-"""Share of a target's bytes a token from which on a model is too large to draft for it."""
+"""Maximum bytes that a draft model reads per token, as a fraction of the target's."""
 COPIED = 500_000_000
-"""Parameters up to which a model's own four-bit copy is worth the time that it takes to make."""
+"""Largest target, in parameters, for which a 4-bit copy of itself is worth the time to quantize."""
 _GGUF = re.compile(r"gguf|^ollama:|[-._](i?q\d|mxfp4)", re.IGNORECASE)
-"""In the name of a GGUF file that is not here."""
+"""Recognizes a GGUF model by its name when the file has not been downloaded."""
 
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
     name: str
-    """what ``--draft-model`` takes"""
+    """value for ``--draft-model``"""
     size: Size | None = None
-    """None: it has no weights"""
+    """None if the model has no weights"""
     fetched: bool = True
-    """it is on this machine"""
+    """whether the model is already on this machine"""
     same_words: bool = True
-    """its vocabulary is the target's, as far as one can tell before it is here"""
+    """whether it has the target's vocabulary, as far as is known before downloading it"""
     gated: bool = False
-    """the hub gives it to those alone who agreed to its licence"""
+    """whether Hugging Face requires accepting a license to download it"""
     expected: float = 1.0
-    """speed-up by it on a machine of its own: an estimate"""
+    """estimated speedup when it drafts on a separate machine"""
     shared: float = 1.0
-    """the same on the target's own machine"""
+    """estimated speedup when it drafts on the target's machine"""
     acceptance: float = 0.0
-    """share of the target's tokens that it is expected to propose first; 0 if unknown"""
+    """expected acceptance rate of its first choice; 0 if unknown"""
 
 
 def candidates(target: str, served: str = "") -> list[Candidate]:
-    """For whatever ``--model`` takes, fetched or not, in the order in which they are worth trying. Asks nobody.
+    """Return the candidate draft models for ``target``, most promising first. Does not use the network.
 
-    :param served: the name of the target, where ``target`` only has its vocabulary.
+    :param target: any value of ``--model``, downloaded or not.
+    :param served: the real target's name, if ``target`` only supplies its vocabulary.
 
-    First those of the target's vocabulary, then those by way of text, :data:`ANY` among them, then :data:`REPEATS`;
-    among equals the one that is likely to bring the most.
+    Models with the target's vocabulary come first, then those whose drafts are retokenized (including :data:`ANY`),
+    then :data:`REPEATS`. Each group is sorted by estimated speedup.
     """
     base, _, options = target.partition(":")
     if base.partition("@")[0] == "tm-1":
@@ -75,7 +76,7 @@ def candidates(target: str, served: str = "") -> list[Candidate]:
         name = as_drafter(member.form(gguf))
         bits = FOUR_BITS if name.endswith(Q4) or name == member.gguf else HALF
         its = Size(member.parameters, member.active or member.parameters, bits)
-        if meant(name, found) is None:  # a GGUF file that is here goes by the name of its file
+        if meant(name, found) is None:  # a local GGUF model is listed under its file name
             its = (size_of(name) if is_here(name) else None) or its
             add(name, its, fetched=is_here(name), gated=member.gated, same_words=member.same_words)
     if text is not None or is_of_the_hub(target):
@@ -86,7 +87,7 @@ def candidates(target: str, served: str = "") -> list[Candidate]:
 
 
 def _reckoned(candidate: Candidate, target: Size | None, right: float) -> Candidate:
-    """With what it is likely to bring, if it is right so often."""
+    """Return ``candidate`` with its speedups estimated from the acceptance rate ``right``."""
     apart, together = (
         estimate(candidate.size, target, right, same_words=candidate.same_words, shared=shared)
         for shared in (False, True)
@@ -101,14 +102,14 @@ def _small(draft: Size, target: Size | None, itself: bool) -> bool:
 
 
 def _tm1(options: str) -> list[str]:
-    """The test model's own drafters: right 80 %, 60 % and none of the time; 65536 would be certain agreement."""
+    """Return TM-1 drafters that agree with the target 80%, 60% and 0% of the time (a=65536 means always)."""
     given = ",".join(part for part in options.partition("@")[0].split(",") if part[:2] in ("v=", "s=", "e="))
     lead = f"{given}," if given else ""
     return [f"tm-1:{lead}a=52429,d=1", f"tm-1:{lead}a=39322,d=2", f"tm-1:{lead}a=0,d=3"]
 
 
 def as_drafter(name: str) -> str:
-    """The form in which a model drafts fastest: four bits, where the own engine makes them of more."""
+    """Return the name of the model's fastest form for drafting: ``:q4`` if the built-in engine can quantize it."""
     size = None if name.endswith(Q4) else size_of(name)
     if size is None or size.bits < (FOUR_BITS + HALF) / 2 or not is_here(name):
         return name

@@ -1,7 +1,7 @@
-"""Small members of the families that people run: what to fetch where a target has no small relative on this machine.
+"""Small models of popular families, to download when a target has no suitable draft model on this machine.
 
-Sizes are those of the published weights. Whether a member really has its target's vocabulary is looked at when it is
-tried: one that has not drafts by way of text. Names are the makers' own, or of open copies where those are gated.
+Sizes are taken from the published weights. A model's vocabulary is checked when it is benchmarked; if it differs from
+the target's, its drafts are retokenized. Names are the official repositories, or open mirrors where those are gated.
 """
 
 from __future__ import annotations
@@ -14,23 +14,24 @@ from dsdpmodels.choice import LLAMA_CPP, TORCH, is_installed
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A model that drafts for its larger relatives."""
+    """A small model that drafts for larger models of its family."""
 
     name: str
-    """``:q4`` where the own engine is sure to take it"""
+    """ends in ``:q4`` if the built-in engine is known to support the model"""
     parameters: int
     gated: bool = False
-    """the hub gives it to those alone who agreed to its licence"""
+    """whether Hugging Face requires accepting a license to download it"""
     gguf: str = ""
-    """the same as a GGUF file, where the own engine may not take it"""
+    """name of the GGUF version, for models that the built-in engine may not support"""
     same_words: bool = True
-    """False: its vocabulary is known to be another one"""
+    """False if its vocabulary is known to differ from the family's"""
     active: int = 0
-    """parameters that a token goes through; 0: all"""
+    """active parameters per token; 0 means all"""
 
     def form(self, gguf: bool) -> str:
-        """Its name in the form of its target, a GGUF file or not; in the other one where only that one's engine is
-        installed. The two forms of a model can differ in a few tokens, which is another vocabulary.
+        """Return the model's name in the target's format (GGUF or not), unless only the other format can run here.
+
+        Formats should match because their vocabularies can differ by a few tokens, which makes them incompatible.
         """
         wanted = self.gguf and is_installed(LLAMA_CPP) and (gguf or not is_installed(TORCH))
         return self.gguf if wanted else self.name
@@ -39,11 +40,11 @@ class Member:
 @dataclass(frozen=True, slots=True)
 class Family:
     names: re.Pattern[str]
-    """what its models are called"""
+    """pattern that matches the family's model names"""
     rows: frozenset[int]
-    """of their embeddings, for models that somebody gave another name"""
+    """embedding row counts, which identify renamed models"""
     members: tuple[Member, ...]
-    """the smallest last"""
+    """draft models, largest first"""
 
 
 def _family(names: str, rows: tuple[int, ...], *members: Member) -> Family:
@@ -87,13 +88,13 @@ FAMILIES = (
         r"granite-?4", (),
         Member("ibm-granite/granite-4.0-350m", 352_379_904, gguf="ibm-granite/granite-4.0-350m-GGUF:Q4_K_M"),
     ),
-    # No small model has the vocabulary of one of these.
+    # No small model shares a vocabulary with any of these.
     _family(r"nemotron-3|gpt-oss|glm-4\.7|glimmer|laguna|inkling", (), replace(_QWEN3, same_words=False)),
 )  # fmt: skip
 
 
 def family_of(name: str, rows: int = 0) -> Family | None:
-    """By the name of a model, else by the rows of its embedding (0: not known)."""
+    """Find a model's family by its name, or else by its number of embedding rows (0 if unknown)."""
     for family in FAMILIES:
         if family.names.search(name):
             return family

@@ -1,7 +1,7 @@
-"""How long a target's forward would take on this machine, before any of its weights are fetched.
+"""Estimate a target's forward pass time on this machine before downloading its weights.
 
-Time goes with the weights that a token reads. So a few layers of random weights, as wide as the target's, are computed
-by the engine and on the device that would compute the target, and the rest of it is reckoned from them.
+The time is proportional to the weights read per token. So a few layers of random weights, as wide as the target's, run
+on the engine and device that would run the target, and the result is extrapolated to the full model.
 """
 
 from __future__ import annotations
@@ -28,35 +28,35 @@ from reference_nodes.draft_models.here import judged
 from reference_nodes.draft_models.sizes import FOUR_BITS, HALF, Size
 
 ROWS = (2, 4, MOST_DRAFTS)
-"""Further rows whose price is measured; that of others lies between."""
+"""Numbers of extra rows that are measured. Others are interpolated."""
 LOOKS = 5
 
 
 @dataclass(frozen=True, slots=True)
 class Forward:
-    """Of one target on this machine."""
+    """Forward pass time of one target on this machine."""
 
     seconds: float
-    """with one row"""
+    """seconds for a pass with one row"""
     rows: tuple[float, ...]
-    """with none, one and more further rows, in forwards of one (see :func:`reference_nodes.draft_models.speedup`)"""
+    """relative time with 0, 1, 2, ... extra rows (see :func:`reference_nodes.draft_models.speedup`)"""
 
 
 def forecast(target: ModelFiles, size: Size | None, compute: Compute) -> Forward:
-    """Blocks for some seconds.
+    """Estimate the target's forward pass time. Blocks for a few seconds.
 
-    :param target: with its configuration; its weights need not be here.
-    :param size: of it.
+    :param target: must include its configuration; the weights may be missing.
+    :param size: the target's size.
 
-    Raises ModelError and BackendError where it could not be computed here.
+    Raises ModelError or BackendError if the target cannot run on this machine.
     """
-    if target.path is None:  # the test model has no weights to wait for
+    if target.path is None:  # the test model has no weights to download
         return _measured(load_target(target, compute=compute))
     choice = choice_for(target, size, compute)
     if size is None or not size.layers:
-        raise ModelError(f"{target.name}: its configuration does not say how large it is")
-    on_gpu = choice.on_gpu or float(compute.device not in PROCESSOR)  # a named device is tried, or says why not
-    engine = OWN if choice.engine == LLAMA_CPP and not on_gpu else choice.engine  # which needs no probe
+        raise ModelError(f"{target.name}: cannot determine the model's size from its configuration")
+    on_gpu = choice.on_gpu or float(compute.device not in PROCESSOR)  # try an explicit device, to report its error
+    engine = OWN if choice.engine == LLAMA_CPP and not on_gpu else choice.engine  # the built-in engine needs no probe
     four = size.bits < (FOUR_BITS + HALF) / 2 and engine != TORCH
     seconds = np.zeros(MOST_DRAFTS + 1)
     with tempfile.TemporaryDirectory(prefix="dsdp-", ignore_cleanup_errors=True) as folder:
@@ -72,8 +72,8 @@ def forecast(target: ModelFiles, size: Size | None, compute: Compute) -> Forward
 
 
 def choice_for(target: ModelFiles, size: Size | None, compute: Compute) -> Choice:
-    """What would compute a target here; arguments as of :func:`forecast`. Raises what :func:`choose` raises."""
-    if target.path is not None and mark_of(target.path).get("text_of"):  # of a GGUF file on the hub
+    """Return the engine choice for a target. Takes the arguments of :func:`forecast`; raises like :func:`choose`."""
+    if target.path is not None and mark_of(target.path).get("text_of"):  # only the metadata of a remote GGUF file
         target = replace(judged(target), gguf=target.path / "missing.gguf")
     if size is None:
         return choose(judged(target), compute)
@@ -82,7 +82,7 @@ def choice_for(target: ModelFiles, size: Size | None, compute: Compute) -> Choic
 
 
 def _loaded(files: ModelFiles, compute: Compute) -> TargetBackend:
-    """On this very device: the choice was made for the target, not for what stands in for it."""
+    """Load the dummy model on exactly the given engine and device, which were chosen for the real target."""
     return engine_for(files, compute.engine).load_target(LoadRequest(files, compute, 4096, 256))
 
 
@@ -93,19 +93,19 @@ def _measured(backend: TargetBackend) -> Forward:
 
 
 def curve(some: Mapping[int, float]) -> tuple[float, ...]:
-    """Forwards with 0 to :data:`MOST_DRAFTS` further rows from a few of them; more rows never cost less."""
+    """Interpolate sampled pass times to all of 0 to :data:`MOST_DRAFTS` extra rows. The result never decreases."""
     known = sorted(some)
     values = np.interp(range(MOST_DRAFTS + 1), known, [some[count] for count in known])
     return tuple(float(value) for value in np.maximum.accumulate(values))
 
 
 def _seconds(backend: TargetBackend, drafts: int) -> float:
-    """Of a forward with ``drafts`` rows beside its first, in a session that is new each time."""
+    """Return the median seconds of a forward pass with ``drafts`` extra rows, using a new session for each pass."""
     times = []
     for look in range(1 + LOOKS):
         begin = time.perf_counter()
         (rows,) = backend.score([TreeRequest((drafts, look), (0,), (0,) * drafts, range(drafts))])
         rows.row(drafts)
         times.append(time.perf_counter() - begin)
-        backend.release((drafts, look))  # else llama.cpp would make a cache for each, and that would be timed
+        backend.release((drafts, look))  # otherwise the time would include llama.cpp allocating a cache per session
     return statistics.median(times[1:])

@@ -1,4 +1,4 @@
-"""How much faster a cluster gets with a draft model, from what was measured or is known of it. No I/O."""
+"""Compute a cluster's speedup from a draft model's measured or estimated costs. No I/O."""
 
 from __future__ import annotations
 
@@ -8,29 +8,29 @@ from dataclasses import dataclass
 from dsdproto.policy._speedup import plan_concurrent, plan_sequential
 
 MOST_DRAFTS = 8
-"""Draft tokens that a leader asks for at once, unless it is told otherwise."""
+"""Default maximum number of draft tokens that a leader requests at once."""
 
 ALTERNATIVES = 1.5
-"""How much longer a draft token takes where a drafter looks at second choices too, as it does for a session."""
+"""Slowdown factor per draft token when the drafter also explores second choices, as it does in a real session."""
 
 
 @dataclass(frozen=True, slots=True)
 class DraftCost:
-    """One draft model on this machine, along a text of the cluster's target."""
+    """Acceptance rate and speed of one draft model on this machine, measured on a response of the target."""
 
     acceptance: float
-    """share of the target's tokens that it would have proposed first"""
+    """fraction of the target's tokens that were the draft model's first choice"""
     seconds: float
-    """of a draft token"""
+    """seconds per draft token"""
 
 
 def speedup(cost: DraftCost, target: float, row: float | Sequence[float], *, shared: bool = False) -> float:
     """Return the speedup over the target alone, at least 1, by the cost model that leaders use.
 
-    :param target: seconds of a forward of one row.
-    :param row: what each further row adds, as a share of the first; or what forwards take with none, one and more
-        further rows, in forwards of one row.
-    :param shared: both use the same cores, and take turns.
+    :param target: seconds for the target's forward pass with one row.
+    :param row: the cost of each extra row as a fraction of the first, or the relative times of passes with 0, 1, 2, ...
+        extra rows.
+    :param shared: the two models take turns on the same cores.
     """
     counts = range(MOST_DRAFTS + 1)
     rounds = [1 + count * row if isinstance(row, int | float) else row[min(count, len(row) - 1)] for count in counts]

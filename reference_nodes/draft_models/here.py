@@ -1,4 +1,4 @@
-"""What of a model is on this machine, and which others share its vocabulary."""
+"""Look up which of a model's files are on this machine, and which other models share its vocabulary."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from reference_nodes.draft_models.families import family_of
 
 
 def is_here(name: str) -> bool:
-    """Whether a model can be loaded without fetching anything."""
+    """Return whether a model can be loaded without downloading anything."""
     try:
         return bool(locate(name))
     except (ModelError, BackendError):
@@ -25,13 +25,13 @@ def is_here(name: str) -> bool:
 
 
 def is_of_the_hub(name: str) -> bool:
-    """Whether a name that nothing here goes by may be one of the Hugging Face hub."""
+    """Return whether ``name`` has the form of a Hugging Face repository and is not a local path."""
     whole = name.removesuffix(Q4)
     return parse_name(whole) is not None and not Path(whole).exists()
 
 
 def published(name: str) -> str:
-    """By which name the hub has a model that may have another one here, and in four bits."""
+    """Return a model's Hugging Face name, resolving local aliases and dropping the ``:q4`` suffix."""
     whole = name.removesuffix(Q4)
     if whole in PULLABLE:
         return PULLABLE[whole].hub.repository
@@ -40,7 +40,7 @@ def published(name: str) -> str:
 
 
 def text_of(target: str) -> ModelFiles | None:
-    """A model as far as it is here, its tokenizer at least; None: nothing of it is. Asks nobody."""
+    """Return a model's local files, or None if not even its tokenizer is present. Does not use the network."""
     whole = target.removesuffix(Q4)
     try:
         return locate_text(whole) if whole in PULLABLE else locate_some(whole)
@@ -53,14 +53,14 @@ def text_of(target: str) -> ModelFiles | None:
 
 
 def judged(text: ModelFiles) -> ModelFiles:
-    """A model of which only the tokenizer and the configuration were fetched, with what they say of its engine."""
+    """Determine the engine from the configuration, for a model whose weights have not been downloaded."""
     if text.kind != "hf" or text.refusal or text.path is None:
         return text
     return judged_files(text)
 
 
 def rows_of(text: ModelFiles | None) -> int:
-    """Of a model's embedding; 0: not known."""
+    """Return the number of rows in a model's embedding, or 0 if unknown."""
     if text is None or text.path is None:
         return 0
     config = read_json(text.path / "config.json")
@@ -69,16 +69,16 @@ def rows_of(text: ModelFiles | None) -> int:
 
 
 def relatives(text: ModelFiles | None) -> Iterator[str]:
-    """Models on this machine with the vocabulary of a target, itself among them."""
+    """Yield the names of local models with the target's vocabulary, including the target itself."""
     if text is not None and text.path is not None:
         yield from _with_words(_digest(text.path))
 
 
 def speaking(digest: bytes, name: str) -> str | None:
-    """A model whose tokenizer stands in for that of a target whose files are on another machine alone; None: none does.
+    """Return the name of a model whose tokenizer can replace that of a remote target, or None if there is none.
 
-    :param digest: of the target's vocabulary, as its verifier announces it.
-    :param name: of the target there: small members of its family are asked for at the hub.
+    :param digest: the digest of the target's vocabulary, as announced by its verifier.
+    :param name: the target's name. Tokenizers of small models in its family may be downloaded from Hugging Face.
     """
     family = family_of(name)
     alike = [member for member in (() if family is None else family.members) if member.same_words]
@@ -89,7 +89,7 @@ def speaking(digest: bytes, name: str) -> str | None:
             if path is not None and _digest(path) == digest:
                 return known
         except (ModelError, BackendError):
-            continue  # the hub cannot be reached, or gives it to others only
+            continue  # Hugging Face is unreachable, or the model is gated
     return None
 
 
@@ -100,10 +100,10 @@ def _with_words(digest: bytes) -> Iterator[str]:
             if path is not None and _digest(path) == digest:
                 yield model.name
         except (ModelError, BackendError):
-            continue  # only its tokenizer is here, or it is broken
+            continue  # only the model's tokenizer is present, or its files are damaged
 
 
 @cache
 def _digest(directory: Path) -> bytes:
-    """Of a vocabulary. Raises UnsupportedModel."""
+    """Return the digest of the vocabulary in ``directory``. Raises UnsupportedModel."""
     return vocabulary(directory)[1]

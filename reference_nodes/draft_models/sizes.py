@@ -1,4 +1,4 @@
-"""How large a model is and what a token of it costs, from its configuration, its files or, if need be, its name."""
+"""Determine a model's size and cost per token from its configuration, its files or, failing that, its name."""
 
 from __future__ import annotations
 
@@ -16,40 +16,40 @@ from dsdpmodels.files.hub_cache import parse_name, snapshot
 from dsdpmodels.files.models_store import PULLABLE, Q4, ModelFiles, locate_some, locate_text
 
 FOUR_BITS, HALF, WHOLE = 4.5, 16.0, 32.0
-"""Bits of a weight, its share of a block's scale included; most processors have PyTorch compute in the last."""
+"""Bits per weight, including quantization scales. On most CPUs, PyTorch computes in 32 bits."""
 _BILLIONS = re.compile(r"(?<![\w.])e?(\d+(?:\.\d+)?)([bm])(?![a-z0-9])", re.IGNORECASE)
 _ACTIVE = re.compile(r"-[AE](\d+(?:\.\d+)?)B(?![a-z0-9])", re.IGNORECASE)
-"""As in 35B-A3B and E4B: billions that a token goes through, where neither name nor GGUF file tells them otherwise."""
+"""Matches billions of active parameters, as in 35B-A3B and E4B. Used if no other source gives that number."""
 _QUANTISED = re.compile(r"(?<![a-z0-9])(?:iq|q|mxfp)(\d)", re.IGNORECASE)
 _TWO_MATRICES = ("gpt2", "gpt_neox", "gptj", "opt", "bloom", "falcon", "phi", "starcoder2")
-"""Families whose feed-forward part has two matrices; that of the others has a gate too."""
+"""Model types whose feed-forward block has two matrices. The others also have a gate matrix."""
 
 
 @dataclass(frozen=True, slots=True)
 class Size:
-    """What matters of a model for how long it takes."""
+    """The dimensions of a model that determine its speed."""
 
     parameters: int
     active: int
-    """those that one token goes through: of a mixture of experts a part; an embedding that is no output head is none"""
+    """parameters used per token: excludes inactive experts, and the embedding unless it is tied to the output head"""
     bits: float = HALF
-    """of a weight, as it is computed with"""
+    """bits per weight at run time"""
     layers: int = 0
-    """0: not known"""
+    """0 if unknown"""
     hidden: int = 0
     head: int = 0
     """parameters of the output head"""
 
     @property
     def read(self) -> float:
-        """Bytes of weights that a token takes: on most machines the time of a token goes with them."""
+        """Bytes of weights read per token. On most machines the time per token is proportional to this."""
         return self.active * self.bits / 8
 
 
 def size_of(name: str) -> Size | None:
-    """Of whatever ``--model`` takes, fetched or not; None: nothing here tells it, or the model has no weights.
+    """Return the size of any ``--model`` value, downloaded or not, or None if it is unknown or has no weights.
 
-    Asks nobody: a model of the hub that was never looked at is known by its name alone.
+    Does not use the network, so the size of a Hugging Face model with no cached files is inferred from its name.
     """
     if name.startswith(("tm-1", "ngram", "http:", "https:")):
         return None
@@ -64,7 +64,7 @@ def size_of(name: str) -> Size | None:
 
 
 def size_of_files(files: ModelFiles) -> Size | None:
-    """Of a model that was located, with or without its weights."""
+    """Return the size of a located model, whose weights may be missing."""
     if files.path is None or files.kind == "draft":
         return None
     try:
@@ -85,7 +85,7 @@ def size_of_files(files: ModelFiles) -> Size | None:
 
 
 def size_of_config(config: Mapping[str, Any]) -> Size | None:
-    """Of config.json, as transformers writes it for any family. ``parameters`` is 0 where it says too little."""
+    """Return the size given by a transformers config.json of any family. ``parameters`` is 0 if fields are missing."""
     inner = config.get("text_config")
     if isinstance(inner, Mapping):
         config = {**config, **inner}
@@ -99,7 +99,7 @@ def size_of_config(config: Mapping[str, Any]) -> Size | None:
     if not (layers and hidden and vocabulary):
         return None
     heads, head = number("num_attention_heads", "n_head"), vocabulary * hidden
-    if not heads:  # what is kept of a .gguf file of another engine's
+    if not heads:  # the minimal configuration stored for a .gguf file that another engine runs
         return Size(0, 0, layers=layers, hidden=hidden, head=head)
     dim = number("head_dim") or hidden // heads
     attention = 2 * hidden * dim * (heads + (number("num_key_value_heads") or heads))
@@ -116,7 +116,7 @@ def size_of_config(config: Mapping[str, Any]) -> Size | None:
 
 
 def _from_cache(name: str) -> Size | None:
-    """A model of the hub of which only the tokenizer and the configuration were fetched."""
+    """Return the size of a Hugging Face model from its cached configuration, for when its weights are missing."""
     hub = None if Path(name).exists() else parse_name(name)
     folder = None if hub is None else snapshot(hub)
     if folder is None or not (folder / "config.json").is_file():
@@ -128,7 +128,7 @@ def _from_cache(name: str) -> Size | None:
 
 
 def _from_name(name: str) -> Size | None:
-    """``Qwen3-8B-Q4_K_M`` says eight billion weights of four bits."""
+    """Infer the size from the name: ``Qwen3-8B-Q4_K_M`` means eight billion 4-bit weights."""
     found = _BILLIONS.search(name.replace("-", " ").replace("_", " "))
     if found is None:
         return None

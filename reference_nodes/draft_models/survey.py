@@ -1,4 +1,4 @@
-"""From candidates to one that drafts: by what is likely, or by trying them along a text of the target."""
+"""Choose a draft model from the candidates, by estimate or by benchmarking them on a response of the target."""
 
 from __future__ import annotations
 
@@ -11,20 +11,21 @@ from reference_nodes.draft_models.trial import Said, Tried, share, try_draft
 from reference_nodes.runtime.offers import Say
 
 MOST = 3
-"""Models with weights that are tried in one go: each takes some seconds to load."""
+"""Maximum number of local models with weights to shortlist. Each takes a few seconds to load."""
 FETCHING = 1.15
-"""How much more than with those that are here a cluster must be likely to gain by a model that has to be fetched."""
+"""Factor by which a model's estimated speedup must exceed the best local model's to justify downloading it."""
 
 Fetch = Callable[[str], object]
-"""Brings a model to this machine. Raises ModelError."""
+"""Downloads a model. Raises ModelError."""
 
 
 def usual(target: str, *, apart: bool = False, without: Container[str] = ()) -> list[str]:
-    """Drafters of different kinds for a target, the best first, where nobody measures. Asks nobody; the first may have
-    to be fetched.
+    """Return default drafters of different kinds for a target, best first, based on estimates only.
 
-    :param apart: each drafts on a machine of its own, not on the target's.
-    :param without: those that could not be had.
+    Does not use the network. The first model may need to be downloaded.
+
+    :param apart: the drafters run on separate machines, not on the target's.
+    :param without: models to exclude because they could not be obtained.
     """
 
     def gain(one: Candidate) -> float:
@@ -33,11 +34,11 @@ def usual(target: str, *, apart: bool = False, without: Container[str] = ()) -> 
     found = [each for each in candidates(target) if each.name not in without]
     heavy = [each for each in found if each.size is not None and gain(each) > 1.0]
     here = [each for each in heavy if each.fetched]
-    # Whoever measures may meet with a licence; here nobody could choose another one then.
+    # Skip gated models: `survey` can fall back to another model if a download is refused, but this function cannot.
     away = [each for each in heavy if not each.fetched and not each.gated]
     best = max(here, key=gain, default=None)
     if away and (best is None or max(map(gain, away)) >= FETCHING * gain(best)):
-        # On the target's machine a large one may bring clearly less, though it guesses best.
+        # On the target's machine, a large draft model may be clearly slower overall despite the best acceptance rate.
         enough = max(map(gain, away)) / FETCHING
         best = _smallest([each for each in away if gain(each) >= enough])
     light = [each.name for each in found if each.size is None]
@@ -54,11 +55,11 @@ def survey(
     served: str = "",
     besides: Sequence[str] = (),
 ) -> list[Tried]:
-    """Blocks for some seconds, and for as long as a model takes to come.
+    """Benchmark the most promising draft models on ``said``. Blocks for a few seconds, plus any download.
 
-    :param target: its tokenizer is enough.
-    :param served: as of :func:`~reference_nodes.draft_models.candidates`.
-    :param besides: models that other machines draft with: tried too where they are here, to see what adds to them.
+    :param target: only its tokenizer is needed.
+    :param served: see :func:`~reference_nodes.draft_models.candidates`.
+    :param besides: other machines' draft models. Local copies are benchmarked too, to find a model to complement them.
     """
     found = candidates(target, served)
     known = {candidate.name for candidate in found if candidate.fetched}
@@ -68,21 +69,21 @@ def survey(
 
 
 def try_all(names: Sequence[str], target: str, said: Said, compute: Compute, say: Say) -> list[Tried]:
-    """One after the other, with a line before each and one after."""
+    """Benchmark the models in turn, reporting progress before and after each."""
     tried = []
     for name in dict.fromkeys(names):
         say(f"trying {name}")
         try:
             tried.append(try_draft(name, target, said, compute))
         except (ModelError, BackendError) as error:
-            say(f"  it does not draft here: {error}")
+            say(f"  cannot draft on this machine: {error}")
         else:
             say(f"  {text_of(tried[-1])}")
     return tried
 
 
 def shortlist(found: Sequence[Candidate]) -> list[str]:
-    """Those to try of what is here, the likeliest first, and one that has no weights."""
+    """Return the local models to benchmark, most promising first, followed by a drafter without weights."""
     here = [candidate for candidate in found if candidate.fetched]
     heavy = sorted((each for each in here if each.size is not None), key=lambda each: -each.expected)
     light = [each for each in here if each.size is None]
@@ -90,7 +91,7 @@ def shortlist(found: Sequence[Candidate]) -> list[str]:
 
 
 def worth_fetching(found: Sequence[Candidate]) -> list[Candidate]:
-    """Those that promise clearly more than what is here, the one to take first."""
+    """Return the models not yet downloaded that should clearly beat the local ones, in order of preference."""
     best = max((candidate.expected for candidate in found if candidate.fetched and candidate.size), default=1.0)
     away = [each for each in found if not each.fetched and each.expected >= FETCHING * best]
     ranked = []
@@ -101,24 +102,24 @@ def worth_fetching(found: Sequence[Candidate]) -> list[Candidate]:
 
 
 def _smallest(some: Sequence[Candidate]) -> Candidate:
-    """Of those that bring about as much as the best."""
+    """Return the smallest candidate whose estimated speedup is close to the best."""
     enough = max(each.expected for each in some) / FETCHING
     near = [each for each in some if each.expected >= enough]
     return min(near, key=lambda each: each.size.parameters if each.size else 0)
 
 
 def _fetched(missing: Sequence[Candidate], say: Say, fetch: Fetch) -> list[str]:
-    """The first that can be had."""
+    """Download the first candidate that is available. Return a list with its name, or an empty list."""
     for candidate in missing:
-        say(f"fetching {candidate.name}, which is likely to draft better than what is here")
+        say(f"downloading {candidate.name}, which is likely to draft better than the local models")
         try:
             fetch(candidate.name)
             return [as_drafter(candidate.name)]
         except (ModelError, BackendError) as error:
-            say(f"  {candidate.name} is left out: {error}")
+            say(f"  skipping {candidate.name}: {error}")
     return []
 
 
 def text_of(tried: Tried) -> str:
-    """For people."""
-    return f"{1000 * tried.seconds:.1f} ms a draft token, right {100 * share(tried.hits):.0f} % of the time"
+    """Format a benchmark result for display."""
+    return f"{1000 * tried.seconds:.1f} ms per draft token, {100 * share(tried.hits):.0f}% acceptance rate"

@@ -1,4 +1,4 @@
-"""Draft models along a text that the cluster's target has just said: how quick they are, and how often right."""
+"""Measure a draft model's speed and acceptance rate by replaying a response of the cluster's target."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from reference_nodes.runtime.executors import choices_at
 from reference_nodes.runtime.offers import Say, load_drafter
 
 SECONDS = 1.5
-"""For one draft model, its loading aside."""
+"""Time budget in seconds for one draft model, excluding loading."""
 LEAST = 8
-"""Tokens that it is tried at, however slow it is."""
+"""Minimum number of tokens to test, even if that exceeds the time budget."""
 
 
 @dataclass(frozen=True, slots=True)
 class Said:
-    """What the target was asked, and what it answered."""
+    """A request to the target and the tokens of its response."""
 
     contract: Contract
     tokens: tuple[int, ...]
@@ -28,13 +28,13 @@ class Said:
 
 @dataclass(frozen=True, slots=True)
 class Tried:
-    """One draft model beside such a text."""
+    """The result of benchmarking one draft model on a response."""
 
     name: str
     seconds: float
-    """of a draft token"""
+    """seconds per draft token"""
     hits: tuple[bool, ...]
-    """for each token of the text but the first: whether it would have proposed that, as far as it was tried"""
+    """for each tested token, starting at the second: whether it was the draft model's first choice"""
 
     @property
     def cost(self) -> DraftCost:
@@ -42,23 +42,23 @@ class Tried:
 
 
 def share(hits: Sequence[bool]) -> float:
-    """How often a drafter is right. A few tokens that were all right do not make it infallible (Laplace's rule)."""
+    """Return the acceptance rate, smoothed by Laplace's rule so that a short run of hits does not yield 100%."""
     return (sum(hits) + 1) / (len(hits) + 2)
 
 
 def together(tried: Iterable[Tried]) -> tuple[bool, ...]:
-    """Where any of them is right, as far as all were tried."""
+    """Return, for each position that all models were tested on, whether any of them had a hit."""
     return tuple(any(hits) for hits in zip(*(each.hits for each in tried)))
 
 
 def try_draft(name: str, target: str, said: Said, compute: Compute, say: Say = lambda text: None) -> Tried:
-    """Blocks for some seconds. Of the target only the tokenizer is needed.
+    """Benchmark the draft model ``name`` on ``said``. Blocks for a few seconds. Needs only the target's tokenizer.
 
-    Raises ModelError, BackendError.
+    Raises ModelError or BackendError.
     """
     drafter = load_drafter(name, target, say, compute).executor
     prompt = tuple(said.contract.prompt)
-    choices_at(drafter, prompt, said.contract, 1)  # reads the prompt
+    choices_at(drafter, prompt, said.contract, 1)  # prefill, which is not timed
     hits: list[bool] = []
     begin = time.perf_counter()
     for number in range(1, len(said.tokens)):

@@ -1,8 +1,8 @@
-"""Who holds which layers of a cluster's model, from what the cluster lacks now. No I/O, and no clock of its own.
+"""Placement policy: decide which machine holds which layers of a cluster's model. No I/O; the caller passes the time.
 
-Each machine of ``dsdp up`` tells the others what it holds and what it could hold (:class:`Machine`). From that,
-:func:`plan` says what each should hold. Every machine computes the same plan, and its :class:`Steward` says when to
-take its own share of it. ``dsdp sim swarm`` plays both.
+Each ``dsdp up`` machine reports what it holds and what it has capacity for (:class:`Machine`). From these reports,
+:func:`plan` computes what each should hold. Every machine computes the same plan, and its :class:`Steward` decides when
+to apply its own assignment (:class:`Share`). ``dsdp sim swarm`` simulates both.
 """
 
 from reference_nodes.healing._machines import Machine, Room, Span, answers, copies

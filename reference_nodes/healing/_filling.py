@@ -1,4 +1,7 @@
-"""How machines that have no room for the whole model take the layers that it lacks."""
+"""Assign a model's missing layers to machines that are too small for the whole model.
+
+The *head* holds the first layers, the embeddings and the output head. A *stage* holds a range of later layers.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +15,10 @@ Gaps = tuple[Span, ...]
 
 
 def fill(held: Collection[Span], rooms: Mapping[str, Room], layers: int) -> dict[str, Span] | None:
-    """By id, what machines with these rooms take so that, with ``held``, there is a head and a stage for each later
-    layer. None: there is no way.
+    """Return layer ranges by machine ID that complete the model together with ``held``, or None if that is impossible.
 
-    The head that there is stays the head if that can be. The largest machines go first, since each stage costs a round
-    trip. Whoever takes its layers leaves the answer for the others as it was.
+    ``rooms`` gives each machine's capacity. An existing head is kept if possible. The largest machines are used first,
+    since each stage costs a round trip. When one machine loads its layers, the result for the others does not change.
     """
     names = sorted(rooms, key=lambda name: (-rooms[name].stage, name))
     longest = max((last for first, last in held if not first), default=0)
@@ -38,8 +40,9 @@ def fill(held: Collection[Span], rooms: Mapping[str, Room], layers: int) -> dict
 
 @lru_cache(maxsize=1 << 14)
 def _stages(missing: Gaps, sizes: tuple[int, ...]) -> tuple[tuple[int, Span], ...] | None:
-    """Which of the rooms ``sizes`` takes which layers. With one gap the first try succeeds; with several, a large
-    machine may have to be saved for a later one.
+    """Cover the missing layers with machines of capacities ``sizes``. Return (capacity, layers) pairs, or None.
+
+    With one gap the first attempt succeeds. With several, a large machine may have to be saved for a later gap.
     """
     if not missing:
         return ()
@@ -54,7 +57,7 @@ def _stages(missing: Gaps, sizes: tuple[int, ...]) -> tuple[tuple[int, Span], ..
 
 
 def _reach(missing: Gaps, size: int) -> Span:
-    """From the first missing layer to the last one that a machine with room for so many gets to."""
+    """Return the range from the first missing layer to the last missing one within ``size`` layers of it."""
     begin = missing[0][0]
     return begin, max(min(last, begin + size) for first, last in missing if first < begin + size)
 

@@ -1,4 +1,4 @@
-"""What is known of a machine, and whether some machines have a model between them."""
+"""The per-machine inputs to placement, and checks for whether a set of machines holds a complete model."""
 
 from __future__ import annotations
 
@@ -8,51 +8,52 @@ from dataclasses import dataclass
 from dsdproto.policy.splitting import gaps
 
 Span = tuple[int, int]
-"""The first layer and the one behind the last. A model that cannot be split counts as one layer."""
+"""A half-open range of layers. A model that cannot be split counts as one layer."""
 
 
 @dataclass(frozen=True, slots=True)
 class Room:
-    """What a machine could hold of the model if it held nothing else."""
+    """A machine's capacity for the model, assuming it holds nothing else."""
 
     whole: bool = False
     head: int = 0
-    """first layers, beside the embeddings and the output head"""
+    """number of first layers that fit together with the embeddings and the output head"""
     stage: int = 0
-    """later layers"""
+    """number of later layers that fit"""
 
     def takes(self, span: Span, layers: int) -> bool:
-        """Whether these layers of a model of so many fit."""
+        """Return whether ``span`` fits, for a model with ``layers`` layers."""
         first, last = span
         return self.whole if span == (0, layers) else last - first <= (self.stage if first else self.head)
 
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """One living machine, with regard to one model."""
+    """The state of one live machine with respect to one model."""
 
     id: str
     holds: Span | None = None
-    """the layers that it has, or is fetching or loading"""
+    """the layers that it has loaded, or is downloading or loading"""
     ready: bool = True
-    """it has loaded them"""
+    """whether those layers are loaded"""
     room: Room | None = None
-    """None: it is still finding out"""
+    """its capacity; None while that is being determined"""
     keeps: bool = False
-    """it is there for the model, as the first machine is, and so gives nothing back"""
+    """whether it is a permanent holder of the model, like the cluster's first machine, and so never unloads it"""
     fixed: bool = False
-    """its owner chose its roles, so it never stands in. If it ``keeps``, it takes a new model whole"""
+    """whether the user pinned its roles, so it never takes over layers. With ``keeps``, it loads a new model whole"""
     drafts: bool = False
-    """it has a draft model that pays"""
+    """whether it has a draft model that speeds up generation"""
     stored: bool = False
-    """the whole model is on its disk"""
+    """whether the whole model is on its disk"""
     seconds: float | None = None
-    """of a forward of the whole model there; None: not known for sure yet"""
+    """seconds per forward pass of the whole model on this machine; None until reliably measured"""
 
 
 def copies(spans: Collection[Span], layers: int) -> int:
-    """How many times these spans make a model of so many layers. All that is split counts once at most, since a
-    pipeline stage computes for one head.
+    """Return the number of complete copies of a model with ``layers`` layers that these spans form.
+
+    All partial spans together count as at most one copy, since a pipeline stage serves only one head.
     """
     stages = [span for span in spans if span[0]]
     split = any(not first and last < layers and not gaps(last, layers, stages) for first, last in spans)
@@ -60,5 +61,5 @@ def copies(spans: Collection[Span], layers: int) -> int:
 
 
 def answers(machines: Iterable[Machine], layers: int) -> bool:
-    """Whether these machines have loaded a model of so many layers between them."""
+    """Return whether these machines together have all ``layers`` layers loaded, so that the model is available."""
     return copies([each.holds for each in machines if each.holds is not None and each.ready], layers) > 0

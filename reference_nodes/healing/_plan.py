@@ -1,8 +1,8 @@
-"""What each machine should hold.
+"""Compute which layers each machine should hold.
 
-The plan prefers what is held already, and never depends on the order of the machines. So it stays the same while the
-machines take their shares one by one, and no machine has to change twice. Only when all layers are held again does it
-let off a machine whose layers others have as well.
+The plan prefers the current placement and does not depend on the order of the machines. So it stays the same while the
+machines apply their assignments one by one, and no machine has to change twice. A machine whose layers are redundant is
+released only once all layers are held again.
 """
 
 from __future__ import annotations
@@ -16,28 +16,28 @@ from reference_nodes.healing._filling import fill
 from reference_nodes.healing._machines import Machine, Room, Span, answers, copies
 
 FASTER, STILL_FASTER = 1.3, 1.1
-"""How many times as fast as all others a machine must be to take the model, and to keep it. The gap between the two is
-wider than the noise of a measurement."""
+"""Factors by which a machine must be faster than all others to load the model, and to keep it. The gap between the two
+is wider than the measurement noise."""
 SLOWEST = 4.0
-"""How many times as long as the best a verifier's forward may take: a slower one helps nobody who waits."""
+"""Maximum forward pass time of a verifier, relative to the fastest. A slower one would not reduce anyone's wait."""
 MIN_SHARED_FORWARD_S = 0.025
 """A drafter loads the target too only if a forward pass takes this long. With a quicker one, users hardly wait."""
 QUORUM = 3
-"""Machines from which on an answer can outlive one of them."""
+"""Minimum number of machines with which a session can survive the loss of one."""
 
 
 class Reason(Enum):
-    """Why a machine holds something."""
+    """Why a machine is assigned the model or some of its layers."""
 
     OWN = "own"
-    """it is there for that"""
+    """it is a permanent holder, or the user pinned its roles"""
     FASTER = "faster"
     IDLE = "idle"
-    """it has no drafts to give, so it shares the load"""
+    """it has no useful draft model, so it shares the load"""
     STANDS_IN = "stands in"
-    """the model would not answer without it"""
+    """the model would be unavailable without it"""
     STANDS_BY = "stands by"
-    """answers go on there when the other machine with the model dies"""
+    """it is a standby: sessions fail over to it if the other holder dies"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ Plan = dict[str, Share]
 
 
 def plan(machines: Iterable[Machine], layers: int) -> Plan:
-    """By id, what the living ``machines`` should hold of a model of so many layers. The others hold nothing."""
+    """Return assignments by machine ID for a model with ``layers`` layers. Machines not in the result hold nothing."""
     known, whole = sorted(machines, key=lambda each: each.id), (0, layers)
     shares: Plan = {}
     for each in known:
@@ -66,14 +66,15 @@ def plan(machines: Iterable[Machine], layers: int) -> Plan:
 
 
 def preferred(machines: Iterable[Machine]) -> list[str]:
-    """Ids of the machines whose verifiers a leader should ask, the best first. One that is much slower than the best
-    is left out, and gets sessions only when no other can take them.
+    """Return the IDs of the machines whose verifiers a leader should use, best first.
+
+    A machine that is much slower than the best is omitted, and gets sessions only when no other can take them.
     """
     holders = [each for each in machines if each.holds is not None and not each.holds[0]]
     best = min((each.seconds for each in holders if each.seconds), default=inf)
 
     def order(each: Machine) -> tuple[float, bool, str]:
-        # A machine that drafts is needed for that, and has to be clearly faster to be worth more as the verifier.
+        # A drafter is needed for drafting, so it must be clearly faster to be preferred as the verifier.
         own = each.keeps or each.fixed
         return (each.seconds or (0.0 if own else inf)) * (1.0 if own else STILL_FASTER), not own, each.id
 
@@ -81,7 +82,7 @@ def preferred(machines: Iterable[Machine]) -> list[str]:
 
 
 def survival(machines: Sequence[Machine], layers: int) -> list[str]:
-    """Ids of the machines without which the others have not the model loaded."""
+    """Return the IDs of the machines whose loss would make the model unavailable."""
     return [one.id for one in machines if not answers((each for each in machines if each is not one), layers)]
 
 
@@ -94,12 +95,12 @@ def _copies(shares: Mapping[str, Share], layers: int) -> int:
 
 
 def _helping(able: Sequence[Machine], holders: Sequence[Machine], whole: Span) -> Plan:
-    """Those of ``able`` that make answers faster by holding the model beside its ``holders``."""
+    """Assign the whole model to the machines in ``able`` that would speed up responses alongside ``holders``."""
     times = [each.seconds for each in holders if each.seconds is not None]
     best = min(times) if holders and len(times) == len(holders) else None
     shares: Plan = {}
     limit = 0.0 if best is None else SLOWEST * min([best, *[each.seconds or inf for each in able]])
-    # Nobody loads the model for its speed while a machine that is not measured yet may turn out to be faster still.
+    # No machine loads the model for speed while an unmeasured machine might turn out to be faster.
     measured = all(each.seconds for each in able)
 
     def shares_load(each: Machine) -> bool:
@@ -115,7 +116,7 @@ def _helping(able: Sequence[Machine], holders: Sequence[Machine], whole: Span) -
         elif shares_load(each):
             shares[each.id] = Share(whole, Reason.STANDS_BY)  # It drafts, and helps with prefill and further users.
         elif each.holds == whole and holders and (best is None or each.seconds is None):
-            shares[each.id] = Share(whole, Reason.STANDS_BY)  # Nothing is given back before it is known not to help.
+            shares[each.id] = Share(whole, Reason.STANDS_BY)  # Keep the model until it is known not to help.
 
     def needs(each: Machine) -> float:
         return (each.seconds or inf) * (STILL_FASTER if each.holds == whole or each.id in shares else FASTER)
@@ -127,9 +128,9 @@ def _helping(able: Sequence[Machine], holders: Sequence[Machine], whole: Span) -
 
 
 def _copied(shares: Plan, able: Sequence[Machine], wanted: int, layers: int) -> Plan:
-    """``shares``, and the whole model on as many of ``able`` as it takes to have it ``wanted`` times."""
+    """Return ``shares`` plus whole-model assignments to machines in ``able``, until there are ``wanted`` copies."""
     shares, whole = dict(shares), (0, layers)
-    # Who has the model keeps it beside one that is there only for its speed, or whose speed is not known yet.
+    # When deciding whether a current holder keeps the model, ignore copies on drafters, which may be temporary.
     passing = sum(each.drafts and each.id in shares for each in able)
     for each in sorted(able, key=lambda x: (x.holds != whole, x.drafts, not x.stored, x.seconds or inf)):
         there = _copies(shares, layers)
@@ -139,12 +140,13 @@ def _copied(shares: Plan, able: Sequence[Machine], wanted: int, layers: int) -> 
 
 
 def _mended(own: Plan, free: Sequence[Machine], layers: int) -> Plan:
-    """``own`` lacks layers, and no idle machine has room for all. As many machines as can be keep what they hold, and
-    the others take the rest. If that is not enough, everything stays where it is.
+    """Complete a plan ``own`` that lacks layers when no idle machine can hold the whole model.
+
+    As many machines as possible keep their layers, and the others take the rest. If that is not enough, nothing moves.
     """
     held = {each.id: Share(each.holds, Reason.STANDS_IN) for each in free if each.holds is not None} | own
     if _copies(held, layers):
-        # Whoever can draft is the first to be let off.
+        # Release machines that can draft first.
         for each in sorted(free, key=lambda each: not each.drafts):
             rest = {name: share for name, share in held.items() if name != each.id}
             if each.id not in own and _copies(rest, layers):
@@ -152,7 +154,7 @@ def _mended(own: Plan, free: Sequence[Machine], layers: int) -> Plan:
         return held
     if roomy := next((each for each in free if _room(each).whole), None):
         return held | {roomy.id: Share((0, layers), Reason.OWN)}
-    # A machine that holds more than it says it has room for could not take the like again, and stays as it is.
+    # A machine that holds more than its reported capacity could not load that much again, so it keeps its layers.
     rooms = {each.id: _room(each) for each in free if each.holds is None or _room(each).takes(each.holds, layers)}
     taken = fill([share.layers for name, share in held.items() if name not in rooms], rooms, layers)
     if taken is None:

@@ -1,9 +1,9 @@
 """The control plane of ``dsdp up``. CONTRIBUTING.md has a diagram.
 
-:mod:`._reconciler` decides and does no I/O: it takes the events of :mod:`._events` and returns actions. Its jobs are in
-:mod:`._startup`, :mod:`._targets` and :mod:`._drafting`, and its data in :mod:`._state`. :mod:`._controller` feeds it
-from a real node, and :mod:`._runner` carries out its actions.
+:mod:`._reconciler` makes the decisions and does no I/O: it takes the events of :mod:`._events` and returns actions. Its
+steps are in :mod:`._startup`, :mod:`._targets` and :mod:`._drafting`, and its data is in :mod:`._state`.
+:mod:`._controller` feeds it from a real node, and :mod:`._runner` carries out its actions.
 
-:mod:`.admission` and :mod:`.desk` let machines into the cluster, :mod:`._first_part` and :mod:`.trying` choose a new
-machine's first roles, and :mod:`.memory` saves the state for the next start.
+:mod:`.admission` and :mod:`.desk` admit joining machines, :mod:`._first_part` and :mod:`.trying` choose a new
+machine's initial roles (its *part*), and :mod:`.memory` saves the state for the next start.
 """

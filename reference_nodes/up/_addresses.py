@@ -23,21 +23,21 @@ from reference_nodes.running import Node
 log = logging.getLogger("dsdp.up")
 
 MAX_NODES = 32
-"""That are remembered. As many again are dialed on a peer's word."""
+"""Maximum number of nodes to remember. As many more may be dialed at addresses that peers report."""
 MAX_ADDRESSES = 2
-"""Of one node: where it was reached, and where it says that it listens."""
+"""Maximum addresses per node: the one where it was reached, and the one that it reports."""
 
 
 async def keep_in_touch(node: Node, directory: Path, named: Sequence[str], interfaces: Sequence[str]) -> None:
-    """Runs until cancelled.
+    """Learn, dial and persist the addresses of the cluster's nodes, until cancelled.
 
-    :param directory: of the node's identity.
-    :param named: its ``--peer``, and ``interfaces`` its ``--interface``: commands that ask here begin with them.
+    :param directory: the node's identity directory.
+    :param named: the ``--peer`` values. They are stored, like ``interfaces`` (``--interface``), for local commands.
     """
     book = _AddressBook(node, directory, replace(recall_known(directory), named=(*named,), interfaces=(*interfaces,)))
     while True:
         book.update()
-        with trio.move_on_after(LOOK_EVERY):  # Nothing signals a change of its own addresses.
+        with trio.move_on_after(LOOK_EVERY):  # Nothing signals a change of this node's own addresses.
             await node.reports.wait_for_report()
 
 
@@ -50,14 +50,14 @@ class _AddressBook:
         known, name = self._known, node_id_text(link.peer_id)
         link.listens = addresses
         if addresses and addresses != known.nodes.get(name):
-            # The machine that this one joined through may have moved, and one that joined anew has another id.
+            # The machine that this one joined through may have moved, and a machine that rejoined has a new ID.
             gone = set(known.nodes.get(name, ())) - set(addresses)
             reached = joined([addresses[0] if each in gone else each] for each in known.reached)
             nodes = [item for item in known.nodes.items() if item[0] != name and set(item[1]) != set(addresses)]
             self._known = replace(known, nodes=dict([*nodes, (name, addresses)][-MAX_NODES:]), reached=reached)
 
     def update(self) -> None:
-        """Dial all that is known now, and keep what has changed."""
+        """Dial all known addresses, and save any changes."""
         node = self._node
         reports = {link: x.addresses for link in node.links_to() if (x := node.reports.of(link)) and x.addresses}
         for link, reported in reports.items():
@@ -80,10 +80,10 @@ class _AddressBook:
             try:
                 keep_known(self._directory, known)
             except OSError as error:
-                log.warning("the next start will not know where the other nodes are: %s", error)
+                log.warning("cannot save the other nodes' addresses for the next start: %s", error)
 
     def _barred(self, name: str) -> bool:
-        """Whether the cluster has put this node out, or the file was damaged there."""
+        """Return whether the node with this ID is revoked, or the stored ID is malformed."""
         barred = self._node.peers.barred
         try:
             return barred is not None and bool(barred.refusal(parse_node_id(name)))
@@ -100,7 +100,10 @@ def listens(address: str, dialed: bool, reported: str, trusted: bool) -> tuple[s
 
 
 def _usable(addresses: Iterable[str], teller: str) -> tuple[str, ...]:
-    """Those that mean one machine, and here the same as at ``teller``. Names are not looked up on a peer's word."""
+    """Return the addresses reported by the peer at ``teller`` that identify a single machine from here too.
+
+    Host names are dropped, so that a peer cannot trigger DNS lookups.
+    """
     near = is_loopback(teller.rpartition(":")[0].strip("[]"))
     found = []
     for host, port in filter(None, (peer_address(each) for each in addresses if len(each) < 64)):

@@ -1,4 +1,4 @@
-"""What the reports of a node's peers say about the desired model. No I/O."""
+"""Convert peers' reports into the placement policy's view of the cluster for the desired model. No I/O."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def desired_of(report: NodeReport) -> DesiredModel | None:
 def machines_of(me: Machine, layers: int, peers: Sequence[Peer], desired: DesiredModel) -> tuple[list[Machine], int]:
     """Return the machines that vote or hold some of the model, ``me`` first, and the model's number of layers.
 
-    :param layers: that number as far as this machine knows; 1 if it does not.
+    :param layers: the number of layers as known to this machine; 1 if unknown.
     """
     seen = {id_text(peer.hello.node_id): (peer, *_machine(peer, desired)) for peer in peers}
     layers = max([layers, *(me.holds or ALL), *(count for peer, _, count in seen.values() if not peer.limited)])
@@ -44,12 +44,12 @@ def _machine(peer: Peer, desired: DesiredModel) -> tuple[Machine, int]:
     name, node = id_text(peer.hello.node_id), peer.report and peer.report.node
     theirs = node and desired_of(node)
     if not node or not theirs or theirs.model != desired.model:
-        # A member that is about to adopt the model will report its room soon. The others wait for that.
+        # A member that is about to adopt the model will report its capacity soon. The others wait for that.
         unknown = not peer.limited and (peer.report is None or bool(node and node.follows and desired.stamp))
         holds, layers = _offered(peer, desired.model)
         return Machine(name, holds, room=None if unknown else Room(), fixed=True, seconds=0.0), layers
     if theirs.stamp != desired.stamp and theirs.weights != desired.weights and desired.stamp:
-        return Machine(name, fixed=True, seconds=0.0), 1  # It has other files of that name, and adopts ours next.
+        return Machine(name, fixed=True, seconds=0.0), 1  # Its weights differ, and it is about to adopt ours.
     span = node.holds or ()
     holds = (span[0], span[1]) if len(span) == 2 and (span[0] < span[1] or span == ALL) else None
     room = Room(bool(node.room.whole), node.room.head, node.room.stage) if node.room else None
@@ -59,7 +59,7 @@ def _machine(peer: Peer, desired: DesiredModel) -> tuple[Machine, int]:
 
 
 def _offered(peer: Peer, model: str) -> tuple[Span | None, int]:
-    """Return what a node that is no member holds of the model, and the least number of layers that this implies."""
+    """Return the layers that a peer outside this placement offers, and the minimum layer count that they imply."""
     if (head := peer.report and peer.report.head) and head.model == model and head.own < head.layers:
         return (0, head.own), head.layers
     for offer in peer.hello.models:

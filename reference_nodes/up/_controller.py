@@ -1,4 +1,4 @@
-"""Connect the Reconciler to a real node: turn what happens into events, and start the actions that come back."""
+"""Connect the Reconciler to a real node: turn observations into events, and carry out the resulting actions."""
 
 from __future__ import annotations
 
@@ -43,18 +43,18 @@ from reference_nodes.up.part import Part
 log = logging.getLogger("dsdp.up")
 
 OBSERVE_INTERVAL_S = 0.5
-"""Nothing signals that a session has begun or ended."""
+"""Seconds between polls of the node. Polling is needed because nothing signals that a session has begun or ended."""
 SCAN_INTERVAL_S = 2.0
 DOCUMENT_TTL_S = 0.2
-"""Every HTTP response reads the document."""
+"""Seconds for which the status section is cached, since every HTTP response reads it."""
 LIMITED = "this machine joined with limited roles; change the model on one that has all roles"
 
 Tell = Callable[[str | Part | tuple[bool, str]], None]
-"""Takes a line of text, a new part, or whether answers survive a machine with a sentence on it."""
+"""Displays a line of text, a new role assignment, or (whether sessions survive a machine failure, an explanation)."""
 
 
 def with_part(config: NodeConfig, part: Part) -> NodeConfig:
-    """Return the configuration with the roles and models of a part added."""
+    """Return the configuration with the roles and models of the assignment ``part`` added."""
     target = part.model if {Role.VERIFIER, Role.STAGE} & set(part.roles) else None
     roles = tuple(dict.fromkeys((*config.roles, *part.roles)))
     return replace(config, roles=roles, target=target, layers=part.layers, draft=part.draft_model, draft_for=part.model)
@@ -74,7 +74,7 @@ class Controller:
         self._document: tuple[dict[str, Any], float] | None = None
 
     async def prepare(self, run: Callable[[e.Request], Awaitable[Any]]) -> Part:
-        """Return the part to open the node with. ``run`` carries out the requests, and its errors end the start."""
+        """Return the role assignment to open the node with. ``run`` carries out requests; its errors abort startup."""
         actions = self._reconciler.handle(e.Start(), trio.current_time())
         while actions:
             if not isinstance(action := actions.pop(0), e.Request):
@@ -123,7 +123,7 @@ class Controller:
         state = self.state
         location = state.location(model)
         elsewhere = {each.name for report in state.peer_members().values() for each in report.models if not each.reason}
-        if location in elsewhere:  # Another machine has it, perhaps as a folder of its own.
+        if location in elsewhere:  # Another machine has the model, perhaps as a local folder.
             source = e.Source(location, location, available=False)
         else:
             source = await in_thread(identify, location, self._settings.compute if state.saved.keeps else None)
@@ -200,7 +200,7 @@ class Controller:
                 ) != self.state.disk:
                     self._dispatch(e.DiskScanned(found))
             await trio.sleep(SCAN_INTERVAL_S)
-            with trio.move_on_after(SETTLE):  # Walking a large cache would take time from answers.
+            with trio.move_on_after(SETTLE):  # Scanning a large cache would slow down active responses.
                 while self.state.seen.busy:
                     await trio.sleep(OBSERVE_INTERVAL_S)
 
@@ -211,15 +211,15 @@ class Controller:
                 try:
                     await self.wish(model)
                 except ModelError as error:
-                    self._tell(f"note: the cluster keeps its model: {error}")
+                    self._tell(f"note: the cluster's model was not changed: {error}")
                 (self._directory / REQUEST_FILE).unlink(missing_ok=True)
 
     async def _report(self) -> None:
-        """Tell the operator when answers become safe or unsafe, and what drafts contribute."""
+        """Report to the operator when fault tolerance changes, and the speedup from drafting."""
         told = seen = (False, "")
         answers, speeds = 0, list[str]()
         while True:
-            await trio.sleep(ROLE_LINGER_S)  # A machine that changes roles is away for a moment, which is no news.
+            await trio.sleep(ROLE_LINGER_S)  # Do not report the brief absence of a machine that changes roles.
             before, seen = seen, _status.survives(self.state, self._name)
             if told != seen == before and (told[0] or len(self.state.machines()[0]) >= _status.VOTERS):
                 self._tell(told := seen)

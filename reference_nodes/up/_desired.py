@@ -8,24 +8,24 @@ from pathlib import Path
 from reference_nodes.paths import replace_file
 
 REQUEST_FILE = "up.model"
-"""Beside an identity. It names a model as ``--model`` does, and the node removes it after accepting or refusing it."""
+"""File in the identity directory that holds a ``--model`` value. The node deletes it after accepting or refusing it."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class DesiredModel:
-    """The highest one wins, so all machines agree without a vote (clause PL-4)."""
+    """The model that a cluster should serve. The highest value wins, so machines agree without a vote (clause PL-4)."""
 
     stamp: int
-    """seconds since 1970, and above all earlier stamps; 0: this machine's guess, which no other adopts"""
+    """Unix time, above all earlier stamps; 0 marks this machine's own guess, which no other adopts"""
     model: str
     """the name under which it is served"""
     weights: str = ""
-    """digest in hex, for a model from a path; empty: the name identifies it"""
+    """hex digest of a model loaded from a path; empty if the name alone identifies the model"""
 
 
 @dataclass(frozen=True, slots=True)
 class Rollback:
-    """What to return to if a model change that began on this machine fails."""
+    """The model to restore if a model change that began on this machine fails."""
 
     desired: DesiredModel
     source: str | None

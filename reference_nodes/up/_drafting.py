@@ -13,7 +13,7 @@ from reference_nodes.up._state import NodeState
 from reference_nodes.up._targets import fits, install
 
 FALLBACK_DRAFTER = "ngram"
-"""It drafts for any model, and takes no memory."""
+"""Drafts for any model, and needs no memory for weights."""
 
 
 def due_target(state: NodeState) -> ModelOffer | None:
@@ -29,7 +29,7 @@ def due_target(state: NodeState) -> ModelOffer | None:
     models = [model for report in state.members().values() for model in report.models]
     active = {model.name for model in models if model.state == ModelState.ACTIVE} & offers.keys()
     idle = {model.name for model in models if model.state == ModelState.LOADED} - active
-    if matching - idle:  # Nodes that are no members do not report whether their models are in use.
+    if matching - idle:  # Nodes not run by `dsdp up` do not report whether their models are in use.
         return None
     return offers.get(min(active) if active else "" if matching else state.model or "")
 
@@ -52,7 +52,7 @@ def draft_for(state: NodeState, offer: ModelOffer) -> Steps[None]:
     location, remote = state.saved.sources.get(offer.name) or known, not state.having(Role.VERIFIER)
     target, name, found = yield ChooseDrafter(offer, location, chosen, desired, state.holds, remote)
     name = yield from _load(state, name, target, FALLBACK_DRAFTER if state.settings.draft_model is None else None)
-    state.say(f"drafts for {offer.name} with {name}")
+    state.say(f"drafting for {offer.name} with {name}")
     if desired and wish == state.saved.wish:
         state.draft_model, state.draft_target, state.redraft = name, target, False
         state.saved = replace(state.saved, found=state.saved.found if chosen else found)
@@ -62,7 +62,7 @@ def _load(state: NodeState, name: str, target: str, fallback: str | None) -> Ste
     size, capacity, free = yield EstimateSize(name)
     if not (fits(state, size, capacity, Role.DRAFTER) if state.holds in (None, ALL) else size <= free):
         if fallback is None:
-            raise ModelError(f"{name} has no room beside what is loaded")
+            raise ModelError(f"not enough memory for {name} next to the loaded models")
         name = fallback
     yield from install(state, (yield LoadDrafter(name, target)))
     return name

@@ -15,21 +15,21 @@ from reference_nodes.up.memory import Memory
 from reference_nodes.up.part import Part
 
 ALL = (0, 0)
-"""All layers. A machine with room for the whole model need not know how many there are."""
+"""The span that means all layers. A machine that can hold the whole model need not know how many there are."""
 
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """A model as this machine finds it."""
+    """A model's location and identity on this machine."""
 
     location: str
-    """as ``--model`` takes it"""
+    """a ``--model`` value"""
     name: str
-    """under which it is served"""
+    """the name under which it is served"""
     weights: str = ""
-    """as in :class:`DesiredModel`"""
+    """see :class:`DesiredModel`"""
     available: bool = True
-    """its weights are here or can be downloaded; otherwise only its tokenizer is"""
+    """whether its weights are local or downloadable; otherwise only its tokenizer is"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,30 +56,30 @@ class Identify:
 
 @dataclass(frozen=True, eq=False)
 class Restore:
-    """Download and check the models of the saved part."""
+    """Download and check the models of the saved role assignment."""
 
     part: Part
 
 
 @dataclass(frozen=True, eq=False)
 class ChoosePart:
-    """Measure the machine, and download what it needs. Result: its first part, and the draft models found."""
+    """Benchmark the machine and download what it needs. Result: its initial role assignment and draft model results."""
 
     default_model: str
 
 
 @dataclass(frozen=True, eq=False)
 class ProbeMemory:
-    """Result: the room for the model, its number of layers, whether it is on the disk, and its weights' digest."""
+    """Result: the capacity for the model, its layer count, whether it is on disk, and the digest of its weights."""
 
     location: str
     trusted: bool
-    """the operator or the disk gave the location; otherwise it is a peer's name for the model, and never a path"""
+    """whether the location came from the operator or the disk; otherwise it is a peer's name, and never a path"""
 
 
 @dataclass(frozen=True, eq=False)
 class MeasureSpeed:
-    """Result: seconds of one forward pass, or None if memory is too short to measure now."""
+    """Result: seconds per forward pass, or None if there is not enough free memory to measure now."""
 
     location: str
 
@@ -94,7 +94,7 @@ class Fetch:
 
 @dataclass(frozen=True, eq=False)
 class EstimateSize:
-    """Result: the bytes that the model needs, that all models may take, and that are free beside a split model."""
+    """Result, in bytes: the model's size, the capacity for all models, and the free memory next to a split model."""
 
     location: str
 
@@ -110,7 +110,7 @@ class Load:
 
 @dataclass(frozen=True, eq=False)
 class ChooseDrafter:
-    """Result: where the target's tokenizer is, a draft model, and the others found if there was a search."""
+    """Result: the location of the target's tokenizer, a draft model, and the search results if there was a search."""
 
     target: ModelOffer
     location: str | None
@@ -119,12 +119,12 @@ class ChooseDrafter:
     download: bool
     holds: Span | None
     remote: bool
-    """the target runs on another machine"""
+    """whether the target runs on another machine"""
 
 
 @dataclass(frozen=True, eq=False)
 class LoadDrafter:
-    """As :class:`Load`."""
+    """Like :class:`Load`, for a draft model."""
 
     location: str
     target: str
@@ -132,7 +132,7 @@ class LoadDrafter:
 
 @dataclass(frozen=True, eq=False)
 class CompareDrafters:
-    """Result: the updated findings, a draft model that should be clearly faster if any, and a line about it."""
+    """Result: the updated results, a draft model that should be clearly faster if any, and a message about it."""
 
     found: Found
     current: str
@@ -140,14 +140,14 @@ class CompareDrafters:
 
 @dataclass(frozen=True, eq=False)
 class Switch:
-    """Change models and roles at once, or not at all if an answer would break. Result: whether it happened."""
+    """Change models and roles atomically, unless that would interrupt a response. Result: whether it happened."""
 
     drop: tuple[Model, ...] = ()
     add: Model | None = None
-    """the one that was loaded last; or the one in ``drop``, to restart it"""
+    """the most recently loaded model, or the model in ``drop`` to restart it"""
     roles: frozenset[Role] | None = None
     force: bool = False
-    """answers may break"""
+    """switch even if that interrupts responses"""
 
 
 Request = (
@@ -172,7 +172,7 @@ class Discard:
 
 @dataclass(frozen=True, slots=True)
 class Publish:
-    """Send the report to peers, and route sessions to these verifiers, the best first."""
+    """Send the report to peers, and route sessions to the ``preferred`` verifiers, best first."""
 
     report: NodeReport
     preferred: tuple[str, ...]
@@ -185,7 +185,7 @@ class Save:
 
 @dataclass(frozen=True, slots=True)
 class Say:
-    """Tell the operator a line of text, or the machine's new part."""
+    """Show the operator a line of text, or the machine's new role assignment."""
 
     news: str | Part
 
@@ -197,17 +197,17 @@ Action = Request | Cancel | Discard | Publish | Save | Say
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """The process has started. Once ``Reconciler.state.prepared`` is set, open the node with its part."""
+    """The process has started. Once ``Reconciler.state.prepared`` is set, open the node with its assigned roles."""
 
 
 @dataclass(frozen=True, slots=True)
 class Observed:
-    """The node and its peers as they are now. The first one also has the models that the node started with."""
+    """A snapshot of the node and its peers. The first one also lists the models that the node started with."""
 
     hello: Hello
     peers: tuple[Peer, ...] = ()
     busy: bool = False
-    """an answer is running here"""
+    """whether a response is being generated on this node"""
     active: frozenset[str] = frozenset()
     """targets that were in use since the last observation"""
     wanted: tuple[str, ...] = ()

@@ -1,4 +1,4 @@
-"""Carry out the Reconciler's requests before the node opens: choose its first part, and download its models."""
+"""Carry out the Reconciler's requests before the node opens: choose its initial roles, and download its models."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ T = TypeVar("T")
 
 
 def prefetch(settings: UpSettings, saved: Memory, joined: bool) -> None:
-    """Check and download what a new part is known to need, before a cluster is created or a token is spent.
+    """Check and download the models that a new node is known to need, before a cluster is created or a token is spent.
 
-    :param joined: the machine belongs to a cluster that began elsewhere, or is about to.
+    :param joined: the machine belongs to a cluster that was created elsewhere, or is about to join one.
     """
     if (
         saved.part is not None
@@ -49,8 +49,8 @@ def prefetch(settings: UpSettings, saved: Memory, joined: bool) -> None:
     model = settings.model or (default if Role.VERIFIER in roles and not joined else None)
     if model is None and Role.DRAFTER in roles and not (joined or settings.first):
         raise UsageError(
-            "there is no cluster to draft for yet: begin one with `dsdp up` on the machine that has the model, and "
-            f"type here what it prints, with --roles {','.join(role.name.lower() for role in roles)}"
+            "there is no cluster to draft for yet: start one with `dsdp up` on the machine that has the model, then "
+            f"run the command that it prints here, with --roles {','.join(role.name.lower() for role in roles)}"
         )
     splits = settings.roles is None and not joined and model is not None
     layers = whole_or_first(model, settings.compute)[1] if splits and model else None
@@ -67,7 +67,7 @@ class Preparation:
     identity: NodeIdentity
     peers: tuple[str, ...]
     interfaces: tuple[str, ...] | None
-    """for mDNS; None: do not use it"""
+    """interfaces for multicast DNS; None disables it"""
 
     async def run(self, request: e.Request) -> Any:
         """Return the result that the request's class describes. Raises what :func:`explore` raises."""
@@ -118,11 +118,11 @@ class Preparation:
             return chosen(roles, model, draft), found
         if layers is None:
             return Part(FOUNDER, model, draft, "the first machine does everything"), found
-        why = f"there is room for {told(layers, files)}, which answers as soon as other machines have the rest"
+        why = f"it can hold only {told(layers, files)}; the model is available once other machines load the rest"
         return Part(FOUNDER, model, draft, why, layers), found
 
     async def _with_prefill(self, part: Part) -> Part:
-        """Add the layers that ``--assist-prefill`` asks for. Without that option, say if it would pay."""
+        """Add the layers that ``--assist-prefill`` requests. Without that option, suggest it if it would help."""
         settings, reach = self.settings, (self.identity, self.peers, self.interfaces)
         if settings.read_prompts and Role.STAGE not in part.roles:
             check_roles(self.identity.certificate, (Role.STAGE,))

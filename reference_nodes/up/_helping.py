@@ -1,4 +1,4 @@
-"""A machine that has room to spare holds some layers of the cluster's model, and helps to read long prompts."""
+"""``--assist-prefill``: a machine with spare memory loads some layers of the model to help prefill long prompts."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from reference_nodes.up.layers import layers_held
 from reference_nodes.up.part import AS_ASKED, Part
 
 WORTH = 500_000_000
-"""Parameters from which on a long prompt keeps people waiting."""
+"""Minimum model size, in parameters, at which prefill is slow enough to suggest assisting."""
 SPARE = 1.5
-"""Times the bytes of its layers that a machine must have free to be asked: there are keys and values too."""
+"""Free memory needed to suggest assisting, as a multiple of the layers' size. The excess is for the KV cache."""
 
 
 def share(total: int, held: Sequence[tuple[int, int]]) -> tuple[int, int]:
-    """The layers for a further machine, where others hold these.
+    """Return the layer range for one more assisting machine, given the ranges ``held`` by the others.
 
-    The first takes the second half. Each later one takes what lets one machine more have an equal share: it ends where
-    the others' layers begin, or later.
+    The first machine takes the second half. Each later one takes a range that allows an equal split among one more
+    machine. It ends where the others' layers begin, or later.
     """
     machines = 2 + len(held)
     begun = min([first for first, _ in held], default=total)
@@ -40,33 +40,33 @@ def _is_free(part: Part) -> bool:
 
 
 def _unfit(files: ModelFiles) -> str:
-    """Why no machine can help with this model's prompts; empty: it can."""
+    """Return why assisted prefill does not support this model, or an empty string if it does."""
     if files.kind != "llama":
-        return f"{files.name} is none"
+        return f"{files.name} runs on another engine"
     stack = None if files.dense else read_config(files.directory).stack
-    return f"{files.name} has some" if stack and stack.delta else ""
+    return f"{files.name} has recurrent layers" if stack and stack.delta else ""
 
 
 def helping(part: Part, model: str, nodes: Sequence[Peer], compute: Compute) -> Part:
-    """The part with some layers of ``model``, which are fetched. It then stays as it is.
+    """Download some layers of ``model``, and return ``part`` with them and the stage role added. The roles are pinned.
 
     Raises ModelError, UnsupportedModel.
     """
     if not _is_free(part):
-        raise ModelError("--assist-prefill is for a machine that computes no target; this one does. Leave it out")
+        raise ModelError("--assist-prefill is for machines that do not run the target, but this one does. Omit it")
     files = ensure_layers(model, compute=compute)
     if why := _unfit(files):
-        raise ModelError(f"--assist-prefill needs a model of the own engine without recurrent layers, and {why}")
+        raise ModelError(f"--assist-prefill needs the built-in engine and a model without recurrent layers, but {why}")
     first, last = share(layers_of(files), layers_held(name_of(files), nodes))
     if fitting(files, first, compute) < last:
-        raise ModelError(f"--assist-prefill: there is no room here for layers {first} to {last - 1} of {files.name}")
+        raise ModelError(f"--assist-prefill: not enough memory for layers {first} to {last - 1} of {files.name}")
     ensure_layers(model, f"{first}:{last}", compute)
     roles = tuple(sorted({*part.roles, Role.STAGE}))
     return replace(part, roles=roles, model=model, why=AS_ASKED, layers=f"{first}:{last}")
 
 
 def offer(part: Part, nodes: Sequence[Peer]) -> str:
-    """A sentence for the owner of a machine that could help; empty: it could not. Asks nobody."""
+    """Return a hint to use ``--assist-prefill`` if this machine could help, or an empty string. No network access."""
     if part.model is None or not _is_free(part):
         return ""
     size, stored, text = size_of(part.model), size_of(part.model.removesuffix(Q4)), text_of(part.model)
@@ -81,6 +81,6 @@ def offer(part: Part, nodes: Sequence[Peer]) -> str:
         return ""  # It will load the whole model, and help without an option.
     fetched = "nothing" if here else f"about {weights * stored.bits / 8e9:.1f} GB"
     return (
-        f"this machine could help prefill long prompts. `dsdp up --assist-prefill` takes layers {first} to {last - 1} "
-        f"of the model for that, and fetches {fetched}"
+        f"this machine could help prefill long prompts. `dsdp up --assist-prefill` loads layers {first} to {last - 1} "
+        f"of the model for that, and downloads {fetched}"
     )

@@ -1,4 +1,4 @@
-"""Which models this machine has on its disk, and what it has room for. Everything here blocks: call it in a thread."""
+"""Find the models on this machine's disk, and its capacity for them. Everything here blocks: call it in a thread."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ from reference_nodes.up._events import Source
 from reference_nodes.up.trial import memory_for
 
 CANNOT = (ModelError, BackendError, OSError)
-"""What finding, fetching and loading a model raise."""
+"""The errors that locating, downloading and loading a model can raise."""
 TEXT_FILES = ("config.json", "tokenizer.json", "tokenizer_config.json", "chat_template.jinja")
 
 
 def source_at(location: str) -> Source:
-    """Identify the model that ``--model`` names. Fetches its tokenizer. Raises one of :data:`CANNOT`."""
+    """Identify the model that a ``--model`` value names. Downloads its tokenizer. Raises one of :data:`CANNOT`."""
     files = locate_text(location)
     if files.kind in ("ngram", "draft", "server"):
-        raise ModelError(f"{location} only drafts; name a target model, for example smollm2")
+        raise ModelError(f"{location} can only draft; choose a target model, for example smollm2")
     available = can_be_had(location)
     return Source(
         lasting(location), short(name_of(files)), weights_at(lasting(location)) if available else "", available
@@ -43,7 +43,7 @@ def source_at(location: str) -> Source:
 
 
 def identify(location: str, compute: Compute | None) -> Source:
-    """As :func:`source_at`, and check that the weights can be had and, with ``compute``, that an engine runs them."""
+    """Like :func:`source_at`, but check that the weights are available and, given ``compute``, can run here."""
     source = source_at(location)
     if not source.available:
         locate(location)
@@ -55,7 +55,7 @@ def identify(location: str, compute: Compute | None) -> Source:
 
 
 def weights_at(location: str) -> str:
-    """Return the digest in hex of the model at an absolute path (clause PL-5), and nothing for any other name."""
+    """Return the hex digest of the model at an absolute path (clause PL-5), or an empty string for any other name."""
     if not Path(location).is_absolute() or (files := locate_some(location)).path is None:
         return ""
     paths = [files.path / name for name in TEXT_FILES if files.gguf is None and (files.path / name).is_file()]
@@ -65,7 +65,7 @@ def weights_at(location: str) -> str:
 
 
 def lasting(model: str) -> str:
-    """Return a name that means the same from any working directory: for the user's own files, their absolute path."""
+    """Return a model name that is independent of the working directory. Local paths are made absolute."""
     whole = model.removesuffix(Q4)
     typed = Path(whole).expanduser()
     path = typed if typed.exists() else None if known_everywhere(whole) else path_of(whole)
@@ -73,30 +73,30 @@ def lasting(model: str) -> str:
 
 
 def can_be_had(model: str) -> bool:
-    """Whether its weights are here, or can be fetched."""
+    """Return whether the model's weights are local or can be downloaded."""
     return can_be_fetched(model) or is_here(model)
 
 
 def known_everywhere(name: str) -> bool:
-    """Whether another machine's name for a model means the same here. It never means a path."""
+    """Return whether a model name means the same on every machine. A path never does."""
     return can_be_fetched(name) or (name.startswith(("tm-1", "ollama:")) and not Path(name).exists())
 
 
 def on_disk() -> dict[str, str]:
-    """Targets that were fetched: by the name under which each is served, what `locate` takes."""
+    """Return the downloaded targets, as a map from served name to the argument for `locate`."""
     found: dict[str, set[str]] = {}
     for each in shelf.stored():
         for name, model in () if each.in_part else _target_names(each.name, each.size):
             found.setdefault(name, set()).add(model)
-    # Two folders of one name hold different weights, and a request by that name would get either.
+    # Skip ambiguous names: two folders of the same name hold different weights, and a request could get either.
     return {name: models.pop() for name, models in found.items() if len(models) == 1}
 
 
 @lru_cache(maxsize=1024)
 def _target_names(model: str, size: int) -> tuple[tuple[str, str], ...]:
-    """Return (served name, what `locate` takes) of a model, and of the four-bit form that loading can make of it.
+    """Return (served name, argument for `locate`) for a model, and for its 4-bit form if loading can create one.
 
-    ``size`` is part of the key alone: a model that grows may have become complete.
+    ``size`` is only part of the cache key: a model whose files have grown may have become complete.
     """
     with suppress(*CANNOT):
         if (files := locate(model)).kind == "draft":
@@ -108,20 +108,20 @@ def _target_names(model: str, size: int) -> tuple[tuple[str, str], ...]:
 
 
 def capacity() -> int:
-    """Bytes that this process could fill with models if it had none loaded."""
+    """Return the bytes that this process could use for models if it had none loaded."""
     return memory.free_bytes() + memory.taken_bytes() - PROGRAM
 
 
 def bytes_of(files: ModelFiles, compute: Compute, share: float = 1.0) -> int:
-    """Memory that this share of a model's layers takes. Raises one of :data:`CANNOT`."""
+    """Return the bytes of memory that the fraction ``share`` of a model's layers needs. Raises :data:`CANNOT`."""
     model = wanted(files, files.name, compute=compute, share=share)
     return model.bytes() + model.mapped()
 
 
 def room_for(model: str, compute: Compute) -> tuple[Room, int]:
-    """What this machine could hold of a model, and how many layers that has; 1 where it does not matter here.
+    """Return this machine's capacity for a model, and the model's layer count (1 unless it would be split here).
 
-    Fetches configuration and headers, never weights. Raises one of :data:`CANNOT` where it cannot be computed here.
+    Downloads configuration and headers, never weights. Raises one of :data:`CANNOT` if the model cannot run here.
     """
     if is_here(model):
         served_by(locate(model), compute)

@@ -1,7 +1,7 @@
-"""Other models and roles for a node that runs.
+"""Change the models and roles of a running node.
 
-Peers hear of other models on the links that they have (clause C-18). Roles stand in HELLO alone, so a node that takes
-others closes its links and comes back as a new instance. Its process, its HTTP side and its votes stay.
+Model changes are announced on the existing links (clause C-18). Roles are declared only in HELLO, so a node that
+changes roles closes its links and reconnects as a new instance. Its process, HTTP server and stored votes are retained.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ def name_of(loaded: Loaded) -> str:
 
 
 def is_needed(node: Node) -> bool:
-    """Whether an answer would break if the node closed its links now."""
+    """Return whether closing the node's links now would interrupt a response."""
     leader = node.host.machine.roles.get(Role.LEADER)
     leads = isinstance(leader, Leader) and any(each.finish is None for each in leader.sessions.values())
     return leads or bool(node.book.sessions) or any(each.sessions for each in node.verifiers)
 
 
 class _Executors:
-    """Runs each piece of work on the target that it is for. The targets share one lane, as they share a processor."""
+    """Routes each job to its target's executor. The targets share one worker lane, as they share a processor."""
 
     inline = False
 
@@ -53,7 +53,7 @@ class _Executors:
 
     @property
     def backend(self) -> Any:
-        """Of the oldest target, of which the status document tells."""
+        """The backend of the oldest target, which the status document describes."""
         return getattr(next(iter(self.members.values()), None), "backend", None)
 
     def run(self, work: Any) -> Any:
@@ -73,7 +73,7 @@ class LoadedModels:
 
     @property
     def verifiers(self) -> dict[str, Verifier]:
-        """By the name of their target."""
+        """The verifiers, by target name."""
         return {name_of(each): self._verifiers.members[number] for number, each in self._targets.items()}
 
     def all(self) -> list[Loaded]:
@@ -84,11 +84,11 @@ class LoadedModels:
 
     @property
     def roles(self) -> set[Role]:
-        """As HELLO has them."""
+        """The roles that the node declares in HELLO."""
         return {Role(role) for role in self._node.hello.roles}
 
     def close(self) -> None:
-        """The node ends: no head's thread is to wait for rows."""
+        """Abort the jobs of split models at shutdown, so that no thread keeps waiting for a stage."""
         for each in self._targets.values():
             if isinstance(each, LoadedHead):
                 each.executor.close()
@@ -101,11 +101,11 @@ class LoadedModels:
         *,
         force: bool = False,
     ) -> bool:
-        """Make all of it at once, or nothing and give False: an answer would break, or a job is still running.
+        """Apply all changes atomically. Return False instead if that would interrupt a response or a running job.
 
-        :param add: a draft model replaces the current one. A head that is in ``drop`` too starts again.
-        :param roles: from now on, among them those of ``add``; None: as before.
-        :param force: answers may break.
+        :param add: a draft model replaces the current one. A head that is also in ``drop`` is restarted.
+        :param roles: the new roles, including those of ``add``; None leaves them unchanged.
+        :param force: apply the changes even if that interrupts responses.
         """
         done = False
         relinks = roles is not None and set(roles) != self.roles
@@ -114,7 +114,7 @@ class LoadedModels:
             nonlocal done
             leaving = [self._verifiers.members[n] for n, each in self._targets.items() if _among(each, drop)]
             harms = any(each.sessions for each in leaving) or (relinks and is_needed(self._node))
-            # The lane of the targets may be busy for one that stays.
+            # The targets' shared lane may be busy with a target that is not being dropped.
             at_work = [each for each in drop if not isinstance(each, Target) or any(one.running for one in leaving)]
             if (harms and not force) or any(self._node.host.computes(role_of(each)) for each in at_work):
                 return []
@@ -132,7 +132,7 @@ class LoadedModels:
 
     def _take_roles(self, machine: NodeMachine, roles: set[Role], now: float) -> list[Effect]:
         node, numbers = self._node, tuple(sorted(map(int, roles)))
-        node.peers.drop_all("this node takes other roles")
+        node.peers.drop_all("this node is changing roles")
         node.config = replace(node.config, roles=tuple(sorted(roles)))
         machine.hello = replace(machine.hello, roles=numbers, instance=os.urandom(8))
         node.peers.take_roles(numbers)
@@ -166,10 +166,10 @@ class LoadedModels:
             self._gather(machine)
             number, effects = self._verifiers.add(made, () if isinstance(loaded, LoadedHead) else (loaded.offer,), now)
             self._targets[number], self._executors.members[number] = loaded, loaded.executor
-            # Links agree on their features once, so one that this target lacks must go before it is offered.
+            # Links negotiate features once, so a feature that this target lacks must be withdrawn before it is offered.
             features = features_of(node.config, self._targets.values())
             if set(machine.hello.features) - set(features):
-                node.peers.drop_all("this node has other features now")
+                node.peers.drop_all("this node's features have changed")
             machine.hello = replace(machine.hello, features=features)
             return machine.perform(role, effects, now)
         node.loaded[role], node.host.executors[role] = loaded, loaded.executor
@@ -186,14 +186,14 @@ class LoadedModels:
         return machine.perform(Role.DRAFTER, drafter.change(loaded.offer, *room, prefix_cache_of(loaded.backend)), now)
 
     def _gather(self, machine: NodeMachine) -> None:
-        """A node that never changes its target does without the cost of choosing between several."""
+        """Install the multi-target router. This is deferred so that a node with one fixed target has no overhead."""
         if 0 in self._targets and machine.roles[Role.VERIFIER] is not self._verifiers:
             self._verifiers.offers[0] = tuple(each for each in machine.hello.models if each.role == Role.VERIFIER)
         machine.roles[Role.VERIFIER], self._node.host.executors[Role.VERIFIER] = self._verifiers, self._executors
 
 
 def collect() -> None:
-    """Give back the memory of models that were dropped, and keep the collector off those that stay."""
+    """Free the memory of unloaded models, and exempt the remaining objects from garbage collection."""
     gc.unfreeze()
     gc.collect()
     gc.freeze()
@@ -201,7 +201,7 @@ def collect() -> None:
 
 
 def _seat(machine: NodeMachine, role: Role, made: RoleMachine, now: float) -> list[Effect]:
-    """A new role hears of the links that there are."""
+    """Install a new role machine, and notify it of the existing links."""
     machine.roles[role] = made
     links = [link for link in machine.links.values() if not link.state]
     return [effect for link in links for effect in machine.perform(role, made.handle(link, now), now)]

@@ -1,7 +1,6 @@
-"""The file in which ``dsdp up`` keeps its options: TOML beside the identity, for people to read and edit.
+"""Store the options of ``dsdp up`` in a user-editable TOML file in the identity directory.
 
-Keys are the options' names without the dashes in front. What the values mean is the command's business
-(:mod:`reference_nodes.cli._up_options`).
+Keys are the option names without the leading dashes. :mod:`reference_nodes.cli._up_options` interprets the values.
 """
 
 from __future__ import annotations
@@ -24,30 +23,30 @@ FILE = "options.toml"
 LOCK = ".options.lock"
 LOCK_SECONDS = 2.0
 HEADER = """\
-# The options of `dsdp up`, named as in `dsdp up --help`. They hold from its next start on.
-# An option that is typed replaces its line here, and `dsdp up --forget NAME` drops it.
+# Options of `dsdp up`, named as in `dsdp up --help`. Changes take effect at the next start.
+# An option on the command line replaces its line here, and `dsdp up --forget NAME` removes it.
 """
 
 
 def read_options(directory: Path) -> dict[str, Any]:
-    """What is kept in an identity's directory. Raises UsageError for a file that is no TOML, and OSError."""
+    """Return the options stored in an identity directory. Raises UsageError for invalid TOML, and OSError."""
     try:
         return tomllib.loads(textfiles.read(directory / FILE))
     except FileNotFoundError:
         return {}
     except (ValueError, RecursionError) as error:
         raise UsageError(
-            f"{directory / FILE} cannot be read as TOML: {str(error).rstrip('.')}. Mend it (text stands in quotes, as "
-            'in model = "smollm2"), or begin anew with `dsdp up --forget all`'
+            f"{directory / FILE} cannot be read as TOML: {str(error).rstrip('.')}. Fix the file (strings need quotes, "
+            'as in model = "smollm2"), or reset it with `dsdp up --forget all`'
         ) from None
 
 
 def change_options(directory: Path, changes: Mapping[str, Any], *, anew: bool = False) -> None:
-    """Set these keys, and drop those whose value is None. Other lines stay as they are, comments too.
+    """Set these keys, and remove those whose value is None. Other lines, including comments, are preserved.
 
-    :param anew: drop all other keys.
+    :param anew: remove all other keys.
 
-    Raises as :func:`read_options`.
+    Raises like :func:`read_options`.
     """
     import tomlkit
 
@@ -70,21 +69,21 @@ def change_options(directory: Path, changes: Mapping[str, Any], *, anew: bool = 
 
 
 def keep_option(directory: Path, name: str, value: str | None) -> None:
-    """From the next start on ``--name`` has this value; None drops it. ``directory`` is the identity's.
+    """Store ``--name`` for the next start in the identity directory ``directory``. None removes the option.
 
-    A file that cannot be read or written stays as it is, and the log says so: the node goes on.
+    If the file cannot be read or written, log a warning and leave it unchanged, so that the node keeps running.
     """
     try:
         change_options(directory, {name.replace("_", "-"): value})
     except (UsageError, OSError, ValueError) as error:
-        log.warning("the next start will not know that --%s has changed: %s", name, error)
+        log.warning("cannot save --%s for the next start: %s", name, error)
 
 
 @contextmanager
 def _alone(directory: Path) -> Iterator[None]:
-    """A node that runs and the command that hands it a model write at the same moment, and neither may undo the other.
+    """Lock the file: a running node and a command that changes its model may write at the same time.
 
-    Whoever does not get the lock in time writes without it.
+    After a timeout, the block runs without the lock.
     """
     with open(directory / LOCK, "ab") as file:
         deadline = time.monotonic() + LOCK_SECONDS

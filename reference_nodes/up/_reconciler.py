@@ -23,11 +23,11 @@ from reference_nodes.up.memory import Memory
 from reference_nodes.up.part import Part
 
 ROLE_LINGER_S = 3.0
-"""For which a node keeps a role without a model. It may be about to load one, and a change drops its links."""
+"""Seconds that a node keeps a role without a model. It may be about to load one, and a role change drops its links."""
 RELINK_S = 2.0
-"""For which a member's last report counts after its link went down. Every change of roles drops links briefly."""
+"""Seconds that a peer's last report stays valid after its link goes down. Every role change drops links briefly."""
 MEMORY_RECHECK_S = 10.0
-"""While the model is down: other programs may have ended."""
+"""Seconds between memory probes while the model is unavailable, since other programs may have exited."""
 COMPARE_INTERVAL_S = 30.0
 MIN_FORWARD_S = 0.001
 """Below this, no machine counts as faster than another."""
@@ -44,10 +44,10 @@ class _Job:
 class Reconciler:
     """Keeps one node's models and roles in line with what its cluster needs.
 
-    :param me: the node's id as text.
-    :param epoch: seconds since 1970 at time 0.
+    :param me: the node's ID as text.
+    :param epoch: the Unix time at which the caller's clock reads 0.
 
-    Every event is followed by a comparison of what is with what should be. A difference starts a job in one of three
+    After every event, the actual state is compared with the desired state. A difference starts a job in one of three
     lanes: ``models`` changes what is loaded, ``fetch`` downloads, and ``probe`` measures the machine.
     """
 
@@ -71,12 +71,12 @@ class Reconciler:
 
     @property
     def settled(self) -> bool:
-        """Whether it has nothing to do but recurring measurements."""
+        """Whether no work remains other than recurring measurements."""
         times = self.state.steward.due, *(until for _, until in self._members.values())
         return not (self._jobs or self._since.keys() - {"compare"} or self.state.failures or min(times) < inf)
 
     def handle(self, event: e.Event, now: float) -> list[e.Action]:
-        """Return the actions that follow from an event. Raises the error of a request if the start cannot go on."""
+        """Return the actions that follow from an event. Raises a request's error if that prevents startup."""
         state = self.state
         state.now, state.deadline, state.actions = now, inf, []
         match event:
@@ -148,7 +148,7 @@ class Reconciler:
         return self.state.generation, self.state.holds
 
     def _lasted(self, name: str, condition: object, seconds: float) -> bool:
-        """Return whether a condition has held for so long without a break."""
+        """Return whether ``condition`` has held continuously for ``seconds``."""
         if not condition:
             self._since.pop(name, None)
             return False
@@ -174,7 +174,7 @@ class Reconciler:
             state.save(replace(state.saved, rollback=rollback))
 
     def _follow(self) -> None:
-        """Adopt the highest desired model. If nobody has one, the model that answers is the cluster's."""
+        """Adopt the highest desired model. If no machine has one, adopt a model that is already being served."""
         state, own = self.state, self.state.saved.wish
         known = [each for each in (own, *map(desired_of, state.peer_members().values())) if each and each.stamp]
         if known:
@@ -184,13 +184,13 @@ class Reconciler:
             self._adopt(DesiredModel(0, min(offers)))
 
     def _finish_change(self) -> None:
-        """Commit a model change once the model answers, or undo it if no machine can make it answer."""
+        """Commit a model change once the model is served, or roll it back if no machine can serve it."""
         state, saved = self.state, self.state.saved
         state.serving_since = (state.serving_since or state.now) if state.serving() else None
         if state.serving_since is not None and state.model is not None:
             asked = dict(saved.asked or {})
             if asked.get("model") is not None and (saved.rollback or state.redraft):
-                asked["model"] = state.location(state.model)  # Or a kept --model would bring the old one back.
+                asked["model"] = state.location(state.model)  # Otherwise a saved --model would restore the old one.
             if saved.rollback or asked != (saved.asked or {}):
                 state.save(replace(saved, rollback=None, asked=asked))
         elif saved.rollback and self._lasted("failing", trouble := _status.trouble(state), AGREE):
@@ -202,10 +202,10 @@ class Reconciler:
             state.say(f"note: the cluster keeps {old.model}: {trouble}")
             state.failures[name] = str(trouble), state.now + (AGREE if name == old.model else SETTLE)
 
-    # ------------------------------------------------------------ what should be
+    # ------------------------------------------------------------ reconciliation
 
     def _reconcile(self) -> bool:
-        """Return whether this machine's report has changed, from which more may follow."""
+        """Run one reconciliation pass. Return whether this machine's report changed, which calls for another."""
         state = self.state
         state.failures = {name: failure for name, failure in state.failures.items() if not state.reached(failure[1])}
         self._bridge_relinks()
@@ -217,7 +217,7 @@ class Reconciler:
                 span = change.share.layers if change.share else None
                 state.holds, state.urgent, state.evicted = ALL if span == (0, layers) else span, change.urgent, False
             state.reached(state.steward.due)
-            # The model may have come back during a long download, and then answers are not to be broken.
+            # The model may have become available during a long download, and then responses must not be interrupted.
             heads = [state.seen.head, *(peer.report.head for peer in state.seen.peers if peer.report)]
             whole = any(head and head.complete and head.model == state.model for head in heads)
             state.urgent = state.urgent and not (change is None and (whole or answers(machines, layers)))
@@ -249,7 +249,7 @@ class Reconciler:
         stuck = self._lasted("stuck", free and self._lacks_stages(), GRACE)
         if not free:
             return
-        # A share that was evicted comes back when it is asked for, or when the other model has gone.
+        # Evicted layers are reloaded when a request needs them, or when the other model has been unloaded.
         needed = not state.evicted or state.model in state.wanted() or not state.having(Role.VERIFIER)
         if pending and needed and self._fetched == goal:
             self._start("models", _targets.take_share(state), lambda: self._goal() == goal)
@@ -258,7 +258,7 @@ class Reconciler:
         elif (model := _targets.unneeded(state, self._previous)) and model.source.name not in state.seen.active:
             self._start("models", self._switch(_targets.unload(state, model)))
         elif stuck and (head := state.share()):
-            # A head keeps the context length that its first stages allowed, and their successors may have less room.
+            # A head keeps the context length that its first stages allowed, but later ones may have less memory.
             self._start("models", self._switch(_once(e.Switch((head,), head, force=True))))
         elif (offer := _drafting.due_target(state)) and state.quiet() and state.reached(self._draft_failed + SETTLE):
             self._start("models", self._draft(offer), lambda: self._goal() == goal)
@@ -319,7 +319,7 @@ class Reconciler:
             try:
                 room, layers, stored, weights = yield e.ProbeMemory(state.location(name), known)
                 if room != Room() and desired and desired.weights not in ("", weights):
-                    raise ModelError("its files here are not the cluster's. Copy those, and pass their path to --model")
+                    raise ModelError("its files here differ from the cluster's. Copy those; pass the path to --model")
             except ModelError as error:
                 room, layers, stored, unfit = Room(), 1, False, str(error)
                 if unfit != state.unfit:
@@ -336,10 +336,10 @@ class Reconciler:
         except ModelError:
             state.speed.due = inf
 
-    # ------------------------------------------------------------ the next start
+    # ------------------------------------------------------------ state for the next start
 
     def _record_part(self) -> None:
-        """Save and announce the machine's part once it has settled."""
+        """Save and announce the machine's role assignment once it is stable."""
         state, before, holds = self.state, self.state.part, self.state.holds
         if state.serving_since is None or state.model is None or any(x < inf for _, x in self._members.values()):
             return
@@ -347,14 +347,14 @@ class Reconciler:
         if (state.redraft and due) or (holds is None and state.me in plan(*state.machines())):
             return
         roles, drafts = set(map(Role, state.seen.hello.roles)) - {Role.CLIENT}, bool(state.having(Role.DRAFTER))
-        if holds is None or holds[0]:  # What it has loaded on demand is no part of the next start.
+        if holds is None or holds[0]:  # Models that were loaded on demand are not restored at the next start.
             roles -= {Role.VERIFIER} if state.settings.first or state.saved.pinned else {Role.VERIFIER, Role.LEADER}
         if holds is None or not holds[0]:
             roles -= {Role.STAGE}
         model = state.location(state.model) if holds is not None else state.draft_target if drafts else before.model
         layers = None if holds is None or holds == ALL else f"{holds[0]}:{holds[1]}"
         part = Part(tuple(sorted(roles)), model, state.draft_model if drafts else None, before.why, layers)
-        # The reason that the first trial gave holds until the machines have measured themselves.
+        # Keep the reason from the initial benchmark until the machines have measured their speed.
         known, self._reason = self._reason, state.measured_reason() or self._reason
         corrected = self._reason != known and not state.saved.keeps and not due and _status.why(state) != before.why
         if corrected or replace(part, draft_model=before.draft_model) != before:

@@ -45,14 +45,14 @@ log = logging.getLogger("dsdp.up")
 
 T = TypeVar("T")
 BYTES_TO_MEASURE = 512 << 20
-"""That must be free for the layers of random weights that are timed."""
+"""Free memory needed to benchmark dummy layers with random weights."""
 
 
 async def in_thread(function: Callable[..., T], *arguments: object) -> T:
     """Run a blocking call, and abandon it if cancelled. Raises ModelError for any failure."""
     try:
         return await trio.to_thread.run_sync(function, *arguments, abandon_on_cancel=True)
-    except Exception as error:  # An engine may fail in any way at one model, and the node serves others too.
+    except Exception as error:  # An engine may fail in any way on one model, and the node serves others too.
         log.info("%s failed", function, exc_info=True)
         raise ModelError(str(error) if isinstance(error, CANNOT) else f"{type(error).__name__}: {error}") from error
 
@@ -62,7 +62,7 @@ class Runner:
         self._node, self._compute, self._say = node, compute, say
         self.models = LoadedModels(node)
         self.activities: dict[e.Request, str] = {}
-        """what is being fetched or loaded, for people"""
+        """downloads and loads in progress, as display text"""
         self._staged: Loaded | None = None
 
     async def run(self, request: e.Request) -> Any:
@@ -126,11 +126,11 @@ class Runner:
         def progress(stage: str, done: int, total: int) -> None:
             if cancelled.is_set():
                 raise ModelError(f"{model} is no longer needed here")
-            self.activities[request] = f"fetching {model}: {stage}, {100 * done // max(total, 1)} %"
+            self.activities[request] = f"downloading {model}: {stage}, {100 * done // max(total, 1)} %"
 
         if await in_thread(is_here, model):
             return
-        self._announce(request, f"fetching {model}")
+        self._announce(request, f"downloading {model}")
         try:
             if request.span == e.ALL:
                 await in_thread(pull, model, progress, self._say)
@@ -173,7 +173,7 @@ class Runner:
         restart = bool(drop) and request.add is request.drop[0]
         add = drop[:] if restart else [self._staged] if request.add and self._staged else []
         if done := await self.models.change(drop, add, request.roles, force=request.force):
-            del drop, add  # Or the memory of a dropped model would stay.
+            del drop, add  # Otherwise these references would keep a dropped model in memory.
             self.discard()
             collect()
         return done

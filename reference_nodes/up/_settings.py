@@ -1,4 +1,4 @@
-"""What the operator asked of ``dsdp up``."""
+"""The operator's settings for ``dsdp up``."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ class UpSettings:
     model: str | None = None
     draft_model: str | None = None
     roles: tuple[Role, ...] | None = None
-    """None: they follow from what the cluster needs"""
+    """None means that roles are assigned automatically"""
     read_prompts: bool = False
     compute: Compute = field(default_factory=Compute)
     typed: frozenset[str] = frozenset()
     """names of the options that were on the command line"""
     joining: bool = False
-    """a token was given"""
+    """whether a join token was given"""
     first: bool = False
-    """this machine has the cluster's certificate authority"""
+    """whether this machine has the cluster's certificate authority"""
     primary: bool = True
-    """this is the machine's main node, and not a further one with ``--name``"""
+    """whether this is the machine's main node, rather than an additional one started with ``--name``"""
     limited: bool = False
-    """its certificate limits its roles"""
+    """whether its certificate limits its roles"""
 
     def saved_form(self) -> dict[str, str | None]:
-        """Return the options as ``up.json`` keeps them."""
+        """Return the options in the form that ``up.json`` stores."""
         return {
             "model": self.model,
             "draft_model": self.draft_model,

@@ -1,4 +1,4 @@
-"""The Reconciler's first job: resume the saved part or choose a new one, before the node opens. No I/O."""
+"""The Reconciler's first job, before the node opens: restore the saved role assignment or choose a new one. No I/O."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ HOLDING = {Role.VERIFIER, Role.STAGE}
 
 
 def changed_options(settings: UpSettings, saved: Memory) -> set[str]:
-    """Return the options that were typed now or edited in the file. Without a model, the cluster's stays."""
+    """Return the options given on this command line or edited in the file. Omitting the model is not a change."""
     old = saved.asked or {}
     new = {name for name, value in settings.saved_form().items() if name in settings.typed or value != old.get(name)}
     return new if settings.model else new - {"model"}
 
 
 def start(state: NodeState) -> Steps[Source | None]:
-    """Save the part that the node opens with. Return the model that the operator wants for the cluster, if new."""
+    """Choose and save the node's initial role assignment. Return the newly requested cluster model, if any."""
     settings, saved, requested = state.settings, state.saved, None
     changed = changed_options(settings, saved)
     resumes = saved.part is not None and not settings.joining
@@ -52,14 +52,14 @@ def start(state: NodeState) -> Steps[Source | None]:
 
 
 def _resume(state: NodeState) -> Steps[Memory]:
-    """A machine that only stood in for another starts without its share if that can no longer be loaded."""
+    """Restore the saved assignment. A machine that was only a substitute starts without a model it cannot reload."""
     saved, part = state.saved, state.part
     try:
         yield Restore(part)
     except Exception as error:
         if saved.keeps or saved.pinned or saved.asked is None or not HOLDING & set(part.roles):
             raise
-        state.say(f"note: this machine begins without the model: {error}")
+        state.say(f"note: this machine starts without the model: {error}")
         roles = tuple(role for role in part.roles if role not in (Role.LEADER, *HOLDING))
         part = replace(part, roles=roles, layers=None, why="it could not load the model again")
         yield Restore(part)
@@ -67,10 +67,10 @@ def _resume(state: NodeState) -> Steps[Memory]:
 
 
 def _with_model(state: NodeState, saved: Memory, source: Source, holds: bool, resumes: bool) -> Memory:
-    """The first machine's model becomes the cluster's. Any other machine's is a guess."""
+    """Record the desired model. The first machine's model becomes the cluster's; another machine's is only a guess."""
     settings, old = state.settings, saved.wish
     decides = settings.first and holds and (settings.primary or bool(old and old.stamp))
-    if resumes and old is not None:  # Only files that were replaced in place are news.
+    if resumes and old is not None:  # Only files that were replaced in place count as a change.
         news = decides and old.model == source.name and old.weights not in ("", source.weights)
     else:
         news = old is None or old.model != source.name or (decides and old.weights != source.weights)

@@ -1,4 +1,4 @@
-"""The placement state of one node, and what follows from it. No I/O. Times are in seconds."""
+"""The placement state of one node, and values derived from it. No I/O. Times are in seconds."""
 
 from __future__ import annotations
 
@@ -20,7 +20,11 @@ from reference_nodes.up.part import Part
 
 
 class NodeState:
-    """Only the Reconciler and its jobs change it."""
+    """The placement state of one node. Only the Reconciler and its jobs change it.
+
+    A *part* is a node's role assignment, a *share* is its layers of the desired model (``saved.wish``), and a *member*
+    is a node run by ``dsdp up``.
+    """
 
     def __init__(self, me: str, settings: UpSettings, saved: Memory, epoch: float) -> None:
         self.me, self.settings, self.saved, self.epoch = me, settings, saved, epoch
@@ -36,17 +40,17 @@ class NodeState:
         self.loading: str | None = None
         """the model that is being loaded on demand"""
         self.draft_model: str | None = None
-        """what it drafts with for the desired model, or would if it held no layers"""
+        """its draft model for the desired model, or the one that it would use if it held no layers"""
         self.draft_target: str | None = None
-        """where that model's tokenizer is"""
+        """the location of the desired model's tokenizer"""
         self.redraft = False
-        """a draft model has yet to be chosen for a new desired model"""
+        """whether a draft model has yet to be chosen for a new desired model"""
         self.generation = 0
         """counts desired models, so that jobs for an earlier one can be cancelled"""
         self.reset()
 
     def reset(self) -> None:
-        """Forget all that was known about the previous desired model."""
+        """Clear all state that belongs to the previous desired model."""
         self.generation += 1
         self.holds = self.loaded_span()
         """the layers that it has loaded or is going to load"""
@@ -58,7 +62,7 @@ class NodeState:
         self.serving_since: float | None = None
 
     def reached(self, time: float) -> bool:
-        """Return whether a time has come. If not, ask for a Tick then."""
+        """Return whether ``time`` has been reached. If not, schedule a Tick for it."""
         if self.now < time:
             self.deadline = min(self.deadline, time)
         return self.now >= time
@@ -98,7 +102,7 @@ class NodeState:
 
     @property
     def follows(self) -> bool:
-        """A machine that was told to serve another model than its cluster's stays with that."""
+        """Whether it adopts the cluster's model. A machine that was told to serve a different model keeps that one."""
         return self.saved.wish is None or self.saved.wish.stamp > 0 or not self.saved.keeps or self.holds is None
 
     def location(self, name: str) -> str:
@@ -109,7 +113,7 @@ class NodeState:
         return [model for model in self.models if model.role in roles]
 
     def share(self) -> Model | None:
-        """Return what is loaded of the desired model. Other weights of the same name do not count (clause PL-5)."""
+        """Return the loaded part of the desired model. Other weights of the same name do not count (clause PL-5)."""
         desired = self.saved.wish
         for model in self.models:
             source = model.source
@@ -123,7 +127,7 @@ class NodeState:
         return share.span if (share := self.share()) else None
 
     def roles_with(self, *more: Role) -> frozenset[Role]:
-        """Return the roles that its models call for. Every machine votes, and is a client so that it links to all."""
+        """Return the roles that its models require. Every machine is a voter, and a client so that it links to all."""
         if self.saved.pinned:
             return frozenset(map(Role, self.seen.hello.roles))
         roles = frozenset({Role.CLIENT, Role.VOTER, *more, *(model.role for model in self.models)})
@@ -156,7 +160,7 @@ class NodeState:
         )
 
     def _layers(self) -> int:
-        """A head knows the number of layers even if it has room for all, and so never looked."""
+        """Return the layer count. A head knows it even if the memory probe skipped it because the whole model fits."""
         head = self.seen.head
         return head.layers if head and head.model == self.model and self.share() else self.layers
 
@@ -169,7 +173,7 @@ class NodeState:
             active = name in self.seen.active or not self.reached(self.last_used[name] + ACTIVE_S)
             states.append((name, ModelState.ACTIVE if active else ModelState.LOADED))
         if self.holds in (None, ALL) and (not self.saved.pinned or Role.VERIFIER in self.seen.hello.roles):
-            # A client does not see verifiers that are no members, and would wait for a load that never comes.
+            # A client does not see verifiers outside `dsdp up`, and would wait for a load that never happens.
             others = [peer.hello for peer in self.seen.peers if not (peer.report and peer.report.node)]
             served = {offer.name for hello in others for offer in hello.models if offer.role == Role.VERIFIER}
             states += [(name, ModelState.STORED) for name in self.disk if name not in failed and name not in served]
@@ -192,7 +196,7 @@ class NodeState:
         return machines_of(self.machine(), self._layers(), self.seen.peers, self.saved.wish or DesiredModel(0, ""))
 
     def offers(self, *, trusted: bool = False) -> dict[str, m.ModelOffer]:
-        """Return the targets that answer now. ``trusted``: of limited nodes, only the desired model (clause PL-3)."""
+        """Return the targets served now. With ``trusted``, limited nodes count only for the desired model (PL-3)."""
         hellos = [(self.seen.hello, False), *((peer.hello, trusted and peer.limited) for peer in self.seen.peers)]
         return {
             offer.name: offer
@@ -206,14 +210,14 @@ class NodeState:
         return {*self.seen.wanted, *(x.name for peer in self.seen.peers if peer.report for x in peer.report.wanted)}
 
     def quiet(self) -> bool:
-        """Return whether no answer is running on any machine, as far as the reports say."""
+        """Return whether no machine is generating a response, according to the reports."""
         return not self.seen.busy and not any(report.busy for report in self.peer_members().values())
 
     def serving(self) -> bool:
         return self.model in self.offers() and answers(*self.machines())
 
     def measured_reason(self) -> Reason | None:
-        """Return why this machine holds the whole model, once the speed of all that do is known."""
+        """Return why this machine holds the whole model, or None until all holders have measured their speed."""
         if self.holds != ALL:
             return None
         machines, layers = self.machines()
@@ -222,7 +226,7 @@ class NodeState:
         return share.reason if share is not None and measured else None
 
     def adopt(self, desired: DesiredModel) -> None:
-        """Work towards another model. What is loaded of the previous one stays until the new one answers."""
+        """Switch to another desired model. The previous one stays loaded until the new one is served."""
         before, self.saved = self.saved.wish, replace(self.saved, wish=desired, rollback=None)
         if before is None or (before.model, before.weights) != (desired.model, desired.weights):
             self.reset()

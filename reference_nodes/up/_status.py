@@ -1,4 +1,4 @@
-"""What a machine of ``dsdp up`` tells people about its part and its cluster. No I/O."""
+"""Status text for a ``dsdp up`` machine: why it has its roles, and whether its cluster is healthy. No I/O."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def document(state: NodeState, named: Names) -> dict[str, Any]:
 
 
 def trouble(state: NodeState) -> str | None:
-    """Return why the desired model will not answer unless somebody does something."""
+    """Return why the desired model cannot be served without the operator's help, or None."""
     machines, layers = state.machines()
     if state.model is None or any(each.room is None for each in machines):
         return None
@@ -45,44 +45,44 @@ def trouble(state: NodeState) -> str | None:
         if model.name == state.model and model.state == ModelState.FAILED:
             return f"{state.model} could not be loaded: {' '.join(plain(model.reason or '').split())}"
     return (
-        f"the machines that are here cannot hold {state.model} between them. Add a machine, or choose a smaller model "
+        f"the connected machines together lack the memory for {state.model}. Add a machine, or choose a smaller model "
         "with `dsdp up --model`"
     )
 
 
 def survives(state: NodeState, named: Names) -> tuple[bool, str]:
-    """Return whether an answer of the `quorum` profile survives the loss of any one machine, and a sentence on it."""
+    """Return whether a `quorum` session survives the loss of any one machine, and a sentence that explains it."""
     machines, layers = state.machines()
     hellos = [state.seen.hello, *(peer.hello for peer in state.seen.peers)]
     voters = {id_text(hello.node_id): hello for hello in hellos if Role.VOTER in hello.roles}
     leaders = [node for node, hello in voters.items() if Role.LEADER in hello.roles]
     if not state.serving():
-        return False, f"{state.model or 'The model'} does not answer now."
+        return False, f"{state.model or 'The model'} is currently unavailable."
     if len(voters) < VOTERS:
-        return False, f"For an answer to survive a machine it takes three machines; this cluster has {len(voters)}."
+        return False, f"Surviving a machine failure requires three machines; this cluster has {len(voters)}."
     needed = survival(machines, layers) or (leaders if len(leaders) == 1 else [])
     if not needed:
-        return True, f"With `--commit quorum`, an answer survives any one of the {len(voters)} machines."
-    lost = f"An answer is lost if {' or '.join(map(named, needed))} dies"
+        return True, f"With `--commit quorum`, responses survive the failure of any one of the {len(voters)} machines."
+    lost = f"Active responses are lost if {' or '.join(map(named, needed))} fails"
     if copies([share.layers for share in plan(machines, layers).values()], layers) < 2:
-        return False, f"{lost}: no other machine can compute the model."
+        return False, f"{lost}: no other machine can run the model."
     if not survival(machines, layers):
         return False, f"{lost}: no other machine has the leader role."
     return False, f"{lost}, until another machine has loaded the model."
 
 
 def why(state: NodeState) -> str:
-    """Return why this machine has its current part."""
+    """Return why this machine has its current roles."""
     share = plan(*state.machines()).get(state.me)
     if state.saved.pinned or (share is None and state.holds is not None):
         return state.part.why
     if share is None or state.holds is None:
-        return "other machines compute the model"
+        return "other machines run the model"
     what = state.model if state.holds == ALL else f"{said(*state.holds)} of {state.model}"
     return {
-        Reason.OWN: "the first machine does everything" if state.settings.first else f"it is here for {what}",
+        Reason.OWN: "the first machine does everything" if state.settings.first else f"it is dedicated to {what}",
         Reason.FASTER: f"a token takes {1000 * (state.speed.seconds or 0):.0f} ms here, less than on any other machine",
-        Reason.IDLE: "it has no drafts to give, so it shares the load",
+        Reason.IDLE: "it has no useful draft model, so it shares the load",
         Reason.STANDS_IN: f"the cluster lacked {what}",
-        Reason.STANDS_BY: "answers go on here if the other machine with the model dies; it also shares the load",
+        Reason.STANDS_BY: "it takes over if the other machine with the model fails; it also shares the load",
     }[share.reason]

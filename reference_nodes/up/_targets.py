@@ -14,19 +14,19 @@ from reference_nodes.up._state import NodeState
 RETRY_S = 0.5
 MAX_TARGETS = 3
 SHARED_MEMORY = 0.75
-"""The share of the memory that several models may fill together. Their KV caches grow into the rest."""
+"""The fraction of memory that several models may fill together. Their KV caches grow into the rest."""
 EVICTION_DELAY_S = 5.0
-"""After a model's last answer: an agent's next request comes at once."""
+"""Seconds after a model's last response before it may be evicted, since an agent's next request follows at once."""
 EVICTION_TIMEOUT_S = 600.0
 IDLE_UNLOAD_S = 300.0
-"""As in Ollama."""
+"""Seconds after which an idle model that was loaded on demand is unloaded. Same as Ollama's default."""
 LOAD_COOLDOWN_S = 300.0
-"""For which a machine leaves the desired model to others after a failed load."""
+"""Seconds for which a machine leaves the desired model to other machines after a failed load."""
 IN_MEMORY = (ModelState.LOADING, ModelState.LOADED, ModelState.ACTIVE)
 
 
 def fetch_share(state: NodeState) -> Steps[bool]:
-    """Download the layers that the machine should hold. Other jobs go on meanwhile. Return whether they are here."""
+    """Download the layers that the machine should hold, concurrently with other jobs. Return whether it succeeded."""
     try:
         if state.model is not None and state.holds is not None:
             yield Fetch(state.location(state.model), state.holds)
@@ -39,7 +39,7 @@ def fetch_share(state: NodeState) -> Steps[bool]:
 def take_share(state: NodeState) -> Steps[None]:
     """Replace what is loaded of the desired model with what the machine should hold."""
     name, span = state.model or "", state.holds
-    # A stage cannot tell whether an answer runs through it, so it waits until none runs anywhere.
+    # A stage cannot tell whether a response is using it, so it waits until the whole cluster is idle.
     while state.having(Role.STAGE) and not state.urgent and not state.quiet():
         yield None
     while (share := state.share()) and not (yield from unload(state, share, force=state.urgent)):
@@ -87,14 +87,14 @@ def load_on_demand(state: NodeState, name: str) -> Steps[None]:
 
 def _load(state: NodeState, name: str, span: tuple[int, int], *, force: bool = False) -> Steps[None]:
     location = state.location(name)
-    size, capacity, _ = (yield EstimateSize(location)) if span == ALL else (inf, 0, 0)  # Some layers fill a machine.
+    size, capacity, _ = (yield EstimateSize(location)) if span == ALL else (inf, 0, 0)  # A split model fills memory.
     if capacity < size < inf and size:
         needed = size_text(int(size))
         raise ModelError(f"{location} needs {needed} of memory, and this machine has {size_text(capacity)}")
     end = state.now + EVICTION_TIMEOUT_S
     while not fits(state, size, capacity, Role.VERIFIER):
         if state.reached(end):
-            raise ModelError(f"{location} has no room: other models have been busy for {EVICTION_TIMEOUT_S:.0f} s")
+            raise ModelError(f"no free memory for {location}: other models were busy for {EVICTION_TIMEOUT_S:.0f} s")
         if (victim := _next_victim(state)) is None or not (yield from unload(state, victim)):
             yield from state.sleep(RETRY_S)
         elif victim.source.name == state.model and state.holds != state.loaded_span():
@@ -103,7 +103,10 @@ def _load(state: NodeState, name: str, span: tuple[int, int], *, force: bool = F
 
 
 def install(state: NodeState, model: Model, *, force: bool = False) -> Steps[None]:
-    """Serve a model that was just loaded, as soon as that breaks no answer. It replaces a draft model or a namesake."""
+    """Serve a newly loaded model as soon as that interrupts no response.
+
+    A draft model replaces the current draft model, and a target replaces any target of the same name.
+    """
     drafts, name = model.role == Role.DRAFTER, model.source.name
     rivals = state.having(Role.DRAFTER) if drafts else state.having(Role.VERIFIER, Role.STAGE)
     old = tuple(each for each in rivals if drafts or each.source.name == name)
@@ -118,7 +121,7 @@ def install(state: NodeState, model: Model, *, force: bool = False) -> Steps[Non
 
 
 def unload(state: NodeState, model: Model, *, force: bool = False) -> Steps[bool]:
-    """Unload a model unless an answer needs it. Return whether it is gone."""
+    """Unload a model unless a response is using it. Return whether it was unloaded."""
     if not (yield Switch((model,), force=force)):
         return False
     state.models.remove(model)
@@ -127,7 +130,7 @@ def unload(state: NodeState, model: Model, *, force: bool = False) -> Steps[bool
 
 
 def fits(state: NodeState, size: float, capacity: int, role: Role) -> bool:
-    """Return whether a target or a draft model of so many bytes has room beside what is loaded."""
+    """Return whether a target or draft model of ``size`` bytes fits next to the loaded models."""
     targets = state.having(Role.VERIFIER, Role.STAGE)
     beside, count = (state.models, len(targets) + 1) if role is Role.VERIFIER else (targets, len(targets))
     if not beside or count > MAX_TARGETS:

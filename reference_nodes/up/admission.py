@@ -1,4 +1,4 @@
-"""How a machine gets its place in a cluster: it founds one, joins with a token, or has it from before."""
+"""Obtain a machine's cluster membership: create a cluster, join one with a token, or load a stored identity."""
 
 from __future__ import annotations
 
@@ -26,30 +26,30 @@ from reference_nodes.trust import (
 from reference_nodes.up.moving import is_alone, move
 
 JOIN_OFFSET, PAGE_OFFSET = 1, 2
-"""Above its node's port ``dsdp up`` waits for newcomers: with the token that it printed, and with one from the page."""
+"""Offsets from the node's port of the two join services: for the printed token, and for tokens from the web UI."""
 KNOCK_SECONDS = 3.0
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """What this machine has in the cluster."""
+    """This machine's membership in the cluster."""
 
     identity: NodeIdentity
     cluster: Cluster | None
-    """the authority, on the machine that founded the cluster"""
+    """the certificate authority; None except on the machine that holds it"""
     how: str
     """``founded``, ``joined`` or ``known``"""
     peers: tuple[str, ...] = ()
     """HOST:PORT of nodes that were reached just now"""
     notes: tuple[str, ...] = ()
-    """what people should know of how it went"""
+    """messages to show to the user"""
 
 
 async def enter(home: Path, name: str, token: str | None) -> Place:
-    """Found a cluster, join one, or be what this machine was before.
+    """Create a cluster, join one, or resume this machine's stored identity.
 
-    A cluster that began here, and that nobody joined, is left for that of a token. A token for the cluster that this
-    machine is in already renews its certificate, and may be void.
+    Given a token, the machine leaves a cluster that it created if nobody has joined that one. A token for the machine's
+    current cluster renews its certificate; it is not an error if such a token is no longer valid.
 
     Raises what :func:`~reference_nodes.joining.join.join` and :func:`~reference_nodes.trust.load_identity` raise.
     """
@@ -71,14 +71,14 @@ async def _invited(home: Path, name: str, token: JoinToken) -> Place:
     notes: tuple[str, ...] = ()
     if is_alone(home, name, token):
         identity, kept = await move(home, name, token)
-        notes = (f"left the cluster that began on this machine and that nobody had joined; it is kept in {kept}",)
+        notes = (f"left the cluster created on this machine, which nobody had joined; it is archived in {kept}",)
     else:
         try:
             identity = await join(token, home, name)
         except JoinError as error:
             if not _belongs(home, name, token):
                 raise
-            note = f"note: {error.text} This machine is in that cluster already, and goes on without a token."
+            note = f"note: {error.text} This machine is in that cluster already, and continues without a token."
             identity = load_identity(home, name)
             return Place(identity, _authority(home, identity), "known", notes=(note,))
     return Place(identity, _authority(home, identity), "joined", await _nodes_at(token, identity), notes)
@@ -100,14 +100,14 @@ def _authority(home: Path, identity: NodeIdentity) -> Cluster | None:
 
 
 async def _nodes_at(token: JoinToken, identity: NodeIdentity) -> tuple[str, ...]:
-    """The node at the token's port, or beside the desk there, if ``dsdp up`` runs there: one answer is enough."""
+    """Return the first reachable node address at the token's ports, or at the join port offsets below them."""
     for host, port in places_in(token):
         for node_port in (port,) if split_way(host)[0] else (port, port - JOIN_OFFSET, port - PAGE_OFFSET):
             try:
                 stream = await tls.connect(host, node_port, identity, timeout=KNOCK_SECONDS)
             except (ConnectError, OverflowError) as error:
                 if node_port == port and isinstance(error, TimedOut):
-                    break  # It has not joined at this address.
+                    break  # The join cannot have used this address.
                 continue
             await trio.aclose_forcefully(stream)
             return (address_text(host, node_port),)

@@ -1,4 +1,4 @@
-"""What answers to expect of a model, and which better one this machine can carry."""
+"""Describe the response quality to expect from a model, and suggest a better one that this machine can run."""
 
 from __future__ import annotations
 
@@ -15,33 +15,33 @@ from dsdpmodels.room import FOUR, KNOWN, SIXTEEN, own_bytes, wanted
 
 EXPECTED = (
     (250_000_000, "a quick first run: its answers are often wrong"),
-    (1_000_000_000, "simple questions; its answers are wrong every so often"),
-    (3_000_000_000, "everyday questions and short texts; check facts and sums"),
+    (1_000_000_000, "simple questions; its answers are sometimes wrong"),
+    (3_000_000_000, "everyday questions and short texts; check facts and arithmetic"),
     (9_000_000_000, "most questions, longer texts and some code; check facts"),
 )
-"""By the number of weights below which a model is that good."""
+"""(parameter count, description): the first entry that is larger than the model applies."""
 BEST = "most questions, texts and code; check what matters"
 SLOWEST = 0.25
-"""Seconds that a token of a model may take to be recommended, before drafts make it faster."""
+"""Maximum seconds per token, without drafting, for a model to be recommended."""
 SHARE = 0.6
-"""Of the free memory that it may fill: its cache and a draft model need the rest."""
+"""Fraction of the free memory that a recommended model may fill. Its KV cache and a draft model need the rest."""
 PROBE = 1 << 23
 
 
 @dataclass(frozen=True, slots=True)
 class Better:
-    """A model with better answers."""
+    """A recommended model with better responses."""
 
     name: str
     memory: int
-    """bytes"""
+    """bytes of memory that it needs"""
     fetch: int
-    """bytes that are not on this machine yet"""
+    """bytes to download"""
     slower: float
-    """how many times as long one of its tokens takes"""
+    """its time per token, relative to the current model"""
 
     def text(self) -> str:
-        fetched = f"{size_text(self.fetch)} to fetch, " if self.fetch else ""
+        fetched = f"{size_text(self.fetch)} to download, " if self.fetch else ""
         pace = f"; a token takes about {self.slower:.0f} times as long" if self.slower >= 1.5 else ""
         return f"{fetched}{size_text(self.memory)} of memory{pace}"
 
@@ -53,7 +53,7 @@ class Advice:
 
 
 def advise(model: str) -> Advice:
-    """On a model that is to be served here, before it is loaded. Blocks for some tenths of a second.
+    """Return advice on a model that is about to be loaded here. Blocks for a few tenths of a second.
 
     Raises ModelError, BackendError.
     """
@@ -64,16 +64,17 @@ def advise(model: str) -> Advice:
     four = files.options == "q4"
     better = better_than(weights, four, int(SHARE * memory.free_bytes()), reading_rate())
     if not Text(files.path).chats:
-        return Advice("it goes on with a text, and was not made to answer questions", better)
+        return Advice("text completion only: it was not trained to answer questions", better)
     return Advice(next((text for most, text in EXPECTED if weights < most), BEST), better)
 
 
 def better_than(weights: int, four: bool, room: int, rate: float) -> Better | None:
-    """The best of the models with short names that fits and is quick enough; None: none is clearly larger.
+    """Return the best model with a short name that fits and is fast enough, or None if none is clearly larger.
 
-    :param weights: of the model that is served; ``four``: in four bits.
-    :param room: bytes of memory that it may take.
-    :param rate: bytes of weights that are read in a second: a token takes them all.
+    :param weights: the current model's parameter count.
+    :param four: whether the current model is quantized to 4 bits.
+    :param room: bytes of memory available.
+    :param rate: memory bandwidth in bytes per second. Each token reads all weights.
     """
     now = weights * (FOUR if four else SIXTEEN)
     for name, count in KNOWN.items():
@@ -87,7 +88,7 @@ def better_than(weights: int, four: bool, room: int, rate: float) -> Better | No
 
 
 def reading_rate() -> float:
-    """Bytes that one core of this machine reads in a second, about."""
+    """Estimate the memory read bandwidth of one core, in bytes per second."""
     data = np.ones(PROBE)
     times = []
     for _ in range(5):

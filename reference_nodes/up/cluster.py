@@ -1,4 +1,4 @@
-"""What a cluster's leader has measured that matters for the next machine."""
+"""Extract the leader's measurements that a joining machine needs to choose its roles."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ from reference_nodes.network._legacy_reports import from_status
 @dataclass(frozen=True, slots=True)
 class Cluster:
     drafting: tuple[str, ...] = ()
-    """models that machines beside the leader's draft with"""
+    """the draft models in use on machines other than the leader's"""
     crowd: float = 0.0
-    """share of its verifier that a session leaves to others, 0 to 1"""
+    """fraction of the verifier that other sessions use, 0 to 1"""
     rows: tuple[float, ...] = ()
-    """what a forward of its target takes with none, one and more drafts, in forwards without; empty: not known"""
+    """relative time of the target's forward pass with 0, 1, 2, ... draft tokens; empty if unknown"""
 
 
 @dataclass(frozen=True, slots=True)
 class Account:
-    """What a leader says of the drafts of one machine."""
+    """A leader's statistics on one machine's drafts."""
 
     drafted: int
-    """tokens that it has sent since the leader's node began"""
+    """draft tokens that the machine has sent since the leader's node started"""
     speedup: float | None
-    """by all drafts, as the leader measures it; None: not yet"""
+    """speedup from all drafters, as measured by the leader; None until measured"""
     resting: bool
-    """they add next to nothing to those of others"""
+    """whether the leader has paused this drafter because it adds almost nothing to the others"""
 
 
 def cluster_of(document: Mapping[str, Any], target: str) -> Cluster:
-    """From the status document of a leader up to version 0.4.0 that serves ``target``."""
+    """Parse the status document of a leader of version 0.4.0 or earlier that serves ``target``."""
     return _from_load(from_status(document).load, target)
 
 
@@ -43,14 +43,14 @@ def _from_load(load: LeaderLoad | None, target: str) -> Cluster:
     if load is None:
         return Cluster()
     alone = load.forward_us[0] if load.forward_us else 0
-    # Rows that took longer together than one by one waited for something else, as a first forward does for its weights.
+    # Ignore passes that were slower than their rows one by one: they were stalled, as a first pass is by paging.
     seen = {drafts: took / alone for drafts, took in enumerate(load.forward_us) if 0 < took <= (drafts + 1) * alone}
     drafting = tuple(each.name for each in load.drafters if each.name != target)
     return Cluster(drafting, load.crowd / 100, curve(seen) if max(seen, default=0) >= 4 else ())
 
 
 def account_of(document: Mapping[str, Any], node: str) -> Account | None:
-    """What a leader's status says of the drafter with this node id; None: it has not drafted there."""
+    """Return the statistics in a leader's status for the drafter with ID ``node``, or None if it has not drafted."""
     leader = StatusView(document)["leader"]
     shares = [share for share in leader["totals"]["drafters"] if share["node"].text == node]
     if not shares:

@@ -1,4 +1,4 @@
-"""Lets machines in, one after another, for as long as a node runs: there is always one token that is good."""
+"""Keep a join token available while a node runs. When one is used or expires, a new one is issued."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from reference_nodes.trust import Cluster
 log = logging.getLogger("dsdp.join")
 
 TOKEN_SECONDS = 86400.0
-"""Then another one takes its place."""
+"""Seconds until an unused token is replaced."""
 
 
 async def keep_open(
@@ -30,7 +30,7 @@ async def keep_open(
     on_token: Callable[[JoinToken], None],
     on_joined: Callable[[Admitted], None],
 ) -> None:
-    """Runs until cancelled, or until it cannot listen, which the log says: the node goes on without it."""
+    """Run a join service until cancelled. If it cannot listen, log that and return; the node keeps running."""
     await _again(partial(offer, cluster, hosts, port=port, valid_for=TOKEN_SECONDS, on_token=on_token), on_joined)
 
 
@@ -41,7 +41,7 @@ async def keep_inviting(
     on_token: Callable[[JoinToken], None],
     on_joined: Callable[[Admitted], None],
 ) -> None:
-    """The same with tokens that name ``addresses``, which lead to the node's own port."""
+    """Like :func:`keep_open`, but the tokens name ``addresses``, which lead to the node's own port."""
     await _again(partial(invite, cluster, addresses, valid_for=TOKEN_SECONDS, on_token=on_token), on_joined)
 
 
@@ -64,8 +64,10 @@ async def follow_node(
     on_token: Callable[[JoinToken], None],
     on_joined: Callable[[Admitted], None],
 ) -> None:
-    """:func:`keep_open` where the node listens, ``offset`` above its port, until cancelled. A token names addresses, so
-    other addresses make another token. While the machine has none, the token stays: the old ones may come back.
+    """Run :func:`keep_open` on the node's addresses, ``offset`` above its port, until cancelled.
+
+    A token contains addresses, so a new one is issued when they change. While the machine has no address, the token is
+    kept, since the old addresses may come back.
     """
 
     def outer() -> list[str]:

@@ -1,4 +1,4 @@
-"""What a machine found out about draft models for one target, and which of them is next. No I/O."""
+"""A machine's results for the draft models of one target, and the choice of which to use next. No I/O."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 WORTH = 1.05
-"""Speed-up from which on a draft model stays."""
+"""Minimum speedup for a draft model to stay in use."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -15,35 +15,37 @@ class Draft:
 
     name: str
     expected: float
-    """speed-up that its trial promised, or an estimate"""
+    """speedup predicted by its benchmark, or an estimate"""
     tried: bool = False
-    """it had such a trial on this machine"""
+    """whether it was benchmarked on this machine"""
     brought: float | None = None
-    """what the cluster's leader measured while it drafted; None: it has not been in use for long enough"""
+    """speedup that the leader measured while it drafted; None if it has not been in use long enough"""
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
     target: str
     drafts: tuple[Draft, ...]
-    """at most one of a name"""
+    """at most one entry per name"""
 
     @classmethod
     def of(cls, target: str, expected: Iterable[tuple[str, float]], tried: bool) -> Found:
         return cls(target, tuple(Draft(name, round(gain, 2), tried) for name, gain in dict(expected).items()))
 
     def noted(self, name: str, brought: float) -> Found:
-        """With what the leader says of one of them."""
+        """Return a copy that records the leader's measured speedup for the model ``name``."""
         drafts = [replace(each, brought=round(brought, 1)) if each.name == name else each for each in self.drafts]
         return replace(self, drafts=tuple(drafts))
 
     def brought(self, name: str) -> float:
-        """By one that was in use."""
+        """Return a model's measured speedup, or 0 if there is none."""
         return next((each.brought or 0.0 for each in self.drafts if each.name == name), 0.0)
 
     def best(self) -> Draft | None:
-        """The one to draft with: the most promising that was not in use yet, unless another is known to pay; of those
-        that were all in use the one that brought the most.
+        """Return the draft model to use next.
+
+        This is the one with the best measured speedup, if that reaches :data:`WORTH` or all models have been used.
+        Otherwise it is the most promising unused one.
         """
         if not self.drafts:
             return None

@@ -1,4 +1,4 @@
-"""Which layers of a model a machine takes: those that no machine of its cluster has yet, as many as fit."""
+"""Choose the layers of a split model for this machine: as many of the cluster's missing layers as fit in memory."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def _files(model: str | None, name: str, compute: Compute) -> ModelFiles:
 
 
 def layers_held(model: str, nodes: Iterable[_Report]) -> list[tuple[int, int]]:
-    """Return the layers of a model that heads and stages have."""
+    """Return the layer ranges of ``model`` that the heads and stages among ``nodes`` hold."""
     found = []
     for node in nodes:
         if (head := _head(node)) and head.model == model:
@@ -64,13 +64,14 @@ def layers_held(model: str, nodes: Iterable[_Report]) -> list[tuple[int, int]]:
 
 
 def choose(total: int, held: list[tuple[int, int]], fit: Callable[[int], int]) -> tuple[int, int] | None:
-    """The first layers that nobody has, as many as fit; where there are none, a spare for others' last ones. None: not
-    one of them fits.
+    """Return as many of the first missing layers as fit, or None if none fits.
 
-    :param fit: how far the layers from a given one on go that this machine has room for.
+    If no layer is missing, return the last stage range that fits whole, to hold as a standby.
+
+    :param fit: given a first layer, returns the end of the longest range that fits on this machine.
     """
     missing = gaps(0, total, held)
-    # A head is no spare for another one: its sessions are its own.
+    # A head cannot stand by for another head, because it does not share its sessions.
     for first, last in missing or sorted({part for part in held if part[0]}, reverse=True):
         if (end := min(last, fit(first))) > first and (missing or end == last):
             return first, end
@@ -78,24 +79,25 @@ def choose(total: int, held: list[tuple[int, int]], fit: Callable[[int], int]) -
 
 
 def layers_here(files: ModelFiles, nodes: Iterable[_Report], compute: Compute = DEFAULT) -> str | None:
-    """The layers to take, as ``--layers`` has them; None: the whole model, which fits and which nobody has.
+    """Return the layers to load, as a ``--layers`` value, or None if the whole model fits and is not held elsewhere.
 
-    :param compute: says how long texts may be for which there has to be room.
+    :param compute: sets the context length for which memory is reserved.
 
-    Reads the files' headers. Raises ModelError where none of its missing layers fits.
+    Reads the files' headers. Raises ModelError if none of the missing layers fits.
     """
     total, held = layers_of(files), layers_held(name_of(files), nodes)
     found = choose(total, held, lambda first: fitting(files, first, compute))
     if found is None:
-        raise ModelError(f"not one of the missing layers of {files.name} fits into this machine's memory")
+        raise ModelError(f"none of the missing layers of {files.name} fits into this machine's memory")
     return None if found == (0, total) else f"{found[0]}:{found[1]}"
 
 
 def whole_or_first(model: str, compute: Compute) -> tuple[ModelFiles, str | None]:
-    """The files of a model, fetched if need be, and where the whole of it has no room here, the first layers that have,
-    as ``--layers`` has them; then these alone are fetched.
+    """Download a model if necessary. Return its files, and None if the whole model fits in memory.
 
-    Raises ModelError, UnsupportedModel; NoRoom where it cannot lie on several machines either, or not one layer fits.
+    Otherwise download only the first layers that fit, and return those as a ``--layers`` value.
+
+    Raises ModelError or UnsupportedModel; NoRoom if the model cannot be split either, or if no layer fits.
     """
     try:
         return ensure_model(model, compute=compute), None
@@ -104,17 +106,16 @@ def whole_or_first(model: str, compute: Compute) -> tuple[ModelFiles, str | None
             files = ensure_layers(model, compute=compute)
             layers = layers_here(files, (), compute)
         except ModelError as reason:
-            raise NoRoom(f"{error}. It cannot be shared with other machines: {reason}") from None
+            raise NoRoom(f"{error}. It cannot be split across machines: {reason}") from None
         if layers is None:
             raise
         return ensure_layers(model, layers, compute), layers
 
 
 def missing_part(nodes: Sequence[_Report], model: str | None, compute: Compute, say: Say) -> Part | None:
-    """What a machine does that comes to a cluster whose model lacks layers; None: it lacks none.
+    """Return the role assignment for joining a cluster whose model lacks layers, or None if it lacks none.
 
-    :param model: where its files are, if they cannot be had by the name that the
-        cluster gives it.
+    :param model: the location of the model's files, if they are not available under the cluster's name for it.
     """
     lacking = _split_model(nodes, incomplete=True)
     if lacking is None:
@@ -126,15 +127,16 @@ def missing_part(nodes: Sequence[_Report], model: str | None, compute: Compute, 
             ensure_layers(model or lacking, layers, compute)
     except ModelError as error:
         say(f"note: {error}")
-        return Part((Role.VOTER,), None, None, f"{lacking} lacks layers, and none can lie here: it keeps votes")
-    if layers is None:  # it is another model, of which nobody has anything
+        return Part((Role.VOTER,), None, None, f"{lacking} lacks layers, but none can be loaded here: it only votes")
+    if layers is None:  # these files are a different model, of which no node holds any layers
         return None
     return Part((Role.VOTER, Role.STAGE), model or lacking, None, f"the cluster lacked {told(layers, files)}", layers)
 
 
 def spare_part(part: Part, nodes: Sequence[_Report], model: str | None, compute: Compute, say: Say) -> Part:
-    """What a machine does that has nothing to compute in `part`: where layers of the cluster's model lie on others,
-    it holds some of them too, and takes over when their machine leaves. Arguments as of :func:`missing_part`.
+    """Add standby layers to a voter-only ``part`` if the cluster's model is split.
+
+    The machine takes over those layers when their holder leaves. See :func:`missing_part` for the arguments.
     """
     shared = _split_model(nodes, incomplete=False)
     if shared is None or part.roles != (Role.VOTER,):
@@ -146,13 +148,13 @@ def spare_part(part: Part, nodes: Sequence[_Report], model: str | None, compute:
             return part
         ensure_layers(model or shared, layers, compute)
     except ModelError as error:
-        say(f"note: no layers are kept ready here: {error}")
+        say(f"note: this machine holds no standby layers: {error}")
         return part
-    why = f"{part.why}, and has {told(layers, files)} ready, should their machine leave"
+    why = f"{part.why}, and holds {told(layers, files)} on standby in case their machine leaves"
     return Part((Role.VOTER, Role.STAGE), model or shared, None, why, layers)
 
 
 def told(layers: str, files: ModelFiles) -> str:
-    """For people: which layers these are."""
+    """Describe a layer range for display."""
     first, last = (int(number) for number in layers.split(":"))
     return f"{said(first, last)} of the {layers_of(files)} of {name_of(files)}"

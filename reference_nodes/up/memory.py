@@ -1,4 +1,4 @@
-"""What ``dsdp up`` keeps beside a node's identity, so that the next start needs neither a token nor a trial."""
+"""Persist the state of ``dsdp up`` in the identity directory, so that a restart needs no token and no benchmark."""
 
 from __future__ import annotations
 
@@ -26,25 +26,25 @@ VERSION = 1
 class Memory:
     part: Part | None = None
     peers: tuple[str, ...] = ()
-    """HOST:PORT of nodes that were reached: for networks without multicast"""
+    """HOST:PORT of nodes that were reached, for networks without multicast"""
     found: Found | None = None
-    """which draft models were tried; None: the user named one"""
+    """results for the draft models that were tried; None if the user chose one"""
     wish: DesiredModel | None = None
-    """None: it has not heard of a model yet, or an earlier version kept this"""
+    """the cluster's desired model; None if not yet known, or if an earlier version wrote the file"""
     sources: Mapping[str, str] = field(default_factory=dict)
-    """what its owner typed for a model, by the name under which that is served"""
+    """the ``--model`` values that the user gave, by served name"""
     keeps: bool = False
-    """it is there for the model, and gives back nothing of it"""
+    """whether this machine is a permanent holder of the model, which never unloads it"""
     asked: Mapping[str, str | None] | None = None
-    """``--model``, ``--roles`` and ``--draft-model`` of the last start; None: an earlier version kept this"""
+    """``--model``, ``--roles`` and ``--draft-model`` of the last start; None if an earlier version wrote the file"""
     pinned: bool = False
-    """the operator chose its roles"""
+    """whether the operator chose its roles"""
     rollback: Rollback | None = None
     """set while a model change that began here is under way"""
 
 
 def recall(directory: Path) -> Memory:
-    """What was kept in an identity's directory; nothing where it is absent, damaged or of another version."""
+    """Load the state from an identity directory. It is empty if the file is missing, damaged or of another version."""
     try:
         found = json.loads((directory / FILE).read_text("utf-8"))
         if found["v"] != VERSION:
@@ -79,17 +79,17 @@ def keep(directory: Path, memory: Memory) -> None:
 
 
 def keep_to(directory: Path, found: Found, drafts: str) -> None:
-    """The same part from the next start on, but with the draft model ``drafts``."""
+    """Save ``drafts`` as the draft model for the next start, leaving the roles unchanged."""
     memory = recall(directory)
     if memory.part is not None:
         try:
             keep(directory, replace(memory, part=replace(memory.part, draft_model=drafts), found=found))
-        except OSError as error:  # the node goes on with it all the same
-            log.warning("the next start will not know that this machine drafts with %s: %s", drafts, error)
+        except OSError as error:  # the running node is not affected
+            log.warning("cannot save the draft model %s for the next start: %s", drafts, error)
 
 
 def remembered(base: Path, target: str) -> list[Draft]:
-    """Draft models that were measured for a target on this machine, whichever of its identities served."""
+    """Return the draft models that were measured for a target on this machine, under any of its identities."""
     found = [recall(path.parent).found for path in sorted(node_dir(base, "x").parent.glob(f"*/{FILE}"))]
     drafts = [draft for each in found if each is not None and each.target == target for draft in each.drafts]
     return [draft for draft in drafts if draft.tried or draft.brought]

@@ -1,6 +1,6 @@
-"""From a cluster of one to another: a machine that began a cluster which nobody joined may go where it is invited.
+"""Move a machine from a cluster that it created, and that nobody joined, to the cluster of a join token.
 
-Nothing is deleted: what made up the old cluster is kept beside the new.
+Nothing is deleted: the old cluster's files are archived.
 """
 
 from __future__ import annotations
@@ -21,10 +21,9 @@ KEPT = ARCHIVE
 
 
 def is_alone(home: Path, name: str, token: JoinToken) -> bool:
-    """Whether the identity ``name`` belongs to a cluster that began here, that nobody joined, and that is not the
-    token's.
+    """Return whether the identity ``name`` is in a cluster created here that nobody joined, other than the token's.
 
-    Raises AlreadyThere where a node of it runs.
+    Raises AlreadyThere if a node of that cluster is running.
     """
     try:
         known, cluster = load_identity(home, name, check=False), load_cluster(cluster_dir(home))
@@ -35,13 +34,13 @@ def is_alone(home: Path, name: str, token: JoinToken) -> bool:
     for directory in _nodes_of(home, cluster.cluster_id):
         if (process := process_of(directory)) is not None:
             raise AlreadyThere(
-                f"a node of this machine's own cluster runs (process {process}).", "End it first, with Ctrl-C."
+                f"a node of this machine's own cluster is running (process {process}).", "Stop it first, with Ctrl-C."
             )
     return True
 
 
 async def move(home: Path, name: str, token: JoinToken) -> tuple[NodeIdentity, Path]:
-    """Join, then put the old cluster aside; where joining fails, nothing has changed. Also gives where it is kept.
+    """Join, then archive the old cluster. Return the identity and the archive's path. A failed join changes nothing.
 
     Raises what :func:`~reference_nodes.joining.join.join` raises.
     """
@@ -59,5 +58,5 @@ async def move(home: Path, name: str, token: JoinToken) -> tuple[NodeIdentity, P
 
 
 def _nodes_of(home: Path, cluster: bytes) -> list[Path]:
-    """This machine's identities in a cluster."""
+    """Return the directories of this machine's identities in a cluster."""
     return [identity.directory for identity in local_identities(home, cluster)]

@@ -1,4 +1,4 @@
-"""What this machine would be good for: the cluster says a few words, and this machine tries to keep up with them."""
+"""Benchmark this machine as a drafter and as a verifier, using a short sample response from the cluster."""
 
 from __future__ import annotations
 
@@ -32,72 +32,73 @@ from reference_nodes.up.cluster import Cluster
 from reference_nodes.up.part import Costs
 
 TOKENS = 32
-"""Length of the text that is used."""
+"""Length of the sample response, in tokens."""
 ROOM = 1.2
-"""Memory that a target takes, in sizes of its weights."""
+"""Memory that a target needs, as a multiple of the size of its weights."""
 NO_ROWS = 0.05
-"""What a further row of a forward adds where nothing is known of the target."""
+"""Default cost of an extra row in a forward pass, as a fraction of the first row's."""
 
 
 def seconds_per_token(done: Generation) -> float:
-    """Between tokens, without the prompt."""
+    """Return the mean seconds between tokens, excluding prefill."""
     return (done.last - done.first) / max(len(done.tokens) - 1, 1)
 
 
 def measure(
     model: str, draft_models: Sequence[str], contract: Contract, done: Generation, compute: Compute, say: Say
 ) -> Costs:
-    """Blocks for some seconds. Of the target only the tokenizer and the configuration are needed.
+    """Run the benchmarks. Blocks for a few seconds. Needs only the target's tokenizer and configuration.
 
-    :param contract: what the cluster was asked, without drafters; ``done``: what it said.
+    :param contract: the sample request, which the cluster ran without drafters.
+    :param done: the cluster's response to it.
     """
     tried = try_all(draft_models, model, Said(contract, tuple(done.tokens)), compute, say)
     return weigh(seconds_per_token(done), forward_here(model, compute, say), tried, Cluster())
 
 
 def forward_here(model: str, compute: Compute, say: Say) -> Forward:
-    """Of the cluster's target on the device that would compute it; infinite without an engine or room for it."""
-    say(f"reckoning how {model} itself would run here")
+    """Estimate the target's forward pass time on this machine. It is infinite if no engine or memory is available."""
+    say(f"estimating the speed of {model} on this machine")
     try:
         text = locate_text(model)
         size = _size(model, text)
         choice = choice_for(text, size, compute)
         card, needed = choice.card, _needed(size, choice)
         if needed and needed > free_bytes():
-            beside = " beside the GPU's" if choice.on_gpu else ""
+            beside = " in addition to the GPU's" if choice.on_gpu else ""
             say(f"  it needs {needed / 1e9:.1f} GB of memory{beside}, and {free_bytes() / 1e9:.1f} GB are free here")
             return Forward(inf, ())
         found = forecast(text, size, compute)
     except (ModelError, BackendError) as error:
-        say(f"  it does not: {error}")
+        say(f"  it cannot run here: {error}")
         return Forward(inf, ())
     where = "" if card is None else f", {choice.on_gpu:.0%} of it on {card.name}"
-    say(f"  {1000 * found.seconds:.1f} ms a token{where}")
+    say(f"  {1000 * found.seconds:.1f} ms per token{where}")
     return found
 
 
 def memory_for(model: str, compute: Compute) -> float:
-    """Bytes that a target would take here, before its weights are fetched. Raises ModelError and BackendError."""
+    """Estimate the bytes that a target needs here, without its weights. Raises ModelError and BackendError."""
     text = locate_text(model)
     size = _size(model, text)
     return _needed(size, choice_for(text, size, compute))
 
 
 def seconds_here(model: str, compute: Compute) -> float:
-    """Of a target's forward on this machine, whether it is loaded or not. Raises ModelError and BackendError."""
+    """Estimate the seconds per forward pass of a target here, loaded or not. Raises ModelError and BackendError."""
     text = locate_text(model)
     return forecast(text, _size(model, text), compute).seconds
 
 
 def _needed(size: Size | None, choice: Choice) -> float:
     needed = 0.0 if size is None else ROOM * size.parameters * size.bits / 8
-    if choice.on_gpu == 1 or not (choice.card and choice.card.shared):  # a part on an integrated GPU takes the same
+    if choice.on_gpu == 1 or not (choice.card and choice.card.shared):  # an integrated GPU uses system memory
         needed *= 1 - choice.on_gpu
     return needed
 
 
 def _size(model: str, text: ModelFiles) -> Size | None:
-    """Of a GGUF file on the hub, the name tells weights and bits, and the header the layers."""
+    """Return a model's size. For a remote GGUF file, the name gives parameters and bits, and the header the layers."""
     size = size_of(model)
     if size is None or size.layers or (shape := size_of_files(text)) is None:
         return size
@@ -105,9 +106,9 @@ def _size(model: str, text: ModelFiles) -> Size | None:
 
 
 def weigh(there: float, here: Forward, tried: Sequence[Tried], cluster: Cluster) -> Costs:
-    """From measurements to what :func:`~reference_nodes.up.part.decide` takes.
+    """Combine the measurements into the input for :func:`~reference_nodes.up.part.decide`.
 
-    :param there: seconds of a token of the cluster's target.
+    :param there: seconds per token of the cluster's target.
     """
     rows: float | Sequence[float] = cluster.rows or here.rows or NO_ROWS
     own = [each for each in tried if each.name not in cluster.drafting]
@@ -122,7 +123,7 @@ def weigh(there: float, here: Forward, tried: Sequence[Tried], cluster: Cluster)
 
 
 def _gain(tried: Sequence[Tried], there: float, rows: float | Sequence[float]) -> float:
-    """Speed-up by several drafters: a token is right where one of them has it, and the slowest is waited for."""
+    """Return the joint speedup of several drafters: a hit by any of them counts, and the slowest sets the pace."""
     if not tried:
         return 1.0
     right = together(tried)

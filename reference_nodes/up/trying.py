@@ -1,4 +1,4 @@
-"""Asks the cluster for a few words and measures beside them: the way to a part for a machine that has just joined."""
+"""Choose roles for a machine that has just joined: request a short sample response, and benchmark models on it."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def try_out(
     draft_model: str | None,
     compute: Compute,
 ) -> Part:
-    """What this machine should do for the cluster that it belongs to; see :func:`explore`."""
+    """Return the role assignment for this machine in its cluster; see :func:`explore`."""
     return (await explore(identity, peers, interfaces, model, draft_model, compute))[0]
 
 
@@ -76,19 +76,19 @@ async def explore(
     *,
     drafts_only: bool = False,
 ) -> tuple[Part, Found | None]:
-    """What this machine should do for the cluster that it belongs to, and the draft models that it may go on with.
+    """Benchmark this machine. Return its role assignment, and the results for the draft models that it may use.
 
-    :param identity: of the node; the machine's client asks in its place where there is one.
-    :param model: where the target's tokenizer is, if it cannot be had by the name that the cluster gives it.
-    :param draft_model: the only one to be tried.
-    :param drafts_only: it is to draft, whatever else it would be good for.
+    :param identity: the node's identity. Requests use the machine's client identity instead, if it has one.
+    :param model: the location of the target's tokenizer, if it is not available under the cluster's name for it.
+    :param draft_model: benchmark only this draft model.
+    :param drafts_only: assign the drafter role, even if another role would help more.
 
-    Raises NoLeader where the cluster does not answer, SessionFailed, ModelError, BackendError.
+    Raises NoLeader if the cluster does not respond, SessionFailed, ModelError or BackendError.
     """
     config = NodeConfig(
         roles=identity.asking_roles, identity=asking_identity(identity), host=None, peers=peers, interfaces=interfaces
     )
-    say("asking the cluster what it serves")
+    say("asking the cluster which model it serves")
     async with open_node(config) as node:
         link = node.peers.links[await node.leader_link(None, LEADER_SECONDS)]
         assert link.peer is not None
@@ -98,7 +98,7 @@ async def explore(
             offered.sort(key=lambda offer: offer.name != own)
         if not offered and model is None:
             raise NoLeader(
-                f"the leader at {link.address} has no model of its own.", "Say which one the cluster serves: --model."
+                f"the leader at {link.address} has no model of its own.", "Specify the cluster's model with --model."
             )
         served = offered[0].name if offered else str(model)
         try:
@@ -107,13 +107,13 @@ async def explore(
             say(f"note: {error}")
             why = f"the tokenizer of {served}, which the cluster serves, is not here (name its directory with --model)"
             return Part((Role.VOTER,), None, None, why), None
-        if not config.roles:  # It may ask for no text to try draft models on.
+        if not config.roles:  # Its certificate does not allow requesting a sample response.
             if draft_model is not None:
                 return Part((Role.DRAFTER,), name, draft_model, "as asked"), None
             likely = partial(first_draft, name, compute=compute, apart=True)
             draft, guess = await trio.to_thread.run_sync(likely, abandon_on_cancel=True)
             return Part((Role.DRAFTER,), name, draft, "as asked"), guess
-        say(f"asking {served} for {TOKENS} tokens, to try draft models beside them")
+        say(f"asking {served} for {TOKENS} tokens, to benchmark draft models on them")
         contract = make_contract(
             (vocabulary.size, vocabulary.digest),
             vocabulary.encode(USUAL[1]),
@@ -142,13 +142,13 @@ async def explore(
 
 
 async def served_by_cluster(identity: NodeIdentity, peers: tuple[str, ...], interfaces: tuple[str, ...] | None) -> str:
-    """The name of the cluster's target, without asking it for a text. Raises NoLeader."""
+    """Return the name of the cluster's target, without generating anything. Raises NoLeader."""
     config = NodeConfig(identity=asking_identity(identity), host=None, peers=peers, interfaces=interfaces)
     async with open_node(config) as node:
         link = node.peers.links[await node.leader_link(None, LEADER_SECONDS)]
         offered = [offer.name for offer in (link.peer.models if link.peer else ()) if offer.role == Role.VERIFIER]
         if (name := await cluster_model(node) or next(iter(offered), None)) is None:
-            raise NoLeader(f"the leader at {link.address} has no model of its own.", "Say which one to serve: --model.")
+            raise NoLeader(f"the leader at {link.address} has no model of its own.", "Specify a model with --model.")
         return name
 
 
@@ -168,14 +168,14 @@ async def _peers_in_reach(
 
 
 class Heard:
-    """Shows how much of the text has come."""
+    """Shows a progress bar while the sample response arrives."""
 
     def __init__(self) -> None:
         self.progress, self._tokens = Progress(), 0
 
     def __call__(self, tokens: Sequence[int], origins: bytes) -> None:
         self._tokens += len(tokens)
-        self.progress("listening", self._tokens, TOKENS)
+        self.progress("generating", self._tokens, TOKENS)
 
 
 async def drafts_for(
@@ -186,10 +186,10 @@ async def drafts_for(
     draft_model: str | None,
     compute: Compute,
 ) -> tuple[str, str, Found | None]:
-    """For a machine that is to draft and nothing else: target, draft model, and what it may go on with. As the cluster
-    and a trial say; where the cluster does not answer yet, what is likely to suit ``model``.
+    """Return (target, draft model, draft model results) for a machine that only drafts.
 
-    Raises as :func:`explore`, and ModelError where nothing drafts.
+    The choice is benchmarked against the cluster, or estimated for ``model`` if the cluster does not respond yet.
+    Raises like :func:`explore`, and ModelError if no draft model is suitable.
     """
     if model is not None and draft_model is not None:
         return model, draft_model, None
@@ -198,7 +198,7 @@ async def drafts_for(
     except NoLeader as error:
         if model is None:
             raise
-        say(f"note: {error} Until it is there, what is likely to suit {model} drafts.")
+        say(f"note: {error} Choosing a draft model for {model} by estimate instead.")
         return (model, *await trio.to_thread.run_sync(first_draft, model, abandon_on_cancel=True))
     if part.model is None or part.draft_model is None:
         raise ModelError("no draft model suits the cluster's target here: name both, with --model and --draft-model")
@@ -207,22 +207,22 @@ async def drafts_for(
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """What is measured on this machine."""
+    """The benchmark that a joining machine runs to choose its roles."""
 
     name: str
-    """by which the tokenizer of the target is found here"""
+    """the name under which the target's tokenizer is found on this machine"""
     served: str
     """the target's name in the cluster"""
     elsewhere: bool
-    """its weights are on other machines alone, and another model's tokenizer speaks for it"""
+    """whether this machine cannot get the target's weights, as when another model's tokenizer stands in for it"""
     said: Said
     there: float
-    """seconds of a token of the target"""
+    """seconds per token of the cluster's target"""
     cluster: Cluster
     compute: Compute
 
     def run(self, draft_model: str | None, drafts_only: bool) -> Costs:
-        """Blocks for some seconds, and for as long as a draft model takes to come."""
+        """Run the benchmark. Blocks for a few seconds, plus the time to download a draft model."""
         tried: Sequence[Tried]
         if draft_model:
             tried = try_all([draft_model], self.name, self.said, self.compute, say)
@@ -235,7 +235,7 @@ class Trial:
 
 
 def asking_identity(identity: NodeIdentity) -> NodeIdentity:
-    """That of this machine's client, which can be linked to the node of ``identity``; where there is none, that."""
+    """Return this machine's client identity, which can link to the node of ``identity``, or else ``identity``."""
     try:
         client = load_identity(identity.directory.parent.parent, CLIENT_NAME)
     except NoIdentity:
@@ -244,8 +244,9 @@ def asking_identity(identity: NodeIdentity) -> NodeIdentity:
 
 
 def read_text(model: str | None, offered: Sequence[ModelOffer]) -> tuple[Vocabulary, str]:
-    """The vocabulary of the cluster's target, and a name by which its tokenizer is found here. Asks the hub where it
-    has to. Raises ModelError, BackendError, UsageError.
+    """Return the vocabulary of the cluster's target, and a name under which its tokenizer is found on this machine.
+
+    May download from Hugging Face. Raises ModelError, BackendError, UsageError.
     """
     name = model or offered[0].name
     try:
@@ -253,7 +254,7 @@ def read_text(model: str | None, offered: Sequence[ModelOffer]) -> tuple[Vocabul
             raise ModelError(f"{name} is a file or folder on another machine")
         return read_vocabulary(name), name
     except (ModelError, BackendError):
-        # A directory or a file on another machine: a model with the same vocabulary can speak for it.
+        # The target is a path on another machine. A model with the same vocabulary can supply the tokenizer.
         known = None if model else speaking(offered[0].vocabulary_digest, name)
         if known is None:
             raise
@@ -263,12 +264,13 @@ def read_text(model: str | None, offered: Sequence[ModelOffer]) -> tuple[Vocabul
 def first_draft(
     target: str, room: int | None = None, compute: Compute = DEFAULT, *, apart: bool = False
 ) -> tuple[str, Found]:
-    """What a machine that computes ``target`` itself begins to draft with, fetched if need be, and what it may go on
-    with. Raises ModelError where nothing drafts.
+    """Choose and download the initial draft model by estimate. Return it, and estimates for the local alternatives.
 
-    :param room: bytes of memory that are left for it; None: whatever the whole target leaves.
-    :param compute: what it will be computed with; a model that the user's engine does not take is passed over.
-    :param apart: the target is computed on another machine after all.
+    Raises ModelError if no draft model is available.
+
+    :param room: bytes of memory available for it; None means whatever the whole target leaves free.
+    :param compute: the engine and device settings. Models that the chosen engine does not support are skipped.
+    :param apart: the target runs on another machine rather than this one.
     """
     found = {each.name: each for each in candidates(target)}
     known = {name: each.expected if apart else each.shared for name, each in found.items() if _fits(each.size, room)}
@@ -277,7 +279,7 @@ def first_draft(
     while name := next(iter(usual(target, apart=apart, without=failed)), None):
         failed.append(name)
         if name not in known:
-            say(f"note: no drafts from {name}: the layers that lie here leave it no room")
+            say(f"note: no drafts from {name}: not enough memory next to this machine's layers")
             continue
         try:
             check_room([*whole, wanted(ensure_model(name, compute=compute), name, "--draft-model", compute)])
@@ -286,7 +288,7 @@ def first_draft(
             continue
         others = ((each, gain) for each, gain in known.items() if is_here(each))
         return name, Found.of(target, [(name, known[name]), *others], tried=False)
-    raise ModelError(f"no draft model for {target} is here, and none can be fetched")
+    raise ModelError(f"no draft model for {target} is on this machine, and none can be downloaded")
 
 
 def _fits(size: Size | None, room: int | None) -> bool:

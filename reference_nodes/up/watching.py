@@ -1,7 +1,7 @@
 """Replace the draft model on the target's machine when the cost model expects another one to be clearly faster.
 
-No model is loaded just to try it, and none while an answer is running. A drafter on another machine keeps the model
-that it measured best when it joined.
+No model is loaded just to try it, and none during a response. A drafter on another machine keeps the model that
+benchmarked best when it joined.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ log = logging.getLogger("dsdp.up")
 
 LOOK_SECONDS = 30.0
 QUIET_SECONDS = 1.0
-"""After which it looks again whether answers wait for this machine."""
+"""Seconds between checks for whether this machine has become idle."""
 SWITCH_GAIN = 1.1
 """Expected speed over the current model that justifies loading another."""
 LOOKS, ENOUGH = 2, 64
@@ -45,8 +45,8 @@ async def keep_looking(
 ) -> None:
     """Run until cancelled, comparing the models in ``found`` while the node is idle.
 
-    :param drafts: the model that drafts now.
-    :param keep: takes what was found, and the model that drafts then, each time that something changes.
+    :param drafts: the current draft model.
+    :param keep: called with the updated results and the current draft model after each change.
     """
     while True:
         await trio.sleep(LOOK_SECONDS)
@@ -61,13 +61,13 @@ async def keep_looking(
 
 
 async def _better_drafter(node: Node, found: Found, drafts: str) -> tuple[Found, str | None, str]:
-    """Return the updated findings, a model that should be clearly faster if any, and what to say after the swap."""
+    """Return the updated results, a model that should be clearly faster if any, and a message for after the swap."""
     if computes(node) or not _speedups(node, drafts, ()):
         return found, None, ""
     if not (expected := _speedups(node, drafts, await trio.to_thread.run_sync(candidates, found.target))):
         return found, None, ""
     found = found.noted(drafts, expected[drafts])
-    # A model that has drafted here is judged by that, so a wrong estimate is acted on only once.
+    # A model that has drafted here is judged by its measured speedup, so a wrong estimate is acted on only once.
     gains = {each.name: expected.get(each.name, 0.0) if each.brought is None else each.brought for each in found.drafts}
     best = max(gains, key=gains.__getitem__, default=drafts)
     if best == drafts or gains[best] < SWITCH_GAIN * expected[drafts]:
@@ -85,27 +85,27 @@ def _speedups(node: Node, drafts: str, known: Sequence[Candidate]) -> dict[str, 
 
 
 async def _change(node: Node, name: str, target: str, compute: Compute) -> bool:
-    """Draft with another model as soon as nobody waits for this machine; whether it can be loaded."""
+    """Switch to the draft model ``name`` once this machine is idle. Return whether it could be loaded."""
     while computes(node):
         await trio.sleep(QUIET_SECONDS)
     try:
         loaded = await trio.to_thread.run_sync(partial(load_drafter, name, target, compute=compute))
     except (ModelError, BackendError) as error:
-        log.info("%s does not draft here: %s", name, error)
+        log.info("%s cannot draft on this machine: %s", name, error)
         return False
     await draft_with(node, loaded)
     return True
 
 
 def gain(told: list[Account]) -> float | None:
-    """Speed-up by this machine's drafts, as its leaders say; None: none of them knows it yet."""
+    """Return the speedup from this machine's drafts as its leaders report it, or None if none has measured it."""
     if told and all(account.resting for account in told):
         return 1.0
     return max((account.speedup for account in told if account.speedup is not None), default=None)
 
 
 async def accounts(node: Node) -> list[Account]:
-    """Of all leaders in sight, this node's own among them, that it has drafted for."""
+    """Return this node's drafting statistics from each leader that it has drafted for, including its own."""
     documents = [status_document(node)] if Role.LEADER in node.host.machine.roles else []
     for link in node.links_to(Role.LEADER):
         try:
@@ -118,5 +118,5 @@ async def accounts(node: Node) -> list[Account]:
 
 
 def computes(node: Node) -> bool:
-    """Whether answers wait for this machine's processor."""
+    """Return whether this machine is verifying any session."""
     return any(verifier.sessions for verifier in node.verifiers)
