@@ -1,8 +1,8 @@
-"""Where modules are that were elsewhere: ``import reference_nodes.tls`` gives ``reference_nodes.network.tls`` itself.
+"""Aliases for moved modules: ``import reference_nodes.tls`` returns the module ``reference_nodes.network.tls``.
 
-Programs written against earlier versions import by the old paths; the sources here use the new ones. A package that
-moved takes all that is in it along. Where a package has the name that a module had (``trust``, ``votes``, ``door``),
-its ``__init__`` offers what the module did.
+Programs written against earlier versions import the old paths; this repository uses the new ones. The alias of a moved
+package also covers its submodules. Where a package replaced a module of the same name (``trust``, ``votes``, ``door``),
+its ``__init__`` exports that module's names.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ PACKAGES = {
     "reference_nodes.trust": "authority certificates",
     "reference_nodes.votes": "journal journal_file journal_mark journal_sqlite journal_wal",
 }
-"""The modules that moved into each package, under the names that they had."""
+"""Each package, with the old names of the modules that moved into it."""
 WORKSHOP = (
     "bench distill profile simulator cli.bench_command cli.engines_command cli.fidelity_command cli.http_command "
     "cli.models_bench_command cli.profile_command cli.record_command cli.sim cli.sim_explore cli.sim_paper "
     "cli.sim_plan cli.sim_plot cli.sim_sweep cli.speed_command cli.state_command cli.takeover_command cli.vllm_command"
 )
-"""Packages and modules that are in ``dsdplab`` now, beside the nodes."""
+"""Packages and modules that moved to the top-level package ``dsdplab``."""
 RENAMED = {
     "backends": "dsdpmodels",
     "cli.about": "reference_nodes.about",
@@ -46,9 +46,9 @@ MOVED = {
 }
 MOVED |= {f"{HERE}.{name}": f"dsdplab.{name}" for name in WORKSHOP.split()}
 MOVED |= {f"{HERE}.{name}": now for name, now in RENAMED.items()}
-"""Old path to new one, of modules and of whole packages."""
+"""Maps old import paths to new ones, for modules and whole packages."""
 
 
 def install() -> None:
-    """From here on, old paths can be imported."""
+    """Make the old paths importable."""
     old_paths.install(MOVED)

@@ -81,7 +81,7 @@ async def load_models(config: NodeConfig, say: Say, seats: EngineSeats | None = 
     if Role.VOTER in roles and config.identity is None and config.store is None:
         raise ConfigError("a voter without an identity needs a directory for its votes.", "Set `store`.")
     if config.identity is None and not config.plain_loopback:
-        raise ConfigError("a node needs an identity.", "`dsdp up` makes one, as do `dsdp init` and `dsdp join TOKEN`.")
+        raise ConfigError("a node needs an identity.", "Create one with `dsdp up`, `dsdp init` or `dsdp join TOKEN`.")
     await trio.to_thread.run_sync(_check_room, config, seats is not None, say)
     loaded: dict[Role, Any] = {}
     if seats is not None:
@@ -110,7 +110,7 @@ async def _load_target(config: NodeConfig, say: Say) -> tuple[Role, LoadedTarget
         raise ConfigError("the verifier role needs a model.", "Name one with --model.")
     if config.layers is None:
         if Role.STAGE in config.roles:
-            raise ConfigError("a stage has some layers of a model.", "Say which with --layers, for example 12:24.")
+            raise ConfigError("the stage role needs a range of layers.", "Set it with --layers, for example 12:24.")
         target = await _load(config.target, say, load_verifier, config.target, say, 1, config.compute)
         return Role.VERIFIER, target
     some = await _load(config.target, say, load_some, config.target, config.layers, say, config.compute)
@@ -118,7 +118,7 @@ async def _load_target(config: NodeConfig, say: Say) -> tuple[Role, LoadedTarget
     if isinstance(some, LoadedStage):
         role, other = other, role
     if role not in config.roles or other in config.roles:
-        raise ConfigError(f"a node with layers {config.layers} is a {role.name.lower()}.", "Leave out --roles.")
+        raise ConfigError(f"a node with layers {config.layers} must be a {role.name.lower()}.", "Omit --roles.")
     return role, some
 
 
@@ -129,7 +129,7 @@ async def _load(name: str, say: Say, function: Callable[..., T], *arguments: Any
             # Whoever gives up does not wait for gigabytes to be read.
             return await trio.to_thread.run_sync(function, *arguments, abandon_on_cancel=True)
     except MemoryError as error:
-        raise NoRoom(f"{name}: memory ran out while it was loaded: {error}. Take a smaller model") from error
+        raise NoRoom(f"{name}: ran out of memory while loading: {error}. Use a smaller model") from error
 
 
 def _check_room(config: NodeConfig, seated: bool, say: Say) -> None:
@@ -239,7 +239,7 @@ def _head(config: NodeConfig, head: LoadedHead, machine: NodeMachine, notary: No
     def complete(layout: Layout) -> VerifierConfig:
         backend, offer = head.whole(layout)
         parts = ", ".join([f"{first} to {last - 1}" for first, last in layout.parts])
-        log.info("%s is whole: others have layers %s", offer.name, parts)
+        log.info("%s is complete: other nodes hold layers %s", offer.name, parts)
         # As many forwards as machines: each can have one.
         return replace(_verifying(config, backend, offer, notary), forwards=1 + len(layout.parts))
 
@@ -273,7 +273,7 @@ def restore_votes(config: NodeConfig, machine: NodeMachine, say: Say) -> SqliteJ
         assert isinstance(voter, Voter)
         voter.restore(votes.load())
         if voter.seats:
-            say(f"{len(voter.seats)} sessions are known from before")
+            say(f"restored {len(voter.seats)} sessions from the vote store")
     except BaseException:
         votes.close()
         raise

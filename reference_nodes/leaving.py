@@ -1,4 +1,4 @@
-"""A node that is to leave: its sessions go on elsewhere first, then it says goodbye (SPEC.md, clause C-15)."""
+"""Drain a node before shutdown: hand off its sessions, then disconnect (SPEC.md, clause C-15)."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from dsdpsystem._processes import ENDING
 from reference_nodes.running import Node
 
 LEAVE_SECONDS = 60.0
-"""That sessions have to go elsewhere, or to end."""
+"""Seconds that sessions have to move to another node or finish."""
 LOOK_EVERY = 0.05
 DRAIN = getattr(signal, "SIGUSR1", None)
-"""Asks for time for all sessions, those too that nobody else can take over; None: this system has no such signal."""
+"""Signal to drain all sessions, including those that no other node can take over. None if the OS lacks it."""
 SIGNALS = tuple(number for number in (*ENDING, DRAIN) if number is not None)
 REQUESTED = -1
-"""Stands among signals for a request of `dsdp drain`, which asks for the same as :data:`DRAIN`."""
+"""Pseudo signal number for a `dsdp drain` request, which has the same effect as :data:`DRAIN`."""
 
 
 def verifying(node: Node) -> int:
-    """Sessions of other leaders that it verifies."""
+    """Return the number of sessions that this node verifies for remote leaders."""
     return sum(
         key[0] != LOCAL_FAR and key not in machine.followers.all
         for machine in node.verifiers
@@ -33,20 +33,20 @@ def verifying(node: Node) -> int:
 
 
 def leading(node: Node) -> int:
-    """Sessions that end with it: those that it leads, and answers that are read here."""
+    """Return the number of sessions that would end with this node: those it leads and those it is the client of."""
     machine = node.host.machine.roles.get(Role.LEADER)
     led = machine.sessions.keys() if isinstance(machine, Leader) else ()
     return len({*led, *node.book.sessions})
 
 
 def is_leaving(node: Node) -> bool:
-    """Whether it leads, and takes no more sessions."""
+    """Return whether this node is a leader that has stopped accepting sessions."""
     machine = node.host.machine.roles.get(Role.LEADER)
     return isinstance(machine, Leader) and machine.leaves
 
 
 def replaceable(node: Node) -> bool:
-    """Whether another node, linked or announced, has the target that this one verifies with."""
+    """Return whether another linked or discovered node serves one of this node's target models."""
     own = {offer.name for offer in node.hello.models if offer.role == Role.VERIFIER}
     linked = [link.peer for link in node.links_to(Role.VERIFIER)]
     names = {offer.name for peer in linked if peer is not None for offer in peer.models if offer.role == Role.VERIFIER}
@@ -57,10 +57,10 @@ def replaceable(node: Node) -> bool:
 
 
 async def leave(node: Node, within: float = LEAVE_SECONDS, *, finish: bool = True) -> int:
-    """Take no more sessions, and wait until others have those that there are; returns how many are left.
+    """Stop accepting sessions and wait until other nodes have taken over the active ones. Return how many remain.
 
-    :param within: seconds.
-    :param finish: wait for sessions too that cannot go elsewhere, as they end with this node.
+    :param within: timeout in seconds.
+    :param finish: also wait for sessions that cannot be handed off and would end with this node.
     """
 
     def left() -> int:
@@ -74,10 +74,9 @@ async def leave(node: Node, within: float = LEAVE_SECONDS, *, finish: bool = Tru
 
 
 async def farewell(signals: AsyncIterator[int], running: Callable[[], Node | None], say: Callable[[str], None]) -> None:
-    """Returns when the process is to end: after a signal, and once nobody depends on its node; a second signal ends it
-    at once.
+    """Return when the process should exit: after a signal, once the node has drained, or at once on a second signal.
 
-    :param signals: :data:`SIGNALS` and :data:`REQUESTED` as they come.
+    :param signals: yields :data:`SIGNALS` and :data:`REQUESTED` as they arrive.
     """
     finish = await anext(signals) in (DRAIN, REQUESTED)
     node = running()
@@ -87,7 +86,7 @@ async def farewell(signals: AsyncIterator[int], running: Callable[[], Node | Non
     if not finish and not (count and replaceable(node)):
         return
     if count:
-        say(f"leaving: {count} session(s) go on elsewhere or end first; a second signal (Ctrl-C) ends the node at once")
+        say(f"leaving: waiting for {count} session(s) to move or finish; a second signal (Ctrl-C) stops the node now")
 
     async def insist() -> None:
         await anext(signals)

@@ -1,4 +1,4 @@
-"""Locks on files, which go when their process goes."""
+"""File locks that are released when their process exits."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ LOCK_TIMEOUT_S = 2.0
 
 
 class NoLocks(NodeError):
-    """The file lies where nothing can be locked, as on some network drives."""
+    """The file system does not support locks, as on some network drives."""
 
     code = "no-locks"
 
 
 def take(file: IO[Any], *, shared: bool = False) -> bool:
-    """Lock it until it is closed; False: another process has it. On Windows no lock is shared.
+    """Lock ``file`` until it is closed. Return False if another process holds the lock.
 
-    Raises :class:`NoLocks` for a file system without them.
+    Locks are always exclusive on Windows. Raises :class:`NoLocks` if the file system does not support locks.
     """
     try:
         return try_lock(file.fileno(), shared)

@@ -276,9 +276,9 @@ async def _open_listeners(config: NodeConfig) -> list[trio.SocketListener]:
             advice = "Choose another --port." if taken else "Name an address of this machine with --host."
             raise ConfigError(f"cannot listen on {host} port {port}: {error.strerror or error}.", advice) from error
         except UnicodeError as error:
-            raise ConfigError(f"{host!r} is no host name.", "Name an address of this machine with --host.") from error
+            raise ConfigError(f"{host!r} is not a host name.", "Set --host to an address of this machine.") from error
         except ValueError as error:
-            raise ConfigError(f"{host!r} stands for several addresses.", "Name one of them with --host.") from error
+            raise ConfigError(f"{host!r} resolves to several addresses.", "Set --host to one of them.") from error
         listeners.append(listener)
         port = listener.socket.getsockname()[1]
     return listeners
@@ -306,7 +306,7 @@ async def run_node(config: NodeConfig, ready: Any = None) -> int:
                     ready(node)
                 await farewell(signals, lambda: node, log.info)
         except HostFailed as error:
-            log.critical("the node ends: %s", error)
+            log.critical("the node is stopping: %s", error)
             return 70
         except (DsdpError, OSError) as error:
             log.error("%s", error)

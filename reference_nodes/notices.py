@@ -1,7 +1,7 @@
-"""What is wrong around a node that runs: who is passed over and why, and what will stop working soon.
+"""Detect configuration problems of a running node, such as unused drafters or a certificate that expires soon.
 
-Links are up and nothing fails, and yet something that was asked for does not happen. :func:`notices` finds such places
-by looking; the node's log says each once, its status document lists them for ``dsdp status`` and ``dsdp doctor``.
+These problems raise no error and break no link, so :func:`notices` checks for them explicitly. The node logs each
+notice once, and lists them in its status document for ``dsdp status`` and ``dsdp doctor``.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ from reference_nodes.trust.identity import how_to_renew
 log = logging.getLogger("dsdp.node")
 
 LOOK_SECONDS = 60.0
-"""A notice that nothing else brings up is found within this time."""
+"""Maximum seconds between checks. A change of peers also triggers one."""
 
 
 DOUBLE_SECONDS = 30.0
-"""Longer than a lost link takes to be noticed."""
+"""Seconds that two links must coexist to count as a duplicate identity. Longer than it takes to detect a dead link."""
 
 
 @dataclass(frozen=True, slots=True)
 class Notice:
     code: str
-    """stable name of the kind"""
+    """stable identifier of the kind of notice"""
     text: str
     advice: str
 
@@ -48,14 +48,14 @@ class Notice:
 
 
 def notices(node: Node) -> list[Notice]:
-    """All that is wrong now."""
+    """Return the node's current notices."""
     found = [_certificate, _doubles, _passed_drafters, _passing_leaders, _missing_layers, _short_texts]
     found += [_mixed_weights, _unchecked, _wrong_verifiers, _logged_secrets]
     return [notice for find in found for notice in find(node)]
 
 
 async def tell(node: Node) -> None:
-    """Log each notice once, for as long as the node runs. The days in a text make it a new one each day."""
+    """Log each notice once, until cancelled. A notice whose text counts down days is logged again each day."""
     said: set[Notice] = set()
     while True:
         for notice in notices(node):
@@ -72,9 +72,9 @@ def _certificate(node: Node) -> Iterable[Notice]:
         days = max((identity.expires - utc_now()).days, 0)
         yield Notice(
             "certificate-expires-soon",
-            f"the certificate of this node ({_own(node)}) ends in {days} days, on {identity.expires:%Y-%m-%d}; "
-            "after that no node takes a new link with it.",
-            "It is renewed by itself while `dsdp up` runs both here and on the machine that began the cluster. "
+            f"the certificate of this node ({_own(node)}) expires in {days} days, on {identity.expires:%Y-%m-%d}; "
+            "after that, other nodes will refuse new links with it.",
+            "It is renewed automatically while `dsdp up` runs both here and on the machine that created the cluster. "
             + how_to_renew(identity.name),
         )
 
@@ -83,14 +83,14 @@ def _logged_secrets(node: Node) -> Iterable[Notice]:
     if node.identity is not None and (path := _key_log.asked_for()):
         yield Notice(
             "tls-secrets-logged",
-            f"this node ({_own(node)}) writes its TLS secrets to {path}: whoever has that file can read all "
-            "that it sends and receives, prompts and answers included.",
+            f"this node ({_own(node)}) writes its TLS secrets to {path}: anyone with that file can decrypt all "
+            "of its traffic, including prompts and responses.",
             _key_log.ADVICE,
         )
 
 
 def _doubles(node: Node) -> Iterable[Notice]:
-    """Nodes with one identity, as a copied disk makes them. A node that was started again has two links for a while."""
+    """Report nodes that share an identity, as after cloning a disk. A restarted node briefly has two links."""
     old = trio.current_time() - DOUBLE_SECONDS
     places: dict[bytes, dict[bytes, str]] = {}
     for link in node.peers.links.values():
@@ -100,22 +100,22 @@ def _doubles(node: Node) -> Iterable[Notice]:
         if len(found) > 1:
             yield Notice(
                 "one-identity-twice",
-                f"{' and '.join(found.values())} run under one identity, that of {machine_name(node, node_id)}: its "
+                f"{' and '.join(found.values())} run under one identity, that of {machine_name(node, node_id)}: their "
                 "votes and sessions get mixed up.",
-                "A copied disk brings its identity along: end the node on one of them, start it with `dsdp up TOKEN "
-                "--name NEW`, and give it that --name from then on.",
+                "Cloning a disk also copies the identity. Stop one of the nodes, start it with `dsdp up TOKEN "
+                "--name NEW`, and use that --name from then on.",
             )
 
 
 def _passed_drafters(node: Node) -> Iterable[Notice]:
-    """Drafters that this leader cannot use: the vocabulary must be the target's (clauses S-3, L-12)."""
+    """Report drafters that this leader cannot use because their vocabulary is not the target's (clauses S-3, L-12)."""
     if Role.LEADER not in node.host.machine.roles:
         return
     known = [node.hello, *(link.peer for link in node.peers.links.values() if link.up and link.peer is not None)]
     targets = [offer for hello in known for offer in _offers(hello.models, Role.VERIFIER)]
     for hello in known:
         drafts = _offers(hello.models, Role.DRAFTER)
-        # A drafter of `dsdp up`, which is a client too, turns to another model by itself, or says why it cannot.
+        # A `dsdp up` drafter, which also has the client role, switches models itself or reports why it cannot.
         follows = node.config.upkept and Role.CLIENT in hello.roles
         if drafts and targets and not follows and not _in_common(drafts, targets):
             yield Notice(
@@ -127,7 +127,7 @@ def _passed_drafters(node: Node) -> Iterable[Notice]:
 
 
 def _passing_leaders(node: Node) -> Iterable[Notice]:
-    """Leaders that cannot use this drafter, as far as they say what they serve."""
+    """Report leaders that cannot use this drafter, judging by the target models that they announce."""
     drafts = _offers(node.hello.models, Role.DRAFTER)
     if not drafts or node.config.upkept:
         return
@@ -148,20 +148,20 @@ def _head(node: Node) -> Head | None:
 
 
 def _missing_layers(node: Node) -> Iterable[Notice]:
-    """Of a target that lies on several machines, this one its head."""
+    """Report layers that no node holds, if this node is the head of a split model."""
     head = _head(node)
     if head is not None and (missing := head.group.missing):
-        advice = "A machine of `dsdp up` that has room takes them by itself: wait, or add one with `dsdp up TOKEN`."
+        advice = "A `dsdp up` machine with free memory loads them automatically: wait, or add one with `dsdp up TOKEN`."
         if not node.config.upkept:
             advice = (
-                "The next machine that joins with `dsdp up TOKEN` takes them. On one that has joined, end its node and "
-                f"run `dsdp serve --model {node.config.target} --layers auto`."
+                "The next machine that joins with `dsdp up TOKEN` loads them. Or stop the node on an existing machine "
+                f"and run `dsdp serve --model {node.config.target} --layers auto`."
             )
         yield Notice("missing-layers", f"{with_names(node, missing)}.", advice)
 
 
 def _short_texts(node: Node) -> Iterable[Notice]:
-    """The machines of a target that lies on several had to choose between layers and room for texts."""
+    """Report a split model whose context length was reduced so that its layers fit in memory."""
     head = _head(node)
     if head is None or head.group.layout is None:
         return
@@ -169,15 +169,15 @@ def _short_texts(node: Node) -> Iterable[Notice]:
     if offer.max_context < most:
         yield Notice(
             "short-texts",
-            f"{offer.name} takes texts of {offer.max_context} tokens, prompt and answer: the machines that it lies on "
-            "have no room for longer ones.",
-            f"With fewer layers on each, and so perhaps one more machine, it takes {most}: run `dsdp up --model "
+            f"{offer.name} is limited to {offer.max_context} tokens of context (prompt plus response): its machines "
+            "lack the memory for more.",
+            f"With fewer layers per machine, which may need another machine, it supports {most}: run `dsdp up --model "
             f"{node.config.target} --max-context {most}` here, then on the others.",
         )
 
 
 def _mixed_weights(node: Node) -> Iterable[Notice]:
-    """Verifiers that this leader does not use, because another one has different weights under the same name."""
+    """Report verifiers that this leader skips because another has different weights under the same model name."""
     leader = node.host.machine.roles.get(Role.LEADER)
     if not isinstance(leader, Leader):
         return
@@ -198,7 +198,7 @@ def _mixed_weights(node: Node) -> Iterable[Notice]:
 
 
 def _unchecked(node: Node) -> Iterable[Notice]:
-    """Spot checks are asked for, and nobody could make them."""
+    """Report that audits (spot checks) are enabled but no verifier can perform them."""
     leader = node.host.machine.roles.get(Role.LEADER)
     if not isinstance(leader, Leader) or not leader.config.audit:
         return
@@ -210,20 +210,20 @@ def _unchecked(node: Node) -> Iterable[Notice]:
     if judges and len(vague) == len({name for name, _ in judges}):
         yield Notice(
             "answers-not-checked",
-            f"no answer is checked: {', '.join(vague)} is computed by an engine that does not promise equal bits, so "
-            "two machines may differ by right.",
-            "Leave --audit out, or serve the model with an engine that promises them (docs/how-it-works.md).",
+            f"responses are not audited: the engine that runs {', '.join(vague)} does not guarantee bit-identical "
+            "results, so two correct machines may differ.",
+            "Omit --audit, or serve the model with a batch-invariant engine (docs/how-it-works.md).",
         )
     elif judges and all(len(nodes) < 2 for nodes in judges.values()):
         yield Notice(
             "answers-not-checked",
-            "no answer is checked yet: no two verifiers have the same model in the same numeric profile.",
-            "Start another machine with the same --model. Until then the latest answers wait for it.",
+            "responses are not audited yet: no two verifiers have the same model and numeric profile.",
+            "Start another machine with the same --model. Until then, the latest responses are queued for auditing.",
         )
 
 
 def _wrong_verifiers(node: Node) -> Iterable[Notice]:
-    """Verifiers that say other tokens than others with the same model."""
+    """Report verifiers whose tokens differ from those of other verifiers with the same model."""
     leader = node.host.machine.roles.get(Role.LEADER)
     if not isinstance(leader, Leader):
         return
@@ -232,23 +232,23 @@ def _wrong_verifiers(node: Node) -> Iterable[Notice]:
             name = machine_name(node, node_id)
             yield Notice(
                 "verifier-says-other-tokens",
-                f"the verifier {name} does not compute as it says: {_times(tally.wrong)} two others with the same "
+                f"the verifier {name} returns wrong tokens: {_times(tally.wrong)} two others with the same "
                 "model and numeric profile agreed on another token.",
-                f"Stop it, and look at its model's files and its memory. `dsdp revoke {node_id_text(node_id)}` puts "
-                "it out of the cluster.",
+                f"Stop it, and check its model files and its memory. `dsdp revoke {node_id_text(node_id)}` removes "
+                "it from the cluster.",
             )
     open_ones = [each for each in leader.audits.contradictions if each.wrong is None]
     for each in {frozenset((each.said_by, each.judged_by)): each for each in open_ones}.values():
         one, other = machine_name(node, each.said_by), machine_name(node, each.judged_by)
-        third = "" if each.third is None else f", and {machine_name(node, each.third)} says a third one"
+        third = "" if each.third is None else f", and {machine_name(node, each.third)} computes a third token"
         yield Notice(
             "verifiers-disagree",
-            f"{one} said token {each.said} at position {each.position} of an answer, {other} computes {each.own} "
-            f"there{third}. Both claim to be {each.model} with one numeric profile: one of them does not compute as it "
-            "says.",
-            "Another verifier with this model, if one comes, decides who is wrong."
+            f"{one} returned token {each.said} at position {each.position} of a response, but {other} computes "
+            f"{each.own}{third}. Both claim to run {each.model} with the same numeric profile, so one of them is "
+            "wrong.",
+            "A third verifier with this model would determine which."
             if each.third is None
-            else "`dsdp run --receipt FILE` and `dsdp check FILE` on a machine that you trust tell whom to believe.",
+            else "To find out which, use `dsdp run --receipt FILE` and `dsdp check FILE` on a machine that you trust.",
         )
 
 
@@ -270,7 +270,7 @@ def _in_common(one: Iterable[ModelOffer], other: Iterable[ModelOffer]) -> bool:
 
 
 def _named(offers: Iterable[ModelOffer]) -> str:
-    """Names with what tells two vocabularies of one size apart."""
+    """Format model names with vocabulary size and digest. The digest distinguishes vocabularies of equal size."""
     return ", ".join(
         f"{offer.name} ({offer.vocabulary_size} tokens, {offer.vocabulary_digest.hex()[:8]})" for offer in offers
     )

@@ -73,7 +73,7 @@ def check_name(name: str) -> str:
     """
     if not _NAME.fullmatch(name):
         raise BadName(
-            f"{name!r} cannot name a node.",
+            f"{name!r} is not a valid node name.",
             "Use 1 to 48 letters, digits, dots, dashes and underscores, beginning with a letter or digit.",
         )
     return name

@@ -1,4 +1,4 @@
-"""Text of others for terminals and logs: what would be obeyed there is shown."""
+"""Sanitize untrusted text for terminals and logs by making control characters visible."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ import re
 import sys
 
 OBEYED = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
-"""Control characters but for tabs and ends of lines: a terminal moves, colours and renames itself by them."""
+"""Control characters other than tab and newline. They could move a terminal's cursor or set its colors or title."""
 
 
 def plain(text: str) -> str:
-    """The text with pictures of control characters in their places."""
+    """Replace control characters in ``text`` with printable symbols."""
     return OBEYED.sub(_picture, text.replace("\r\n", "\n"))
 
 
@@ -26,7 +26,7 @@ def _picture(found: re.Match[str]) -> str:
 
 
 class Lines(logging.Formatter):
-    """Nobody whose words are logged begins a line of their own."""
+    """A log formatter that indents continuation lines, so that untrusted text cannot forge a log entry."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:
         record.message = plain(record.message).replace("\n", "\n    ")
@@ -34,7 +34,7 @@ class Lines(logging.Formatter):
 
 
 def begin_log(level: int | str, form: str) -> None:
-    """Log to stderr from now on, unless something else was set up. ``form`` as :class:`logging.Formatter` has it."""
+    """Log to stderr, unless logging is already configured. ``form`` is a :class:`logging.Formatter` format string."""
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(Lines(form))
     logging.basicConfig(level=level, handlers=[handler])

@@ -1,4 +1,4 @@
-"""Which process runs the node of an identity: a locked file beside its keys, so that other commands can find it."""
+"""A locked PID file in a node's identity directory, through which other commands find and drain the running node."""
 
 from __future__ import annotations
 
@@ -18,22 +18,22 @@ log = logging.getLogger("dsdp.node")
 
 NAME = "node.pid"
 PLACE = "node.place"
-"""File beside it: where that number means this process, and the name of the machine."""
+"""File next to the PID file that records the PID namespace and the machine's name."""
 REQUEST = "node.drain"
-"""File beside it that asks the node to drain. The node removes it when it has seen it."""
+"""File whose presence asks the node to drain. The node deletes it on seeing it."""
 REQUEST_EVERY = 0.25
-"""Seconds between two looks for it."""
+"""Seconds between checks for the drain request file."""
 
 
 class Elsewhere(NodeError):
-    """The node runs where its process id means nothing here."""
+    """The node runs in another container or on another machine, so its process ID is not valid here."""
 
     code = "runs-elsewhere"
 
 
 @contextmanager
 def announced(directory: Path) -> Iterator[bool]:
-    """For the time of the block this process is the one. Gives False, and does nothing, where another one is."""
+    """Hold the PID file during the block. Yields False, and changes nothing, if another process holds it."""
     with open(directory / NAME, "a+b", buffering=0) as file:
         try:
             free = locks.take(file)
@@ -52,9 +52,9 @@ def announced(directory: Path) -> Iterator[bool]:
 
 
 def process_of(directory: Path) -> int | None:
-    """Its process id; None: no node of this identity runs, as far as one can tell.
+    """Return the ID of the process that runs this identity's node, or None if none appears to be running.
 
-    Raises :class:`Elsewhere` where it runs in another container or on another machine.
+    Raises :class:`Elsewhere` if the node runs in another container or on another machine.
     """
     try:
         with open(directory / NAME, "rb") as file:
@@ -66,7 +66,7 @@ def process_of(directory: Path) -> int | None:
         return None
     try:
         where, machine = (directory / PLACE).read_text("utf-8").splitlines()
-    except (OSError, ValueError):  # an earlier version runs it
+    except (OSError, ValueError):  # earlier versions do not write this file
         return process
     if where != place():
         raise Elsewhere(
@@ -76,13 +76,13 @@ def process_of(directory: Path) -> int | None:
 
 
 def ask_to_drain(directory: Path) -> None:
-    """Leave a request for the node. Raises OSError."""
+    """Create the drain request file. Raises OSError."""
     with suppress(FileExistsError):
         (directory / REQUEST).touch(exist_ok=False)
 
 
 def take_request(directory: Path) -> bool:
-    """Whether there was one. Of several who try at once, one gets it."""
+    """Consume the drain request, and return whether there was one. Only one of several concurrent callers gets it."""
     try:
         (directory / REQUEST).unlink()
     except OSError:

@@ -1,4 +1,4 @@
-"""Another draft model for a node that runs, without a word to its links but on the draft plane (clause D-20)."""
+"""Swap a running node's draft model. Peers are notified only on the draft plane (clause D-20)."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ from reference_nodes.runtime.offers import LoadedDraft
 
 
 async def draft_with(node: Node, loaded: LoadedDraft) -> None:
-    """Sessions that it drafts for go on without it; from the next one on it drafts with ``loaded``, whose vocabulary
-    must be that of the model before. The node must have the drafter role.
+    """Draft with ``loaded`` from the next session on. Current sessions continue without this drafter.
+
+    The node must have the drafter role, and the new model must have the same vocabulary as the old one.
     """
 
     def change(machine: NodeMachine, now: float) -> list[Effect]:

@@ -154,7 +154,7 @@ class _Keeper:
                     patience.deadline = trio.current_time() + silence
                 await self._session.change()
             return
-        text = f"nothing came from this voter for {silence:g} s"
+        text = f"received nothing from this voter for {silence:g} s"
         await self._call(lambda clients: clients.abandon(self._client.session, text))
 
     async def _call(self, function: Callable[[Clients], list[Effect]]) -> None:
@@ -171,12 +171,12 @@ class _Keeper:
     def _explain(self) -> str:
         connected = self._connected()
         text = (
-            f"the stream was interrupted at position {self._position} and did not go on within {self._patience:g} s: "
+            f"the stream was interrupted at position {self._position} and did not resume within {self._patience:g} s: "
             f"{len(connected)} of its {len(self._order)} voters can be reached from here"
         )
         if 2 * len(connected) > len(self._order):
             return f"{text}, but they do not agree on a leader that has the model"
         if len(connected) == 0:
             return f"{text}; give the addresses of all of them with --peer"
-        return f"{text}; a majority of them must be alive and see each other"
+        return f"{text}; a majority of them must be running and connected to each other"
 

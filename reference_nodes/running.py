@@ -1,7 +1,7 @@
-"""A running node, as those see it who use it: its machines, its links, the sessions that are read here.
+"""The interface of a running node: its role state machines, its links and its client sessions.
 
-:func:`reference_nodes.node.open_node` makes one. Applications (:mod:`reference_nodes.client`) and the status document
-(:mod:`reference_nodes.status`) know this class and nothing of how it came to be.
+:func:`reference_nodes.node.open_node` creates one. Applications (:mod:`reference_nodes.client`) and the status document
+(:mod:`reference_nodes.status`) depend only on this class, not on how the node was assembled.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ from reference_nodes.sessions import NoLeader, SessionBook
 from reference_nodes.votes.journal_sqlite import SqliteJournal
 
 NEAR = (1.25, 0.005)
-"""A peer is as near as the nearest up to so many times that one's round trip, and so many seconds more."""
+"""(factor, seconds): a peer ties with the nearest if its round trip is at most factor * the nearest's + seconds."""
 
 
 class Upkeep(Protocol):
-    """What changes the part of a node while it runs, under ``dsdp up``."""
+    """The ``dsdp up`` controller, which changes a node's roles and models while it runs."""
 
     def document(self) -> dict[str, Any]:
-        """The section ``up`` of the node's status document (docs/cluster.md)."""
+        """Return the ``up`` section of the node's status document (docs/cluster.md)."""
         ...
 
     async def wish(self, model: str) -> None:
-        """Make this the model of the cluster; returns before it is loaded. Raises ModelError and BackendError."""
+        """Set the cluster's model, without waiting for it to load. Raises ModelError or BackendError."""
         ...
 
 
@@ -55,31 +55,31 @@ class Node:
         self.book = book
         self.since = trio.current_time()
         self.identity = config.identity
-        """with the certificate that it has now"""
+        """replaced when the certificate is renewed"""
         self.peers: Peers
         self.guests: GuestLinks
         self.reports: PeerReports
         self.placement: NodeReport | None = None
-        """what it reports as a member, under ``dsdp up``"""
+        """the report that the node sends to its peers under ``dsdp up``"""
         self.presence: Presence | None = None
-        """where it listens and is announced"""
+        """its listeners and multicast DNS announcements"""
         self.votes: SqliteJournal | None = None
-        """what its voter has stored"""
+        """its voter's durable journal"""
         self.nursery: trio.Nursery
         """for tasks that live as long as the node"""
         self.loaded: dict[Role, Any] = {}
-        """the models of its roles"""
+        """the loaded model of each role"""
         self.notary: Notary | None = None
-        """signs what its verifiers verify"""
+        """signs receipts for its verifiers"""
         self.upkeep: Upkeep | None = None
         self.asks: list[str] = []
-        """models that somebody here waits for, and that a machine of the cluster is to load"""
+        """models that a local client is waiting for, and that some machine of the cluster should load"""
         self.api: str | None = None
         """address of its HTTP API"""
 
     @property
     def verifiers(self) -> list[Verifier]:
-        """One for each target that it has loaded, the oldest first."""
+        """One verifier per loaded target model, oldest first."""
         machine = self.host.machine.roles.get(Role.VERIFIER)
         if isinstance(machine, Verifiers):
             return list(machine.members.values())
@@ -87,17 +87,17 @@ class Node:
 
     @property
     def node_id(self) -> bytes:
-        """32 bytes."""
+        """The node's 32-byte ID."""
         return self.hello.node_id
 
     @property
     def port(self) -> int | None:
-        """That it listens on; None: it does not, or its interface has no address yet."""
+        """The listening port, or None if the node does not listen or its interface has no address yet."""
         return None if self.presence is None else self.presence.port
 
     @property
     def announced(self) -> bool:
-        """Whether multicast DNS tells others of it."""
+        """Whether the node is announced over multicast DNS."""
         return self.presence is not None and bool(self.presence.announced)
 
     @property
@@ -108,7 +108,7 @@ class Node:
         return f"{_bracketed((*self.presence.hosts, self.config.host or '')[0])}:{self.port}"
 
     def links_to(self, *roles: Role) -> list[Link]:
-        """Live links to peers with all of ``roles``."""
+        """Return the live links to peers that have all of ``roles``."""
         return [
             link
             for link in self.peers.links.values()
@@ -116,13 +116,13 @@ class Node:
         ]
 
     def nearest(self, *roles: Role) -> list[Link]:
-        """The same, near ones first and those that leave last. Those that are about as near keep their order."""
+        """Return :meth:`links_to` sorted by round-trip time, draining leaders last. Near ties keep their order."""
         links = self.links_to(*roles)
         near = NEAR[0] * min((link.distance for link in links if not self._leaves(link)), default=0.0) + NEAR[1]
         return sorted(links, key=lambda link: (self._leaves(link), max(link.distance, near)))
 
     def link_to(self, node_id: bytes) -> int | None:
-        """Number of the live link to a node, or None; to this node itself, that of the local link."""
+        """Return the number of the live link to a node, or None. For this node's own ID, return the local link's."""
         if node_id == self.node_id:
             return LOCAL_NEAR
         return next((link.number for link in self.peers.links.values() if link.up and link.peer_id == node_id), None)
@@ -136,10 +136,10 @@ class Node:
     async def leader_link(
         self, leader: bytes | None, wait: float, *, voting: bool = False, features: Collection[Feature] = ()
     ) -> int:
-        """Number of the link to a leader: see :func:`reference_nodes.client.open_session`. Raises NoLeader.
+        """Return the number of a link to a leader; see :func:`reference_nodes.client.open_session`. Raises NoLeader.
 
-        :param voting: one that can lead sessions of the `quorum` profile.
-        :param features: that its link must have.
+        :param voting: require a leader that can run sessions with the `quorum` commit profile.
+        :param features: the features that the link must support.
         """
         roles = {Role.LEADER, Role.VOTER} if voting else {Role.LEADER}
         own = self.host.machine.roles.get(Role.LEADER)
@@ -156,7 +156,7 @@ class Node:
         raise NoLeader(
             f"no leader{' with the voter role' if voting else ''}{_named(features)} was reached within {wait:g} s "
             f"({tried or 'no peer is known'}).",
-            "Is `dsdp up` running on a machine with the model? Then see `dsdp doctor`, or give its --peer HOST:PORT.",
+            "Is `dsdp up` running on a machine with the model? If so, run `dsdp doctor`, or pass --peer HOST:PORT.",
         )
 
     async def leader_again(self, lost: bytes, started: Started | None, features: Collection[Feature]) -> int:
@@ -177,7 +177,7 @@ class Node:
             await self.peers.wait_for_change()
 
     def _leaves(self, link: Link) -> bool:
-        """Whether a leader has said that it is about to leave."""
+        """Return whether the link's leader has announced that it is draining."""
         said = self.host.machine.capacities.get((link.number, Role.LEADER))
         return said is not None and said.leaving_ms is not None
 

@@ -1,6 +1,6 @@
-"""One session as an application reads it: what its node's client role delivers, in order, until it is over.
+"""The application's view of a session: an ordered stream of the items that the node's client role delivers.
 
-Nothing here knows a node: :mod:`reference_nodes.client` opens sessions on one.
+This module does not depend on a node. :mod:`reference_nodes.client` opens sessions on one.
 """
 
 from __future__ import annotations
@@ -28,27 +28,27 @@ Item = Started | Committed | Interrupted | Resumed | Completed
 
 
 def _fell_silent(reason: str) -> bool:
-    """Return whether a link timed out. Its peer may well be there, behind a network that is down for a while."""
+    """Return whether a link timed out. Its peer may still be running, behind a temporary network outage."""
     return "H-3" in reason or "this machine slept" in reason
 
 
 def _is_cut(reason: str) -> bool:
-    """Return whether a link ended without GOODBYE: it fell silent, or a proxy's restart or a crash has reset it."""
+    """Return whether a link ended without GOODBYE: it timed out, or was reset by a proxy restart or a crash."""
     return _fell_silent(reason) or "connection lost" in reason
 
 
 def rest_of(contract: Contract, started: Started, tokens: tuple[int, ...], signed: bool) -> Contract:
     """Return the contract that continues a `solo` session after ``tokens``, once its link was lost.
 
-    The stream depends only on the contract and the position, so the new session says what the old one would have said.
+    The stream depends only on the contract and the position, so the new session yields the same tokens as the old one.
 
-    :param signed: a receipt is wanted.
+    :param signed: whether a receipt is requested.
     """
     # Grammars and penalties count from the end of the prompt, and a receipt covers the whole stream of one contract.
     if signed or contract.parameters is not None:
         return contract
     if tokens and (len(tokens) == contract.max_tokens or tokens[-1] in contract.stop_tokens):
-        tokens = tokens[:-1]  # Only END was lost, and the last token brings it again.
+        tokens = tokens[:-1]  # Only END was lost. Generating the last token again produces it.
     return replace(
         contract,
         prompt=contract.prompt + tokens,
@@ -65,7 +65,7 @@ class NoLeader(NodeError):
 
 
 class SessionFailed(NodeError):
-    """The session ended without a result. ``failure`` holds code and clause as the peer gave them."""
+    """The session ended without a result. ``failure`` holds the error code and clause that the peer reported."""
 
     code = "session-failed"
 
@@ -78,44 +78,44 @@ class SessionFailed(NodeError):
 class Session:
     """One open session: an asynchronous iterator of Started, Committed and, last, Completed.
 
-    Under `quorum`, or after a cut, there may be Interrupted in between, each followed by Resumed. What was received
-    and not read yet waits in memory: at most the ``contract.max_tokens`` that the caller asked for.
+    Under `quorum`, or after a link is cut, Interrupted may occur in between, each followed by Resumed. Unread items are
+    buffered in memory, up to the ``contract.max_tokens`` that the caller requested.
 
-    :param elsewhere: whether somebody opens it at another leader if its own is lost before it answers; see
+    :param elsewhere: whether the owner retries at another leader if this one is lost before it responds; see
         :attr:`unheard`.
-    :param reopened: whether somebody goes on with it when its link is cut; see :attr:`cut`.
+    :param reopened: whether the owner continues the session after its link is cut; see :attr:`cut`.
     """
 
     def __init__(self, client: Client, elsewhere: bool = False, reopened: bool = False) -> None:
         self.client = client
         self.reopened = reopened
         self.cut: Failed | None = None
-        """a `solo` stream has lost its link to silence or a reset, and waits for :meth:`go_on`"""
+        """set while a `solo` stream whose link timed out or was reset waits for :meth:`go_on`"""
         self.silent_since: float | None = None
-        """on Trio's clock, when its link fell silent; None: tokens have come since"""
+        """when the link timed out, on Trio's clock; None if tokens have arrived since"""
         self.opened: Started | None = None
-        """as :attr:`started`, read from the iterator or not"""
+        """like :attr:`started`, but set on arrival, even if the iterator has not been read"""
         self._contract = client.contract
         self._earlier: tuple[int, ...] = ()
-        """tokens of the sessions before a cut"""
+        """tokens received before the last cut"""
         self._drafters: dict[int, DrafterEntry] | None = None
-        """after a cut: those of all its sessions"""
+        """after a cut: the drafters of the original session and all its continuations"""
         self.unheard: Failed | None = None
-        """its leader was lost before OPENED, and the caller was not told so yet"""
+        """set if the leader was lost before OPENED and the caller has not been notified yet"""
         self._elsewhere = elsewhere
         self._items, self._ready = trio.open_memory_channel[Item | Failed](math.inf)
         self._pulse = trio.Event()
         self.started: Started | None = None
         self.result: Completed | None = None
         self.waiting: Waiting | None = None
-        """why there is nothing new, as far as the leader says; None: there is"""
+        """the leader's reason for sending no new tokens; None while the stream progresses"""
         self.reading = 0.0
-        """seconds from Started to the first token: mostly of reading the prompt"""
+        """seconds from Started to the first token, mostly prefill"""
         self._begun: float | None = None
 
     @property
     def id(self) -> bytes:
-        """16 bytes; another one after it was opened at another leader before Started, or anew after a cut."""
+        """The 16-byte session ID. It changes on a retry at another leader before Started, and after a cut."""
         return self.client.session
 
     @property
@@ -124,17 +124,17 @@ class Session:
 
     @property
     def tokens(self) -> tuple[int, ...]:
-        """What is committed so far, without the prompt, read from the iterator or not."""
+        """The tokens committed so far, excluding the prompt, even if the iterator has not yielded them yet."""
         return max(self.client.chain.tokens_from(len(self._contract.prompt)), self._earlier, key=len)
 
     @property
     def drafters(self) -> dict[int, DrafterEntry]:
-        """Whose the numbers in ``Committed.origins`` are; 0 is the target."""
+        """Maps the numbers in ``Committed.origins`` to drafters. 0 means the target."""
         return self.client.drafters if self._drafters is None else self._drafters
 
     @property
     def group(self) -> tuple[bytes, ...]:
-        """Node ids of its voters; empty under `solo`, and before it has started."""
+        """The node IDs of the session's voters; empty under `solo`, and before the session has started."""
         return self.client.group
 
     @property
@@ -142,14 +142,14 @@ class Session:
         return self.client.over and self.cut is None
 
     async def change(self) -> None:
-        """Until something more has come, read from the iterator or not."""
+        """Wait until the next item arrives, independently of the iterator."""
         await self._pulse.wait()
 
     def __aiter__(self) -> Session:
         return self
 
     async def __anext__(self) -> Item:
-        """Raises :class:`SessionFailed` where the stream breaks off; that is never mistaken for its end."""
+        """Return the next item. Raises :class:`SessionFailed` if the stream breaks, so it never looks complete."""
         if self.result is not None:
             raise StopAsyncIteration
         item = await self._ready.receive()
@@ -170,7 +170,7 @@ class Session:
         return self.result
 
     def push(self, item: Item | Waiting | Failed | None) -> None:
-        """Something came from the machine."""
+        """Handle an item from the client state machine."""
         self.waiting = item if isinstance(item, Waiting) else None
         if isinstance(item, Committed):
             self.silent_since = None
@@ -190,7 +190,7 @@ class Session:
                 item = Interrupted(item.text) if self.opened is not None else None
             case Committed() if self._begun is not None:
                 self.reading, self._begun = trio.current_time() - self._begun, None
-        # E-4: a lost link. What a leader says, it has a reason to say, and another one would say it too.
+        # E-4 means a lost link. Retry only then: another leader would repeat an error that this one reported.
         if self._elsewhere and isinstance(item, Failed) and item.clause == "E-4" and not self.client.group:
             self.unheard = item
         elif item is not None and not isinstance(item, Waiting):
@@ -199,17 +199,17 @@ class Session:
         self._pulse = trio.Event()
 
     def go_on(self, client: Client) -> None:
-        """After a cut, with a session whose stream begins anywhere within what has come."""
+        """Continue after a cut with a new session, whose stream may start anywhere in the tokens already received."""
         self._earlier, self._drafters = self.tokens, dict(self.drafters)
         self.client, self.cut = client, None
 
     def _spliced(self, block: Committed) -> Committed | Failed | None:
-        """What is new in a block of a later session, with the numbers that its drafters had before."""
+        """Return the new part of a block from a continuation session, with its drafters' original numbers."""
         assert self._drafters is not None
         at = block.position - len(self._contract.prompt)
         old = self._earlier[at : at + len(block.tokens)]
         if block.tokens[: len(old)] != old:
-            return Failed(None, "E-4", "the link to the leader was cut, and the target does not say the same once more")
+            return Failed(None, "E-4", "the link to the leader was cut, and the target did not reproduce its tokens")
         if len(old) == len(block.tokens):
             return None
         origins = None if block.origins is None else bytes(map(self._renumbered, block.origins[len(old) :]))
@@ -225,19 +225,19 @@ class Session:
         return number
 
     def fail(self, failure: Failed) -> None:
-        """There is no other leader: tell the caller what happened."""
+        """Report ``failure`` to the caller and stop retrying, because no other leader is available."""
         self._elsewhere, self.unheard, self.reopened, self.cut = False, None, False, None
         self.push(failure)
 
 
 class SessionBook:
-    """Which application reads what the client role of a node delivers."""
+    """Routes the items that a node's client role delivers to the open sessions."""
 
     def __init__(self) -> None:
         self.sessions: dict[bytes, Session] = {}
 
     def deliver(self, item: SessionItem) -> None:
-        """Called in the core task."""
+        """Pass an item to its session. Called in the node's core task."""
         session = self.sessions.get(item.session)
         if session is not None:
             session.push(item.item)

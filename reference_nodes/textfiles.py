@@ -1,7 +1,7 @@
-"""Text that a person wrote, saved or exported: the one place where bytes become text and text becomes lines.
+"""Decode user-supplied text files and split them into lines or table rows.
 
-Editors on Windows put a byte order mark before a text or save it as UTF-16, spreadsheets do both. What the bytes say of
-themselves is used; what they do not say (an old code page) is never guessed.
+Windows editors and spreadsheets may add a byte order mark or save as UTF-16. Encodings that can be detected from the
+bytes are supported. Legacy code pages are never guessed.
 """
 
 from __future__ import annotations
@@ -16,29 +16,29 @@ from dsdpmodels.disk import from_json as from_json
 from reference_nodes.errors import NodeError
 
 SHOWN = 24
-"""Characters before a fault that are quoted."""
+"""Number of characters before a decoding error that its message quotes."""
 SEPARATORS = ",;\t|"
 TITLE_ROWS = 10
-"""Rows that may stand above the names of a table's columns."""
+"""Maximum number of rows to search for a table's header."""
 csv.field_size_limit(1 << 27)
 
 
 class TextError(NodeError, ValueError):
-    """A text that cannot be read for certain."""
+    """The text cannot be decoded or parsed unambiguously."""
 
     code = "text"
 
 
 def decode(data: bytes, source: str) -> str:
-    r"""The text of ``data``: UTF-8, or UTF-16 and UTF-32 with their mark or with the zeros that give them away.
+    r"""Decode ``data`` as UTF-8, or as UTF-16 or UTF-32 if a byte order mark or its zero bytes indicate that.
 
-    Lines end in ``\n``, whoever wrote them.
+    Line endings are normalized to ``\n``.
 
-    :param source: what people call the text, for the message: a path, "the prompt".
+    :param source: the text's name in error messages, such as a path or "the prompt".
 
     Raises :class:`TextError` naming the line.
     """
-    encoding = json.detect_encoding(data)  # RFC 4627, section 3: by the mark, else by where the zeros are
+    encoding = json.detect_encoding(data)  # RFC 4627, section 3: by byte order mark, or the pattern of zero bytes
     try:
         text = data.decode(encoding).removeprefix("\ufeff")
     except UnicodeDecodeError as error:
@@ -50,20 +50,20 @@ def decode(data: bytes, source: str) -> str:
         name = encoding.removesuffix("-sig").upper()
         raise TextError(
             f"{source} is not {name}: {what} in line {line}{where}.",
-            "Save it as UTF-8, or convert it: iconv -f WINDOWS-1252 -t UTF-8 (with the encoding that it has).",
+            "Save it as UTF-8, or convert it: iconv -f WINDOWS-1252 -t UTF-8 (-f takes its current encoding).",
         ) from None
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 def read(path: Path) -> str:
-    """The text of a file, as :func:`decode` gives it. Raises :class:`TextError`, OSError."""
+    """Read a file and :func:`decode` it. Raises :class:`TextError`, OSError."""
     return decode(path.read_bytes(), str(path))
 
 
 def lines(text: str) -> list[str]:
-    """Lines without their ends.
+    """Split ``text`` at newlines.
 
-    Unlike ``str.splitlines`` it leaves alone what may stand inside a line: U+2028, U+0085, form feeds.
+    Unlike ``str.splitlines``, this does not split at characters that may occur in a line: U+2028, U+0085, form feeds.
     """
     found = text.split("\n")
     return found if found[-1] else found[:-1]
@@ -72,12 +72,13 @@ def lines(text: str) -> list[str]:
 def table(
     text: str, source: str, is_head: Callable[[list[str]], bool]
 ) -> tuple[str, list[tuple[int, dict[str, str]]]] | None:
-    """A table as spreadsheets save it: its separator, and (line, cells by the names of their columns in lower case) of
-    each row that has any. None: no row near the top names the columns.
+    """Parse a table exported by a spreadsheet. Return None if there is no header row near the top.
 
-    :param is_head: whether these cells, in lower case, are the names.
+    The result is the separator and, for each non-empty row, (line number, cells by lowercase column name).
 
-    Raises :class:`TextError` for a row with more cells than names.
+    :param is_head: returns whether these lowercased cells are the header.
+
+    Raises :class:`TextError` for a row with more cells than the header.
     """
     hinted = text[:4].lower() == "sep="  # a line that Excel writes and reads
     rest = text.partition("\n")[2] if hinted else text
@@ -95,8 +96,8 @@ def table(
                     break
             elif any(cell.strip() for cell in row[len(names) :]):
                 raise TextError(
-                    f"{source}, line {line}: {len(row)} columns under {len(names)} names; a text that holds "
-                    f"{separator!r} has to stand in quotes"
+                    f"{source}, line {line}: {len(row)} columns, but the header has {len(names)}; a cell that contains "
+                    f"{separator!r} must be in quotes"
                 )
             elif any(cell.strip() for cell in row):
                 rows.append((line, dict(zip(names, row))))
@@ -106,13 +107,13 @@ def table(
 
 
 def typed(text: str, what: str) -> str:
-    """A text from the command line, if the terminal's encoding could read all of it. Raises :class:`TextError`."""
+    """Return the command-line argument ``text``, or raise :class:`TextError` if it has undecodable bytes."""
     try:
         text.encode()
     except UnicodeEncodeError as error:
         byte = ord(text[error.start]) & 0xFF
         raise TextError(
             f"{what} has a byte (0x{byte:02x}) that is not text in this terminal's encoding.",
-            "Use a UTF-8 terminal, or put the text into a file and give `-` with the file as stdin.",
+            "Use a UTF-8 terminal, or pass `-` and supply the text on stdin.",
         ) from None
     return text

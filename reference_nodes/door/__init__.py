@@ -1,4 +1,4 @@
-"""The reference nodes as the conformance suite asks for them: behind its exec door, or one node with a command line."""
+"""Run the reference nodes for the conformance suite, through its exec adapter ("door") or as a standalone node."""
 
 from reference_nodes.door.verbs import LINE, PATIENCE, REDIAL, TARGET, Door, Running, contract_of, main, serve
 

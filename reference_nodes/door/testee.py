@@ -62,11 +62,11 @@ async def _ask(node: Node, link: Link, target: str) -> None:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser("python -m reference_nodes.door.testee", description=__doc__.partition("\n")[0])
-    parser.add_argument("--roles", required=True, help="of client, leader, drafter, verifier, voter, stage; by commas")
+    parser.add_argument("--roles", required=True, help="comma-separated: client,leader,drafter,verifier,voter,stage")
     parser.add_argument("--identity", required=True, type=Path, help="directory that `dsdp-conformance issue` wrote")
-    parser.add_argument("--target", default=TARGET, help="TM-1 model of verifier and client (default: %(default)s)")
-    parser.add_argument("--draft", default=f"{TARGET},a=52429,d=1", help="of a drafter (default: %(default)s)")
-    parser.add_argument("--port", type=int, default=0, help="on 127.0.0.1; default: any free one")
+    parser.add_argument("--target", default=TARGET, help="TM-1 target model (default: %(default)s)")
+    parser.add_argument("--draft", default=f"{TARGET},a=52429,d=1", help="TM-1 draft model (default: %(default)s)")
+    parser.add_argument("--port", type=int, default=0, help="port to listen on at 127.0.0.1 (default: any free port)")
     parser.add_argument("--peer", action="append", default=[], help="HOST:PORT to dial; may be repeated")
     options = parser.parse_args(arguments)
     for fault in filter(None, map(peer_fault, options.peer)):
@@ -74,7 +74,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         roles = tuple(sorted({Role[name.strip().upper()] for name in options.roles.split(",")}))
     except KeyError as error:
-        parser.error(f"there is no role {error}")
+        parser.error(f"unknown role {error}")
     try:
         config = NodeConfig(
             roles=roles,

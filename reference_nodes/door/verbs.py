@@ -84,7 +84,7 @@ class Door:
                 self.running[request["node"]].node.guests.put_out(guest_id(request["key"]))
                 return {"ok": {}}
             case verb:
-                return {"unsupported": f"{verb} is asked of the library: python -m conformance.examples.python"}
+                return {"unsupported": f"{verb} is a library verb; use python -m conformance.examples.python"}
 
     def describe(self) -> dict[str, Any]:
         return {
@@ -103,7 +103,7 @@ class Door:
         directory = self.room / name
         wanted = request["config"]
         if "max_context" in wanted:
-            return {"unsupported": "max_context is that of the model"}
+            return {"unsupported": "max_context is fixed by the model"}
         try:
             config = self.config(request, directory)
             running: Running = await self.nursery.start(self.run, config)

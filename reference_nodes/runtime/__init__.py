@@ -1,1 +1,1 @@
-"""What runs the role machines: their mailbox and clock, and the threads in which models work for them."""
+"""The runtime for the role state machines: their mailbox and clock, and the worker threads that run their models."""

@@ -1,8 +1,8 @@
-"""Remembered answers have a say in a draft model's candidates, whichever engine computed those.
+"""Bias a draft model's candidate tokens toward cached earlier responses, independently of the engine.
 
-Each place in an earlier answer whose last tokens are those of the present one votes for the token that came next there,
-the more the longer they agree. Votes lift a token, but the model still decides between a form and what fills it: a name
-from an earlier call stays unlikely where the question has another one.
+Each position in an earlier response whose preceding tokens match the end of the current response votes for the token
+that followed there. Longer matches weigh more. Votes raise a token's probability, but the model can still tell a
+template from its values: a name from an earlier tool call stays unlikely if the prompt has a different one.
 """
 
 from __future__ import annotations
@@ -15,26 +15,25 @@ from dsdpmodels.base import Candidates
 from dsdpmodels.repeats import SHORTEST
 
 BEGIN = -1
-"""Stands before each answer, so that first tokens have something to agree in."""
+"""Sentinel before each response, so that its first tokens can match too."""
 LONGEST = 16
-"""Tokens of agreement beyond which a vote weighs no more."""
+"""Match length in tokens beyond which a vote gains no more weight."""
 HALF, DOUBT, LEAST = 16.0, 0.4, 1e-3
-"""A token of probability p with votes v gets p (1 + v / HALF / p^DOUBT), and p is LEAST more for it. Chosen along the
-tuning half of `dsdp bench speed`: one or two points more of a tool call's tokens are right, and other text loses
-next to none."""
+"""A token with probability p and v votes gets p * (1 + v / HALF / p^DOUBT), after LEAST is added to p. Tuned on the
+tuning half of `dsdp bench speed`: acceptance rises by one or two points on tool calls, and barely drops elsewhere."""
 MATCH_SCORE = 10.0
-"""Logit for each token of a match, as in :mod:`dsdpmodels.ngram`."""
+"""Logit per matched token, as in :mod:`dsdpmodels.ngram`."""
 
 
 class Recall:
-    """Of one session. ``answers``: their tokens; ``size``: of the vocabulary that it is drafted in."""
+    """The cached responses for one session. ``answers`` holds their tokens; ``size`` is the vocabulary size."""
 
     def __init__(self, answers: Sequence[Sequence[int]], size: int) -> None:
         self._text = np.array([token for answer in answers for token in (BEGIN, *answer)], np.int32)
         self._follows = (self._text[1:] != BEGIN) & (self._text[1:] < size)
 
     def mixed(self, answer: Sequence[int], found: Candidates) -> Candidates:
-        """The candidates for what follows the session's ``answer`` so far, with the votes."""
+        """Return the candidates ``found`` for the token after the partial response ``answer``, boosted by votes."""
         if not len(found.logits) or not np.isfinite(top := found.logits.max()):
             return self.looked_up(answer, Candidates(np.empty(0, np.int32), np.empty(0, np.float32)))
         followers, lengths = self._matches(answer)
@@ -54,9 +53,9 @@ class Recall:
         return Candidates(ids, logits)
 
     def looked_up(self, answer: Sequence[int], found: Candidates) -> Candidates:
-        """Return the candidates of a prompt lookup, extended by a lookup in the remembered answers.
+        """Return the candidates of a prompt lookup, extended by a lookup in the cached responses.
 
-        A lookup's scores are no probabilities for votes to lift: the longest match wins, wherever it was found.
+        Lookup scores are not probabilities, so votes do not apply: the longest match wins, wherever it was found.
         """
         assert found.ids is not None
         followers, lengths = self._matches(answer)
@@ -68,12 +67,12 @@ class Recall:
         return Candidates(ids, logits)
 
     def _matches(self, answer: Sequence[int]) -> tuple[np.ndarray, np.ndarray]:
-        """Return, for each place that ends like ``answer``, the token that followed and the length of the match."""
+        """Return the next token and the match length for each position that matches the end of ``answer``."""
         last = (BEGIN, *answer[-LONGEST:])[-LONGEST:]
         places = np.flatnonzero((self._text[:-1] == last[-1]) & self._follows)
         lengths, agree = np.ones(len(places)), np.ones(len(places), bool)
         for back, token in enumerate(reversed(last[:-1]), start=1):
-            # No agreement goes past a BEGIN, so an index below zero decides nothing.
+            # No match extends past a BEGIN, so clamping negative indices does not affect the result.
             agree &= self._text[np.maximum(places - back, 0)] == token
             if not agree.any():
                 break

@@ -10,11 +10,11 @@ from dsdpmodels.parts import ComputesPart, GivesState
 from dsdproto.roles.work import LayersDone, LayersWork, SeatWork, VacateWork
 
 FORGOTTEN = 256
-"""Positions that a stage without a group has room for."""
+"""KV cache positions that a stage retains while it is not assigned to a pipeline."""
 
 
 class StageExecutor:
-    """Layers for a head elsewhere. Where something is wrong with the work, the result is a text that says what."""
+    """Runs some layers for a remote head, the node with the first layers. A failure is returned as a message string."""
 
     def __init__(self, backend: ComputesPart, *, inline: bool = False) -> None:
         self.backend, self.inline = backend, inline
@@ -36,10 +36,10 @@ class StageExecutor:
             state = b""
             if work.state:
                 if not isinstance(self.backend, GivesState):
-                    return "its engine cannot hand over what its layers keep"
+                    return "its engine cannot export its KV cache"
                 state = self.backend.state(work.slots)
             return LayersDone(rows if work.wanted else b"", time.perf_counter() - begin, state)
         except MemoryError:
-            return "there is too little memory left for the positions of a group"
+            return "not enough memory for the pipeline's KV cache"
         except (BackendError, ModelError) as error:
             return str(error)

@@ -1,4 +1,4 @@
-"""File descriptors: each connection takes one, and systems give a process few unless it asks."""
+"""Raise the file descriptor limit. Each connection needs a descriptor, and the default limit is low."""
 
 from __future__ import annotations
 
@@ -6,5 +6,5 @@ from dsdpsystem._limits import raise_descriptors
 
 
 def raise_limit() -> None:
-    """Let this process have as many as it may need. For programs of our own: a limit belongs to whoever starts one."""
+    """Raise this process's descriptor limit. For DSDP's own commands only: a library must not change its host's."""
     raise_descriptors()

@@ -239,7 +239,7 @@ class VerifyExecutor:
             if item.handed > had:
                 backend.hand_over(item.key, session, item.handed)
         except BackendError as error:
-            log.warning("a prompt is read without the help of stages: %s", error)
+            log.warning("prefilling without the help of other machines: %s", error)
             self.backend.release(item.key)
             return b"", isinstance(error, StateDiffers)
         self.backend.release(item.key)
@@ -251,7 +251,7 @@ class VerifyExecutor:
         try:
             return self.backend.adopt(item.session, item.prefix, item.start, item.blocks), False
         except BackendError as error:
-            log.warning("%d blocks of state are not used: %s", len(item.blocks), error)
+            log.warning("discarding %d KV cache blocks: %s", len(item.blocks), error)
             return self.backend.cached(item.session, item.prefix), isinstance(error, StateDiffers)
 
     def _export(self, item: ExportItem) -> tuple[bytes, bytes] | None:
@@ -304,7 +304,7 @@ class VerifyExecutor:
         try:
             self.backend.guess(item.session, prefix, count, choose)
         except (LocalError, GrammarError, BackendError) as error:  # The verdict stands, whatever a head does.
-            log.debug("no more guesses behind position %d: %s", len(prefix), error)
+            log.debug("no more drafts after position %d: %s", len(prefix), error)
         finally:
             if adjuster is not None:
                 adjuster.matcher = None

@@ -1,4 +1,4 @@
-"""Drafters that follow a session's grammar and penalties: they propose what the target can choose (clause S-PAR-1)."""
+"""Apply a session's grammar and penalties to drafts, so that they match the target's choices (clause S-PAR-1)."""
 
 from __future__ import annotations
 
@@ -19,26 +19,26 @@ from dsdproto.wire.parameters import Parameters
 
 NOTHING = Candidates(np.zeros(0, np.int32), np.zeros(0, np.float32))
 FEW = 8
-"""Legal tokens of which one may be guessed where the drafter itself would say none of them."""
+"""If the grammar allows none of the drafter's candidates but at most this many tokens, those are drafted instead."""
 
 
 @dataclass(slots=True)
 class _Followed:
-    """One session."""
+    """The grammar and penalty state of one session."""
 
     parameters: Parameters
     adjuster: Adjuster
     vocabulary_size: int
     matcher: GrammarMatcher | None = None
-    """None: there is no grammar, it is being read, or it cannot be followed here"""
+    """None if there is no grammar, it is still compiling, or this drafter cannot apply it"""
 
 
 @dataclass(slots=True)
 class Followers:
-    """The parameters of all sessions that one drafter guesses for.
+    """The grammar and penalty state of all sessions that one drafter serves.
 
-    :param engine: reads grammars for the vocabulary; None: tables alone are read. It need not be the target's, as what
-        it leaves out only costs drafts.
+    :param engine: compiles grammars for the vocabulary; with None, only table grammars are supported. It may differ
+        from the target's engine, since a wrongly excluded token only costs drafts.
     """
 
     vocabulary_size: int
@@ -49,7 +49,7 @@ class Followers:
         self._sessions.pop(session, None)
 
     def choosable(self, item: ExpandItem, path: Sequence[int], found: Candidates) -> Candidates:
-        """The candidates behind ``path``, tokens below the item's prefix, as the target would weigh them."""
+        """Return the candidates for the token after ``item.prefix`` + ``path``, with grammar and penalties applied."""
         if item.parameters is None:
             return found
         known = self._sessions.get(item.session)
@@ -64,36 +64,36 @@ class Followers:
         return _penalised(known.adjuster, text, found, known.vocabulary_size)
 
     def _beside(self, known: _Followed, item: ExpandItem, found: Candidates) -> Candidates:
-        """The grammar excludes what the guess follows: a guess from before it was read, or the text itself."""
+        """Handle a grammar violation by a draft made before the grammar compiled, or by the committed prefix."""
         assert known.matcher is not None
         try:
             known.matcher.allowed(item.prefix[item.prompt :])
-        except GrammarError:  # the target reads it in another way
+        except GrammarError:  # the target interprets the grammar differently, so stop applying it
             known.matcher = None
             return found
         return NOTHING
 
     def _begin(self, item: ExpandItem, parameters: Parameters) -> _Followed:
-        # The grammar is followed here, with what the drafter has to say in mind.
+        # The grammar is applied here rather than by the Adjuster, to take the drafter's candidates into account.
         others = replace(parameters, engine=None, kind=None, grammar=None)
         size = min(self.vocabulary_size, item.vocabulary_size or self.vocabulary_size)
         known = _Followed(parameters, Adjuster(others, item.prompt, size), size)
         if parameters.kind == GrammarKind.TABLE:
             self._read(known, TableEngine(size), item.stop_tokens)
         elif parameters.grammar is not None and self.engine is not None:
-            # It may take half a second, in which others want their drafts.
+            # Compiling can take half a second, which must not delay other sessions' drafts.
             reading = (known, self.engine, item.stop_tokens)
             threading.Thread(target=self._read, args=reading, name="grammar of a draft", daemon=True).start()
         return known
 
     def _read(self, known: _Followed, engine: GrammarEngine, stop_tokens: Sequence[int]) -> None:
         assert known.parameters.kind is not None and known.parameters.grammar is not None
-        with contextlib.suppress(GrammarError):  # it is the target's to say so; guesses go on without
+        with contextlib.suppress(GrammarError):  # the target reports grammar errors; drafting continues unconstrained
             known.matcher = engine.open(known.parameters.kind, known.parameters.grammar, stop_tokens)
 
 
 def _legal(allowed: np.ndarray, found: Candidates) -> Candidates:
-    """Those of the candidates that a grammar allows; if it allows none of them, one of a few others may do."""
+    """Return the candidates that the grammar allows. If there are none, return all allowed tokens if they are few."""
     ids = np.arange(len(found.logits), dtype=np.int32) if found.ids is None else found.ids
     keep = allowed[ids] & (found.logits > MASKED)
     if keep.any():
@@ -103,13 +103,13 @@ def _legal(allowed: np.ndarray, found: Candidates) -> Candidates:
 
 
 def _penalised(adjuster: Adjuster, text: Sequence[int], found: Candidates, size: int) -> Candidates:
-    """The candidates with bias and penalties."""
+    """Apply logit bias and penalties to the candidates."""
     if not adjuster.penalises or not len(found.logits):
         return found
     ids = slice(None) if found.ids is None else found.ids
     row = np.full(size, MASKED, np.float32)
     row[ids] = found.logits
     adjuster.begin(text)
-    with contextlib.suppress(RowError):  # the ranking says what is wrong with it
+    with contextlib.suppress(RowError):  # the ranking step reports invalid rows
         return Candidates(found.ids, adjuster.row(row)[ids])
     return found

@@ -1,7 +1,7 @@
-"""From a model's name and some of its layers to what a node of a group needs: an executor that runs them, and what they
-are to others.
+"""Load a range of a split model's layers, and build the executor that runs them and the offer that advertises them.
 
-Everything here reads files and may take seconds: call it in a worker thread.
+The *head* holds the first layers and acts as the verifier; *stages* hold the rest. Everything here reads files and may
+take seconds, so call it in a worker thread.
 """
 
 from __future__ import annotations
@@ -30,19 +30,18 @@ _RANGE = re.compile(r"(\d{0,5}):(\d{0,5})")
 
 
 def part_of(files: ModelFiles, text: str) -> range:
-    """The layers that "12:24" means, of which the last one is left out; without a number, from the first or up to the
-    last one.
+    """Parse a half-open layer range such as "12:24". An omitted bound means the model's first or last layer.
 
     Raises ModelError.
     """
     total, found = layers_of(files), _RANGE.fullmatch(text)
     if found is None:
-        raise ModelError(f"{text!r} are no layers; 0:{total // 2} are the first {total // 2} of {files.name}")
+        raise ModelError(f"{text!r} is not a layer range; 0:{total // 2} means the first {total // 2} of {files.name}")
     part = range(int(found[1] or 0), int(found[2] or total))
     if not part or part.stop > total:
-        raise ModelError(f"{files.name} has layers 0:{total}, and {text} are not among them")
+        raise ModelError(f"{files.name} has layers 0:{total}, and {text} is not a range within them")
     if len(part) == total:
-        raise ModelError(f"{text} are all layers of {files.name}: leave out --layers")
+        raise ModelError(f"{text} covers all layers of {files.name}: omit --layers")
     return part
 
 
@@ -55,19 +54,19 @@ class LoadedStage:
 
 @dataclass(frozen=True, slots=True)
 class LoadedHead:
-    """The first layers of a target, which becomes a whole one once others compute the rest."""
+    """The first layers of a target. It becomes a complete target once stages run the remaining layers."""
 
     files: ModelFiles
     executor: HeadExecutor
     own: ModelOffer
-    """its layers, as a stage would offer them"""
+    """the offer for its own layers, in the form that a stage would use"""
     layers: int
-    """of the whole target"""
+    """number of layers in the whole target"""
     plan: ModelOffer
-    """of the whole target, without its numeric profile"""
+    """the offer for the whole target, without its numeric profile"""
 
     def whole(self, layout: Layout) -> tuple[TargetBackend, ModelOffer]:
-        """The target, and what its verifier says of it from now on. Raises ModelError."""
+        """Assemble the complete target for ``layout``. Return it and its verifier's new offer. Raises ModelError."""
         assert self.own.layers is not None
         others = layout.digests[self.own.layers[1] :]
         backend = self.executor.assemble(others, len(layout.parts), layout.slots, layout.max_context)
@@ -75,9 +74,9 @@ class LoadedHead:
 
 
 def load_some(name: str, layers: str, say: Say, compute: Compute) -> LoadedHead | LoadedStage:
-    """Some layers of the target behind ``name``: a head if the first one is among them.
+    """Load a range of the layers of the target ``name``: as a head if it includes layer 0, or else as a stage.
 
-    Raises ModelError or BackendError, both saying what to do.
+    Raises ModelError or BackendError, with advice in the message.
     """
     files = locate_some(name)
     part, inline = part_of(files, layers), files.kind in INLINE
@@ -92,18 +91,18 @@ def load_some(name: str, layers: str, say: Say, compute: Compute) -> LoadedHead 
 
 
 def pipeline_of(target: LoadedTarget, open_channel: Callable[[int], int]) -> Pipeline:
-    """By which stages help a whole target with long prompts, where they can."""
+    """Return the pipeline through which stages help a fully loaded target with prefill, if its engine allows it."""
     found = target.backend.all_layers() if isinstance(target.backend, TakesHelp) else None
     if found is None:
         return Pipeline()
-    # The digests of all layers are known here, so the files, which may take a minute to read, need not be named.
+    # All layer digests are known here, so skip the weights ID: computing it may read the files for a minute.
     own = _held(target.files, found[0], named=False)
     profile = target.offer.profile if promises_bits(target.offer.profile_text or "") else None
     return Pipeline(PipelineConfig(own, *found[1:], open_channel, profile))
 
 
 def assistant_of(target: LoadedTarget) -> Assistant:
-    """Return the part of a verifier that helps others with their prefill, where its engine can."""
+    """Return the component with which a verifier assists others' prefill, if its engine supports that."""
     if (stage := target.executor.stage) is None:
         return Assistant()
     offer = _held(target.files, stage.backend.held, named=False)
@@ -118,7 +117,7 @@ def _held(files: ModelFiles, held: Held, named: bool = True) -> ModelOffer:
         vocabulary_size=size,
         vocabulary_digest=digest,
         max_context=held.max_context,
-        # It is not in the text, which a head of version 0.3.0 compares as a whole.
+        # The weights ID is not in profile_text, because a version 0.3.0 head compares that string as a whole.
         profile=weights_id(files) if named else None,
         profile_text=held.text,
         layers=(held.part.start, held.part.stop),

@@ -228,7 +228,7 @@ class Host:
     def _fail(self, error: Exception) -> None:
         """End the host. Failures go this way so that a caller sees one exception, never a group."""
         if not isinstance(error, HostFailed):
-            log.critical("the core task cannot go on", exc_info=error)
+            log.critical("the core task cannot continue", exc_info=error)
             failed = HostFailed(f"{type(error).__name__}: {error}")
             failed.__cause__ = error
             error = failed

@@ -69,7 +69,7 @@ class JobTrace:
         try:
             self._file = path.open("w", encoding="utf-8")
         except OSError as error:
-            raise TraceError(f"cannot write the trace of jobs {path}: {error.strerror or error}.") from error
+            raise TraceError(f"cannot write the job trace {path}: {error.strerror or error}.") from error
         self.received = received
         self._kept: list[Job] = []
         self.loop_clock = _clock_of_this_thread()
@@ -156,4 +156,4 @@ def read_jobs(path: Path) -> list[Job]:
     try:
         return [Job(**json.loads(line)) for line in path.read_text("utf-8").splitlines()]
     except (OSError, ValueError, TypeError) as error:
-        raise TraceError(f"cannot read a trace of jobs from {path}: {type(error).__name__}: {error}") from error
+        raise TraceError(f"cannot read a job trace from {path}: {type(error).__name__}: {error}") from error

@@ -1,4 +1,4 @@
-"""Executors of a target whose layers lie on several machines: that of its head, and that of a stage."""
+"""The executor for the head of a split model: the node that holds the first layers and verifies with the stages."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from reference_nodes.runtime._stage_executor import FORGOTTEN as FORGOTTEN
 from reference_nodes.runtime._stage_executor import StageExecutor as StageExecutor
 from reference_nodes.runtime.executors import VerifyExecutor
 
-ABANDONED = "the node ended before this job had its rows"
+ABANDONED = "the node stopped before this job received its rows"
 
 
 class _Job(threading.Thread):
-    """Work that is under way, in a thread of its own."""
+    """A verification job in progress, in its own thread."""
 
     def __init__(self, number: int, verifier: VerifyExecutor, work: VerifyWork) -> None:
         super().__init__(name="dsdp-head", daemon=True)
@@ -28,9 +28,9 @@ class _Job(threading.Thread):
         self.results: SimpleQueue[VerifyDone | RowsWanted | BaseException] = SimpleQueue()
         self.given: SimpleQueue[RowsGiven] = SimpleQueue()
         self.waits = False
-        """for rows"""
+        """whether the job is waiting for rows from the stages"""
         self.error = ""
-        """why there are none for the rest of it"""
+        """if set, why the job will receive no more rows"""
         self._verifier, self._work = verifier, work
 
     def run(self) -> None:
@@ -40,20 +40,20 @@ class _Job(threading.Thread):
             self.results.put(error)
 
     def ask(self, wanted: RowsWanted) -> RowsGiven:
-        """In this thread."""
+        """Request rows from the stages and block until they arrive. Called in the job's own thread."""
         if self.error:
             return RowsGiven(b"", error=self.error)
         self.results.put(replace(wanted, forward=self.number))
         given = self.given.get()
-        self.error = self.error or given.error  # others of the same job are not to wait for it again
+        self.error = self.error or given.error  # so that the job's later requests fail without waiting
         return given
 
 
 class HeadExecutor:
-    """:class:`VerifyWork` on a target that needs rows from elsewhere in the middle of it. The job then stops, and its
-    result is :class:`RowsWanted`; with :class:`RowsGiven` it goes on. Meanwhile others may begin, for other sessions.
+    """Runs :class:`VerifyWork` on a target whose forward pass needs rows (hidden states) from remote stages.
 
-    The model is called as any other is, by threads that wait inside that call: all but one at any time.
+    At that point the job pauses and returns :class:`RowsWanted`; :class:`RowsGiven` resumes it. Jobs for other sessions
+    may start meanwhile. The model is called normally, from threads that block inside the call; only one runs at a time.
     """
 
     def __init__(self, head: ComputesHead, *, inline: bool = False, grammars: Sequence[GrammarEngine] = ()) -> None:
@@ -63,7 +63,7 @@ class HeadExecutor:
         self._count = 0
 
     def assemble(self, digests: Sequence[bytes], parts: int, slots: int, max_context: int) -> TargetBackend:
-        """The whole target, from now on; arguments as of `ComputesHead.target`. Raises ModelError."""
+        """Build the complete target and use it from now on. Arguments: see `ComputesHead.target`. Raises ModelError."""
         self.close()
         backend = self._head.target(digests, parts, slots, max_context, _ask)
         self._verifier = VerifyExecutor(backend, inline=self.inline, grammars=self._grammars)
@@ -71,12 +71,12 @@ class HeadExecutor:
 
     @property
     def backend(self) -> TargetBackend | None:
-        """None: it is not yet whole."""
+        """The complete target, or None until it is assembled."""
         return None if self._verifier is None else self._verifier.backend
 
     @property
     def grammars(self) -> Iterable[str]:
-        """Names of its engines for grammars, once the target is whole."""
+        """The names of the target's grammar engines; empty until it is assembled."""
         return () if self._verifier is None else self._verifier.grammars
 
     @overload
@@ -85,7 +85,7 @@ class HeadExecutor:
     def run(self, work: GrammarWork) -> GrammarDone: ...
     def run(self, work: VerifyWork | RowsGiven | GrammarWork) -> VerifyDone | RowsWanted | GrammarDone:
         """See :class:`VerifyExecutor`."""
-        assert self._verifier is not None, "no work comes before the target is whole"
+        assert self._verifier is not None, "no work arrives before the target is assembled"
         if isinstance(work, GrammarWork):
             return self._verifier.run(work)
         if isinstance(work, VerifyWork):
@@ -106,10 +106,10 @@ class HeadExecutor:
         return result
 
     def close(self) -> None:
-        """Nobody goes on with what is under way."""
+        """Abort all jobs in progress."""
         for job in list(self._jobs.values()):
             job.error = ABANDONED
-            if job.waits:  # otherwise somebody still waits for its result, who has it soon
+            if job.waits:  # otherwise the job is running, and its caller will get the result soon
                 job.given.put(RowsGiven(b"", error=ABANDONED))
                 job.join()
                 del self._jobs[job.number]

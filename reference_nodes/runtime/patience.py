@@ -1,4 +1,4 @@
-"""Signs of life while something takes minutes, on a terminal and in a log."""
+"""Periodic progress messages for operations that take minutes, for terminals and logs."""
 
 from __future__ import annotations
 
@@ -12,9 +12,7 @@ SECONDS = 15.0
 
 @contextmanager
 def still(what: str, say: Callable[[str], None], seconds: float = SECONDS) -> Iterator[None]:
-    """Say every so many seconds of the block that ``what`` goes on, and for how long it has. ``say`` is called in a
-    thread of its own.
-    """
+    """Report every ``seconds`` that ``what`` is still running, and for how long. ``say`` runs in another thread."""
     over, begun = threading.Event(), time.monotonic()
 
     def tell() -> None:

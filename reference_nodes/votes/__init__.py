@@ -1,4 +1,4 @@
-"""What a voter has promised, on disk: a journal that survives a crash and finds out what was lost of it."""
+"""A voter's durable state: an on-disk journal that survives crashes and detects lost records."""
 
 from reference_nodes.votes.journal_sqlite import COMPACT_AFTER, SqliteJournal
 from reference_nodes.votes.store import FILE, compacted, open_votes

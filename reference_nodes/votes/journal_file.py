@@ -91,7 +91,7 @@ def _guard(path: Path) -> IO[bytes]:
         fault: JournalError = _busy(path)
     except locks.NoLocks as error:
         way = (
-            "Move DSDP_HOME to a local disk, or lead without votes: `dsdp up --roles leader,verifier,drafter`, or "
+            "Move DSDP_HOME to a local disk, or run without a voter: `dsdp up --roles leader,verifier,drafter`, or "
             "`dsdp serve --no-voter`."
         )
         fault = JournalError(error.text, way)
@@ -106,10 +106,10 @@ def _private(path: str, flags: int) -> int:
 def _check_log(path: Path) -> None:
     found = examine(wal_of(path))
     if found.frames and not (path.exists() and path.stat().st_size):
-        raise JournalDamaged(f"{path} is gone, and its write-ahead log is still there.", advice(path))
+        raise JournalDamaged(f"{path} is missing, but its write-ahead log still exists.", advice(path))
     if found.hole is not None:
         raise JournalDamaged(
-            f"{wal_of(path)}, frame {found.hole}: it is damaged, and frames of later transactions stand behind it: "
+            f"{wal_of(path)}, frame {found.hole}: it is damaged, and frames of later transactions follow it: "
             "records that were stored are lost.",
             advice(path),
         )
@@ -136,7 +136,7 @@ def _set_up(file: sqlite3.Connection, path: Path, node_id: bytes, max_bytes: int
     if not fresh and application != APPLICATION:
         raise JournalForeign(f"{path} is an SQLite file of another program.", "Move it away.")
     if not fresh and version != FORMAT:
-        raise JournalForeign(f"{path} has format {version}; this program knows {FORMAT}.", "Use a newer version.")
+        raise JournalForeign(f"{path} has format {version}; this version reads {FORMAT}.", "Use a newer version.")
     if fresh:
         file.execute("PRAGMA auto_vacuum = INCREMENTAL")
     file.execute("PRAGMA journal_mode = WAL")
@@ -176,24 +176,24 @@ def explained(path: Path) -> Iterator[None]:
         if name.startswith(("SQLITE_CORRUPT", "SQLITE_NOTADB")):
             raise JournalDamaged(f"{path}: {error}.", advice(path)) from error
         if name.startswith("SQLITE_FULL"):
-            raise JournalError(f"{path} cannot grow: {error}.", "Make room on the disk.") from error
-        raise JournalError(f"{path}: {error}.", "Look at the disk and the permissions of the directory.") from error
+            raise JournalError(f"{path} cannot grow: {error}.", "Free some disk space.") from error
+        raise JournalError(f"{path}: {error}.", "Check the disk and the directory's permissions.") from error
     except OSError as error:
         text = f"{path}: {error.strerror or error}."
-        raise JournalError(text, "Look at the permissions of the directory.") from error
+        raise JournalError(text, "Check the directory's permissions.") from error
 
 
 def _busy(path: Path) -> JournalBusy:
     return JournalBusy(
         f"{path} is in use: another process runs a node under this identity.",
-        "End that one first, or give this one a name of its own (--name).",
+        "Stop that process first, or give this node another name (--name).",
     )
 
 
 def advice(path: Path) -> str:
     return (
-        "This node must not vote with what is left. The other voters go on without it. Give it a new identity "
-        f"(`dsdp up TOKEN --name NEW`, or `dsdp join` with the same), and keep {path.parent} away from use."
+        "This node must not vote with an incomplete journal. The other voters continue without it. Give it a new "
+        f"identity (`dsdp up TOKEN --name NEW`, or `dsdp join` likewise), and do not use {path.parent} again."
     )
 
 

@@ -132,7 +132,7 @@ class SqliteJournal:
             ordered.append(record)
         last, acknowledged = max((row.batch for row in rows), default=0), self._acknowledged()
         if acknowledged > last:
-            text = f"{self.path}: write {acknowledged} was acknowledged and is gone, the last one there is {last}."
+            text = f"{self.path}: write {acknowledged} was acknowledged but is missing; the last one stored is {last}."
             raise JournalDamaged(text, advice(self.path))
         self._batch = 1 + last
         self._number = 1 + max((row.number for row in rows), default=0)
@@ -149,7 +149,7 @@ class SqliteJournal:
             rows = [_Row(*row) for row in self._file.execute(question, values)]
         bad = next((row for row in rows if not row.whole), None)
         if bad is not None:
-            raise self._damaged(bad, "its checksum is wrong, and it was whole when it was written")
+            raise self._damaged(bad, "its checksum is wrong, although it was written completely")
         return rows
 
     def _decode(self, row: _Row) -> Any:
@@ -205,7 +205,7 @@ class SqliteJournal:
     def _insert(self, record: Any) -> None:
         session, kind, body = record.session, type(record).__name__, encode_payload(record)
         if kind not in self._kinds:
-            raise LocalError(f"{kind} is none of the records that this journal keeps: {', '.join(self._kinds)}")
+            raise LocalError(f"{kind} is not a record kind that this journal stores: {', '.join(self._kinds)}")
         place = self._places.get(session, 0)
         self._places[session] = place + 1
         self._first.setdefault(session, self._number)
