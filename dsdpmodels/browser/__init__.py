@@ -1,7 +1,7 @@
-"""The own engine for a browser's tab: its kernels as WebAssembly, and a draft model as an image of their memory.
+"""Package the built-in engine for a browser: its kernels as WebAssembly, and a draft model as a memory image.
 
-The tab needs no model format and no tokenizer. Its side is `draft-engine.js` of the page. Its logits are near those of
-the native engine but not the same bits, so a tab drafts and never verifies.
+The browser needs no model format and no tokenizer. Its side is `draft-engine.js` in the web UI. Its logits are close to
+the native engine's but not bit-identical, so a browser only drafts and never verifies.
 """
 
 from __future__ import annotations
@@ -17,23 +17,23 @@ __all__ = ["KINDS", "MOST_BYTES", "Image", "Unfit", "image_of"]
 
 
 def image_of(name: str, target: str | None = None) -> Image:
-    """A draft model in four bits, whatever its files have. It takes about a second for 100 million weights.
+    """Build the browser image of a draft model, quantized to 4 bits. Takes about a second per 100 million weights.
 
-    :param name: as `--draft-model` takes it.
-    :param target: as `--model` takes it. Only a shipped draft model needs it, which shares tensors with its target.
+    :param name: a `--draft-model` value.
+    :param target: a `--model` value. Needed only for a bundled draft model, which shares tensors with its target.
 
-    Raises Unfit, before it reads weights where it can; ModelError where a name leads to no model on this machine.
+    Raises Unfit, if possible before reading weights, and ModelError if a model is not on this machine.
     """
     try:
         files = locate(name)
         if files.kind not in ("llama", "draft"):
-            raise Unfit(f"A browser computes only what the own engine computes, and {files.name} is no such model.")
+            raise Unfit(f"A browser runs only models that the built-in engine supports, and {files.name} is not one.")
         try:
             import_module("llvmlite.binding")
-        except (ImportError, OSError) as error:  # the second: its library does not load
+        except (ImportError, OSError) as error:  # OSError: its shared library does not load
             raise Unfit("The node lacks llvmlite, which compiles the engine for a browser.") from error
         from ._making import make
 
         return make(files, locate(target) if target and files.kind == "draft" else None)
     except UnsupportedModel as error:
-        raise Unfit("The draft model's files cannot be made into four-bit weights for a browser.") from error
+        raise Unfit("The draft model's files cannot be converted to four-bit weights for a browser.") from error

@@ -1,4 +1,4 @@
-"""Where things lie in a tab's memory: the stack, then what the node sends, then buffers and the KV cache."""
+"""The layout of a browser's WebAssembly memory: the stack, the image from the node, then buffers and KV cache."""
 
 from __future__ import annotations
 
@@ -12,39 +12,39 @@ from dsdpmodels.own.panels import GROUP, padded
 from dsdpmodels.own.quantised import BLOCK, RECORD, q4_bytes
 
 STACK = 1 << 16
-"""Where the stack begins, growing down, and the image, growing up. A stack that overflows traps."""
+"""Address from which the stack grows down and the image extends up. A stack overflow traps."""
 POSITIONS = 2048
-"""Of the KV cache. A tab reads a longer prompt so slowly that the answer is over before its first draft."""
+"""KV cache size in tokens. With a longer prompt, the response would end before the browser finished its prefill."""
 ROWS = 16
-"""Of one forward. Between two, the tab attends to its link."""
+"""Maximum rows per forward pass. Between passes, the browser services its link."""
 LINE = 64
 WIDEST_RECORD = max(WebAssembly(relaxed).nibble_record(RECORD) for relaxed in (True, False))
 
 
 class Layout:
-    """Addresses in bytes. They follow from the configuration, so a model's size is known before its weights are."""
+    """Byte addresses. They depend only on the configuration, so a model's size is known before its weights are read."""
 
     def __init__(self, c: LlamaConfig, tied: bool) -> None:
-        """`tied`: the head serves as the embedding."""
+        """`tied`: the output head also serves as the embedding."""
         self.shape = shape_of(c, c.layers)
         self.positions = min(POSITIONS, c.max_positions)
         self.slots = self.positions + 1
-        """one more, in which the tab times a step"""
+        """one extra slot, which the browser uses to time a step"""
         self.end = STACK
-        """of all memory"""
+        """the end address of all memory"""
         self.layers = [self._place(self._layer()) for _ in range(c.layers)]
-        """by the names in `LAYER_FIELDS`"""
+        """each layer's addresses, by the names in `LAYER_FIELDS`"""
         self.at = self._place(self._beside_layers(c, tied))
-        """all else, by the names that `draft-engine.js` knows"""
+        """all other addresses, by the names that `draft-engine.js` uses"""
         self.at.setdefault("embedding", self.at["head"])
         self.sent = self.end - STACK
-        """bytes of the image"""
+        """size of the image in bytes"""
         self.at |= self._place(self._buffers(c))
         for layer in self.layers:
             layer |= self._place(dict.fromkeys(("keys", "values"), 2 * c.kv_heads * self.slots * c.head_dim))
 
     def _place(self, sizes: Mapping[str, int]) -> dict[str, int]:
-        """One behind the other, each on a cache line."""
+        """Allocate the regions consecutively, each aligned to a cache line, and return their addresses."""
         found = {}
         for name, size in sizes.items():
             found[name] = self.end
@@ -73,7 +73,7 @@ class Layout:
         }
 
     def _buffers(self, c: LlamaConfig) -> dict[str, int]:
-        """Those of `own.kernels.FORWARD`, and for the head `logits` and a group of columns that are `gathered`."""
+        """Return the buffer sizes for `own.kernels.FORWARD`, plus the output head's `logits` and `gathered` columns."""
         return {
             **dict.fromkeys(("positions", "slots"), 4 * ROWS),
             **dict.fromkeys(("x", "normed"), 4 * ROWS * padded(c.hidden)),

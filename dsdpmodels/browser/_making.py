@@ -1,4 +1,4 @@
-"""From a model's files to its image. Matrices get the four bits that the native engine gives them."""
+"""Build a browser image from a model's files. Matrices use the same 4-bit quantization as the native engine."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ from ._layout import ROWS, STACK, Layout
 from ._modules import compiled, source
 
 FORMAT = 1
-"""Of manifest and image, as `draft-engine.js` reads them. A page may stay open while its node is upgraded."""
+"""Version of the manifest and image format. `draft-engine.js` checks it: a tab may stay open across a node upgrade."""
 
 
 def make(files: ModelFiles, target: ModelFiles | None) -> Image:
     """See `image_of`. Raises Unfit and UnsupportedModel."""
     c = read_config(files.directory)
     if c.stack:
-        raise Unfit(f"A browser computes no experts and no recurrent layers, and {files.name} has some.")
-    _layout(files.name, c, tied=True)  # the least that it may take
+        raise Unfit(f"A browser supports no experts and no recurrent layers, and {files.name} has some.")
+    _layout(files.name, c, tied=True)  # check the smallest possible size before reading weights
     weights, shortlist = _open(files, target)
     layout = _layout(files.name, c, tied=HEAD not in weights)
     kernels = [hashlib.sha256(source(layout.shape, kind).encode()).hexdigest() for kind in KINDS]
@@ -76,7 +76,7 @@ def make(files: ModelFiles, target: ModelFiles | None) -> Image:
 
 
 def _layout(name: str, c: LlamaConfig, tied: bool) -> Layout:
-    """Raises Unfit."""
+    """Return the model's memory layout. Raises Unfit if it cannot be quantized or is too large."""
     if any(width % FOUR.multiple for width in (c.hidden, c.intermediate, c.heads * c.head_dim)):
         raise Unfit(f"{name} has no four-bit form: its widths are not multiples of {FOUR.multiple}.")
     layout = Layout(c, tied)
@@ -89,7 +89,7 @@ def _layout(name: str, c: LlamaConfig, tied: bool) -> Layout:
 
 
 def _open(files: ModelFiles, target: ModelFiles | None) -> tuple[Mapping[str, Matrix], np.ndarray | None]:
-    """Tensors, and the model's own shortlist if it has one."""
+    """Return the model's tensors, and its token shortlist if it has one."""
     if files.kind != "draft":
         return open_model(files).weights, None
     if target is None or target.path is None:
@@ -101,7 +101,7 @@ def _open(files: ModelFiles, target: ModelFiles | None) -> tuple[Mapping[str, Ma
 def _contents(
     layout: Layout, c: LlamaConfig, weights: Mapping[str, Matrix], tokens: np.ndarray, version: int
 ) -> Iterator[tuple[int, np.ndarray]]:
-    """All that is sent, with its address. `tokens`: the id of each column of head and embedding, common ones first."""
+    """Yield (address, array) for the whole image. `tokens`: the ID of each head and embedding column, common first."""
     for number, (places, matrices) in enumerate(zip(layout.layers, plan_layers(c, weights, True, version))):
         for name, matrix in matrices.items():
             yield places[name], _packed(*matrix)

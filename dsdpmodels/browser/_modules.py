@@ -1,6 +1,6 @@
-"""The own engine's kernels as WebAssembly.
+"""Compile the built-in engine's kernels to WebAssembly.
 
-No linker is needed. What LLVM writes for a single module is a whole WebAssembly module already: it imports its memory
+No linker is needed. LLVM's output for a single module is already a complete WebAssembly module: it imports its memory
 and its stack pointer, and exports the functions that have an export name.
 """
 
@@ -26,7 +26,7 @@ EXPORTS = ("forward", "gemm")
 
 
 def machine_for(kind: str) -> llvm.TargetMachine:
-    """Raises Unfit."""
+    """Return the LLVM target machine for a module variant. Raises Unfit if LLVM lacks WebAssembly support."""
     llvm.initialize_all_targets()
     llvm.initialize_all_asmprinters()
     try:
@@ -38,15 +38,15 @@ def machine_for(kind: str) -> llvm.TargetMachine:
 
 @lru_cache(maxsize=2 * len(KINDS))
 def source(shape: Shape, kind: str) -> str:
-    """LLVM's text of a module, which says what compiles it too. Raises Unfit."""
+    """Return a module's LLVM IR, which also records the LLVM version and features. Raises Unfit."""
     module = ir.Module(f"dsdp, LLVM {llvm.llvm_version_info}, {FEATURES[kind]}")
     module.triple, module.data_layout = TRIPLE, str(machine_for(kind).target_data)
     emit_four_bits(module, shape, WebAssembly(relaxed=kind == "relaxed"))
-    # Nobody can bring a team then, so LLVM drops all that threads need.
+    # With internal linkage no caller can pass a thread team, so LLVM removes all threading code.
     for function in module.functions:
         if not function.is_declaration and function.name not in EXPORTS:
             function.linkage = "internal"
-    # Only where an address cannot wrap around may its constant part go into the instruction that loads from it.
+    # LLVM folds a constant offset into a load instruction only if the address cannot wrap around.
     text = str(module).replace("getelementptr ", "getelementptr inbounds ")
     # llvmlite has no way to write this attribute.
     return re.sub(rf'(?m)^define void @"({"|".join(EXPORTS)})"\(.*\)', r'\g<0> "wasm-export-name"="\1"', text)
@@ -54,6 +54,6 @@ def source(shape: Shape, kind: str) -> str:
 
 @lru_cache(maxsize=2 * len(KINDS))
 def compiled(shape: Shape, kind: str) -> bytes:
-    """A module that exports `forward` and `gemm` of `own.kernels`, for four-bit weights and one thread."""
+    """Compile a module that exports `forward` and `gemm` of `own.kernels`, for 4-bit weights and one thread."""
     machine = machine_for(kind)
     return bytes(machine.emit_object(optimised(source(shape, kind), machine)))

@@ -1,4 +1,4 @@
-"""What an engine is to this package, and the table of those that there are. docs/extend.md tells how to add one."""
+"""The interface of an inference engine, and the registry of engines. docs/extend.md explains how to add one."""
 
 from __future__ import annotations
 
@@ -20,27 +20,27 @@ _MODULES = {OWN: "._own", LLAMA_CPP: "._llamacpp", TORCH: "._torch"}
 
 @runtime_checkable
 class Engine(Protocol):
-    """Makes backends of a model's files: a module with these functions, or an object with these methods.
+    """Creates backends from a model's files. Either a module with these functions or an object with these methods.
 
-    The first two are asked before a download too. They read config.json or the keys of the GGUF file, and no weights.
+    The first two are also called before a download. They may read config.json or GGUF metadata, but no weights.
     """
 
     def refusal(self, files: ModelFiles) -> str:
-        """Empty where it serves the model; else a sentence that says why not, and what to type instead."""
+        """Return an empty string if the model is supported, or else why not and what the user should do instead."""
 
     def state_bytes(self, files: ModelFiles) -> tuple[int, int]:
-        """(bytes for each position, bytes for each session) of KV cache and recurrent state; 0: none, or not known."""
+        """Return (bytes per position, bytes per session) of KV cache and recurrent state; 0 if none or unknown."""
 
     def load_target(self, request: LoadRequest) -> TargetBackend:
-        """Raises UnsupportedModel, ModelError."""
+        """Load a target model. Raises UnsupportedModel, ModelError."""
 
     def load_draft(self, request: LoadRequest) -> DraftBackend:
-        """Raises UnsupportedModel, ModelError."""
+        """Load a draft model. Raises UnsupportedModel, ModelError."""
 
 
 @runtime_checkable
 class SplitsModels(Protocol):
-    """An engine that computes pipeline stages: see the functions of these names in `loading`."""
+    """An engine that can run pipeline stages. See the functions of the same names in `loading`."""
 
     def layers_of(self, files: ModelFiles) -> int: ...
     def fitting(self, files: ModelFiles, first: int, compute: Compute) -> int: ...
@@ -55,9 +55,9 @@ if TYPE_CHECKING:
 
 
 def engine_for(files: ModelFiles, name: str) -> Engine:
-    """The engine that `--engine` calls `name`, unless the model has no files.
+    """Return the engine with the `--engine` name `name`. Models without files always use their own engine.
 
-    Raises ModelError where the package that adds it is broken.
+    Raises ModelError if the package that provides the engine is broken.
     """
     if module := "._no_files" if files.kind in ("tm-1", "ngram", "server") else _MODULES.get(name):
         return import_module(module, __name__)
@@ -65,7 +65,7 @@ def engine_for(files: ModelFiles, name: str) -> Engine:
     try:
         engine = entry.load()
     except Exception as error:  # another package's code
-        raise ModelError(f"the engine {name} ({entry.value}) does not start: {error!r}; reinstall it") from error
+        raise ModelError(f"the engine {name} ({entry.value}) failed to load: {error!r}; reinstall it") from error
     if not isinstance(engine, Engine):
         raise ModelError(f"the engine {name} ({entry.value}) lacks a function of {__name__}.Engine")
     return engine

@@ -1,4 +1,4 @@
-"""llama.cpp as an `Engine`. Of a Llama-type directory it writes a file, and serves that."""
+"""llama.cpp as an `Engine`. A Llama-type model directory is converted to a GGUF file first."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from dsdpmodels.files.models_store import ModelFiles
 
 from ._request import LoadRequest
 
-ON_THE_HUB = "Name the model's GGUF repository on the Hugging Face hub instead, as ORG/NAME-GGUF"
+ON_THE_HUB = "Use the model's GGUF repository on Hugging Face instead, as ORG/NAME-GGUF"
 JOINED = (
-    f"its picture part lies in the same file, as Ollama packs it, and llama.cpp does not load such a file. {ON_THE_HUB}"
+    f"its vision encoder is in the same file, as Ollama packs it, and llama.cpp cannot load such a file. {ON_THE_HUB}"
 )
 
 

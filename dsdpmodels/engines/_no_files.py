@@ -1,4 +1,4 @@
-"""The models without files, TM-1 and `ngram`, as an `Engine`. They keep their own context unless the user names one."""
+"""An `Engine` for the models without files, TM-1 and `ngram`. They use their own context length unless one is set."""
 
 from __future__ import annotations
 

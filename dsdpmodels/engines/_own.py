@@ -1,4 +1,4 @@
-"""The own engine as an `Engine` that `SplitsModels`."""
+"""The built-in engine, implementing `Engine` and `SplitsModels`."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def refusal(files: ModelFiles) -> str:
 
 
 def state_bytes(files: ModelFiles) -> tuple[int, int]:
-    if files.kind == "draft":  # its config.json is not a whole model's
+    if files.kind == "draft":  # a bundled draft model's config.json does not describe a whole model
         return 0, 0
     config, kinds = read_config(files.directory), mark_of(files.directory).get("contents", ())
     four_bits = files.options or any(held_bits(kind) < 8 if config.stack else kind in FOUR_BITS for kind in kinds)
@@ -51,9 +51,9 @@ def load_target(request: LoadRequest) -> TargetBackend:
     files, opened = request.files, open_model(request.files)
     digest = function_digest(opened.config, opened.weights, opened.digest)
     if "lm_head.weight" not in opened.weights and not opened.config.tied:
-        log.warning("%s: no lm_head.weight, though tie_word_embeddings is not set: its embedding serves", files.name)
+        log.warning("%s: no lm_head.weight, though tie_word_embeddings is not set: using its embedding", files.name)
     if request.layers_times != 1 and opened.config.stack:
-        raise ModelError(f"{files.name}: only the layers of a Llama are multiplied")
+        raise ModelError(f"{files.name}: layers can be multiplied only in a Llama-type model")
     if request.layers_times != 1:
         opened = Opened(*with_idle_layers(opened.config, opened.weights, request.layers_times))
     model, head, size = _with_head(request, opened)
@@ -79,10 +79,10 @@ def load_draft(request: LoadRequest) -> DraftBackend:
 
 
 def _listed(size: int, config: LlamaConfig, target: ModelFiles | None) -> np.ndarray:
-    """The ids that a four-bit draft model can say: all, unless it is a copy of its target.
+    """Return the token IDs that a 4-bit draft model can propose: all, unless it is a copy of its target.
 
-    A short head saves a seventh of a draft token and cannot say one token in thirteen of everyday text. That is a draw
-    where the draft model is what a round waits for, and a loss beside any larger target.
+    A reduced output head saves a seventh of the time per draft token, but lacks one token in thirteen of everyday text.
+    That breaks even if the draft model is the bottleneck, and is a loss with any larger target.
     """
     with suppress(ModelError, UnsupportedModel):
         if target is not None and target.path is not None:
@@ -112,14 +112,14 @@ def _build(request: LoadRequest, opened: Opened) -> tuple[Llama, np.ndarray | No
 
 
 def _with_head(request: LoadRequest, opened: Opened) -> tuple[Llama, Head, int]:
-    """The model, its output head, and the size of its vocabulary."""
+    """Return the model, its output head, and the size of its vocabulary."""
     model, panels = _build(request, opened)
     size = _size(request.files.directory, opened)
     return model, Head(model, model.head_weight(opened.weights)[:size], panels), size
 
 
 def _size(directory: Path, opened: Opened) -> int:
-    """The vocabulary's real entries; the model's embedding may be padded beyond them."""
+    """Return the number of real vocabulary entries. The model's embedding may be padded beyond them."""
     size, rows = vocabulary(directory)[0], opened.config.vocab_rows
     if size > rows:
         raise UnsupportedModel(

@@ -1,4 +1,4 @@
-"""What an engine is asked to load."""
+"""The arguments with which an engine loads a model."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from dsdpmodels.files.scratch import Say, silent
 
 @dataclass(frozen=True, slots=True)
 class LoadRequest:
-    """What an engine is to load. Later versions may add fields."""
+    """A request to an engine to load a model. Later versions may add fields."""
 
     files: ModelFiles
     compute: Compute
-    """the user's wishes, such as device and threads"""
+    """the user's settings, such as device and threads"""
     cache_tokens: int | None
-    """positions of the KV cache, of all sessions together; None: the engine decides, by the memory that is free"""
+    """KV cache size in tokens, for all sessions together; with None, the engine decides based on free memory"""
     max_context: int
-    """positions of the longest path; the engine takes the model's own limit where that is less"""
+    """maximum context length in tokens; the engine uses the model's own limit if that is lower"""
     say: Say = silent
-    """takes a line about what takes long"""
+    """receives progress messages for slow steps"""
     target: ModelFiles | None = None
-    """of a drafter: the model that it drafts for"""
+    """for a draft model: the model that it drafts for"""
     layers_times: int = 1
-    """only the own engine is asked for another number, by benchmarks"""
+    """multiplies the layer count, for benchmarks; always 1 except for the built-in engine"""

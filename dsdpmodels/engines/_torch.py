@@ -1,4 +1,4 @@
-"""PyTorch as an `Engine` that `SplitsModels`."""
+"""The PyTorch engine, implementing `Engine` and `SplitsModels`."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def layers_of(files: ModelFiles) -> int:
 
 
 def fitting(files: ModelFiles, first: int, compute: Compute) -> int:
-    raise ModelError(f"{files.name}: say by hand which layers lie here, with `dsdp serve --layers`")
+    raise ModelError(f"{files.name}: choose this machine's layers manually, with `dsdp serve --layers`")
 
 
 def load_head(request: LoadRequest, layers: int) -> ComputesHead:

@@ -1,4 +1,4 @@
-"""Grammars for models with a tokenizer of their own: llguidance behind the interface of `dsdproto.sampling.grammar`."""
+"""Structured output for models with a tokenizer: llguidance behind the interface of `dsdproto.sampling.grammar`."""
 
 from ._workers import OverBudget as OverBudget
 from .compiling import check_grammar as check_grammar

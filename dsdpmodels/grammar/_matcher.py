@@ -1,4 +1,4 @@
-"""llguidance itself: a compiled grammar, and a session's place in it. Nothing here has a cap, so it runs in workers."""
+"""Compile grammars and track a session's state with llguidance. It has no time or memory cap, so it runs in workers."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ LIMITS: dict[str, Any] = {
     "max_grammar_size": 50_000, "initial_lexer_fuel": 1_000_000, "step_lexer_fuel": 200_000, "max_lexer_states": 20_000,
     "step_max_items": 1_000_000,
 }  # fmt: skip
-"""Counts of steps, not of seconds: they bind alike on every machine."""
+"""Limits in steps rather than seconds, so that they are the same on every machine."""
 STACK_BYTES = 64 << 20
-"""The library compiles by recursion, and 128 KiB of text may have thousands of levels. Only what is used is taken."""
+"""llguidance compiles recursively, and 128 KiB of grammar can nest thousands deep. Only used pages take memory."""
 LONGEST = 600
-"""Characters of a message."""
+"""Maximum characters in an error message."""
 NOTHING = "NoExtensionBias"
-"""What the library says where no token may follow."""
+"""llguidance's error when no token can follow."""
 
 
 def build(tokens: LLTokenizer, kind: int, grammar: bytes) -> LLMatcher:
-    """A matcher before the first token, in a thread with `STACK_BYTES`.
+    """Compile a grammar into a matcher in its initial state. Call it in a thread with a stack of `STACK_BYTES`.
 
-    Raises GrammarError in the library's words, which name the keyword.
+    Raises GrammarError with llguidance's message, which names the offending keyword.
     """
     from llguidance import LLMatcher, LLParserLimits
 
@@ -44,13 +44,13 @@ def build(tokens: LLTokenizer, kind: int, grammar: bytes) -> LLMatcher:
 
 
 def fault_of(matcher: LLMatcher) -> str:
-    """What the library says went wrong, in one line."""
+    """Return llguidance's error message as one line."""
     lines = [line.strip() for line in matcher.get_error().splitlines()]
     return " ".join(line for line in lines if line and line != "<non-verbose/>")[:LONGEST]
 
 
 def _source(kind: int, text: str) -> str:
-    """The grammar in the library's own form."""
+    """Convert a grammar to llguidance's own format."""
     from llguidance import LLMatcher
 
     makers: dict[int, Callable[[str], str]] = {
@@ -65,14 +65,14 @@ def _source(kind: int, text: str) -> str:
         try:
             json.loads(text)
         except (ValueError, RecursionError) as error:
-            raise GrammarError(f"the schema is no JSON: {error}") from error
+            raise GrammarError(f"the schema is not valid JSON: {error}") from error
     return makers[kind](text)
 
 
 def text_of(grammar: bytes) -> str:
-    """Raises GrammarError for one that is too long, or no text."""
+    """Decode a grammar. Raises GrammarError if it is too long or not UTF-8."""
     if len(grammar) > MAX_GRAMMAR:
-        raise GrammarError(f"the grammar has {len(grammar)} bytes; at most {MAX_GRAMMAR} are taken")
+        raise GrammarError(f"the grammar has {len(grammar)} bytes; the maximum is {MAX_GRAMMAR}")
     try:
         return grammar.decode()
     except UnicodeDecodeError as error:
@@ -83,17 +83,17 @@ class LibraryMatcher:
     """See `dsdproto.sampling.grammar.GrammarMatcher`."""
 
     def __init__(self, grammar: LLMatcher, size: int, stop_tokens: Sequence[int], digits: Digits | None = None) -> None:
-        """`grammar`: at its beginning, and left there. `digits`: bounds its numbers."""
+        """`grammar`: a matcher in its initial state, which is not modified. `digits`: limits number lengths."""
         self._grammar, self._size, self._stops, self._digits = grammar, size, list(stop_tokens), digits
         self._known: tuple[int, list[int]] = 0, []
-        """a stream to its next choice, and from which length on all of it was forced"""
+        """cache for `forced`: a start length, and a stream whose tokens from there up to the next choice are forced"""
         self._begin()
 
     def _begin(self) -> None:
         self._matcher = self._grammar.deep_copy()
         self._stream: list[int] = []
         self._mask: np.ndarray | None = None
-        """what may follow `_stream`, once somebody asked"""
+        """cached mask of the tokens that may follow `_stream`"""
 
     def _go(self, stream: Sequence[int]) -> None:
         common = min(len(self._stream), len(stream))
@@ -101,7 +101,7 @@ class LibraryMatcher:
             common = next(at for at in range(common) if self._stream[at] != stream[at])
         back = len(self._stream) - common
         if back and not self._matcher.rollback(back):
-            self._begin()  # some grammars cannot go back
+            self._begin()  # some grammars do not support rollback
             common = 0
         del self._stream[common:]
         more = list(stream[common:])
@@ -126,7 +126,7 @@ class LibraryMatcher:
             mask[self._stops] = not why and self._matcher.is_accepting()
             if why or not mask.any():
                 self._begin()
-                why = "the grammar leaves no text" if why in ("", NOTHING) else why
+                why = "the grammar allows no continuation" if why in ("", NOTHING) else why
                 raise GrammarStuck(f"after {len(stream)} tokens: {why}")
             if self._digits is not None:
                 self._digits.bound(mask, self._stream, self._stops)

@@ -1,13 +1,13 @@
-"""The processes in which grammars run, as the node sees them.
+"""The node's side of the worker processes that run grammars.
 
-A grammar is a program of whoever asks. The library cannot be interrupted, and it ends its process where memory runs
-out. So each matcher has a worker to itself, under caps on processor time and memory, and a grammar that passes them
-ends nothing but its own answer. :mod:`dsdpmodels.grammar.trial` is the workers' side.
+A grammar is an untrusted program. llguidance cannot be interrupted, and aborts its process when memory runs out. So
+each matcher has its own worker, with limits on CPU time and memory, and a grammar that exceeds them fails only its own
+response. :mod:`dsdpmodels.grammar.trial` is the worker's side.
 
-A worker holds nothing that cannot be made again from the grammar and the stream. That is why one may be given to the
-next matcher, or be ended to make room.
+A worker's state can always be rebuilt from the grammar and the token stream. So a worker may be reused for the next
+matcher, or be stopped to free memory.
 
-Without ``fork`` each worker would load the tokenizer for itself, so all matchers share one (:class:`_SharedWorker`).
+Without ``fork``, each worker would load its own tokenizer, so all matchers share one (:class:`_SharedWorker`).
 """
 
 from __future__ import annotations
@@ -32,25 +32,25 @@ from dsdproto.sampling.grammar import GrammarError, GrammarStuck
 from dsdpsystem._processes import APART, FORKS
 
 BYTES = 257
-"""Entries of the vocabulary that needs no tokenizer: each byte, and a token that ends a text."""
+"""Size of the byte vocabulary, which needs no tokenizer: one token per byte, plus a stop token."""
 OWN_BYTES = 96 << 20
-"""Memory that one grammar may take."""
+"""Memory limit per grammar."""
 ALL_BYTES = 256 << 20
-"""Memory of all workers of a vocabulary. Beyond it the largest are ended, and made again when they are asked."""
+"""Memory limit for all workers of a vocabulary. Above it, the largest are stopped, and later rebuilt on demand."""
 BARE_BYTES = 3 << 20
-"""What a worker is taken to cost before its grammar."""
+"""Assumed memory use of a worker without a grammar."""
 IDLE = 2
-"""Workers that wait for the next grammar."""
+"""Maximum number of idle workers."""
 OPENING = 2
-"""Grammars that are compiled at a time."""
+"""Maximum number of grammars that are compiled concurrently."""
 MASK_SECONDS, ENTRY_SECONDS = 0.05, 1e-6
-"""Processor time that a mask may take on average: at least, and for each entry of the vocabulary."""
+"""Average CPU seconds allowed per token mask: the minimum, and the allowance per vocabulary entry."""
 SAVED = 10
-"""One mask may take so many times the average."""
+"""Factor by which a single mask may exceed that average."""
 
 
 class Source(NamedTuple):
-    """All that a matcher is made from."""
+    """Everything needed to build a matcher."""
 
     kind: int
     grammar: bytes
@@ -58,34 +58,34 @@ class Source(NamedTuple):
 
 
 class Question(NamedTuple):
-    """What a worker is asked."""
+    """A request to a worker."""
 
     source: Source | None
-    """of a new matcher; None: the last one goes on"""
+    """the source of a new matcher; None continues with the existing one"""
     forced: bool
-    """the forced tokens are wanted; else the mask"""
+    """True requests the forced tokens, False the mask"""
     stream: tuple[int, ...]
     seconds: float
-    """of processor time, after which the worker ends"""
+    """CPU time limit, after which the worker exits"""
     slot: int = 0
-    """which of the worker's matchers is meant"""
+    """identifies one of the worker's matchers"""
     closed: tuple[int, ...] = ()
     """slots whose matchers the worker can drop"""
 
 
 class Reply(NamedTuple):
-    """What a worker answers."""
+    """A worker's response."""
 
     found: Any
-    """tokens, a mask with eight entries a byte, or a GrammarError"""
+    """the forced tokens, a bit-packed mask, or a GrammarError"""
     seconds: float
-    """of processor time"""
+    """CPU time used"""
     grown: int
-    """bytes of memory since the worker began"""
+    """bytes of memory growth since the worker started"""
 
 
 class OverBudget(GrammarStuck):
-    """A grammar takes more processor time or memory than it may."""
+    """A grammar exceeded its CPU time or memory limit."""
 
 
 @dataclass(eq=False, slots=True)
@@ -93,9 +93,9 @@ class _Worker:
     reading: IO[bytes]
     writing: IO[bytes]
     process: subprocess.Popen[bytes] | None = None
-    """where it is a child of this process"""
+    """set if the worker is a direct child of this process"""
     source: Source | None = None
-    """the last one that it was given"""
+    """the most recent source that it was given"""
     owner: weakref.ref[WorkerMatcher] | None = None
     size: int = BARE_BYTES
 
@@ -104,7 +104,7 @@ class _Worker:
         return None if self.owner is None else self.owner()
 
     def ask(self, question: Question) -> Reply | None:
-        """Return the reply, or None if the process ended at work. Raises OSError if it had ended before."""
+        """Return the reply, or None if the process died during the request. Raises OSError if it was already dead."""
         pickle.dump(question, self.writing)
         self.writing.flush()
         with contextlib.suppress(EOFError, OSError, pickle.UnpicklingError):
@@ -112,7 +112,7 @@ class _Worker:
         return None
 
     def end(self) -> None:
-        """It ends when it finds its input closed."""
+        """Stop the worker. A forked one exits when its input is closed."""
         for file in (self.reading, self.writing):
             with contextlib.suppress(OSError):
                 file.close()
@@ -122,11 +122,11 @@ class _Worker:
 
 
 class Workers:
-    """Those of one vocabulary. Any thread may ask; the first question takes as long as the tokenizer does to load.
+    """The thread-safe worker pool of one vocabulary. The first request waits for the tokenizer to load.
 
-    :param directory: of the model whose tokenizer they have; None: a token is a byte.
-    :param size: entries of that vocabulary.
-    :param open_seconds: processor time to compile a grammar and to make its first mask.
+    :param directory: the model directory with the tokenizer; None selects the byte vocabulary.
+    :param size: the vocabulary size.
+    :param open_seconds: CPU time limit for compiling a grammar and computing its first mask.
     """
 
     def __init__(self, directory: Path | None, size: int, open_seconds: float) -> None:
@@ -135,14 +135,14 @@ class Workers:
         self._starter = _Starter(directory)
         self._lock, self._opening = threading.Lock(), threading.Semaphore(OPENING)
         self._workers: list[_Worker] = []
-        """those that are not at work; the one that was asked last comes last"""
+        """the workers that are not busy, least recently used first"""
         weakref.finalize(self, _end, self._workers, self._starter)
         self._shared = None if FORKS else _SharedWorker(self._starter, open_seconds)
         if self._shared is not None:
             weakref.finalize(self, self._shared.end)
 
     def open(self, kind: int, grammar: bytes, stop_tokens: Sequence[int]) -> WorkerMatcher:
-        """A place before the first token, whose first mask is made. Raises GrammarError."""
+        """Return a matcher in its initial state, with its first mask computed. Raises GrammarError."""
         matcher = WorkerMatcher(self, Source(int(kind), grammar, tuple(stop_tokens)))
         weakref.finalize(matcher, self._tidy)
         with self._opening:
@@ -150,9 +150,9 @@ class Workers:
         return matcher
 
     def ask(self, matcher: WorkerMatcher, forced: bool, stream: tuple[int, ...], seconds: float) -> Reply | None:
-        """What the matcher's worker says; None: it has passed a cap. Raises OSError where none can be started.
+        """Return the reply of the matcher's worker, or None if it exceeded a limit. Raises OSError if none can start.
 
-        :param seconds: of processor time. A worker that has to compile the grammar first gets ``open_seconds``.
+        :param seconds: CPU time limit. A worker that has to compile the grammar first gets ``open_seconds``.
         """
         if self._shared is not None:
             return self._shared.ask(matcher, forced, stream, seconds)
@@ -164,13 +164,13 @@ class Workers:
             try:
                 reply = worker.ask(Question(source, forced, stream, seconds))
             except OSError:
-                continue  # Something else ended it before it got the question, so the grammar is not at fault.
+                continue  # The worker died before it got the request, so the grammar is not at fault.
             finally:
                 self._put_back(worker, matcher, reply)
             return reply
 
     def _take(self, matcher: WorkerMatcher) -> _Worker:
-        """Its own worker; else an idle one, which has the same grammar if any has; else a new one."""
+        """Return the matcher's own worker, or else an idle one (preferably with the same grammar), or a new one."""
         with self._lock:
             own = [worker for worker in self._workers if worker.matcher is matcher]
             free = own or [worker for worker in self._workers if worker.matcher is None]
@@ -190,7 +190,7 @@ class Workers:
         self._tidy()
 
     def _tidy(self) -> None:
-        # The garbage collector may call this in a thread that holds the lock. The next question then does it.
+        # The garbage collector may call this in a thread that holds the lock. The next request then cleans up.
         if self._lock.acquire(blocking=False):
             try:
                 for worker in self._spare():
@@ -200,7 +200,7 @@ class Workers:
                 self._lock.release()
 
     def _spare(self) -> list[_Worker]:
-        """Those that have to go. An idle one that has grown would leave the next grammar less than its share."""
+        """Return the workers to stop. An idle one that has grown would leave the next grammar less than its limit."""
         idle = [worker for worker in self._workers if worker.matcher is None]
         kept = [worker for worker in idle if worker.size < OWN_BYTES // 4][-IDLE:]
         gone = [worker for worker in idle if worker not in kept]
@@ -213,7 +213,7 @@ class Workers:
 
 @dataclass(slots=True)
 class _Tenant:
-    """A matcher's account with the shared worker."""
+    """A matcher's slot and memory use in the shared worker."""
 
     slot: int
     size: int = 0
@@ -281,7 +281,7 @@ class _SharedWorker:
         return True
 
     def end(self) -> None:
-        """End the process. The next question starts another."""
+        """Stop the process. The next request starts another."""
         if self._worker is not None:
             self._worker.end()
         self._worker, self._loaded, self._grown = None, set(), 0
@@ -290,10 +290,10 @@ class _SharedWorker:
 
 
 class WorkerMatcher:
-    """A :class:`dsdproto.sampling.grammar.GrammarMatcher` whose work is done by a worker, for one thread at a time.
+    """A :class:`dsdproto.sampling.grammar.GrammarMatcher` that delegates to a worker. Not thread-safe.
 
-    Each question adds ``mask_seconds`` to its credit of processor time. When the credit is used up, this and all later
-    questions raise :class:`OverBudget`.
+    Each request adds ``mask_seconds`` to its CPU time credit. Once the credit is used up, that request and all later
+    ones raise :class:`OverBudget`.
     """
 
     def __init__(self, workers: Workers, source: Source) -> None:
@@ -301,7 +301,7 @@ class WorkerMatcher:
         self._credit = workers.open_seconds
         self._refusal = ""
         self._last: tuple[tuple[int, ...], np.ndarray] | None = None
-        """a stream and its mask"""
+        """the last stream and its mask"""
 
     def allowed(self, stream: Sequence[int]) -> np.ndarray:
         asked = tuple(stream)
@@ -322,9 +322,9 @@ class WorkerMatcher:
         except OSError as error:
             raise GrammarError(f"no process can be started for the grammar: {error}") from error
         if reply is None or reply.seconds > self._credit:
-            work = f"{workers.open_seconds:g} s of work to read"
+            work = f"{workers.open_seconds:g} s of CPU time to compile"
             if self._last is not None:
-                work = f"{1000 * workers.mask_seconds:.0f} ms of work for each token"
+                work = f"{1000 * workers.mask_seconds:.0f} ms of CPU time per token"
             self._refusal = f"the grammar takes more than {work}, or more than {OWN_BYTES >> 20} MiB of memory"
             raise OverBudget(self._refusal)
         self._credit = min(self._credit - reply.seconds + workers.mask_seconds, SAVED * workers.mask_seconds)
@@ -334,23 +334,23 @@ class WorkerMatcher:
 
 
 class _Starter:
-    """Makes workers: as copies of one process that has read the tokenizer, or else each one reads it for itself."""
+    """Starts workers: by forking a process that has loaded the tokenizer or, without ``fork``, as new processes."""
 
     def __init__(self, directory: Path | None) -> None:
         program = "from dsdpmodels.grammar.trial import main; main()"
         self._command = [sys.executable, "-P", "-c", program, "" if directory is None else str(directory.absolute())]
         self._lock = threading.Lock()
         self._parent: tuple[subprocess.Popen[bytes], socket.socket] | None = None
-        """the process that workers are copies of, and the socket over which it gets a connection for each"""
+        """the fork server, and the socket over which it receives a connection for each new worker"""
 
     def start(self) -> _Worker:
-        """One that is ready. Raises OSError."""
+        """Start a worker and wait until it is ready. Raises OSError."""
         worker = self._fork() if FORKS else self._spawn()
         with contextlib.suppress(ConnectionError):
             if worker.reading.read(1):
                 return worker
         worker.end()
-        raise OSError(f"it has ended at its start; `{subprocess.list2cmdline(self._command)}` says why")
+        raise OSError(f"it exited at startup; run `{subprocess.list2cmdline(self._command)}` to see why")
 
     def _fork(self) -> _Worker:
         ours, theirs = socket.socketpair()
@@ -376,7 +376,7 @@ class _Starter:
             "OPENBLAS_NUM_THREADS": "1",
             "TOKENIZERS_PARALLELISM": "false",
         }
-        # Apart from us, workers get no Ctrl-C: the node finishes its answers with them.
+        # Workers are detached so that Ctrl-C does not reach them: the node needs them to finish its responses.
         quiet = subprocess.DEVNULL
         return subprocess.Popen(self._command, stdin=stdin, stdout=stdout, stderr=quiet, env=environment, **APART)
 

@@ -1,4 +1,4 @@
-"""Whether a grammar is taken, without any tokenizer; and one that is compiled in this process."""
+"""Validate a grammar without a tokenizer, and compile a grammar in this process."""
 
 from __future__ import annotations
 
@@ -20,28 +20,28 @@ Result = TypeVar("Result")
 
 
 def check_grammar(kind: int, grammar: bytes) -> None:
-    """Raise GrammarError for a grammar that no engine takes, without any tokenizer. It is tried in a worker."""
+    """Raise GrammarError if a grammar is invalid or too expensive. Runs in a worker, and needs no tokenizer."""
     try_heavy(kind, text_of(grammar))
 
 
 def compile_grammar(tokens: LLTokenizer, kind: int, grammar: bytes) -> LLMatcher:
-    """The library's own matcher before the first token. Its masks have no cap: nodes use `LibraryEngine`.
+    """Return llguidance's matcher in its initial state. Its masks have no time limit, so nodes use `LibraryEngine`.
 
-    Raises GrammarError in the library's words, which name the keyword.
+    Raises GrammarError with llguidance's message, which names the offending keyword.
     """
     check_grammar(kind, grammar)
     return _deeply(lambda: build(tokens, kind, grammar))
 
 
 def _deeply(work: Callable[[], Result]) -> Result:
-    """Run it in a thread with a large stack."""
+    """Run ``work`` in a thread with a large stack."""
     found: list[Result] = []
     failed: list[BaseException] = []
 
     def run() -> None:
         try:
             found.append(work())
-        except BaseException as error:  # the caller's to handle; the library's panics are no Exceptions
+        except BaseException as error:  # re-raised in the caller; llguidance's panics do not derive from Exception
             failed.append(error)
 
     thread = threading.Thread(target=run, name="grammar")
@@ -49,7 +49,7 @@ def _deeply(work: Callable[[], Result]) -> Result:
     try:
         thread.start()
     except RuntimeError as error:
-        raise GrammarError(f"too little memory is free to read the grammar: {error}") from error
+        raise GrammarError(f"too little memory is free to compile the grammar: {error}") from error
     finally:
         threading.stack_size(usual)
     thread.join()

@@ -1,7 +1,7 @@
-"""Numbers in JSON come to an end.
+"""Limit the length of numbers in JSON output.
 
-A schema lets a number have any count of digits, and small models write 1.1111... until the answer is cut. No number
-that programs read needs as many as are left here.
+A schema allows any number of digits, and small models write 1.1111... until the response is cut off. The limit is
+higher than any number that programs read in practice needs.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from collections.abc import Sequence
 import numpy as np
 
 MOST_DIGITS = 40
-"""in a row; 128-bit integers have 39"""
+"""Maximum consecutive digits. A 128-bit integer has 39."""
 BEHIND = b".eE,]} \t\r\n"
-"""What may follow a digit in JSON, outside of strings."""
+"""The bytes that may follow a digit in JSON, outside of strings."""
 
 
 class Digits:
-    """Of one vocabulary, ``tokens``: the bytes of each."""
+    """The digit limit for one vocabulary. ``tokens`` holds the bytes of each token."""
 
     def __init__(self, tokens: Sequence[bytes]) -> None:
         self._counts = [len(data) if data.isdigit() else 0 for data in tokens]
@@ -26,7 +26,7 @@ class Digits:
         self._strange = np.array([not data.isdigit() and data not in BEHIND for data in first])
 
     def bound(self, allowed: np.ndarray, stream: Sequence[int], stops: Sequence[int]) -> None:
-        """Take further digits out of what is ``allowed`` behind ``stream``, if a number may and should end there."""
+        """Remove digit tokens from ``allowed`` if ``stream`` ends in a number that is at the limit and may end here."""
         count = 0
         for token in reversed(stream):
             if not self._counts[token]:

@@ -1,4 +1,4 @@
-"""The grammars of one vocabulary."""
+"""The llguidance grammar engine for one model's vocabulary."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from .heavy import opened
 from .words import check_kind
 
 OPEN_SECONDS = 2.0
-"""Processor time in which a grammar has to be compiled for a real vocabulary, with its first mask."""
+"""CPU seconds allowed for compiling a grammar for a real vocabulary and computing its first mask."""
 log = logging.getLogger("dsdp.models")
 
 
 def grammar_engine(directory: Path) -> LibraryEngine | None:
-    """The engine for the tokenizer in a model's directory. None where there cannot be one, which the log explains."""
+    """Return the grammar engine for the tokenizer in a model's directory, or log why there is none and return None."""
     try:
         return LibraryEngine(directory)
     except PackageNotFoundError:
@@ -38,10 +38,10 @@ def grammar_engine(directory: Path) -> LibraryEngine | None:
 
 
 class LibraryEngine:
-    """llguidance (see `dsdproto.sampling.grammar.GrammarEngine`). What takes a second waits for the first grammar."""
+    """A `dsdproto.sampling.grammar.GrammarEngine` using llguidance. Slow setup is deferred to the first grammar."""
 
     def __init__(self, directory: Path) -> None:
-        """Raises UnsupportedModel for a tokenizer that grammars cannot be had for, PackageNotFoundError."""
+        """Raises UnsupportedModel if the tokenizer does not support grammars, or PackageNotFoundError."""
         self._files = TokenizerFiles(directory)
         self._size = len(self._files.entries())
         raw = read_json(self._files.path)
@@ -50,17 +50,17 @@ class LibraryEngine:
         self._workers = Workers(directory, self._size, OPEN_SECONDS)
 
     def open(self, kind: int, grammar: bytes, stop_tokens: Sequence[int]) -> GrammarMatcher:
-        """A place before the first token. Raises GrammarError, also for a grammar without any text."""
+        """Return a matcher in its initial state. Raises GrammarError, also for a grammar that matches no text."""
         if strange := [token for token in stop_tokens if token >= self._size]:
             raise GrammarError(f"the stop token {strange[0]} is not in the vocabulary, which has {self._size}")
         return opened(self._workers, kind, grammar, stop_tokens)
 
 
 def _digest(raw: dict[str, Any], files: TokenizerFiles) -> str:
-    """Of how text is cut into tokens, which a vocabulary's digest leaves out, and of bounds: 16 hex digits."""
+    """Return 16 hex digits that identify the digit limit and the tokenization rules, which vocabulary digests omit."""
     added = files.added | {int(entry["id"]): entry for entry in raw.get("added_tokens") or ()}
     tokens = [{**entry, "id": number} for number, entry in sorted(added.items())]
     whole = {**raw, "added_tokens": tokens, "most_digits": MOST_DIGITS}
-    if more := files.special - {entry["content"] for entry in tokens}:  # words that other files call special
+    if more := files.special - {entry["content"] for entry in tokens}:  # tokens that other files mark as special
         whole["special"] = sorted(more)
     return hashlib.sha256(json.dumps(whole, sort_keys=True).encode()).hexdigest()[:16]

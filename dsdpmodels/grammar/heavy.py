@@ -1,7 +1,7 @@
-"""A grammar's first trial, and what in a schema may have made it take too long.
+"""Test-compile a grammar under a time limit, and identify what makes a JSON schema too expensive.
 
-The library's limits count steps, yet they leave out what happens before: twenty constraints that are laid over each
-other, or one large `multipleOf`, can keep it busy for minutes.
+llguidance's limits count parser steps, but not preprocessing: intersecting twenty constraints, or one large
+`multipleOf`, can take minutes.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from dsdproto.sampling.grammar import GrammarMatcher
 from ._workers import BYTES, OverBudget, Workers
 
 TRIAL_SECONDS = 0.8
-"""Processor time in which a grammar has to be compiled for a vocabulary of bytes, with its first mask."""
+"""CPU seconds allowed for compiling a grammar for the byte vocabulary and computing its first mask."""
 INLINE = "%json"
-"""Begins a schema in a Lark grammar."""
+"""Starts an inline JSON schema in a Lark grammar."""
 APPLIED = ("const", "enum", "allOf", "anyOf", "oneOf", "$ref")
-"""Keywords whose schemas are laid over those beside them."""
+"""Keywords whose schemas are intersected with their sibling keywords."""
 BESIDE = (
     "properties", "required", "additionalProperties", "minProperties", "maxProperties", "items", "prefixItems",
     "minItems", "maxItems", "pattern", "format", "minLength", "maxLength", "minimum", "maximum", "exclusiveMinimum",
@@ -31,21 +31,21 @@ BESIDE = (
 )  # fmt: skip
 ALWAYS = ("multipleOf", "patternProperties")
 MANY = {"properties": 200, "oneOf": 50, "type": 7}
-"""Entries from which on the time grows faster than the schema."""
+"""Entry counts above which compile time grows faster than the schema."""
 PATTERNS = 100
-"""Strings with a `pattern` or `format`, each of which takes a millisecond."""
+"""Number of strings with a `pattern` or `format` above which they are blamed. Each takes a millisecond."""
 
 
 def try_heavy(kind: int, text: str, source: str = "", limits: Mapping[str, Any] | None = None) -> None:
-    """Raise GrammarError for a grammar that is wrong, and OverBudget for one that takes too long or too much memory.
+    """Raise GrammarError for an invalid grammar, and OverBudget for one that takes too much time or memory.
 
-    `source` and `limits` are not needed; programs written for version 0.3.0 pass them.
+    `source` and `limits` are ignored; programs written for version 0.3.0 pass them.
     """
     opened(_workers(), kind, text.encode(), (BYTES - 1,))
 
 
 def opened(workers: Workers, kind: int, grammar: bytes, stop_tokens: Sequence[int]) -> GrammarMatcher:
-    """As :meth:`Workers.open`, but the refusal of a heavy schema names its likely cause."""
+    """Call :meth:`Workers.open`, adding the likely cause to the error if a schema is too expensive."""
     try:
         return workers.open(kind, grammar, stop_tokens)
     except OverBudget as error:
@@ -65,25 +65,25 @@ if hasattr(os, "register_at_fork"):
 
 
 def writes_json(kind: int, grammar: bytes) -> bool:
-    """Whether it holds a schema."""
+    """Return whether the grammar is or contains a JSON schema."""
     return kind == GrammarKind.JSON_SCHEMA or (kind == GrammarKind.LARK and INLINE.encode() in grammar)
 
 
 def _schemas(kind: int, text: str) -> Iterator[Any]:
-    """All JSON in a grammar."""
+    """Yield the JSON schemas in a grammar."""
     parts = [text] if kind == GrammarKind.JSON_SCHEMA else text.split(INLINE)[1:] if kind == GrammarKind.LARK else []
     for part in parts:
-        with contextlib.suppress(ValueError, RecursionError):  # the library says where it is wrong
+        with contextlib.suppress(ValueError, RecursionError):  # llguidance reports syntax errors
             yield json.JSONDecoder().raw_decode(part.lstrip())[0]
 
 
 def lays_over(schema: Any) -> bool:
-    """Whether a value may have to fit several parts of a schema at once."""
+    """Return whether a value may have to match several parts of a schema at once."""
     return any(_laid_over(node) for node in _objects(schema))
 
 
 def _objects(schema: Any) -> Iterator[Mapping[str, Any]]:
-    """All objects in JSON."""
+    """Yield all objects in a JSON value, recursively."""
     left = [schema]
     while left:
         node = left.pop()
@@ -95,7 +95,7 @@ def _objects(schema: Any) -> Iterator[Mapping[str, Any]]:
 
 
 def reason_of(schema: Any) -> str:
-    """What makes a schema heavy, in a few words; empty: nothing does."""
+    """Return a short description of what makes a schema expensive, or an empty string."""
     patterns = 0
     for node in _objects(schema):
         patterns += "pattern" in node or "format" in node

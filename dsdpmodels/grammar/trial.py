@@ -1,7 +1,7 @@
-"""A worker's side of :mod:`dsdpmodels.grammar._workers`: it answers one question at a time, and ends at its caps.
+"""The worker process of :mod:`dsdpmodels.grammar._workers`. It serves one request at a time, and exits at its limits.
 
-Its argument is a model's directory, or empty for a vocabulary of bytes. Where standard input is a socket, a connection
-comes over it for each worker that is wanted. Else this process is the worker, on standard input and output.
+Its argument is a model directory, or empty for the byte vocabulary. If standard input is a socket, this process is a
+fork server, and receives a connection over it for each new worker. Otherwise it is the worker, on stdin and stdout.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from .heavy import writes_json
 from .words import Words
 
 KEPT = 8
-"""Compiled grammars that a worker remembers: programs send the same ones again and again."""
+"""Number of compiled grammars that a worker caches. Programs send the same ones repeatedly."""
 PATIENCE = 4
-"""Times as long by the clock as by the processor, where the system has no timer for the second."""
+"""Wall-clock timeout as a multiple of the CPU time limit, on systems without a CPU timer."""
 
 
 class _Vocabulary:
-    """A tokenizer as the library takes it."""
+    """A tokenizer in llguidance's form, with a cache of the grammars compiled for it."""
 
     def __init__(self, directory: str) -> None:
         from llguidance import LLTokenizer, TokenizerWrapper
@@ -63,7 +63,7 @@ class _Vocabulary:
 
 
 def main() -> None:
-    """Serves until its input is closed."""
+    """Serve requests until the input is closed."""
     vocabulary = _Vocabulary(sys.argv[1])
     threading.stack_size(STACK_BYTES)
     if stat.S_ISSOCK(os.fstat(0).st_mode):
@@ -74,8 +74,8 @@ def main() -> None:
 
 def _fork_workers(vocabulary: _Vocabulary, control: socket.socket) -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # Nobody waits for the workers.
-    writable()  # What it imports is then there for all workers.
-    gc.freeze()  # A collection would write to the pages that they share.
+    writable()  # Trigger its imports now, so that all workers share them.
+    gc.freeze()  # A garbage collection would write to the pages that the workers share.
     while given := socket.recv_fds(control, 1, 1)[1]:
         with socket.socket(fileno=given[0]) as link:
             if os.fork() == 0:
@@ -87,7 +87,7 @@ def _fork_workers(vocabulary: _Vocabulary, control: socket.socket) -> None:
 
 
 def _work(vocabulary: _Vocabulary, reading: IO[bytes], writing: IO[bytes], max_bytes: int) -> None:
-    # A thread has the large stack. With glibc it also has a heap of its own, whose growth is the grammar's.
+    # A new thread gets the large stack. With glibc it also gets its own heap, whose growth is due to the grammar.
     thread = threading.Thread(target=_serve, args=(vocabulary, reading, writing, max_bytes))
     thread.start()
     thread.join()

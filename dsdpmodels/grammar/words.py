@@ -1,7 +1,7 @@
-"""A tokenizer as llguidance takes one: the bytes of each token, which of them are special, and how text is cut up.
+"""Adapt a tokenizer for llguidance: the bytes of each token, the special tokens, and an encode function.
 
-The library also reads a tokenizer.json by itself. But then a schema with the text of a control token in it forces that
-very token, which ends the answer there.
+llguidance can read tokenizer.json itself. But then a schema that contains the text of a control token forces that
+token, which ends the response.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from dsdpmodels.files.spelling import bytes_of, steps
 
 
 def check_kind(raw: Mapping[str, Any]) -> bool:
-    """Whether the tokenizer is a byte-level one; else it spells unknown letters as bytes. Raises UnsupportedModel."""
+    """Return True for a byte-level tokenizer, and False for byte fallback. Raises UnsupportedModel otherwise."""
     kinds = {step.get("type") for step in steps(raw.get("decoder"))}
     if not kinds & {"ByteLevel", "ByteFallback"}:
-        raise UnsupportedModel("its tokenizer cannot write every text, as its decoder knows no bytes")
+        raise UnsupportedModel("its tokenizer cannot encode every text, as its decoder has no byte tokens")
     return "ByteLevel" in kinds
 
 
 class Words:
-    """What `llguidance.TokenizerWrapper` wraps.
+    """The tokenizer object that `llguidance.TokenizerWrapper` wraps.
 
     `raw`: the tokenizer's JSON; `entries`: its vocabulary by id. Raises UnsupportedModel.
     """
@@ -41,7 +41,7 @@ class Words:
         ]
         self.special_token_ids = [number for number, special in added.items() if special]
         self.eos_token_id = len(entries)
-        """the library wants an end of its own: one beyond the vocabulary, since contracts say what ends their texts"""
+        """llguidance needs an EOS token. This one is outside the vocabulary, since each contract has its own stops"""
         self.tokens.append(b"<end>")
         self.special_token_ids.append(self.eos_token_id)
         self._ids = {data: number for number, data in reversed(list(enumerate(self.tokens))) if data}
@@ -49,29 +49,29 @@ class Words:
             self._ids.pop(self.tokens[number], None)
         self._longest = max(map(len, self._ids), default=0)
         self._tokenizer = Tokenizer.from_str(json.dumps(_inside(raw)))
-        self._tokenizer.encode_special_tokens = True  # the text of a special token is text
+        self._tokenizer.encode_special_tokens = True  # encode the text of a special token as ordinary text
 
     def __call__(self, text: str) -> list[int]:
-        """Ids whose bytes are exactly those of `text`, as the model would cut it up in the middle of an answer."""
+        """Return IDs whose bytes are exactly those of `text`, tokenized as in the middle of a response."""
         ids: list[int] = self._tokenizer.encode(text, add_special_tokens=False).ids
         data = text.encode()
         return ids if b"".join(self.tokens[number] for number in ids) == data else self._longest_first(data)
 
     def _longest_first(self, data: bytes) -> list[int]:
-        """For text that the tokenizer changes, as where it composes accents."""
+        """Tokenize by greedy longest match. Used for text that the tokenizer normalizes, such as combining accents."""
         found, at = [], 0
         while at < len(data):
             lengths = range(min(self._longest, len(data) - at), 0, -1)
             length = next((length for length in lengths if data[at : at + length] in self._ids), 0)
             if not length:
-                break  # the model cannot say it
+                break  # no token covers this byte
             found.append(self._ids[data[at : at + length]])
             at += length
         return found
 
 
 def _inside(raw: Mapping[str, Any]) -> dict[str, Any]:
-    """The tokenizer's JSON for text that stands behind other text: nothing is put before it."""
+    """Return the tokenizer's JSON adjusted for mid-text use, so that it prepends nothing."""
 
     def without(part: Any) -> Any:
         if isinstance(part, list):

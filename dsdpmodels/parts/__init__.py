@@ -1,8 +1,8 @@
-"""A target whose layers lie on several machines.
+"""Pipeline parallelism: the interfaces of a target model whose layers are split across machines.
 
-Its *head* has the first layers and all that is no layer: it keeps the sessions, and says where each position lies
-(`split`). The others are *stages*: rows come in, rows go out, and they keep what their layers need of each position in
-the place that the head names (`places`).
+The *head* has the first layers, the embeddings and the output head. It owns the sessions and assigns each token
+position a KV cache *slot* (`split`). The other machines are *stages*: they transform *rows* (hidden states, one per
+position), and store their layers' KV cache in the slots that the head names (`places`).
 """
 
 from __future__ import annotations
@@ -18,72 +18,73 @@ from .split import Ask
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """What a machine tells others of the layers that it has."""
+    """The description of its layers that a machine advertises to others."""
 
     name: str
-    """of the model"""
+    """the model's name"""
     part: range
     total: int
-    """layers of the whole model"""
+    """number of layers in the whole model"""
     digests: tuple[bytes, ...]
-    """32 bytes for each of its layers"""
+    """a 32-byte digest for each of its layers"""
     text: str
-    """all else that its rows depend on: machines of one group have the same"""
+    """everything else that its outputs depend on; equal on all machines of a pipeline"""
     slots: int
-    """positions that it has room for"""
+    """KV cache capacity in positions"""
     max_context: int
 
 
 class ComputesPart(Protocol):
-    """Neighbouring layers of a target, for a head elsewhere. Synchronous; one call at a time."""
+    """A stage: consecutive layers of a target, run for a remote head. Synchronous; one call at a time."""
 
     held: Held
 
     def make_room(self, slots: int, max_context: int, part: range | None = None) -> None:
-        """Keep so many positions from now on, on paths of such a length, and none of those before. `part`: of its
-        layers those to be computed (None: all).
+        """Replace the KV cache with an empty one of `slots` positions, for contexts of up to `max_context` tokens.
 
-        Raises ModelError where there is no room.
+        `part` selects which of its layers to run (None: all). Raises ModelError if there is not enough memory.
         """
         ...
 
     def compute(self, slots: Sequence[int], parents: Sequence[int], rows: bytes) -> bytes:
-        """Rows behind these layers from those before them, one after the other. What the layers keep of each goes to
-        its slot; `parents` are the slots of the positions before, a row's own for a first position. A row comes after
-        its parent.
+        """Run the layers on the concatenated input `rows`, and return the output rows.
 
-        Raises BadRequest and ContextFull; then nothing has changed.
+        Each row's KV state is stored in its slot. `parents` gives the slot of each row's preceding position, or its own
+        slot for position 0. A row must come after its parent.
+
+        Raises BadRequest or ContextFull, in which case nothing has changed.
         """
         ...
 
 
 class ComputesHead(Protocol):
-    """The first layers of a target, and all that is no layer."""
+    """A head: the first layers of a target, with its embeddings and output head."""
 
     held: Held
 
     def target(self, digests: Sequence[bytes], parts: int, slots: int, max_context: int, ask: Ask) -> TargetBackend:
-        """The whole target, whose other layers lie in so many parts that `ask` brings rows of. The one made before is
-        gone.
+        """Return the complete target, whose remaining layers run in `parts` stages that `ask` reaches.
 
-        :param digests: of each of those layers, as their machines tell them.
-        :param slots: positions that all machines have room for.
+        This invalidates any target returned earlier.
+
+        :param digests: the digest of each remaining layer, as the stages report them.
+        :param slots: the KV cache capacity, in positions, that all machines have.
         """
         ...
 
 
 @runtime_checkable
 class GivesState(Protocol):
-    """A stage that can help a whole target with a prompt."""
+    """A stage that can export its KV cache, and so help a fully loaded target with prefill."""
 
     def state(self, slots: Sequence[int]) -> bytes:
-        """What its layers keep of these slots, layer after layer (clause PF-2)."""
+        """Return the KV cache of these slots, layer by layer (clause PF-2)."""
         ...
 
 
 @runtime_checkable
 class Assists(Protocol):
-    """A whole target that can compute some of its layers for another machine's prefill."""
+    """A fully loaded target that can run some of its layers for another machine's prefill."""
 
     def as_stage(self) -> ComputesPart | None:
         """Return a stage with the target's weights and a KV cache of its own, or None if the model cannot be split.
@@ -95,25 +96,26 @@ class Assists(Protocol):
 
 @runtime_checkable
 class TakesHelp(Protocol):
-    """A whole target whose prompts stages can help with. Such a prompt has its own `key` until it is handed over."""
+    """A fully loaded target that stages can help with prefill. Such a prompt has its own `key` until `hand_over`."""
 
     def all_layers(self) -> tuple[Held, int, int] | None:
-        """What it has, as a stage would tell it; the bytes of a row, and of what a layer keeps of a position. None: no
-        stage computes what it does.
+        """Return its layers as a stage would describe them, the bytes per row, and the KV bytes per layer and position.
+
+        Return None if no stage can reproduce its computation.
         """
         ...
 
     def begin(self, key: Hashable, tokens: Sequence[int], start: int, count: int, layers: int) -> bytes:
-        """The rows of `count` positions from `start` on, behind the first `layers`. Raises BackendError."""
+        """Run the first `layers` on `count` positions from `start`, and return their rows. Raises BackendError."""
         ...
 
     def complete(self, key: Hashable, start: int, state: bytes, rows: bytes) -> None:
-        """Take what the other layers keep of positions that were begun, and the rows behind them. Raises BadRequest."""
+        """Store the other layers' KV cache and output rows for positions passed to `begin`. Raises BadRequest."""
         ...
 
     def hand_over(self, key: Hashable, session: Hashable, length: int) -> None:
-        """Give a session so many complete positions in place of what it has, and forget `key`.
+        """Replace a session's KV cache with the first `length` completed positions of `key`, and release `key`.
 
-        Raises StateDiffers where the last of them comes out otherwise here; the session is then as it was.
+        Raises StateDiffers if recomputing the last position here gives a different result; the session is then intact.
         """
         ...

@@ -1,4 +1,4 @@
-"""What a stage knows of positions: each lies in a slot that the head names, behind the slot of the one before it."""
+"""Track a stage's KV cache slots. The head assigns each position a slot, and names the slot of its predecessor."""
 
 from __future__ import annotations
 
@@ -12,26 +12,25 @@ NOBODY = -1
 
 
 class Places:
-    """Positions and predecessors by slot."""
+    """The token position and the parent of each slot."""
 
     def __init__(self, slots: int, max_context: int) -> None:
         self.slots, self.max_context = slots, max_context
         self.parents = np.full(slots, NOBODY, np.int32)
-        """the slot of the position before; of a first position its own"""
+        """the slot of the preceding position; for position 0, the slot itself"""
         self.positions = np.full(slots, NOBODY, np.int32)
 
     def put(self, slots: Sequence[int], parents: Sequence[int]) -> np.ndarray:
-        """Rows lie in these slots from now on, whatever was there; a row comes after its parent. Returns their
-        positions, int32 [rows].
+        """Assign rows to these slots, overwriting them, and return their positions as int32 [rows].
 
-        Raises BadRequest and ContextFull; then nothing has changed.
+        A row must come after its parent. Raises BadRequest or ContextFull, in which case nothing has changed.
         """
         if len(slots) != len(parents) or not slots:
             raise BadRequest(f"{len(slots)} slots and {len(parents)} parents: one of each for every row, at least one")
         if min(*slots, *parents) < 0 or max(*slots, *parents) >= self.slots:
             raise BadRequest(f"a slot outside 0 to {self.slots - 1}")
         if len(set(slots)) < len(slots):
-            raise BadRequest("two rows of one forward have the same slot")
+            raise BadRequest("two rows of one forward pass have the same slot")
         known, own = dict.fromkeys(slots, NOBODY), self.positions
         for slot, parent in zip(slots, parents):
             before = NOBODY if parent == slot else known.get(parent, own[parent])

@@ -1,4 +1,4 @@
-"""The model at the head of a split target: computes the first layers here, and asks for the rows of the others."""
+"""The head's view of a split model: run the first layers locally, and send the rows through the remote stages."""
 
 from __future__ import annotations
 
@@ -11,63 +11,63 @@ from dsdpmodels.base import BackendError
 from dsdproto.roles.work import LayersWork, RowsGiven, RowsWanted
 
 PIECE = 256
-"""Rows of one request, where a part has to be told again what it lost."""
+"""Maximum rows per request when rebuilding the KV cache of a replacement stage."""
 
 Ask = Callable[[RowsWanted], RowsGiven]
 
 
 class PartMissing(BackendError):
-    """Nobody computes a part of the target now; the text says which one, and who did."""
+    """No machine currently runs one of the target's stages. The message names the layers and their last holder."""
 
 
 class ComputesEnds(Protocol):
-    """The first layers, and what stands before and behind all layers."""
+    """The head's local computation: the embedding and first layers, and the step after the last layer."""
 
     slots: int
     max_context: int
 
     def begin(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
-        """Rows behind the first layers, [rows, width]; arguments as of `Llama.forward`."""
+        """Return the output of the first layers, [rows, width]. See `Llama.forward` for the arguments."""
         ...
 
     def end(self, given: np.ndarray) -> np.ndarray:
-        """Hidden states from rows behind the last layer."""
+        """Convert the last layer's output rows to final hidden states."""
         ...
 
 
 class SplitModel:
-    """Computes rows (see `ComputesRows` in `own.rows`), with the bits of the whole model.
+    """A `ComputesRows` (see `own.rows`) over remote stages, bit-identical to the unsplit model.
 
-    It keeps every row that it sent, so that a machine that takes a lost one's place can be told what it has to know:
-    that much of it that the present forward builds on.
+    It stores every row that it sent. When a stage is replaced, it replays to the new one those rows that the current
+    forward pass depends on.
 
-    While `ask` waits for rows, others may call `forward` and `take` for slots of their own.
+    While `ask` waits for rows, other threads may call `forward` and `take` for different slots.
     """
 
     def __init__(self, ends: ComputesEnds, parts: int, ask: Ask) -> None:
-        """`parts`: how many others there are; `ask`: brings the rows of one, and may take long."""
+        """`parts`: the number of remote stages. `ask`: runs rows through one stage, and may block for a long time."""
         self.slots, self.max_context = ends.slots, ends.max_context
         self._ends, self._ask = ends, ask
         self.trail = getattr(ends, "trail", None)
-        """of the head's recurrent layers, which those of the stages go along with"""
+        """tracks the state of the head's recurrent layers, which the stages' recurrent layers follow"""
         self._sent: list[np.ndarray | None] = [None] * parts
-        """by part: the last row that went to each slot"""
+        """by stage: the last row that was sent for each slot"""
         self._there = np.zeros((parts, ends.slots), bool)
-        """by part and slot: whether whoever computes it now knows that row"""
+        """by stage and slot: whether the stage's current machine has received that row"""
         self._renewed = [False] * parts
-        """by part: whether somebody else computed it before"""
+        """by stage: whether its machine has been replaced"""
         self._heard = [0] * parts
-        """by part: the last machine that came new"""
+        """by stage: the turn number of the latest replacement seen"""
 
     def forward(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
-        """Hidden states; see `Llama.forward`. Raises PartMissing."""
+        """Return the final hidden states; see `Llama.forward`. Raises PartMissing."""
         rows = self._ends.begin(tokens, positions, slots, paths)
         for part in range(len(self._sent)):
             rows = self._through(part, rows, positions, slots, paths)
         return self._ends.end(rows)
 
     def take(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> None:
-        """`forward` without hidden states: nothing has to come back from the last part. Raises PartMissing."""
+        """Like `forward`, but only fill the KV caches, so the last stage returns no rows. Raises PartMissing."""
         rows = self._ends.begin(tokens, positions, slots, paths)
         for part in range(len(self._sent)):
             rows = self._through(part, rows, positions, slots, paths, wanted=part < len(self._sent) - 1)
@@ -93,7 +93,7 @@ class SplitModel:
             if given.error:
                 raise PartMissing(given.error)
             if given.renewed:
-                if not given.turn or given.turn > self._heard[part]:  # else another forward was told first
+                if not given.turn or given.turn > self._heard[part]:  # otherwise another pass already handled it
                     self._heard[part], self._there[part] = given.turn, False
                     self._renewed[part] = True
                 self._there[part, slots] = True
@@ -107,9 +107,7 @@ class SplitModel:
                 return np.frombuffer(given.rows, rows.dtype).reshape(rows.shape)
 
     def _missing(self, part: int, positions: np.ndarray, paths: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Slots that these paths lead through and the part does not know, the earliest positions first, and the slots
-        before them.
-        """
+        """Return the slots on these paths that the stage lacks, earliest positions first, and their parent slots."""
         on_path = np.arange(paths.shape[1]) <= positions[:, None]
         row, position = np.nonzero(on_path & ~self._there[part][paths])
         found, first = np.unique(paths[row, position], return_index=True)
@@ -119,7 +117,7 @@ class SplitModel:
 
 
 def before(positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
-    """The slot of the position before each row's; its own, where there is none."""
+    """Return the slot of each row's preceding position, or the row's own slot at position 0."""
     return np.where(positions > 0, paths[np.arange(len(slots)), np.maximum(positions - 1, 0)], slots)
 
 

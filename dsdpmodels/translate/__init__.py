@@ -1,10 +1,10 @@
-"""Drafts for a target from a model that speaks otherwise: another vocabulary, or a server that runs already.
+"""Draft through text, using a model with a different vocabulary or an external inference server.
 
-The committed tokens become text, the other model goes on writing, and what it wrote becomes tokens of the target::
+The committed tokens are decoded, the other model continues the text, and the result is encoded for the target::
 
     tokens --> text --> Writer --> more text --> tokens
 
-Drafts are hints, so a seam that does not fit costs a draft and nothing else. The wire knows nothing of it.
+Drafts are only hints, so a mismatched token boundary merely wastes a draft. The wire protocol is not affected.
 """
 
 from __future__ import annotations

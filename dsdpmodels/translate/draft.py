@@ -1,4 +1,4 @@
-"""A drafter whose guesses come as text."""
+"""A drafter that generates text and retokenizes it with the target's tokenizer."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from dsdpmodels.files.tokens import Text
 from ..base import Candidates, Counters, ExpandRequest, check_tree
 
 AHEAD = 8
-"""Tokens that a writer is asked for at once."""
+"""Number of tokens requested from a writer at once."""
 SEAM = 8
-"""Tokens before the end that are cut into tokens again together with what follows: words may go on."""
+"""Number of trailing tokens that are retokenized with the new text, since a word may span the boundary."""
 
 
 class Writer(Protocol):
-    """Goes on writing."""
+    """A source of text continuations."""
 
     name: str
     max_context: int
 
     def write(self, key: Hashable, text: str, tokens: int) -> str:
-        """What likely follows ``text``, some ``tokens`` of its own long; empty where it has nothing to say."""
+        """Return a likely continuation of ``text``, about ``tokens`` long in its own vocabulary. May be empty."""
         ...
 
     def release(self, key: Hashable) -> None: ...
@@ -33,7 +33,7 @@ class Writer(Protocol):
 
 @dataclass(slots=True)
 class _Session:
-    """The last guess: ``said`` is what followed ``after``."""
+    """A session's latest draft: the tokens ``said`` continue the tokens ``after``."""
 
     after: list[int] = field(default_factory=list)
     said: list[int] = field(default_factory=list)
@@ -52,7 +52,7 @@ class TranslatingDraft:
         self._sessions: dict[Hashable, _Session] = {}
 
     def expand(self, requests: Sequence[ExpandRequest]) -> list[list[Candidates]]:
-        """One guess for each node, or none. Raises BadRequest."""
+        """Return one candidate token, or none, for each requested tree node. Raises BadRequest."""
         answers = []
         for request in requests:
             check_tree(request.prefix, request.tokens, request.parents, self.vocab_size)
@@ -61,7 +61,7 @@ class TranslatingDraft:
         return answers
 
     def release(self, key: Hashable) -> None:
-        """Forget the session."""
+        """Release the session's state."""
         if self._sessions.pop(key, None) is not None:
             self._writer.release(key)
 
@@ -74,7 +74,7 @@ class TranslatingDraft:
         return Candidates(np.array(ids, np.int32), np.zeros(len(ids), np.float32))
 
     def _guess(self, key: Hashable, path: list[int]) -> list[int]:
-        """The target's tokens for what the writer writes behind ``path``."""
+        """Return the writer's continuation of ``path`` as target tokens."""
         written = self._writer.write(key, self._text.whole(path), AHEAD)
         self.counters.forwards += 1
         self.counters.rows += AHEAD
@@ -87,7 +87,7 @@ class TranslatingDraft:
 
 
 def _next(session: _Session, path: list[int]) -> int | None:
-    """What the last guess has behind ``path``."""
+    """Return the token that follows ``path`` in the latest draft, or None if that draft does not cover it."""
     ahead = len(path) - len(session.after)
     if not 0 <= ahead < len(session.said) or path[: len(session.after)] != session.after:
         return None
@@ -95,7 +95,7 @@ def _next(session: _Session, path: list[int]) -> int | None:
 
 
 def _path(request: ExpandRequest, node: int) -> list[int]:
-    """All tokens up to a node."""
+    """Return the prefix followed by the tokens on the path to a tree node."""
     path: list[int] = []
     while node:
         path.append(int(request.tokens[node - 1]))

@@ -1,4 +1,4 @@
-"""A model on this machine that goes on writing, in its own vocabulary."""
+"""Continue text with a local draft model that has its own vocabulary."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .draft import TranslatingDraft
 
 
 class LocalWriter:
-    """Greedy text from any drafting model."""
+    """A `Writer` that decodes greedily with any draft backend."""
 
     def __init__(self, backend: DraftBackend, text: Text) -> None:
         """``text``: the model's own tokenizer."""
@@ -19,7 +19,7 @@ class LocalWriter:
         self._backend, self._text = backend, text
 
     def write(self, key: Hashable, text: str, tokens: int) -> str:
-        """See `Writer`. Ends early at what ends an answer, and at the end of the context."""
+        """See `Writer`. Stops early at an end-of-sequence token or at the context limit."""
         prefix = self._text.encode(text)
         said: list[int] = []
         while prefix and len(said) < tokens:
@@ -38,7 +38,7 @@ class LocalWriter:
         return self._text.whole([*prefix, *said])[len(self._text.whole(prefix)) :]
 
     def release(self, key: Hashable) -> None:
-        """Forget the session."""
+        """Release the session's state."""
         self._backend.release(key)
 
 
@@ -59,11 +59,11 @@ class LocalTranslatingDraft(TranslatingDraft):
         self.release(key)
 
     def share(self, key: Hashable, source: Hashable, length: int) -> None:
-        """See `SharesPrefixes`. `length` counts the target's tokens, so the model gets all and finds the fork."""
+        """See `SharesPrefixes`. `length` is in target tokens, so share everything; the model finds the divergence."""
         if isinstance(self._backend, SharesPrefixes):
             self._backend.share(key, source, self.max_context)
 
     def release(self, key: Hashable) -> None:
-        """Forget the session. It may hold a cached prefix even if it never drafted."""
+        """Release the session's state. It may hold a cached prefix even if it never drafted."""
         super().release(key)
         self._backend.release(key)

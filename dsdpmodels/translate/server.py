@@ -1,4 +1,4 @@
-"""A server that runs already as a writer: llama-server, Ollama, or anything with OpenAI's completions."""
+"""Use a running server as a `Writer`: llama-server, Ollama, or any server with OpenAI's completions API."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ from dsdpmodels.disk import from_json
 log = logging.getLogger("dsdp.models")
 
 SECONDS = 10.0
-"""That a server may take for one guess: what comes later is of no use."""
+"""Request timeout in seconds. A later draft would be useless."""
 PAUSE = 5.0
-"""Seconds without a question after one that failed."""
+"""Seconds to wait after a failed request before sending another."""
 MAX_CONTEXT = 1 << 18
-"""The server knows how much it holds; what is too long it refuses."""
+"""Nominal context length. The server enforces its real limit by rejecting longer prompts."""
 MAX_ANSWER = 1 << 20
-"""Bytes."""
+"""Maximum bytes to read of a response."""
 KEY = "DSDP_DRAFT_KEY"
-"""Environment variable with the key of the server that drafts."""
+"""Environment variable with the draft server's API key."""
 
 
 class ServerError(Exception):
-    """Nothing that could draft answers there; says what to do."""
+    """No usable draft server responds at the URL. The message says what to do."""
 
 
 class ServerWriter:
-    """Text from ``POST path``, asked greedily.
+    """A `Writer` that requests greedy completions with ``POST path``.
 
-    :param body: what each question has besides the prompt and its length.
-    :param length: name of the field that says how many tokens are wanted.
+    :param body: the request fields other than the prompt and the length.
+    :param length: the name of the field for the number of tokens to generate.
     """
 
     max_context = MAX_CONTEXT
@@ -47,13 +47,13 @@ class ServerWriter:
         self._silent_until = 0.0
 
     def write(self, key: Hashable, text: str, tokens: int) -> str:
-        """See `Writer`. A server that fails is left alone for a while, and says so in the log."""
+        """See `Writer`. After a failure, log a warning and send no requests for a while."""
         if time.monotonic() < self._silent_until:
             return ""
         try:
             found = self.ask({**self._body, "prompt": text, self._length: tokens})
         except (OSError, http.client.HTTPException, ValueError) as error:
-            log.warning("%s drafts nothing: %s", self.name, error)
+            log.warning("the draft request to %s failed: %s", self.name, error)
             self._connection = None
             self._silent_until = time.monotonic() + PAUSE
             return ""
@@ -62,7 +62,7 @@ class ServerWriter:
         return answer if isinstance(answer, str) else ""
 
     def ask(self, body: dict[str, Any]) -> dict[str, Any]:
-        """One question. Raises OSError, HTTPException, ValueError for another answer than JSON with status 200."""
+        """Send one request. Raises OSError, HTTPException, or ValueError unless it gets JSON with status 200."""
         if self._connection is None:
             self._connection = _connection(self._url)
         prefix = urlsplit(self._url).path.rstrip("/")
@@ -71,18 +71,18 @@ class ServerWriter:
         response = self._connection.getresponse()
         data = response.read(MAX_ANSWER)
         if response.status != 200:
-            raise ValueError(f"{self._path} answers {response.status} {data[:200].decode(errors='replace')}")
+            raise ValueError(f"{self._path} returned {response.status} {data[:200].decode(errors='replace')}")
         found = from_json(data)
         if not isinstance(found, dict):
-            raise ValueError(f"{self._path} answers something else than an object")
+            raise ValueError(f"{self._path} did not return a JSON object")
         return found
 
     def release(self, key: Hashable) -> None:
-        """Servers forget by themselves."""
+        """Do nothing: the server manages its own cache."""
 
 
 def connect(url: str) -> ServerWriter:
-    """The writer behind ``http://HOST:PORT``, with the model's name behind a `#` where the server has several.
+    """Detect the server type at ``http://HOST:PORT[#MODEL]`` and return its writer. MODEL selects one of several.
 
     Raises :class:`ServerError`.
     """
@@ -93,15 +93,15 @@ def connect(url: str) -> ServerWriter:
     if _answers(url, "/api/version"):
         if not model:
             raise ServerError(f"{url} is Ollama, which has several models: name one, as in {url}#llama3.2")
-        more = {"raw": True, "think": False}  # drafts of what a model thinks are of no use
+        more = {"raw": True, "think": False}  # the draft model's reasoning would not match the target's text
         return _Ollama(url, "/api/generate", "num_predict", {"model": model, "stream": False, **more})
     if _answers(url, "/v1/models"):
         return ServerWriter(url, "/v1/completions", "max_tokens", {**body, "model": model or _first_model(url)})
-    raise ServerError(f"{url} answers neither as llama-server, nor as Ollama or OpenAI's API; is it running there?")
+    raise ServerError(f"{url} does not respond as llama-server, Ollama or an OpenAI-compatible API; is it running?")
 
 
 class _Ollama(ServerWriter):
-    """Its parameters are in an object of their own."""
+    """A writer for Ollama, which takes sampling parameters in a nested ``options`` object."""
 
     def ask(self, body: dict[str, Any]) -> dict[str, Any]:
         options = {"temperature": 0, self._length: body.pop(self._length)}
@@ -115,7 +115,7 @@ def _connection(url: str) -> http.client.HTTPConnection:
 
 
 def _key() -> dict[str, str]:
-    """What a server that needs a key is sent."""
+    """Return the Authorization header for the draft server, if an API key is set."""
     key = os.environ.get(KEY, "").strip()
     return {"Authorization": f"Bearer {key}"} if key else {}
 
@@ -141,4 +141,4 @@ def _first_model(url: str) -> str:
     try:
         return str(from_json(_get(url, "/v1/models")[1])["data"][0]["id"])
     except (OSError, http.client.HTTPException, ValueError, LookupError, TypeError) as error:
-        raise ServerError(f"{url} names no model; name one, as in {url}#MODEL") from error
+        raise ServerError(f"{url} lists no model; name one, as in {url}#MODEL") from error
