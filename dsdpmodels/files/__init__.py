@@ -1,1 +1,1 @@
-"""Models on disk and on the hub, and their tokenizers. `models_store` finds what a name means."""
+"""Model files on disk and on the Hugging Face hub, and their tokenizers. `models_store` resolves model names."""

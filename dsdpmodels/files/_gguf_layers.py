@@ -1,4 +1,4 @@
-"""Where the layers of a GGUF file on the hub lie, for those who fetch only some: see `hub_layers`."""
+"""Locate each layer's bytes in a GGUF file on the hub, so that `hub_layers` can download only some layers."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ from .gguf_reader import read_gguf
 from .hub import HEADS, Bytes
 
 SIZES = (1 << 17, *HEADS)
-"""Bytes from the beginning of a file in which its header is looked for. Later parts have no vocabulary in theirs."""
+"""Prefix sizes in bytes to try when downloading a header. Headers of later shards are small: they lack a vocabulary."""
 _LAYER = re.compile(r"blk\.(\d+)\.")
 
 
 class NeededWhole(Exception):
-    """Another engine computes the model, or its weights are converted first. Both read all of the file."""
+    """The whole file is needed, because the model runs on another engine or its weights must be converted first."""
 
 
 def beginnings(remotes: Mapping[str, Remote], work: Path, progress: Progress) -> dict[str, Any]:
-    """Put the headers of a model's files, of which the first comes last, into a folder, with its configuration and its
-    tokenizer. Returns what the folder's mark says of them.
+    """Download the headers of a model's shards into `work`, and write its configuration and tokenizer there.
 
-    Raises NeededWhole, UnsupportedModel, and as `Remote`.
+    The first shard must come last in `remotes`. Returns the entries for the directory's metadata file.
+    Raises NeededWhole, UnsupportedModel, and the errors of `Remote`.
     """
     held: dict[str, dict[str, Any]] = {}
     for file, remote in remotes.items():
@@ -47,7 +47,7 @@ def beginnings(remotes: Mapping[str, Remote], work: Path, progress: Progress) ->
     describe(model, work)
     for file, entry in held.items():
         for name, tensor in read_gguf(work / file)[1].items():
-            # What is no layer goes with the first, and so does a draft head, which is numbered behind the last.
+            # Tensors outside any layer belong to layer 0. So does a draft head, which is numbered after the last layer.
             number = int(found[1]) if (found := _LAYER.match(name)) else 0
             layer = str(number if number < model.config["num_hidden_layers"] else 0)
             entry["layers"].setdefault(layer, []).append((tensor.offset, tensor.offset + tensor.data.nbytes))
@@ -55,8 +55,9 @@ def beginnings(remotes: Mapping[str, Remote], work: Path, progress: Progress) ->
 
 
 def _fetch_header(remote: Remote, path: Path, progress: Progress) -> list[tuple[int, int]]:
-    """Make a file as long as the hub's, with its header and the one tensor that belongs to the configuration. Returns
-    which bytes are there.
+    """Create a sparse file of the remote file's size, and download its header and RoPE frequency tensor into it.
+
+    Returns the byte ranges that were downloaded.
     """
     size = remote.known_size()
     with path.open("w+b") as out:

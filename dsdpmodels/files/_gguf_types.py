@@ -15,11 +15,11 @@ class TensorType(NamedTuple):
     """How weights of one type are stored."""
 
     kind: Any
-    """a `GGMLQuantizationType`, or a member of a similar enum"""
+    """A `GGMLQuantizationType`, or a member of a similar enum."""
     block: int
-    """weights in a block"""
+    """Weights per block."""
     size: int
-    """bytes of a block"""
+    """Bytes per block."""
 
 
 @cache

@@ -1,7 +1,7 @@
-"""Requests to the hub: each has a time limit and is tried again, and an answer counts only if it is the one asked for.
+"""HTTP requests to the Hugging Face hub, with timeouts, retries and validation of every response.
 
-huggingface_hub's own download writes whatever comes and compares the size afterwards. Its session, with proxies and
-offline mode, its token and its errors are used as they are.
+huggingface_hub's downloader writes whatever arrives and only checks the size afterwards, so it is not used here. Its
+session (with proxies and offline mode), access token and exceptions are reused.
 """
 
 from __future__ import annotations
@@ -22,62 +22,64 @@ from dsdpsystem._install import pip_command
 from .hub_cache import HubName
 
 TRIES = 5
-"""Requests in a row that bring nothing, after which a fetch ends. The waits between them are 1, 2, 4 and 8 seconds."""
+"""Consecutive failed requests after which a download is abandoned. Retries wait 1, 2, 4 and 8 seconds."""
 LONGEST_WAIT = 600
-"""Seconds that are waited at most where the hub asks for it. Its limits count requests in five minutes."""
+"""Maximum seconds to wait when the hub asks for a delay. Its rate limits use a five-minute window."""
 RUN_OUT = (400, 401, 403, 410)
-"""What stores answer to a signed address that is too old."""
+"""HTTP statuses that storage servers return for an expired signed URL."""
 PLAIN_NAME = re.compile(r"[^./\\][^/\\]*")
-"""Commits and etags become names in the cache."""
-PAGE = "its answer is not a hub's, but perhaps a page of a proxy"
+"""Commits and etags must match this pattern, because they become file names in the cache."""
+PAGE = "the response is not from a Hugging Face hub; it may be a proxy's page"
 log = logging.getLogger("dsdp.models")
 
 T = TypeVar("T")
 Show = Callable[[int], None]
-"""Takes the place in a file up to which its bytes have come."""
+"""Progress callback. Takes the file offset that the download has reached."""
 
 
 class WrongAnswer(OSError):
-    """An answer that reports no error, and is not what was asked for."""
+    """A response that reports success but does not contain what was requested."""
 
 
 class Remote:
-    """A file of the hub. Making and reading it raise ModelError, and what `hub.explained` turns into one."""
+    """A file on the hub. The constructor and reads raise ModelError, and errors that `hub.explained` converts to it."""
 
     def __init__(self, name: HubName, file: str, commit: str, size: int = 0) -> None:
-        """`size`: bytes, for a hub that does not say them with the file; 0: unknown."""
+        """`size` is the file size in bytes, used if the hub does not report one; 0 means unknown."""
         self._name, self._file, self._asked = name, file, commit
         self._found, self._headers = patiently(name, lambda: place_of(name, file, commit))
         self._stale = False
         self.commit: str = self._found.commit_hash
-        """a mirror that keeps one revision answers with that one, whichever was asked for"""
+        """The commit that was served. A mirror that stores only one revision returns it regardless of the request."""
         self.etag: str = self._found.etag
-        """names the content"""
+        """Identifies the file's content."""
         self.size: int | None = self._found.size if self._found.size is not None else size or None
 
     def of_that_commit(self) -> Remote:
-        """Itself, unless the hub has answered with another revision."""
+        """Return self, or raise ModelError if the hub served a different revision than the one requested."""
         if self.commit != self._asked:
             raise self._changed()
         return self
 
     def known_size(self) -> int:
-        """Bytes, for whoever reads a range of them."""
+        """Return the size in bytes, which range requests need. Raise ModelError if it is unknown."""
         if self.size is None:
-            raise ModelError(f"the hub does not say how large {self._file} is: run `dsdp pull {self._name}`")
+            raise ModelError(f"the hub does not report the size of {self._file}: run `dsdp pull {self._name}`")
         return self.size
 
     def read(self, out: BinaryIO, end: int, show: Show, *, or_all: bool = False) -> None:
-        """Write the bytes from `out.tell()` up to `end` to the same place in `out`. However this ends, `out.tell()` is
-        then the place up to which they are the file's.
+        """Download the bytes from `out.tell()` up to `end` to the same offsets in `out`.
 
-        :param or_all: a server that knows no ranges may begin at the file's first byte.
+        Even after an error, the data up to `out.tell()` is valid.
+
+        :param or_all: accept a server without range support, which restarts at the first byte.
         """
         patiently(self._name, lambda: self._get(out, end, show, or_all), out.tell)
 
     def read_all(self, out: BinaryIO, show: Show, digest: str = "") -> None:
-        """Go on from `out.tell()` to the end, and check the whole against `digest`, or the etag. Bytes that are not the
-        file's do not stay in `out`, which has to be readable.
+        """Download from `out.tell()` to the end, then verify the whole file against `digest`, or else the etag.
+
+        Invalid data is removed from `out`, which must be readable.
         """
         try:
             if self.size is None or out.tell() > self.size:
@@ -90,20 +92,20 @@ class Remote:
             raise self.other_bytes()
 
     def other_bytes(self) -> ModelError:
-        """For a whole file that has not the hub's digest."""
-        return ModelError(f"{self._name}: {self._file} came with other bytes than expected; pull it again")
+        """Return the error for a downloaded file whose digest differs from the hub's."""
+        return ModelError(f"{self._name}: {self._file} failed its checksum; pull it again")
 
     def _changed(self) -> ModelError:
-        return ModelError(f"{self._name} changed at the hub while it was being fetched; try again")
+        return ModelError(f"{self._name} changed on the hub during the download; try again")
 
     def _get(self, out: BinaryIO, end: int | None, show: Show, or_all: bool) -> None:
-        """One request. `end` is None for a file of unknown size."""
+        """Make one GET request. `end` is None for a file of unknown size."""
         from huggingface_hub import constants, get_session
         from huggingface_hub.utils import hf_raise_for_status
 
         if end is not None and out.tell() >= end:
-            return  # all is there, even if the answer broke off behind its last byte
-        if self._stale:  # the address may have run out, or the file may be another one
+            return  # complete, even if the connection broke after the last byte
+        if self._stale:  # the signed URL may have expired, or the file may have changed
             self._found, self._headers = place_of(self._name, self._file, self._asked)
             if self._found.etag != self.etag:
                 raise self._changed()
@@ -125,31 +127,31 @@ class Remote:
                     break
         if end is not None and (came < end or came > (last or end)):  # a connection that breaks raises instead
             out.seek(first)
-            raise WrongAnswer(f"its answer for {self._file} is not as long as the bytes that were asked for")
+            raise WrongAnswer(f"the response for {self._file} does not have the requested length")
         self._stale = False
 
     def _span(self, answer: Any, start: int, end: int | None, or_all: bool) -> tuple[int, int | None]:
-        """Which bytes of the file an answer has, by its headers. Raises WrongAnswer."""
+        """Return the byte range that a response contains, according to its headers. Raises WrongAnswer."""
         told = answer.headers
         packed = told.get("Content-Encoding", "identity") != "identity"
         length = None if packed else told.get("Content-Length")
         if not or_all and any(_etag_in(each) not in ("", self.etag) for each in (*answer.history, answer)):
-            raise WrongAnswer(f"it answers with another {self._file} than the one that was asked for")
+            raise WrongAnswer(f"the server sent a different version of {self._file} than requested")
         if answer.status_code == 206 and end is not None:
             wanted, said = f"bytes {start}-{end - 1}/{self.size}", told.get("Content-Range", "")
             if packed or said.lower() != wanted or length not in (None, str(end - start)):
-                raise WrongAnswer(f"its answer is not {wanted} of {self._file}, which were asked for")
+                raise WrongAnswer(f"the response is not the requested {wanted} of {self._file}")
             return start, end
         whole = self.size is None or length == str(self.size) or (length is None and or_all and not start)
         if answer.status_code != 200 or not whole:
             raise WrongAnswer(PAGE)
         if not or_all:
-            raise WrongAnswer(f"it sends whole files only; `dsdp pull {self._name}` fetches them")
+            raise WrongAnswer(f"the server sends whole files only; download them with `dsdp pull {self._name}`")
         return 0, self.size
 
 
 def _etag_in(answer: Any) -> str:
-    """Empty where it is not the hub that answers: its stores have etags of their own."""
+    """Return the etag of a hub response. Return "" for storage servers, which use different etags."""
     if "X-Repo-Commit" not in answer.headers:
         return ""
     etag = answer.headers.get("X-Linked-Etag") or ("" if answer.is_redirect else answer.headers.get("ETag", ""))
@@ -157,9 +159,9 @@ def _etag_in(answer: Any) -> str:
 
 
 def has_digest(file: BinaryIO, etag: str) -> bool:
-    """Whether a file is the one with this etag; true also for an etag that is no digest.
+    """Return whether a file matches `etag`. Also return True if the etag is not a digest.
 
-    The hub gives SHA-256 for large files and Git's object id for others, for which some mirrors give plain SHA-1.
+    The hub uses SHA-256 for large files and Git's object id for the others (plain SHA-1 on some mirrors).
     """
     size = file.seek(0, 2)
 
@@ -176,7 +178,7 @@ def has_digest(file: BinaryIO, etag: str) -> bool:
 
 
 def place_of(name: HubName, file: str, commit: str) -> tuple[Any, dict[str, str]]:
-    """What the hub says of a file (location, etag, size), and the headers to ask for it with."""
+    """Return the hub's metadata for a file (location, etag, size) and the headers to request the file with."""
     from huggingface_hub import constants, get_hf_file_metadata, hf_hub_url
     from huggingface_hub.utils import build_hf_headers
 
@@ -185,16 +187,16 @@ def place_of(name: HubName, file: str, commit: str) -> tuple[Any, dict[str, str]
     if not all(PLAIN_NAME.fullmatch(each or "") for each in (found.commit_hash, found.etag)):
         raise WrongAnswer(PAGE)
     headers = build_hf_headers()
-    # A mirror may send us on to the hub itself, which wants the token for a gated model. No store gets it.
+    # A mirror may redirect to the hub itself, which needs the token for a gated model. Storage servers never get it.
     if urlsplit(found.location)[:2] not in (urlsplit(url)[:2], urlsplit(constants.HUGGINGFACE_CO_URL_HOME)[:2]):
         headers.pop("authorization", None)
     return found, headers
 
 
 def patiently(name: HubName, ask: Callable[[], T], got: Callable[[], int] | None = None) -> T:
-    """What `ask` returns, which is called again after a failure that may pass. Raises the last one.
+    """Return `ask()`, retrying after transient failures. Raise the last error if the retries run out.
 
-    :param got: of a download, how far it is. Whenever it has come further, the count of failures begins anew.
+    :param got: returns a download's progress. Any progress resets the failure count.
     """
     from huggingface_hub import errors
 
@@ -211,21 +213,21 @@ def patiently(name: HubName, ask: Callable[[], T], got: Callable[[], int] | None
             if seconds is None or failures == TRIES:
                 raise
             if seconds:
-                log.warning("%s: asking the hub again in %d s, as %s", name, seconds, reason(error))
+                log.warning("%s: retrying the hub request in %d s: %s", name, seconds, reason(error))
                 sleep(seconds)
         except Exception as error:
-            if type(error).__module__.startswith("socksio"):  # whose errors the HTTP client lets through
-                raise OSError(f"the proxy that is set does not answer as one for SOCKS 5 does ({error})") from error
+            if type(error).__module__.startswith("socksio"):  # the HTTP client does not wrap these errors
+                raise OSError(f"the configured proxy does not respond like a SOCKS 5 proxy ({error})") from error
             raise
 
 
 def _pause(error: Exception, failures: int, under_way: bool) -> int | None:
-    """Seconds until the next try; None: it would end as this one did."""
+    """Return the seconds to wait before retrying, or None if a retry is pointless."""
     from huggingface_hub import errors
 
     usual: int = 2 ** (failures - 1)
     if not isinstance(error, errors.HfHubHTTPError):
-        return None if _unreached(error) and not under_way else usual  # without a network, say so at once
+        return None if _unreached(error) and not under_way else usual  # fail fast without a network
     status = error.response.status_code
     if status in (408, 429) or status >= 500:
         asked = _asked_wait(error.response)
@@ -236,47 +238,47 @@ def _pause(error: Exception, failures: int, under_way: bool) -> int | None:
 
 
 def _asked_wait(answer: Any) -> int:
-    """Seconds, by Retry-After or by the hub's `RateLimit: "api";r=0;t=55`; 0: neither says any."""
+    """Return the seconds to wait according to Retry-After or `RateLimit: "api";r=0;t=55`, or 0 if neither is set."""
     after = re.fullmatch("([0-9]{1,9})", answer.headers.get("Retry-After", ""))
     found = after or re.search(r"\br=0; *t=([0-9]{1,9})", answer.headers.get("RateLimit", ""))
     return int(found[1]) if found else 0
 
 
 def _check_session() -> None:
-    """Raise OSError where the environment keeps the hub's client from starting."""
+    """Raise OSError if an environment variable prevents the hub's HTTP client from starting."""
     from huggingface_hub import get_session
 
     try:
         get_session()
     except ImportError as error:
-        raise OSError(f"a SOCKS proxy is set, which takes the package socksio: {pip_command('socksio')}") from error
+        raise OSError(f"a SOCKS proxy is set, which requires the socksio package: {pip_command('socksio')}") from error
     except (OSError, ValueError, _httpx().InvalidURL) as error:
         variables = "HTTPS_PROXY, HTTP_PROXY, ALL_PROXY, NO_PROXY or SSL_CERT_FILE"
         raise OSError(f"{variables} is wrong: {reason(error)}") from error
 
 
 def reason(error: Exception) -> str:
-    """Why a request failed, in one line. Addresses in it have neither signature nor password."""
+    """Return a one-line reason for a failed request, with signatures and passwords removed from URLs."""
     from huggingface_hub import errors
 
     text = str(error) or type(error).__name__
     if isinstance(error, errors.HfHubHTTPError):
         answer = error.response
-        text = f"it answers {answer.status_code} {answer.reason_phrase}"
+        text = f"the server returned {answer.status_code} {answer.reason_phrase}"
         text += f" ({said})" if (said := answer.headers.get("X-Error-Message")) else ""
-        text += f" and asks to wait {seconds} s" if (seconds := _asked_wait(answer)) else ""
+        text += f" and asked to wait {seconds} s" if (seconds := _asked_wait(answer)) else ""
     elif _unreached(error):
         proxies = sorted(f"{kind.upper()}_PROXY" for kind in getproxies() if kind in ("http", "https", "all"))
         text = f"there is no connection ({text})" + (f", with {' and '.join(proxies)} set" if proxies else "")
     elif isinstance(error, _httpx().TimeoutException):
-        text = "it does not answer in time"
+        text = "the request timed out"
     elif isinstance(error, _httpx().TransportError):
         text = f"the connection broke ({text})"
     return without_secrets(" ".join(text.split()))
 
 
 def without_secrets(text: str) -> str:
-    """The same without user, password and query of the addresses in it."""
+    """Return `text` with the user, password and query string removed from every URL."""
     return re.sub(r"://(?:[^\s/]*@)?([^\s?]*)(?:\?[^\s'\")]*)?", r"://\1", text)
 
 
@@ -286,7 +288,7 @@ def _unreached(error: Exception) -> bool:
 
 
 def _httpx() -> Any:
-    """The HTTP client of this version of huggingface_hub: httpx or httpx2."""
+    """Return the HTTP client module that this version of huggingface_hub uses: httpx or httpx2."""
     from huggingface_hub import errors
 
     return import_module(errors.HTTPError.__module__.partition(".")[0])

@@ -8,7 +8,7 @@ from urllib.parse import unquote
 
 
 def resolve(reference: Any, document: Any) -> Any:
-    """What ``#/...`` points at; None for anything else."""
+    """Return the value that a ``#/...`` reference points to, or None for any other or unresolvable reference."""
     if not isinstance(reference, str) or not (reference == "#" or reference.startswith("#/")):
         return None
     node = document

@@ -1,4 +1,4 @@
-"""The whole numbers and scales in ggml's super-blocks of 256 weights with three, five and six bits."""
+"""Unpack ggml's 3-, 5- and 6-bit K-quant super-blocks (256 weights each) into integers and scales."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ from dataclasses import dataclass
 import numpy as np
 
 Unpacked = tuple[np.ndarray, np.ndarray]
-"""Of super-blocks, uint8 [n, size]: q, uint8 [n, 8, 32], and two scales for each 32 of them, float32 [n, 8, 2]."""
+"""Unpacked super-blocks (from uint8 [n, size]): q, uint8 [n, 8, 32], and two scales per 32 q, float32 [n, 8, 2]."""
 
 
 @dataclass(frozen=True, slots=True)
 class KQuant:
-    """One type of tensor."""
+    """One K-quant tensor type."""
 
     bits: int
     size: int
-    """bytes of a super-block"""
+    """Bytes per super-block."""
     zero: int
-    """A weight is d * (q - zero), and the scales are the d of each 16. With 0 it is d * q + m, and they are d and m."""
+    """Zero point. A weight is d * (q - zero), with one scale d per 16. If 0, it is d * q + m, with scales d and m."""
     unpack: Callable[[np.ndarray], Unpacked]
 
 
 def _fields(data: np.ndarray, bits: int, run: int) -> np.ndarray:
-    """Bytes [n, runs * run] as fields of so many bits, [n, fields]: a run's lowest first, then its next."""
+    """Split bytes [n, runs * run] into `bits`-wide fields [n, fields]. Each run yields its lowest fields first."""
     shifts = np.arange(0, 8, bits, dtype=np.uint8)[:, None]
     found: np.ndarray = (data.reshape(len(data), -1, 1, run) >> shifts) & np.uint8((1 << bits) - 1)
     return found.reshape(len(data), -1)
@@ -54,4 +54,4 @@ def _six(blocks: np.ndarray) -> Unpacked:
 
 
 K_QUANTS = {"Q3_K": KQuant(3, 110, 4, _three), "Q5_K": KQuant(5, 176, 0, _five), "Q6_K": KQuant(6, 210, 32, _six)}
-"""By ggml's names."""
+"""K-quant types by ggml name."""

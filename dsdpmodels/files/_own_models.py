@@ -39,7 +39,7 @@ def path_of(name: str) -> Path | None:
 
 
 def noted_folder(note: Path) -> Path | None:
-    """With a tokenizer; None: it is gone."""
+    """Return the directory recorded in the JSON file `note`, or None if it is gone or has no tokenizer."""
     try:
         path = Path(json.loads(note.read_text("utf-8"))["path"])
     except (OSError, ValueError, KeyError, TypeError):

@@ -1,4 +1,4 @@
-"""A model of the hub before its download: as much of it as an engine needs to say whether it will serve it."""
+"""Download just enough of a hub model for an engine to decide whether it supports the model."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from .scratch import scratch
 
 @contextmanager
 def previewed(name: HubName, file: str, listing: Listing, progress: Progress = quiet) -> Iterator[ModelFiles]:
-    """The model without its weights, for as long as the block takes. Raises UnsupportedModel, and as `Remote`.
+    """Yield a temporary copy of a model without its weights. Raises UnsupportedModel and the errors of `Remote`.
 
-    :param file: its config.json, which then comes alone; or its first GGUF file, whose keys give the tokenizer too.
+    :param file: config.json, which is then the only download; or the first GGUF file, whose header has the tokenizer.
     """
     with scratch(cache_folder(name).parent) as work:
         try:
             yield _filled(work, name, file, listing, progress)
-        except UnsupportedModel as error:  # the user has never heard of this folder
+        except UnsupportedModel as error:  # the temporary path means nothing to the user
             raise UnsupportedModel(str(error).replace(str(work), name.repository)) from error
 
 

@@ -1,5 +1,7 @@
-"""Which weights a machine has some layers of. It knows the digests of its own layers only, so machines that share a
-model compare the files that their layers came from.
+"""Identify the revision of a model's weights.
+
+A machine with some layers of a split model knows only those layers' digests. To check that they run the same weights,
+machines therefore compare the files that their layers came from.
 """
 
 from __future__ import annotations
@@ -16,10 +18,10 @@ from .models_store import ModelFiles
 
 
 def weights_id(files: ModelFiles) -> bytes | None:
-    """32 bytes that name the content of all files with a model's weights, however much of them is here, and whatever
-    commit brought them. None: it has no files.
+    """Return a 32-byte id for the content of a model's weight files, or None if the model has no files.
 
-    The hub's files are known by its etags. Others are read, once. Raises UnsupportedModel and OSError.
+    The id does not depend on the commit, or on how much has been downloaded. Hub files are identified by etag; other
+    files are hashed once. Raises UnsupportedModel and OSError.
     """
     if files.path is None:
         return None
@@ -30,6 +32,6 @@ def weights_id(files: ModelFiles) -> bytes | None:
 
 
 def _etag(path: Path) -> str:
-    """Of a file in the hub's cache, which is a link to a blob of that name; else empty. For weights it is SHA-256."""
+    """Return the name of the cache blob that `path` links to, which for weights is their SHA-256; otherwise ""."""
     blob = path.readlink() if path.is_symlink() else Path()
     return blob.name.removeprefix("sha256-") if blob.parent.name == "blobs" else ""  # Ollama's have that prefix

@@ -1,4 +1,4 @@
-"""The format of the shipped drafter: a Llama without the tensors that it shares with its target, and a shortlist."""
+"""Read the bundled draft model: a Llama without the tensors it shares with its target, plus a vocabulary shortlist."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from .models_store import ModelFiles
 def read_shipped(
     path: Path, target: ModelFiles | None
 ) -> tuple[LlamaConfig, dict[str, np.ndarray], np.ndarray | None, Path]:
-    """(configuration, all weights, shortlist, the target's directory). Raises UnsupportedModel, ModelError."""
+    """Return (configuration, all weights, shortlist, target directory). Raises UnsupportedModel and ModelError."""
     raw = read_json(path / "config.json")
     notes = raw.get("dsdp_draft")
     if not isinstance(notes, Mapping) or notes.get("format") != 1:
-        raise UnsupportedModel(f"{path}: dsdp_draft format is {notes!r}, supported is format 1")
+        raise UnsupportedModel(f"{path}: dsdp_draft format is {notes!r}, but only format 1 is supported")
     if target is None or target.path is None:
-        raise ModelError(f"{path.name} shares tensors with {notes.get('target')}: name that model as the target too")
+        raise ModelError(f"{path.name} shares tensors with {notes.get('target')}: also give that model as the target")
     weights = read_weights(path)
     shared = read_weights(target.path)
     for name in notes.get("shared", ()):
@@ -34,5 +34,5 @@ def read_shipped(
     if shortlist is not None:
         shortlist = np.sort(shortlist.astype(np.int32))
         if not len(shortlist) or shortlist[0] < 0 or shortlist[-1] >= config.vocab_rows:
-            raise UnsupportedModel(f"{path}: the shortlist leaves the vocabulary of {config.vocab_rows} ids")
+            raise UnsupportedModel(f"{path}: the shortlist has ids outside the vocabulary of {config.vocab_rows} ids")
     return config, weights, shortlist, target.path

@@ -1,4 +1,4 @@
-"""The tensors of a `Stack` in its files: by one set of names, matrices with two axes, vectors as float32."""
+"""Load the tensors of a hybrid or MoE model (`Stack`) under uniform names, with 2-D matrices and float32 vectors."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from .safetensors_files import Rounded
 
 
 def stack_in_folder(directory: Path, part: range | None) -> dict[str, Matrix]:
-    """`part`: the layers that are going to be read (None: all). Raises UnsupportedModel."""
+    """Load from a Hugging Face directory. `part`: the layers to be read (None: all). Raises UnsupportedModel."""
     found: dict[str, Matrix] = {}
     for stored, tensor in open_weights(directory, part, exact_vectors=True).items():
         if (name := from_folder(stored)) is None:
             continue
-        if len(tensor.shape) > 2:  # Experts then lie one below the other.
+        if len(tensor.shape) > 2:  # Concatenate the experts along the rows.
             flat = (tensor.stored if isinstance(tensor, Rounded) else tensor).reshape(-1, tensor.shape[-1])
             tensor = Rounded(flat) if isinstance(tensor, Rounded) else flat
         found[name] = tensor
@@ -30,7 +30,7 @@ def stack_in_folder(directory: Path, part: range | None) -> dict[str, Matrix]:
 
 
 def stack_in_gguf(file: GgufFile, c: LlamaConfig, part: range | None) -> dict[str, Matrix]:
-    """The same of a GGUF file. Matrices stay in its blocks."""
+    """Like `stack_in_folder`, but for a GGUF file. Matrices stay in their quantized blocks."""
     found: dict[str, Matrix] = {}
     interleaved = file.family in FAMILIES and FAMILIES[file.family].interleaved
     for tensor in file.tensors.values():

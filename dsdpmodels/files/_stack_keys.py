@@ -1,4 +1,4 @@
-"""What the keys of a GGUF file say of a `Stack`, in the words of config.json."""
+"""Translate the GGUF metadata of a hybrid or MoE model (`Stack`) into config.json fields."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ FIELDS = {
     "ssm.group_count": "linear_num_key_heads", "ssm.time_step_rank": "linear_num_value_heads",
     "full_attention_interval": "full_attention_interval", "nextn_predict_layers": "mtp_num_hidden_layers",
 }  # fmt: skip
-"""By the key behind the architecture's name."""
+"""Names of config.json fields by GGUF key, without the key's architecture prefix."""
 KEYS = {*FIELDS, "ssm.inner_size", "attention.recurrent_layers", "rope.dimension_count", "rope.dimension_sections"}
-"""Those that are read, or change nothing in a text. The sections of rope tell apart the axes of a picture."""
+"""GGUF keys that are read or do not affect text output. RoPE sections only distinguish the axes of an image."""
 
 
 def stack_type(fields: Mapping[str, Any]) -> str:
-    """The file's row in `STACKS`; empty: it has none. A Mixtral is a llama with experts there."""
+    """Return the file's key in `STACKS`, or "" if it has none. GGUF stores Mixtral as a llama with experts."""
     family = str(fields["general.architecture"])
     if family == "llama" and fields.get("llama.expert_count"):
         return "mixtral"
@@ -32,9 +32,9 @@ def stack_type(fields: Mapping[str, Any]) -> str:
 
 
 def stack_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """The fields of config.json for such a file, but for those of rope and the tokenizer.
+    """Return the config.json fields for such a GGUF file, except the RoPE and tokenizer fields.
 
-    What the keys lack is left out. Raises TypeError and ArithmeticError for keys that are no numbers, or 0.
+    Missing keys are omitted. Raises TypeError or ArithmeticError for values that are not numbers, or are 0.
     """
     prefix = f"{fields['general.architecture']}."
     keys = {key.removeprefix(prefix): value for key, value in fields.items() if key.startswith(prefix)}

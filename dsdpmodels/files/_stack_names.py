@@ -1,4 +1,4 @@
-"""What the tensors of a `Stack` are called. The own engine takes the names of a text model in transformers."""
+"""Map the tensor names of a hybrid or MoE model (`Stack`) to transformers' names, which the built-in engine uses."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from ._stacks import ATTENTION, DELTA, DENSE, EXPERTS, Stack
 from .layer_names import LAYER, PICTURES
 
 DRAFT_HEAD = "mtp."
-"""What the names of a built-in draft head begin with."""
+"""Name prefix of the tensors of a built-in draft head."""
 PROJECTIONS = ("gate", "up", "down")
 TOP = {
     "token_embd.weight": "model.embed_tokens.weight", "output_norm.weight": "model.norm.weight",
@@ -38,7 +38,7 @@ _BLOCKS = {
         "ffn_gate_inp.weight": "mlp.gate.weight", "ffn_gate_inp_shexp.weight": "mlp.shared_expert_gate.weight",
     },
 }  # fmt: skip
-"""The tensors of each kind of block, by their names in GGUF files."""
+"""For each kind of block: the engine's tensor names by GGUF name."""
 _AROUND_HEAD = {
     "nextn.eh_proj.weight": "fc.weight", "nextn.enorm.weight": "pre_fc_norm_embedding.weight",
     "nextn.hnorm.weight": "pre_fc_norm_hidden.weight", "nextn.shared_head_norm.weight": "norm.weight",
@@ -48,7 +48,7 @@ _IN_FOLDERS = {
     DELTA: re.compile(r"linear_attn\.A_log"),
     EXPERTS: re.compile(r"mlp\.experts\.\d+\.(gate|up|down)_proj\.weight"),
 }
-"""What only folders have."""
+"""Tensor names that occur only in Hugging Face directories."""
 _SPELLINGS = {
     "model.language_model.": "model.", ".block_sparse_moe.": ".mlp.", ".w1.": ".gate_proj.", ".w3.": ".up_proj.",
     ".w2.": ".down_proj.",
@@ -57,14 +57,14 @@ _BLOCK = re.compile(r"blk\.(\d+)\.(.+)")
 
 
 def from_folder(name: str) -> str | None:
-    """The name of a folder's tensor; None: it is for pictures."""
+    """Return the engine's name for a tensor in a Hugging Face directory, or None for a vision tensor."""
     for theirs, ours in _SPELLINGS.items():
         name = name.replace(theirs, ours)
     return None if name.startswith(PICTURES) else name
 
 
 def from_gguf(name: str, layers: int) -> str:
-    """The name of a GGUF file's tensor; one that is not known keeps its own. A draft head follows the `layers`."""
+    """Return the engine's name for a GGUF tensor; unknown names are unchanged. A draft head follows the `layers`."""
     found = _BLOCK.fullmatch(name)
     if found is None:
         return TOP.get(name, name)
@@ -77,7 +77,7 @@ def from_gguf(name: str, layers: int) -> str:
 
 
 def has_place(stack: Stack, name: str | None) -> bool:
-    """Whether the own engine computes with a tensor of such a name, or the logits do not depend on it."""
+    """Return whether the built-in engine uses the tensor with this name, or the logits do not depend on it."""
     if name is None or name in TOP.values() or name.startswith(DRAFT_HEAD):
         return True
     found = LAYER.fullmatch(name)

@@ -1,6 +1,7 @@
-"""Families whose layers are no Llama's: which kinds of blocks they stack, and of what sizes.
+"""Configuration of hybrid and mixture-of-experts (MoE) models, whose layers differ from Llama's.
 
-A layer has two blocks: a *mixer*, which looks at other positions, and an MLP.
+A `Stack` lists the kinds and sizes of such a model's blocks. Each layer has two blocks: a *mixer* (attention or Gated
+DeltaNet), which combines information across positions, and an MLP.
 """
 
 from __future__ import annotations
@@ -15,10 +16,10 @@ from .dense import FULL, Family
 
 ATTENTION, DELTA, DENSE, EXPERTS = "attention", "delta", "dense", "experts"
 MIXERS = {FULL: ATTENTION, "linear_attention": DELTA}
-"""By the names in `layer_types`."""
+"""Mixer kinds by their name in `layer_types`."""
 MOST_LAYERS = 1024
 EXPERT_ROWS = 64
-"""The matrices of an expert have a multiple of so many rows, so that all experts are packed as one matrix."""
+"""An expert's matrices must have a multiple of this many rows, so that all experts pack into one matrix."""
 
 
 @dataclass(frozen=True)
@@ -30,9 +31,9 @@ class Delta:
     key_dim: int
     value_dim: int
     taps: int
-    """positions that its convolution sees"""
+    """Kernel size of the convolution, in positions."""
     tiled: bool
-    """value heads take the key heads in turn, as in GGUF files; else neighbours share one"""
+    """Whether value heads cycle through the key heads, as in GGUF files. Otherwise adjacent ones share a key head."""
 
 
 @dataclass(frozen=True)
@@ -43,36 +44,36 @@ class Experts:
     chosen: int
     inner: int
     shared: int
-    """width of the expert that every row takes; 0: there is none"""
+    """Width of the shared expert that every token uses, or 0 if there is none."""
     normalised: bool
-    """the weights of the chosen experts add up to 1"""
+    """Whether the weights of the selected experts sum to 1."""
 
 
 @dataclass(frozen=True)
 class Stack:
-    """What a configuration says beyond the sizes of a Llama."""
+    """The part of a model's configuration that goes beyond Llama's."""
 
     layers: tuple[tuple[str, str], ...]
-    """the kinds of each layer's two blocks"""
+    """The (mixer, MLP) kinds of each layer."""
     rotated: int
-    """leading numbers of an attention head that rope turns"""
+    """Number of leading dimensions of an attention head that RoPE rotates."""
     gated: bool
-    """each query has a gate for what its head finds"""
+    """Whether each query has a gate for its head's attention output."""
     centred: bool
-    """the files have the weights of norms less 1"""
+    """Whether the files store norm weights minus 1."""
     delta: Delta | None
     experts: Experts | None
 
 
 @dataclass(frozen=True)
 class StackFamily(Family):
-    """A family's row in the table."""
+    """An entry of `STACKS`."""
 
     hybrid: bool = False
-    """it has Gated DeltaNet between layers of gated attention with partial rope"""
+    """Whether Gated DeltaNet layers lie between layers of gated attention with partial RoPE."""
     mixture: bool = False
     converted: bool = False
-    """its tensors are as llama.cpp's converter leaves them: see `Stack.centred` and `Delta.tiled`"""
+    """Whether the tensors have the layout of llama.cpp's converter: see `Stack.centred` and `Delta.tiled`."""
 
 
 _HYBRID = {
@@ -113,24 +114,24 @@ STACKS = {
     "qwen35moe": replace(_QWEN35_MOE, converted=True),
     "qwen3moe": replace(_QWEN3_MOE, converted=True),
 }  # fmt: skip
-"""By `model_type`, which for a GGUF file is its architecture."""
+"""Families by `model_type`, which for a GGUF file is its architecture."""
 STACK_ARCHITECTURES = tuple(dict.fromkeys(family.architecture for family in STACKS.values()))
 
 
 def stack_family(config: Mapping[str, Any]) -> StackFamily | None:
-    """The row for a config.json; None: it has none."""
+    """Return the entry of `STACKS` for a config.json, or None."""
     family = STACKS.get(str(config.get("model_type")))
     return family if family and (config.get("architectures") or []) in ([], [family.architecture]) else None
 
 
 def text_fields(config: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The fields of a config.json with those of its text part among them."""
+    """Return the fields of a config.json, merged with its `text_config`."""
     inner = config.get("text_config")
     return {**config, **inner} if isinstance(inner, Mapping) else config
 
 
 def stack_of(family: StackFamily, raw: Mapping[str, Any], head_dim: int, rotated_share: float) -> Stack:
-    """From such fields, with the family's usual ones among them.
+    """Build a `Stack` from config.json fields, which must already include the family's defaults.
 
     Raises UnsupportedModel, and KeyError, TypeError, ValueError or ArithmeticError for a malformed field.
     """
@@ -140,7 +141,7 @@ def stack_of(family: StackFamily, raw: Mapping[str, Any], head_dim: int, rotated
     if raw.get("use_sliding_window"):
         raise UnsupportedModel("use_sliding_window is set")
     if rotated % 16 or not 0 < rotated <= head_dim or (rotated < head_dim and not family.hybrid):
-        raise UnsupportedModel(f"rope turns {rotated} of a head's {head_dim} numbers")
+        raise UnsupportedModel(f"RoPE rotates {rotated} of a head's {head_dim} dimensions")
     mixers = _mixers(raw, count) if family.hybrid else [ATTENTION] * count
     plain, step = raw.get("mlp_only_layers") or (), int(raw.get("decoder_sparse_step", 1))
     mlps = [EXPERTS if family.mixture and at not in plain and (at + 1) % step == 0 else DENSE for at in range(count)]
@@ -167,7 +168,7 @@ def _delta(raw: Mapping[str, Any], tiled: bool) -> Delta:
     key_heads, value_heads, key_dim, value_dim, taps = sizes = [int(raw[f"linear_{name}"]) for name in names]
     if min(sizes) < 1 or key_dim % 8 or value_dim % 8 or value_heads % key_heads:
         heads = f"{key_heads} key heads of {key_dim} and {value_heads} value heads of {value_dim}"
-        raise UnsupportedModel(f"its linear attention has {heads}, which the kernels do not divide")
+        raise UnsupportedModel(f"its linear attention has {heads}, which the kernels do not support")
     return Delta(key_heads, value_heads, key_dim, value_dim, taps, tiled)
 
 
@@ -176,9 +177,9 @@ def _experts(raw: Mapping[str, Any], family: StackFamily) -> Experts:
     inner = int(raw.get("moe_intermediate_size") or raw["intermediate_size"])
     shared = int(raw["shared_expert_intermediate_size"]) if family.hybrid else 0
     if not 0 < chosen <= count:
-        raise UnsupportedModel(f"a token takes {chosen} of {count} experts")
+        raise UnsupportedModel(f"each token uses {chosen} of {count} experts")
     if inner < 1 or inner % EXPERT_ROWS or int(raw["hidden_size"]) % EXPERT_ROWS or shared % 8:
-        raise UnsupportedModel(f"its experts of {raw['hidden_size']} by {inner} are no multiples of {EXPERT_ROWS}")
-    # Of these families, transformers asks for the field only where it is among the usual ones.
+        raise UnsupportedModel(f"its expert sizes {raw['hidden_size']} by {inner} are not multiples of {EXPERT_ROWS}")
+    # transformers reads this field only for the families that have a default for it.
     normalised = "norm_topk_prob" not in family.usual or bool(raw["norm_topk_prob"])
     return Experts(count, chosen, inner, shared, normalised)

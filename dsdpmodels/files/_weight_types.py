@@ -1,4 +1,4 @@
-"""The types of a GGUF file's weights, by the memory that they take in the own engine."""
+"""GGUF weight types, and the memory that they take in the built-in engine."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ FLOATS = ("F32", "F16", "BF16", "F64")
 
 
 def held_bits(kind: str) -> float:
-    """What the own engine takes for a weight of this type in the families of `_stacks`, scales included."""
+    """Return the bits per weight, scales included, that the built-in engine uses for this type in `_stacks` models."""
     if kind in K_QUANTS:
         return K_QUANTS[kind].bits + 1
     return 5 if kind in FOUR_BITS else 16 if kind in FLOATS else 8.5

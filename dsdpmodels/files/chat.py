@@ -1,7 +1,7 @@
-"""Chat templates: what transformers gives to them, and the marks that keep a user's text apart from the template's own.
+"""Render chat templates as transformers does, keeping user text distinct from the template's control tokens.
 
-Templates come from strangers, so they run in jinja2's sandbox and see plain data only. A control token in a
-conversation, such as an end of turn, is put between two marks. What comes out without marks the template wrote.
+Templates are untrusted, so they run in jinja2's sandbox and see only plain data. A control token inside a conversation,
+such as an end of turn, is wrapped in two marker characters (*marks*). Unmarked control tokens came from the template.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ from ._chat.schemas import adapt_tools
 from .sandbox import Program, Steps
 
 OPEN, CLOSE = "\ufdd0", "\ufdd1"
-"""Around a control token that a user typed. Unicode keeps U+FDD0 to U+FDEF for such use inside of programs: they are no
-characters, and are taken out of what users type."""
+"""Markers around a control token that a user typed. Unicode reserves the noncharacters U+FDD0 to U+FDEF for internal
+use, and they are stripped from user input."""
 INTERNAL = "[\ufdd0-\ufdef]"
 
 
 class ChatTemplate:
-    """A template of one model, compiled when it is first used."""
+    """A model's chat template, compiled on first use."""
 
     def __init__(self, source: str, tokens: Mapping[str, str], where: str) -> None:
-        """`tokens`: the named special tokens, such as bos_token; `where` begins the text of errors."""
+        """`tokens`: the named special tokens, such as bos_token. `where`: the prefix of error messages."""
         self.source, self._tokens, self._where = source, tokens, where
         self._probed: dict[bool, Capabilities] = {}
-        """by whether the request has tools"""
+        """Probe results, keyed by whether the request has tools."""
 
     def render(
         self,
@@ -43,10 +43,10 @@ class ChatTemplate:
         tools: Sequence[Mapping[str, Any]] | None = None,
         variables: Mapping[str, Any] | None = None,
     ) -> tuple[str, bool]:
-        """The text to continue, and whether there are marks in it: around `control` tokens that users typed.
+        """Return the prompt, and whether it contains markers around `control` tokens that users typed.
 
-        `tools`: functions that the model may want called, in OpenAI's form. `variables`: what this template has
-        besides, such as `enable_thinking`.
+        `tools`: functions that the model may call, in OpenAI's format. `variables`: additional template variables,
+        such as `enable_thinking`.
 
         Features of the conversation that the template lacks are rewritten; see `_chat`.
 
@@ -97,7 +97,7 @@ class ChatTemplate:
 
     @property
     def literals(self) -> str:
-        """All that the template can write by itself, pieces parted by a zero character."""
+        """All string literals in the template, separated by NUL characters."""
         return self._program.literals
 
     @cached_property
@@ -111,7 +111,7 @@ class ChatTemplate:
 
 
 def _plain(data: Any, control: Collection[str]) -> tuple[Any, bool]:
-    """Return a copy of built-in types only, with marks around `control` tokens, and whether it has any."""
+    """Return a copy with only built-in types and with `control` tokens marked, and whether any were marked."""
     marked = False
 
     def plain(value: Any) -> Any:
@@ -136,7 +136,7 @@ def _with_reasoning(message: Message) -> Message:
 
 
 def whole(text: str) -> str:
-    """Halves of characters, as JSON can bring them, put together or replaced: no tokenizer takes them."""
+    """Join surrogate pairs and replace lone surrogates. JSON can carry them, but no tokenizer accepts them."""
     try:
         text.encode()
         return text
@@ -145,7 +145,7 @@ def whole(text: str) -> str:
 
 
 def mark(text: str, control: Collection[str]) -> tuple[str, bool]:
-    """A user's text with marks around its control tokens, and whether it has any."""
+    """Return user text with markers around its control tokens, and whether it contains any."""
     text = whole(text) if text.isascii() else re.sub(INTERNAL, "", whole(text))
     if not any(token in text for token in control):
         return text, False
@@ -154,7 +154,7 @@ def mark(text: str, control: Collection[str]) -> tuple[str, bool]:
 
 
 def unescaped(text: str) -> str:
-    """Marks as they were, where a template shows a list as Python or JSON writes it."""
+    """Restore markers that were escaped because the template printed a list in Python or JSON notation."""
     for character in (OPEN, CLOSE):
         text = text.replace(json.dumps(character)[1:-1], character)
     return text
@@ -162,5 +162,5 @@ def unescaped(text: str) -> str:
 
 @lru_cache(maxsize=16)
 def either(tokens: frozenset[str]) -> re.Pattern[str]:
-    """Matches any of the tokens, a longer one before those that it holds; nothing where there are none."""
+    """Return a pattern that matches any of the tokens, longest first. With no tokens, it never matches."""
     return re.compile("|".join(map(re.escape, sorted(tokens, key=len, reverse=True))) or "(?!)")

@@ -1,8 +1,8 @@
-"""A tokenizer for conversations in which users typed control tokens.
+"""Tokenize conversations so that control tokens typed by users are treated as plain text.
 
-A tokenizer finds `<|im_end|>` wherever it stands. Here each control token goes by another name, which nobody can type,
-and only the template's own tokens get it. All else is the tokenizer's own work, in one piece: what a user typed is cut
-up like any other text, and joins with its neighbours as it would.
+A tokenizer normally recognizes `<|im_end|>` anywhere. Here each control token is renamed to a string that users cannot
+type, and only the template's tokens are replaced with that name. The prompt is still tokenized in one piece, so a typed
+control token is split and merged with its neighbors like any other text.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from .tokenizer_files import encoded
 
 
 class ControlTokens:
-    """Encodes what `ChatTemplate.render` marked."""
+    """Encoder for prompts that `ChatTemplate.render` has marked."""
 
     def __init__(self, tokenizer: Any, control: Collection[str]) -> None:
-        """`tokenizer`: of the package tokenizers; `control`: those of its added tokens that a user cannot type."""
+        """`tokenizer`: a `tokenizers.Tokenizer`. `control`: the added tokens that user text must not produce."""
         from tokenizers import Tokenizer
 
         self._names = {token: f"\ufdd2{number}\ufdd3" for number, token in enumerate(sorted(control))}
@@ -29,13 +29,13 @@ class ControlTokens:
         self._tokenizer = Tokenizer.from_str(json.dumps(renamed(json.loads(tokenizer.to_str()), self._names)))
 
     def encode(self, text: str) -> list[int]:
-        """Ids, none added. Tokens between marks are text; the others are control tokens."""
+        """Return token ids, without adding special tokens. Marked control tokens are encoded as plain text."""
         named = self._pieces.sub(lambda found: found[1] or self._names.get(found[2], ""), text)
         return list(encoded(self._tokenizer, named).ids)
 
 
 def renamed(raw: Mapping[str, Any], names: Mapping[str, str]) -> dict[str, Any]:
-    """A tokenizer.json in which some tokens have other names and keep their ids; no merge leads to them."""
+    """Return a tokenizer.json with some tokens renamed. They keep their ids, and no merge produces them."""
     model = dict(raw["model"])
     vocabulary = model["vocab"]
     if isinstance(vocabulary, Mapping):

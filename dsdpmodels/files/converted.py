@@ -1,7 +1,7 @@
-"""What the data directory keeps of a .gguf file: configuration and tokenizer at once, bfloat16 weights when the own
-engine asks for them.
+"""Cache of files derived from a .gguf file, in the data directory.
 
-A folder is either there whole or not at all: it is built in a temporary one beside its place and renamed into it.
+The configuration and tokenizer are written immediately, and bfloat16 weights when the built-in engine needs them. Each
+folder has a metadata file, its *mark*. Folders appear atomically: they are built in a temporary folder and renamed.
 """
 
 from __future__ import annotations
@@ -23,38 +23,38 @@ from .gguf_reader import parts_of, read_gguf
 from .known import Seen, note, noted
 from .scratch import scratch
 
-FORMAT = 3  # of a folder made from a GGUF file; raise it when the conversion changes
-PULLED = (1, 2, FORMAT)  # formats in which a pulled model is as it would be made today
+FORMAT = 3  # format version of a folder derived from a GGUF file; increment when the conversion changes
+PULLED = (1, 2, FORMAT)  # format versions in which a pulled model is still up to date
 JUDGED = 4
-"""Version of the rules that derive refusals and stop tokens from a file's keys. Raise it when they change."""
+"""Version of the rules that derive refusals and stop tokens from a file's keys. Increment it when they change."""
 MARK = "dsdp-model.json"
 WEIGHTS = "model.safetensors"
 BLOB = re.compile("(?:sha256-)?([0-9a-f]{64})")
-"""Files that are called by their digest: in the Hugging Face cache, and Ollama's."""
+"""Matches files that are named after their digest, as in the Hugging Face and Ollama caches."""
 KNOWN = "gguf-files.json"
-"""In the folder of models: SHA-256 of files that were read before."""
+"""File in the models folder that caches the SHA-256 digests of files."""
 LONG = 4_000_000_000
 log = logging.getLogger("dsdp.models")
 
 
 def mark_of(directory: Path) -> dict[str, Any]:
-    """What the folder says about itself; empty where it is not whole."""
+    """Return the folder's metadata, or an empty dict if the folder is incomplete."""
     return noted(directory / MARK)
 
 
 def set_mark(directory: Path, mark: Mapping[str, Any]) -> None:
-    """Have the folder say this about itself."""
+    """Write the folder's metadata."""
     note(directory / MARK, mark)
 
 
 def is_pulled(directory: Path, sha256: str) -> bool:
-    """Whether the pulled model with this digest lies there, weights included."""
+    """Return whether `directory` contains the pulled model with this digest, including its weights."""
     mark = mark_of(directory)
     return mark.get("format") in PULLED and mark.get("gguf_sha256") == sha256
 
 
 def build(target: Path, sha256: str, write: Callable[[Path], None]) -> None:
-    """Make `target`, which is known by this digest, with `write(folder)`. Its weights are there at once."""
+    """Create the folder `target`, including its weights, with `write(folder)`, and record `sha256` as its digest."""
 
     def fill(work: Path) -> dict[str, Any]:
         write(work)
@@ -64,9 +64,9 @@ def build(target: Path, sha256: str, write: Callable[[Path], None]) -> None:
 
 
 def open_gguf(gguf: Path, models: Path) -> tuple[Path, str]:
-    """The folder of a user's file, made where it is missing or of an older format, and why the own engine refuses the
-    model (empty: it does not).
+    """Return the cache folder for a GGUF file, and why the built-in engine refuses the model ("" if it does not).
 
+    Creates the folder if it is missing or has an older format.
     Raises UnsupportedModel.
     """
     seen = {part: Seen(models / KNOWN, [part]) for part in parts_of(gguf) if part.is_file()}
@@ -80,7 +80,7 @@ def open_gguf(gguf: Path, models: Path) -> tuple[Path, str]:
             file = GgufFile(gguf)
             describe(file, work)
             if mark.get("gguf_sha256") == digest and not file.refusal and (target / WEIGHTS).is_file():
-                replace(target / WEIGHTS, work / WEIGHTS)  # an older format converted them as this one does
+                replace(target / WEIGHTS, work / WEIGHTS)  # older formats converted the weights identically
             return {
                 "format": FORMAT, "gguf_sha256": digest, "refusal": file.refusal, "gguf": str(gguf.absolute()),
                 "contents": dict(file.contents.most_common()), "judged": JUDGED,
@@ -99,15 +99,13 @@ Header = tuple[Mapping[str, Any], Mapping[str, tuple[str, tuple[int, ...]]]]
 
 
 def header_of(gguf: Path) -> Header:
-    """Of a GGUF file that was located: its keys without the long lists of its tokenizer, and by name the type and shape
-    of each tensor.
-    """
+    """Return a GGUF file's metadata without the tokenizer's long lists, and each tensor's type and shape by name."""
     return _header(gguf, changed(gguf))
 
 
 @lru_cache(maxsize=4)
 def _header(gguf: Path, version: int) -> Header:
-    """Several steps of a start ask for it, and each would have to read through the vocabulary."""
+    """Read a header. Cached because several startup steps need it, and each read has to parse the vocabulary."""
     fields, tensors, _ = read_gguf(gguf)
     long = {key for key, value in fields.items() if key.startswith("tokenizer.") and isinstance(value, list)}
     kinds = {name: (tensor.tensor_type.name, tensor.shape) for name, tensor in tensors.items()}
@@ -115,7 +113,7 @@ def _header(gguf: Path, version: int) -> Header:
 
 
 def describe_into(file: GgufFile, target: Path, name: str) -> Path:
-    """A folder with the tokenizer of a model whose weights are elsewhere; returns `target`."""
+    """Create `target` with a model's configuration and tokenizer but no weights, and return it."""
 
     def fill(work: Path) -> dict[str, Any]:
         describe(file, work)
@@ -126,21 +124,22 @@ def describe_into(file: GgufFile, target: Path, name: str) -> Path:
 
 
 def is_described(target: Path, name: str) -> bool:
-    """Whether `describe_into` has made the folder."""
+    """Return whether `describe_into` has created the folder."""
     return mark_of(target) == {"format": FORMAT, "text_of": name}
 
 
 def add_weights(directory: Path, progress: Progress = lambda stage, done, total: None) -> bool:
-    """Convert the weights of a folder that `open_gguf` made, if they are missing. False: it is no such folder.
+    """Convert the weights for a folder that `open_gguf` created, if they are missing.
 
-    Raises UnsupportedModel where the file has gone or cannot be converted.
+    Returns False if the folder has neither weights nor a GGUF source. Raises UnsupportedModel if the GGUF file is gone
+    or cannot be converted.
     """
     mark = mark_of(directory)
     if (directory / WEIGHTS).is_file() or not mark.get("gguf"):
         return (directory / WEIGHTS).is_file()
     gguf = Path(mark["gguf"])
     if not gguf.is_file() or _joint(_digests(gguf, {})) != mark.get("gguf_sha256"):
-        raise UnsupportedModel(f"{directory}: its weights are in {gguf}, which has gone or changed; name the .gguf")
+        raise UnsupportedModel(f"{directory}: its source {gguf} is missing or has changed; give the .gguf file instead")
     file = GgufFile(gguf)
     if file.refusal:
         raise UnsupportedModel(f"{gguf}: {file.refusal}")
@@ -152,7 +151,7 @@ def add_weights(directory: Path, progress: Progress = lambda stage, done, total:
 
 
 def place(target: Path, fill: Callable[[Path], dict[str, Any]]) -> None:
-    """Build a folder with `fill(work)`, which returns its mark, and put it in the place of whatever is there."""
+    """Build a folder with `fill(work)`, which returns its metadata, and move it to `target`, replacing any old one."""
     with scratch(target.parent) as work:
         mark = fill(work)
         set_mark(work, mark)
@@ -161,18 +160,18 @@ def place(target: Path, fill: Callable[[Path], dict[str, Any]]) -> None:
         try:
             replace(work, target)
         except OSError:
-            if mark_of(target) != mark:  # otherwise another process was faster: its copy is as good
+            if mark_of(target) != mark:  # otherwise another process won the race with an equivalent copy
                 raise
 
 
 def sha256_of(path: Path) -> str:
-    """Hex."""
+    """Return a file's SHA-256 in hex."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def known_sha256(path: Path, models: Path) -> str:
-    """`sha256_of` a file, which is read once for as long as it stays as it is."""
+    """Return `sha256_of(path)`, cached until the file changes."""
     seen = Seen(models / KNOWN, [path])
     digest = _named(path) or seen.recall() or sha256_of(path)
     seen.keep(digest)
@@ -180,21 +179,21 @@ def known_sha256(path: Path, models: Path) -> str:
 
 
 def _digests(gguf: Path, known: Mapping[Path, str]) -> dict[Path, str]:
-    """`sha256_of` all files of a model; `known`: of those that were read before."""
+    """Return the SHA-256 of each of a model's files. `known`: digests that need not be computed again."""
     found = {part: known.get(part, "") for part in parts_of(gguf) if part.is_file()}
     size = sum(part.stat().st_size for part, digest in found.items() if not digest)
     if size >= LONG:
-        log.warning("%s: its %.0f GB are read once, to know the file again", gguf.name, size / 1e9)
+        log.warning("%s: hashing %.0f GB to identify the file (first use only)", gguf.name, size / 1e9)
     return {part: digest or sha256_of(part) for part, digest in found.items()}
 
 
 def _named(gguf: Path) -> str:
-    """The digest of a file that is called by it; else empty."""
+    """Return the digest of a file that is named after its digest, otherwise ""."""
     named = BLOB.fullmatch(gguf.resolve().name)
     return named[1] if named else ""
 
 
 def _joint(digests: Mapping[Path, str]) -> str:
-    """One digest for a model in one file or several."""
+    """Combine the digests of a model's files into one."""
     found = list(digests.values())
     return found[0] if len(found) == 1 else hashlib.sha256("".join(found).encode()).hexdigest()

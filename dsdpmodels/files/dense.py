@@ -1,4 +1,4 @@
-"""Families of dense models that the own engine computes: how files name them, and what their configurations mean."""
+"""Dense model families that the built-in engine supports: their tensor names and configuration rules."""
 
 from __future__ import annotations
 
@@ -9,30 +9,30 @@ from typing import Any, Literal
 from dsdpmodels.base import UnsupportedModel
 
 BIASES = {f"attn_{letter}.bias": f"self_attn.{letter}_proj.bias" for letter in "qkv"}
-"""Tensors of a layer by the names of GGUF files, and those of Hugging Face."""
+"""Hugging Face names of a layer's bias tensors, by GGUF name."""
 HEAD_NORMS = {f"attn_{letter}_norm.weight": f"self_attn.{letter}_norm.weight" for letter in "qk"}
 
 
 @dataclass(frozen=True)
 class Family:
-    """A Llama, but for what is said here."""
+    """A model family, described by how it differs from Llama."""
 
     architecture: str
-    """in config.json"""
+    """The architecture name in config.json."""
     usual: Mapping[str, Any] = field(default_factory=dict)
-    """what transformers takes where config.json leaves a field out, as far as that differs from a Llama"""
+    """transformers' defaults for fields missing from config.json, where they differ from Llama's."""
     window: Literal["", "always", "asked"] = ""
-    """whether sliding_window counts: never, for every layer, or for some if use_sliding_window is set"""
+    """When sliding_window applies: never (""), in every layer, or in some if use_sliding_window is set ("asked")."""
     biases: bool = False
-    """queries, keys and values get one added"""
+    """Whether the query, key and value projections have biases."""
     head_norms: bool = False
-    """each head of queries and keys is normed"""
+    """Whether each query and key head is normalized."""
     interleaved: bool = False
-    """in queries and keys of GGUF files the two halves of a head that rope rotates together are interleaved"""
+    """Whether GGUF files interleave the two RoPE halves of each query and key head."""
 
     @property
     def tensors(self) -> Mapping[str, str]:
-        """What a layer has beside that of a Llama, as `BIASES` names it."""
+        """The tensors that a layer has in addition to Llama's, in the format of `BIASES`."""
         return (BIASES if self.biases else {}) | (HEAD_NORMS if self.head_norms else {})
 
 
@@ -63,19 +63,19 @@ FAMILIES = {
         head_norms=True,
     ),
 }
-"""By `model_type`."""
+"""Families by `model_type`."""
 IN_GGUF = ("llama", "qwen2", "qwen3")
-"""Those that GGUF files know, by the same names; a Mistral is a llama there."""
+"""Families that GGUF files have, under the same names. GGUF stores Mistral as a llama."""
 ARCHITECTURES = tuple(family.architecture for family in FAMILIES.values())
 MAX_CONTEXT = 8192
-"""The shortest sliding window that the own engine takes, as the end of its context. It is less than the default
-context: a larger number would send models to another engine, and so change their numeric profile.
+"""The shortest sliding window that the built-in engine accepts; the window then limits the context. This is below the
+default context, because a larger value would move models to another engine and so change their numeric profile.
 """
 FULL, SLIDING = "full_attention", "sliding_attention"
 
 
 def family_of(config: Mapping[str, Any]) -> Family | None:
-    """Of what config.json says; None: it is no family of these, or two at once."""
+    """Return the family of a config.json, or None if it is unknown or `architectures` and `model_type` disagree."""
     architectures, kind = config.get("architectures") or [], config.get("model_type")
     for name, family in FAMILIES.items():
         if architectures == [family.architecture] and kind in (None, name):
@@ -86,9 +86,9 @@ def family_of(config: Mapping[str, Any]) -> Family | None:
 
 
 def visible(family: Family, config: Mapping[str, Any], positions: int) -> int:
-    """How many of `positions` a path may have for every layer to see all of them.
+    """Return the maximum sequence length, up to `positions`, at which every layer attends to all positions.
 
-    Raises UnsupportedModel where those are fewer than people expect, or layers differ: the forward knows no window.
+    The forward pass has no sliding window, so this raises UnsupportedModel if a window is too short or layers differ.
     """
     window = int(config.get("sliding_window") or 0) if family.window else 0
     if family.window == "asked":
@@ -99,7 +99,7 @@ def visible(family: Family, config: Mapping[str, Any], positions: int) -> int:
 
 
 def _asked(config: Mapping[str, Any], window: int) -> int:
-    """The window of all layers; 0: they have none. Raises UnsupportedModel."""
+    """Return the sliding window that all layers share, or 0 if they have none. Raises UnsupportedModel."""
     asked = config.get("use_sliding_window", False)
     window = window if asked else 0
     first, layers = int(config["max_window_layers"] if window else 0), range(int(config["num_hidden_layers"]))

@@ -1,9 +1,9 @@
-"""Matrices of a GGUF file in their own blocks: what the own engine computes with, without a detour over bfloat16.
+"""GGUF matrices in their quantized blocks, which the built-in engine uses without converting them to bfloat16.
 
-The products know two forms, of 32 weights each with d and m in half precision: d * q + m with q in four bits, and d * q
-with q in eight. Q4_0, Q4_1, Q8_0 and `WHOLE` have them. Q4_K has the first, but for its scales' last bits. Any other
-quantised matrix is given eight bits, which loses as little as bfloat16 does. The families of `_stacks`, and models
-with four-bit layers, keep the other K-quants of three bits and more too.
+The matmul kernels support two formats, both with 32 weights per block and float16 d and m: d * q + m with 4-bit q, and
+d * q with 8-bit q. Q4_0, Q4_1, Q8_0 and the types in `WHOLE` convert exactly. Q4_K fits the first, except for the last
+bits of its scales. Any other quantized matrix is requantized to 8 bits, which loses as little as bfloat16. The families
+in `_stacks`, and models with 4-bit layers, also keep the other K-quants of 3 bits or more.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ if TYPE_CHECKING:
     from .gguf_files import GgufFile
 
 WHOLE = {"Q5_0": 22, "IQ4_NL": 18}
-"""Other kinds whose weights are d times whole numbers of eight bits, with the size of a block, which begins with d."""
-AT_ONCE = 1 << 22  # weights of a piece
-BLOCK, SUPER_BLOCK = 32, 256  # weights of a row that share their scale, and the scale of their scales
+"""Other types whose weights are d times an 8-bit integer, with their block size in bytes. A block starts with d."""
+AT_ONCE = 1 << 22  # weights per chunk in `pieces`
+BLOCK, SUPER_BLOCK = 32, 256  # weights of a row that share a scale, and that share a second-level scale
 
 
 class Blocks:
-    """Some rows of a matrix, as they lie in the file."""
+    """Rows of a matrix, in the file's storage format."""
 
     def __init__(self, kind: str, data: np.ndarray, width: int, order: np.ndarray | None = None) -> None:
-        """`kind`: as ggml names it; `data`: one row of the file's for each row of `width` weights; `order`: the rows
-        that count, if not all do; they are taken out when they are needed.
+        """`kind`: the ggml type name. `data`: one stored row per row of `width` weights. `order`: the indices of the
+        selected rows (None: all), which are gathered lazily.
         """
         self.kind, self.stored, self._order = kind, data, order
         self.shape, self.dtype = (len(data if order is None else order), width), kind
@@ -55,7 +55,7 @@ class Blocks:
         return self.stored if self._order is None else self.stored[self._order]
 
     def floats(self) -> np.ndarray:
-        """float32 [rows, width]."""
+        """Return the weights as float32 [rows, width]."""
         from gguf import GGMLQuantizationType, dequantize
 
         return np.asarray(dequantize(self._data, GGMLQuantizationType[self.kind]), np.float32).reshape(self.shape)
@@ -66,7 +66,7 @@ class Blocks:
         return self.kind not in FLOATS
 
     def four_bits(self) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """Weights d * q + m: q uint8 [rows, width / 32, 32], d and m float16 [rows, width / 32]. For `FOUR_BITS`."""
+        """Unpack a `FOUR_BITS` type to d * q + m: q uint8 [rows, width / 32, 32], d, m float16 [rows, width / 32]."""
         if self.kind == "Q4_K":
             return self._four_bits_of_k()
         scales = 2 if self.kind == "Q4_1" else 1
@@ -89,15 +89,16 @@ class Blocks:
         return q, self._finite(_rounded(step).reshape(groups)), self._finite(_rounded(-low).reshape(groups))
 
     def k_quant(self) -> tuple[np.ndarray, np.ndarray]:
-        """For `K_QUANTS`: q, uint8 [rows, width / 32, 32], and its scales, float16 [rows, width / 32, 2]."""
+        """Unpack a `K_QUANTS` type to q, uint8 [rows, width / 32, 32], and scales, float16 [rows, width / 32, 2]."""
         kind, rows = K_QUANTS[self.kind], self.shape[0]
-        with np.errstate(invalid="ignore"):  # what is no number is refused
+        with np.errstate(invalid="ignore"):  # NaN is rejected below
             q, scales = kind.unpack(self._in_blocks(SUPER_BLOCK, kind.size).reshape(-1, kind.size))
         return q.reshape(rows, -1, BLOCK), self._finite(_rounded(scales)).reshape(rows, -1, 2)
 
     def eight_bits(self) -> tuple[np.ndarray, np.ndarray]:
-        """Weights d * q: q int8 [rows, width / 32, 32], d float16 [rows, width / 32]. Others than Q8_0 and `WHOLE` are
-        rounded.
+        """Return the weights as d * q: q int8 [rows, width / 32, 32], d float16 [rows, width / 32].
+
+        Types other than Q8_0 and those in `WHOLE` are rounded.
         """
         if self.kind == "Q8_0":
             blocks = self._in_blocks(BLOCK, 2 + BLOCK)
@@ -111,55 +112,55 @@ class Blocks:
         return np.rint(q, out=q).clip(-128, 127).astype(np.int8), step
 
     def _in_blocks(self, weights: int, size: int) -> np.ndarray:
-        """uint8 [rows, blocks, size]."""
+        """Return the data as uint8 [rows, blocks, size]."""
         return np.asarray(self._data).reshape(self.shape[0], self.shape[1] // weights, size)
 
     def _finite(self, scales: np.ndarray) -> np.ndarray:
         if not np.isfinite(scales).all():
-            raise UnsupportedModel(f"the file is damaged: among its {self.kind} weights is a scale that is no number")
+            raise UnsupportedModel(f"the file is damaged: its {self.kind} weights have a scale that is NaN or infinite")
         return scales
 
     def zeros(self) -> Blocks:
-        """As many rows of the same kind, whose weights are 0."""
+        """Return an all-zero matrix of the same shape and type."""
         return Blocks(self.kind, np.zeros((self.shape[0], *self.stored.shape[1:]), np.uint8), self.shape[1])
 
     def __array__(self, dtype: None = None, copy: bool | None = None) -> np.ndarray:
-        """The bytes as they lie in the file."""
+        """Return the bytes as stored in the file."""
         return np.asarray(self._data)
 
 
 def _halves(data: np.ndarray) -> np.ndarray:
-    """Half-precision numbers of two bytes each, the last axis."""
+    """Reinterpret the last axis, of two bytes, as float16."""
     return data.copy().view(np.float16)[..., 0]
 
 
 def _rounded(scales: np.ndarray) -> np.ndarray:
-    with np.errstate(over="ignore"):  # what is infinite then is refused
+    with np.errstate(over="ignore"):  # the caller rejects infinities
         return scales.astype(np.float16)
 
 
 Matrix = np.ndarray | Blocks | Rounded
-"""[N, K]: bfloat16 bits (uint16), float32, a GGUF file's blocks, or floats that become bfloat16 bits"""
+"""A matrix [N, K]: bfloat16 bits (uint16), float32, GGUF blocks, or floats that are rounded to bfloat16 on access."""
 
 
 def leave(matrix: Matrix) -> None:
-    """What was read of a matrix in a mapped file no longer counts as this process's memory."""
+    """Release the pages of a memory-mapped matrix, so that they no longer count as this process's memory."""
     give_back(matrix if isinstance(matrix, np.ndarray) else matrix.stored)
 
 
 def pieces(matrix: Matrix) -> Iterator[Matrix]:
-    """A tensor, some rows at a time; each piece is left when the next one is asked for."""
+    """Yield a tensor in chunks of rows, releasing each chunk's pages when the next is requested."""
     if not matrix.shape:
         yield matrix
         return
     rows = max(1, AT_ONCE // max(1, math.prod(matrix.shape[1:])))
     for first in range(0, matrix.shape[0], rows):
         yield matrix[first : first + rows]
-        leave(matrix[: first + rows])  # with pages that the system mapped around this piece
+        leave(matrix[: first + rows])  # includes pages that the OS mapped around this chunk
 
 
 def floats(matrix: Matrix) -> np.ndarray:
-    """A matrix, or some of its rows, as float32."""
+    """Return a matrix, or some of its rows, as float32."""
     if isinstance(matrix, Blocks):
         return matrix.floats()
     bits = np.asarray(matrix)  # indexing a mapped file's array is slow
@@ -167,10 +168,10 @@ def floats(matrix: Matrix) -> np.ndarray:
 
 
 def read_blocks(file: GgufFile, part: range | None = None) -> dict[str, Matrix] | None:
-    """A model's tensors by Hugging Face name: matrices as `Blocks`, vectors float32, those of layers outside of `part`
-    left out.
+    """Return a model's tensors by Hugging Face name: matrices as `Blocks`, vectors as float32.
 
-    None where no matrix of a layer is quantised: then the file's floats are read as any other's.
+    Vectors of layers outside `part` are omitted. Returns None if no layer has a quantized matrix; the file is then
+    read like any other floating-point model.
     """
     tensors: dict[str, Matrix] = {}
     quantised = False
@@ -194,10 +195,10 @@ def read_blocks(file: GgufFile, part: range | None = None) -> dict[str, Matrix] 
 
 
 def halved(rows: int, heads: int) -> np.ndarray:
-    """The order of rows that Hugging Face has: the two halves that rope rotates together apart, not interleaved."""
+    """Return the row order that de-interleaves the two RoPE halves of each head, as Hugging Face stores them."""
     return np.arange(rows).reshape(heads, -1, 2).swapaxes(1, 2).reshape(-1)
 
 
 def zeros_like(matrix: Matrix) -> Matrix:
-    """A matrix of the same form that holds zeros."""
+    """Return an all-zero matrix of the same shape and type."""
     return matrix.zeros() if isinstance(matrix, Blocks) else np.zeros_like(matrix)

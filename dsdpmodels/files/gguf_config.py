@@ -1,4 +1,4 @@
-"""What the keys and tensors of a GGUF file say of its model: a config.json, and whether the own engine computes it."""
+"""Derive a config.json from a GGUF file's metadata, and decide whether the built-in engine supports the model."""
 
 from __future__ import annotations
 
@@ -22,46 +22,46 @@ TENSORS = {
 }  # fmt: skip
 TOP = {"token_embd": "model.embed_tokens", "output_norm": "model.norm", "output": "lm_head"}
 DIVISORS = "rope_freqs.weight"
-"""By what llama.cpp divides the frequencies of rope: how its files say Llama 3's scaling."""
+"""Tensor by which llama.cpp divides the RoPE frequencies. GGUF files express Llama 3's RoPE scaling this way."""
 
 READ = {
     "vocab_size", "context_length", "embedding_length", "block_count", "feed_forward_length", "attention.head_count",
     "attention.head_count_kv", "attention.key_length", "attention.layer_norm_rms_epsilon", "rope.freq_base",
     "rope.scaling.type", "rope.scaling.factor", "rope.scale_linear",
 }  # fmt: skip
-"""Keys behind the family's name that the configuration is made of."""
+"""GGUF keys, without the architecture prefix, from which the configuration is built."""
 IDLE = {"rope.scaling.original_context_length", "rope.scaling.finetuned", "tensor_data_layout", "expert_used_count"}
-"""Keys that change nothing where the others say what the own engine takes."""
+"""GGUF keys that have no effect on any model that the built-in engine supports."""
 ENDS = {
     "<|eot_id|>", "<|eom_id|>", "<|im_end|>", "<|end|>", "<|return|>", "<|call|>", "<|calls|>", "<|flush|>",
     "<end_of_turn>", "<turn|>", "<|tool_response>", "<end_of_utterance>",
     "<|endoftext|>", "<|end_of_text|>", "<eos>", "</s>", "<EOT>", "_<EOT>", "[EOT]", "[EOS]", "[e~[",
     "<｜end▁of▁sentence｜>", "<|ifm|im_end|>",
 }  # fmt: skip
-"""Tokens that end a turn in some family. Files name one or two of theirs by key; llama.cpp knows the others by name."""
+"""End-of-turn tokens of various families. Files declare only one or two; llama.cpp recognizes the others by name."""
 INFILL_ENDS = {
     "fim_pad": ("<|fim_pad|>", "<fim-pad>", "<fim_pad>", "<PAD>", "[PAD]"),
     "fim_rep": ("<|fim_repo|>", "<|repo_name|>", "<fim-repo>", "<REPO>", "<reponame>"),
     "fim_sep": ("<|file_sep|>", "<|plamo:file_separator|>"),
 }
-"""Fill-in-the-middle tokens that end an answer too: by key, the names that count where a file lacks that key."""
+"""Fill-in-the-middle tokens that also end a response: for each key, the names to use if a file lacks that key."""
 NOT_ENDS = (
     *(("<|end|>", {call, other}) for call in ("<|call|>", "<|calls|>") for other in ("<|return|>", "<|flush|>")),
     ("</s>", {"<|tool_response>"}),
 )
-"""Tokens that end only a part of an answer, such as its reasoning, where a vocabulary has these others."""
+"""Pairs (token, others): in a vocabulary with `others`, the token ends only part of a response, such as reasoning."""
 POOLINGS = (1, 2, 3, 4)
-"""Values of pooling_type that make one result of a text: the mean, the first row, the last row, a rank."""
-CHAT = "Name a model that writes text, such as an instruct model"
+"""Values of pooling_type that reduce a sequence to one result: mean, first token, last token and rank."""
+CHAT = "Use a text generation model, such as an instruct model"
 
 
 def config_of(
     fields: Mapping[str, Any], tensors: Collection[str], divisors: np.ndarray | None = None
 ) -> dict[str, Any]:
-    """config.json for any architecture; of those in `IN_GGUF` or `STACKS` it is what `hf_files.read_config` takes.
+    """Return a config.json for any architecture. For `IN_GGUF` and `STACKS`, `hf_files.read_config` accepts it.
 
-    `fields`: the file's keys; `tensors`: names; `divisors`: float32 [head_dim / 2], the tensor `DIVISORS`. Raises
-    UnsupportedModel for a file that lacks a key.
+    `fields`: the file's keys. `tensors`: tensor names. `divisors`: the tensor `DIVISORS`, float32 [head_dim / 2].
+    Raises UnsupportedModel if a required key is missing.
     """
     family = str(fields["general.architecture"])
     get = partial(_get, fields, family)
@@ -108,7 +108,7 @@ def _get(fields: Mapping[str, Any], family: str, name: str, *default: Any) -> An
 
 
 def _rope(get: Callable[..., Any], size: int, divisors: np.ndarray | None) -> dict[str, Any]:
-    """`rope_parameters`; of the type "unknown" where the file scales in a way that has no name."""
+    """Return `rope_parameters`, with type "unknown" if the file's scaling matches no named type."""
     theta = float(get("rope.freq_base", 10000.0))
     kind = get("rope.scaling.type", None)
     factor = float(get("rope.scaling.factor", 0.0)) or float(get("rope.scale_linear", 1.0))
@@ -125,9 +125,9 @@ def _plain(theta: float) -> dict[str, Any]:
 
 
 def llama3_rope(theta: float, size: int, divisors: np.ndarray) -> dict[str, Any]:
-    """The `rope_parameters` of type "llama3" that give these divisors; of type "unknown" where there are none.
+    """Return the "llama3" `rope_parameters` that produce these divisors, or type "unknown" if none do.
 
-    Only their ratio to the length counts, so that the usual bounds 1 and 4 stand for all of ratio 4.
+    Only the bounds' ratio to the length matters, so the default bounds 1 and 4 cover every pair with ratio 4.
     """
     factor, low, high = float(divisors.max()), 1.0, 4.0
     frequency = theta ** -(np.arange(0, size, 2) / size) / (2 * np.pi)
@@ -140,7 +140,7 @@ def llama3_rope(theta: float, size: int, divisors: np.ndarray) -> dict[str, Any]
 
 
 def ends_of(fields: Mapping[str, Any]) -> int | list[int] | None:
-    """Ids that end an answer, as config.json says them: those that llama.cpp stops at."""
+    """Return the token ids at which llama.cpp stops, in the format of config.json's `eos_token_id`."""
     ids = {token: number for number, token in enumerate(fields["tokenizer.ggml.tokens"])}
     named = [fields.get(f"tokenizer.ggml.{name}_token_id") for name in ("eos", "eot", "eom")]
     for key, names in INFILL_ENDS.items():
@@ -153,38 +153,38 @@ def ends_of(fields: Mapping[str, Any]) -> int | list[int] | None:
 
 
 def other_purpose(fields: Mapping[str, Any]) -> str:
-    """What a file is for, if its keys say that it is no model that writes text, and what to name instead."""
+    """If the file is not a text generation model, return what it is and what to use instead; otherwise ""."""
     family, kind = fields.get("general.architecture"), fields.get("general.type", "model")
 
     def said(name: str, usual: Any = None) -> Any:
         return fields.get(f"{family}.{name}", usual)
 
     if family == "clip" or kind == "mmproj":
-        return "it is the picture or audio part (mmproj) of a model. Name the file without 'mmproj' in its name"
+        return "it is the vision or audio part (mmproj) of a model. Use the file without 'mmproj' in its name"
     if kind != "model" or not family:
-        return f"it holds {kind!r} of architecture {family!r}, not a whole model. Name the model's own file"
+        return f"it holds {kind!r} of architecture {family!r}, not a whole model. Use the main model file"
     if said("pooling_type") in POOLINGS:
         return f"it is an embedding or reranking model ({family}, with pooling). {CHAT}"
     if not said("attention.causal", True):
-        return f"it is an encoder ({family}): it does not write one token after another. {CHAT}"
+        return f"it is an encoder ({family}), which does not generate tokens. {CHAT}"
     borrowed = (said("nextn_predict_layers"), said("attention.shared_kv_layers"))
     if said("target_layers") or said("block_count", -1) in borrowed:
-        return f"it is a draft head ({family}), which computes only inside its target. Name the target's own file"
+        return f"it is a draft head ({family}), which runs only inside its target model. Use the target model's file"
     return ""
 
 
 def refusal(fields: Mapping[str, Any], tensors: Collection[str]) -> str:
-    """What the own engine would have to leave out of this model; empty: nothing."""
+    """Return why the built-in engine cannot run this model, or "" if it can."""
     family, stacked = fields["general.architecture"], stack_type(fields)
     if family not in IN_GGUF and not stacked:
         converted = [name for name, each in STACKS.items() if each.converted]
-        return f"architecture is {family!r}; supported are {', '.join([*IN_GGUF, *converted])}"
+        return f"architecture is {family!r}; supported architectures are {', '.join([*IN_GGUF, *converted])}"
     known = READ | IDLE | (KEYS if stacked else set())
     for key, value in fields.items():
         name = key.removeprefix(f"{family}.")
         if name != key and name not in known and not _neutral(name, value, fields):
             return f"{key} is {_short(value)}"
-    for name in () if stacked else tensors:  # those of a stack depend on its configuration
+    for name in () if stacked else tensors:  # a `Stack`'s tensors depend on its configuration
         if hf_name(name, family) is None and (name != DIVISORS or family != "llama"):
             return f"it has a tensor {name!r}"
     if isinstance(fields.get(f"{family}.attention.head_count_kv"), list):
@@ -193,7 +193,7 @@ def refusal(fields: Mapping[str, Any], tensors: Collection[str]) -> str:
 
 
 def _neutral(name: str, value: Any, fields: Mapping[str, Any]) -> bool:
-    """Whether a key says what is true without it."""
+    """Return whether a key has its default value, and so has no effect."""
     get = partial(_get, fields, fields["general.architecture"])
     heads, width = get("attention.head_count", None), get("embedding_length", None)
     size = width // heads if isinstance(heads, int) and isinstance(width, int) and heads > 0 else 0
@@ -216,7 +216,7 @@ def _short(value: Any) -> str:
 
 
 def hf_name(name: str, family: str = "llama") -> str | None:
-    """The Hugging Face name of a tensor of a family in `IN_GGUF`; None: such a model has none of that name."""
+    """Return the Hugging Face name of a tensor for a family in `IN_GGUF`, or None if the family has no such tensor."""
     stem, _, kind = name.rpartition(".")
     if kind == "weight" and stem in TOP:
         return f"{TOP[stem]}.{kind}"

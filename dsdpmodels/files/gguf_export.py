@@ -1,4 +1,4 @@
-"""Writing a GGUF file of a Llama-type model, for llama.cpp: what :mod:`.gguf_files` reads, the other way round."""
+"""Write a Llama-family model as a GGUF file for llama.cpp. This is the inverse of :mod:`.gguf_files`."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ if TYPE_CHECKING:
     from gguf import GGUFWriter
 
 NORMAL, UNUSED = 1, 5
-"""Values of tokenizer.ggml.token_type, beside those of :mod:`.gguf_files`."""
+"""Values of tokenizer.ggml.token_type, in addition to those in :mod:`.gguf_files`."""
 TYPES = ("F16", "BF16", "Q8_0", "Q4_1", "Q4_0")
-"""Of matrices, as ggml names them; vectors are always float32."""
+"""Supported matrix types, by ggml name. Vectors are always float32."""
 
 
 def write_gguf(
     path: Path, config: LlamaConfig, weights: Mapping[str, np.ndarray], tokenizer: Path | None, kind: str = "F16"
 ) -> None:
-    """Write the model `weights` (bfloat16 bits by Hugging Face name) with the tokenizer of the directory `tokenizer`;
-    None: without, for whoever gives llama.cpp ids and never text.
+    """Write `weights` (bfloat16 bits by Hugging Face name) and the tokenizer in the directory `tokenizer` to `path`.
 
-    `kind`: one of `TYPES`. Raises UnsupportedModel for a tokenizer or a rope that such a file cannot say.
+    With `tokenizer=None` the file has no tokenizer, which suffices for callers that pass only token ids to llama.cpp.
+    `kind`: one of `TYPES`. Raises UnsupportedModel if the tokenizer or RoPE type cannot be exported.
     """
     from gguf import GGMLQuantizationType, GGUFWriter, quants
 
@@ -61,15 +61,15 @@ def write_gguf(
 
 
 def unwritten(config: LlamaConfig) -> str:
-    """Why :func:`write_gguf` refuses such a model; empty: it does not."""
+    """Return why :func:`write_gguf` refuses this model, or "" if it does not."""
     if config.stack:
-        return "experts and recurrent layers are not written to GGUF files"
+        return "experts and recurrent layers cannot be exported to GGUF"
     rope = config.rope["rope_type"]
-    return "" if rope == "default" else f"a rope of type {rope!r} is not written to GGUF files"
+    return "" if rope == "default" else f"RoPE of type {rope!r} cannot be exported to GGUF"
 
 
 def fits_four_bits(weights: Mapping[str, np.ndarray]) -> bool:
-    """Whether `Q4_1` loses next to nothing, as where the weights come out of such a file; any others lose a tenth."""
+    """Return whether Q4_1 is almost lossless, as for weights from a Q4_1 file. Other weights change by about 10%."""
     from gguf import GGMLQuantizationType, quants
 
     name = "model.layers.0.mlp.down_proj.weight"
@@ -100,7 +100,7 @@ def _add_tokenizer(writer: GGUFWriter, directory: Path, config: LlamaConfig) -> 
     raw = read_json(directory / "tokenizer.json")
     model = raw.get("model", {})
     if model.get("type") != "BPE" or not isinstance(model.get("vocab"), Mapping):
-        raise UnsupportedModel(f"{directory}: only byte-level BPE tokenizers are written to GGUF files")
+        raise UnsupportedModel(f"{directory}: only byte-level BPE tokenizers can be exported to GGUF")
     tokens = [f"[unused {number}]" for number in range(config.vocab_rows)]
     kinds = [UNUSED] * config.vocab_rows
     for token, number in model["vocab"].items():
@@ -110,7 +110,7 @@ def _add_tokenizer(writer: GGUFWriter, directory: Path, config: LlamaConfig) -> 
         tokens[number], kinds[number] = entry["content"], CONTROL if entry.get("special") else USER_DEFINED
     splitter = splitter_of(raw.get("pre_tokenizer"))
     if not splitter:
-        raise UnsupportedModel(f"{directory}: its tokenizer cuts words in a way that GGUF files have no name for")
+        raise UnsupportedModel(f"{directory}: its pre-tokenizer has no equivalent in GGUF")
     writer.add_tokenizer_model("gpt2")
     writer.add_tokenizer_pre(splitter)
     writer.add_token_list(tokens)
@@ -124,7 +124,7 @@ def _add_tokenizer(writer: GGUFWriter, directory: Path, config: LlamaConfig) -> 
     writer.add_add_bos_token(files.open().encode("").ids[:1] == [bos])
     if isinstance(bos, int):
         writer.add_bos_token_id(bos)
-    # A configuration may list several ids that end a text, and GGUF has three keys for them.
+    # A configuration may list several end-of-sequence ids, and GGUF has three keys for them.
     adders = writer.add_eos_token_id, writer.add_eot_token_id, writer.add_eom_token_id
     for add, token in zip(adders, [eos] if isinstance(eos, int) else eos or ()):
         add(token)
@@ -139,11 +139,11 @@ def _gguf_name(name: str, family: Family) -> str:
     parts = {f"{value}.weight": f"{key}.weight" for key, value in TENSORS.items()}
     parts |= {value: key for key, value in family.tensors.items()}
     if f"{part}.{kind}" not in parts:
-        raise UnsupportedModel(f"a tensor {name!r} has no place in a GGUF file of its family")
+        raise UnsupportedModel(f"tensor {name!r} has no GGUF equivalent in this model family")
     return f"blk.{block}.{parts[f'{part}.{kind}']}"
 
 
 def interleaved(weight: np.ndarray, heads: int) -> np.ndarray:
-    """Hugging Face keeps the two halves apart that rope rotates together; GGUF interleaves them."""
+    """Interleave the two RoPE halves of each head, as GGUF stores them. Hugging Face stores them separately."""
     rows, columns = weight.shape
     return weight.reshape(heads, 2, rows // heads // 2, columns).swapaxes(1, 2).reshape(rows, columns)

@@ -61,12 +61,12 @@ class GgufFile:
         parts = parts_of(self.path)
         missing = [part.name for part in parts if not part.is_file()]
         if len(parts) != count or number != 1 or missing:
-            what = f"without {', '.join(missing)} beside it" if missing else "name the first part"
+            what = f"missing from the same folder: {', '.join(missing)}" if missing else "use the first part"
             raise UnsupportedModel(f"{self.path}: this is part {number} of {count}; {what}")
         for number, part in enumerate(parts[1:], 1):
             fields, tensors, _ = _read(part)
             if fields.get("split.no") != number or self.tensors.keys() & tensors.keys():
-                raise UnsupportedModel(f"{part}: is no part {number + 1} of this model")
+                raise UnsupportedModel(f"{part}: is not part {number + 1} of this model")
             self.tensors |= tensors
 
     def _check(self) -> None:
@@ -74,13 +74,13 @@ class GgufFile:
             raise UnsupportedModel(f"{self.path}: {why}")
         family = self.family
         if "tokenizer.ggml.tokens" not in self.fields:
-            raise UnsupportedModel(f"{self.path}: architecture is {family!r}, without a tokenizer: no model of text")
+            raise UnsupportedModel(f"{self.path}: architecture is {family!r}, without a tokenizer: not a text model")
         if self.fields.get(f"{family}.expert_count") and not self.fields.get(f"{family}.expert_used_count"):
-            raise UnsupportedModel(f"{self.path}: has experts, and does not say how many of them a token takes")
+            raise UnsupportedModel(f"{self.path}: has experts, but does not specify how many each token uses")
         for name, tensor in self.tensors.items():
             kind = tensor.tensor_type.name
             if kind == "F64" or (kind in INTEGERS and family in IN_GGUF):
-                raise UnsupportedModel(f"{self.path}: tensor {name} is of type {kind}, which no engine computes with")
+                raise UnsupportedModel(f"{self.path}: tensor {name} is of type {kind}, which no engine supports")
 
     def _divisors(self) -> np.ndarray | None:
         tensor = self.tensors.get(DIVISORS)

@@ -1,7 +1,7 @@
-"""The layout of a GGUF file: keys, and a table of tensors that stay where they are.
+"""A fast GGUF parser that reads the metadata keys and memory-maps the tensors.
 
-The package gguf reads the same with several objects for each of the half a million strings of a large vocabulary, which
-took seconds and half a gigabyte at each start of a node.
+The `gguf` package creates several objects for each of the half a million strings of a large vocabulary, which costs
+seconds and half a gigabyte at every node start.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ NUMBERS = {
     0: np.uint8, 1: np.int8, 2: np.uint16, 3: np.int16, 4: np.uint32, 5: np.int32, 6: np.float32, 7: np.bool_,
     10: np.uint64, 11: np.int64, 12: np.float64,
 }  # fmt: skip
-"""Types of keys by their number in the file."""
+"""Numeric metadata types, by their type id in the file."""
 PLAIN = {
     "F32": np.float32, "F16": np.float16, "F64": np.float64, "I8": np.int8, "I16": np.int16, "I32": np.int32,
     "I64": np.int64,
 }  # fmt: skip
-"""Types of tensors that numpy has."""
+"""Tensor types that have a numpy equivalent."""
 
 
 _PART = re.compile(r"(.+)-(\d{5})-of-(\d{5})\.gguf")
 
 
 def is_gguf(path: Path) -> bool:
-    """By its name, or by how it begins: Ollama's files have no ending."""
+    """Return whether `path` is a GGUF file, by suffix or magic number. Ollama's files have no suffix."""
     if not path.is_file():
         return False
     with path.open("rb") as file:
@@ -48,7 +48,7 @@ def is_gguf(path: Path) -> bool:
 
 
 def parts_of(path: Path) -> list[Path]:
-    """All files of the model that `path` is one of, as their names tell; they need not exist."""
+    """Return all shards of the model that `path` belongs to, derived from its name. They may not exist."""
     found = _PART.fullmatch(path.name)
     if found is None:
         return [path]
@@ -57,16 +57,16 @@ def parts_of(path: Path) -> list[Path]:
 
 @dataclass(frozen=True, eq=False)
 class Tensor:
-    """One tensor of a file, mapped."""
+    """A memory-mapped tensor of a GGUF file."""
 
     name: str
     tensor_type: GGMLQuantizationType
     shape: tuple[int, ...]
-    """as the file has it: the length of a row comes first"""
+    """Dimensions in GGUF order: the row length comes first."""
     data: np.ndarray
-    """floats and integers as such; blocks as bytes, a row in each row"""
+    """Floats and integers in their numpy type; quantized blocks as bytes, with one array row per tensor row."""
     offset: int = 0
-    """of its first byte in the file"""
+    """Byte offset in the file."""
 
     @property
     def n_elements(self) -> int:
@@ -74,19 +74,19 @@ class Tensor:
 
 
 def read_gguf(path: Path) -> tuple[dict[str, Any], dict[str, Tensor], int]:
-    """(keys, tensors by name, where the weights begin). Raises ValueError, struct.error and OSError."""
+    """Return (keys, tensors by name, byte offset of the weights). Raises ValueError, struct.error and OSError."""
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
         if data[:4] != MAGIC:
             raise ValueError("it does not begin with GGUF")
         version, tensors, keys = struct.unpack_from("<IQQ", data, 4)
         if version not in VERSIONS:
-            raise ValueError(f"version {version}; supported are {VERSIONS}")
+            raise ValueError(f"version {version}; supported versions are {VERSIONS}")
         reader = _Reader(data, 24)
         fields: dict[str, Any] = {}
         for _ in range(keys):
             name = reader.string()
             if name in fields:
-                raise ValueError(f"two keys {name!r}")
+                raise ValueError(f"duplicate key {name!r}")
             fields[name] = reader.value(reader.number("<I"))
         table = [reader.tensor() for _ in range(tensors)]
         alignment = int(fields.get("general.alignment", 32))
@@ -96,12 +96,12 @@ def read_gguf(path: Path) -> tuple[dict[str, Any], dict[str, Tensor], int]:
     whole = np.asarray(np.memmap(path, np.uint8, "r"))
     found = {name: _mapped(whole, name, kind, shape, begin + offset) for name, shape, kind, offset in table}
     if len(found) != len(table):
-        raise ValueError("two tensors of one name")
+        raise ValueError("duplicate tensor name")
     return fields, found, begin
 
 
 class _Reader:
-    """Takes one thing after another."""
+    """A cursor that reads the values of a GGUF header in sequence."""
 
     def __init__(self, data: mmap.mmap, at: int) -> None:
         self._data, self._size, self.at = data, len(data), at
@@ -115,7 +115,7 @@ class _Reader:
         return self._strings(1)[0]
 
     def value(self, kind: int) -> Any:
-        """Of a key: a number, a text, or a list."""
+        """Read a metadata value: a number, string or list."""
         if kind == STRING:
             return self.string()
         if kind == ARRAY:
@@ -129,10 +129,10 @@ class _Reader:
 
     def _numbers(self, kind: int, count: int) -> np.ndarray:
         if kind not in NUMBERS:
-            raise ValueError(f"a key of the unknown type {kind}")
+            raise ValueError(f"a key has the unknown type {kind}")
         end = self.at + count * np.dtype(NUMBERS[kind]).itemsize
         if end > self._size:
-            raise ValueError("it ends within its keys")
+            raise ValueError("the header is truncated")
         found = np.frombuffer(self._data[self.at : end], np.dtype(NUMBERS[kind]).newbyteorder("<"))
         self.at = end
         return found
@@ -144,13 +144,13 @@ class _Reader:
             begin = at + 8
             at = begin + length.unpack_from(data, at)[0]
             if at > size:
-                raise ValueError("it ends within its keys")
+                raise ValueError("the header is truncated")
             found.append(str(data[begin:at], "utf-8"))
         self.at = at
         return found
 
     def tensor(self) -> tuple[str, tuple[int, ...], int, int]:
-        """(name, shape, type, offset) of the next one in the table."""
+        """Read the next entry of the tensor table: (name, shape, type, offset)."""
         name, dimensions = self.string(), self.number("<I")
         if not 1 <= dimensions <= 4:
             raise ValueError(f"tensor {name} has {dimensions} dimensions")
@@ -159,12 +159,12 @@ class _Reader:
 
 
 def _mapped(file: np.ndarray, name: str, number: int, shape: tuple[int, ...], offset: int) -> Tensor:
-    """`file`: all of its bytes."""
+    """Return a tensor that is a view into `file`, the bytes of the whole file."""
     if number not in tensor_types():
         raise ValueError(f"tensor {name} has the unknown type {number}; use another quantisation, such as Q4_K_M")
     kind, block, size = tensor_types()[number]
     if shape[0] % block:
-        raise ValueError(f"tensor {name}: a row of {shape[0]} is no whole number of blocks of {block}")
+        raise ValueError(f"tensor {name}: row length {shape[0]} is not a multiple of the block size {block}")
     rows = shape[:0:-1]
     width = shape[0] // block * size
     end = offset + math.prod(rows) * width

@@ -1,4 +1,4 @@
-"""The tokenizer of a GGUF file, as tokenizer.json and tokenizer_config.json."""
+"""Convert the tokenizer in a GGUF file to tokenizer.json and tokenizer_config.json."""
 
 from __future__ import annotations
 
@@ -15,28 +15,28 @@ from .splitters import BEGINNING, SPLITTERS, WHOLE
 NORMAL, UNKNOWN, CONTROL, USER_DEFINED, UNUSED, BYTE = range(1, 7)
 """Values of tokenizer.ggml.token_type."""
 FILLER = re.compile(r"\[PAD\d+\]|\[unused \d+\]")
-"""Names of ids that are there to make the vocabulary a round number."""
+"""Matches filler tokens that pad the vocabulary to a round size."""
 NAMED = {"bos_token": "bos", "eos_token": "eos", "unk_token": "unknown", "pad_token": "padding"}
 TEMPLATE = "tokenizer.chat_template."
-"""Begins the keys of chat templates that have a name."""
+"""Key prefix of named chat templates."""
 SPACE = "▁"
 
 
 def tokenizer_refusal(fields: Mapping[str, Any]) -> str:
-    """Why no tokenizer can be made of the keys of a GGUF file, and what to do; empty: it can."""
+    """Return why a GGUF file's tokenizer cannot be converted and what to do instead, or "" if it can."""
     kind, name = fields.get("tokenizer.ggml.model"), str(fields.get("tokenizer.ggml.pre", "missing"))
-    instead = "Name the model's Hugging Face repository or directory, which has the tokenizer itself"
+    instead = "Use the model's Hugging Face repository or directory, which includes the original tokenizer"
     if kind not in ("gpt2", "llama", "gemma4"):
-        return f"its tokenizer is of the kind {kind!r}; supported are gpt2, llama and gemma4. {instead}"
+        return f"its tokenizer type is {kind!r}; supported types are gpt2, llama and gemma4. {instead}"
     if kind == "gpt2" and name not in SPLITTERS:
-        return f"its tokenizer cuts words as {name!r} does; known are {', '.join(sorted(SPLITTERS))}. {instead}"
+        return f"its pre-tokenizer is {name!r}; supported ones are {', '.join(sorted(SPLITTERS))}. {instead}"
     return ""
 
 
 def write_tokenizer(fields: Mapping[str, Any], directory: Path) -> None:
-    """Write both files from the keys of a GGUF file.
+    """Write tokenizer.json and tokenizer_config.json from the keys of a GGUF file.
 
-    Raises UnsupportedModel for a tokenizer of a kind that is not known.
+    Raises UnsupportedModel for an unknown tokenizer type.
     """
     if why := tokenizer_refusal(fields):
         raise UnsupportedModel(why)
@@ -60,7 +60,7 @@ def write_tokenizer(fields: Mapping[str, Any], directory: Path) -> None:
 
 
 def _named(fields: Mapping[str, Any]) -> dict[str, str]:
-    """bos_token and the like. SentencePiece's own numbers count where a file of that kind has none."""
+    """Return bos_token and the other named tokens. SentencePiece tokenizers fall back to SentencePiece's defaults."""
     usual = {"bos": 1, "eos": 2, "unknown": 0} if fields.get("tokenizer.ggml.model") == "llama" else {}
     ids = {name: fields.get(f"tokenizer.ggml.{key}_token_id", usual.get(key)) for name, key in NAMED.items()}
     tokens = fields["tokenizer.ggml.tokens"]
@@ -68,7 +68,7 @@ def _named(fields: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _entries(fields: Mapping[str, Any]) -> list[tuple[str, int, int]]:
-    """(token, id, type) of all ids that mean something."""
+    """Return (token, id, type) for all tokens except fillers."""
     tokens: Sequence[str] = fields["tokenizer.ggml.tokens"]
     kinds = fields.get("tokenizer.ggml.token_type") or [NORMAL] * len(tokens)
     found = [(token, number, int(kind)) for number, (token, kind) in enumerate(zip(tokens, kinds))]
@@ -76,7 +76,7 @@ def _entries(fields: Mapping[str, Any]) -> list[tuple[str, int, int]]:
 
 
 def _byte_level(fields: Mapping[str, Any]) -> Any:
-    """Byte-level BPE: GPT-2's, Llama 3's, Qwen's, Mistral's newer ones."""
+    """Build a byte-level BPE tokenizer, as in GPT-2, Llama 3, Qwen and newer Mistral models."""
     from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers
 
     name = str(fields["tokenizer.ggml.pre"])
@@ -96,11 +96,11 @@ def _byte_level(fields: Mapping[str, Any]) -> Any:
 
 
 def _sentence_piece(fields: Mapping[str, Any], gemma: bool) -> Any:
-    """SentencePiece's BPE: Llama 2's, Mistral's first ones, Gemma's. Its files have scores in place of merges."""
+    """Build a SentencePiece BPE tokenizer (Llama 2, early Mistral, Gemma). Its files have scores instead of merges."""
     from tokenizers import Tokenizer, decoders, models, normalizers
 
     entries = _entries(fields)
-    if gemma:  # runs of spaces stand in the file as a user would type them
+    if gemma:  # the file stores runs of spaces literally
         entries = [(SPACE * len(t) if t.isspace() and set(t) == {" "} else t, i, kind) for t, i, kind in entries]
     vocabulary = {token: number for token, number, _ in entries}
     if "tokenizer.ggml.merges" in fields:
@@ -123,9 +123,9 @@ def _sentence_piece(fields: Mapping[str, Any], gemma: bool) -> Any:
 
 
 def merges_of(vocabulary: Mapping[str, int], scores: Sequence[float]) -> list[tuple[str, str]]:
-    """All pairs of tokens that make up a third, the best first: by the third's score, then by its id.
+    """Return all token pairs that concatenate to a third token, by that token's score (best first), then by its id.
 
-    `vocabulary`: ids by token; `scores` by id.
+    `vocabulary`: ids by token. `scores`: indexed by id.
     """
     found = []
     for token, number in vocabulary.items():
@@ -138,20 +138,20 @@ def merges_of(vocabulary: Mapping[str, int], scores: Sequence[float]) -> list[tu
 
 
 def _finish(tokenizer: Any, entries: Sequence[tuple[str, int, int]], fields: Mapping[str, Any], begin: bool) -> None:
-    """Tokens that are never cut up, and what stands at the beginning and the end of a text.
+    """Register the tokens that are never split, and the BOS and EOS tokens to add around a sequence.
 
-    `begin`: what holds where the file is silent.
+    `begin`: whether to add BOS if the file does not specify it.
     """
     from tokenizers import AddedToken, processors
 
     added = {CONTROL: True, UNKNOWN: True, USER_DEFINED: False}
     whole = [(token, added[kind]) for token, _, kind in entries if kind in added and token]
-    # At once, since each call looks through all.
+    # Use one call, because each call scans all tokens.
     tokenizer.add_tokens([AddedToken(token, normalized=False, special=special) for token, special in whole])
     named = _named(fields)
     around = {"bos_token": begin, "eos_token": False}
     wanted = [name in named and bool(fields.get(f"tokenizer.ggml.add_{name}", usual)) for name, usual in around.items()]
-    if fields.get("tokenizer.ggml.model") == "gemma4":  # whatever the file says: its converter was wrong at first
+    if fields.get("tokenizer.ggml.model") == "gemma4":  # ignore the file: early converters set this wrongly
         wanted[0] = "bos_token" in named
     first, last = (named[name] if want else "" for name, want in zip(around, wanted))
     if first or last:

@@ -80,7 +80,7 @@ def parse_config(raw: Mapping[str, Any], where: str) -> LlamaConfig:
     """`read_config` for a parsed object."""
 
     def refuse(what: str) -> UnsupportedModel:
-        return UnsupportedModel(f"{where}: {what}. Supported is {SUPPORTED}")
+        return UnsupportedModel(f"{where}: {what}. Supported models: {SUPPORTED}")
 
     family = family_of(raw) or stack_family(raw)
     if family is None:
@@ -127,7 +127,7 @@ def parse_config(raw: Mapping[str, Any], where: str) -> LlamaConfig:
         raise refuse(
             "hidden_size and intermediate_size must be multiples of 8, head_dim of 16, "
             "num_attention_heads of num_key_value_heads "
-            f"(are {config.hidden}, {config.intermediate}, {config.head_dim}, "
+            f"(got {config.hidden}, {config.intermediate}, {config.head_dim}, "
             f"{config.heads} and {config.kv_heads})"
         )
     return config
@@ -144,7 +144,7 @@ def _rope(raw: Mapping[str, Any]) -> tuple[dict[str, Any], float]:
     theta = section.get("rope_theta", raw.get("rope_theta"))
     hidden = (raw.get("rope_parameters") or {}).get("rope_theta", theta)
     if theta != hidden:
-        raise UnsupportedModel(f"rope_scaling hides the rope_theta {hidden} of rope_parameters; write one section")
+        raise UnsupportedModel(f"rope_scaling hides the rope_theta {hidden} of rope_parameters; merge the two sections")
     turned = float(section.get("partial_rotary_factor", raw.get("partial_rotary_factor")) or 1)
     if kind == "llama3":
         length = section.get("original_max_position_embeddings", raw.get("max_position_embeddings", 2048))

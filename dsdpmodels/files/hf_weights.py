@@ -1,4 +1,4 @@
-"""Which files of a Hugging Face directory hold its weights, and what the own engine would leave out of them."""
+"""Find and open the weights in a Hugging Face directory, and detect tensors that an engine would ignore."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ INDEX = "model.safetensors.index.json"
 WHOLE = "model.safetensors"
 PART = re.compile(r"(.+)-(\d+)-of-(\d+)\.safetensors")
 IDLE = re.compile(r".*\.(rotary_emb\.inv_freq|masked_bias|attn\.bias)")
-"""Tensors of older checkpoints that no forward reads: what they hold is computed."""
+"""Tensors in older checkpoints that the forward pass never reads, because their values are computed."""
 OWN = re.compile(rf"({'|'.join(TOP.values())}|model\.layers\.\d+\.({'|'.join(TENSORS.values())}))\.weight")
-"""What a Llama is made of."""
+"""Matches the tensors of a Llama model."""
 
 
 def weight_files(directory: Path) -> dict[Path, list[str] | None]:
-    """The files that count, each with the names of the tensors to take out of it (None: all).
+    """Return the model's weight files, each with the names of the tensors to read from it (None: all).
 
-    The index names them; without one it is model.safetensors, or all parts of one set, or the only file there is. Empty
-    where there is none. Raises UnsupportedModel where parts are missing or several models lie side by side.
+    The index lists them. Without an index, use model.safetensors, a complete set of shards, or the only file. The
+    result is empty if there are no weights. Raises UnsupportedModel if shards are missing or there are several models.
     """
     if (directory / INDEX).is_file():
         return _indexed(directory)
@@ -48,7 +48,7 @@ def weight_files(directory: Path) -> dict[Path, list[str] | None]:
     if parts and parts[0] is not None:
         sets = {(part[1], int(part[3])) for part in parts if part}
         if len(sets) > 1 or len(found) != next(iter(sets))[1]:
-            raise UnsupportedModel(f"{directory}: {len(found)} of {sets.pop()[1]} parts are there; fetch the rest")
+            raise UnsupportedModel(f"{directory}: found {len(found)} of {sets.pop()[1]} parts; download the rest")
     return dict.fromkeys(found)
 
 
@@ -65,18 +65,18 @@ def _indexed(directory: Path) -> dict[Path, list[str] | None]:
         names.append(str(name))
     missing = [path.name for path in files if not path.is_file()]
     if missing:
-        raise UnsupportedModel(f"{directory}: {', '.join(missing)} missing, which {INDEX} names; fetch the rest")
+        raise UnsupportedModel(f"{directory}: {', '.join(missing)} missing, but listed in {INDEX}; download the rest")
     return files
 
 
 def check_folder(directory: Path, own: bool) -> None:
-    """Raise UnsupportedModel for a directory in MLX's layout, or of which an engine would drop a part.
+    """Raise UnsupportedModel if a directory has MLX's layout, or if an engine would ignore part of it.
 
-    `own`: the own engine computes the model; others read the files in another order.
+    `own`: whether the built-in engine runs the model. Other engines prefer model.safetensors to the index.
     """
     whole = directory / WHOLE
     if not own and whole.is_file() and set(weight_files(directory)) != {whole}:
-        raise UnsupportedModel(f"{directory}: {WHOLE} lies beside the parts of {INDEX}; move one of them away")
+        raise UnsupportedModel(f"{directory}: has both {WHOLE} and the parts in {INDEX}; move one of them away")
     if not own and (why := mlx_layout(name for path in weight_files(directory) for name in tensor_types(path))):
         raise UnsupportedModel(f"{directory}: {why}")
     if (directory / "adapter_config.json").is_file():
@@ -87,9 +87,9 @@ def check_folder(directory: Path, own: bool) -> None:
 
 
 def foreign_tensor(directory: Path, more: Collection[str] = (), takes: Callable[[str], bool] | None = None) -> str:
-    """A tensor that the own engine would leave out, as the end of a sentence; empty: there is none.
+    """Return a refusal reason that names a tensor the built-in engine would ignore, or "" if there is none.
 
-    `more`: tensors of a layer that it takes beside those of a Llama. `takes` judges names in the place of both.
+    `more`: per-layer tensors that are supported in addition to Llama's. `takes`: a predicate that replaces both lists.
     """
 
     def known(name: str) -> bool:
@@ -107,7 +107,7 @@ def foreign_tensor(directory: Path, more: Collection[str] = (), takes: Callable[
 
 
 def contents(directory: Path) -> Counter[str]:
-    """Elements of a directory's weights by their type. Raises UnsupportedModel."""
+    """Count a directory's weights by data type. Raises UnsupportedModel."""
     found: Counter[str] = Counter()
     for path, names in weight_files(directory).items():
         for name, (kind, count) in tensor_types(path).items():
@@ -117,10 +117,10 @@ def contents(directory: Path) -> Counter[str]:
 
 
 def read_weights(directory: Path) -> dict[str, np.ndarray]:
-    """A directory's tensors: floats as bfloat16 bits (uint16), integers as they are.
+    """Return a directory's tensors: floats as bfloat16 bits (uint16), integers unchanged.
 
-    In a directory that belongs to a .gguf file they are converted first, once. Where rounding to bfloat16 changes
-    weights, the log says so. Raises UnsupportedModel.
+    For the cache folder of a .gguf file, the weights are converted on first use. Logs a warning if rounding to bfloat16
+    changes any weight. Raises UnsupportedModel.
     """
     return {name: np.asarray(value) for name, value in open_weights(directory).items()}
 
@@ -128,8 +128,9 @@ def read_weights(directory: Path) -> dict[str, np.ndarray]:
 def open_weights(
     directory: Path, part: range | None = None, exact_vectors: bool = False
 ) -> dict[str, np.ndarray | Rounded]:
-    """`read_weights` without reading them: tensors stay in their files until somebody asks for rows. `part`: of these
-    layers that is going to happen (None: all). `exact_vectors`: vectors of float32 are not rounded.
+    """Like `read_weights`, but lazy: tensors stay memory-mapped until their rows are accessed.
+
+    `part`: the layers that will be read (None: all). `exact_vectors`: do not round float32 vectors.
     """
     files = weight_files(directory)
     if not files and add_weights(directory):
@@ -144,7 +145,7 @@ def open_weights(
         found = read_tensors(path)
         for name in found if names is None else names:
             if name not in found:
-                raise UnsupportedModel(f"{path}: has no tensor {name}, which {INDEX} places there")
+                raise UnsupportedModel(f"{path}: has no tensor {name}, although {INDEX} lists it in this file")
             value = found[name]
             if value.dtype.kind == "f" and not (exact_vectors and value.ndim == 1 and value.dtype == np.float32):
                 if str(value.dtype) not in rounded and wanted(name, part) and _loses(value):
@@ -158,6 +159,6 @@ def open_weights(
 
 
 def _loses(tensor: np.ndarray) -> bool:
-    """Whether bfloat16 holds less of it than the file."""
+    """Return whether rounding the tensor to bfloat16 changes it."""
     parts = map(np.asarray, pieces(tensor))
     return any(not np.array_equal(from_bf16(bf16_bits(part)), part, equal_nan=True) for part in parts)

@@ -1,6 +1,6 @@
-"""Fetching models from the Hugging Face hub into its cache: only files that are read, no pickle and no code.
+"""Download models from the Hugging Face hub into its cache. Only needed files are downloaded, never pickles or code.
 
-HF_HOME, HF_ENDPOINT, HF_HUB_OFFLINE and the token of `hf auth login` count as everywhere.
+HF_HOME, HF_ENDPOINT, HF_HUB_OFFLINE and the token from `hf auth login` work as usual.
 """
 
 from __future__ import annotations
@@ -33,23 +33,23 @@ from .scratch import Say, check_space, scratch, silent
 
 FULL = (errno.ENOSPC, errno.EDQUOT)
 HEADS = (8 << 20, 32 << 20, 128 << 20)
-"""Bytes from the beginning of a .gguf file in which its keys are looked for; large vocabularies take 20 MB."""
+"""Prefix sizes in bytes to try when downloading a .gguf header. Large vocabularies take 20 MB."""
 HUGE = 50_000_000_000
-"""Bytes up to which the hub sends a file by HTTP."""
+"""Size in bytes of the largest file that the hub serves over plain HTTP."""
 log = logging.getLogger("dsdp.models")
 
 Look = Callable[[HubName, Sequence[str], Listing], None]
 
 
 def unseen(name: HubName, files: Sequence[str], listing: Listing) -> None:
-    """A `Look` that refuses nothing."""
+    """Accept every model. This is the default `Look` (pre-download check)."""
 
 
 def fetch(name: HubName, progress: Progress, say: Say = silent, look: Look = unseen) -> None:
-    """Fetch what is missing of a model.
+    """Download the missing files of a model.
 
-    `progress("downloading", bytes, of so many)`; `look(name, files, listing)` may refuse it before that. Raises
-    ModelError and UnsupportedModel, the latter before anything is fetched.
+    Calls `look(name, files, listing)` first, which may refuse the model, then `progress("downloading", bytes, total)`.
+    Raises ModelError, or UnsupportedModel before anything is downloaded.
     """
     with explained(name):
         listing, files = chosen(name)
@@ -58,15 +58,15 @@ def fetch(name: HubName, progress: Progress, say: Say = silent, look: Look = uns
 
 
 def text_here(name: HubName) -> Path | None:
-    """The folder in the cache with the tokenizer of a model that is no .gguf file; None: there is none."""
+    """Return the cached folder with the tokenizer of a non-GGUF model, or None."""
     folder = None if name.file else snapshot(name)
     return folder if folder is not None and (folder / "tokenizer.json").is_file() else None
 
 
 def fetch_text(name: HubName, models: Path, progress: Progress) -> Path:
-    """A folder with a model's tokenizer and configuration, no weights; that of a .gguf file is made in `models`.
+    """Return a folder with a model's tokenizer and configuration, but no weights. For GGUF, it is created in `models`.
 
-    The hub is asked for it once. Raises ModelError and UnsupportedModel.
+    Only the first call contacts the hub. Raises ModelError and UnsupportedModel.
     """
     if (folder := text_here(name)) is not None:
         return folder
@@ -85,14 +85,14 @@ def fetch_text(name: HubName, models: Path, progress: Progress) -> Path:
 
 
 def _download(name: HubName, commit: str, sizes: Mapping[str, int], progress: Progress, say: Say = silent) -> None:
-    """All files are of one revision, whatever is pushed meanwhile; the model is there when they are."""
+    """Download files from one commit, even if newer ones are pushed meanwhile, then make that commit current."""
     blobs, folder = cache_folder(name) / "blobs", cache_folder(name) / "snapshots" / commit
     missing = {
         file: Remote(name, file, commit, size).of_that_commit()
         for file, size in sizes.items()
         if not (folder / file).is_file()
     }
-    # A new revision shares most files with the one before, and an earlier attempt may have left much of one.
+    # A new revision shares most files with the previous one, and an earlier attempt may have left a partial file.
     new = {remote.etag: remote.size or 0 for remote in missing.values() if not (blobs / remote.etag).is_file()}
     needed = sum(max(0, size - size_there(_part(blobs / etag))) for etag, size in new.items())
     check_space(name, needed, cache_folder(name).parent, say=say if new else silent, variable="HF_HOME")
@@ -107,7 +107,7 @@ def _download(name: HubName, commit: str, sizes: Mapping[str, int], progress: Pr
 
 
 def size_there(part: Path) -> int:
-    """Bytes that an earlier attempt left in this file."""
+    """Return the size in bytes of a partial download, or 0 if there is none."""
     try:
         return part.stat().st_size
     except FileNotFoundError:
@@ -119,10 +119,10 @@ def _part(blob: Path) -> Path:
 
 
 def _fetch_file(remote: Remote, blob: Path, link: Path, bar: Bytes) -> None:
-    """Put a file among the cache's blobs, and a link to it into its snapshot."""
+    """Download a file into the cache's blobs, and link to it from its snapshot."""
     from huggingface_hub.utils import WeakFileLock
 
-    lock = blob.parents[2] / ".locks" / blob.parents[1].name / f"{blob.name}.lock"  # the one that others take too
+    lock = blob.parents[2] / ".locks" / blob.parents[1].name / f"{blob.name}.lock"  # same lock as huggingface_hub
     for folder in (blob.parent, lock.parent, link.parent):
         folder.mkdir(parents=True, exist_ok=True)
     with WeakFileLock(lock):
@@ -131,16 +131,16 @@ def _fetch_file(remote: Remote, blob: Path, link: Path, bar: Bytes) -> None:
         if new := not blob.is_file():
             _receive(remote, _part(blob), bar)
             replace(_part(blob), blob)
-        link.unlink(missing_ok=True)  # one whose blob was deleted
+        link.unlink(missing_ok=True)  # a dangling link
         try:
             link.symlink_to(os.path.relpath(blob, link.parent))
-            link.stat()  # Some systems take the order and make none, or follow none.
+            link.stat()  # Some systems report success but do not create or follow the link.
         except OSError:  # without links, as on most Windows machines, the snapshot holds the file itself
             replace(blob if new else shutil.copyfile(blob, _part(blob)), link)
 
 
 def _fetch_huge(name: HubName, file: str, remote: Remote, bar: Bytes) -> None:
-    """The hub's client has another protocol for these."""
+    """Download a file larger than `HUGE` with the hub's client, which has a separate protocol for such files."""
     from huggingface_hub import hf_hub_download
 
     link = Path(hf_hub_download(name.repository, file, revision=remote.commit, tqdm_class=bar.part))
@@ -153,7 +153,7 @@ def _fetch_huge(name: HubName, file: str, remote: Remote, bar: Bytes) -> None:
 
 
 def _receive(remote: Remote, part: Path, bar: Bytes, digest: str = "") -> None:
-    """Fetch a file to `part`, or go on with what an earlier attempt left there. Raises ModelError for other bytes."""
+    """Download a file to `part`, resuming an earlier attempt. Raises ModelError on a checksum mismatch."""
     part.touch()
     try:
         with part.open("r+b") as out:
@@ -166,15 +166,15 @@ def _receive(remote: Remote, part: Path, bar: Bytes, digest: str = "") -> None:
 
 
 def part_in(folder: Path, sha256: str) -> Path:
-    """Where `borrowed` fetches a file to."""
+    """Return the path that `borrowed` downloads a file to."""
     return folder / f"{sha256}.incomplete"
 
 
 @contextmanager
 def borrowed(name: HubName, commit: str, sha256: str, folder: Path, progress: Progress) -> Iterator[Path]:
-    """One file of a repository for as long as the block takes: the cache's, or one in `folder`, which is gone then.
+    """Yield one file of a repository: the cached copy, or a download in `folder` that is deleted afterwards.
 
-    What an attempt that was cut off left in `folder` is gone on with. Raises ModelError.
+    An interrupted download in `folder` is resumed. Raises ModelError.
     """
     cached = cache_folder(name) / "blobs" / sha256
     if cached.is_file():
@@ -187,12 +187,12 @@ def borrowed(name: HubName, commit: str, sha256: str, folder: Path, progress: Pr
     try:
         yield part
     finally:
-        with suppress(PermissionError):  # On Windows an error that is on its way may hold the file mapped.
+        with suppress(PermissionError):  # On Windows, a propagating exception may keep the file mapped.
             remove(part)
 
 
 def read_head(name: HubName, file: str, listing: Listing, folder: Path, progress: Progress) -> GgufFile:
-    """The keys of a .gguf file stand at its beginning: fetch that into `folder`. The rest of the file is a hole."""
+    """Download only the header of a .gguf file into a sparse file in `folder`, and parse it."""
     remote = Remote(name, file, listing.commit, listing.sizes[file])
     size, head = remote.known_size(), folder / Path(file).name
     for count in HEADS:
@@ -208,23 +208,23 @@ def read_head(name: HubName, file: str, listing: Listing, folder: Path, progress
             if count >= size or count == HEADS[-1]:
                 raise
             continue
-        if gguf.begin <= count < size:  # Llama 3's rope scaling is a tensor, and may lie in the hole
+        if gguf.begin <= count < size:  # Llama 3's RoPE scaling is a tensor, which may not have been downloaded
             gguf.config = config_of(gguf.fields, gguf.tensors)
         if gguf.begin <= count or count >= size:
             return gguf
         del gguf  # It has the file mapped.
-    raise UnsupportedModel(f"{name}: {file} has no end to its keys")
+    raise UnsupportedModel(f"{name}: the header of {file} is too large")
 
 
 class Bytes:
-    """Bytes over several files, from what huggingface_hub says to the bar of one."""
+    """Download progress in bytes across several files. `part` is a tqdm replacement to pass to huggingface_hub."""
 
     def __init__(self, progress: Progress, total: int) -> None:
         self.total, self._done, self._now, self._progress = total, 0, 0, progress
         outer = self
 
         class Part:
-            """As much of tqdm as is called."""
+            """The subset of tqdm's interface that huggingface_hub calls."""
 
             def __init__(self, initial: int = 0, **more: Any) -> None:
                 outer.show(initial)
@@ -241,21 +241,21 @@ class Bytes:
         self.part: Any = Part
 
     def show(self, now: int) -> None:
-        """So many bytes of the next file are here."""
+        """Report that `now` bytes of the current file have arrived."""
         self._now = now
         self._progress("downloading", min(self._done + now, self.total), self.total)
 
     def finish(self, size: int) -> None:
-        """One file is here."""
+        """Record that a file of `size` bytes is complete."""
         self._done += size
         self.show(0)
 
 
 @contextmanager
 def explained(name: HubName, beside: Path | None = None) -> Iterator[None]:
-    """Turn what the hub's client raises into one line, or into a warning where the model is here all the same.
+    """Convert the hub client's exceptions to a one-line ModelError, or suppress them if the model is already cached.
 
-    `beside`: a folder outside the cache, for what is no part of the model as the cache has it.
+    `beside`: the destination of a download outside the cache, for which a cached model is not a substitute.
     """
     from huggingface_hub import constants, errors
 
@@ -265,20 +265,20 @@ def explained(name: HubName, beside: Path | None = None) -> Iterator[None]:
         yield
     except errors.GatedRepoError as error:
         raise ModelError(
-            f"{name}: its owner asks for your consent first: agree at {place}/{name.repository}, then `hf auth login`"
+            f"{name} is a gated model: accept its terms at {place}/{name.repository}, then run `hf auth login`"
         ) from error
     except errors.RepositoryNotFoundError as error:
-        raise ModelError(f"{name}: {place} has no such model, or shows it after `hf auth login` only") from error
+        raise ModelError(f"{name}: {place} has no such model; if it is private, run `hf auth login`") from error
     except errors.OfflineModeIsEnabled as error:
         if needed or not is_whole(name):
-            raise ModelError(f"{name} is not here, and HF_HUB_OFFLINE forbids to fetch it") from error
+            raise ModelError(f"{name} is not downloaded, and HF_HUB_OFFLINE prevents downloading it") from error
     except (OSError, errors.HTTPError, ValueError) as error:
         if getattr(error, "errno", None) in FULL:
             raise ModelError(f"{name}: the disk with {folder} is full") from error
         if not needed and is_whole(name):
-            log.warning("%s stays as it is here; the hub's newest files cannot be had, as %s", name, reason(error))
+            log.warning("%s: using the cached copy, because updating it from the hub failed: %s", name, reason(error))
         elif isinstance(error, OSError) and error.filename is not None:
-            advice = f"{'DSDP_HOME' if needed else 'HF_HOME'} names another folder"
+            advice = f"set {'DSDP_HOME' if needed else 'HF_HOME'} to use another folder"
             raise ModelError(f"{name}: {error.filename}: {error.strerror}; {advice}") from error
         else:
-            raise ModelError(f"{name}: cannot be fetched from {place}: {reason(error)}") from error
+            raise ModelError(f"{name}: cannot be downloaded from {place}: {reason(error)}") from error

@@ -1,4 +1,4 @@
-"""Models of the Hugging Face hub by name, as they lie in its cache, which other programs use too.
+"""Parse Hugging Face model names and look them up in the hub's local cache, which other programs share.
 
 huggingface_hub documents the layout: models--ORG--NAME/refs/main names a commit, snapshots/COMMIT holds the files.
 """
@@ -22,18 +22,18 @@ SHORT = {
     "smollm2-360m": "HuggingFaceTB/SmolLM2-360M-Instruct",
     "smollm2-1.7b": "HuggingFaceTB/SmolLM2-1.7B-Instruct",
 }
-"""Short names of models of the hub, for people. Between nodes the full ones are used."""
+"""Aliases for hub models, for user input. Nodes exchange only the full names."""
 USUAL = "Q4_K_M"
-"""The quantisation that people who name none get, where a repository has it."""
-Q4 = ":q4"  # what follows a model's name to mean its four-bit copy
+"""The default quantization, used if the repository has it."""
+Q4 = ":q4"  # model name suffix that selects the four-bit copy
 BRANCH = "main"
 _COMPANION = re.compile(r"mmproj|imatrix|(^|/)(mtp|dspark|dflash|eagle3)-[^/]*$|(^|/)(mtp|dspark)/", re.IGNORECASE)
-"""In the names of files that lie beside a model: its picture part, its draft heads, what it was quantised with."""
+"""Matches files that accompany a model: vision projectors, draft heads and importance matrices."""
 
 
 @dataclass(frozen=True)
 class HubName:
-    """ORG/NAME[:FILE]. `file`: of a repository of .gguf files, one by its name or by its quantisation, as in Q8_0."""
+    """A hub model name, ORG/NAME[:FILE]. `file` selects a .gguf file by name or by quantization, such as Q8_0."""
 
     repository: str
     file: str = ""
@@ -43,23 +43,23 @@ class HubName:
 
 
 def parse_name(text: str) -> HubName | None:
-    """ORG/NAME[:FILE], or one of `SHORT`; None where `text` is no such name."""
+    """Parse ORG/NAME[:FILE] or an alias in `SHORT`. Return None if `text` is neither."""
     base, colon, file = text.partition(":")
     found = _NAME.fullmatch(SHORT.get(base.lower(), base) + colon + file)
     if found is None or found[1].endswith((".gguf", ".safetensors")):
-        return None  # the latter is a path that somebody mistyped
+        return None  # the latter is a mistyped path
     return HubName(found[1], found[2] or "")
 
 
 def cache_folder(name: HubName) -> Path:
-    """Where the repository is kept, whether it is there or not."""
+    """Return the repository's folder in the cache, which may not exist."""
     from huggingface_hub import constants
 
     return Path(constants.HF_HUB_CACHE) / f"models--{name.repository.replace('/', '--')}"
 
 
 def snapshot(name: HubName) -> Path | None:
-    """The folder with the newest files that were fetched; None: there are none."""
+    """Return the folder of the most recently downloaded revision, or None."""
     folder = cache_folder(name)
     try:
         commit = (folder / "refs" / BRANCH).read_text("utf-8").strip()
@@ -70,7 +70,7 @@ def snapshot(name: HubName) -> Path | None:
 
 
 def point_to(name: HubName, commit: str) -> None:
-    """Have `snapshot` find the files of this revision, now that they are there."""
+    """Make `commit` the revision that `snapshot` returns. Call this once its files are downloaded."""
     place = cache_folder(name) / "refs" / BRANCH
     if commit != BRANCH and (not place.is_file() or place.read_text("utf-8").strip() != commit):
         place.parent.mkdir(parents=True, exist_ok=True)
@@ -78,9 +78,9 @@ def point_to(name: HubName, commit: str) -> None:
 
 
 def cached_model(name: HubName) -> Path | None:
-    """A directory with config.json, or a .gguf file; None: it is not here.
+    """Return the cached model, as a directory with config.json or a .gguf file, or None if it is not cached.
 
-    Raises UnsupportedModel where several files fit.
+    Raises UnsupportedModel if several files match.
     """
     folder = snapshot(name)
     if folder is None:
@@ -92,7 +92,7 @@ def cached_model(name: HubName) -> Path | None:
 
 
 def is_whole(name: HubName) -> bool:
-    """Whether the cache has a model with its tokenizer and all its weights."""
+    """Return whether the cache has the model's tokenizer and all its weights."""
     try:
         found = cached_model(name)
         if found is not None and found.is_dir():
@@ -103,26 +103,26 @@ def is_whole(name: HubName) -> bool:
 
 
 def model_files(files: Iterable[str]) -> list[str]:
-    """Of the files in a repository or folder, the .gguf files that may be a model, in order of name."""
+    """Return the .gguf files among `files` that may be a model, sorted by name."""
     found = sorted(file for file in files if file.endswith(".gguf"))
     return [file for file in found if not _COMPANION.search(file)]
 
 
 def pick_gguf(name: HubName, files: Iterable[str]) -> str:
-    """The file that is meant, of a model in parts the first. Raises UnsupportedModel where none fits, or several do."""
+    """Return the .gguf file (or first shard) that `name` selects. Raises UnsupportedModel unless just one matches."""
     whole = model_files(files)
     found = fitting(name.file, whole)
     if not name.file and len(found) > 1:
         found = fitting(USUAL, whole) or found
     found = sorted({parts_of(Path(file))[0].as_posix() for file in found})
     if len(found) != 1:
-        what = "several files fit" if found else "no file fits"
-        raise UnsupportedModel(f"{name}: {what}; write {name.repository}:FILE with one of {', '.join(whole) or 'none'}")
+        what = "several files match" if found else "no file matches"
+        raise UnsupportedModel(f"{name}: {what}; use {name.repository}:FILE with one of {', '.join(whole) or 'none'}")
     return found[0]
 
 
 def fitting(wanted: str, files: Iterable[str]) -> list[str]:
-    """Those called `wanted`, or whose name ends with this quantisation; all where nothing is wanted."""
+    """Return the files named `wanted` or ending in that quantization, or all files if `wanted` is empty."""
     found = list(files)
     if not wanted or wanted in found:
         return [wanted] if wanted else found
@@ -131,13 +131,13 @@ def fitting(wanted: str, files: Iterable[str]) -> list[str]:
 
 
 def _writes_text(config: Path) -> bool:
-    """Whether it is a configuration of a model that generates; others share the cache, such as those for search."""
+    """Return whether `config` describes a generative model. The cache also holds others, such as embedding models."""
     kinds = read_json(config).get("architectures") if config.is_file() else None
     return any("CausalLM" in str(kind) or "Generation" in str(kind) for kind in kinds or ())
 
 
 def cached_names() -> list[HubName]:
-    """Models that write text in the cache, in order of name: directories, and .gguf files one by one."""
+    """Return the cached text generation models, sorted by name. Each .gguf file is listed separately."""
     from huggingface_hub import constants
 
     names = []

@@ -1,7 +1,7 @@
-"""Some layers of a model of the hub: a folder like any other, in whose weights is a hole for what was not fetched.
+"""Download only some layers of a hub model, into an ordinary model folder whose weight files are sparse.
 
-It lies in the data directory, outside the hub's cache, whose files are whole for everybody. Its mark says which bytes
-of the weights are there, so that what was cut off is gone on with, and further layers find their place.
+The folder is in the data directory, because other programs expect complete files in the hub's cache. Its metadata file
+(*mark*) records the downloaded byte ranges, so that downloads can resume and more layers can be added.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ from .safetensors_files import tensor_places
 from .scratch import Say, check_space, silent
 
 BEGINNING = 1 << 17
-"""Bytes of a file of weights that are asked for at once: most headers are shorter."""
+"""Bytes to request first from a weight file. Most headers are shorter."""
 PIECE = 1 << 27
-"""Bytes that are fetched before they are noted: what a killed process fetches again at most."""
+"""Bytes to download between metadata updates: the maximum that a killed process has to download again."""
 
 Span = tuple[int, int]
 
 
 def folder_of(name: HubName) -> Path | None:
-    """The folder with some of a model's layers, or with its headers alone; None: there is none."""
+    """Return the folder with a partial download of the model (possibly only headers), or None."""
     folder = _folder(name)
     if mark_of(folder).get("part_of") == str(name):
         return folder
-    # That of a .gguf file goes by the file's name, for which people write its quantisation, or nothing.
+    # A GGUF folder is keyed by file name, but users may give only the quantization, or omit the file.
     marks = {other: mark_of(other) for other in folder.parent.glob("part-*")}
     files = {
         mark["first"]: other
@@ -57,16 +57,16 @@ def folder_of(name: HubName) -> Path | None:
 
 
 def holes(folder: Path) -> int:
-    """Bytes of a folder's files that were never fetched, and take no room."""
+    """Return the number of bytes in a folder's sparse files that were never downloaded and use no disk space."""
     held = mark_of(folder).get("held", {})
     return sum((folder / file).stat().st_size - _total(entry["ranges"]) for file, entry in held.items())
 
 
 def begin(name: HubName, progress: Progress, look: Look = unseen) -> Path | None:
-    """A folder with all of a model but its weights, of which it has the headers; the hub is asked for it once. None:
-    the model is in .gguf files that are of use only as a whole.
+    """Return a folder with the model's configuration, tokenizer and weight headers, downloading them on first use.
 
-    `look` as of `hub.fetch`. Raises ModelError and UnsupportedModel.
+    Returns None for a GGUF model that can only be used whole. `look`: as in `hub.fetch`.
+    Raises ModelError and UnsupportedModel.
     """
     if (found := folder_of(name)) is not None:
         return found
@@ -93,7 +93,7 @@ def _begin_gguf(name: HubName, listing: Listing, files: Sequence[str], progress:
         return {"format": FORMAT, "part_of": str(name), "commit": listing.commit} | beginnings(remotes, work, progress)
 
     try:
-        if mark_of(_folder(name)).get("part_of") != str(name):  # Else it was begun under another spelling.
+        if mark_of(_folder(name)).get("part_of") != str(name):  # Otherwise it was started under another name.
             place(_folder(name), fill)
     except NeededWhole:
         return None
@@ -101,7 +101,7 @@ def _begin_gguf(name: HubName, listing: Listing, files: Sequence[str], progress:
 
 
 def missing(folder: Path, part: range) -> dict[str, list[Span]]:
-    """Bytes that these layers need and that are not there yet, by file; none in a folder with a whole model.
+    """Return the byte ranges, by file, that the layers in `part` still need. Empty for a complete model.
 
     Raises UnsupportedModel.
     """
@@ -113,7 +113,7 @@ def missing(folder: Path, part: range) -> dict[str, list[Span]]:
 
 
 def _needed(folder: Path, held: Mapping[str, Any], part: range) -> Iterator[tuple[str, list[Span]]]:
-    """Each file of weights, with the places of these layers' tensors. Those of a .gguf file are in the mark."""
+    """Yield each weight file with the byte ranges of the layers in `part`. For GGUF, they come from the metadata."""
     for file, entry in held.items():
         if "layers" in entry:
             yield file, [(low, high) for layer in part for low, high in entry["layers"].get(str(layer), ())]
@@ -124,7 +124,7 @@ def _needed(folder: Path, held: Mapping[str, Any], part: range) -> Iterator[tupl
 
 
 def complete(folder: Path, part: range, progress: Progress, say: Say = silent) -> None:
-    """Fetch what `missing` names. `progress("downloading", bytes, of so many)`; `say(line)` before, with the size.
+    """Download the `missing` ranges. Calls `say(line)` with the size, then `progress("downloading", bytes, total)`.
 
     Raises ModelError and UnsupportedModel.
     """
@@ -133,7 +133,7 @@ def complete(folder: Path, part: range, progress: Progress, say: Say = silent) -
     name = parse_name(mark_of(folder)["part_of"])
     assert name is not None
     with _alone(folder), explained(name, folder):
-        if lacking := missing(folder, part):  # others may have fetched it meanwhile
+        if lacking := missing(folder, part):  # another process may have downloaded them meanwhile
             bar = Bytes(progress, sum(map(_total, lacking.values())))
             check_space(f"{said(part.start, part.stop)} of {name}", bar.total, folder.parent, say=say)
             for file, spans in lacking.items():
@@ -144,21 +144,21 @@ def complete(folder: Path, part: range, progress: Progress, say: Say = silent) -
 
 
 def _same_file(name: HubName, folder: Path, file: str) -> Remote:
-    """The hub's file that the folder has some bytes of. Raises ModelError where the hub has it no more."""
+    """Return the hub file that the partial download came from. Raises ModelError if the file has since changed."""
     from huggingface_hub import errors
 
     mark, size = mark_of(folder), (folder / file).stat().st_size
     try:
         remote = Remote(name, file, mark["commit"], size)
-    except errors.RevisionNotFoundError:  # its owner has squashed the history, which may have left the file as it was
+    except errors.RevisionNotFoundError:  # the history was squashed, but the file may be unchanged
         remote = Remote(name, file, BRANCH, size)
     if remote.etag != mark["held"][file]["etag"]:
-        raise ModelError(f"{name} has changed at the hub: `dsdp models --remove {name}`, then fetch it again")
+        raise ModelError(f"{name} has changed on the hub: run `dsdp models --remove {name}`, then download it again")
     return remote
 
 
 def _fetch_piece(remote: Remote, folder: Path, file: str, span: Span, bar: Bytes) -> None:
-    """Put it into its place, and note how much of it came."""
+    """Download one byte range into the sparse file, and record how much of it arrived."""
     mark, (start, end) = mark_of(folder), span
     entry = mark["held"][file]
     with (folder / file).open("r+b") as out:
@@ -176,7 +176,7 @@ def _fetch_piece(remote: Remote, folder: Path, file: str, span: Span, bar: Bytes
 def _beginnings(
     name: HubName, listing: Listing, files: Sequence[str], work: Path, progress: Progress
 ) -> Mapping[str, Mapping[str, Any]]:
-    """Fetch files into a folder, of weights the headers; returns what the mark says of the weights."""
+    """Download `files` into `work`, but only the headers of weight files. Return the metadata for the weight files."""
     remotes = {file: Remote(name, file, listing.commit, listing.sizes[file]).of_that_commit() for file in files}
     weights = {file: remote.known_size() for file, remote in remotes.items() if file.endswith(".safetensors")}
     counts = {file: min(weights[file], BEGINNING) if file in weights else remotes[file].size or 0 for file in files}
@@ -190,12 +190,12 @@ def _beginnings(
                 remote.read_all(out, bar.show)
         bar.finish(counts[file])
     for file in weights:
-        tensor_places(work / file)  # whoever made the file wrong is told before its layers are fetched
+        tensor_places(work / file)  # report a malformed file before downloading its layers
     return held
 
 
 def _fetch_header(remote: Remote, out: BinaryIO, bar: Bytes) -> int:
-    """Make `out` as long as the file of weights; returns how many bytes at its beginning were fetched."""
+    """Extend `out` to the weight file's size and download its header. Return the number of bytes downloaded."""
     size = remote.known_size()
     extend(out, size)
     remote.read(out, min(size, BEGINNING), bar.show)
@@ -213,7 +213,7 @@ def _folder(name: HubName) -> Path:
 
 
 def _joined(spans: Iterable[Span]) -> list[Span]:
-    """In order, those that touch as one."""
+    """Return the spans sorted, with adjacent and overlapping ones merged."""
     found: list[Span] = []
     for low, high in sorted(spans):
         if found and low <= found[-1][1]:
@@ -224,7 +224,7 @@ def _joined(spans: Iterable[Span]) -> list[Span]:
 
 @contextmanager
 def _alone(folder: Path) -> Iterator[None]:
-    """One process at a time writes into a folder."""
+    """Hold a lock that allows only one process at a time to write to the folder."""
     from filelock import FileLock
 
     downloads = home() / "downloads"

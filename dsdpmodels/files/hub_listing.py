@@ -1,4 +1,4 @@
-"""What the hub has of a model: its files at one revision, and what it says of the weights before any are fetched."""
+"""List a hub model's files and weight metadata at one revision, and choose the files to download."""
 
 from __future__ import annotations
 
@@ -25,28 +25,28 @@ TEXT = (
     "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json", "chat_template.jinja",
     "chat_template.json", "generation_config.json", "config.json",
 )  # fmt: skip
-"""What text needs. config.json comes last of all: a model is there when it is."""
+"""Tokenizer and configuration files. config.json is downloaded last, because its presence marks a complete model."""
 QUANTISED = re.compile(r"(?:^|[-._/])(I?Q\d|B?F(?:16|32))[^/]*\.gguf$", re.IGNORECASE)
 OUTSIDE = re.compile(r"^/|[\\:]|(^|/)\.\.(/|$)")
-"""In the name of a file that could lead out of its model's folder, on any system."""
+"""Matches file names that could escape the model's folder on any operating system."""
 
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """Made by :func:`listing_of`."""
+    """The files and weight metadata of one revision, as returned by :func:`listing_of`."""
 
     commit: str
     sizes: Mapping[str, int]
-    """bytes by file; 0: a mirror does not say"""
+    """File sizes in bytes; 0 if a mirror does not report the size."""
     architecture: str = ""
-    """as config.json has it; empty: nothing is said"""
+    """The architecture name in config.json; empty if unknown."""
     elements: Mapping[str, int] = field(default_factory=dict)
-    """weights by type, as the files of a directory call it"""
+    """Number of weights by safetensors data type."""
     gguf_elements: int = 0
-    """weights of each .gguf file"""
+    """Number of weights in each .gguf model."""
 
     def weights(self, file: str) -> Mapping[str, int]:
-        """By type, of a .gguf file about, from its name; of any other file those of the whole model."""
+        """Return the number of weights by type: estimated from the name for a .gguf file, else the whole model's."""
         if not file.endswith(".gguf"):
             return self.elements
         kind = QUANTISED.search(file)
@@ -58,19 +58,19 @@ class Listing:
 
 
 def chosen(name: HubName, text_only: bool = False) -> tuple[Listing, list[str]]:
-    """The newest revision, and the files of it that count (see `files_of`).
+    """Return the newest revision's listing and the files to download from it (see `files_of`).
 
-    Raises UnsupportedModel, and as `Remote`.
+    Raises UnsupportedModel and the errors of `Remote`.
     """
     listing = listing_of(name)
-    if listing.commit == BRANCH and listing.sizes:  # a mirror that names the commit with its files only
+    if listing.commit == BRANCH and listing.sizes:  # some mirrors report the commit only in file responses
         listing = replace(listing, commit=Remote(name, next(iter(listing.sizes)), BRANCH).commit)
     indexed = _indexed(name, listing) if INDEX in listing.sizes and not (name.file or text_only) else None
     return listing, files_of(name, listing.sizes, text_only, indexed)
 
 
 def _indexed(name: HubName, listing: Listing) -> set[str]:
-    """The files that a model's index names."""
+    """Return the files that the model's safetensors index lists."""
     cached = cache_folder(name) / "snapshots" / listing.commit / INDEX
     data = io.BytesIO(cached.read_bytes() if cached.is_file() else b"")
     if not cached.is_file():
@@ -82,7 +82,7 @@ def _indexed(name: HubName, listing: Listing) -> set[str]:
 
 
 def listing_of(name: HubName) -> Listing:
-    """Asks the hub for the newest revision. Raises what its client raises."""
+    """Request the newest revision's listing from the hub. The hub client's exceptions propagate."""
     from huggingface_hub import HfApi, constants
 
     def ask() -> Any:
@@ -109,9 +109,9 @@ def listing_of(name: HubName) -> Listing:
 def files_of(
     name: HubName, sizes: Mapping[str, int], text_only: bool = False, indexed: Collection[str] | None = None
 ) -> list[str]:
-    """The files of a repository that count, weights first. Raises UnsupportedModel.
+    """Return the files to download from a repository, weights first. Raises UnsupportedModel.
 
-    :param indexed: the files that its index names; None: it was not read, and they are told by their names.
+    :param indexed: the files that the index lists, or None to recognize the shards by name.
     """
     weights = [] if name.file else _weights(name, sizes, indexed)
     ggufs = [file for file in sizes if file.endswith(".gguf")]
@@ -120,7 +120,7 @@ def files_of(
         missing = [part for part in parts if part not in sizes]
         if missing:
             raise UnsupportedModel(f"{name}: the repository has no {missing[0]}, which belongs to the model")
-        return parts[:1] if text_only else parts[::-1]  # the first comes last: a model is there when it is
+        return parts[:1] if text_only else parts[::-1]  # first shard last: its presence marks a complete model
     if "config.json" not in sizes or not weights:
         pickled = any(file.endswith((".bin", ".pt", ".pth")) for file in sizes)
         why = "only pickle files, which are never loaded" if pickled else "no weights in safetensors or GGUF"
@@ -132,7 +132,7 @@ def files_of(
 
 
 def _weights(name: HubName, sizes: Mapping[str, int], indexed: Collection[str] | None) -> list[str]:
-    """The index comes first: some of the files that it names are not to be taken for the model."""
+    """Return the weight files, index first, so that an incomplete set of shards is never mistaken for the model."""
     found = sorted(file for file in sizes if file.endswith(".safetensors"))
     if INDEX not in sizes:
         return [WHOLE] if WHOLE in found else [file for file in found if "/" not in file]
@@ -142,8 +142,8 @@ def _weights(name: HubName, sizes: Mapping[str, int], indexed: Collection[str] |
     if indexed and not lacking:
         return [INDEX, *sorted(indexed)]
     if WHOLE in found:
-        return [WHOLE]  # the index is left over from the model that this one was made of
+        return [WHOLE]  # the index is left over from the model that this one was derived from
     if not found:
         return []
-    what = f"names {lacking[0]!r}, which is no safetensors file of the repository" if lacking else "has no weight_map"
+    what = f"names {lacking[0]!r}, which is not a safetensors file in this revision" if lacking else "has no weight_map"
     raise UnsupportedModel(f"{name}: {INDEX} {what}")

@@ -1,4 +1,4 @@
-"""What is known of files that were read before, for as long as they are as they were: gigabytes are read once."""
+"""Cache values derived from large files, such as digests, until the files change, so that each is read only once."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from dsdpsystem._files import changed
 
 
 def noted(path: Path) -> dict[str, Any]:
-    """A JSON object that this package wrote; empty where there is none."""
+    """Read a JSON object written by `note`. Return an empty dict if it is missing or invalid."""
     try:
         value = json.loads(path.read_text("utf-8"))
     except (OSError, ValueError):
@@ -22,32 +22,32 @@ def noted(path: Path) -> dict[str, Any]:
 
 
 def note(path: Path, value: Mapping[str, Any]) -> None:
-    """Write such an object, in one step."""
+    """Write a JSON object atomically."""
     replace_file(path, json.dumps(value).encode() + b"\n", 0o644)
 
 
 class Seen:
-    """Some files as they are now, and what was kept of them when they were last read."""
+    """The cache entry for a set of files, valid while their size and timestamps are unchanged."""
 
     def __init__(self, store: Path, files: Sequence[Path]) -> None:
-        """`store`: a JSON file, made if need be. Raises OSError where one of the files is missing."""
+        """`store`: the cache's JSON file, created if needed. Raises OSError if one of `files` is missing."""
         found = [file.stat() for file in files]
         self._store, self._name = store, str(files[0].resolve())
         self.size = sum(status.st_size for status in found)
-        """bytes of all"""
+        """Total size in bytes."""
         self._written = max(status.st_mtime_ns for status in found)
-        # An archive can bring other content of the same size and date.
+        # Extracting an archive can change the content without changing size or mtime.
         self._changed = max(changed(file) for file in files)
 
     def recall(self) -> str:
-        """What was kept of them; empty where nothing was, or one has changed since."""
+        """Return the cached value, or "" if there is none or a file has changed."""
         entry = noted(self._store).get(self._name)
         if isinstance(entry, list) and entry[:2] == [self.size, self._written] and entry[3:] in ([], [self._changed]):
-            return str(entry[2])  # versions before this one did not note the last number
+            return str(entry[2])  # earlier versions did not store the last number
         return ""
 
     def keep(self, value: str) -> None:
-        """Keep what was read of them; where nothing can be written, they are read again next time."""
+        """Cache `value`. Write errors are ignored; the files are then read again next time."""
         if self.recall() == value:
             return
         entries = {name: entry for name, entry in noted(self._store).items() if Path(name).exists()}

@@ -1,5 +1,5 @@
-"""Digests of a model's weights layer by layer: a machine that has some layers can tell which, and several machines
-together what the whole is.
+"""Per-layer digests of a model's weights. A machine with only some layers can identify those, and the machines of a
+split model can together compute the digest of the whole model.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from .known import Seen
 from .layer_names import LAYER
 
 REST = ""
-"""Stands for all tensors that belong to no layer."""
+"""The key for all tensors that belong to no layer."""
 
 EARLIER = {
     # smollm2, then SmolLM2-135M-Instruct, -360M-Instruct and -1.7B-Instruct as the hub has them
@@ -31,12 +31,13 @@ EARLIER = {
         "28b63138ef219ac369e6a07a24d7689ae06114826366a4fe4d4b94ecd97927f4"
     ),
 }
-"""By :func:`joined` of released models: the digest that versions before this one announce for them."""
+"""The digests that earlier versions announce for released models, keyed by the result of :func:`joined`."""
 
 
 def layer_digests(weights: Mapping[str, Matrix], part: Sequence[int], seen: Seen | None = None) -> dict[str, str]:
-    """Hex SHA-256 by number of layer, and of all the rest for `REST` where layer 0 is among them. What is read is kept
-    in `seen`, if the files are large.
+    """Return the hex SHA-256 of each layer in `part` by layer number, plus `REST` if `part` includes layer 0.
+
+    For large files, the digests are cached in `seen`.
     """
     known = _recalled(seen)
     missing = [str(layer) for layer in part if str(layer) not in known]
@@ -56,7 +57,7 @@ def layer_digests(weights: Mapping[str, Matrix], part: Sequence[int], seen: Seen
 
 
 def joined(digests: Mapping[str, str], part: range) -> str:
-    """Hex digest of neighbouring layers, from those of each; from the first layer on with all that is no layer."""
+    """Combine the digests of consecutive layers into one hex digest. A range that starts at 0 includes `REST`."""
     found = hashlib.sha256()
     for layer in ([REST] if part.start == 0 else []) + [str(layer) for layer in part]:
         found.update(bytes.fromhex(digests[layer]))

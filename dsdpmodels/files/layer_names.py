@@ -1,17 +1,17 @@
-"""Which tensors belong to a layer, by their names in Hugging Face folders."""
+"""Assign tensors to layers by their Hugging Face names."""
 
 from __future__ import annotations
 
 import re
 
 LAYER = re.compile(r"model\.(?:language_model\.)?layers\.(\d+)\.(.+)")
-"""The layer's number, and the tensor's name within it."""
+"""Captures the layer number and the tensor's name within the layer."""
 PICTURES = "model.visual."
-"""What the names of Qwen's picture part begin with. No engine reads it."""
+"""Name prefix of Qwen's vision tensors, which no engine reads."""
 
 
 def wanted(name: str, part: range | None) -> bool:
-    """Whether a machine with these layers (None: all) reads the tensor. What is no layer goes with the first."""
+    """Return whether the layers in `part` (None: all) need this tensor. Non-layer tensors belong to layer 0."""
     found = LAYER.fullmatch(name)
     if name.startswith(PICTURES):
         return False

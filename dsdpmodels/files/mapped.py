@@ -1,7 +1,7 @@
-"""Files that lie in memory: which of their pages this process holds, and which the system alone keeps.
+"""Memory-map files, and control which of their pages count toward this process's resident memory.
 
-What is read of a mapped file counts as this process's memory until it is given back. The system keeps the pages all the
-same for as long as it has room, so that reading them again costs next to nothing.
+Pages of a mapped file that were read count as this process's memory until they are released. The OS keeps released
+pages in its page cache while memory allows, so reading them again is almost free.
 """
 
 from __future__ import annotations
@@ -14,18 +14,16 @@ import numpy as np
 
 
 def map_file(path: Path) -> np.ndarray:
-    """A file's bytes, which all processes that map it share: uint8, read-only. Raises OSError, and ValueError where it
-    is empty.
-    """
+    """Map a file as a shared, read-only uint8 array. Raises OSError, or ValueError if the file is empty."""
     with path.open("rb") as file:
         memory = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-    for advice in ("MADV_HUGEPAGE", "MADV_WILLNEED"):  # large pages, where a system has them for files: 5 % in speed
+    for advice in ("MADV_HUGEPAGE", "MADV_WILLNEED"):  # huge pages, where supported for files, gain 5% in speed
         advise(memory, advice)
     return np.frombuffer(memory, np.uint8)
 
 
 def give_back(array: np.ndarray) -> None:
-    """Leave the pages that an array of a mapped file lies in to the system. Any other array stays as it is."""
+    """Release the pages of a read-only memory-mapped array to the OS. Do nothing for other arrays."""
     memory: object = array
     while isinstance(memory, np.ndarray):
         memory = memory.base
@@ -40,7 +38,7 @@ def give_back(array: np.ndarray) -> None:
 
 
 def advise(memory: mmap.mmap, advice: str, start: int = 0, length: int | None = None) -> None:
-    """Tell the system what is about to happen to a part of mapped memory, where it knows such advice."""
+    """Call madvise on a range of mapped memory, if the OS supports this advice."""
     if hasattr(mmap, advice):
         with suppress(OSError):
             memory.madvise(getattr(mmap, advice), start, len(memory) - start if length is None else length)

@@ -149,8 +149,8 @@ def locate(name_or_path: str) -> ModelFiles:
     if name_or_path.endswith(Q4):
         whole = locate(name_or_path.removesuffix(Q4))
         if whole.kind != "llama":
-            why = whole.refusal or f"{whole.name} is none"
-            raise ModelError(f"{name_or_path}: only a model of weights that the own engine computes has one; {why}")
+            why = whole.refusal or f"{whole.name} is not one"
+            raise ModelError(f"{name_or_path}: :q4 needs a model with weights that the built-in engine can run; {why}")
         return replace(whole, name=whole.name + Q4, options="q4")
     base, _, options = name_or_path.partition(":")
     if base in ("http", "https"):
@@ -178,7 +178,7 @@ def locate(name_or_path: str) -> ModelFiles:
         return _files(path, path.stem)
     if (path / "config.json").is_file():
         if whole := mark_of(path).get("part_of"):
-            raise ModelError(f"{path} has some layers of {whole} only: name {whole} instead")
+            raise ModelError(f"{path} has only some layers of {whole}: use {whole} instead")
         return _files(path, path.resolve().name)
     if not path.exists() and (hub := parse_name(name_or_path)) is not None:
         return _cached(hub)
@@ -188,7 +188,7 @@ def locate(name_or_path: str) -> ModelFiles:
     what = "has no config.json" if path.is_dir() else "is neither a known model nor an existing path"
     if ggufs := model_files(file.name for file in path.glob("*.gguf")) if path.is_dir() else []:  # as in LM Studio
         first = path / ggufs[0]
-        raise ModelError(f"{name_or_path!r} is a folder with {len(ggufs)} .gguf file(s): name one, as in {first}")
+        raise ModelError(f"{name_or_path!r} is a folder with {len(ggufs)} .gguf file(s): choose one, such as {first}")
     if _ollama_has(name_or_path):
         raise ModelError(f"{name_or_path!r} {what}. Ollama has a model of that name here: give {PREFIX}{name_or_path}")
     raise ModelError(
@@ -235,7 +235,7 @@ def _cached(hub: HubName) -> ModelFiles:
     if (found := cached_model(hub)) is None:
         raise ModelError(f"{hub} is neither a path nor in the Hugging Face cache: run `dsdp pull {hub}`")
     if found.is_dir() and not weight_files(found):
-        raise ModelError(f"of {hub} only the tokenizer is here: run `dsdp pull {hub}`")
+        raise ModelError(f"only the tokenizer of {hub} is downloaded: run `dsdp pull {hub}`")
     return _files(found, f"{hub.repository}:{found.name}" if found.suffix == ".gguf" else str(hub))
 
 
@@ -250,7 +250,7 @@ def locate_text(name: str, progress: Progress = quiet, *, foreign: bool = False)
         return locate(name) if whole.path is None else replace(whole, name=whole.name + Q4, options="q4")
     hub = parse_name(name)
     if foreign and hub is None and name not in PULLABLE and not name.startswith((PREFIX, "tm-1")):
-        raise ModelError(f"{name!r} is no name that is known everywhere")
+        raise ModelError(f"{name!r} is not a model name that every machine can resolve")
     try:
         return _cached(hub) if foreign and hub is not None else locate(name)
     except (ModelError, UnsupportedModel):

@@ -1,4 +1,4 @@
-"""Models that Ollama has pulled on this machine: a manifest for each name, and the GGUF file that it leads to."""
+"""Find the models that Ollama has pulled on this machine. Each name has a manifest that points to a GGUF file."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from .safetensors_files import read_json
 
 PREFIX = "ollama:"
 USUAL = ("~/.ollama/models", "/usr/share/ollama/.ollama/models")
-"""Of a user, and of the service that its installer makes on Linux."""
+"""Ollama's default model folders: the user's, and that of the Linux system service."""
 WEIGHTS, ADAPTER = "application/vnd.ollama.image.model", "application/vnd.ollama.image.adapter"
 
 
 def folders() -> list[Path]:
-    """Where Ollama keeps models; OLLAMA_MODELS says it, as it does to Ollama."""
+    """Return Ollama's model folders. OLLAMA_MODELS overrides the defaults, as it does in Ollama."""
     places = [os.environ["OLLAMA_MODELS"]] if os.environ.get("OLLAMA_MODELS") else USUAL
-    return [Path(os.path.expanduser(place)) for place in places]  # as it is for a user without a home
+    return [Path(os.path.expanduser(place)) for place in places]  # does not fail for a user without a home
 
 
 def ollama_file(name: str) -> Path:
-    """The GGUF file of NAME[:TAG], as `ollama list` shows it. Raises ModelError and UnsupportedModel."""
+    """Return the GGUF file for NAME[:TAG], as shown by `ollama list`. Raises ModelError and UnsupportedModel."""
     model, _, tag = name.partition(":")
     parts = model.split("/")
     if not all(parts) or ".." in parts or "/" in tag:
-        raise ModelError(f"{name!r} is no name of Ollama's; `ollama list` shows them")
+        raise ModelError(f"{name!r} is not a valid Ollama model name; see `ollama list`")
     place = [*["registry.ollama.ai", "library"][: max(0, 3 - len(parts))], *parts, tag or "latest"]
     for folder in folders():
         manifest = folder.joinpath("manifests", *place)
@@ -34,9 +34,9 @@ def ollama_file(name: str) -> Path:
             continue
         parts = read_json(manifest).get("layers", ())
         if any(layer.get("mediaType") == ADAPTER for layer in parts):
-            raise UnsupportedModel(f"Ollama's {name} has an adapter beside its weights, which would be left out")
+            raise UnsupportedModel(f"Ollama's {name} has an adapter in addition to its weights, which is not supported")
         layers = [layer for layer in parts if layer.get("mediaType") == WEIGHTS]
         if len(layers) != 1:
-            raise ModelError(f"Ollama's {name} is no single GGUF file")
+            raise ModelError(f"Ollama's {name} is not a single GGUF file")
         return folder / "blobs" / str(layers[0]["digest"]).replace(":", "-")
     raise ModelError(f"Ollama has no {name} in {' or '.join(map(str, folders()))}: run `ollama pull {name}`")

@@ -1,4 +1,4 @@
-"""Rewrites of a conversation under their released names. `ChatTemplate.render` selects its own by probing."""
+"""Conversation rewrites, kept for backward compatibility. `ChatTemplate.render` selects its rewrites by probing."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ID_LETTERS = adapt.SHORT_ID_LENGTH
 
 
 def retold(messages: Sequence[Message]) -> Iterator[list[Message]]:
-    """Yield ever simpler versions of a conversation."""
+    """Yield progressively simpler versions of a conversation."""
     if not all(isinstance(message.get(key), str) for message in messages for key in ("role", "content")):
         return
     calls = with_plain_calls(messages)
@@ -25,7 +25,7 @@ def retold(messages: Sequence[Message]) -> Iterator[list[Message]]:
 
 
 def with_plain_calls(messages: Sequence[Message]) -> list[Message]:
-    """Make the arguments of calls objects, and their ids nine letters and digits."""
+    """Convert tool call arguments to objects, and call ids to nine alphanumeric characters."""
     return adapt.adapt(messages, [adapt.shorten_ids, adapt.arguments_as_objects])
 
 

@@ -1,7 +1,7 @@
-"""Tables of rotary positions, with the same bits on every processor.
+"""Rotary position embedding (RoPE) tables that are bit-identical on every CPU.
 
-Libraries compute powers, sines and cosines with other last bits on other processors, and one bit in a table gives other
-logits. Here powers are rounded correctly, and the rest is made of products and sums, which IEEE 754 defines.
+The last bits of library powers, sines and cosines vary between CPUs, and one different bit in a table changes the
+logits. Here powers are correctly rounded, and the rest uses only products and sums, which IEEE 754 defines exactly.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from typing import Any
 import numpy as np
 
 _AT_ONCE = 512
-"""Positions. All at once would take ten times the memory of the tables on the way."""
+"""Positions per chunk. Computing all at once would temporarily take ten times the tables' memory."""
 _DIGITS = Context(prec=60)
 _HALF_PI = Fraction("1.570796326794896619231321691639751442098584699687552910487472296153908203143")
 
 
 def tables(rope: Mapping[str, Any], head_dim: int, positions: int) -> tuple[np.ndarray, np.ndarray]:
-    """(cos, sin), each float32 [positions, head_dim / 2]; computed in float64, rounded once.
+    """Return (cos, sin), each float32 [positions, head_dim / 2], computed in float64 and rounded once.
 
     `rope`: rope_type, rope_theta and the type's own parameters, as config.json names them.
     """
@@ -39,9 +39,9 @@ def tables(rope: Mapping[str, Any], head_dim: int, positions: int) -> tuple[np.n
 
 
 def _powers(theta: float, size: int) -> np.ndarray:
-    """theta ** -(i / size) for even i: float64 [size / 2], correctly rounded.
+    """Return theta ** -(i / size) for even i, as correctly rounded float64 [size / 2].
 
-    The exponents are float64 numbers, as they always were.
+    The exponents are float64 values, as in earlier versions.
     """
     base = _DIGITS.ln(Decimal(theta))
     exponents = [Decimal(-i / size) for i in range(0, size, 2)]
@@ -49,7 +49,7 @@ def _powers(theta: float, size: int) -> np.ndarray:
 
 
 def _llama3(frequency: np.ndarray, rope: Mapping[str, Any]) -> np.ndarray:
-    """Long waves are slowed down by `factor`, short ones kept, those between blended (Llama 3.1)."""
+    """Apply Llama 3.1's scaling: divide low frequencies by `factor`, keep high ones, and blend those in between."""
     factor, low, high = (float(rope[name]) for name in ("factor", "low_freq_factor", "high_freq_factor"))
     turns = float(rope["original_max_position_embeddings"]) * frequency / (2 * math.pi)
     blend = np.clip((turns - low) / (high - low), 0.0, 1.0)
@@ -57,7 +57,7 @@ def _llama3(frequency: np.ndarray, rope: Mapping[str, Any]) -> np.ndarray:
 
 
 def _parts(value: Fraction, bits: int, count: int) -> list[float]:
-    """`value` as a sum of numbers of so many bits, so that their products with small whole numbers are exact."""
+    """Split `value` into `count` summands of `bits` bits each, so that their products with small integers are exact."""
     found = []
     for _ in range(count):
         scale = Fraction(2) ** (bits - 1 - math.floor(math.log2(value)))
@@ -67,14 +67,14 @@ def _parts(value: Fraction, bits: int, count: int) -> list[float]:
 
 
 def _sine_and_cosine(angle: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Of angles in 0..10**6, float64, to about a unit in the last place."""
+    """Return the sine and cosine of float64 angles in 0..10**6, accurate to about one ULP."""
     quarters = np.rint(angle * (2 / math.pi))
     rest = angle
     for part in _parts(_HALF_PI, 32, 4):
         rest = rest - quarters * part
     square = rest * rest
     sine, cosine = np.ones_like(rest), np.ones_like(rest)
-    for power in range(18, 0, -2):  # Taylor's series from its end; the next term is below 1e-19
+    for power in range(18, 0, -2):  # Taylor series, highest term first; the next term is below 1e-19
         sine = 1 - sine * square * (1 / (power * (power + 1)))
         cosine = 1 - cosine * square * (1 / (power * (power - 1)))
     sine *= rest

@@ -1,6 +1,6 @@
-"""Models that have a name of their own here: weights of the Hugging Face hub, rounded to four bits.
+"""Models with a built-in name: weights from the Hugging Face hub, quantized to four bits after the download.
 
-Version 0.1.0 served them rounded. Nodes of both versions in one cluster have the same bits, hence one profile.
+Version 0.1.0 served them quantized. Reproducing its bits gives old and new nodes in a cluster the same numeric profile.
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ from .safetensors_files import bf16_bits, from_bf16, read_tensors, write_safeten
 
 @dataclass(frozen=True)
 class Pullable:
-    """Where a model's weights are to be had, and what becomes of them."""
+    """The download source of a built-in model, and where it is stored."""
 
-    hub: HubName  # with the one file that is fetched
+    hub: HubName  # includes the one file to download
     commit: str
     weights: str  # SHA-256 of that file
-    sha256: str  # what the finished folder is known by: the .gguf file that version 0.1.0 made it of
+    sha256: str  # identifies the finished folder: the digest of the .gguf file that version 0.1.0 built it from
     directory: str
-    needs: int = 0  # bytes on the disk while the model is fetched and rounded
+    needs: int = 0  # bytes of disk space needed during download and quantization
 
 
 def write_rounded(weights: Path, text: Path, directory: Path, progress: Progress) -> None:
-    """Write `directory` (which exists and is empty) from a safetensors file and a folder with all but weights.
+    """Fill the empty `directory` from the safetensors file `weights` and the JSON files in the folder `text`.
 
     Raises UnsupportedModel where the file is broken.
     """
@@ -40,7 +40,7 @@ def write_rounded(weights: Path, text: Path, directory: Path, progress: Progress
 
 
 def _rounded(tensors: Mapping[str, np.ndarray], progress: Progress) -> dict[str, np.ndarray]:
-    """bfloat16 bits from bfloat16 bits: matrices as llama.cpp's type Q4_1 has them, the embedding as Q8_0 has it."""
+    """Round-trip bfloat16 bits through llama.cpp's quantization: Q4_1 for matrices, Q8_0 for the embedding."""
     from gguf import GGMLQuantizationType, dequantize, quantize
 
     found = {}

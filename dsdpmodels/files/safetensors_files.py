@@ -1,4 +1,4 @@
-"""One file of a model at a time: JSON objects, and safetensors as numpy arrays, without torch and without pickle."""
+"""Read and write single model files: JSON objects, and safetensors as numpy arrays, without torch or pickle."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ def bf16_bits(array: np.ndarray) -> np.ndarray:
 
 
 def from_bf16(bits: np.ndarray) -> np.ndarray:
-    """bfloat16 bits (uint16) as float32."""
+    """Convert bfloat16 bits (uint16) to float32."""
     return (bits.astype(np.uint32) << 16).view(np.float32)
 
 
 class Rounded:
-    """A tensor of other floats as bfloat16 bits: each row is rounded when it is read."""
+    """A view of a float tensor as bfloat16 bits. Rows are rounded when they are read."""
 
     dtype = np.dtype(np.uint16)
 
@@ -41,9 +41,9 @@ class Rounded:
 
 
 def read_json(path: Path) -> dict[str, Any]:
-    """The JSON object in `path`; raises UnsupportedModel where there is none, ModelError where it cannot be read."""
+    """Return the JSON object in `path`. Raises UnsupportedModel if there is none, ModelError if it is unreadable."""
     try:
-        value = from_json(path.read_text("utf-8-sig"))  # editors put a mark before it
+        value = from_json(path.read_text("utf-8-sig"))  # some editors add a byte order mark
     except (OSError, ValueError, MemoryError) as error:
         raise unreadable(path, "readable as JSON", error) from error
     if not isinstance(value, dict):
@@ -55,31 +55,31 @@ _TYPES = {
     "BF16": np.uint16, "F16": np.float16, "F32": np.float32, "F64": np.float64, "I32": np.int32, "I64": np.int64,
 }  # fmt: skip
 _IDLE = ("BOOL", "U8", "I8", "I16", "U16", "U32", "U64")
-"""Types in which no model keeps weights: masks and counters of older checkpoints. They are left out."""
+"""Data types that never hold weights, only masks and counters in older checkpoints. Such tensors are skipped."""
 SAFETENSORS = "a readable safetensors file"
 _POINTER = b"version https://git-lfs"
 
 
 def _header(path: Path) -> tuple[dict[str, Any], int]:
-    """(entries by name, where the data begins). Raises ValueError and OSError."""
+    """Return (entries by name, byte offset of the data). Raises ValueError and OSError."""
     size = path.stat().st_size
     with path.open("rb") as file:
         begin = file.read(len(_POINTER))
         if begin == _POINTER:
-            raise ValueError("it only says where Git LFS has the file; run `git lfs pull`")
+            raise ValueError("it is a Git LFS pointer; run `git lfs pull`")
         length = int.from_bytes(begin[:8], "little")
         if size < 8 or length > min(size - 8, 100_000_000):
             raise ValueError("the header runs past the end of the file")
         file.seek(8)
         header = from_json(file.read(length))
     if not isinstance(header, dict):
-        raise ValueError("the header is no JSON object")
+        raise ValueError("the header is not a JSON object")
     header.pop("__metadata__", None)
     return header, 8 + length
 
 
 def tensor_types(path: Path) -> dict[str, tuple[str, int]]:
-    """(type, elements) by tensor; types as the file calls them: BF16, F32, BOOL. Reads the header only.
+    """Return (data type, element count) by tensor name, with types such as BF16, F32 or BOOL. Reads only the header.
 
     Raises UnsupportedModel.
     """
@@ -90,7 +90,7 @@ def tensor_types(path: Path) -> dict[str, tuple[str, int]]:
 
 
 def tensor_places(path: Path) -> dict[str, tuple[int, int]]:
-    """Where in the file each tensor's bytes begin and end. Reads the header only. Raises UnsupportedModel."""
+    """Return each tensor's (start, end) byte offsets in the file. Reads only the header. Raises UnsupportedModel."""
     try:
         header, start = _header(path)
         offsets = {name: entry["data_offsets"] for name, entry in header.items()}
@@ -103,7 +103,7 @@ def tensor_places(path: Path) -> dict[str, tuple[int, int]]:
 
 
 def read_tensors(path: Path) -> dict[str, np.ndarray]:
-    """All tensors of one file in their own types, mapped (not copied); bfloat16 as bits (uint16).
+    """Return all tensors of a file, memory-mapped and in their stored types; bfloat16 as bits (uint16).
 
     Raises UnsupportedModel for a broken file, and for floats of a type that numpy does not have.
     """
@@ -117,7 +117,7 @@ def read_tensors(path: Path) -> dict[str, np.ndarray]:
             if entry["dtype"] in _IDLE:
                 continue
             if entry["dtype"] not in _TYPES:
-                raise ValueError(f"tensor {name} has dtype {entry['dtype']}, supported are {', '.join(_TYPES)}")
+                raise ValueError(f"tensor {name} has dtype {entry['dtype']}; supported types are {', '.join(_TYPES)}")
             if not 0 <= begin <= end <= data.size:
                 raise ValueError(f"tensor {name} lies outside the file (truncated download?)")
             tensors[name] = data[begin:end].view(_TYPES[entry["dtype"]]).reshape(entry["shape"])
@@ -127,7 +127,7 @@ def read_tensors(path: Path) -> dict[str, np.ndarray]:
 
 
 def read_safetensors(path: Path) -> dict[str, np.ndarray]:
-    """`read_tensors` with all floats as bfloat16 bits (uint16): others are rounded."""
+    """Like `read_tensors`, but round all floats to bfloat16 bits (uint16)."""
     return {name: bf16_bits(value) if value.dtype.kind == "f" else value for name, value in read_tensors(path).items()}
 
 

@@ -1,4 +1,4 @@
-"""Where chat templates run: what transformers offers to them, and an end to those that would have none."""
+"""The jinja2 sandbox for chat templates: the helpers that transformers provides, plus limits on steps and output."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ from datetime import datetime
 from typing import Any
 
 STEPS = 1_000_000
-"""Rounds of loops and calls of functions in one conversation: a second or so."""
+"""Maximum loop iterations and function calls per conversation, which take about a second."""
 LONGEST = 1 << 26
-"""Characters of a conversation."""
+"""Maximum characters in a rendered conversation."""
 COUNT, LOOP = "count of steps", "steps of a loop"
-"""No template can write these names."""
+"""Internal variable and filter names. They contain spaces, so templates cannot refer to them."""
 
 
 class Steps:
-    """Of one conversation."""
+    """The step counter for rendering one conversation."""
 
     def __init__(self) -> None:
         self._done = 0
 
     def another(self) -> None:
-        """Raises TemplateError where there were too many."""
+        """Count one step. Raises TemplateError if the limit is exceeded."""
         from jinja2 import TemplateError
 
         self._done += 1
@@ -31,7 +31,7 @@ class Steps:
 
 
 class Counted:
-    """What a loop goes over."""
+    """A wrapper for a loop's iterable that counts each iteration as a step."""
 
     def __init__(self, items: Any, steps: Steps) -> None:
         self._items, self._steps = items, steps
@@ -46,7 +46,7 @@ class Counted:
 
 
 class Dict:
-    """As much of `dict` as leads nowhere else."""
+    """A restricted replacement for `dict` that exposes no other Python objects."""
 
     def __call__(self, *pairs: Any, **more: Any) -> dict[Any, Any]:
         return dict(*pairs, **more)
@@ -67,13 +67,13 @@ class Program:
         pieces = [node.data for node in tree.find_all(nodes.TemplateData)]
         pieces += [node.value for node in tree.find_all(nodes.Const) if isinstance(node.value, str)]
         self.literals = "\0".join(pieces)
-        """all that the template can write by itself, pieces parted by a zero character"""
+        """All string literals in the template, separated by NUL characters."""
         for loop in tree.find_all(nodes.For):
             loop.iter = nodes.Filter(loop.iter, LOOP, [], [], None, None, lineno=loop.lineno)
         self._template = environment.from_string(tree)
 
     def run(self, steps: Steps, variables: Mapping[str, Any]) -> str:
-        """What it writes. Raises whatever a stranger's program raises."""
+        """Render the template. It is untrusted code, so it may raise any exception."""
         from jinja2 import TemplateError
 
         pieces, size = [], 0
@@ -86,7 +86,7 @@ class Program:
 
 
 def _environment() -> Any:
-    """With loop controls, `generation` blocks, strftime_now, raise_exception, dict.fromkeys and a plain tojson."""
+    """Create the sandbox, with loop controls, `generation`, strftime_now, raise_exception, dict.fromkeys and tojson."""
     from jinja2 import TemplateError, nodes, pass_context
     from jinja2.exceptions import SecurityError
     from jinja2.ext import Extension
@@ -94,14 +94,14 @@ def _environment() -> Any:
     from jinja2.utils import Namespace
 
     class Environment(ImmutableSandboxedEnvironment):
-        """Counts calls: they may go round in circles as loops do."""
+        """A sandbox that counts function calls as steps, because recursion can be endless too."""
 
         def call(__self, __context: Any, __function: Any, *args: Any, **more: Any) -> Any:
             __context.parent[COUNT].another()
             return super().call(__context, __function, *args, **more)
 
     class Generation(Extension):
-        """Marks what an assistant wrote, for training; the text is what stands between."""
+        """The `generation` block, which marks assistant output for training. Renders its body unchanged."""
 
         tags = {"generation"}  # noqa: RUF012
 
@@ -110,7 +110,7 @@ def _environment() -> Any:
             return nodes.Scope(parser.parse_statements(("name:endgeneration",), drop_needle=True), lineno=line)
 
     class Names(Namespace):
-        """Without names that Python keeps for itself."""
+        """A namespace that rejects names with a leading underscore, which Python uses internally."""
 
         def __setitem__(self, name: str, value: Any) -> None:
             if str(name).startswith("_"):
@@ -144,5 +144,5 @@ def _environment() -> Any:
 def _to_json(
     value: Any, ensure_ascii: bool = False, indent: Any = None, separators: Any = None, sort_keys: bool = False
 ) -> str:
-    """jinja2's own escapes what HTML would take for tags."""
+    """Serialize to JSON without the HTML escaping of jinja2's own `tojson`."""
     return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)

@@ -1,4 +1,4 @@
-"""Folders for work in progress. What a killed process left behind is removed by the next one that works there."""
+"""Temporary folders and disk space checks. Folders left by a killed process are removed by the next user."""
 
 from __future__ import annotations
 
@@ -13,36 +13,37 @@ from dsdpmodels.base import ModelError
 
 PREFIX = ".work-"
 OLDER = (".pull-", ".convert-")
-"""Prefixes of version 0.1.0, which had no locks."""
+"""Folder prefixes used by version 0.1.0, which had no locks."""
 DAY = 86400.0
 
 Say = Callable[[str], None]
-"""Takes one line about what is going on."""
+"""Callback that takes a one-line status message."""
 
 
 def silent(text: str) -> None:
-    """A `Say` that says nothing."""
+    """Discard a status message. This is the default `Say`."""
 
 
 def check_space(what: object, needed: int, folder: Path, *, say: Say = silent, variable: str = "DSDP_HOME") -> None:
-    """Raise ModelError if the disk with ``folder``, which need not exist yet, has less than ``needed`` bytes left; else
-    say what is about to fill it. ``variable``: of the environment, that moves the folder.
+    """Raise ModelError if the disk of ``folder`` has fewer than ``needed`` bytes free; otherwise announce the download.
+
+    ``folder`` need not exist yet. ``variable``: the environment variable that relocates it.
     """
     free = shutil.disk_usage(next(path for path in (folder, *folder.parents) if path.exists())).free
     if needed > free:
-        left = f"{folder} has {size_text(free)} left; {variable} can name one on another disk"
+        left = f"{folder} has {size_text(free)} left; set {variable} to use another disk"
         raise ModelError(f"{what} needs {size_text(needed)}, and {left}")
-    say(f"fetching {what}, which takes {size_text(needed)}; {folder} has {size_text(free)} left")
+    say(f"downloading {what}, which takes {size_text(needed)}; {folder} has {size_text(free)} left")
 
 
 def size_text(count: int) -> str:
-    """Bytes, for people."""
+    """Format a byte count in MB or GB."""
     return f"{count / 1e9:.1f} GB" if count >= 10**9 else f"{max(1, round(count / 1e6))} MB"
 
 
 @contextmanager
 def scratch(parent: Path) -> Iterator[Path]:
-    """An empty folder in `parent`, made if need be; both it and what is in it are gone when the block ends."""
+    """Yield an empty temporary folder in `parent`, which is created if needed. Delete the folder on exit."""
     from filelock import FileLock
 
     parent.mkdir(parents=True, exist_ok=True)
@@ -60,9 +61,9 @@ def scratch(parent: Path) -> Iterator[Path]:
 
 
 def _remove(folder: Path, lock: Path) -> None:
-    """While the lock is held. On Windows a file that is still mapped stays, until the next :func:`clean`."""
+    """Delete a folder whose lock is held. On Windows, a file that is still mapped stays until the next `clean`."""
     shutil.rmtree(folder, ignore_errors=True)
-    with suppress(PermissionError):  # Windows removes no open file. There filelock does it, at the release.
+    with suppress(PermissionError):  # Windows cannot delete an open file; there, filelock deletes it on release.
         lock.unlink(missing_ok=True)
 
 

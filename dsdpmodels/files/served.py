@@ -23,10 +23,10 @@ from .ollama_models import PREFIX, ollama_file
 
 
 def remember(name: str, digest: bytes, files: ModelFiles) -> None:
-    """`name`: as others see it; `digest`: of its vocabulary. A disk that takes nothing is no fault."""
+    """Record the folder of the model served as `name`, with vocabulary digest `digest`. Write errors are ignored."""
     whole = name.removesuffix(Q4)
     if files.path is None or whole in PULLABLE or parse_name(whole) is not None:
-        return  # those are known everywhere
+        return  # every machine can resolve these names
     note = _note(name, digest)
     text = json.dumps({"name": name, "path": str(files.path.absolute())}) + "\n"
     with suppress(OSError):
@@ -39,7 +39,7 @@ def remember(name: str, digest: bytes, files: ModelFiles) -> None:
 
 
 def recall(name: str, digest: bytes) -> ModelFiles | None:
-    """Files with the tokenizer of that model; None: this machine has not served it, or they are gone."""
+    """Return the files with that model's tokenizer, or None if this machine never served it or they are gone."""
     folder = noted_folder(_note(name, digest)) or noted_folder(_note(name.removesuffix(Q4), digest))
     return None if folder is None else ModelFiles("hf", name, folder)
 
@@ -59,7 +59,7 @@ def has_tokenizer(name: str) -> bool:
 def alias(model: str) -> str:
     """Return the served name for a path in :func:`own_models`, and any other text unchanged.
 
-    The text may be a stranger's: it is only compared. Raises ModelError if other files have the same name.
+    The text may be untrusted, so it is only compared. Raises ModelError if other files have the same name.
     """
     name = own_models().get(model.removesuffix(Q4))
     return name + Q4 * model.endswith(Q4) if name and path_of(name) else model

@@ -1,4 +1,4 @@
-"""The bytes that a token stands for, which its entry in the vocabulary spells in one of two ways."""
+"""Decode a vocabulary entry to the bytes that it represents, for byte-level and SentencePiece tokenizers."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ SPACE = "▁"
 _PLAIN = [*range(33, 127), *range(161, 173), *range(174, 256)]
 _OTHERS = [byte for byte in range(256) if byte not in _PLAIN]
 BYTES = {chr(byte): byte for byte in _PLAIN} | {chr(256 + at): byte for at, byte in enumerate(_OTHERS)}
-"""How byte-level tokenizers write bytes: as the Latin letters that can be seen, the others from U+0100 on."""
+"""The byte-level alphabet: printable Latin-1 characters represent themselves, and other bytes start at U+0100."""
 
 
 def steps(part: Mapping[str, Any] | None) -> Iterator[Mapping[str, Any]]:
-    """The steps of a normalizer, pre-tokenizer or decoder, sequences opened."""
+    """Yield the steps of a normalizer, pre-tokenizer or decoder, flattening nested sequences."""
     if not part:
         return
     inner = next((part[key] for key in ("normalizers", "pretokenizers", "decoders") if key in part), None)
@@ -24,8 +24,9 @@ def steps(part: Mapping[str, Any] | None) -> Iterator[Mapping[str, Any]]:
 
 
 def bytes_of(entry: str, byte_level: bool) -> bytes:
-    """Those of an entry that was not added as it is. ``byte_level``: the decoder's kind; else unknown letters are
-    spelled as ``<0xF0>``.
+    """Return the bytes of a vocabulary entry that is not an added token.
+
+    ``byte_level``: whether the decoder is byte-level. Otherwise, fallback bytes are written as ``<0xF0>``.
     """
     if byte_level:
         return bytes(BYTES[letter] for letter in entry) if all(letter in BYTES for letter in entry) else b""

@@ -1,6 +1,6 @@
-"""How byte-level tokenizers cut a text into words before they merge letters: by the names that GGUF files have for it.
+"""Pre-tokenizer patterns, which split text into words before byte-level BPE, by their names in GGUF files.
 
-A cutter is a list of patterns. Each one cuts what those before it left, and what it matches stays in one piece.
+A pre-tokenizer is a list of regular expressions. Each splits the output of the previous one; a match becomes one piece.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ def _either(*parts: str) -> str:
 
 
 def _words(numbers: str, letters: str = _LETTERS, marks: str = _MARKS + r"[\r\n]*", spaces: str = _SPACES) -> str:
-    """The form that most tokenizers since GPT-4's share: endings like 's, words, numbers, signs, white space."""
+    """Return the pattern common since GPT-4: contractions such as 's, words, numbers, punctuation and whitespace."""
     return _either(f"(?i:{_ENDINGS})", letters, numbers, marks, spaces)
 
 
 def _cased(ending: str, upper: str = _UPPER, lower: str = _LOWER) -> str:
-    """Words that may be cut before a capital letter."""
+    """Return a pattern for words that may be split before a capital letter."""
     begin = r"[^\r\n\p{L}\p{N}]?"
     return _either(f"{begin}{upper}*{lower}+{ending}", f"{begin}{upper}+{lower}*{ending}")
 
@@ -44,7 +44,7 @@ _DEEPSEEK3 = _either(
     _ASCII_MARKS + "[A-Za-z]+", r"[^\r\n\p{L}\p{P}\p{S}]?[\p{L}\p{M}]+", r" ?[\p{P}\p{S}]+[\r\n]*", _SPACES
 )
 _THOUSANDS = (r"\p{N}+", r"\A\p{N}{1,2}(?=(?:\p{N}{3})+\z)", r"\p{N}{3}")
-"""Digits in threes from the right. As one pattern, that takes time by the square of a number's length."""
+"""Groups digits in threes from the right. A single pattern would take quadratic time in the number's length."""
 _WITHOUT_SPACES = (
     r"[\x{4e00}-\x{9fff}\x{3400}-\x{4dbf}\x{f900}-\x{faff}\x{2f00}-\x{2fdf}\x{3040}-\x{30ff}\x{ff65}-\x{ff9f}"
     r"\x{e40}-\x{eff}\x{1780}-\x{17ff}\x{1000}-\x{109f}\x{aa60}-\x{aa7f}\x{a9e0}-\x{a9ff}\x{ac00}-\x{d7af}"
@@ -95,13 +95,13 @@ _KINDS: tuple[tuple[str, tuple[str, ...]], ...] = (
 SPLITTERS = {name: patterns for names, patterns in _KINDS for name in names.split()}
 """Patterns by the value of tokenizer.ggml.pre."""
 BEGINNING = {"llama-bpe", "llama3", "llama-v3", "falcon3", "falcon-h1", "pixtral", "midm-2.0", "lfm2", "tekken"}
-"""Those whose texts begin with a token of their own where the file does not say."""
+"""Pre-tokenizers that add a BOS token unless the file specifies otherwise."""
 WHOLE = BEGINNING | {"glm4", "glm5", "minicpm5", "inkling2"}
-"""Those for which a word that is a token is that token, whether merges lead to it or not."""
+"""Pre-tokenizers for which a word in the vocabulary is one token, even if no merges produce it (`ignore_merges`)."""
 
 
 def splitter_of(pre_tokenizer: Mapping[str, Any] | None) -> str:
-    """The name of what `pre_tokenizer` of a tokenizer.json does; empty where GGUF files have none for it."""
+    """Return the GGUF name for the `pre_tokenizer` of a tokenizer.json, or "" if there is none."""
     steps = (pre_tokenizer or {}).get("pretokenizers", [pre_tokenizer or {}])
     patterns: list[Any] = []
     for step in steps:

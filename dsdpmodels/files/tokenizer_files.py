@@ -1,4 +1,4 @@
-"""The files that say what a model's tokenizer is, read as transformers reads them."""
+"""Read a model's tokenizer files and chat templates the way transformers does."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from dsdpmodels.base import UnsupportedModel
 from .safetensors_files import read_json
 
 LONG = 10_000
-"""Characters that take some milliseconds."""
+"""Text length in characters above which encoding releases the GIL. Encoding this much takes a few milliseconds."""
 TEMPLATES = "additional_chat_templates"
-"""A folder with those that have a name, such as tool_use.jinja."""
+"""Folder of named chat templates, such as tool_use.jinja."""
 FLAGS = ("special", "normalized", "single_word", "lstrip", "rstrip")
 EXTRA = ("additional_special_tokens", "extra_special_tokens")
-"""Fields with special tokens that have no name of their own, or any name."""
+"""Configuration fields that list further special tokens, unnamed or with arbitrary names."""
 
 
 def _content(token: Any) -> Any:
-    """The text of a token, which may stand with its flags."""
+    """Return the text of a token, given as a string or as an object with flags."""
     return token.get("content") if isinstance(token, Mapping) else token
 
 
 def encoded(tokenizer: Any, text: str, special: bool = False) -> Any:
-    """The encoding of a text; `special`: with what its beginning and end want.
+    """Encode a text. `special`: add the tokenizer's BOS and EOS tokens.
 
-    A long one is read without the interpreter's lock, so that other threads go on.
+    Long texts are encoded without holding the GIL, so that other threads keep running.
     """
     if len(text) <= LONG:
         return tokenizer.encode(text, add_special_tokens=special)
@@ -37,7 +37,7 @@ def encoded(tokenizer: Any, text: str, special: bool = False) -> Any:
 
 
 class TokenizerFiles:
-    """tokenizer.json with what tokenizer_config.json and older files add to it. All raise UnsupportedModel."""
+    """tokenizer.json, merged with tokenizer_config.json and legacy files. Any method may raise UnsupportedModel."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -45,7 +45,7 @@ class TokenizerFiles:
         self.config = self.optional("tokenizer_config.json")
 
     def optional(self, name: str) -> dict[str, Any]:
-        """The object in a file; empty where there is no such file."""
+        """Return the JSON object in the file `name`, or an empty dict if the file does not exist."""
         path = self.directory / name
         return read_json(path) if path.is_file() else {}
 
@@ -54,7 +54,7 @@ class TokenizerFiles:
         """Tokens that are not in the model's own vocabulary, by id: {"content": ..., and some of `FLAGS`}."""
         entries = self.config.get("added_tokens_decoder")
         try:
-            if entries is None:  # the older file says no more than the ids
+            if entries is None:  # the legacy file has only the ids
                 older = self.optional("added_tokens.json").items()
                 entries = {
                     number: {"content": token, "special": token in self.special, "normalized": False}
@@ -62,20 +62,20 @@ class TokenizerFiles:
                 }
             found = {int(number): dict(entry) for number, entry in entries.items()}
             if not all(isinstance(entry["content"], str) for entry in found.values()):
-                raise ValueError("a token is no text")
+                raise ValueError("a token is not a string")
         except (KeyError, TypeError, ValueError, AttributeError) as error:
-            raise UnsupportedModel(f"{self.directory}: added tokens of an unknown layout ({error})") from error
+            raise UnsupportedModel(f"{self.directory}: the added tokens have an unknown layout ({error})") from error
         return dict(sorted(found.items()))
 
     @cached_property
     def _about(self) -> dict[str, Any]:
-        """special_tokens_map.json counts where the newer file is silent."""
+        """The configuration, overridden by special_tokens_map.json unless it has `added_tokens_decoder`."""
         older = {} if "added_tokens_decoder" in self.config else self.optional("special_tokens_map.json")
         return {**self.config, **older}
 
     @cached_property
     def named(self) -> dict[str, str]:
-        """bos_token and the others that have a name."""
+        """Named special tokens, such as bos_token."""
         found = {}
         for key, value in self._about.items():
             token = _content(value)
@@ -85,7 +85,7 @@ class TokenizerFiles:
 
     @cached_property
     def special(self) -> frozenset[str]:
-        """All that the files call special tokens, wherever else they stand."""
+        """All tokens that the files declare special, whether or not they are added tokens."""
         found = set(self.named.values())
         for key in EXTRA:
             more = self._about.get(key) or ()
@@ -99,7 +99,7 @@ class TokenizerFiles:
         return self.template_for(tools=False)
 
     def template_for(self, tools: bool) -> str | None:
-        """The source of the one for conversations with tools, or without."""
+        """Return the source of the chat template for conversations with or without tools."""
         found = self.templates
         if tools and "tool_use" in found:
             return found["tool_use"]
@@ -109,7 +109,7 @@ class TokenizerFiles:
 
     @cached_property
     def templates(self) -> dict[str, str]:
-        """Sources of all chat templates by name. Files of their own count before what the configuration has."""
+        """Sources of all chat templates by name. Separate .jinja files take precedence over the configuration."""
         more = sorted((self.directory / TEMPLATES).glob("*.jinja"))
         files = {"default": self.directory / "chat_template.jinja", **{path.stem: path for path in more}}
         if found := {name: path.read_text("utf-8-sig") for name, path in files.items() if path.is_file()}:
@@ -119,11 +119,11 @@ class TokenizerFiles:
             given = {entry.get("name"): entry.get("template") for entry in given if isinstance(entry, Mapping)}
         named = given if isinstance(given, Mapping) else {} if given is None else {"default": given}
         if not all(isinstance(text, str) for text in named.values()):
-            raise UnsupportedModel(f"{self.directory}: its chat template is no text")
+            raise UnsupportedModel(f"{self.directory}: its chat template is not a string")
         return dict(named)
 
     def open(self) -> Any:
-        """The tokenizer of the package tokenizers: nothing cut off or filled up, no chance in it, all tokens there."""
+        """Return a `tokenizers.Tokenizer` with all added tokens, and without truncation, padding or dropout."""
         from tokenizers import AddedToken, Tokenizer
 
         try:
@@ -144,7 +144,7 @@ class TokenizerFiles:
             entry["content"]: {name: bool(entry[name]) for name in FLAGS if name in entry}
             for entry in self.added.values()
         }
-        for token in sorted(self.special):  # a word of the vocabulary would be built up from letters
+        for token in sorted(self.special):  # unless added, a vocabulary entry would go through BPE merging
             if token and tokenizer.token_to_id(token) is not None:
                 wanted.setdefault(token, {"special": True, "normalized": False})
         tokenizer.add_tokens([AddedToken(token, **flags) for token, flags in wanted.items() if token not in known])
@@ -152,20 +152,20 @@ class TokenizerFiles:
             token = entry["content"]
             if tokenizer.token_to_id(token) != number:
                 raise UnsupportedModel(
-                    f"{self.directory}: an added token {token!r} has the id {number}, which tokenizer.json uses "
-                    "otherwise; save the tokenizer again"
+                    f"{self.directory}: an added token {token!r} has the id {number}, which conflicts with "
+                    "tokenizer.json; save the tokenizer again"
                 )
         return tokenizer
 
     def _space_as_llama(self, tokenizer: Any) -> None:
-        """transformers reads the class LlamaTokenizer in its own way, whatever tokenizer.json says: a space goes before
-        the text, and before what follows a control token only where `legacy` is set.
+        """Match how transformers loads LlamaTokenizer, regardless of tokenizer.json: prepend a space to the text, and
+        to text after a control token only if `legacy` is set.
         """
         from tokenizers.pre_tokenizers import Metaspace
 
         if str(self.config.get("tokenizer_class")).removesuffix("Fast") != "LlamaTokenizer":
             return
-        if "Prepend" not in str(read_json(self.path).get("normalizer")):  # others of the name are no such models
+        if "Prepend" not in str(read_json(self.path).get("normalizer")):  # other tokenizers reuse the class name
             return
         scheme = "always" if self.config.get("legacy") else "first"
         tokenizer.normalizer = None
@@ -174,7 +174,7 @@ class TokenizerFiles:
         )
 
     def entries(self) -> list[str]:
-        """The raw vocabulary by id, added tokens included; an id that nothing uses has an empty entry."""
+        """Return the raw vocabulary by id, including added tokens. Unused ids have empty entries."""
         if not self.path.is_file():
             raise UnsupportedModel(f"{self.directory}: no tokenizer.json; save the tokenizer in the fast format")
         raw = read_json(self.path)

@@ -193,7 +193,7 @@ class Text:
         variables: Mapping[str, Any] | None,
     ) -> tuple[str, bool]:
         if tools and not self.takes_tools:
-            raise UnsupportedModel(f"{self._files.directory}: the chat template has no place for tools")
+            raise UnsupportedModel(f"{self._files.directory}: the chat template does not support tools")
         template = self._template_for(bool(tools))
         if template is None:
             return mark("\n".join(message["content"] for message in spelled(messages)), self._control)
@@ -208,7 +208,7 @@ class Text:
         value = next((each for each in values if each is not None), None)
         found = {number for number in (value if isinstance(value, list) else [value]) if type(number) is int}
         if unknown := sorted(number for number in found if not 0 <= number < 1 << 31 or not self._knows(number)):
-            log.warning("%s: eos_token_id %s is no token and never ends an answer", self._files.directory, unknown)
+            log.warning("%s: eos_token_id %s is not in the vocabulary and is ignored", self._files.directory, unknown)
         token = self._files.named.get("eos_token")
         if token and (known := self._tokenizer.token_to_id(token)) is not None:
             found.add(known)

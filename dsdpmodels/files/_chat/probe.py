@@ -73,17 +73,17 @@ class Capabilities:
     """The result of probing one template."""
 
     adapters: frozenset[Adapter]
-    """for the features that it lacks"""
+    """Adapters for the features that the template lacks."""
     lists_tools: bool
     whole_schemas: bool
-    """it renders every keyword of a tool's schema"""
+    """Whether the template renders every keyword of a tool's schema."""
     efforts: tuple[str, ...]
-    """those of `EFFORTS` that it accepts"""
+    """The values in `EFFORTS` that the template accepts."""
     needs_defaults: bool
-    """it fails without `default_variables`"""
+    """Whether the template fails without `default_variables`."""
 
     def adapt_variables(self, variables: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Add missing variables, and replace a refused reasoning effort with the nearest one; of two, the higher."""
+        """Add missing variables, and replace an unsupported reasoning effort with the nearest (on a tie, higher)."""
         if self.needs_defaults:
             variables = {**default_variables(), **variables}
         effort = variables.get("reasoning_effort")
@@ -94,7 +94,7 @@ class Capabilities:
 
 
 def default_variables() -> dict[str, Any]:
-    """Return what some tool-use templates read without testing for it. Other templates test whether it is defined."""
+    """Return the variables that some tool-use templates read unchecked. Other templates test if they are defined."""
     return {"tools": [], "functions": "[]", "datetime": datetime.now().strftime("%b %d %Y")}
 
 

@@ -193,7 +193,7 @@ def _simplify(root: Schema) -> Schema:
 
 
 def _compatible(inner: Schema, outer: Schema) -> bool:
-    """Whether two schemas can be merged without one overwriting the other."""
+    """Return whether two schemas can be merged without one overwriting the other."""
     return all(inner[key] == outer[key] for key in inner.keys() & outer.keys() - {"title", "description", "$ref"})
 
 
