@@ -1,7 +1,7 @@
-"""llama.cpp in this process: every architecture and kind of weights that it knows, from a .gguf file.
+"""The llama.cpp engine: runs a .gguf file in this process, in any architecture and quantization that llama.cpp knows.
 
-Its defaults choose kernels by the number of rows, so a row's bits would depend on what else is computed. Switches and
-padding prevent that (see :mod:`.loading`), a probe at start checks it, and the profile says what was found.
+By default llama.cpp selects kernels by batch size, so a row's logits would depend on the rest of the batch. Flags and
+padding prevent that (see :mod:`.loading`), a startup probe checks it, and the numeric profile records the result.
 """
 
 from ._footprint import state_bytes

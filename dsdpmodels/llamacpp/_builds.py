@@ -1,4 +1,4 @@
-"""A build of llama.cpp that the user names: where its library is, and what tells it from every other build."""
+"""Locate, load and identify a llama.cpp build that the user supplies through DSDP_LIBLLAMA."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from dsdpsystem._native import file_at
 
 NAMES = ("libllama.so", "libllama.dylib", "llama.dll")
 FOLDERS = (".", "lib", "bin", "Library/bin", "build/bin", "build/bin/Release")
-"""Where the library lies in an unpacked release, an installation, a build's folder and a checkout."""
+"""Subfolders that hold the library in an unpacked release, an installation, a build folder or a source checkout."""
 GGML = ("ggml.dll", "ggml-base.dll")
-"""Beside llama.dll. Other systems find a function in what a library depends on; Windows does not."""
+"""Libraries to load with llama.dll. Unlike other systems, Windows does not look up symbols in dependencies."""
 _NUMBER = re.compile(r"llama(?:\.so\.0\.0\.|\.0\.0\.|\.cpp-|-b)(\d{4,})")
-"""In the names of the library's file, of conda's record, and of a release. Clones without history count from 1."""
+"""Finds the build number in the name of a library, conda record or release. Shallow clones count from 1: no match."""
 
 
 class Libraries(ctypes.CDLL):
-    """A library, and further ones in which a function is looked for."""
+    """A shared library that also looks up functions in additional libraries."""
 
     def __init__(self, file: Path, *others: Path) -> None:
         self._others = [ctypes.CDLL(str(other)) for other in others]
@@ -34,20 +34,20 @@ class Libraries(ctypes.CDLL):
 
 
 def file_named(path: Path) -> Path | None:
-    """The library that a file or a folder stands for; None: there is none."""
+    """Return the library at `path`, which may be the file itself or a folder, or None if there is none."""
     places = [path, *(path / folder / name for folder in FOLDERS for name in NAMES)]
     return next((place.absolute() for place in places if os.path.isfile(place)), None)
 
 
 def open_build(file: Path) -> ctypes.CDLL:
-    """The library with the functions of ggml. Raises OSError."""
-    if file.suffix == ".dll":  # ggml loads a device's code by itself, and that looks for CUDA's DLLs along the path
+    """Load the library together with ggml's functions. Raises OSError."""
+    if file.suffix == ".dll":  # ggml loads device backends itself, and they search PATH for CUDA's DLLs
         os.environ["PATH"] = f"{file.parent}{os.pathsep}{os.environ.get('PATH', '')}"
     return Libraries(file, *(other for name in GGML if (other := file.with_name(name)).is_file()))
 
 
 def number_of(file: Path) -> int | None:
-    """llama.cpp's number of the build that a library is of, as names around it tell; the C interface does not."""
+    """Return the llama.cpp build number from nearby file names, or None. The C API does not report it."""
     file = file.resolve()
     records = [record for folder in file.parents[:3] for record in folder.glob("conda-meta/llama.cpp-*.json")]
     return next((int(found[1]) for path in (file, file.parent, *records) if (found := _NUMBER.search(path.name))), None)
@@ -55,7 +55,7 @@ def number_of(file: Path) -> int | None:
 
 @cache
 def digest_of(library: ctypes.CDLL) -> str:
-    """Of the files that compute (hex): libllama, ggml, and the code of each device, wherever the system found them."""
+    """Return a hex digest of the loaded libllama, ggml and device backend files, wherever the OS found them."""
     addresses = [ctypes.cast(each, ctypes.c_void_p).value for each in (library.llama_decode, library.ggml_init)]
     addresses += [library.ggml_backend_reg_get(number) for number in range(library.ggml_backend_reg_count())]
     digests = []

@@ -1,11 +1,13 @@
-"""Models whose cache cannot be cut anywhere: a session is one sequence, and a tree is computed branch by branch.
+"""Engine for models whose cache cannot be truncated at an arbitrary position.
 
-- **Recurrent layers** go back by llama.cpp's *snapshots*, one for each row of the last forward. Some architectures have
-  none. A branch beside the sequence would take a state of its own, and read all weights once more.
-- **A sliding window** goes back as far as its cells are there. Its cache never wraps around, since attention adds up in
-  the order of the cells: before it is full, the window is moved to its front.
+Each session is a single sequence (a *chain*), and a draft tree is computed one branch at a time.
 
-Any further, a session goes back to a mark (:mod:`._marks`).
+- **Recurrent layers** roll back through llama.cpp's *snapshots*, one per row of the last forward pass. Some
+  architectures have none. A parallel branch would need its own state, and would read all weights again.
+- **A sliding window** rolls back as far as its cells still exist. Its cache never wraps around, because attention sums
+  in cell order: before the cache fills up, the window is moved to its front.
+
+To roll back further, a session restores a state checkpoint, called a *mark* in the code (see :class:`Marks`).
 """
 
 from __future__ import annotations
@@ -23,20 +25,22 @@ from .sessions import Session, Sessions
 from .trees import closure, lay_out
 
 SPACING = 256
-"""Positions after which a session leaves a mark in any case."""
+"""Positions after which a session always saves a checkpoint."""
 FAR = 64
-"""Positions that were computed again, from which on the place is worth a mark that stays."""
+"""A rollback that recomputes at least this many positions pins a checkpoint near the point of divergence."""
 BEHIND = 6
-"""Without snapshots: committed rows that are computed again in each round, before they get a forward and a mark."""
+"""Without snapshots: committed rows to recompute each round before they get their own forward pass and checkpoint."""
 AHEAD = 16
-"""Positions between the marks of a drafter that runs ahead of the committed text."""
+"""Positions between the checkpoints of a drafter that runs ahead of the committed tokens."""
 DRAFTS = 64
-"""Cells that a window's cache keeps free behind the committed text, so that it is not moved in the midst of drafts."""
+"""Cells kept free after the committed tokens in a sliding window's cache, so that it is not moved between drafts."""
 
 
 class ChainEngine(Engine):
-    """`Engine` for such a model. `marks`: the most of one session. `walks`: who asks for a node has accepted its path,
-    as a verifier has; else all that was asked for is computed at once.
+    """An `Engine` that rolls back through snapshots and checkpoints.
+
+    `marks`: maximum checkpoints per session. `walks`: whether the caller requests a node only after accepting the path
+    to it, as a verifier does. Otherwise all wanted nodes are computed immediately.
     """
 
     def __init__(
@@ -54,13 +58,13 @@ class ChainEngine(Engine):
         self._marks, self._walks = marks, walks
 
     def cached(self, key: Hashable, prefix: Sequence[int]) -> int:
-        """How many leading positions of `prefix` cost nothing more."""
+        """Return how many leading positions of `prefix` are available at no further cost."""
         session = self._sessions.get(key)
         if session is None:
             return 0
         matching = session.matching(prefix)
         reach = session.marks.reach(matching)
-        return matching if matching - reach < self._forward.least else reach  # so few take the place of padding
+        return matching if matching - reach < self._forward.least else reach  # so few rows just replace padding
 
     def _rewind(self, session: Session[Context], length: int) -> None:
         _go_back(session, length)
@@ -68,7 +72,7 @@ class ChainEngine(Engine):
     def logits(
         self, requests: Sequence[TreeRequest], wanted: Sequence[Collection[int]]
     ) -> list[Mapping[int, np.ndarray]]:
-        """For each request the logits of its wanted nodes; those beside the deepest branch may come when asked for."""
+        """Return the logits of each request's wanted nodes. Those off the deepest branch may be computed lazily."""
         self._sessions.admit(self._needs(requests, wanted))
         found = [_Branches(self, request, nodes) for request, nodes in zip(requests, wanted)]
         for branches in found:
@@ -77,7 +81,7 @@ class ChainEngine(Engine):
         return [*found]
 
     def branch(self, request: TreeRequest, node: int, wanted: Collection[int]) -> dict[int, np.ndarray]:
-        """Logits of `node`, and of wanted nodes on the deepest way down from it, as far as snapshots take that back."""
+        """Return the logits of `node` and of wanted nodes on the deepest path below it, within the snapshot limit."""
         below = {node}
         for number in range(node + 1, len(request.parents) + 1):
             if request.parents[number - 1] in below:
@@ -99,15 +103,15 @@ class ChainEngine(Engine):
     def _read(self, key: Hashable, prefix: Sequence[int], have: int, end: int) -> None:
         session = self._sessions.get(key)
         matching = 0 if session is None else session.matching(prefix)
-        asked = [end - 1] if end == len(prefix) else []  # the next request wants them
+        asked = [end - 1] if end == len(prefix) else []  # the next request needs these logits
         self._advance(key, [*map(int, prefix[:end])], matching, end, asked, len(prefix) - NEAR)
 
     def _advance(
         self, key: Hashable, path: list[int], keep: int, firm: int, asked: Collection[int], prompt: int = 0
     ) -> Session[Context]:
-        """Compute `path`, of which the first `keep` positions are as the session has them and `firm` are committed.
+        """Compute `path`, whose first `keep` positions match the session and whose first `firm` are committed.
 
-        Logits at the positions `asked` go into the session. `prompt`: where the mark for a chat's next turn belongs.
+        Stores the logits at the positions `asked` in the session. `prompt`: where to checkpoint for a chat's next turn.
         """
         need = {key: len(path) + self._forward.least}
         self._sessions.admit(need)
@@ -129,7 +133,7 @@ class ChainEngine(Engine):
         return session
 
     def _pieces(self, session: Session[Context], rows: Sequence[Row], firm: int) -> Iterator[Sequence[Row]]:
-        """Forwards end where marks are to stay, and before drafts that could not be taken back otherwise."""
+        """Split rows into forward passes at pinned checkpoints, and before drafts that could not be rolled back."""
         start, end, context = rows[0].position, rows[-1].position + 1, session.context
         cuts = [session.marks.prompt, session.marks.fork]
         crowded = end - start > context.snapshots + 1 if context.snapshots else firm - start > BEHIND
@@ -143,7 +147,7 @@ class ChainEngine(Engine):
         yield from self._forward.pieces(rows[done:])
 
     def _append(self, session: Session[Context], rows: Sequence[Row], firm: int) -> None:
-        """One forward. It is filled up in the same sequence, with drafts like any others that nobody will accept."""
+        """Run one forward pass. Padding rows join the same sequence, like drafts that will never be accepted."""
         context, start = session.context, len(session.chain)
         least = self._least(rows)
         full = [*rows, *(Row(0, start + number, (0,), False) for number in range(len(rows), least))]
@@ -156,7 +160,7 @@ class ChainEngine(Engine):
         self._count(rows)
 
     def _prepare(self, session: Session[Context], rows: int, firm: int) -> None:
-        """Before a forward: leave a mark where one is due, and move the window where its cache is about to be full."""
+        """Before a forward pass, save a checkpoint if one is due, and move the window if its cache is almost full."""
         context, marks, start = session.context, session.marks, len(session.chain)
         behind, window = start - marks.before(start), context.model.window
         used = min(marks.packed, window) + start - marks.packed
@@ -172,7 +176,7 @@ class ChainEngine(Engine):
 
 
 class _Branches(Mapping[int, np.ndarray]):
-    """The logits of a request by node, computed when they are asked for."""
+    """A request's logits by node, computed on first access."""
 
     def __init__(self, engine: ChainEngine, request: TreeRequest, wanted: Collection[int]) -> None:
         self._engine, self._request, self._wanted = engine, request, wanted
@@ -191,20 +195,20 @@ class _Branches(Mapping[int, np.ndarray]):
 
 
 def _go_back(session: Session[Context], keep: int) -> None:
-    """To `keep` positions, or to the last mark before that. A forward has to follow."""
+    """Roll back to `keep` positions, or to the last checkpoint before that. A forward pass must follow."""
     context, marks = session.context, session.marks
     length = marks.reach(keep)
     if length == 0 and session.chain:  # An empty fork keeps `marks.fork`.
         context.clear()
         session.marks = marks = Marks()
     elif length < marks.floor:
-        context.restore(marks.states[length])  # first: then there is nothing recurrent to cut
+        context.restore(marks.states[length])  # restore first, so that no recurrent state needs truncating
         context.cut(0, length)
         marks.pack(length)
     elif length < len(session.chain):
         context.cut(0, length)
     if context.model.recurrent and length < len(session.chain):
-        marks.floor = length  # snapshots serve once
+        marks.floor = length  # snapshots can be used only once
     if keep - length >= FAR:
         marks.fork = keep - NEAR
     marks.forget(length)

@@ -1,7 +1,7 @@
-"""The draft head of a GGUF file (multi-token prediction) in llama.cpp: a second context beside each of the target's.
+"""Run a GGUF file's multi-token prediction (draft) head in llama.cpp, in a second context next to each of the target's.
 
-Its row at position p takes token p and the target's hidden state of position p - 1. The functions that hand out hidden
-states are not in llama.h yet, so they go by their C++ names. With a build that lacks them there are no guesses.
+The head's row at position p takes token p and the target's hidden state at p - 1. The functions that expose hidden
+states are not in llama.h yet, so they are called by their mangled C++ names. Builds without them get no head drafts.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ KEEP, HIDDEN = (
     "_Z30llama_get_embeddings_nextn_ithP13llama_contexti",
 )
 ROWS = 64
-"""That the head reads at once."""
+"""Maximum rows per forward pass of the head."""
 UNREAD = 256
-"""Hidden states that wait for the head while nobody asks for guesses."""
+"""Hidden states that may queue up for the head while no drafts are requested."""
 log = logging.getLogger("dsdp.models")
 
 
 def has_heads(library: ctypes.CDLL) -> bool:
-    """Whether a build computes draft heads; if so, its functions for that are declared now."""
+    """Return whether this build supports draft heads, and if so declare the functions for them."""
     if not all(hasattr(library, name) for name in (KEEP, HIDDEN, "llama_model_n_embd_out")):
         return False
     keep, hidden, width = getattr(library, KEEP), getattr(library, HIDDEN), library.llama_model_n_embd_out
@@ -44,11 +44,11 @@ class _Telling(Context):
 
     def _opened(self, handle: int | None) -> None:
         self._width: int = self._library.llama_model_n_embd_out(handle)
-        # Asked for the rows with logits alone, a head's context hands out the first row in the place of the last.
+        # If limited to rows with logits, a head's context returns the first row instead of the last.
         getattr(self._library, KEEP)(self._handle, True, False)
 
     def hidden(self, row: int) -> np.ndarray:
-        """Of a row of the last forward, by its number there: float32 [width], a copy."""
+        """Return a copy of the hidden state of a row of the last forward pass: float32 [width]."""
         return np.ctypeslib.as_array(getattr(self._library, HIDDEN)(self._handle, row), (self._width,)).copy()
 
 
@@ -59,20 +59,20 @@ class _Head(_Telling):
 
 
 class HeadedContext(_Telling):
-    """A context of the target, with the head's for the same session."""
+    """A target context that owns the draft head's context for the same session."""
 
     def _opened(self, handle: int | None) -> None:
         super()._opened(handle)
         self._weights = handle
         self._head: _Head | None = None
         self._read: list[int] = []
-        """the tokens that the head has read with the target's hidden states"""
+        """Tokens that the head has processed, together with the target's hidden states."""
         self._heard: dict[tuple[int, int], np.ndarray] = {}
-        """those that it has yet to read, by position and token"""
+        """Target hidden states that the head has not processed yet, by (position, token)."""
 
     def decode(self, rows: Sequence[Row], hidden: np.ndarray | None = None) -> None:
         super().decode(rows, hidden)
-        # Rows that fill a forward up come last, and must not take the place of the others.
+        # Padding rows come last, and must not overwrite real rows.
         self._heard |= {(row.position, row.token): self.hidden(at) for at, row in reversed([*enumerate(rows)])}
 
     def clear(self) -> None:
@@ -91,17 +91,17 @@ class HeadedContext(_Telling):
             self.head().copy_from(other._head, 0)
 
     def head(self) -> _Head:
-        """Opened when it is first needed. Raises BackendError."""
+        """Return the head's context, opening it on first use. Raises BackendError."""
         self._head = self._head or _Head(self.model, self._weights, self.positions, self.threads, ROWS, 0, 0)
         return self._head
 
     @property
     def behind(self) -> bool:
-        """Whether it is time to `read`."""
+        """Whether so many hidden states have queued up that `read` should be called."""
         return len(self._heard) > UNREAD
 
     def read(self, text: Sequence[int], guessing: bool = False) -> int:
-        """Have the head read a text. With `guessing`, its last row gives logits; returns that row's number."""
+        """Run the head over `text` and return the last row's batch index. With `guessing`, that row has logits."""
         head, limit = self.head(), min(len(self._read), len(text) - guessing)
         known = limit if self._read[:limit] == list(text[:limit]) else _common(self._read, text)
         head.cut(0, known)
@@ -110,7 +110,7 @@ class HeadedContext(_Telling):
         for start in range(known, len(text), ROWS):
             positions = range(start, min(start + ROWS, len(text)))
             rows = [Row(int(text[at]), at, (0,), guessing and at == len(text) - 1) for at in positions]
-            # Where a text parts from an earlier one, the state before that is gone. One row is then a little off.
+            # Where a sequence diverges from an earlier one, the preceding state is gone, so one row is slightly off.
             head.decode(rows, np.stack([self._heard.get((at - 1, text[at - 1]), nothing) for at in positions]))
             self._read += [row.token for row in rows]
         self._heard = {key: state for key, state in self._heard.items() if key[0] >= len(text) - 1 - guessing}
@@ -136,13 +136,13 @@ def _common(one: Sequence[int], other: Sequence[int]) -> int:
 
 
 def use_head(model: Model, name: str) -> bool:
-    """Have the contexts of a model that was loaded with its head guess from now on. False: llama.cpp does not."""
+    """Enable the draft head in the model's future contexts. Return False if llama.cpp cannot run it."""
     model.contexts = HeadedContext
     try:
         context = model.open(256, 1, 2, snapshots=0)
         assert isinstance(context, HeadedContext)
         context.head()
     except BackendError as error:
-        log.warning("%s: its draft head is left out, which changes no text: %s", name, error)
+        log.warning("%s: not using its draft head, which does not affect the output: %s", name, error)
         model.contexts = Context
     return model.contexts is HeadedContext

@@ -1,4 +1,4 @@
-"""The memory that sessions take: KV cache, sliding windows and recurrent state, and how free memory is shared out."""
+"""Estimate the memory of sessions (KV cache, sliding windows, recurrent state), and divide free memory among them."""
 
 from __future__ import annotations
 
@@ -12,74 +12,74 @@ from dsdpmodels.compute import CONTEXT
 SLACK = 256
 """Cells of a sliding window's cache beyond the window."""
 SPARE = 2
-"""Cells for a position: sessions' caches grow by doubling."""
+"""Cache cells to budget per position, because session caches grow by doubling."""
 LEAST, MOST = (3, 4), (7, 8)
-"""Snapshots and marks of a session: where memory is short, and where it is not."""
+"""(snapshots, checkpoints) per session: when memory is scarce, and when it is plentiful."""
 SEVERAL = 4
-"""Sessions that come before more snapshots and marks."""
+"""Sessions that must fit before each gets more snapshots and checkpoints."""
 PERIODS = {"gemma2": 2, "gemma3": 6, "gemma3n": 5, "gpt-oss": 2, "cohere2": 4, "afmoe": 4, "laguna": 4, "lfm2": 0}
-"""One of so many layers sees the whole text (0: none), where files do not say it. Others count as if all did."""
+"""Every n-th layer has full attention (0: none), unless the file says otherwise. Other families default to 1."""
 HALF, FLOAT = 2, 4
-"""Bytes of a key or value, and of a number of the recurrent state."""
+"""Bytes per element of a key or value, and of the recurrent state."""
 
 
 @dataclass(frozen=True, slots=True)
 class Footprint:
-    """What a model keeps of a text, in bytes."""
+    """The size of a model's cache and state for one sequence."""
 
     whole: int
-    """for each position, in layers that see the whole text"""
+    """Bytes per position in full-attention layers."""
     sliding: int = 0
-    """for each position, in layers with a sliding window"""
+    """Bytes per position in sliding-window layers."""
     window: int = 0
-    """positions"""
+    """Sliding window size in positions."""
     state: int = 0
-    """of all recurrent layers"""
+    """Bytes of state in all recurrent layers."""
 
     def chains(self, context: int) -> bool:
-        """Whether sessions of up to `context` positions go back by marks, and so compute chains only.
+        """Return whether sessions of up to `context` positions roll back by checkpoints, and so compute only chains.
 
-        With a sliding window that is a choice: it is made where it saves half of these layers' cache.
+        For a sliding window this is optional, and is chosen if it saves half of those layers' cache.
         """
         return self.state > 0 or context * self.sliding > 2 * self.session(*LEAST)
 
     def session(self, snapshots: int, marks: int) -> int:
-        """What such a session takes at most, whatever its length."""
+        """Return the maximum bytes that such a session needs independently of its length."""
         mark = self.state + self.window * self.sliding
         return (1 + marks) * mark + snapshots * self.state + SLACK * self.sliding
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What all sessions of a model may take."""
+    """The memory budget for all sessions of a model."""
 
     cells: int
-    """positions of KV cache"""
+    """KV cache size in positions."""
     context: int
-    """the longest path"""
+    """Maximum sequence length in positions."""
     sessions: int | None = None
-    """that are held at one time, where they go back by marks; None: they don't, and only `cells` limits them"""
+    """Maximum concurrent sessions if they use checkpoints. None: they do not, and only `cells` limits them."""
     snapshots: int = 0
     marks: int = 0
 
 
 def plan(footprint: Footprint, context: int, cells: int | None, free: int, snapshots: bool) -> Plan:
-    """Share out `free` bytes: first one session with the whole context, then further ones.
+    """Allocate `free` bytes: first to one session with the full context, then to further sessions.
 
-    `cells`: as the user wants them; None: as many as fit, and then the context is lowered to what they hold.
-    `snapshots`: whether sessions can use any.
+    `cells`: the cache size that the user requested. With None, use as many as fit and lower the context to match.
+    `snapshots`: whether sessions can use snapshots.
     """
     chains = footprint.chains(min(context, cells or context))
     position = max(1, footprint.whole + (0 if chains else footprint.sliding))
     sessions, copies = None, (0, 0)
     if chains:
         least, most = ((count * snapshots, marks) for count, marks in (LEAST, MOST))
-        free = max(0, free - footprint.session(*least))  # without it nothing is served at all
+        free = max(0, free - footprint.session(*least))  # one session is the minimum for serving anything
         share = int(free * memory.SHARE)
         more = max(0, min(share // 2, share - position * (cells or SPARE * (context + memory.ROOM))))
         copies = most if footprint.state and more >= SEVERAL * footprint.session(*most) else least
         each, first = footprint.session(*copies), footprint.session(*least)
-        sessions = min((first + more) // each, 2 * memory.MOST_CONTEXTS)  # as many again may be over, and kept
+        sessions = min((first + more) // each, 2 * memory.MOST_CONTEXTS)  # half may be finished but still cached
         free -= int((sessions * each - first) / memory.SHARE)
     if cells is None:
         cells = max(memory.cache_tokens(position, SPARE * context, free), SPARE * 2 * memory.ROOM)
@@ -88,23 +88,23 @@ def plan(footprint: Footprint, context: int, cells: int | None, free: int, snaps
 
 
 def state_bytes(metadata: Mapping[str, Any]) -> tuple[int, int]:
-    """(bytes for each position, bytes for each session) of the model with these GGUF keys; what is missing counts as 0.
+    """Estimate (bytes per position, bytes per session) from a model's GGUF keys. Missing keys count as 0.
 
-    A session's are those of its recurrent state or sliding window, with the fewest snapshots and marks that it gets.
-    This is an estimate for a model that is not loaded. One that is loaded is measured.
+    The session bytes cover the recurrent state or sliding window, with the minimum of snapshots and checkpoints.
+    This estimate is for models that are not loaded yet; a loaded model is measured instead.
     """
     try:
         footprint = estimate(metadata)
         context = min(CONTEXT, int(metadata.get(f"{metadata.get('general.architecture')}.context_length", 0)))
     except (TypeError, ValueError, OverflowError):
-        return 0, 0  # keys of the wrong type: loading the file says which
+        return 0, 0  # a key has the wrong type; loading the file reports which
     if footprint.chains(context):
         return footprint.whole, footprint.session(*LEAST)
     return footprint.whole + footprint.sliding, 0
 
 
 def estimate(metadata: Mapping[str, Any]) -> Footprint:
-    """From the keys of a GGUF header."""
+    """Estimate the footprint from the keys of a GGUF header."""
     family = metadata.get("general.architecture", "")
 
     def said(name: str, layer: int = 0, usual: int = 0) -> int:
@@ -129,7 +129,7 @@ def estimate(metadata: Mapping[str, Any]) -> Footprint:
         interval = said("full_attention_interval", usual=4 if str(family).startswith("qwen") and numbers else 1) or 1
         if said("attention.recurrent_layers", layer, (layer + 1) % interval) or said("wkv.head_size"):
             shared = 0
-        # Nemotron has layers that are a feed-forward network alone, Falcon-H1 has attention and a state in each.
+        # Nemotron has feed-forward-only layers. Falcon-H1 has both attention and a recurrent state in every layer.
         idle = str(family).startswith("nemotron_h") and said("feed_forward_length", layer)
         state += numbers if (not shared and not idle) or family == "falcon-h1" else 0
         marked = said("attention.sliding_window_pattern", layer)
@@ -138,7 +138,7 @@ def estimate(metadata: Mapping[str, Any]) -> Footprint:
         if slides:
             key, value = said("attention.key_length_swa", usual=key), said("attention.value_length_swa", usual=value)
             sliding += shared * (key + value)
-        elif shared:  # latent attention keeps keys alone
+        elif shared:  # latent attention stores only keys
             whole += shared * (key + (0 if said("attention.key_length_mla") else value))
             whole += 2 * said("attention.indexer.key_length")
     state += width * said("hyper_connection.count") * said("ple.ngram_size") * max(0, said("ple.conv_kernel") - 1)

@@ -1,7 +1,7 @@
-"""How far a session can go back where cutting its cache does not suffice: with recurrent layers or a sliding window.
+"""State checkpoints, which let a session with recurrent layers or a sliding window roll back.
 
-A *mark* is a copy of the recurrent state and of the window, at one length of the text. Going back to it is exact, and
-what came after it is computed again.
+Truncating the KV cache is not enough for such models. A checkpoint (*mark*) is a copy of the recurrent state and the
+window at one sequence length. Restoring it is exact, and later positions are recomputed.
 """
 
 from __future__ import annotations
@@ -11,43 +11,44 @@ from dataclasses import dataclass, field
 import numpy as np
 
 NEAR = 16
-"""Positions by which a mark keeps clear of where texts part: chat templates rewrite the last few of a prompt."""
+"""Positions between a checkpoint and where sequences diverge. Chat templates rewrite a prompt's last few tokens."""
 
 
 @dataclass(slots=True)
 class Marks:
-    """Of one session. All numbers are lengths of its text."""
+    """The checkpoints of one session. All numbers are sequence lengths in tokens."""
 
     states: dict[int, np.ndarray] = field(default_factory=dict)
     floor: int = 0
-    """the least to which a cut is right. The library also says yes to others, and then computes nonsense"""
+    """The shortest length to which truncation is valid. llama.cpp accepts shorter ones, then computes garbage."""
     packed: int = 0
-    """at which the window's cells were last moved to the front of their cache"""
+    """The length at which the window's cells were last moved to the front of their cache."""
     prompt: int = 0
-    """where a mark is to stay, since the next turn of a chat parts behind it"""
+    """A pinned checkpoint position near the prompt's end, after which a chat's next turn will diverge."""
     fork: int = 0
-    """where one is to stay since a text parted there: the end of a system prompt, say"""
+    """A pinned checkpoint position near where a sequence diverged before, such as the end of a system prompt."""
 
     def before(self, length: int) -> int:
-        """The last mark up to `length`; 0 stands for the empty text."""
+        """Return the last checkpoint at or before `length`, or 0 for the empty sequence."""
         return max([at for at in self.states if at <= length], default=0)
 
     def reach(self, length: int) -> int:
-        """The most, up to `length`, that the session can go on from."""
+        """Return the greatest length, up to `length`, that the session can resume from."""
         return length if length >= self.floor else self.before(length)
 
     def pack(self, length: int) -> None:
-        """The cache came from a mark or a copy at this length: no snapshots, and of a window only the window."""
+        """Record that the cache was restored or copied at `length`: it has no snapshots or cells before the window."""
         self.floor = self.packed = length
 
     def forget(self, length: int) -> None:
-        """Those beyond `length`."""
+        """Drop the checkpoints beyond `length`."""
         self.states = {at: state for at, state in self.states.items() if at <= length}
 
     def make_room(self, length: int, firm: int, most: int) -> None:
-        """For a mark at `length`, among `most`. They thin out backwards, as going far back is rare.
+        """Evict a checkpoint if there are already `most`, to make space for one at `length`.
 
-        `firm`: how much of the text is committed. The last mark within that serves the next round, so it stays.
+        Older checkpoints are kept more sparsely, because long rollbacks are rare. `firm` is the committed length. The
+        last checkpoint within it is kept, because the next round needs it.
         """
         if len(self.states) < most:
             return

@@ -1,4 +1,4 @@
-"""How many layers of a GGUF file a GPU has room for."""
+"""Calculate how many layers of a GGUF model fit in a GPU's memory."""
 
 from __future__ import annotations
 
@@ -14,19 +14,20 @@ from dsdpmodels.files.gguf_reader import parts_of, read_gguf
 from ._footprint import SPARE, state_bytes
 
 BUFFERS = 1 << 29
-"""Bytes of a GPU that are left to the buffers of forwards."""
+"""Bytes of GPU memory to reserve for compute buffers."""
 POSITIONS = 8192
-"""For whose KV cache room is kept on a GPU, unless the user asks for a context: more would push layers off it."""
+"""KV cache positions to reserve on a GPU unless the user sets a context length. More would displace layers."""
 
 
 def cache_bytes(position: int, session: int, compute: Compute, usual: int = POSITIONS) -> int:
-    """Room that is kept for a model with these `state_bytes`."""
+    """Return the bytes to reserve for the cache, given a model's `state_bytes` per position and per session."""
     return (compute.cache_tokens or SPARE * (compute.max_context or usual)) * position + session
 
 
 def layers_fitting(gguf: Path, free: int, compute: Compute) -> int | None:
-    """llama.cpp's `n_gpu_layers` for so many `free` bytes: it counts the output head, then layers from the last one
-    back. None: all fit. Raises UnsupportedModel, ModelError.
+    """Return llama.cpp's `n_gpu_layers` for `free` bytes of GPU memory, or None if all layers fit.
+
+    The count starts with the output head, then goes from the last layer back. Raises UnsupportedModel and ModelError.
     """
     try:
         parts = [read_gguf(part) for part in parts_of(gguf)]
@@ -39,6 +40,6 @@ def layers_fitting(gguf: Path, free: int, compute: Compute) -> int | None:
             layers[name.split(".")[1]] += size
     cache = cache_bytes(*state_bytes(parts[0][0]), compute) // max(1, len(layers))
     each = [layers[str(number)] + cache for number in reversed(range(len(layers)))]
-    head = sizes.get("output.weight", sizes.get("token_embd.weight", 0))  # a tied one is copied there
+    head = sizes.get("output.weight", sizes.get("token_embd.weight", 0))  # a tied head is copied to the GPU
     count = sum(total <= free - BUFFERS for total in accumulate([head, *each]))
     return None if count > len(each) else count

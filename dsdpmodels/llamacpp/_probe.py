@@ -1,7 +1,7 @@
-"""What a model in llama.cpp may promise, found by trying: forwards of every size, with chains, and going back.
+"""Startup probe for llama.cpp: tests batch invariance at every batch size, and rollback of the recurrent state.
 
-A large model computes for a minute on this, so what it showed is remembered. The first forward is computed at each
-start all the same, and its bits are part of the name under which the rest is found.
+The probe takes a minute for a large model, so its result is cached. The first forward pass still runs at every start,
+and a digest of its logits is part of the cache key.
 """
 
 from __future__ import annotations
@@ -23,34 +23,34 @@ from .model import MAX_SEQUENCES, Model, Row
 PREFIX = 16
 """Positions before the rows that are compared."""
 SEEN = 12
-"""Rows that are compared at least in each size: another kernel gives some rows the same bits."""
+"""Minimum rows to compare per batch size, because a different kernel can produce identical bits for some rows."""
 FULLER = 256
-"""Cells by which llama.cpp widens its attention."""
+"""The step, in cells, by which llama.cpp widens its attention."""
 REPEATED = 3
-"""Every so many rows are one and the same: mixtures of experts then compute groups of unequal sizes."""
+"""Every n-th row repeats the same token, so that mixture-of-experts models compute groups of unequal sizes."""
 LARGE = 1 << 28
-"""Bytes of weights from which on a result is remembered."""
+"""Minimum bytes of weights for the result to be cached."""
 CLOSE = 0.1
-"""Of the spread of the logits: other kernels differ by less on average, a wrong state by more."""
+"""Tolerance in standard deviations of the logits. Other kernels differ by less on average, a wrong state by more."""
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """What the probe showed."""
+    """The result of the probe."""
 
     floor: int | None
-    """the least rows from which on all forwards agree; None: not even the largest agrees with itself"""
+    """The smallest batch size from which all batches agree. None: even the largest is not batch-invariant."""
     snapshots: bool
-    """whether the model has snapshots that bring its recurrent state back"""
+    """Whether the model has snapshots that correctly restore its recurrent state."""
     answers: str
-    """names the bits of the first forward (hex): machines on which it differs don't compute the same function"""
+    """Hex digest of the first forward pass's logits. Machines with different digests compute different functions."""
 
 
 def probe(model: Model, threads: int, most: int, name: str = "") -> Found:
-    """For forwards of up to `most` rows, by one thread and by `threads`. `name`: all else that the bits depend on;
-    empty: nothing is remembered.
+    """Probe batches of up to `most` rows, comparing one thread with `threads`.
 
-    Computes about 600 rows in 65 forwards. Raises UnsupportedModel for a recurrent state that does not come back.
+    `name` is the cache key, and must cover everything else that the logits depend on; "" disables caching. Computes
+    about 600 rows in 65 forward passes. Raises UnsupportedModel if the recurrent state cannot be restored.
     """
     trial = _Chains(model, most) if model.recurrent else _Trees(model, most)
     answers = hashlib.sha256(trial.first.tobytes()).hexdigest()[:16]
@@ -81,7 +81,7 @@ def _prefix(model: Model) -> list[Row]:
 
 
 class _Trees:
-    """Forwards in which half of the rows are a chain, and each of the others follows the prefix alone."""
+    """Probe batches in which half of the rows form a chain, and each other row directly follows the prefix."""
 
     def __init__(self, model: Model, most: int) -> None:
         self.context, self._rng = model.open(512, 1, most), np.random.default_rng(1)
@@ -113,7 +113,7 @@ class _Trees:
         return True
 
     def agrees_in_a_fuller_cache(self) -> bool:
-        """A GPU shares attention out by the cells in use, so drafts that fill further ones could change a row."""
+        """Repeat the test with more cells in use. A GPU splits attention by used cells, so drafts can change a row."""
         most = len(self._tokens)
         for start in range(0, FULLER, most):
             self.context.decode([Row(0, at, (MAX_SEQUENCES - 1,), False) for at in range(start, start + most)])
@@ -121,7 +121,7 @@ class _Trees:
 
 
 class _Chains:
-    """One text behind a mark, cut into forwards of each size."""
+    """Probe batches for recurrent models: one sequence after a checkpoint, split into batches of each size."""
 
     def __init__(self, model: Model, most: int) -> None:
         self.context = model.open(512, 1, most, snapshots=MOST[0])
@@ -145,11 +145,11 @@ class _Chains:
         return all(self._right(start, size) for start in range(0, SEEN, size))
 
     def goes_back(self, floor: int | None) -> bool:
-        """Whether snapshots do. Raises UnsupportedModel where marks don't."""
+        """Return whether snapshots roll back correctly. Raises UnsupportedModel if checkpoints do not."""
         if floor is None and not self._right(0, SEEN, exactly=False):
             raise UnsupportedModel(
-                f"{self.context.model.description}: this llama.cpp does not bring its recurrent state back, which "
-                "refused drafts need. A newer build may: name its library with DSDP_LIBLLAMA"
+                f"{self.context.model.description}: this llama.cpp cannot restore the model's recurrent state, which "
+                "is needed after a rejected draft. A newer build may work: set DSDP_LIBLLAMA to its library"
             )
         size = self.context.snapshots + 1
         for kept in (1, size - 1) if size > 1 else ():

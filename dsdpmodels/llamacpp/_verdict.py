@@ -1,4 +1,4 @@
-"""Whether this engine will serve a GGUF file, from the keys of its header: no weights are read, or even fetched."""
+"""Decide from a GGUF header whether llama.cpp supports the model, without reading or downloading any weights."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from dsdpmodels.files.gguf_tokenizer import tokenizer_refusal
 
 from .library import LibraryError, about, complaint, load_library
 
-NEWER = f"Get a newer build of llama.cpp, and name its library: {OWN_BUILD}=/path/to/libllama.so"
+NEWER = f"Get a newer build of llama.cpp, and set {OWN_BUILD}=/path/to/libllama.so"
 
 
 def refusal(metadata: Mapping[str, Any]) -> str:
-    """Why the llama.cpp in use will not serve the model with these keys, and what to do; empty: it will.
+    """Return why the current llama.cpp cannot serve the model with these keys and what to do, or "" if it can.
 
-    Keys that are missing are not judged, so the architecture alone gives a first verdict.
+    Missing keys are not checked, so the architecture alone is enough for a preliminary result.
     """
     family = str(metadata.get("general.architecture", ""))
     if why := other_purpose(metadata) or unsupported_key(metadata):
@@ -38,14 +38,14 @@ def refusal(metadata: Mapping[str, Any]) -> str:
     if writes is None:
         return f"llama.cpp in {about()} does not know the architecture {family!r}. {NEWER}"
     if not writes:
-        return f"the architecture {family!r} does not write one token after another. {CHAT}"
+        return f"the architecture {family!r} does not generate text token by token. {CHAT}"
     if "tokenizer.ggml.model" not in metadata:
         return ""
     if why := tokenizer_refusal(metadata):
         return why
     if metadata["tokenizer.ggml.model"] == "gpt2":
         name = str(metadata["tokenizer.ggml.pre"])
-        tokens = [*string.ascii_letters, "ab"]  # the library takes id 11 for granted
+        tokens = [*string.ascii_letters, "ab"]  # the library assumes that id 11 exists
         words: dict[str, str | list[str]] = {"model": "gpt2", "pre": name, "tokens": tokens, "merges": ["a b"]}
         if _writes(library, keys | {f"tokenizer.ggml.{key}": value for key, value in words.items()}) is None:
             return f"llama.cpp in {about()} does not know the pre-tokenizer {name!r}. {NEWER}"
@@ -53,9 +53,9 @@ def refusal(metadata: Mapping[str, Any]) -> str:
 
 
 def _writes(library: ctypes.CDLL, keys: Mapping[str, str | list[str]]) -> bool | None:
-    """Whether the library takes a file of these keys for one that writes token by token; None: it does not load it.
+    """Return whether the library treats a file with these keys as autoregressive, or None if it cannot load the file.
 
-    It gets a made-up file, never the user's keys: on numbers that it does not expect, it ends the process.
+    `keys` must be synthetic, never the user's: the library aborts the process on unexpected values.
     """
     params = library.llama_model_default_params()
     none = (ctypes.c_void_p * 1)(None)
@@ -73,7 +73,7 @@ def _writes(library: ctypes.CDLL, keys: Mapping[str, str | list[str]]) -> bool |
 
 
 def _header(keys: Mapping[str, str | list[str]]) -> bytes:
-    """A GGUF file without tensors."""
+    """Return the bytes of a GGUF file with these keys and no tensors."""
 
     def text(value: str) -> bytes:
         data = value.encode(errors="replace")

@@ -1,4 +1,4 @@
-"""Which of the library's devices holds the layers. Run on Vulkan in software only, never on a real GPU."""
+"""Choose the llama.cpp device that holds the layers. Tested only on software Vulkan, never on a real GPU."""
 
 from __future__ import annotations
 
@@ -7,29 +7,28 @@ from dataclasses import dataclass
 
 from .library import LibraryError, about
 
-_GPU, _INTEGRATED_GPU = 1, 2  # of ggml_backend_dev_type
+_GPU, _INTEGRATED_GPU = 1, 2  # values of ggml_backend_dev_type
 _METAL = ("Metal", "MTL")
 
 
 @dataclass(frozen=True, slots=True)
 class Device:
-    """A GPU, or the processor."""
+    """A GPU, or the CPU."""
 
     handle: int | None
-    """ggml_backend_dev_t; None: the processor"""
+    """The ggml_backend_dev_t, or None for the CPU."""
     name: str
     shared: bool = False
-    """its memory is the machine's"""
+    """Whether the device uses system memory."""
 
 
 PROCESSOR = Device(None, "CPU")
 
 
 def choose_device(library: ctypes.CDLL, wanted: str) -> Device:
-    """The device that `wanted` (see `Compute.device`) means; "cuda" is any GPU but Apple's, "auto" the first GPU, one
-    with memory of its own before an integrated one.
+    """Return the device that `wanted` (see `Compute.device`) selects. Raises LibraryError if there is no such device.
 
-    Raises LibraryError where the library has no such device.
+    "cuda" means any non-Apple GPU. "auto" means the first GPU, preferring a discrete one to an integrated one.
     """
     if wanted == "cpu":
         return PROCESSOR
@@ -40,15 +39,15 @@ def choose_device(library: ctypes.CDLL, wanted: str) -> Device:
     fitting = [device for device in found if device.name.startswith(_METAL) == (family == "mps")]
     if int(number or 0) < len(fitting):
         return fitting[int(number or 0)]
-    seen = ", ".join(device.name for device in found) or "processors only"
+    seen = ", ".join(device.name for device in found) or "CPUs only"
     raise LibraryError(
-        f"{about()} has no device {wanted!r}; it was built for {seen}. Choose another --device, or install a build of "
-        "it for that GPU: `dsdp doctor` says how"
+        f"{about()} has no device {wanted!r}; it was built for {seen}. Choose another --device, or install a build "
+        "for that GPU (see `dsdp doctor`)"
     )
 
 
 def free_bytes_of(library: ctypes.CDLL, device: Device) -> int:
-    """Of a GPU's memory, as its driver says."""
+    """Return a GPU's free memory in bytes, as reported by its driver."""
     free, total = ctypes.c_size_t(), ctypes.c_size_t()
     library.ggml_backend_dev_memory(device.handle, ctypes.byref(free), ctypes.byref(total))
     return free.value

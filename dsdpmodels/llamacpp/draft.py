@@ -1,4 +1,4 @@
-"""llama.cpp as a drafter."""
+"""The llama.cpp draft model backend."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ class LlamaCppDraft:
 
     @property
     def capacity(self) -> int | None:
-        """Positions that all sessions together may have computed."""
+        """Maximum cached positions across all sessions."""
         return self._engine.capacity
 
     @property
     def max_sessions(self) -> int | None:
-        """That memory holds the state of; None: only `capacity` limits them."""
+        """Maximum sessions whose state fits in memory, or None if only `capacity` limits them."""
         return self._engine.max_sessions
 
     def expand(self, requests: Sequence[ExpandRequest]) -> list[list[Candidates]]:
-        """Candidates for each requested node: the whole vocabulary."""
+        """Return the candidates for each requested node, with logits for the whole vocabulary."""
         for request in requests:
             if self.max_sessions is not None and request.key not in self._started:
                 # Only a prefill saves the recurrent state near the end of the prompt, which the next turn needs.
@@ -52,6 +52,6 @@ class LlamaCppDraft:
         self._engine.share(key, source, length)
 
     def release(self, key: Hashable) -> None:
-        """Forget the session."""
+        """Release the session's cache."""
         self._started.discard(key)
         self._engine.release(key)

@@ -1,4 +1,4 @@
-"""From trees to rows: computes what is missing of a session's tree, never in forwards of a size that has other bits."""
+"""Compute the uncached rows of draft trees in llama.cpp, using only batch sizes that give bit-identical logits."""
 
 from __future__ import annotations
 
@@ -15,26 +15,26 @@ from .sessions import Session, Sessions
 from .trees import closure, lay_out, split
 
 PADDING = MAX_SEQUENCES - 1
-"""The sequence of rows that only fill a forward up."""
+"""The sequence id of padding rows."""
 MAX_LEAVES = MAX_SEQUENCES - 2
 MAX_COPY_RATIO = 32
-"""Positions that a fork may copy for each one that it saves from being computed."""
+"""Maximum positions that a fork may copy for each position that it avoids recomputing."""
 
 
 @dataclass(frozen=True, slots=True)
 class Forward:
-    """Sizes of a forward."""
+    """The batch sizes allowed in a forward pass."""
 
     least: int
-    """rows; smaller ones are padded"""
+    """Minimum rows; smaller batches are padded."""
     most: int
     lone: int = 0
-    """positions up to which a single row has the same bits without padding"""
+    """The position up to which a single row is bit-identical without padding."""
     bulk: int = 0
-    """rows of a long prefill, where more than `most` don't matter; 0: they do"""
+    """Maximum rows in a long prefill, if it may exceed `most`; otherwise 0."""
 
     def pieces(self, rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
-        """What to compute together. Pieces are of about equal sizes: else a small one might be left."""
+        """Split rows into batches of about equal size, which avoids a small remainder."""
         quiet = next((number for number, row in enumerate(rows) if row.wanted), len(rows))
         if self.bulk > self.most and quiet > self.most:
             yield from _evenly(rows[:quiet], self.bulk)
@@ -49,7 +49,7 @@ def _evenly(rows: Sequence[Row], most: int) -> Iterator[Sequence[Row]]:
 
 
 class Engine:
-    """Sessions over one model. Synchronous; one call at a time."""
+    """Runs the sessions of one model. Synchronous; one call at a time."""
 
     def __init__(
         self,
@@ -60,7 +60,7 @@ class Engine:
         counters: Counters,
         capacity: int | None = None,
     ):
-        """`capacity`: positions of all sessions that `sessions` has cells for, however they are spread."""
+        """`capacity`: the total positions that `sessions` can hold, however they are distributed among sessions."""
         self.counters, self._sessions, self._forward = counters, sessions, forward
         self.vocab_size, self.max_context, self.capacity = vocab_size, max_context, capacity
 
@@ -71,29 +71,29 @@ class Engine:
 
     @property
     def max_sessions(self) -> int | None:
-        """That are held at one time, where each takes memory whatever its length."""
+        """Maximum concurrent sessions, if each needs a fixed amount of memory; otherwise None."""
         return self._sessions.most
 
     def cached(self, key: Hashable, prefix: Sequence[int]) -> int:
-        """How many leading positions of `prefix` are computed."""
+        """Return how many leading positions of `prefix` are cached."""
         session = self._sessions.get(key)
         return 0 if session is None else session.matching(prefix)
 
     def context_of(self, key: Hashable) -> Context | None:
-        """That holds a session now."""
+        """Return the context that currently holds a session, or None."""
         session = self._sessions.get(key)
         return None if session is None else session.context
 
     def release(self, key: Hashable) -> None:
-        """Forget a session."""
+        """Release a session's cache."""
         self._sessions.drop(key)
 
     def rename(self, key: Hashable, new: Hashable) -> None:
-        """What is computed of one session belongs to another from now on."""
+        """Transfer the cache of session `key` to session `new`."""
         self._sessions.rename(key, new)
 
     def share(self, key: Hashable, source: Hashable, length: int) -> None:
-        """Begin a session with a copy of the first `length` positions of another, if that fits and saves time."""
+        """Start a session with a copy of the first `length` positions of another, if that fits and saves time."""
         self.release(key)
         other = self._sessions.get(source)
         if other is None or len(other.chain) > MAX_COPY_RATIO * length:
@@ -103,7 +103,7 @@ class Engine:
             self._sessions.fork(key, source, length + self._forward.least, lambda copy: self._rewind(copy, length))
 
     def _rewind(self, session: Session[Context], length: int) -> None:
-        """Cut a session to at most `length` positions."""
+        """Truncate a session to at most `length` positions."""
         session.context.cut(0, length)
         del session.chain[length:]
 
@@ -122,17 +122,17 @@ class Engine:
     def logits(
         self, requests: Sequence[TreeRequest], wanted: Sequence[Collection[int]]
     ) -> list[Mapping[int, np.ndarray]]:
-        """For each request the logits of its wanted nodes: float32 [vocab_size] each, read-only."""
+        """Return the logits of each request's wanted nodes: float32 [vocab_size] each, read-only."""
         sessions = self._sessions.reserve(self._needs(requests, wanted))
         return [self._score(session, request, nodes) for session, request, nodes in zip(sessions, requests, wanted)]
 
     def _read(self, key: Hashable, prefix: Sequence[int], have: int, end: int) -> None:
         (session,) = self._sessions.reserve({key: end + self._forward.least})
-        last = len(prefix) - 1  # whose logits the next request asks for
+        last = len(prefix) - 1  # the next request needs this position's logits
         self._extend(key, session, have, [Row(int(prefix[at]), at, (0,), at == last) for at in range(have, end)])
 
     def _needs(self, requests: Sequence[TreeRequest], wanted: Sequence[Collection[int]]) -> dict[Hashable, int]:
-        """Cells by session."""
+        """Validate the requests, and return the cache cells that each session needs."""
         needs: dict[Hashable, int] = {}
         for request, nodes in zip(requests, wanted):
             needed = self._check(request, nodes)
@@ -142,7 +142,7 @@ class Engine:
         return needs
 
     def _check(self, request: TreeRequest, wanted: Collection[int]) -> list[int]:
-        """The nodes to compute."""
+        """Validate a request, and return the nodes to compute."""
         known = self.cached(request.key, request.prefix)
         check_tree(request.prefix, request.tokens, request.parents, self.vocab_size, known)
         for node in wanted:
@@ -197,7 +197,7 @@ class Engine:
         return found | {node: next(computed) for node in layout.twigs if node in wanted}
 
     def _extend(self, key: Hashable, session: Session[Context], have: int, rows: Sequence[Row]) -> None:
-        """Put rows of sequence 0 behind the first `have` positions."""
+        """Append rows to sequence 0 after its first `have` positions."""
         with self._rewriting(key, session, have) as context:
             computed = self._compute(context, rows)
         session.chain += [row.token for row in rows]
@@ -205,14 +205,14 @@ class Engine:
 
     @contextmanager
     def _rewriting(self, key: Hashable, session: Session[Context], have: int) -> Iterator[Context]:
-        """The session's context, cut to `have` positions."""
+        """Yield the session's context, truncated to `have` positions."""
         with self._guarded(key):
             self._rewind(session, have)
             yield session.context
 
     @contextmanager
     def _guarded(self, key: Hashable) -> Iterator[None]:
-        """If the block fails, the session is forgotten: nobody knows what its cells hold then."""
+        """Drop the session if the block raises, because the state of its cache is then unknown."""
         try:
             yield
         except BaseException:
@@ -220,7 +220,7 @@ class Engine:
             raise
 
     def _least(self, rows: Sequence[Row]) -> int:
-        """Up to how many these are padded."""
+        """Return the batch size to pad these rows to."""
         return 1 if len(rows) == 1 and rows[0].position < self._forward.lone else self._forward.least
 
     def _count(self, rows: Sequence[Row]) -> None:
@@ -229,7 +229,7 @@ class Engine:
         self.counters.head_rows += sum(row.wanted for row in rows)
 
     def _compute(self, context: Context, rows: Sequence[Row]) -> list[np.ndarray]:
-        """The wanted logits, in order."""
+        """Compute the rows, and return the wanted logits in order."""
         least = self._least(rows)
         found: list[np.ndarray] = []
         for part in self._forward.pieces(rows):
@@ -242,8 +242,10 @@ class Engine:
 
 
 def padded(rows: Sequence[Row], least: int) -> list[Row]:
-    """`rows` first, then as many more as make `least`. If logits are wanted, then of as many rows: the last layer and
-    the head compute these only, and are as particular about their number.
+    """Return `rows` padded to at least `least` rows.
+
+    If any logits are wanted, at least `least` rows are marked as wanted: the last layer and the output head compute
+    only those rows, and their kernels also depend on the batch size.
     """
     full = [*rows, *(Row(0, position, (PADDING,), False) for position in range(least - len(rows)))]
     missing = least - sum(row.wanted for row in full)

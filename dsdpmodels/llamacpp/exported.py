@@ -1,4 +1,4 @@
-"""A .gguf file for models that have none: the same weights, written once into the data directory."""
+"""Export models that have no .gguf file for llama.cpp. The file is written once, to the data directory."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from dsdpmodels.files.scratch import Say, check_space, silent
 from dsdpmodels.own.opening import open_model
 
 KIND = "BF16"
-"""Holds exactly what the own engine reads."""
+"""The export type, which exactly represents the weights that the built-in engine reads."""
 FOUR_BITS = "Q4_1"
-"""Has the groups, scales and offsets of the own engine's four-bit form."""
+"""The four-bit export type, which has the same groups, scales and offsets as the built-in engine's."""
 
 
 def gguf_of(files: ModelFiles, say: Say = silent) -> Path:
-    """The file that the user named, or one made of a Llama-type directory or for a four-bit form.
+    """Return the user's GGUF file, or one exported from a Llama-family directory or for a four-bit (:q4) model.
 
-    Raises UnsupportedModel for a rope that such a file cannot say, ModelError where the disk has no room for it.
+    Raises UnsupportedModel for a RoPE type that cannot be exported, and ModelError if disk space is insufficient.
     """
     if files.gguf is not None and not files.options:
         return files.gguf
@@ -45,14 +45,14 @@ def gguf_of(files: ModelFiles, say: Say = silent) -> Path:
         try:
             check_space(f"a GGUF file of {files.name} for llama.cpp", size, models)
         except ModelError as error:
-            raise ModelError(f"{error}; `--engine own` needs none") from None
-        say(f"writing a GGUF file of {files.name} for llama.cpp, once")
+            raise ModelError(f"{error}; `--engine own` does not need this file") from None
+        say(f"writing a GGUF file of {files.name} for llama.cpp (first use only)")
         place(file.parent, fill)
     return file
 
 
 def export(files: ModelFiles, path: Path, *, tokenizer: bool = False) -> None:
-    """Write a Llama-type model there. Raises as :func:`gguf_of`, and for a tokenizer that GGUF cannot hold.
+    """Write a Llama-family model to `path`. Raises as :func:`gguf_of` does, and for an unsupported tokenizer.
 
     The engine's own file has no tokenizer: its hash is part of the numeric profile, which must equal that of released
     nodes for failover to work (clause L-5).
@@ -71,7 +71,7 @@ def export_for_other_programs(files: ModelFiles, path: Path) -> None:
     if not files.dense:
         raise UnsupportedModel(f"{files.name} is not a dense Llama-type model; use llama.cpp's convert_hf_to_gguf.py")
     if path.exists():
-        raise ModelError(f"{path} exists; remove it, or name another file")
+        raise ModelError(f"{path} exists; remove it, or choose another file name")
     try:
         with tempfile.TemporaryDirectory(dir=path.parent) as work:
             export(files, Path(work) / path.name, tokenizer=True)
@@ -81,6 +81,6 @@ def export_for_other_programs(files: ModelFiles, path: Path) -> None:
 
 
 def _name(files: ModelFiles) -> str:
-    """By which `dsdp models` lists and removes the file: of a user's own files their path."""
+    """Return the name under which `dsdp models` lists and removes the export: for a user's files, their path."""
     path, name = files.gguf or files.directory, files.name.removesuffix(Q4)
     return str(path.absolute() if name in (path.stem, path.resolve().name) else name) + Q4 * bool(files.options)

@@ -1,7 +1,7 @@
-"""llama.cpp's shared library: where it lies, what of its C interface is used, what it says of itself.
+"""Find and load llama.cpp's shared library, declare the C functions in use, and report its version and errors.
 
-`xllamacpp` is a Python package around llama.cpp's server; on Linux and macOS its extension module exports the C
-interface too, and that is all that is used of it. A user may name another build of llama.cpp in its place.
+`xllamacpp` is a Python package that wraps llama.cpp's server. On Linux and macOS its extension module also exports the
+C API, which is the only part used here. DSDP_LIBLLAMA selects another build of llama.cpp instead.
 """
 
 from __future__ import annotations
@@ -27,50 +27,50 @@ from .structs import BOOL, CONTEXT_LAYOUTS, FLOAT, INT, MODEL_LAYOUTS, OLDEST, P
 PACKAGE = "xllamacpp"
 INSTALL = install_command("gguf")
 TILED = "GGML_CPU_TILED_MM"
-"""Environment variable for another product of K-quants from 8 rows on, with other bits. The library reads it once, at
-the first product of the process."""
+"""Environment variable for a tiled K-quant matmul, which changes the bits in batches of 8 rows or more. The library
+reads it once, at the first matmul in the process."""
 _PROCESSOR = 0  # GGML_BACKEND_DEVICE_TYPE_CPU
 _ERROR = 4  # GGML_LOG_LEVEL_ERROR
 _said: deque[str] = deque(maxlen=3)
 
 
 class LibraryError(BackendError):
-    """llama.cpp is not installed, or not as it is known here."""
+    """llama.cpp is not installed, or the build is not supported."""
 
 
 @ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_char_p, POINTER)
 def _log(level: int, text: bytes, user_data: int | None) -> None:
-    """Keeps errors for the exception that follows; the library would write hundreds of lines to stderr."""
+    """Save error messages for the next exception, and discard the hundreds of lines that would go to stderr."""
     if level == _ERROR:
         _said.append(text.decode("utf-8", "replace").strip())
 
 
 def complaint() -> str:
-    """What the library last said about errors, and forget it; empty if it said nothing."""
+    """Return and clear the library's most recent error messages; "" if there are none."""
     text = "; ".join(filter(None, _said))
     _said.clear()
     return text
 
 
 def installed() -> bool:
-    """Whether there is a library to load."""
+    """Return whether there is a library to load."""
     return bool(os.environ.get(OWN_BUILD)) or importlib.util.find_spec(PACKAGE) is not None
 
 
 @cache
 def load_library() -> ctypes.CDLL:
-    """The library with the functions in use declared; `context_params` is its llama_context_params.
+    """Load the library and declare the functions in use.
 
-    Raises LibraryError: not installed or not where it was named, without a C interface, structures of a layout that is
-    not known.
+    Raises LibraryError if it is not installed, is not at the configured path, has no C API, or has an unknown struct
+    layout.
     """
     named = os.environ.get(OWN_BUILD)
     if named:
         what = f"{OWN_BUILD}={named}"
-        instead = f"Name a build of llama.cpp from {OLDEST} to {PINNED_BUILD}, or unset {OWN_BUILD}"
+        instead = f"Use a build of llama.cpp from {OLDEST} to {PINNED_BUILD}, or unset {OWN_BUILD}"
         file = file_named(Path(named).expanduser())
         if file is None:
-            raise LibraryError(f"{what} is no file, nor a folder with libllama.so, .dylib or llama.dll. {instead}")
+            raise LibraryError(f"{what} is not a file or a folder with libllama.so, .dylib or llama.dll. {instead}")
         if number := number_of(file):
             what += f" (build {number})"
     else:
@@ -80,16 +80,16 @@ def load_library() -> ctypes.CDLL:
     try:
         library = open_build(file)
         if not _declare(library):
-            known = instead if named else f"{INSTALL} has known ones"
-            raise LibraryError(f"{what} has parameter structures that are not known here; {known}")
+            known = instead if named else f"install a supported version: {INSTALL}"
+            raise LibraryError(f"{what} has parameter structures with an unknown layout; {known}")
     except (OSError, AttributeError) as error:
         raise LibraryError(f"{what} can't be used: {error}. {instead}") from error
     library.llama_log_set(_log, None)
-    if not library.ggml_backend_reg_count():  # llama.cpp's own releases keep each device's code in a file beside it
+    if not library.ggml_backend_reg_count():  # llama.cpp's releases ship each device backend as a separate file
         library.ggml_backend_load_all_from_path(bytes(file.parent))
     library.llama_backend_init()
     if not library.ggml_backend_dev_by_type(_PROCESSOR):
-        raise LibraryError(f"{what} finds no code for this processor (libggml-cpu) in {file.parent}. {instead}")
+        raise LibraryError(f"{what} has no backend for this CPU (libggml-cpu) in {file.parent}. {instead}")
     return library
 
 
@@ -100,12 +100,12 @@ def _packaged() -> Path:
     folders = [Path(folder) for folder in spec.submodule_search_locations or ()]
     files = sorted(file for folder in folders for file in folder.glob(f"{PACKAGE}*.so"))
     if not files:
-        raise LibraryError(f"{PACKAGE} for {sys.platform} exports no C interface; name a build with {OWN_BUILD}")
+        raise LibraryError(f"{PACKAGE} for {sys.platform} exports no C interface; set {OWN_BUILD} to a llama.cpp build")
     return files[0]
 
 
 def _layout(defaults: Any, layouts: Sequence[type[ctypes.Structure]]) -> type[ctypes.Structure] | None:
-    """The one in which the function `defaults` gives what is known; it stays that function's result."""
+    """Return the layout in which `defaults()` has the expected values, and leave it set as that function's restype."""
     for layout in layouts:
         defaults.restype = layout
         if fits(defaults()):
@@ -114,7 +114,7 @@ def _layout(defaults: Any, layouts: Sequence[type[ctypes.Structure]]) -> type[ct
 
 
 def _declare(library: ctypes.CDLL) -> bool:
-    """Whether its structures are known. Raises AttributeError for a function that it lacks."""
+    """Declare the C functions; return False for an unknown struct layout. Raises AttributeError if one is missing."""
     model_params = _layout(library.llama_model_default_params, MODEL_LAYOUTS)
     context_params = _layout(library.llama_context_default_params, CONTEXT_LAYOUTS)
     if model_params is None or context_params is None:
@@ -173,8 +173,9 @@ def _declare(library: ctypes.CDLL) -> bool:
 
 
 def about() -> str:
-    """Package and version; the version ends with llama.cpp's own build number. A build that the user named has no
-    number to ask for: a digest of its files names it.
+    """Return the package name and version, which ends with llama.cpp's build number.
+
+    A user-supplied build does not report its number, so it is identified by a digest of its files.
     """
     if os.environ.get(OWN_BUILD):
         return f"libllama {digest_of(load_library())}"
@@ -182,7 +183,7 @@ def about() -> str:
 
 
 def processor_features(library: ctypes.CDLL) -> str:
-    """What the library's CPU code was built for and uses, such as "AVX2 FMA": other kernels, other sums."""
+    """Return the CPU features that the library uses, such as "AVX2 FMA". Different kernels give different bits."""
     text = library.llama_print_system_info().decode()
     pairs = (entry.split("=") for part in text.split("|") if "=" in (entry := part.rpartition(":")[2]))
     return " ".join(name.strip() for name, value in pairs if value.strip() == "1")

@@ -1,4 +1,4 @@
-"""From a .gguf file to a backend: weights, what the bits depend on, and how many rows a forward needs."""
+"""Load a .gguf file as a target or draft backend, and determine its batch sizes and numeric profile."""
 
 from __future__ import annotations
 
@@ -32,36 +32,36 @@ from .sessions import Sessions
 from .target import ChainTarget, LlamaCppTarget
 
 TARGET_ROWS = 32
-"""On a processor at most 63: from 64 on flash attention adds up in another order."""
+"""Maximum batch size of a target. On a CPU it must be below 64, where flash attention changes its summation order."""
 DRAFT_ROWS = 64
 BULK = 512
-"""Rows of a prefill on an accelerator, which is idle with fewer; only where bits are not promised."""
+"""Prefill batch size on a GPU, which smaller batches leave idle. Used only without batch invariance."""
 LEAST_ROWS = 2
-"""On a processor, even where the probe finds that a single row has the same bits: see `LONE`."""
+"""Minimum batch size on a CPU, even if the probe finds that a single row is bit-identical: see `LONE`."""
 LONE = 256
-"""Positions up to which that holds: beyond them several threads share the attention of a single row."""
+"""Position up to which a single row stays bit-identical. Beyond it, several threads share that row's attention."""
 MOST_PADDING = 4
-"""A processor takes about as long for four rows as for two; padding up to more would cost too much for a promise."""
+"""Largest batch size worth padding to for batch invariance. A CPU takes about as long for four rows as for two."""
 DEVICE_SHARE = 2
-"""Times the usual share of free memory that a target's cache takes on a GPU, where only a drafter needs the rest."""
+"""Multiplier for a target's share of free memory on a GPU, where only a drafter needs the rest."""
 
 
 def load_target(
     files: ModelFiles, compute: Compute, cache_tokens: int | None, max_context: int, say: Say = silent
 ) -> TargetBackend:
-    """The target behind a .gguf file, or a Llama-type directory, of which it makes one.
+    """Load a target from a .gguf file, or from a Llama-family directory, which is exported to GGUF first.
 
     Raises LibraryError, UnsupportedModel, BackendError.
     """
     gguf = gguf_of(files, say)
-    read = mark_of(files.directory if gguf == files.gguf else gguf.parent).get("gguf_sha256")  # when located or made
+    read = mark_of(files.directory if gguf == files.gguf else gguf.parent).get("gguf_sha256")  # hashed earlier
     return open_target(gguf, files.name, compute, cache_tokens, max_context, _entries(files), read)
 
 
 def load_draft(
     files: ModelFiles, compute: Compute, cache_tokens: int | None, max_context: int, say: Say = silent
 ) -> DraftBackend:
-    """The drafter behind such a model."""
+    """Load a draft model from the same kinds of files as :func:`load_target`."""
     return open_draft(gguf_of(files, say), files.name, compute, cache_tokens, max_context, _entries(files))
 
 
@@ -79,15 +79,16 @@ def open_target(
     vocab_size: int | None = None,
     sha256: str | None = None,
 ) -> LlamaCppTarget:
-    """The model in the file `gguf` as a target; `vocab_size`: its real entries, where the file has more; `sha256`: of
-    the file, hex, where it is known.
+    """Open the file `gguf` as a target.
+
+    `vocab_size`: the tokenizer's size, if the file's vocabulary is padded. `sha256`: the file's hex digest, if known.
 
     Raises LibraryError, UnsupportedModel, BackendError.
     """
     head = _has_head(gguf) and has_heads(load_library())
     model, threads = _model(gguf, compute, head=head), thread_count(compute)
-    head = head and use_head(model, name)  # before the probe, which is to see what the target will do
-    on_processor = model.offloaded < model.layers  # some of them at least
+    head = head and use_head(model, name)  # before the probe, so that it tests the final configuration
+    on_processor = model.offloaded < model.layers  # at least one layer runs on the CPU
     weights = sha256 or sha256_of(gguf)
     hardware = processor_features(model.library) if on_processor else model.device.name
     if on_processor and model.offloaded:
@@ -100,7 +101,7 @@ def open_target(
             lone = LONE if threads > 1 else max_context
         floor = max(floor, LEAST_ROWS)
     if floor is not None and floor > MOST_PADDING and (on_processor or model.recurrent):
-        floor = None  # a recurrent state would have to go back over the padding, in each round
+        floor = None  # a recurrent state would have to roll back over the padding in every round
     model.batch_invariant = floor is not None
     forward = Forward(floor or LEAST_ROWS, most, lone, BULK if model.offloaded and not floor else 0)
     engine = _engine(model, threads, forward, cache_tokens, max_context, vocab_size, found)
@@ -117,28 +118,30 @@ def open_target(
 
 
 def _has_head(gguf: Path) -> bool:
-    """Whether the file has the tensors of one. Some keep the key that counts its layers, and leave these out."""
+    """Return whether the file has draft head tensors. Some files keep the head's layer count key but omit them."""
     try:
         tensors = [name for part in parts_of(gguf) for name in header_of(part)[1]]
     except (OSError, ValueError, struct.error):
-        return False  # llama.cpp says what is wrong with it.
+        return False  # llama.cpp reports the error when it loads the file.
     return any(".nextn.eh_proj." in name for name in tensors)
 
 
 def _has_float_matrices(gguf: Path) -> bool:
-    """A single row meets another kernel in them. Where they are few, as the routers of a quantised mixture are, the
-    rounding of activations hides that in nearly every row, so the probe cannot be trusted to find it.
+    """Return whether the file has unquantized matrices, for which a single row uses a different kernel.
+
+    If there are few, such as the routers of a quantized MoE model, activation rounding hides the difference in nearly
+    every row, so the probe cannot be trusted to find it.
     """
     tensors = [tensor for part in parts_of(gguf) for tensor in header_of(part)[1].items()]
     kinds = {name: kind for name, (kind, shape) in tensors if len(shape) > 1 and name.endswith(".weight")}
-    # The weights of convolutions and of norms by group have two axes too, but are in no matrix product.
+    # Convolution and group norm weights also have two axes, but are not used in matrix multiplications.
     return any(kind in FLOATS and "conv" not in name and "norm" not in name for name, kind in kinds.items())
 
 
 def _probed(model: Model, threads: int, name: str) -> tuple[int, Found]:
-    """The most rows of a forward, and what the probe shows for them."""
+    """Return the maximum batch size and the probe's result for it."""
     found = probe(model, threads, TARGET_ROWS, name)
-    # From 32 rows on, the products of the processor's layers go to BLAS or to the GPU, where a build has one.
+    # From 32 rows on, matmuls of CPU layers go to BLAS or the GPU, if the build has either.
     if found.floor == TARGET_ROWS and model.offloaded < model.layers:
         return TARGET_ROWS - 1, probe(model, threads, TARGET_ROWS - 1, name)
     return TARGET_ROWS, found
@@ -147,7 +150,7 @@ def _probed(model: Model, threads: int, name: str) -> tuple[int, Found]:
 def open_draft(
     gguf: Path, name: str, compute: Compute, cache_tokens: int | None, max_context: int, vocab_size: int | None = None
 ) -> LlamaCppDraft:
-    """The same as a drafter, which promises nothing: with llama.cpp's fastest kernels."""
+    """Open the file `gguf` as a draft model. Drafters need no batch invariance, so this uses the fastest kernels."""
     model = _model(gguf, compute, fast=True)
     forward = Forward(1, DRAFT_ROWS, bulk=0 if model.device.handle is None else BULK)
     engine = _engine(model, thread_count(compute), forward, cache_tokens, max_context, vocab_size)
@@ -155,7 +158,7 @@ def open_draft(
 
 
 def thread_count(compute: Compute) -> int:
-    """Never more than there are processors: llama.cpp's threads wait for each other by running."""
+    """Return the thread count, limited to the usable CPUs because llama.cpp's threads busy-wait for each other."""
     return min(compute.threads or usual_threads(), len(usable_processors()))
 
 
@@ -164,15 +167,15 @@ def _model(gguf: Path, compute: Compute, fast: bool = False, head: bool = False)
     device, layers = choose_device(library, compute.device), None
     if device.handle is not None:
         layers = layers_fitting(gguf, free_bytes_of(library, device), compute)
-        if layers == 0:  # a device that was asked for is used, or says why it cannot be
+        if layers == 0:  # try an explicitly requested device anyway, so that it works or reports an error
             device, layers = (PROCESSOR, None) if compute.device == "auto" else (device, 1)
     return Model(library, gguf, device, fast, layers, head)
 
 
 def _free_bytes(model: Model, times: int) -> int:
-    """For KV caches, whose layers lie where those of the model do. A GPU's count so many `times`."""
+    """Return the bytes free for KV caches, which are split across devices like the layers. GPU bytes count `times`."""
     there, limits = model.offloaded / model.layers, []
-    if there < 1:  # the system counts the mapped file as free, though each forward reads all of it
+    if there < 1:  # the OS counts the mapped file as free, although every forward pass reads all of it
         limits.append(max(0, memory.free_bytes() - (1 - there) * model.size) / (1 - there))
     if there > 0:
         limits.append(times * free_bytes_of(model.library, model.device) / there)
@@ -188,7 +191,7 @@ def _engine(
     vocab_size: int | None,
     found: Found | None = None,
 ) -> Engine:
-    """`found`: by the probe of a target; None: for a drafter, whose single rows no snapshot takes back."""
+    """Create the engine. `found` is a target's probe result; None for a drafter, whose steps snapshots cannot undo."""
     size = model.vocab_size if vocab_size is None else vocab_size
     if size > model.vocab_size:
         raise UnsupportedModel(
@@ -208,6 +211,6 @@ def _engine(
 
 
 def find_floor(model: Model, threads: int) -> Probed:
-    """The least rows whose bits agree with those of larger forwards, by one thread and by `threads`."""
+    """Return the smallest batch size whose logits match those of larger batches, with one thread and with `threads`."""
     found = probe(model, threads, TARGET_ROWS)
     return Probed(found.floor, found.answers)

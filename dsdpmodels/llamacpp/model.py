@@ -1,4 +1,4 @@
-"""A GGUF file in llama.cpp: its weights, shared, and the contexts in which it computes."""
+"""Wrappers for a llama.cpp model (the shared weights) and its contexts (KV cache and compute buffers)."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from .library import complaint
 from .structs import FLASH_ATTENTION_AUTO, FLASH_ATTENTION_OFF, FLASH_ATTENTION_ON, INT, SPLIT_NONE, Batch
 
 MAX_SEQUENCES = 34
-"""Of a context. The library allows 256, but keeps room for the logits of as many rows."""
+"""Maximum sequences per context. The library allows 256, but reserves a row of logits for each."""
 _PARTIAL = 1  # LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY: recurrent state and sliding windows
-_ALL = -1  # sequences
-_EVERY = 1 << 16  # layers; older builds do not know -1
+_ALL = -1  # the sequence id that selects all sequences
+_EVERY = 1 << 16  # n_gpu_layers for all layers; older builds do not accept -1
 
 
 class Row(NamedTuple):
@@ -30,13 +30,13 @@ class Row(NamedTuple):
     token: int
     position: int
     sequences: Sequence[int]
-    """those that see it; at least one"""
+    """Ids of the sequences that the token belongs to; at least one."""
     wanted: bool
-    """whether its logits are"""
+    """Whether to compute the token's logits."""
 
 
 class Model:
-    """The weights of one file. Closed when nothing refers to it any more, contexts included."""
+    """The weights of one GGUF file. Freed when the last reference, including those from contexts, is gone."""
 
     def __init__(
         self,
@@ -47,62 +47,61 @@ class Model:
         layers: int | None = None,
         head: bool = False,
     ) -> None:
-        """`fast` rearranges weights on the processor; what a row gives then depends on how many are computed with it.
-        `layers`: those that go to a GPU, of which the output head is one; None: all. `head`: load the file's draft
-        head too.
+        """`fast`: repack weights on the CPU, which makes a row's logits depend on the batch size. `layers`: how many
+        to offload to the GPU, counting the output head as one (None: all). `head`: also load the file's draft head.
 
-        Raises UnsupportedModel for what llama.cpp can't load, or what does not write text.
+        Raises UnsupportedModel if llama.cpp cannot load the file, or if it is not a text generation model.
         """
         self.library, self.device, self._handle = library, device, None
         params = library.llama_model_default_params()
-        chosen = (ctypes.c_void_p * 2)(device.handle, None)  # ends with a null; nothing before it: the processor alone
+        chosen = (ctypes.c_void_p * 2)(device.handle, None)  # null-terminated; an empty list means CPU only
         params.devices = ctypes.cast(chosen, ctypes.c_void_p)
         params.n_gpu_layers = 0 if device.handle is None else _EVERY if layers is None else layers
         params.split_mode = SPLIT_NONE if device.handle is not None else params.split_mode
         params.use_extra_bufts, params.load_mtp = fast, head
         self.contexts: type[Context] = Context
-        """what `open` makes"""
+        """The class that `open` instantiates."""
         self.batch_invariant = not fast
-        """whether contexts opened from now on must give a row the same bits in every batch"""
+        """Whether new contexts must give a row bit-identical logits in every batch."""
         complaint()
         self._handle = library.llama_model_load_from_file(str(path).encode(), params)
         if not self._handle:
-            raise UnsupportedModel(f"{path}: llama.cpp can't load it: {complaint() or 'it does not say why'}")
+            raise UnsupportedModel(f"{path}: llama.cpp can't load it: {complaint() or 'no reason given'}")
         text = ctypes.create_string_buffer(256)
         library.llama_model_desc(self._handle, text, len(text))
         self.description = text.value.decode("utf-8", "replace")
-        """architecture, size and kind of weights, in the library's words"""
+        """llama.cpp's description of the architecture, size and quantization."""
         self._refuse(path)
         self.layers: int = library.llama_model_n_layer(self._handle) + 1
         self.offloaded: int = min(params.n_gpu_layers, self.layers)
-        """those of its `layers` that lie on a GPU"""
+        """How many of the `layers` are on a GPU."""
         self.vocab_size: int = library.llama_vocab_n_tokens(library.llama_model_get_vocab(self._handle))
         self.trained_context: int = library.llama_model_n_ctx_train(self._handle)
         self.size: int = library.llama_model_size(self._handle)
-        """bytes of the weights"""
+        """Size of the weights in bytes."""
         self.recurrent: bool = library.llama_model_is_recurrent(self._handle) or library.llama_model_is_hybrid(
             self._handle
         )
-        """whether any of its layers is"""
+        """Whether any layer is recurrent."""
         self.window: int = library.llama_model_n_swa(self._handle)
-        """positions that its layers with a sliding window see; 0: it has none"""
+        """Sliding window size in positions, or 0 if there is none."""
 
     @property
     def flash_attention(self) -> int:
         """The `llama_flash_attn_type` of new contexts."""
         if self.batch_invariant:
-            return FLASH_ATTENTION_ON  # Without it, a single row has other bits than a row in a batch.
+            return FLASH_ATTENTION_ON  # Without it, a single row's logits differ from those in a batch.
         # "auto" enables it on a CPU too, where it is several times slower for a few rows.
         return FLASH_ATTENTION_AUTO if self.offloaded else FLASH_ATTENTION_OFF
 
     @property
     def position_bytes(self) -> int:
-        """Of the cache for one position, where layers with a sliding window keep all of them too."""
+        """Cache bytes per position, assuming that sliding-window layers also keep every position."""
         footprint = self.footprint()
         return max(1, footprint.whole + footprint.sliding)
 
     def footprint(self, threads: int = 1) -> Footprint:
-        """Measured by two small forwards: only the library knows which layers keep what."""
+        """Measure the footprint with two small forward passes, because only the library knows what each layer keeps."""
         context, sizes = self.open(256, threads, 2, snapshots=0), []
         for start in (0, 2):
             context.decode([Row(0, position, (0,), False) for position in (start, start + 1)])
@@ -113,7 +112,7 @@ class Model:
         return Footprint(each - sliding, sliding, self.window if sliding else 0, state)
 
     def _said(self, key: str) -> str:
-        """A key of the file as text; empty where it has none."""
+        """Return a metadata value as a string, or "" if the key is missing."""
         text = ctypes.create_string_buffer(64)
         found = self.library.llama_model_meta_val_str(self._handle, key.encode(), text, len(text))
         return text.value.decode("utf-8", "replace") if found > 0 else ""
@@ -127,7 +126,7 @@ class Model:
         if why := other_purpose(keys):
             raise UnsupportedModel(f"{path}: {why}")
         if library.llama_model_is_diffusion(self._handle) or library.llama_model_has_encoder(self._handle):
-            raise UnsupportedModel(f"{path}: {self.description} does not write one token after another")
+            raise UnsupportedModel(f"{path}: {self.description} does not generate text token by token")
 
     def __del__(self) -> None:
         if self._handle:
@@ -135,15 +134,15 @@ class Model:
             self._handle = None
 
     def open(self, positions: int, threads: int, rows: int, bulk: int = 0, snapshots: int | None = None) -> Context:
-        """A context with an empty cache; its arguments are those of `Context`."""
+        """Return a context with an empty cache. See `Context` for the arguments."""
         return self.contexts(self, self._handle, positions, threads, rows, bulk, snapshots)
 
 
 class Context:
-    """A key/value cache of a model, and the buffers of a forward. Closed when nothing refers to it any more."""
+    """A llama.cpp context: a KV cache and compute buffers. Freed when the last reference is gone."""
 
     of_head = False
-    """it computes the model's draft head, and not its layers"""
+    """Whether this context runs the model's draft head instead of its layers."""
 
     def __init__(
         self,
@@ -155,43 +154,44 @@ class Context:
         bulk: int,
         snapshots: int | None = None,
     ) -> None:
-        """`positions`: cells of the cache, a multiple of 256; `rows`: the most of one forward; `bulk`: the most of one
-        that gives no logits, if more. `snapshots`: of a recurrent state. With a number the context has one sequence,
-        and keeps little more of a sliding window than the window; with None it takes trees, unless it is recurrent.
+        """`positions`: cache size in cells, a multiple of 256. `rows`: maximum batch size. `bulk`: maximum size of a
+        batch without logits, if larger. `snapshots`: the number of recurrent state snapshots. With a number, the
+        context has one sequence and keeps little more than the sliding window. With None it supports trees, unless the
+        model is recurrent.
 
-        Raises BackendError where memory does not suffice.
+        Raises BackendError if there is not enough memory.
         """
         self.model, self.positions, self.threads, self._handle = model, positions, threads, None
         library = self._library = model.library
         params = library.llama_context_default_params()
-        trees = self._trees = snapshots is None and not model.recurrent  # each sequence would take a whole state
+        trees = self._trees = snapshots is None and not model.recurrent  # each sequence would need a full state
         params.n_ctx, params.n_seq_max, params.kv_unified = positions, MAX_SEQUENCES if trees else 1, True
         params.ctx_type = int(self.of_head)
         params.n_rs_seq = (snapshots or 0) if model.recurrent else 0
         params.n_batch = params.n_ubatch = max(rows, bulk, 0 if trees or not model.window else SLACK)
         self.window_cells = model.window + params.n_ubatch
-        """that the cache of a sliding window has at least, unless the context has fewer"""
+        """Minimum cells in a sliding window's cache, unless the context has fewer."""
         params.n_outputs_max_per_seq = rows
         params.n_outputs_max = max(rows, MAX_SEQUENCES)
         params.n_threads = params.n_threads_batch = threads
         params.flash_attn_type = model.flash_attention
-        params.swa_full = trees  # else going back beyond the window's cells succeeds, and gives nonsense after
+        params.swa_full = trees  # otherwise rolling back past the window's cells succeeds, then computes garbage
         params.offload_kqv = params.op_offload = model.device.handle is not None
         complaint()
         self._handle = library.llama_init_from_model(handle, params)
         if not self._handle:
             raise BackendError(
-                f"llama.cpp can't make a cache of {positions} positions: {complaint() or 'it does not say why'}"
+                f"llama.cpp can't allocate a cache of {positions} positions: {complaint() or 'no reason given'}"
             )
         if hasattr(library, "llama_get_causal_attn") and not library.llama_get_causal_attn(self._handle):
-            raise UnsupportedModel(f"{model.description} does not write one token after another")
+            raise UnsupportedModel(f"{model.description} does not generate text token by token")
         self._memory = library.llama_get_memory(self._handle)
         self.snapshots: int = library.llama_n_rs_seq(self._handle) if hasattr(library, "llama_n_rs_seq") else 0
-        """0 for architectures and builds that have none, whatever was asked for"""
+        """Snapshots available: 0 if the architecture or build has none, regardless of the request."""
         self._opened(handle)
 
     def _opened(self, handle: int | None) -> None:
-        """For subclasses; `handle` is the model's."""
+        """Hook for subclasses, called once the context is open. `handle` is the model's handle."""
 
     def __del__(self) -> None:
         if self._handle:
@@ -199,9 +199,9 @@ class Context:
             self._handle = None
 
     def decode(self, rows: Sequence[Row], hidden: np.ndarray | None = None) -> None:
-        """Compute rows; those of a draft head with `hidden`, float32 [rows, width].
+        """Run a forward pass over `rows`. A draft head also needs `hidden`, float32 [rows, width].
 
-        Raises BackendError; the cache is then in no known state.
+        Raises BackendError, after which the state of the cache is unknown.
         """
         count = len(rows)
         sequences = [(INT * len(row.sequences))(*row.sequences) for row in rows]
@@ -220,19 +220,19 @@ class Context:
             raise BackendError(f"llama.cpp failed to compute {count} rows (code {code}): {complaint()}")
 
     def logits(self, row: int) -> np.ndarray:
-        """Of a wanted row of the last forward, by its number there: float32 [model.vocab_size], read-only."""
+        """Return the logits of a wanted row of the last batch, by index: float32 [model.vocab_size], read-only."""
         pointer = self._library.llama_get_logits_ith(self._handle, row)
         logits = np.ctypeslib.as_array(pointer, (self.model.vocab_size,)).copy()  # overwritten by the next forward
         logits.flags.writeable = False
         return logits
 
     def cut(self, sequence: int, start: int = 0) -> None:
-        """Forget the positions of a sequence from `start` on."""
+        """Remove a sequence's positions from `start` on."""
         if not self._library.llama_memory_seq_rm(self._memory, sequence, start, -1):
-            raise BackendError(f"{self.model.description}: its cache can't go back to position {start}")
+            raise BackendError(f"{self.model.description}: its cache can't roll back to position {start}")
 
     def share(self, source: int, target: int, end: int) -> None:
-        """Let the sequence `target` see the positions 0..end - 1 of `source` too; no data moves."""
+        """Add the positions 0..end - 1 of sequence `source` to sequence `target`, without copying data."""
         self._library.llama_memory_seq_cp(self._memory, source, target, 0, end)
 
     def clear(self) -> None:
@@ -240,15 +240,15 @@ class Context:
         self._library.llama_memory_clear(self._memory, False)
 
     def copy_from(self, other: Context, sequence: int) -> None:
-        """Put the cells of a sequence of `other`, its only one, here, where nothing is, in their order.
+        """Copy `sequence`, which must be the only one in `other`, into this empty context, preserving cell order.
 
-        A context of one sequence gets no snapshots, and of a sliding window only the window.
+        A single-sequence context receives no snapshots, and only the current window of sliding-window layers.
         """
         if not (self._trees and self.model.window):
             self._put(other._state(sequence, 0), sequence, 0)
             return
-        # Going back needs the cells before the window too, and only a copy of all sequences has them. After that the
-        # library would fill these cells first. A row in a sequence that holds on to them leads it to the end.
+        # Rollback also needs the cells before the window, which only a copy of all sequences includes. The library
+        # would then reuse those cells first. Decoding a row in a sequence that holds them moves its cursor to the end.
         self._put(other._state(_ALL, 0), _ALL, 0)
         end, spare = self._library.llama_memory_seq_pos_max(self._memory, sequence) + 1, MAX_SEQUENCES - 1
         self.share(sequence, spare, end)
@@ -256,15 +256,15 @@ class Context:
         self.cut(spare)
 
     def mark(self) -> np.ndarray:
-        """A copy of the recurrent state and of the sliding window of sequence 0: uint8."""
+        """Return a checkpoint: a uint8 copy of the recurrent state and sliding window of sequence 0."""
         return self._state(0, _PARTIAL)
 
     def restore(self, mark: np.ndarray) -> None:
-        """The reverse; the window's cells then lie at the front of their cache. Other keys and values stay."""
+        """Restore a checkpoint, with the window at the front of its cache. Other keys and values are unchanged."""
         self._put(mark, 0, _PARTIAL)
 
     def state_sizes(self) -> tuple[int, int]:
-        """Bytes that sequence 0 has: all, and those of a mark."""
+        """Return the size in bytes of sequence 0's full state, and of a checkpoint."""
         size = self._library.llama_state_seq_get_size_ext
         return size(self._handle, 0, 0), size(self._handle, 0, _PARTIAL)
 
@@ -278,8 +278,8 @@ class Context:
 
     def _put(self, data: np.ndarray, sequence: int, flags: int) -> None:
         if not self._library.llama_state_seq_set_data_ext(self._handle, data.ctypes.data, len(data), sequence, flags):
-            raise BackendError(f"llama.cpp can't take a copy of a cache: {complaint()}")
+            raise BackendError(f"llama.cpp can't restore a copy of a cache: {complaint()}")
 
     def set_threads(self, threads: int) -> None:
-        """How many compute from now on."""
+        """Set the number of threads for later forward passes."""
         self._library.llama_set_n_threads(self._handle, threads, threads)

@@ -1,4 +1,4 @@
-"""Weights in the kinds that GGUF files hold, made by llama.cpp itself: the Python package `gguf` lacks the K-quants."""
+"""Quantize weights to GGUF types with llama.cpp itself, because the Python package `gguf` lacks the K-quants."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ if TYPE_CHECKING:
 
 
 def quantise(weight: np.ndarray, kind: GGMLQuantizationType) -> np.ndarray:
-    """float32 [..., columns] as uint8 [..., bytes]: what `GGUFWriter.add_tensor` takes with `raw_dtype=kind`.
+    """Quantize float32 [..., columns] to uint8 [..., bytes], for `GGUFWriter.add_tensor` with `raw_dtype=kind`.
 
-    Raises ValueError where the columns are no multiple of the kind's block, LibraryError.
+    Raises LibraryError, or ValueError if the columns are not a multiple of the type's block size.
     """
     from gguf import GGML_QUANT_SIZES
 

@@ -1,5 +1,7 @@
-"""The caches of sessions: a context for each, since attention adds up in the order of cells, and sessions that shared
-one would leave holes for each other to fill.
+"""Allocate, grow and evict per-session KV caches.
+
+Each session has its own llama.cpp context, because attention sums in cell order. Sessions that shared a context would
+fill each other's gaps, which changes that order.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ LEAST = 512
 
 
 class Cache(Protocol):
-    """What is needed of a `Context` here."""
+    """The part of `Context` that this module needs."""
 
     positions: int
 
@@ -33,18 +35,18 @@ C = TypeVar("C", bound=Cache)
 
 @dataclass(slots=True)
 class Session(Generic[C]):
-    """What is computed of one session."""
+    """The cached state of one session."""
 
     context: C
     chain: list[int] = field(default_factory=list)
-    """tokens in sequence 0; token i is at position i, in cell i"""
+    """The tokens in sequence 0. Token i is at position i, in cell i."""
     logits: dict[int, np.ndarray] = field(default_factory=dict)
-    """those that are kept, by position"""
+    """Cached logits by position."""
     marks: Marks = field(default_factory=Marks)
-    """how far it can go back, where that is not anywhere"""
+    """Rollback checkpoints, for models whose cache cannot be truncated at any position."""
 
     def matching(self, path: Sequence[int]) -> int:
-        """How many leading tokens of `path` are those of the chain."""
+        """Return how many leading tokens of `path` match the chain."""
         for index, (have, asked) in enumerate(zip(self.chain, path)):
             if have != asked:
                 return index
@@ -54,8 +56,8 @@ class Session(Generic[C]):
 class Sessions(Generic[C]):
     """All sessions of a model. Their caches grow with them, and together hold at most `cells` positions.
 
-    `opens` makes an empty one of so many positions, a multiple of `STEP`. `most`: caches, where each takes memory
-    whatever its size. `longest`: positions beyond which none grows ahead of its need.
+    `opens(positions)` creates an empty cache, whose size is a multiple of `STEP`. `most`: the maximum number of caches,
+    if each has a fixed memory cost. `longest`: the size beyond which a cache grows only as far as needed.
     """
 
     def __init__(
@@ -77,28 +79,28 @@ class Sessions(Generic[C]):
         return self._cells - sum(session.context.positions for session in self._live.values())
 
     def get(self, key: Hashable) -> Session[C] | None:
-        """The session if it has a cache."""
+        """Return the session, or None if it has no cache."""
         return self._live.get(key)
 
     def drop(self, key: Hashable) -> None:
-        """Forget a session; its cache waits for the next one."""
+        """Remove a session, and keep its emptied cache for reuse."""
         session = self._live.pop(key, None)
         if session is not None:
             session.context.clear()
             self._idle.append(session.context)
 
     def rename(self, key: Hashable, new: Hashable) -> None:
-        """What is computed of one session belongs to another from now on."""
+        """Transfer the cache of session `key` to session `new`."""
         session = self._live.pop(key, None)
         self.drop(new)
         if session is not None:
             self._live[new] = session
 
     def fork(self, key: Hashable, source: Hashable, need: int, rewind: Callable[[Session[C]], None]) -> None:
-        """Make `key` a copy of `source` with room for `need` positions. `rewind` cuts the copy down to fewer.
+        """Make `key` a copy of `source` with capacity for `need` positions. `rewind` truncates the copy to fit.
 
         The library copies only whole sequences, so a short fork of a long one passes through a temporary cache.
-        Raises CacheFull; then nothing changed.
+        Raises CacheFull without changing anything.
         """
         other = self._live[source]
         size = self.admit({source: 0, key: need})[key]
@@ -114,16 +116,16 @@ class Sessions(Generic[C]):
         self._make_room(0)
 
     def reserve(self, needs: Mapping[Hashable, int]) -> list[Session[C]]:
-        """These sessions, each with room for as many positions as it needs; stale ones go if there is no other way.
+        """Return these sessions, each with the capacity it needs. Evicts least recently used sessions if necessary.
 
-        Raises CacheFull; then nothing changed.
+        Raises CacheFull without changing anything.
         """
         found = [self._sized(key, size) for key, size in self.admit(needs).items()]
         self._make_room(0)
         return found
 
     def admit(self, needs: Mapping[Hashable, int]) -> dict[Hashable, int]:
-        """The first half of `reserve`: stale sessions go, and these stay as they are. Returns their new sizes."""
+        """Evict other sessions as `reserve` would, and return the new sizes of these sessions without resizing them."""
         if self.most is not None and len(needs) > self.most:
             raise CacheFull(f"this call has {len(needs)} sessions, memory holds {self.most}; split the batch")
         sizes = {key: self._size(key, need, LEAST) for key, need in needs.items()}
@@ -133,7 +135,7 @@ class Sessions(Generic[C]):
         if total > self._cells:
             raise CacheFull(
                 f"this call needs {total} cache positions, there are {self._cells}; split the batch, or start the node "
-                "with more"
+                "with a larger cache"
             )
         others = {key: live.context.positions for key, live in self._live.items() if key not in needs}
         held, count = total + sum(others.values()), len(needs) + len(others)
@@ -146,7 +148,7 @@ class Sessions(Generic[C]):
         return sizes
 
     def _size(self, key: Hashable, need: int, least: int) -> int:
-        """Doubling from `least`, so that a growing session moves a few times only; 0 is no more than it needs."""
+        """Return a cache size for `need`, doubling from `least` to limit reallocations. With 0, do not overallocate."""
         have = 0 if key not in self._live else self._live[key].context.positions
         size = least
         while 0 < size < need:
@@ -173,7 +175,7 @@ class Sessions(Generic[C]):
         return larger
 
     def _take(self, size: int) -> C:
-        """An idle cache of this size, or a new one."""
+        """Return an idle cache of this size, or a new one."""
         for cache in self._idle:
             if cache.positions == size:
                 self._idle.remove(cache)
@@ -182,7 +184,7 @@ class Sessions(Generic[C]):
         return self._open(size)
 
     def _make_room(self, size: int) -> None:
-        """Close idle caches, the oldest first, that are in the way of a new one of so many positions."""
+        """Free idle caches, oldest first, until a new cache of `size` positions fits."""
         while self._idle and (
             self.free - sum(cache.positions for cache in self._idle) < size
             or (self.most is not None and len(self._live) + len(self._idle) + bool(size) > self.most)

@@ -1,7 +1,7 @@
-"""llama.cpp's C structures, and how the layout of those that change is found.
+"""ctypes definitions of llama.cpp's C structs, and detection of the layout that a build uses.
 
-`llama_context_params` gets and loses fields every few weeks. A wrong layout fails nowhere: it sets other fields. So
-each known one is held against the defaults that the library itself fills in.
+`llama_context_params` gains and loses fields every few weeks. A wrong layout raises no error; it silently sets other
+fields. So each known layout is checked against the default values that the library fills in.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from typing import Any
 
 POINTER, INT, UINT, FLOAT, BOOL = ctypes.c_void_p, ctypes.c_int32, ctypes.c_uint32, ctypes.c_float, ctypes.c_bool
 F16 = 1
-"""ggml's number of the type, as in `type_k`."""
+"""ggml's type id for float16, as used in `type_k`."""
 FLASH_ATTENTION_AUTO, FLASH_ATTENTION_OFF, FLASH_ATTENTION_ON = -1, 0, 1
 SPLIT_NONE = 0
-_SPARE = ("spare", ctypes.c_byte * 256)  # room for what a newer library appends: it writes there, not into our memory
+_SPARE = ("spare", ctypes.c_byte * 256)  # padding, so that fields added by a newer library do not overrun the struct
 
 
 def _model_fields(modes: str = "", flags: str = "", last: str = "no_alloc load_mtp") -> list[tuple[str, Any]]:
-    """Of llama_model_params, which say how a file is read by `modes` now, and did by `flags` before."""
+    """Return the fields of llama_model_params. Newer builds control file loading with `modes`, older with `flags`."""
     return [
         ("devices", POINTER),
         ("tensor_buft_overrides", POINTER),
@@ -43,14 +43,14 @@ def _earlier(fields: list[tuple[str, Any]]) -> type[ctypes.Structure]:
 
 
 OLDEST = 6999
-"""The oldest build that has been tried."""
+"""The oldest llama.cpp build that has been tested."""
 MODEL_LAYOUTS = (
     _earlier(_model_fields(flags="use_mmap use_mlock", last="")),
     _earlier(_model_fields(flags="use_mmap use_direct_io use_mlock")),  # from build 7668 on
     _earlier(_model_fields("load_mode")),  # 10105
     ModelParams,
 )
-"""All that are known, oldest first."""
+"""All known layouts of llama_model_params, oldest first."""
 
 
 class Batch(ctypes.Structure):
@@ -71,9 +71,9 @@ _SAMPLERS: list[tuple[str, Any]] = [("samplers", POINTER), ("n_samplers", ctypes
 
 
 def _context_params(*between: tuple[str, Any], outputs: int = 2, snapshots: bool = True) -> type[ctypes.Structure]:
-    """llama_context_params with the fields `between` those of the cache and those for aborting.
+    """Return a llama_context_params layout with the fields `between` inserted after the cache types.
 
-    `outputs`: how many fields limit the rows of logits. Without `snapshots` it may end before the samplers.
+    `outputs`: how many fields limit the rows of logits. Without `snapshots`, the struct may end before the samplers.
     """
     limits = " ".join(["n_outputs_max", "n_outputs_max_per_seq"][:outputs])
     unsigned = f"n_ctx n_batch n_ubatch n_seq_max {'n_rs_seq' * snapshots} {limits}"
@@ -88,7 +88,7 @@ def _context_params(*between: tuple[str, Any], outputs: int = 2, snapshots: bool
             *((name, INT) for name in signed.split()),
             *((name, FLOAT) for name in floats.split()),
             ("yarn_orig_ctx", UINT),
-            ("defrag_thold", FLOAT),  # where it is missing there are as many bytes of padding
+            ("defrag_thold", FLOAT),  # builds without this field have the same amount of padding
             ("cb_eval", POINTER),
             ("cb_eval_user_data", POINTER),
             ("type_k", INT),
@@ -113,7 +113,7 @@ CONTEXT_LAYOUTS = (
     _context_params(_CACHE_SIZE),
     _context_params(_CACHE_SIZE, _CPU_SHARE),
 )
-"""All that are known, oldest first."""
+"""All known layouts of llama_context_params, oldest first."""
 
 _MODEL_DEFAULTS = {
     "devices": None, "tensor_buft_overrides": None, "split_mode": 1, "main_gpu": 0, "tensor_split": None,
@@ -129,13 +129,13 @@ _CONTEXT_DEFAULTS = {
 
 
 def fits(params: ctypes.Structure) -> bool:
-    """Whether the library's defaults, read in this layout, are the known ones."""
+    """Return whether the library's defaults, read in this layout, have the expected values."""
     defaults = _MODEL_DEFAULTS if isinstance(params, MODEL_LAYOUTS) else _CONTEXT_DEFAULTS
     return all(_read(params, name) == value for name, value in defaults.items() if hasattr(params, name))
 
 
 def _read(params: ctypes.Structure, name: str) -> Any:
-    """A field; a flag as the byte that it is, since ctypes takes every byte but 0 for True."""
+    """Read a field. Flags are read as raw bytes, because ctypes converts every nonzero byte to True."""
     field = getattr(type(params), name)
     value = getattr(params, name)
     return bytes(params)[field.offset] if isinstance(value, bool) else value

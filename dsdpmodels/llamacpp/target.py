@@ -1,4 +1,4 @@
-"""llama.cpp as a target."""
+"""The llama.cpp target model backend."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class TreeRows:
         return len(self._logits)
 
     def row(self, node: int) -> np.ndarray:
-        """float32 [vocab_size], read-only."""
+        """Return a node's logits: float32 [vocab_size], read-only."""
         return self._logits[node][: self._vocab_size]
 
 
@@ -47,7 +47,7 @@ class LlamaCppTarget:
 
     @property
     def capacity(self) -> int | None:
-        """Positions that all sessions together may have computed."""
+        """Maximum cached positions across all sessions."""
         return self._engine.capacity
 
     @property
@@ -56,7 +56,7 @@ class LlamaCppTarget:
         return self._engine.free_slots
 
     def cached(self, key: Hashable, prefix: Sequence[int]) -> int:
-        """How many leading positions of `prefix` are computed already."""
+        """Return how many leading positions of `prefix` are cached."""
         return self._engine.cached(key, prefix)
 
     def prefill(self, key: Hashable, prefix: Sequence[int], budget: int) -> int:
@@ -74,7 +74,7 @@ class LlamaCppTarget:
         return context.guess(prefix, count, lambda logits, before: choose(logits[: self.vocab_size], before))
 
     def score(self, requests: Sequence[TreeRequest]) -> list[Rows]:
-        """Score all nodes of all requests, a forward for each session."""
+        """Score all nodes of all requests, in a separate forward pass for each session."""
         found = self._engine.logits(requests, [range(len(request.tokens) + 1) for request in requests])
         for request in requests:
             if isinstance(context := self._engine.context_of(request.key), HeadedContext) and context.behind:
@@ -82,15 +82,15 @@ class LlamaCppTarget:
         return [TreeRows(logits, self.vocab_size) for logits in found]
 
     def rename(self, key: Hashable, new: Hashable) -> None:
-        """What is computed of one session belongs to another from now on."""
+        """Transfer the cache of session `key` to session `new`."""
         self._engine.rename(key, new)
 
     def share(self, key: Hashable, source: Hashable, length: int) -> None:
-        """See `SharesPrefixes`. `cached` says how much was copied."""
+        """See `SharesPrefixes`. Call `cached` to learn how much was copied."""
         self._engine.share(key, source, length)
 
     def release(self, key: Hashable) -> None:
-        """Forget the session."""
+        """Release the session's cache."""
         self._engine.release(key)
 
 
@@ -99,9 +99,9 @@ class ChainTarget(LlamaCppTarget):
 
     _engine: ChainEngine
     trees = False
-    """each branch of a tree takes a forward of its own, when the walk gets there: chains serve it better"""
+    """Chains are more efficient: each branch of a tree needs its own forward pass when verification reaches it."""
 
     @property
     def max_sessions(self) -> int | None:
-        """That memory holds the state of, those that are over and kept included."""
+        """Maximum sessions whose state fits in memory, including finished ones that are still cached."""
         return self._engine.max_sessions

@@ -1,8 +1,8 @@
-"""How a draft tree lies in a cache whose cells are seen by *sequences*.
+"""Map a draft tree onto llama.cpp's KV cache, in which each cell belongs to a set of *sequences*.
 
-One path of the tree, its trunk, belongs to sequence 0, as the prefix does: computed first, it lies right behind the
-prefix and stays when its tokens are committed. Attention adds up in the order of the cells, so only what lies in the
-order of its positions may stay. Each leaf beside the trunk gets a sequence of its own, which ends with the request.
+One path of the tree, the *trunk*, belongs to sequence 0 like the prefix. It is computed first, so it directly follows
+the prefix and can stay when its tokens are committed. Attention sums in cell order, so only cells in position order may
+stay. Each leaf off the trunk gets its own sequence, which is removed at the end of the request.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """Where the nodes of a tree go. Node 0 is the end of the prefix."""
+    """The assignment of a tree's nodes to sequences. Node 0 is the end of the prefix."""
 
     trunk: list[int]
-    """from node 0 down"""
+    """The nodes of the trunk, starting at node 0."""
     twigs: list[int]
-    """all other nodes, parents first"""
+    """All other nodes, parents first."""
     forks: list[int]
-    """for each leaf beside the trunk, how many of the trunk's nodes are above it"""
+    """For each leaf off the trunk, how many trunk nodes are its ancestors."""
     seen_by: dict[int, list[int]]
-    """twig to the numbers of the leaves at or below it; leaf i is sequence i + 1"""
+    """For each node in `twigs`, the indices of the leaves at or below it. Leaf i is sequence i + 1."""
 
 
 def closure(parents: Sequence[int], wanted: Collection[int]) -> list[int]:
-    """The wanted nodes, their ancestors and node 0, ascending."""
+    """Return the wanted nodes, their ancestors and node 0, in ascending order."""
     needed = {0}
     for node in wanted:
         while node not in needed:
@@ -36,14 +36,15 @@ def closure(parents: Sequence[int], wanted: Collection[int]) -> list[int]:
 
 
 def lay_out(parents: Sequence[int], nodes: Sequence[int]) -> Layout:
-    """`nodes`: a closure. The trunk follows the deepest branch, of equal ones the first-born: a drafter goes on where
-    it expects most.
+    """Lay out `nodes`, which must come from `closure`.
+
+    The trunk follows the deepest branch (on a tie, the earliest child), because a drafter extends its likeliest branch.
     """
     height = dict.fromkeys(nodes, 0)
-    first: dict[int, int] = {}  # child by which the deepest branch goes on
+    first: dict[int, int] = {}  # the child through which the deepest branch continues
     for node in reversed(nodes[1:]):
         above = parents[node - 1]
-        if height[node] + 1 >= height[above]:  # descending, so the first-born comes last
+        if height[node] + 1 >= height[above]:  # descending order, so the earliest child wins a tie
             height[above], first[above] = height[node] + 1, node
     trunk = [0]
     while trunk[-1] in first:
@@ -64,8 +65,9 @@ def lay_out(parents: Sequence[int], nodes: Sequence[int]) -> Layout:
 
 
 def split(parents: Sequence[int], wanted: Collection[int], most: int) -> Iterator[list[int]]:
-    """The closures in which a tree is computed where it may have `most` leaves beside the trunk: one, for all but huge
-    trees. The trunk of the last is that of the whole tree; nodes above several leaves may be in several.
+    """Split a tree into closures with at most `most` leaves off the trunk. Only huge trees need more than one.
+
+    The last closure has the whole tree's trunk. An ancestor of several leaves may be in several closures.
     """
     whole = closure(parents, wanted)
     layout, inner = lay_out(parents, whole), {parents[node - 1] for node in whole[1:]}
