@@ -1,9 +1,9 @@
-"""The PyTorch engine: any causal language model of transformers whose layers look back by attention, by Gated
-DeltaNet, by Mamba-2 or by short convolutions.
+"""The PyTorch engine: runs any causal language model in transformers whose layers use attention, Gated DeltaNet,
+Mamba-2 or short convolutions.
 
-One door: :func:`load_target` and :func:`load_draft`; for some layers of a target :func:`load_head` and
-:func:`load_stage`; :func:`refusal`, :func:`state_bytes` and :func:`weight_bytes` before any weight is there; and
-:func:`quietly` for whoever calls transformers directly.
+:func:`load_target` and :func:`load_draft` load whole models; :func:`load_head` and :func:`load_stage` load some layers
+of a target. :func:`refusal`, :func:`state_bytes` and :func:`weight_bytes` need only config.json. :func:`quietly`
+silences transformers for code that calls it directly.
 """
 
 from ._verdict import refusal, state_bytes, weight_bytes

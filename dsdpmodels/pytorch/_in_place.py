@@ -1,7 +1,7 @@
-"""Attention for a GPU: one call for all rows of a layer, over keys and values where they lie, and a mask.
+"""Attention for GPUs: one masked call for all rows of a layer, which reads keys and values in place in the KV cache.
 
-A row's sums then run in the order of the cache's places, which depends on earlier drafts and on other sessions. So its
-last bits do too, and nothing is promised.
+A row's sums then run in slot order, which depends on earlier drafts and on other sessions. So this attention is not
+batch-invariant.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ import torch.nn.functional as F
 from torch import Tensor
 
 SPARSE, WIDE = 4, 4096
-"""Where the places in use are fewer than one in so many, of a stretch wider than this, copying them is less work than
-reading all that lies between them."""
+"""If a slot range is wider than `WIDE` and fewer than 1 in `SPARSE` of its slots are used, gathering the used slots is
+cheaper than reading the whole range."""
 
 
 class Span:
-    """The stretch of the cache that the rows of one forward see. All layers with the same window share it."""
+    """The range of cache slots that one forward pass attends to. Layers with the same window share a `Span`."""
 
     def __init__(
         self, paths: np.ndarray, lengths: np.ndarray, window: int | None, moved: Callable[[np.ndarray], Tensor]
     ) -> None:
-        """`paths` [rows, longest] and `lengths` [rows] as of `Plan`; `moved` takes an array to the device."""
+        """`paths` [rows, longest] and `lengths` [rows] are as in `Plan`. `moved` copies an array to the device."""
         self.rows, self._lengths, self._moved = len(lengths), lengths, moved
         begins = [0 if window is None else max(0, length - window) for length in lengths.tolist()]
         self._columns = [path[begin:end] for path, begin, end in zip(paths, begins, lengths.tolist())]
@@ -61,7 +61,7 @@ class Span:
         """
         keys, values = (pool[self._places].transpose(0, 1) for pool in pools)  # [key heads, width, size]
         rows, (groups, share) = self.rows, queries.shape[1:3]
-        # Heads that share keys become further rows, so that no key is repeated for them.
+        # Treat query heads that share a key head as additional rows, so that the keys need not be repeated.
         asked = queries[:rows].transpose(0, 1).flatten(1, 2)
         if keys.shape == values.shape and all(more is None for more in (softcap, sinks, chosen, bias)):
             mask = self._mask(share, asked.dtype)
@@ -77,21 +77,21 @@ class Span:
             near = self._distances().clamp(max=bias.shape[-1])[:, None].expand(-1, groups * share, -1)
             scores = scores + F.pad(bias[:rows], (0, 1)).gather(2, near).unflatten(1, (groups, share)).transpose(0, 1)
         scores = scores.masked_fill(~seen[:, None], -torch.inf)
-        if sinks is not None:  # one more position, whose value is nothing
+        if sinks is not None:  # a sink is an extra position whose value is zero
             each = sinks.float().view(-1, groups, share, 1)[:rows].expand(rows, -1, -1, -1)
             scores = torch.cat([scores, each.transpose(0, 1)], -1)
         weights = scores.softmax(-1)[..., : self._width].to(values.dtype)
         return (weights.flatten(1, 2) @ values).unflatten(1, (rows, share)).transpose(0, 1)
 
     def _mask(self, share: int, dtype: torch.dtype) -> Tensor:
-        """What is added to the scores, [rows * share, width]. Of a bool one PyTorch would make this in each layer."""
+        """Return the additive mask, [rows * share, width]. PyTorch would convert a bool mask again in every layer."""
         if (share, dtype) not in self._masks:
             hidden = ~self._seen.repeat_interleave(share, 0)
             self._masks[share, dtype] = torch.zeros_like(hidden, dtype=dtype).masked_fill_(hidden, -torch.inf)
         return self._masks[share, dtype]
 
     def _distances(self) -> Tensor:
-        """[rows, width]: how far back on a row's path each place lies; 0 for those that it does not see."""
+        """Return each slot's distance from the end of each row's path, [rows, width]; 0 for masked slots."""
         if self._back is None:
             back = np.zeros((self.rows, self._width), np.int64)
             for row, columns in enumerate(self._columns):

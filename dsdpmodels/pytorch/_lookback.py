@@ -1,6 +1,6 @@
-"""Modules of single families that look back by other means than attention and the recurrent functions.
+"""Patches for family-specific modules that read earlier positions by other means than attention or `_recurrent`.
 
-Their own code goes on computing. Each is shown a row's path where it expects the rows before it.
+The modules' own code still runs. Each receives a row's path in the draft tree where it expects the preceding rows.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from .attention import ByDistance, Plan
 
 
 def lead(decoder: Any, recurrence: Recurrence) -> None:
-    """Have such modules of a decoder follow paths."""
+    """Patch the decoder's modules that are listed in `MODULES`, so that they follow draft tree paths."""
     for module in decoder.modules():
         if (adapt := MODULES.get(type(module).__name__)) is not None:
             adapt(module, recurrence, decoder)
 
 
 def _relative_logits(module: Any, *_: Any) -> None:
-    """Inkling adds to each score what a table says of the two positions' distance."""
+    """Patch Inkling's position bias, which adds a table entry for the distance to each attention score."""
     theirs = module.forward
 
     def forward(states: Tensor, queries: Tensor, _: Tensor) -> ByDistance:
@@ -34,13 +34,13 @@ def _relative_logits(module: Any, *_: Any) -> None:
 
 
 def _dynamic_convolution(module: Any, recurrence: Recurrence, _: Any) -> None:
-    """Inkling 2: a short convolution whose weights each row chooses."""
+    """Patch Inkling 2's short convolution, whose weights depend on the row."""
     theirs, size = module.forward, module.conv_kernel_size
     module.forward = lambda rows, chooses, **_: recurrence.windows(theirs, size, 0, rows, chooses)
 
 
 def _ngram_layer(module: Any, recurrence: Recurrence, _: Any) -> None:
-    """Qwen3.8-Flash-Next: an embedding of the last few tokens, and a convolution with gaps over that."""
+    """Patch Qwen3.8-Flash-Next's embedding of the last few tokens, and the dilated convolution over it."""
     table, size = module.ple_embedding, module.short_conv_state_len + 1
     embed, convolve = table.forward, module._short_conv
     table.forward = lambda ids, _: recurrence.windows(
@@ -50,7 +50,7 @@ def _ngram_layer(module: Any, recurrence: Recurrence, _: Any) -> None:
 
 
 class _IndexKeys:
-    """The cache that an indexer asks, for the row at the end of a path."""
+    """The key cache that an indexer uses for the row at the end of a path."""
 
     def __init__(self, pool: Tensor, path: Tensor) -> None:
         self._pool, self._path = pool, path
@@ -61,7 +61,7 @@ class _IndexKeys:
 
 
 def _indexed_attention(module: Any, _: Recurrence, decoder: Any) -> None:
-    """Qwen3.8-Flash-Next: an indexer with keys of its own chooses the positions that a row attends to."""
+    """Patch Qwen3.8-Flash-Next's attention, in which an indexer with its own keys selects the positions."""
     theirs, choose, size = module.forward, module.indexer.forward, module.indexer.index_head_dim
 
     def forward(rows: Tensor, rope: Any, *, dsdp_plan: Plan, **more: Any) -> Any:
@@ -88,4 +88,4 @@ MODULES: dict[str, Callable[[Any, Recurrence, Any], None]] = {
     "Qwen4ExpTextPLELayer": _ngram_layer,
     "Qwen4ExpTextAttention": _indexed_attention,
 }
-"""By the names of their classes."""
+"""Patch functions by module class name."""

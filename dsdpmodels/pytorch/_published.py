@@ -1,4 +1,4 @@
-"""Folders as their makers publish them: with parts for pictures and sound, and with weights of four or eight bits."""
+"""Load checkpoints as published: skip their vision and audio parts, and dequantize 4- and 8-bit weights."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from dsdpmodels.base import UnsupportedModel
 
 FP8 = "dsdp_fp8"
 WIDENED = {"mxfp4": "mxfp4", "fp8": FP8, "mxfp8": FP8}
-"""By `quant_method`: who turns such weights into those of the model's own precision while they are read."""
+"""By `quant_method`: the quantizer that converts such weights to the model's precision while loading."""
 
 
 def text_part(kind: Any, config: Any) -> tuple[Any, Any]:
-    """A family's class and configuration without its parts for pictures and sound, whose weights are then not read."""
+    """Return a model class and configuration without the vision and audio parts, whose weights are then not loaded."""
     text = config.get_text_config()
     if text is config:
         return kind, config
@@ -42,14 +42,15 @@ def text_part(kind: Any, config: Any) -> tuple[Any, Any]:
 
 
 def quantisation(config: Any) -> Any:
-    """What a configuration says of how its weights are stored; None: as they are computed."""
+    """Return the model's `quantization_config`, or None if the weights are not quantized."""
     places = (config, config.get_text_config())
     return next(filter(None, (getattr(place, "quantization_config", None) for place in places)), None)
 
 
 def widen(config: Any) -> None:
-    """Have quantised weights widened as they are read, since kernels for them exist for few devices, and none promises
-    bits. Other methods are left to transformers. Raises UnsupportedModel where that one cannot read them here.
+    """Configure `WIDENED` formats to be dequantized on load, as their kernels are rare and none is batch-invariant.
+
+    Other methods are left to transformers. Raises UnsupportedModel if transformers cannot load them on this machine.
     """
     told = quantisation(config)
     if told is None:
@@ -59,8 +60,8 @@ def widen(config: Any) -> None:
         if method in WIDENED:
             told = config.quantization_config = {**told, "quant_method": WIDENED[method], "dequantize": True}
         AutoHfQuantizer.from_config(told).validate_environment(device_map=None, weights_only=True)
-    except Exception as error:  # a package that is missing, a device, a method that it does not know
-        how = f"with {method}" if method else "without a quant_method, as those of MLX are"
+    except Exception as error:  # a missing package or device, or an unknown method
+        how = f"with {method}" if method else "without a quant_method, as in MLX models"
         raise UnsupportedModel(f"its weights are quantised {how}, which transformers cannot read here") from error
 
 
@@ -71,7 +72,7 @@ class _Fp8(FineGrainedFP8Config):  # type: ignore[misc]  # transformers' types a
 
 @register_quantizer(FP8)
 class _Fp8Reader(FineGrainedFP8HfQuantizer):  # type: ignore[misc]
-    """transformers' own asks for the package accelerate, which widening does not use."""
+    """An FP8 quantizer that skips the check for the accelerate package, which dequantizing does not need."""
 
     def validate_environment(self, *_: Any, **__: Any) -> None:
         pass

@@ -1,9 +1,9 @@
-"""Recurrent layers along the paths of a draft tree: Gated DeltaNet, Mamba-2 and short convolutions.
+"""Run recurrent layers (Gated DeltaNet, Mamba-2 and short convolutions) along the paths of a draft tree.
 
-transformers has one function for each, of the same name in all families. Here each becomes a step for every position:
-the forms that take 64 positions at once add up in another order, so their bits depend on where a forward begins.
+transformers has one function for each, with the same name in all families. Each is replaced by a step per position: the
+chunked forms (64 positions at once) sum in a different order, so their bits depend on where a batch begins.
 
-Only the modules of one model are changed. Whoever else uses transformers in this process notices nothing.
+Only the modules of one model are patched, so other users of transformers in this process are unaffected.
 """
 
 from __future__ import annotations
@@ -23,23 +23,23 @@ from transformers.activations import ACT2FN
 from dsdpmodels.own._trail import Route
 
 FUNCTIONS = {"causal_conv1d_fn": "convolution", "torch_chunk_gated_delta_rule": "delta", "mamba2_chunk_scan": "mamba2"}
-"""By their names in transformers: the methods of `Recurrence` that take their places."""
+"""Names of the replacement `Recurrence` methods, by the function's name in transformers."""
 
 
 class Recurrence:
-    """The recurrent functions of one model, with the arguments of transformers' own."""
+    """Replacements for one model's recurrent functions, with the same arguments as in transformers."""
 
     def __init__(self) -> None:
         self._route, self._calls = Route(), 0
-        self._sizes: dict[int, tuple[int, int]] = {}  # by call: bytes of a state, and of what a step takes in
+        self._sizes: dict[int, tuple[int, int]] = {}  # by call: bytes of a state, and of one step's inputs
 
     @property
     def sizes(self) -> tuple[int, int]:
-        """Bytes of a mark and of a row of the tape; known after the first forward."""
+        """Bytes of a state checkpoint, and of one row's recorded inputs. Known after the first forward pass."""
         return sum(state for state, _ in self._sizes.values()), sum(taken for _, taken in self._sizes.values())
 
     def adapt(self, whole: Any) -> None:
-        """Have a model's layers call these functions."""
+        """Patch a model's layers to call these functions."""
 
         def call(name: str, *given: Any, **named: Any) -> Any:
             with torch._C.DisableTorchFunction():  # a step has one row, and is quicker without `WholeVectors`
@@ -49,17 +49,17 @@ class Recurrence:
 
     @contextmanager
     def along(self, route: Route) -> Iterator[None]:
-        """For one forward."""
+        """Use `route` for the duration of one forward pass."""
         self._route, self._calls = route, 0
         try:
             yield
         finally:
-            self._route = Route()  # its marks may be given up before the next one
+            self._route = Route()  # drop the reference: its checkpoints may be evicted before the next pass
 
     def _scan(self, step: Callable[..., tuple[Tensor, Tensor]], empty: Tensor, *inputs: Tensor) -> Tensor:
-        """Outputs, [1, rows, ...], of `state, output = step(state, *inputs of the row)`; inputs are [1, rows, ...].
+        """Run `state, output = step(state, *inputs of the row)` for each row. Inputs and outputs are [1, rows, ...].
 
-        Rows that only fill the forward up get zeros.
+        Padding rows get zeros.
         """
         call, self._calls = self._calls, self._calls + 1
 
@@ -72,8 +72,8 @@ class Recurrence:
         return torch.stack([found.get(row, nothing) for row in range(inputs[0].shape[1])])[None]
 
     def windows(self, function: Callable[..., Tensor], size: int, fill: int, rows: Tensor, *beside: Tensor) -> Tensor:
-        """Any `function(rows, *beside)` of [1, rows, ...] each, whose output for a row depends on the last `size` of
-        `rows` and on that row of `beside`. Before the first position `rows` are all `fill`.
+        """Apply `function(rows, *beside)` along paths; all tensors are [1, rows, ...]. A row's output may depend only
+        on the last `size` of `rows` and on that row of `beside`. Before position 0, `rows` is padded with `fill`.
         """
 
         def step(before: Tensor, row: Tensor, *others: Tensor) -> tuple[Tensor, Tensor]:
@@ -86,7 +86,7 @@ class Recurrence:
     def convolution(
         self, rows: Tensor, weight: Tensor, bias: Tensor | None = None, activation: str | None = None, **_: Any
     ) -> Tensor:
-        """[1, channels, rows] both; `weight` is [channels, taps]. The state is the last few inputs."""
+        """Convolve `rows`, [1, channels, rows], with `weight`, [channels, taps]. The state is the last few inputs."""
         taps, act = weight.T.float().contiguous(), ACT2FN[activation or "linear"]
 
         def last(window: Tensor) -> Tensor:
@@ -136,14 +136,15 @@ class Recurrence:
 
 
 def without_kernels(whole: Any) -> None:
-    """Have a model call the forms of these functions that transformers wrote in PyTorch. It would take those of other
-    packages where they are installed, which run on GPUs alone, and else remark on their absence.
+    """Patch a model to use transformers' pure PyTorch versions of these functions.
+
+    Otherwise it would use GPU-only kernels from other packages if they are installed, and warn if they are not.
     """
     _rebind(whole, lambda _, theirs: inspect.unwrap(theirs))
 
 
 def _rebind(whole: Any, instead: Callable[[str, Any], Any]) -> None:
-    """Give each module that calls one of `FUNCTIONS` a forward of its own: the same code, to which such a name means
+    """Give each module that calls one of `FUNCTIONS` a copy of its `forward` in which that global name is bound to
     `instead(name, function)`.
     """
     for module in whole.modules():

@@ -1,4 +1,4 @@
-"""Functions of PyTorch on a CPU whose bits for one row depend on how many others there are."""
+"""Batch-invariant overrides for PyTorch CPU functions whose result for one row depends on the number of rows."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from torch.overrides import TorchFunctionMode
 
 ELEMENTWISE = frozenset({torch.sigmoid, torch.Tensor.sigmoid, F.silu, F.softplus, F.gelu})
 PRODUCTS = frozenset({torch.matmul, torch.Tensor.matmul, torch.Tensor.__matmul__})
-VECTORS = 64  # numbers: a multiple of what any processor takes at once
-UNSHARED = 1 << 14  # numbers that one thread computes alone; more are shared out at any place
-ROWS = 32  # of each float32 product in a model of 16 bits
-SMALL = 16**3  # multiplications up to which a product in 16 bits has a kernel of its own
+VECTORS = 64  # elements; a multiple of every CPU's SIMD width
+UNSHARED = 1 << 14  # elements that run on one thread; more are split among threads at arbitrary offsets
+ROWS = 32  # rows per float32 matmul in a 16-bit model
+SMALL = 16**3  # multiplications up to which a 16-bit matmul uses a special kernel
 
 
 class WholeVectors(TorchFunctionMode):  # type: ignore[misc]  # torch's types are not read
-    """While it is entered, in this thread, these functions compute every number in the same way.
+    """A thread-local mode in which elementwise functions and small matmuls compute every element in the same way.
 
-    By themselves they give other bits for the numbers that are left over behind the last whole vector. Gates and
-    routers have a few numbers for each row, so which ones are left over would depend on the other rows.
+    By default, the elements after the last full SIMD vector get different bits. Gates and routers have only a few
+    elements per row, so which elements those are would depend on the other rows.
     """
 
     def __init__(self, dtype: torch.dtype = torch.float32) -> None:
-        """`dtype`: of the model."""
+        """`dtype`: the model's data type."""
         super().__init__()
         self._rounds = dtype.itemsize < 4
 
@@ -37,7 +37,7 @@ class WholeVectors(TorchFunctionMode):  # type: ignore[misc]  # torch's types ar
         if function in PRODUCTS and given[1].ndim == 2 and self._rounds:
             function, given = F.linear, (given[0], given[1].T)
         if function is F.linear and self._rounds and given[1].dtype == torch.float32:
-            # Such as a router. Its result is rounded to 16 bits, which hides from the probe what kernel it took.
+            # For example, a router. Rounding its result to 16 bits would hide a change of kernel from the probe.
             rows = given[0].reshape(-1, given[0].shape[-1])
             blocks = F.pad(rows, (0, 0, 0, -len(rows) % ROWS)).split(ROWS)
             found = torch.cat([function(block, *given[1:], **named) for block in blocks])
@@ -49,10 +49,10 @@ class WholeVectors(TorchFunctionMode):  # type: ignore[misc]  # torch's types ar
 
 
 def _copies(weight: torch.Tensor) -> int:
-    """How often a narrow matrix has to be repeated, so that any number of rows takes one kernel.
+    """Return how many times to repeat a narrow matrix so that every batch size uses the same kernel.
 
-    A product with one column takes four rows at a time, and those that are left over in another way. In 16 bits the
-    probe cannot be left to find such things: rounding hides them in all but one of some thousand numbers.
+    A matmul with one column processes four rows at a time, and the remainder differently. In 16 bits the probe cannot
+    be trusted to find this, because rounding hides it in all but one of several thousand values.
     """
-    small = weight.dtype.itemsize < 4 and 2 * weight.numel() <= SMALL  # such forwards have at least two rows
+    small = weight.dtype.itemsize < 4 and 2 * weight.numel() <= SMALL  # 16-bit batches have at least two rows
     return SMALL // weight.numel() + 1 if small else 2 if len(weight) == 1 else 1

@@ -1,7 +1,7 @@
-"""What config.json alone says of a model: whether it will be served, and the memory that it takes.
+"""Determine from config.json alone whether the PyTorch engine supports a model, and how much memory it needs.
 
-Nothing is looked up by family. The model is built *hollow*, at its real sizes but with weights that take no memory and
-little time, and goes through the same check as at load.
+There is no table of families. Instead a *hollow* model is built, with the real shapes but with dummy weights that take
+no memory and little time, and it goes through the same check as at load time.
 """
 
 from __future__ import annotations
@@ -30,54 +30,54 @@ from .model import PathModel
 from .quiet import quietly
 
 ANY = Compute()
-COLUMNS = 32  # of a hollow matrix that a product reads
-DISTINCT = 1 << 18  # rows of a hollow matrix that differ at most
-WORDS = 256  # ids of the text that is tried
+COLUMNS = 32  # columns of a hollow matrix that a matmul reads
+DISTINCT = 1 << 18  # maximum distinct rows of a hollow matrix
+WORDS = 256  # vocabulary size of the test sequence
 
 
 @dataclass(frozen=True)
 class _Sizes:
-    """Of a model whose weights are float32."""
+    """The sizes of a model, measured with float32 weights."""
 
     stored: torch.dtype
-    """what they really are"""
+    """The data type of the real weights."""
     weights: int
-    """their number"""
+    """The number of weights."""
     attention: int
-    """bytes of a position's keys and values"""
+    """Bytes of keys and values per position."""
     position: int
     session: int
 
 
 def refusal(config: Mapping[str, Any]) -> str:
-    """Empty if a model with this config.json will be served, given whole files; else why not, and what to type.
+    """Return why a model with this config.json is unsupported and what to do, or "" if it is supported.
 
-    Takes a few seconds for a large model, once.
+    Assumes that the files are intact. The first call takes a few seconds for a large model.
     """
     found = _tried(json.dumps(config, sort_keys=True))
     return found if isinstance(found, str) else ""
 
 
 def state_bytes(config: Mapping[str, Any], compute: Compute = ANY) -> tuple[int, int]:
-    """Bytes that the model with this config.json takes for each position of its KV cache, and at most for each session:
-    recurrent states with their marks and tape, 0 without such layers.
+    """Return (KV cache bytes per position, maximum bytes per session) for the model with this config.json.
 
-    Raises UnsupportedModel where there is a :func:`refusal`, and ModelError for a device that is not there.
+    The session bytes cover recurrent states, their checkpoints and recorded inputs; they are 0 without such layers.
+    Raises UnsupportedModel if there is a :func:`refusal`, and ModelError if the device does not exist.
     """
     sizes, each = _sizes(config, compute)
     return sizes.position - sizes.attention + sizes.attention * each // 4, sizes.session
 
 
 def weight_bytes(config: Mapping[str, Any], compute: Compute = ANY) -> int:
-    """Bytes of its weights once they are loaded: those for text alone, and quantised ones widened. Raises as
-    :func:`state_bytes`.
+    """Return the bytes of the loaded weights: only the text model's, after dequantization. Raises as
+    :func:`state_bytes` does.
     """
     sizes, each = _sizes(config, compute)
     return sizes.weights * each
 
 
 def _sizes(config: Mapping[str, Any], compute: Compute) -> tuple[_Sizes, int]:
-    """With the bytes of a number on that device."""
+    """Return the model's sizes, and the bytes per element on the chosen device."""
     found = _tried(json.dumps(config, sort_keys=True))
     if isinstance(found, str):
         raise UnsupportedModel(found)
@@ -87,7 +87,7 @@ def _sizes(config: Mapping[str, Any], compute: Compute) -> tuple[_Sizes, int]:
 @lru_cache(maxsize=64)
 def _tried(text: str) -> _Sizes | str:
     try:
-        with TemporaryDirectory() as folder:  # transformers reads a file otherwise than a mapping
+        with TemporaryDirectory() as folder:  # transformers treats a file differently from a mapping
             Path(folder, "config.json").write_text(text, "utf-8")
             config = config_of(json.loads(text), Path(folder))
         stored = config.dtype or config.get_text_config().dtype
@@ -101,7 +101,7 @@ def _tried(text: str) -> _Sizes | str:
             with _FewColumns(), shallow(whole.get_decoder()):
                 reference, model = Reference(whole, words), PathModel(whole, WORDS, words)
                 reference.compare(model)
-            with _FewColumns():  # all layers say what they keep
+            with _FewColumns():  # run all layers, so that each reports its cache size
                 model.reserve(1)
                 first = np.zeros(1, np.int32)
                 model.forward(first, first, first, first[None])
@@ -111,7 +111,7 @@ def _tried(text: str) -> _Sizes | str:
 
 
 def _hollow(kind: Any, config: Any) -> Any:
-    """A model in float32 whose matrices are overlapping views of some random numbers."""
+    """Build a float32 model whose matrices are overlapping views of one small random buffer."""
     with torch.device("meta"):
         whole = kind._from_config(config, dtype=torch.float32)
     numbers = torch.randn(4 * DISTINCT, generator=torch.Generator().manual_seed(1)) * COLUMNS**-0.5
@@ -126,13 +126,13 @@ def _hollow(kind: Any, config: Any) -> Any:
         for name, table in list(module.named_buffers(recurse=False)):
             setattr(module, name, torch.zeros_like(table, device="cpu"))
     with torch.random.fork_rng(devices=[]):
-        whole.initialize_weights()  # tables such as the rope's
+        whole.initialize_weights()  # fills buffers such as the RoPE tables
     whole.tie_weights()
     return whole.eval()
 
 
 class _FewColumns(TorchFunctionMode):  # type: ignore[misc]  # torch's types are not read
-    """Products and lookups in hollow matrices, which PyTorch would first write out in full."""
+    """Cheap matmuls and lookups for hollow matrices, which PyTorch would otherwise materialize in full."""
 
     def __torch_function__(self, function: Any, _: Any, given: Any = (), named: Any = None) -> Any:
         if function is F.embedding:

@@ -1,11 +1,11 @@
-"""One attention for all families of transformers: a row sees the cache places on its own path, in the path's order.
+"""Batch-invariant tree attention for all model families in transformers.
 
-Neither drafts nor batch nor the history of the cache can then touch a row's bits: what it sums up is a function of its
-path alone, and so is how far that is padded. That takes a copy of each path, and a call for each leaf; a GPU reads the
-cache in place instead (see :mod:`._in_place`).
+Each row attends to the cache slots (*places*) on its own path in the draft tree, in path order. Its sums and their
+padding then depend only on that path, so drafts, the batch and the cache's history cannot change its bits. This costs a
+copy of each path and one call per leaf, so a GPU reads the cache in place instead (see :mod:`._in_place`).
 
-transformers calls :func:`attend` where a family's own code would run one of its attentions, with what that family asks
-for: scaling, a window, capped scores, sinks, a bias by distance.
+transformers calls :func:`attend` in place of a family's own attention, with that family's options: scaling, a sliding
+window, soft-capped scores, sinks and a relative position bias.
 """
 
 from __future__ import annotations
@@ -24,30 +24,31 @@ from transformers import AttentionInterface
 from ._in_place import Span
 
 NAME = "dsdp_paths"
-BUCKET = 256  # what a row sees begins and ends at multiples of this
-UNSAID = -1  # a window that the caller does not name
-ALIGNED = 8  # fast kernels want sizes that are multiples of it
+BUCKET = 256  # a row's attended range is padded to multiples of this many positions
+UNSAID = -1  # the caller did not pass a window
+ALIGNED = 8  # fast kernels need sizes that are multiples of this
 
 Pool = tuple[torch.Tensor, ...]
 
 
 class Cache:
-    """Keys and values, [places, heads, size], of each attention layer; made when a layer is first met, since only then
-    are their sizes known. The last place is for rows that only fill a forward up.
+    """The KV cache: keys and values, [slots, heads, size], for each attention layer.
+
+    A layer's pool is allocated on first use, when its shapes become known. The last slot is for padding rows.
     """
 
     def __init__(self, slots: int, in_place: bool = False) -> None:
-        """`in_place`: attention reads them where they lie, and promises no bits."""
+        """`in_place`: attention reads the cache without gathering paths, which is not batch-invariant."""
         self.spare, self.in_place = slots, in_place
         self._pools: dict[Hashable, Pool] = {}
 
     @property
     def position_bytes(self) -> int:
-        """What one place takes in all layers that were met."""
+        """Bytes per slot, across all layers that have run so far."""
         return sum(part[0].nbytes for pool in self._pools.values() for part in pool)
 
     def pool(self, layer: Hashable, key: torch.Tensor, value: torch.Tensor | None = None) -> Pool:
-        """The layer's pool, for keys and values like these, [1, heads, rows, size]."""
+        """Return the layer's pool, allocating it to match `key` and `value`, [1, heads, rows, size], if needed."""
         if layer not in self._pools:
             parts = [key] if value is None else [key, value]
             self._pools[layer] = tuple(new.new_zeros(self.spare + 1, new.shape[1], new.shape[3]) for new in parts)
@@ -56,28 +57,28 @@ class Cache:
 
 @dataclass(frozen=True)
 class ByDistance:
-    """What is added to a row's scores, by how far back a position lies: [rows, heads, distances]. Beyond, nothing."""
+    """An attention bias by distance from the row: [rows, heads, distances]. Greater distances have no bias."""
 
     table: torch.Tensor
 
 
 @dataclass(frozen=True)
 class Group:
-    """Rows that see parts of the same places."""
+    """Rows that attend to subsets of the same slots."""
 
     rows: torch.Tensor  # [n]
     seen: torch.Tensor  # bool [n, 1, 1, width]
-    places: torch.Tensor  # all that they see, or those that differ from what the group before this one sees
-    differ: torch.Tensor | None  # where these differ; None: `places` holds all
-    begin: int = 0  # the position of the first place
+    places: torch.Tensor  # all slots that they attend to, or only those that differ from the previous group's
+    differ: torch.Tensor | None  # indices of the differing slots; None: `places` is complete
+    begin: int = 0  # the position of the first slot
 
 
 class Plan:
-    """What the attention of one forward needs beside queries, keys and values."""
+    """The attention metadata for one forward pass: each row's cache slot and path."""
 
     def __init__(self, cache: Cache, slots: np.ndarray, paths: np.ndarray, lengths: np.ndarray, rows: int) -> None:
-        """`slots`, `lengths` [n]: where each row goes, how long its path is; `paths` [n, longest]: the places on it.
-        `rows` is the number of rows in the forward; those beyond n fill it up.
+        """`slots` [n]: each row's cache slot. `lengths` [n]: its path length. `paths` [n, longest]: the slots on its
+        path. `rows`: the batch size; rows beyond n are padding.
         """
         self.cache = cache
         self._device = torch.device("cpu")
@@ -88,23 +89,23 @@ class Plan:
         self._calls = Counter[torch.nn.Module]()
 
     def to(self, device: torch.device) -> Plan:
-        """The same plan; from now on its tensors are made there."""
+        """Create this plan's tensors on `device` from now on, and return self."""
         self._device = device
         self.slots = self._tensor(self._slots)
         return self
 
     def pool(self, module: torch.nn.Module, key: torch.Tensor, value: torch.Tensor | None = None) -> Pool:
-        """`Cache.pool`, another one each time that a module asks: some attend twice, or serve several layers."""
+        """Return a separate `Cache.pool` for each call by a module, as some attend twice or serve several layers."""
         self._calls[module] += 1
         return self.cache.pool((module, self._calls[module]), key, value)
 
     def paths(self) -> list[tuple[int, torch.Tensor]]:
-        """Each row that asks for something with the places on its path, parents first."""
+        """Return (row, slots on its path) for each non-padding row, parents first."""
         rows = np.argsort(self._lengths, kind="stable").tolist()
         return [(row, self._tensor(self._paths[row, : self._lengths[row]].astype(np.int64))) for row in rows]
 
     def span(self, window: int | None) -> Span:
-        """What all rows see together, where each sees no more than the last `window` positions of its path."""
+        """Return the slots that any row attends to, if each sees only the last `window` positions of its path."""
         if window not in self._spans:
             self._spans[window] = Span(self._paths, self._lengths, window, self._tensor)
         return self._spans[window]
@@ -114,7 +115,7 @@ class Plan:
         return _lines(self._paths, self._lengths)
 
     def groups(self, window: int | None) -> list[Group]:
-        """All rows that ask for something, where each sees no more than the last `window` positions of its path."""
+        """Group the non-padding rows, if each sees only the last `window` positions of its path."""
         if window not in self._groups:
             parts: dict[tuple[int, int, int], list[int]] = defaultdict(list)
             for line, rows in self._lines.items():
@@ -153,7 +154,7 @@ class Plan:
 
 
 def _lines(paths: np.ndarray, lengths: np.ndarray) -> dict[int, list[int]]:
-    """Rows by the longest row whose path goes on from theirs: what that one sees holds what they see."""
+    """Group rows by the longest row whose path extends theirs, and which therefore covers all of their slots."""
     lines: dict[int, list[int]] = {}
     for row in np.argsort(-lengths, kind="stable").tolist():
         length = lengths[row]
@@ -167,7 +168,7 @@ def _lines(paths: np.ndarray, lengths: np.ndarray) -> dict[int, list[int]]:
 
 
 def window_of(module: torch.nn.Module) -> int | None:
-    """The window of a layer whose family tells it to masks alone, of which nothing comes here (PhiMoE, Qwen2-MoE)."""
+    """Return a layer's sliding window for families that apply it only in masks, ignored here (PhiMoE, Qwen2-MoE)."""
     config = module.config
     types = getattr(config, "layer_types", None)
     if types is not None and types[module.layer_idx] != "sliding_attention":
@@ -192,22 +193,22 @@ def attend(
     sinks: torch.Tensor | None = None,
     **_: Any,
 ) -> tuple[torch.Tensor, None]:
-    """Attention as transformers calls it: query [1, heads, rows, size] -> [1, rows, heads, size].
+    """Compute attention for transformers: query [1, heads, rows, size] -> [1, rows, heads, size].
 
-    `dsdp_plan` is a keyword argument of the model's call, which transformers hands down. Raises RuntimeError where a
-    family doesn't. `dsdp_chosen`, bool [rows, longest], leaves a row only some positions of its path. `s_aux` has a
-    sink for each head; `sinks`, [1, heads, rows, 1], go with a `position_bias`.
+    `dsdp_plan` is a keyword argument of the model call that transformers passes down; raises RuntimeError if a family
+    does not. `dsdp_chosen`, bool [rows, longest], restricts each row to some positions of its path. `s_aux` has one
+    sink per head. `sinks`, [1, heads, rows, 1], is used together with `position_bias`.
     """
     if dsdp_plan is None:
-        raise RuntimeError(f"{type(module).__name__} does not hand keyword arguments on to its attention")
+        raise RuntimeError(f"{type(module).__name__} does not pass keyword arguments to its attention")
     if not isinstance(position_bias, ByDistance | None):
-        raise RuntimeError(f"{type(module).__name__} adds a bias to its scores that knows nothing of paths")
+        raise RuntimeError(f"{type(module).__name__} adds an attention bias that does not support draft trees")
     pools = dsdp_plan.pool(module, key, value)
     for pool, new in zip(pools, (key, value)):
         pool[dsdp_plan.slots] = new[0].transpose(0, 1)
     heads, rows, size = query.shape[1:]
     scaling = size**-0.5 if scaling is None else scaling
-    # The query heads that share a key head are one block: its size is the model's, whatever the number of rows.
+    # Query heads that share a key head form one block, whose size depends on the model and not on the batch.
     queries = query[0].transpose(0, 1).reshape(rows, key.shape[1], heads // key.shape[1], size)
     out = queries.new_zeros(*queries.shape[:3], value.shape[-1])
     held: tuple[torch.Tensor, ...] = ()
@@ -234,7 +235,7 @@ def attend(
                 out[row] = _biased(queries[row], keys, values, one, scaling, position_bias.table[row], sink)
             continue
         if softcap is not None:
-            # One by one: products of several rows at a time would add up in another order.
+            # One row at a time, because a matmul of several rows would sum in a different order.
             capped = [_capped(row, keys, values, one, scaling, softcap, s_aux) for row, one in zip(asked, seen)]
             out[group.rows] = torch.stack(capped)
             continue
@@ -247,11 +248,11 @@ def attend(
 def _fused(
     queries: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, seen: torch.Tensor, scaling: float
 ) -> torch.Tensor:
-    """PyTorch's own attention, [n, heads, at least share, at least the values' size].
+    """Run PyTorch's fused attention, and return [n, heads, at least share, at least the values' size].
 
-    Its fast kernels compute each row by itself, and want keys and values of one size; the slow one, which takes any,
-    computes several rows in products whose bits depend on their number. Each thread has a buffer behind that of the one
-    before it, as large as `share` says; one that begins at an odd place sums up in another order.
+    Its fast kernels compute each row independently, but need keys and values of equal size. The fallback kernel accepts
+    any size, but is not batch-invariant. The threads' buffers are contiguous and sized by `share`, which is padded
+    because a misaligned buffer sums in a different order.
     """
     queries = F.pad(queries, (0, 0, 0, -queries.shape[2] % ALIGNED))
     if keys.shape[-1] != values.shape[-1]:
@@ -264,9 +265,9 @@ def _fused(
 def _with_sinks(
     queries: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, seen: torch.Tensor, sinks: torch.Tensor
 ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, torch.Tensor]:
-    """The same with one more position, whose score is the head's own sink and whose value is nothing (GPT-OSS).
+    """Append an attention sink (GPT-OSS): an extra position whose score is the head's sink and whose value is zero.
 
-    Heads that share keys have sinks of their own, so each gets a coordinate in which its queries are 1, all others 0.
+    Heads that share keys have separate sinks, so each gets an extra dimension that is 1 in only its own queries.
     """
     heads, width, size = keys.shape
     share = queries.shape[2]
@@ -287,7 +288,7 @@ def _capped(
     softcap: float,
     sinks: torch.Tensor | None,
 ) -> torch.Tensor:
-    """One row, [heads, share, size], with scores that are capped (Gemma 2), which PyTorch's own attention lacks."""
+    """Compute one row, [heads, share, size], with soft-capped scores (Gemma 2), which the fused attention lacks."""
     if sinks is not None:
         raise RuntimeError("no family has both sinks and capped scores")
     scores = torch.tanh((queries @ keys.transpose(1, 2)).float() * (scaling / softcap)) * softcap
@@ -303,11 +304,11 @@ def _biased(
     bias: torch.Tensor,
     sinks: torch.Tensor | None,
 ) -> torch.Tensor:
-    """One row, [heads, share, size], with a `bias` [heads * share, distances] and `sinks` [heads * share, 1] of its own
-    (Inkling).
+    """Compute one row, [heads, share, size], with its own `bias` [heads * share, distances] and `sinks`
+    [heads * share, 1] (Inkling).
     """
     scores = (queries @ keys.transpose(1, 2)).float() * scaling
-    end = int(seen.nonzero()[-1, -1]) + 1  # the last that it sees is itself
+    end = int(seen.nonzero()[-1, -1]) + 1  # the last visible position is the row itself
     near = min(end, bias.shape[-1])
     scores[..., end - near : end] += bias[:, :near].flip(-1).unflatten(0, scores.shape[:2])
     scores = scores.masked_fill(~seen, -torch.inf)

@@ -1,6 +1,4 @@
-"""What is found out about a model before it serves: whether its paths are computed right, and from how many rows on its
-bits agree.
-"""
+"""Load-time checks: that a model computes draft tree paths correctly, and from which batch size it is invariant."""
 
 from __future__ import annotations
 
@@ -19,20 +17,20 @@ from ._recurrent import without_kernels
 from .model import PathModel
 
 LENGTH = 32  # positions that are compared with the family's own attention
-WINDOW = 8  # what layers with a window see meanwhile, so that the text is longer than that
-CONTEXT = 300  # positions before the rows of a probe: more than a bucket of the attention
-HELD = 16  # places that these positions share
-DEAR = 16  # on a CPU, forwards that have to be filled up to more rows than this cost more than long ones save
-PROBED = 1 / 4  # of the layers are computed in forwards of every size
-TOLERANCE = {torch.float32: 1e-3}  # of the logits' norm; others have few bits, and round after each layer
+WINDOW = 8  # sliding window during that comparison, so that the test sequence exceeds it
+CONTEXT = 300  # positions before the probed rows: more than one attention bucket
+HELD = 16  # cache slots that those positions share
+DEAR = 16  # on a CPU, padding to more rows than this costs more than large batches save
+PROBED = 1 / 4  # fraction of the layers that run at every batch size
+TOLERANCE = {torch.float32: 1e-3}  # relative to the logits' norm; 16-bit types round after each layer, and use ROUGH
 ROUGH = 0.05
 
 
 class Reference:
-    """Logits of a random text by the family's own attention."""
+    """Reference logits for a random sequence, computed with the family's own attention."""
 
     def __init__(self, whole: Any, vocab_size: int) -> None:
-        """Raises what the model raises."""
+        """Compute the reference. The model's exceptions propagate."""
         whole.set_attn_implementation("eager")
         without_kernels(whole)
         places = [whole.config, whole.config.get_text_config(), *whole.modules()]
@@ -44,25 +42,27 @@ class Reference:
         self._tolerance = TOLERANCE.get(whole.dtype, ROUGH)
 
     def compare(self, model: PathModel) -> None:
-        """The same text along a path, in two forwards, the rows of each in disorder: whatever mixes neighbours instead
-        of following paths gives something else, and so does what forgets earlier forwards. Raises UnsupportedModel.
+        """Raise UnsupportedModel unless `model` reproduces the reference along a draft tree path.
+
+        Uses two forward passes with shuffled rows. This exposes layers that mix adjacent rows instead of following
+        paths, and layers that lose state between passes.
         """
         rng, text = np.random.default_rng(2), np.arange(LENGTH, dtype=np.int32)
         orders = [rng.permutation(rows) for rows in np.split(text, [WINDOW])]
         with self._narrow():
             hidden = [model.forward(self._tokens[at], at, at, np.tile(text, (len(at), 1))) for at in orders]
         found, wanted = model.logits(np.concatenate(hidden)), self._logits[np.concatenate(orders)]
-        # The median, since a single row may go to another expert where two are all but tied.
+        # Use the median, because a near tie may route a single row to another expert.
         off = float(np.median(np.linalg.norm(found - wanted, axis=1) / np.linalg.norm(wanted, axis=1)))
         if not off <= self._tolerance:
             raise UnsupportedModel(
-                f"{self._name} does not compute the same along a path of the draft tree as in a row (off by "
-                f"{100 * off:.2g} %): its layers see more than attention shows them"
+                f"{self._name} gives different logits along a draft tree path than for a plain sequence (off by "
+                f"{100 * off:.2g} %): its layers use earlier tokens outside of attention"
             )
 
     @contextmanager
     def _narrow(self) -> Iterator[None]:
-        """A window of thousands of positions would never show in a short text."""
+        """Shrink sliding windows temporarily. A window of thousands of positions has no effect on a short sequence."""
         before = [place.sliding_window for place in self._windows]
         try:
             for place in self._windows:
@@ -75,7 +75,7 @@ class Reference:
 
 @contextmanager
 def followed(kind: type) -> Iterator[None]:
-    """Around a family's own code, which may meet a call that it isn't made for. Raises UnsupportedModel for that."""
+    """Convert exceptions from a family's own code, which may not support draft trees, to UnsupportedModel."""
     try:
         yield
     except (UnsupportedModel, torch.OutOfMemoryError):
@@ -90,7 +90,7 @@ def _has_window(place: Any) -> bool:
 
 
 def chains(model: PathModel, depth: int) -> ComputesChains:
-    """For a probe: logits of chains of at most `depth` tokens that follow one context."""
+    """Return a probe function that computes logits for chains of up to `depth` tokens after a fixed context."""
     held = np.arange(HELD, dtype=np.int32)
     context = np.resize(held, max(1, min(CONTEXT, model.max_context - depth)))
     if model.trail is not None:
@@ -105,30 +105,30 @@ def chains(model: PathModel, depth: int) -> ComputesChains:
         slots = HELD + np.arange(len(tokens), dtype=np.int32)
         tails = (slots - depths)[:, None] + np.minimum(np.arange(depth), depths[:, None])
         rows = tokens, len(context) + depths, slots, np.column_stack([np.tile(context, (len(tokens), 1)), tails])
-        order = rng.permutation(len(tokens))  # so that what happens to a forward's last rows shows in their children
+        order = rng.permutation(len(tokens))  # so that errors in a batch's last rows show in their children
         return model.logits(model.forward(*(each[order] for each in rows)))[np.argsort(order)]
 
     return compute
 
 
 def continuations(model: PathModel) -> Compute:
-    """For a probe: logits of tokens that follow one context."""
+    """Return a probe function that computes logits for single tokens after a fixed context."""
     compute = chains(model, 1)
     return lambda tokens: compute([[token] for token in tokens])
 
 
 def settle(compute: Compute, vocab_size: int, most: int, cpu: bool) -> tuple[Probed, int]:
-    """What is promised, and the most rows of a forward: `most`, or fewer where only that makes small forwards cheap."""
+    """Return the probe result and the maximum batch size: `most`, or less if only that keeps padding cheap."""
     floor, most = _cheap(lambda rows: probe(compute, vocab_size, rows).floor, most, cpu)
     return Probed(floor, answers(compute, vocab_size, most)), most
 
 
 def settle_chains(model: PathModel, most: int, cpu: bool) -> tuple[Probed, int]:
-    """The same by chains in forwards of every size. Only one of them goes through all layers of a deep model."""
+    """Like :func:`settle`, but with chains at every batch size. Only one forward pass runs all layers."""
     with model.shallow(PROBED):
         compute = chains(model, most)
         floor, most = _cheap(lambda rows: probe_chains(compute, model.vocab_size, rows), most, cpu)
-    # The profile names the floor. Those of earlier versions, which tried fewer sizes, name the same function.
+    # The floor is part of the numeric profile. Round it up to a size that earlier versions tried, so profiles match.
     floor = floor and min(size for size in sizes(most) if size >= floor)
     return Probed(floor, answers(continuations(model), model.vocab_size, most)), most
 

@@ -1,4 +1,4 @@
-"""Where PyTorch computes, with how many threads, in which precision."""
+"""Choose PyTorch's device, thread count and precision."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dsdpmodels.files.models_store import ModelError
 
 
 def device_for(compute: Compute) -> torch.device:
-    """The device asked for, or the best there is; on the CPU, sets the number of threads. Raises ModelError."""
+    """Return the requested or best available device, and set the thread count for a CPU. Raises ModelError."""
     device = find_device(compute)
     if device.type == "cpu":
         torch.set_num_threads(compute.threads or usual_threads())
@@ -20,7 +20,7 @@ def device_for(compute: Compute) -> torch.device:
 
 
 def find_device(compute: Compute) -> torch.device:
-    """The same, and nothing is set."""
+    """Return the requested or best available device, without changing any settings. Raises ModelError."""
     there = {"cuda": torch.cuda.is_available(), "mps": torch.backends.mps.is_available(), "cpu": True}
     wanted = next(name for name, found in there.items() if found) if compute.device == "auto" else compute.device
     device = torch.device(wanted)
@@ -28,34 +28,34 @@ def find_device(compute: Compute) -> torch.device:
         found = ", ".join(name for name, usable in there.items() if usable)
         raise ModelError(f"device {wanted}: PyTorch {torch.__version__} finds only {found} here")
     if device.type == "cuda" and device.index is not None and device.index >= torch.cuda.device_count():
-        raise ModelError(f"device {wanted}: there are {torch.cuda.device_count()} here, counted from 0")
+        raise ModelError(f"device {wanted}: this machine has {torch.cuda.device_count()} GPU(s), numbered from 0")
     return device
 
 
 def reads_in_place(device: torch.device) -> bool:
-    """Whether attention is one call over the KV cache as it lies there, which gives no equal bits."""
+    """Return whether attention reads the KV cache in place on this device, which is not batch-invariant."""
     return device.type != "cpu" and os.environ.get(EQUAL_BITS, "0") in ("", "0")
 
 
 def free_bytes(device: torch.device) -> int | None:
-    """Memory that is left there; None: the machine's, which `memory` knows."""
+    """Return the device's free memory in bytes, or None if it uses system memory (see `memory`)."""
     return torch.cuda.mem_get_info(device)[0] if device.type == "cuda" else None
 
 
 def described(device: torch.device) -> str:
-    """The device as far as it decides which kernels run."""
+    """Describe the device in enough detail to determine which kernels run."""
     if device.type == "cuda":
         return torch.cuda.get_device_name(device)
     return f"cpu {torch.backends.cpu.get_cpu_capability()}" if device.type == "cpu" else device.type
 
 
 def precision(stored: torch.dtype, device: torch.device) -> torch.dtype:
-    """The checkpoint's own, but for 16 bits on a processor without instructions for them.
+    """Return the compute type: the checkpoint's, or float32 on a CPU without 16-bit instructions.
 
-    There float32 takes half the time for eight rows, and twice the memory.
+    On such a CPU, float32 takes half the time for eight rows, and twice the memory.
     """
     if device.type != "cpu" or stored not in (torch.bfloat16, torch.float16):
         return stored
-    there = torch.backends.mkldnn.is_available()  # else, as on a Mac, there is nobody to ask
+    there = torch.backends.mkldnn.is_available()  # without oneDNN, as on a Mac, support cannot be queried
     quick = there and stored is torch.bfloat16 and torch.ops.mkldnn._is_mkldnn_bf16_supported()
     return stored if quick else torch.float32

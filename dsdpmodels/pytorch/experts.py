@@ -1,7 +1,7 @@
-"""Experts of a mixture, each in blocks of one size.
+"""Batch-invariant mixture-of-experts layers, which run each expert on blocks of a fixed size.
 
-transformers computes the rows that are sent to one expert together, so that their number, and with it a row's bits,
-depends on the others. Here every product has as many rows, empty ones among them; weights are read where they lie.
+transformers batches all rows routed to an expert, so the batch size, and thus a row's bits, depend on the other rows.
+Here every matmul is zero-padded to the same number of rows. Weights are read in place.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ BLOCK = 8  # rows; on a CPU they take little longer than one
 def compute(
     module: Any, hidden_states: torch.Tensor, top_k_index: torch.Tensor, top_k_weights: torch.Tensor
 ) -> torch.Tensor:
-    """What transformers calls: [rows, hidden], and for each row its experts and their weights, [rows, chosen]."""
+    """Run the experts for transformers. States are [rows, hidden]; expert indices and weights are [rows, chosen]."""
     chosen, experts = top_k_index.shape[-1], top_k_index.reshape(-1)
     results = hidden_states.new_empty(len(experts), hidden_states.shape[-1])
     by_expert = experts.argsort(stable=True).split(experts.bincount(minlength=len(module.down_proj)).tolist())

@@ -1,4 +1,4 @@
-"""What transformers' many families have in common, and which of them can follow the paths of a draft tree."""
+"""Read the configuration of any model family in transformers, and check whether it can run draft trees."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from .quiet import quietly
 
 ATTENTIONS = frozenset({"full_attention", "sliding_attention"})
 OTHERS = frozenset({"linear_attention", "conv", "hybrid", "hybrid_sliding", "mlp", "moe"})
-"""The other `layer_types` that may follow paths; whether a family's do is seen at load (`check.Reference`). That check
-cannot judge the rest, such as chunked attention, which shows only after thousands of positions."""
+"""Other `layer_types` that may support draft trees, subject to the load-time check (`check.Reference`). That check
+cannot judge the remaining types, such as chunked attention, whose effect appears only after thousands of positions."""
 INDEXED = "qwen4_exp_text"
-"""The one family whose indexed attention is led along paths (see `_lookback`)."""
+"""The only family whose indexed attention is patched for draft trees (see `_lookback`)."""
 MOST_LAYERS = 1024
-FEWEST_LAYERS = 2  # of a shallow model
-GGUF = "; take a GGUF file of the model instead, as in `--model ORG/NAME-GGUF:Q4_K_M`"
-"""Ends the refusal of a model for what it is."""
+FEWEST_LAYERS = 2  # minimum layers that `shallow` keeps
+GGUF = "; use a GGUF file of the model instead, as in `--model ORG/NAME-GGUF:Q4_K_M`"
+"""Advice appended to the error for an unsupported architecture."""
 
 
 def read_config(directory: Path) -> Any:
-    """The folder's configuration, of a family that can serve. Raises UnsupportedModel, which names it."""
+    """Return the configuration in a directory. Raises UnsupportedModel, with the file's path, if it is unsupported."""
     path = directory / "config.json"
     raw = read_json(path)
     try:
@@ -41,10 +41,10 @@ def read_config(directory: Path) -> Any:
 
 
 def config_of(raw: Mapping[str, Any], directory: Path) -> Any:
-    """The same without the file's name and the advice; `raw` is what the directory's config.json holds."""
+    """Like :func:`read_config`, without the path and advice in errors. `raw`: the content of config.json."""
     family = raw.get("model_type")
     if not isinstance(family, str) or family not in CONFIG_MAPPING:
-        own = ": it needs code that comes with it, and such code is never run" if "auto_map" in raw else ""
+        own = ": it needs the model's custom code, which is never run" if "auto_map" in raw else ""
         raise UnsupportedModel(f"transformers does not know the model type {family!r}{own}")
     if why := unsupported_setting(raw):
         raise UnsupportedModel(why)
@@ -54,11 +54,11 @@ def config_of(raw: Mapping[str, Any], directory: Path) -> Any:
         with quietly():
             config = AutoConfig.from_pretrained(directory, trust_remote_code=False, local_files_only=True)
             types = set(getattr(config.get_text_config(), "layer_types", None) or ())
-    except Exception as error:  # a validator's, an attribute that is missing, whatever a family's code meets
+    except Exception as error:  # a validation error, a missing attribute, or anything else from a family's code
         raise UnsupportedModel(f"not a configuration of {family}: {error}") from error
     kind = kind_of(config)
     if kind is None:
-        raise UnsupportedModel(f"{family} is no causal language model")
+        raise UnsupportedModel(f"{family} is not a causal language model")
     if (others := types - ATTENTIONS - OTHERS) and config.get_text_config().model_type != INDEXED:
         raise UnsupportedModel(f"{family} has layers that can't follow a draft tree: {', '.join(sorted(others))}")
     if not kind._can_set_attn_implementation():
@@ -76,23 +76,24 @@ def _layer_counts(raw: Mapping[str, Any]) -> Iterator[Any]:
 
 
 def kind_of(config: Any) -> Any:
-    """The class of its causal language models; None: it has none."""
+    """Return the causal language model class for a configuration, or None."""
     found = MODEL_FOR_CAUSAL_LM_MAPPING.get(type(config), None)
-    if found is None and not config.is_encoder_decoder:  # it sees pictures too, and has no class for text alone
+    if found is None and not config.is_encoder_decoder:  # a multimodal model without a text-only class
         found = MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING.get(type(config), None)
     return found[0] if isinstance(found, tuple) else found
 
 
 def recurs(kind: Any, config: Any) -> bool:
-    """Whether a model of this class has recurrent layers, here or on other machines."""
+    """Return whether the model has recurrent layers, on this or any other pipeline stage."""
     types = getattr(config.get_text_config(), "layer_types", None)
     return bool(set(types) - ATTENTIONS if types else kind._is_stateful)
 
 
 @contextmanager
 def shallow(decoder: Any, share: float = 0.0) -> Iterator[None]:
-    """Meanwhile a decoder computes only its first layers: that `share` of them, and as far as it takes to have one of
-    each kind. Layers that are built alike run the same code and the same kernels.
+    """Temporarily run only a decoder's first layers: the fraction `share`, and at least one layer of each kind.
+
+    Layers with the same structure run the same code and kernels, so the rest need no testing.
     """
     lists = [each for each in decoder.children() if isinstance(each, torch.nn.ModuleList)]
     types = getattr(decoder.config, "layer_types", None) or ()
@@ -113,9 +114,9 @@ def shallow(decoder: Any, share: float = 0.0) -> Iterator[None]:
 
 
 def longest(config: Any, wanted: int) -> int:
-    """The longest path, at most `wanted`: where every position still means the same whatever else is computed.
+    """Return the maximum context length, up to `wanted`, within which a position's encoding is fixed.
 
-    Some rotary embeddings change all frequencies once *any* row of a forward lies beyond a certain position.
+    Some RoPE types change all frequencies once *any* row of a batch is beyond a certain position.
     """
     text = config.get_text_config()
     limits = [wanted, getattr(text, "max_position_embeddings", None)]
@@ -124,7 +125,7 @@ def longest(config: Any, wanted: int) -> int:
 
 
 def _ropes(text: Any) -> Iterator[Mapping[str, Any]]:
-    """One for all layers, or one for each type of layer."""
+    """Yield the RoPE parameters: one set for all layers, or one per layer type."""
     found = getattr(text, "rope_parameters", None) or {}
     for rope in (found, *found.values()):
         if isinstance(rope, Mapping) and "rope_type" in rope:
@@ -132,8 +133,8 @@ def _ropes(text: Any) -> Iterator[Mapping[str, Any]]:
 
 
 def set_experts(whole: Any) -> None:
-    """Have experts computed in blocks (see `experts`). A family without this choice keeps its own way, and the probe
-    tells what that is worth.
+    """Make the model compute its experts in fixed blocks (see `experts`). A family without this option keeps its own
+    implementation, and the probe tests whether that is batch-invariant.
     """
     if whole._can_set_experts_implementation():
         whole.set_experts_implementation(EXPERTS)

@@ -1,4 +1,4 @@
-"""Names the function that a model computes: its weights, and all of its configuration that a forward may read."""
+"""Digests that identify a model: its weights, and every configuration entry that can affect a forward pass."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ NOT_READ = frozenset(
         *("bos_token_id", "eos_token_id", "pad_token_id"),
     }
 )
-"""Entries of a config.json that change nothing in a row's logits: two copies of one model may differ in them."""
+"""Entries of config.json that do not affect the logits, and so may differ between copies of one model."""
 
 
 def digest(model: Any) -> str:
-    """Hex SHA-256 over the configuration and all tensors of a transformers model, computed tables included."""
+    """Return the hex SHA-256 of a transformers model's configuration and tensors, including buffers."""
     whole = hashlib.sha256(_described(model.config.to_dict()))
     for part in _digests(tensors_of(model)):
         whole.update(part)
@@ -34,7 +34,7 @@ def digest(model: Any) -> str:
 
 
 def described_in(file: Path) -> bytes:
-    """What a forward may read of a config.json, whatever version of transformers reads it."""
+    """Serialize the config.json entries that can affect a forward pass, independently of transformers' version."""
     return _described(read_json(file))
 
 
@@ -43,12 +43,12 @@ def _described(values: Mapping[str, Any]) -> bytes:
 
 
 def tensors_digest(tensors: Iterable[tuple[str, torch.Tensor]]) -> bytes:
-    """SHA-256 over tensors and their names."""
+    """Return the SHA-256 of the tensors and their names."""
     return hashlib.sha256(b"".join(_digests(tensors))).digest()
 
 
 def tensors_of(module: Any) -> Iterator[tuple[str, torch.Tensor]]:
-    """All tensors of a module by name, computed tables included."""
+    """Return a module's parameters and buffers with their names."""
     return chain(module.named_parameters(), module.named_buffers())
 
 

@@ -1,4 +1,4 @@
-"""A causal language model of transformers as something that computes rows, and its way from hidden states to logits."""
+"""Adapt a causal language model in transformers to compute draft tree rows, and logits from hidden states."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from .attention import NAME, Cache, Plan
 from .devices import reads_in_place
 from .families import recurs, shallow
 
-FIRST = 256  # places, until somebody knows what one costs
+FIRST = 256  # initial cache slots, used until the size of a slot is known
 
 
 class Known:
-    """What a decoder returned, as far as anybody asks: its hidden states, [1, rows, hidden]."""
+    """A minimal decoder output: only the hidden states, [1, rows, hidden]. All other fields are None."""
 
     def __init__(self, hidden: torch.Tensor) -> None:
         self.last_hidden_state = hidden
@@ -36,45 +36,46 @@ class Known:
 
 
 class StandIn(torch.nn.Module):  # type: ignore[misc]  # torch's types are not read
-    """Takes a decoder's place, and returns hidden states that are known already."""
+    """A replacement for a decoder that returns precomputed hidden states."""
 
     hidden: torch.Tensor
 
     def __init__(self, decoder: Any = None) -> None:
-        """It has the `decoder`'s plain numbers, such as a factor for the logits."""
+        """Copy the `decoder`'s float attributes, such as a scale factor for the logits."""
         super().__init__()
         for name, value in () if decoder is None else vars(decoder).items():
             if isinstance(value, float):
                 setattr(self, name, value)
 
     def forward(self, *_: Any, **__: Any) -> Known:
-        """Whatever a decoder is asked."""
+        """Return the stored hidden states, ignoring all arguments."""
         return Known(self.hidden)
 
 
 class PathModel:
-    """Rows of a transformers model (see `ComputesRows`); also its output head (see `ComputesLogits`).
+    """A transformers model that runs along draft tree paths (`ComputesRows`), with its output head (`ComputesLogits`).
 
-    The family's own code computes both: `whole` keeps all that follows its decoder, such as a scaling of the logits.
+    The family's own code computes both. `whole` keeps everything after the decoder, such as logit scaling.
     """
 
     def __init__(self, whole: Any, max_context: int, vocab_size: int) -> None:
-        """Takes `whole` apart: it cannot be used by itself afterwards. Its vocabulary may be padded beyond
-        `vocab_size`. Raises UnsupportedModel.
+        """Detach the decoder from `whole`, which cannot be used on its own afterwards.
+
+        The model's vocabulary may be padded beyond `vocab_size`. Raises UnsupportedModel.
         """
         whole.set_attn_implementation(NAME)
         self.device = next(whole.parameters()).device
         self.dtype: torch.dtype = whole.dtype
         self.max_context, self.vocab_size = max_context, vocab_size
         self.in_place = reads_in_place(self.device)
-        self.floor = 1  # the least rows of a forward; smaller ones are filled up
+        self.floor = 1  # minimum batch size; smaller batches are padded
         self._decoder, self._head = whole.get_decoder(), whole
         self._known = StandIn(self._decoder)
         place = next((name for name, module in whole.named_modules() if module is self._decoder), "")
         if not place:
             raise UnsupportedModel(f"{type(whole).__name__} has no decoder apart from its head")
         if whole.config.get_text_config() is not whole.config:
-            place = place.partition(".")[0]  # with the module that would put pictures into the text
+            place = place.partition(".")[0]  # also replace the module that would insert image embeddings
         whole.set_submodule(place, self._known)
         self._recurrence, self._recurs = Recurrence(), recurs(type(whole), whole.config)
         self._recurrence.adapt(self._decoder)
@@ -83,23 +84,23 @@ class PathModel:
         self.reserve(FIRST)
 
     def reserve(self, slots: int, sessions: int = 1) -> None:
-        """A new cache of so many places, and for the recurrent states of so many sessions; the old one is gone."""
+        """Replace the cache with an empty one that has `slots` slots and recurrent states for `sessions` sessions."""
         self.slots, self._cache = slots, Cache(slots, self.in_place)
         self.trail = Trail(sessions) if self._recurs else None
 
     @property
     def attention_bytes(self) -> int:
-        """Memory for the keys and values of one position; known after the first forward, like the next two."""
+        """Bytes of keys and values per position. Like the next two, known only after the first forward pass."""
         return self._cache.position_bytes
 
     @property
     def position_bytes(self) -> int:
-        """Memory for one position of a path, with the row that an engine or a stage keeps of it."""
+        """Bytes per position, including the hidden state that an engine or stage stores for it."""
         return self.attention_bytes + self._hidden_bytes
 
     @property
     def session_bytes(self) -> int:
-        """Memory for the recurrent states of one session, at most."""
+        """Maximum bytes for the recurrent states of one session."""
         return session_bytes(*self._recurrence.sizes)
 
     def forward(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
@@ -140,7 +141,7 @@ class PathModel:
         missing = max(0, self.floor - count)
         states = torch.from_numpy(np.pad(hidden, ((0, missing), (0, 0)))).to(self.device, self.dtype)
         self._known.hidden = states[None]
-        # As embeddings, which nobody reads: what lies around a decoder would look ids up in it.
+        # Pass unused embeddings instead of ids, which the wrapper would try to look up in the replaced decoder.
         found = self._head(inputs_embeds=states[None], use_cache=False).logits
         return self._numpy(found[0, :count, : self.vocab_size])
 

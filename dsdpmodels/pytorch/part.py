@@ -1,10 +1,10 @@
-"""Some layers of a transformers model: as the head of a group, or as one of its stages.
+"""Run some layers of a transformers model, as the head or a stage of a pipeline group.
 
-A family's own decoder runs on every machine. In the place of layers that lie elsewhere it has modules that hand on what
-they get, so a part can be tried like any model: it is a shallower one. Rows enter and leave between two layers.
+The family's own decoder runs on every machine. Layers that are on other machines are replaced by pass-through modules,
+so a part can be tested like a model with fewer layers. Hidden states enter and leave between two layers.
 
-The row of a model with recurrent layers ends in two more numbers: the head's `Advice`. So each stage has its marks
-where the head has them, also one that is told again what a lost one knew.
+For a model with recurrent layers, each row ends in two extra numbers, the head's `Advice`. They make every stage keep
+its state checkpoints where the head does, including a replacement stage to which the rows are replayed.
 """
 
 from __future__ import annotations
@@ -34,20 +34,20 @@ from .identity import tensors_digest, tensors_of
 from .model import PathModel
 
 MANY = 64
-"""Made-up embeddings."""
+"""The number of distinct dummy embeddings."""
 POSITIONS = 4096
-"""Of the cache, for each session whose recurrent states a part holds. The slots are all that a group agrees on."""
+"""Cache positions per session whose recurrent state a part holds. A group negotiates only the number of slots."""
 
 
 class Elsewhere(torch.nn.Module):  # type: ignore[misc]  # torch's types are not read
-    """In the place of a layer that another machine has."""
+    """A pass-through placeholder for a layer that is on another machine."""
 
     given: torch.Tensor | None = None
-    """what goes on from here, whatever comes: rows of another machine"""
+    """Hidden states from another machine. If set, they are returned instead of the input."""
     block_type = None
-    """which Nemotron-H asks of each layer"""
+    """Nemotron-H reads this attribute from every layer."""
     in_tuple = False
-    """whether the family's layers return their rows as the first of a tuple"""
+    """Whether the family's layers return the hidden states as the first element of a tuple."""
 
     def forward(self, hidden_states: torch.Tensor, *_: Any, **__: Any) -> torch.Tensor | tuple[torch.Tensor]:
         rows = hidden_states if self.given is None else self.given
@@ -61,8 +61,9 @@ def _elsewhere(decoder: Any) -> Elsewhere:
 
 
 def try_out(whole: Any) -> int:
-    """Make a part that can be tried like any model, though its files may lack all but its layers: with a made-up
-    embedding, and norms that only scale. Returns the length of its output, which has no head: there are as many ids.
+    """Make a part testable even if its files contain only its layers, by adding a dummy embedding and unit norms.
+
+    Returns the hidden size, which serves as the vocabulary size because the part has no output head.
     """
     width: int = whole.config.get_text_config().hidden_size
     table = torch.sin(torch.arange(MANY * width) * 0.7).view(MANY, width).repeat(-(-width // MANY), 1)[:width]
@@ -76,17 +77,18 @@ def try_out(whole: Any) -> int:
 
 
 def layers_in(decoder: Any) -> tuple[str, Any]:
-    """The name and the list of a decoder's layers. Raises UnsupportedModel."""
+    """Return the attribute name and the module list of a decoder's layers. Raises UnsupportedModel."""
     count = decoder.config.get_text_config().num_hidden_layers
     for name, module in decoder.named_children():
         if isinstance(module, torch.nn.ModuleList) and len(module) == count:
             return name, module
-    raise UnsupportedModel(f"{type(decoder).__name__} has no list of {count} layers, so it cannot be cut")
+    raise UnsupportedModel(f"{type(decoder).__name__} has no list of {count} layers, so it cannot be split")
 
 
 def partly(kind: type, part: range) -> type:
-    """A family's class without the layers beyond `part`: what a model does not have is not read. The embedding and the
-    output head go with the first layer.
+    """Return a subclass of `kind` without the layers outside `part`, so that their weights are not loaded.
+
+    The embedding and the output head belong to the part with the first layer.
     """
 
     def begin(self: Any, config: Any, *more: Any, **named: Any) -> None:
@@ -100,7 +102,7 @@ def partly(kind: type, part: range) -> type:
             self.set_output_embeddings(torch.nn.Identity())
 
     def initialize_weights(self: Any) -> None:
-        """Falcon-H1 fills a buffer in each of its layers here, so it is shown only those that it has."""
+        """Initialize with only the local layers visible, because Falcon-H1 fills a buffer in every layer here."""
         decoder = self.get_decoder()
         name, layers = layers_in(decoder)
         setattr(decoder, name, layers[part.start : part.stop])
@@ -114,7 +116,7 @@ def partly(kind: type, part: range) -> type:
 
 
 def apart(config: Any, part: range) -> Any:
-    """The configuration for such a class: where the embedding lies elsewhere, nothing is tied to it."""
+    """Return the configuration for a :func:`partly` class, untying the embedding if it is on another machine."""
     config = copy.deepcopy(config)
     if part.start:
         config.tie_word_embeddings = config.get_text_config().tie_word_embeddings = False
@@ -122,14 +124,14 @@ def apart(config: Any, part: range) -> Any:
 
 
 def belongs(name: str, whole: Any, part: range) -> bool:
-    """Whether a tensor of the files is of a machine's part."""
+    """Return whether the checkpoint tensor `name` belongs to the layers in `part`."""
     place, _ = layers_in(whole.get_decoder())
     found = re.search(rf"(?:^|\.){place}\.(\d+)\.", name)
     return (0 if found is None else int(found[1])) in part
 
 
 class PartModel(PathModel):
-    """Neighbouring layers along the paths of draft trees. See `ComputesEnds` for a head; `through` is a stage's."""
+    """Consecutive layers that run along draft tree paths. A head uses `ComputesEnds`; a stage uses `through`."""
 
     def __init__(self, whole: Any, max_context: int, vocab_size: int, part: range) -> None:
         super().__init__(whole, max_context, vocab_size)
@@ -138,17 +140,17 @@ class PartModel(PathModel):
         self._after = torch.nn.ModuleList([_elsewhere(self._decoder)])
         self._plain: int = self._decoder.config.get_text_config().hidden_size
         self.width = self._plain + (0 if self.trail is None else len(Advice._fields))
-        """numbers of a row between machines"""
+        """Elements per row sent between machines."""
         self._left = torch.empty(0)
         self._hook: Any = None
         self.take(part)
 
     def reserve(self, slots: int, sessions: int | None = None) -> None:
-        """See `PathModel`; without `sessions`, as many as go with these slots on every machine."""
+        """See `PathModel`. By default `sessions` is derived from `slots`, in the same way on every machine."""
         super().reserve(slots, sessions or min(-(-slots // POSITIONS), MOST_CONTEXTS))
 
     def take(self, part: range) -> None:
-        """Compute these of its layers from now on."""
+        """Run only the layers in `part` from now on. They must be among the loaded layers."""
         self.part = part
         for number in range(len(self._layers)):
             self._layers[number] = self._own[number] if number in part else _elsewhere(self._decoder)
@@ -167,7 +169,7 @@ class PartModel(PathModel):
         return left if self.trail is None else Advice.behind(left, advice)
 
     def through(self, given: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
-        """Rows behind these layers from those before them, float32 [rows, width] both."""
+        """Run these layers on their input rows. Input and output are float32 [rows, width]."""
         rows, told = np.split(given, [self._plain], axis=1)
         if self.trail is not None:
             self.trail.advice = Advice.told(told, self.slots)
@@ -196,14 +198,15 @@ class PartModel(PathModel):
         return self._numpy(hidden[0, : len(given)])
 
     def _rows(self, given: np.ndarray) -> torch.Tensor:
-        """[1, rows, width], as many as a forward has at least."""
+        """Return the rows as a tensor [1, rows, width], padded to the minimum batch size."""
         missing = max(0, self.floor - len(given))
         rows = np.pad(np.asarray(given, np.float32), ((0, missing), (0, 0)))
         return torch.from_numpy(rows).to(self.device, self.dtype)[None]
 
     def check(self) -> None:
-        """Whatever else a layer is told has to follow from positions alone: a stage knows nothing more of a row. Raises
-        UnsupportedModel.
+        """Raise UnsupportedModel unless a layer's inputs, apart from hidden states, depend only on positions.
+
+        A stage knows nothing else about a row.
         """
         told = []
         place = np.zeros(1, np.int32)
@@ -214,12 +217,12 @@ class PartModel(PathModel):
         same = len(told[0]) == len(told[1]) and all(one.equal(other) for one, other in zip(*told))
         if not same or self._left.shape[2:] != (self._plain,):
             raise UnsupportedModel(
-                f"{type(self._decoder).__name__} cannot be cut: its layers need more than what the one before hands on"
+                f"{type(self._decoder).__name__} cannot be split: its layers need more than the previous layer's output"
             )
 
     @contextmanager
     def _overheard(self) -> Iterator[list[list[torch.Tensor]]]:
-        """What the first of these layers is told beside its rows, by call."""
+        """Record the tensor arguments of each call to the first local layer, except the hidden states."""
         heard: list[list[torch.Tensor]] = []
 
         def hear(_: Any, given: tuple[Any, ...], named: dict[str, Any]) -> None:
@@ -242,7 +245,7 @@ def _tensors(value: Any) -> Iterator[torch.Tensor]:
 
 
 def digests_of(whole: Any, part: range) -> tuple[tuple[bytes, ...], bytes]:
-    """SHA-256 of the tensors of each layer, and of all that is no layer."""
+    """Return the SHA-256 of each layer's tensors, and of all non-layer tensors."""
     _, layers = layers_in(whole.get_decoder())
     place = next(path for path, module in whole.named_modules() if module is layers)
     others = [(path, tensor) for path, tensor in tensors_of(whole) if not path.startswith(f"{place}.")]
@@ -253,14 +256,14 @@ class TorchHead:
     """See `ComputesHead`."""
 
     def __init__(self, model: PartModel, held: Held, profile: NumericProfile, rows: int) -> None:
-        """`profile`: of this machine's part, with the digest of all that is no layer; `rows`: most of a forward."""
+        """`profile`: this part's profile, with the digest of the non-layer tensors. `rows`: maximum batch size."""
         self._model, self.held, self._profile, self._rows = model, held, profile, rows
 
     def target(self, digests: Sequence[bytes], parts: int, slots: int, max_context: int, ask: Ask) -> TreeTarget:
         """See `ComputesHead`.
 
-        Rows of other machines may come from other kernels, and from others again when a stage is replaced. So bits are
-        not promised, and the profile is this group's own: nobody else goes on with its texts.
+        Other stages may use different kernels, which may change again when a stage is replaced. So the output is not
+        guaranteed to be bit-identical, and the profile is unique to this group: no other verifier resumes its sessions.
         """
         model = self._model
         model.reserve(slots)
@@ -276,7 +279,7 @@ class TorchStage:
     """See `ComputesPart`."""
 
     def __init__(self, model: PartModel, held: Held, rows: int) -> None:
-        """`rows`: most of a forward."""
+        """`rows`: maximum batch size."""
         self._model, self.held, self._rows = model, held, rows
         self.make_room(held.slots, held.max_context)
 

@@ -1,4 +1,4 @@
-"""transformers without its progress bars and remarks."""
+"""Silence transformers' progress bars and warnings."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from transformers.utils import logging
 
 @contextmanager
 def quietly() -> Iterator[None]:
-    """For what is done here: whatever matters comes as an error."""
+    """Silence transformers inside the block. Anything important is still raised as an exception."""
     level, bars = logging.get_verbosity(), logging.is_progress_bar_enabled()
     logging.set_verbosity_error()
     logging.disable_progress_bar()
