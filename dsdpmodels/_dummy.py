@@ -1,4 +1,4 @@
-"""A few layers of random weights that stand in for a model, where only the time of a forward is wanted."""
+"""Write a dummy model with a few layers of random weights, for timing forward passes without the real model."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from .files.models_store import ModelFiles
 from .files.safetensors_files import bf16_bits, write_safetensors
 
 ENOUGH = 64_000_000
-"""Weights that no processor keeps in its cache."""
+"""A number of weights that is too large for any CPU cache."""
 HEAD = 64
 """Width of an attention head."""
 STEP = 256
-"""Sizes of matrices that every engine takes are multiples of it."""
+"""Every engine accepts matrix dimensions that are multiples of this."""
 VOCABULARY = 64
 
 
 def dummy_for(engine: str, folder: Path, four_bits: bool) -> ModelFiles:
-    """What :func:`write_dummy` wrote, as that engine reads it. Nothing of it comes into the data directory."""
+    """Return the model from :func:`write_dummy` in this engine's format. Writes nothing to the data directory."""
     files = ModelFiles("llama", "dummy", folder, "q4" if four_bits else "")
     if engine != LLAMA_CPP:
         return files
@@ -34,8 +34,9 @@ def dummy_for(engine: str, folder: Path, four_bits: bool) -> ModelFiles:
 
 
 def write_dummy(folder: Path, hidden: int, each: int, most: int) -> int:
-    """A Llama about so wide, with about `each` weights in a layer, and at most `most` layers. Returns how many weights
-    a token reads there.
+    """Write a Llama with a width of about `hidden`, about `each` weights per layer and at most `most` layers.
+
+    Returns the number of weights that are read per token.
     """
     hidden = max(STEP, round(hidden / STEP) * STEP)
     attention = min(4 * hidden * hidden, each // 2)

@@ -1,4 +1,4 @@
-"""What people are told of this machine's GPUs: which there are, and what to type where no engine can use one."""
+"""Describe this machine's GPUs to the user, with installation advice if no engine can use them."""
 
 from __future__ import annotations
 
@@ -18,31 +18,31 @@ from .files.models_store import ModelFiles
 
 
 def gpu_text(files: ModelFiles, compute: Compute) -> str:
-    """Beside the reason for a model's engine; empty where there is no GPU, or the model has no use for one."""
+    """Return the GPU note that accompanies the engine choice, or "" if there is no GPU or the model cannot use one."""
     gpus = found_gpus() if files.kind in ("llama", "gguf", "hf") else ()
     names = ", ".join(map(str, gpus))
     if not gpus or compute.device == "cpu" or compute.engine == OWN:
         return names
     advice = what_to_type(gpus[0], gpu_engines(files))
-    return f"{names}: idle, as no engine here can take this model there; {advice}" if advice else names
+    return f"{names}: idle, because no installed engine can run this model on it; {advice}" if advice else names
 
 
 def what_to_type(gpu: Gpu, engines: Sequence[str] = (LLAMA_CPP, TORCH)) -> str:
-    """So that one of these engines finds the GPU; empty: one does."""
+    """Return instructions that let one of `engines` use the GPU, or "" if one already can."""
     if any(FINDS_GPU[engine]() for engine in engines):
         return ""
     if LLAMA_CPP in engines:
         return _for_llama_cpp(gpu)
     if not is_installed(TORCH) and (sys.platform == "darwin" or (sys.platform == "linux" and gpu.cuda)):
-        return f"run {install_command('torch')}"  # whose usual build has no GPU elsewhere
+        return f"run {install_command('torch')}"  # on other platforms, the default build has no GPU support
     more = what_to_type(gpu, [LLAMA_CPP])
-    return "name its GGUF repository, as ORG/NAME-GGUF" + (f", and {more}" if more else "")
+    return "use its GGUF repository, such as ORG/NAME-GGUF" + (f", and {more}" if more else "")
 
 
 def _for_llama_cpp(gpu: Gpu) -> str:
     if sys.platform == "win32":
         return ON_WINDOWS
-    if not os.environ.get(OWN_BUILD):  # which would go before the package
+    if not os.environ.get(OWN_BUILD):  # that build would take precedence over the package
         if sys.platform == "darwin":
             return f"run {install_command('gguf')}"
         if index := _index_of("cu" if gpu.cuda else "vulkan"):
@@ -52,8 +52,9 @@ def _for_llama_cpp(gpu: Gpu) -> str:
 
 
 def _index_of(kind: str) -> str:
-    """Where the makers of the installed `xllamacpp` keep its builds for GPUs, as it says itself. Of several for CUDA
-    the oldest, which most drivers run. Empty: it is not installed.
+    """Return the package index of `xllamacpp`'s GPU builds, from its metadata, or "" if it is not installed.
+
+    Among several CUDA indexes, choose the oldest, which works with the most drivers.
     """
     try:
         text = importlib.metadata.distribution("xllamacpp").read_text("METADATA") or ""

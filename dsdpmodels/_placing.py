@@ -1,4 +1,4 @@
-"""Whether a model goes to an engine's GPU: by the room there, and by who is faster."""
+"""Decide whether to run a model on an engine's GPU, based on free GPU memory and measured speed."""
 
 from __future__ import annotations
 
@@ -21,27 +21,27 @@ from .gpus import Card, llama_cpp_card, torch_card
 
 CARDS = {LLAMA_CPP: llama_cpp_card, TORCH: torch_card}
 LEAST = 2048
-"""Positions for which PyTorch keeps room on a GPU. It takes a model whole or not at all, so a short context is better
-than the CPU."""
+"""KV cache positions to reserve for PyTorch on a GPU. PyTorch cannot offload only part of a model, and a short context
+is better than falling back to the CPU."""
 FEW_BITS = 6.5
-"""Of a weight: models with fewer are timed in four bits."""
+"""Models with fewer bits per weight than this are timed with four-bit weights."""
 
 
 @dataclass(frozen=True, slots=True)
 class Placed:
-    """How much of a model goes to a GPU."""
+    """How much of a model goes to a GPU, and why."""
 
     share: float
-    """0 to 1"""
+    """The fraction of the model on the GPU, from 0 to 1."""
     why: str
     card: Card | None = None
 
 
 def place(files: ModelFiles, engine: str, compute: Compute, weights: Mapping[str, int], own: bool) -> Placed:
-    """For an engine that finds a GPU. What is not known of a model is taken to fit, and to be faster there.
+    """Decide the placement for an engine that has a GPU. If its size is unknown, assume the model fits and is faster.
 
-    :param weights: their number by type, where the files do not tell it.
-    :param own: on the CPU, the own engine would compute it.
+    :param weights: the number of weights by type, used if the files do not provide it.
+    :param own: whether the built-in engine would run the model on the CPU.
     """
     from .llamacpp._offload import BUFFERS
 
@@ -49,17 +49,17 @@ def place(files: ModelFiles, engine: str, compute: Compute, weights: Mapping[str
         config = read_json(files.path / "config.json") if files.path and (files.path / "config.json").is_file() else {}
         here = config and (files.gguf is None or files.gguf.is_file())
         if here and own and (why := engine_for(files, engine).refusal(files)):
-            return Placed(0.0, f"{engine} can't take it to the GPU: {why}")
+            return Placed(0.0, f"{engine} can't run it on the GPU: {why}")
         if config and files.path is not None:
             weights = mark_of(files.path).get("contents") or contents(files.path) or weights
         size, cache = _bytes(files, engine, compute, config, weights)
     except (BackendError, ModelError) as error:
-        return Placed(0.0, f"{engine} can't take it to the GPU: {error}")
+        return Placed(0.0, f"{engine} can't run it on the GPU: {error}")
     if not size or (card := CARDS[engine](compute.device)) is None:
         return Placed(1.0, "the model goes to this machine's GPU, if it fits there")
     share = min(1.0, max(0, card.free - BUFFERS) / (size + cache))
     room = f"it needs {size_text(size + cache + BUFFERS)} on the GPU, where {size_text(card.free)} are free"
-    # The own engine can share a model with other machines, which is better than reading it from the disk.
+    # The built-in engine can split a model across machines, which is better than paging it from disk.
     if not share or (share < 1 and (engine == TORCH or (own and (1 - share) * size > memory.free_bytes()))):
         return Placed(0.0, room)
     hidden = (config.get("text_config") or config).get("hidden_size")
@@ -71,14 +71,14 @@ def place(files: ModelFiles, engine: str, compute: Compute, weights: Mapping[str
             how = "failed a trial" if math.isinf(slower) else f"was measured to take {slower:.1f} times as long"
             part = "" if share == 1 else f" with {share:.0%} of the model on it"
             flag = "mps" if card.name.startswith(("Metal", "MTL", "mps")) else "cuda"
-            return Placed(0.0, f"the GPU {card.name} {how}{part} (`--device {flag}` takes it all the same)")
+            return Placed(0.0, f"the GPU {card.name} {how}{part} (`--device {flag}` uses it anyway)")
     if share == 1:
         return Placed(1.0, f"the model fits on the GPU {card.name}", card)
     return Placed(share, f"the GPU {card.name} takes about {share:.0%} of the model: {room}", card)
 
 
 def llama_cpp_bytes(files: ModelFiles, weights: Mapping[str, int]) -> int:
-    """Of the file that llama.cpp reads, which may have to be made first. `weights`: their number by type."""
+    """Return the size of the GGUF file that llama.cpp reads, even before its export. `weights`: counts by type."""
     from .files._gguf_types import tensor_types
     from .llamacpp.exported import FOUR_BITS, KIND
 
@@ -91,7 +91,7 @@ def llama_cpp_bytes(files: ModelFiles, weights: Mapping[str, int]) -> int:
 def _bytes(
     files: ModelFiles, engine: str, compute: Compute, config: Mapping[str, object], weights: Mapping[str, int]
 ) -> tuple[int, int]:
-    """Of the weights, and of the room that is kept for the KV cache; 0: not known."""
+    """Return the bytes of the weights and the bytes reserved for the KV cache; 0 if unknown."""
     from .llamacpp._offload import cache_bytes
 
     if engine == TORCH:

@@ -1,7 +1,7 @@
-"""Whether this machine's GPU is faster than its CPU: measured once for each engine, GPU and width of model.
+"""Benchmark this machine's GPU against its CPU, once per engine, GPU and model width.
 
-The measurement runs in a process of its own. A driver that crashes then ends no node, one that computes in software
-cannot hold it up, and the GPU's memory is free again afterwards.
+The benchmark runs in a subprocess, so that a crashing driver cannot kill the node, a slow software driver cannot block
+it, and the GPU's memory is freed afterwards.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ from .engines import OWN, LoadRequest, engine_for
 from .files.models_store import ModelFiles
 
 WIDTHS = (512, 1024, 2048)
-"""Of the layers that are timed. The narrower a layer, the more of its time on a GPU goes to starting kernels."""
+"""Hidden sizes that are timed. The narrower a layer, the more of its GPU time goes to launching kernels."""
 ROWS = 4
-"""Of a forward: a token and three drafts."""
+"""Rows per timed forward pass: one token and three drafts."""
 LOOKS, ENOUGH = 7, 1.0
-"""Forwards that are timed, and the seconds after which no more are begun."""
+"""The number of forward passes to time, and the seconds after which no more are started."""
 PATIENCE = 180.0
-"""Seconds for all of it. Most go to importing PyTorch, or to a driver that compiles its kernels."""
+"""Seconds to wait for the benchmark. Most of the time goes to importing PyTorch or compiling GPU kernels."""
 log = logging.getLogger("dsdp.models")
 
 
 @dataclass(frozen=True, slots=True)
 class Times:
-    """Seconds of one and the same forward."""
+    """Seconds that the same forward pass takes on the GPU, on the CPU, and in the built-in engine (`own`)."""
 
     gpu: float
-    """infinite: it failed"""
+    """Infinite if the GPU run failed."""
     cpu: float
-    """by the same engine"""
+    """Measured with the same engine as `gpu`."""
     own: float
 
 
@@ -53,7 +53,7 @@ FAILED = Times(math.inf, 1.0, 1.0)
 
 
 def race(engine: str, card: str, hidden: int, four_bits: bool) -> Times:
-    """For models about so wide, on the engine's first GPU. `card` names that and the engine's version."""
+    """Time a model of width near `hidden` on the engine's first GPU. `card` identifies the GPU and engine version."""
     return _remembered(engine, card, min(WIDTHS, key=lambda width: abs(width - hidden)), four_bits)
 
 
@@ -63,12 +63,12 @@ def _remembered(engine: str, card: str, width: int, four_bits: bool) -> Times:
     with contextlib.suppress(NoHome, OSError, ValueError, TypeError, AttributeError):
         file = home() / "probes" / f"gpu-{hashlib.sha256(name.encode()).hexdigest()[:32]}"
         return Times(**{key: float(value) for key, value in json.loads(file.read_bytes()).items()})
-    log.warning("timing %s on this machine's GPU and its CPU, once", engine)
+    log.warning("timing %s on this machine's GPU and CPU (first use only)", engine)
     try:
         times = _apart(engine, width, four_bits)
     except subprocess.TimeoutExpired:
         times = FAILED
-    except (subprocess.CalledProcessError, OSError, ValueError) as error:  # perhaps it was full: the next start tries
+    except (subprocess.CalledProcessError, OSError, ValueError) as error:  # not cached: the GPU may have been full
         said = (getattr(error, "stderr", "") or "").strip().splitlines()
         log.warning("%s failed on the GPU: %s", engine, said[-1] if said else error)
         return FAILED
@@ -90,11 +90,11 @@ def _apart(engine: str, width: int, four_bits: bool) -> Times:
 
 
 def _seconds(files: ModelFiles, compute: Compute) -> float:
-    """The least of several: whatever else the machine does makes a forward longer. A drafter needs no probe."""
+    """Return the fastest of several runs, since other load only slows them. Loading as a drafter skips the probe."""
     backend = engine_for(files, compute.engine).load_draft(LoadRequest(files, compute, 1024, 256))
     request = ExpandRequest("s", (0,), (0,) * (ROWS - 1), range(ROWS - 1), range(ROWS))
     times: list[float] = []
-    while len(times) <= LOOKS and sum(times[1:]) < ENOUGH:  # the first one waits for kernels to be compiled
+    while len(times) <= LOOKS and sum(times[1:]) < ENOUGH:  # the first run includes kernel compilation
         begin = time.perf_counter()
         backend.expand([request])
         times.append(time.perf_counter() - begin)

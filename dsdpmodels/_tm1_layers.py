@@ -1,4 +1,4 @@
-"""Layers of TM-1, for its stages, its heads, and a whole target that acts as a stage."""
+"""The layers of the test model TM-1, for pipeline stages, pipeline heads, and whole targets that act as a stage."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from .parts import Held
 from .parts.places import Places
 
 SLOTS = 1 << 16
-"""Any number would do."""
+"""Default number of cache slots. The value is arbitrary."""
 ROW = np.dtype(">u8")
 
 
 class Layers:
-    """What some layers keep of positions, by slot."""
+    """A range of TM-1 layers, with their cached state for each slot."""
 
     def __init__(self, part: range, slots: int) -> None:
         self._part, self._contexts = part, [CONTEXT_START] * slots

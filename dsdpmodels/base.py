@@ -71,7 +71,7 @@ def unreadable(path: object, kind: str, error: Exception) -> Exception:
     not hand it out.
     """
     if isinstance(error, MemoryError) or getattr(error, "errno", None) == errno.ENOMEM:
-        return ModelError(f"{path}: too little memory is free to read it; end other programs, or take a smaller model")
+        return ModelError(f"{path}: not enough free memory to read it; close other programs, or use a smaller model")
     if isinstance(error, OSError):
         return ModelError(f"{path}: cannot be read: {error.strerror or error}")
     return UnsupportedModel(f"{path}: not {kind}: {error}")

@@ -1,4 +1,4 @@
-"""Which engine computes a model, and where: the fastest that can, unless the user names one."""
+"""Choose the engine and device for a model: the fastest that can run it, unless the user specifies one."""
 
 from __future__ import annotations
 
@@ -19,53 +19,55 @@ from .files.models_store import ModelError, ModelFiles
 from .gpus import Card, llama_cpp_finds_gpu, torch_finds_gpu
 
 EXTRAS = {LLAMA_CPP: ("gguf", ("xllamacpp",)), TORCH: ("torch", ("torch", "transformers"))}
-"""What brings an engine: the extra of this package, and what is imported."""
+"""For each optional engine: the extra that installs it, and the modules that it imports."""
 ON_WINDOWS = (
     f"unpack the archive win-vulkan of llama.cpp's release b{PINNED_BUILD}, run setx {OWN_BUILD} FOLDER, and open a "
     "new terminal"
 )
-"""What brings llama.cpp there, where its extra does not. That archive serves the CPU and every maker's GPUs."""
+"""Instructions for llama.cpp on Windows, where the extra does not work. That archive supports CPUs and all GPUs."""
 PROCESSOR = ("auto", "cpu")
 LLAMA = FAMILIES["llama"].architecture
-"""Its pipeline stages go to a GPU only where the user names one."""
+"""Pipeline stages of this architecture use a GPU only if the user asks for one."""
 FINDS_GPU = {LLAMA_CPP: llama_cpp_finds_gpu, TORCH: torch_finds_gpu}
 _UNREAD = {
-    (LLAMA_CPP, "hf"): "llama.cpp reads .gguf files; name one, or choose --engine torch",
+    (LLAMA_CPP, "hf"): "llama.cpp reads .gguf files; use one, or choose --engine torch",
     (TORCH, "gguf"): "torch reads Hugging Face directories; choose --engine llama.cpp",
 }
 
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """An engine, and the reason, as a sentence that begins with "the" or "you"."""
+    """The chosen engine, and the reason as a sentence that begins with "the" or "you"."""
 
     engine: str
     why: str
     on_gpu: float = 0.0
-    """about which share of the model goes to a GPU, 0 to 1"""
+    """The approximate fraction of the model on a GPU, from 0 to 1."""
     card: Card | None = None
-    """that GPU, where the model's size is known"""
+    """The GPU in use, if the model's size is known."""
     gpu_left: bool = False
-    """the engine is not to take a GPU, though it may find one"""
+    """Whether the engine must stay on the CPU even if it finds a GPU."""
 
     def compute(self, asked: Compute) -> Compute:
-        """What the engine is to be told."""
+        """Return the settings to pass to the engine."""
         return replace(asked, device="cpu") if self.gpu_left else asked
 
 
 def choose(
     files: ModelFiles, compute: Compute, weights: Mapping[str, int] | None = None, in_part: bool = False
 ) -> Choice:
-    """The engine for a model, on the device that `compute` names. Where it names none, a GPU that has room and is
-    faster than the CPU; the first time, finding that out takes some seconds.
+    """Choose the engine for a model on the device in `compute`.
 
-    :param weights: their number by type, for a model whose files are not here.
-    :param in_part: for some of its layers, as a pipeline stage.
+    With the device "auto", use a GPU that has enough memory and is faster than the CPU. The first measurement takes a
+    few seconds.
 
-    Raises UnsupportedModel where the engine asked for can't compute it, ModelError where it is not installed.
+    :param weights: the number of weights by type, for a model that is not downloaded yet.
+    :param in_part: choose for some of the model's layers, as a pipeline stage.
+
+    Raises UnsupportedModel if the requested engine cannot run the model, and ModelError if it is not installed.
     """
     if files.kind not in ("llama", "gguf", "hf"):
-        return Choice(OWN, "the model is of a kind that only this package has")
+        return Choice(OWN, "the model is of a kind that only the built-in engine runs")
     choice = _by_need(files, compute) if compute.engine == "auto" else _as_told(files, compute)
     if not is_installed(choice.engine):
         windows = choice.engine == LLAMA_CPP and sys.platform == "win32"
@@ -80,23 +82,23 @@ def choose(
 
 
 def gpu_engines(files: ModelFiles) -> tuple[str, ...]:
-    """Those that could take a model to a GPU. Of a directory llama.cpp needs a copy, so it comes last."""
+    """Return the engines that can run the model on a GPU. For a directory, llama.cpp is last, as it needs an export."""
     if files.gguf is not None or files.options:
         return (LLAMA_CPP,)
     return (TORCH, LLAMA_CPP) if files.kind == "llama" else (TORCH,)
 
 
 def is_installed(engine: str) -> bool:
-    """Whether the packages that an engine needs are there; none is imported."""
+    """Return whether an engine's packages are installed, without importing them."""
     if engine == LLAMA_CPP and os.environ.get(OWN_BUILD):
         return True
     return engine not in EXTRAS or all(find_spec(package) for package in EXTRAS[engine][1])
 
 
 def served_by(files: ModelFiles, compute: Compute) -> Engine:
-    """The engine of :func:`choose`, once it has said that it serves the model. No weights are read.
+    """Return the engine that :func:`choose` picks, after checking that it supports the model. No weights are read.
 
-    Raises what that raises, and UnsupportedModel with the engine's refusal.
+    Raises the errors of :func:`choose`, and UnsupportedModel if the engine refuses the model.
     """
     engine = engine_for(files, choose(files, compute).engine)
     if why := engine.refusal(files):
@@ -106,7 +108,7 @@ def served_by(files: ModelFiles, compute: Compute) -> Engine:
 
 def _by_need(files: ModelFiles, compute: Compute) -> Choice:
     if files.options and files.refusal:
-        raise UnsupportedModel(f"{files.name}: leave out :q4, which only the own engine makes: {files.refusal}")
+        raise UnsupportedModel(f"{files.name}: omit :q4, which only the built-in engine can make: {files.refusal}")
     if files.kind == "llama" and compute.device in PROCESSOR:
         if files.options:
             return Choice(OWN, "you chose the 4-bit version, which needs the built-in engine")
@@ -114,14 +116,14 @@ def _by_need(files: ModelFiles, compute: Compute) -> Choice:
         return Choice(OWN, f"the model is of {family} the built-in engine runs fastest on a CPU")
     able = gpu_engines(files)
     if files.refusal:
-        reason = files.refusal.rpartition("config.json: ")[2].partition(". Supported")[0]  # every start prints it
-        return Choice(able[0], f"the own engine can't: {reason}")
+        reason = files.refusal.rpartition("config.json: ")[2].partition(". Supported")[0]  # printed at every start
+        return Choice(able[0], f"the built-in engine can't run it: {reason}")
     finding = next((engine for engine in able if FINDS_GPU[engine]()), able[0])
     return Choice(finding, f"you chose the device {compute.device}")
 
 
 def _with_gpu(choice: Choice, files: ModelFiles, compute: Compute, weights: Mapping[str, int]) -> Choice:
-    """`choice`, or the first engine that is better on a GPU; the reason says what became of the GPU."""
+    """Return the first engine that is better on a GPU, or else `choice`. The reason explains the GPU decision."""
     own, reasons = choice.engine == OWN, []
     for engine in gpu_engines(files) if own else [choice.engine]:
         if not (engine in FINDS_GPU and is_installed(engine) and FINDS_GPU[engine]()):
@@ -131,26 +133,26 @@ def _with_gpu(choice: Choice, files: ModelFiles, compute: Compute, weights: Mapp
             return Choice(engine, placed.why if own else f"{choice.why}; {placed.why}", placed.share, placed.card)
         reasons.append(placed.why)
     if own and not reasons and files.options and FINDS_GPU[TORCH]():
-        reasons.append("PyTorch finds a GPU, but only llama.cpp takes that form there")
+        reasons.append("PyTorch finds a GPU, but only llama.cpp can run :q4 on it")
     return replace(choice, why="; ".join([choice.why, *reasons]), gpu_left=bool(reasons))
 
 
 def _for_stage(choice: Choice, files: ModelFiles) -> Choice:
-    """All stages of a model need the same engine, so that neither room nor speed may decide. llama.cpp has none."""
+    """Choose a pipeline stage's engine. Stages must agree, so memory and speed are ignored. llama.cpp has no stages."""
     other = choice.engine == OWN and files.architecture not in ("", LLAMA) and TORCH in gpu_engines(files)
     if other and FINDS_GPU[TORCH]():
-        return Choice(TORCH, "the model can go to this machine's GPU, which the own engine does not use", 1.0)
+        return Choice(TORCH, "the model can go to this machine's GPU, which the built-in engine does not use", 1.0)
     return choice
 
 
 def _as_told(files: ModelFiles, compute: Compute) -> Choice:
-    """The engine that the user names, if it can."""
+    """Return the engine that the user requested. Raises UnsupportedModel if it cannot run the model."""
     if compute.engine == OWN:
         if files.refusal:
-            raise UnsupportedModel(f"{files.name}: the own engine can't compute it: {files.refusal}")
+            raise UnsupportedModel(f"{files.name}: the built-in engine can't run it: {files.refusal}")
         _refuse_device(files, compute)
     elif files.options:
-        raise UnsupportedModel(f"{files.name}: a four-bit form chooses its engine by itself; leave out --engine")
+        raise UnsupportedModel(f"{files.name}: the engine for a four-bit model is chosen automatically; omit --engine")
     elif why := _UNREAD.get((compute.engine, files.kind)):
         raise UnsupportedModel(f"{files.name}: {why}")
     return Choice(compute.engine, "you chose it")
@@ -158,4 +160,4 @@ def _as_told(files: ModelFiles, compute: Compute) -> Choice:
 
 def _refuse_device(files: ModelFiles, compute: Compute) -> None:
     if compute.device not in PROCESSOR:
-        raise UnsupportedModel(f"{files.name}: the own engine computes on the CPU only, not on {compute.device}")
+        raise UnsupportedModel(f"{files.name}: the built-in engine runs on the CPU only, not on {compute.device}")

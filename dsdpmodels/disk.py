@@ -1,4 +1,4 @@
-"""Where data lives, how a file is replaced in one piece, and what a stranger's JSON says."""
+"""Locate the data directory, write files atomically, and parse untrusted JSON."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ HOME_VARIABLE = "DSDP_HOME"
 
 
 class NoHome(NodeError):
-    """Nobody said where data belongs, and the system does not know."""
+    """The data directory cannot be determined, or its path is a file."""
 
     code = "no-home"
 
 
 def home() -> Path:
-    """``$DSDP_HOME`` if set, else the platform's user data directory. Not created.
+    """Return the data directory, without creating it: ``$DSDP_HOME`` if set, else the platform's user data directory.
 
-    Raises :class:`NoHome` for a user without a home directory, and for a file.
+    Raises :class:`NoHome` if the user has no home directory, or if the path is a file.
     """
     try:
         return as_home(_home())
@@ -36,9 +36,9 @@ def home() -> Path:
 
 
 def as_home(path: Path) -> Path:
-    """The same, which may be created there. Raises :class:`NoHome` for a file."""
+    """Return ``path`` for use as the data directory; it need not exist. Raises :class:`NoHome` if it is a file."""
     if path.is_file():
-        raise NoHome(f"{path} is a file.", f"Name a folder for data: {HOME_VARIABLE}, or --home.")
+        raise NoHome(f"{path} is a file.", f"Set {HOME_VARIABLE} or --home to a folder for data.")
     return path
 
 
@@ -51,13 +51,13 @@ def _home() -> Path:
     except ModuleNotFoundError:
         if sys.platform != "linux":
             raise
-        # What it says there. vLLM's environment need not have it.
+        # The path that platformdirs would return on Linux. vLLM's environment may not have that package.
         return Path(os.environ.get("XDG_DATA_HOME", "").strip() or "~/.local/share").expanduser() / "dsdp"
     return Path(platformdirs.user_data_dir("dsdp", appauthor=False))
 
 
 def replace_file(target: Path, content: bytes, mode: int) -> None:
-    """Replace ``target`` in one step: a reader sees the old content or the new, never a part."""
+    """Replace ``target`` atomically: readers see either the old or the new content, never a partial file."""
     draft = target.with_name(f".{target.name}.{secrets.token_hex(6)}")
     try:
         write_new(draft, content, mode)
@@ -69,7 +69,7 @@ def replace_file(target: Path, content: bytes, mode: int) -> None:
 
 
 def write_new(path: Path, content: bytes, mode: int) -> None:
-    """Write a file that is not there yet, down to the disk."""
+    """Create a file that must not exist yet, and fsync it."""
     # O_EXCL with the mode given at creation: a secret is never readable by others, not even for a moment.
     handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     with os.fdopen(handle, "wb") as file:
@@ -79,7 +79,7 @@ def write_new(path: Path, content: bytes, mode: int) -> None:
 
 
 def from_json(text: str | bytes) -> Any:
-    """What a stranger's JSON says. Raises ValueError for what is none, and for what is nested too deeply to be read."""
+    """Parse untrusted JSON. Raises ValueError if it is invalid or nested too deeply."""
     try:
         return json.loads(text)
     except RecursionError:

@@ -1,4 +1,4 @@
-"""Which GPU another engine would compute on, without loading that engine where there can be none."""
+"""Find the GPU that PyTorch or llama.cpp would use, without loading the engine if there can be no GPU."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from .base import BackendError, ModelError
 from .compute import OWN_BUILD, Compute
 
 DRIVERS = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
-"""Linux has one of them where PyTorch finds a GPU: of NVIDIA, of AMD, of a Windows machine around it."""
+"""Linux device files, one of which exists whenever PyTorch can find a GPU: NVIDIA, AMD and WSL."""
 VULKAN = "/dev/dri"
-"""Builds of llama.cpp use further ones."""
+"""The device folder of further GPUs that llama.cpp can use through Vulkan."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,16 +25,16 @@ class Card:
 
     name: str
     free: int
-    """bytes of its memory"""
+    """Free GPU memory in bytes."""
     shared: bool
-    """that memory is the machine's"""
+    """Whether the GPU uses system memory."""
     build: str
-    """names the engine's version"""
+    """The engine's version."""
 
 
 @cache
 def torch_finds_gpu() -> bool:
-    """Whether PyTorch is installed, and takes a GPU unless it is told otherwise."""
+    """Return whether PyTorch is installed and would use a GPU by default."""
     if not _may_have(*DRIVERS) or find_spec("torch") is None:
         return False
     try:
@@ -46,14 +46,14 @@ def torch_finds_gpu() -> bool:
 
 @cache
 def llama_cpp_finds_gpu() -> bool:
-    """The same of llama.cpp."""
+    """Return whether llama.cpp is installed and would use a GPU by default."""
     if not os.environ.get(OWN_BUILD) and (not _may_have(*DRIVERS, VULKAN) or find_spec("xllamacpp") is None):
         return False
     return llama_cpp_card("auto") is not None
 
 
 def torch_card(wanted: str) -> Card | None:
-    """The one that `wanted` (see `Compute.device`) means to PyTorch, which has to be installed; None: there is none."""
+    """Return the GPU that `wanted` (see `Compute.device`) selects in PyTorch, or None. PyTorch must be installed."""
     import torch
 
     from .pytorch.devices import described, find_device, free_bytes
@@ -70,7 +70,7 @@ def torch_card(wanted: str) -> Card | None:
 
 
 def llama_cpp_card(wanted: str) -> Card | None:
-    """The same of llama.cpp."""
+    """Return the GPU that `wanted` (see `Compute.device`) selects in llama.cpp, or None."""
     from .llamacpp.devices import choose_device, free_bytes_of
     from .llamacpp.library import about, load_library
 

@@ -1,6 +1,6 @@
-"""The control groups that Linux counts this process in: a container's, a service's, and those around it.
+"""Find the Linux control groups (cgroups) of this process: its container's or service's, and their ancestors.
 
-Each may have limits of its own, and the tightest one holds.
+Each may have its own limits, and the most restrictive one applies.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ OWN = Path("/proc/self/cgroup")
 
 
 def folders(controller: str, mounted: Path = MOUNTED, own: Path = OWN) -> list[Path]:
-    """Where the limits of ``controller`` stand ("memory", "cpu"), from the process's own group upwards; both versions.
+    """Return the cgroup v1 and v2 folders for ``controller`` ("memory", "cpu"), from this process's group upwards.
 
-    Folders that are not there are left out: a container sees its own group as the top, though the path in `own` may
-    begin above it.
+    Missing folders are skipped: a container sees its own group as the root, although the path in `own` may start above
+    it.
     """
     try:
         lines = [line.split(":", 2) for line in own.read_text().splitlines()]
@@ -27,7 +27,7 @@ def folders(controller: str, mounted: Path = MOUNTED, own: Path = OWN) -> list[P
         if not controllers:
             tops[mounted] = path
         elif controller in controllers.split(","):
-            named = mounted / controller  # mostly a link to the folder of all its controllers, as "cpu,cpuacct"
+            named = mounted / controller  # usually a link to a folder for several controllers, such as "cpu,cpuacct"
             tops[named if named.is_dir() else mounted / controllers] = path
     found = []
     for top, path in tops.items():

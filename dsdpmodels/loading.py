@@ -24,7 +24,7 @@ DEFAULT = Compute()
 log = logging.getLogger("dsdp.models")
 _TARGETS = {"llama": OWN, "hf": TORCH, "tm-1": OWN, "gguf": None}
 """Kinds of models that can be targets, and the engine that knows their layers one by one."""
-NO_PARTS = "the own engine and PyTorch alone compute parts of a model"
+NO_PARTS = "only the built-in engine and PyTorch can run part of a model"
 
 
 def load_target(
@@ -41,13 +41,13 @@ def load_target(
     Raises UnsupportedModel or ModelError.
     """
     if files.kind not in _TARGETS:
-        raise ModelError(f"{files.name} proposes drafts only; a target is smollm2, tm-1, a model directory or a .gguf")
+        raise ModelError(f"{files.name} is a draft model only; a target is smollm2, tm-1, a model directory or a .gguf")
     if layers_times != 1 and files.kind != "llama":
         raise ModelError(f"{files.name} has no layers that could be multiplied by {layers_times}")
     if layers_times != 1 and compute.device == "auto":
         compute = replace(compute, device="cpu")
     if layers_times != 1 and choose(files, compute).engine != OWN:
-        raise ModelError(f"{files.name}: only the own engine multiplies layers; leave out --engine and --device")
+        raise ModelError(f"{files.name}: only the built-in engine multiplies layers; omit --engine and --device")
     engine, request = _chosen(_request(files, compute, say, cache_tokens, max_context))
     with context_asked_for(request.compute.max_context is not None):
         return engine.load_target(replace(request, layers_times=layers_times))
@@ -100,7 +100,7 @@ def _splitting(files: ModelFiles) -> SplitsModels:
     """The engine that knows the layers of a target. Raises ModelError."""
     name = None if files.device else _TARGETS.get(files.kind)
     if name is None or not isinstance(engine := engine_for(files, name), SplitsModels):
-        raise ModelError(f"{files.name}: {NO_PARTS}, and neither takes this one: {files.refusal or 'it has no layers'}")
+        raise ModelError(f"{files.name}: {NO_PARTS}, and neither supports it: {files.refusal or 'it has no layers'}")
     return engine
 
 
@@ -108,11 +108,11 @@ def _for_layers(request: LoadRequest, part: range) -> tuple[SplitsModels, LoadRe
     """As `_chosen`, for these layers. Raises ModelError also where a machine has fetched other layers alone."""
     _splitting(files := request.files)
     if files.path is not None and missing(files.path, part):
-        fetch = "`dsdp up` fetches them when it starts, and so does `dsdp serve --layers`"
-        raise ModelError(f"{files.name}: not all tensors of these layers are here; {fetch}")
+        fetch = "`dsdp up` and `dsdp serve --layers` download them at startup"
+        raise ModelError(f"{files.name}: some tensors of these layers are not downloaded; {fetch}")
     choice = choose(files, request.compute, in_part=True)
     if not isinstance(engine := engine_for(files, chosen := choice.engine), SplitsModels):
-        raise ModelError(f"{files.name}: {NO_PARTS}, and {chosen} was chosen: leave out --engine and --device")
+        raise ModelError(f"{files.name}: {NO_PARTS}, but {chosen} was chosen: omit --engine and --device")
     return engine, replace(request, compute=choice.compute(request.compute))
 
 
@@ -138,7 +138,7 @@ def load_draft(
     Raises UnsupportedModel or ModelError.
     """
     if files.kind == "server" and (target is None or target.path is None):
-        raise ModelError(f"{files.options} drafts in text: name a model with a tokenizer as its target, with --model")
+        raise ModelError(f"{files.options} drafts in text: set --model to a target model that has a tokenizer")
     engine, request = _chosen(replace(_request(files, compute, say, cache_tokens, max_context), target=target))
     if target is None or target.path is None or not speaks_otherwise(files, target):
         return engine.load_draft(request)
@@ -152,7 +152,7 @@ def load_draft(
             raise ModelError(str(error)) from error
     assert files.path is not None
     backend = engine.load_draft(request)
-    log.info("%s drafts for %s in another vocabulary, by way of text", files.name, target.name)
+    log.info("%s drafts for %s in another vocabulary; drafts are translated through text", files.name, target.name)
     return LocalTranslatingDraft(backend, Text(files.path), spoken, vocabulary(target.path)[0])
 
 

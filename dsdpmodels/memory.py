@@ -1,4 +1,4 @@
-"""How many positions a model's cache may hold: from the memory that is free, unless somebody says."""
+"""Measure free memory, including cgroup limits, and derive the default KV cache size from it."""
 
 from __future__ import annotations
 
@@ -12,49 +12,49 @@ from dsdpsystem import _memory
 from .groups import folders
 
 SHARE = 1 / 3
-"""Of the free memory that one model's cache may fill: there may be a drafter besides, and another node."""
+"""Fraction of free memory that one model's cache may use, leaving space for a drafter and another node."""
 ASKED_SHARE = 2 / 3
-"""That a target's cache may fill for a context that the user has asked for: the rest is a drafter's."""
+"""Fraction of free memory that a target's cache may use for a user-requested context. The rest is for a drafter."""
 MOST_CONTEXTS = 64
-"""Whole contexts that a cache has room for at most: as many sessions are computed at one time."""
+"""Maximum cache size in full contexts, which equals the number of sessions that run concurrently."""
 ROOM = 256
-"""Positions beyond the context, for the draft tree of a session that fills it."""
+"""Extra cache positions for the draft tree of a session that fills its context."""
 LIMITS = (
     ("memory.max", "memory.current"),
     ("memory.high", "memory.current"),
     ("memory.limit_in_bytes", "memory.usage_in_bytes"),
     ("hierarchical_memory_limit", "memory.usage_in_bytes"),
 )
-"""Of a control group, version 2 and 1: how much it may use, and how much it does. Beyond memory.high a process all but
-stands still. The last limit, a line of memory.stat, is the one trace that a container sees of its pod's or task's.
+"""Names of (limit, usage) in cgroup v2 and v1. Above memory.high a process is throttled almost to a halt. The last
+limit is a line of memory.stat, and is the only place where a container can see the limit of its pod or task.
 """
 SWAP_LIMITS = (("memory.swap.max", "memory.swap.current"), ("memory.swap.high", "memory.swap.current"))
-"""The same for the swap, in version 2."""
+"""Names of (limit, usage) for swap in cgroup v2."""
 JOINT_LIMITS = (
     ("memory.memsw.limit_in_bytes", "memory.memsw.usage_in_bytes"),
     ("hierarchical_memsw_limit", "memory.memsw.usage_in_bytes"),
 )
-"""The same for memory and swap together, in version 1."""
+"""Names of (limit, usage) for memory plus swap in cgroup v1."""
 UNKNOWN = 2 << 30
-"""Bytes taken for free where the system does not say."""
+"""Bytes assumed to be free if the OS does not report it."""
 _asked = ContextVar("asked", default=False)
 
 
 def free_bytes() -> int:
-    """Memory that this process may still fill: what the system has left, or the tightest limit of a control group."""
+    """Return the bytes that this process can still allocate, within system memory and all cgroup limits."""
     machine = _memory.machine()
     return min(_left(LIMITS) + ([machine.available] if machine else []), default=UNKNOWN)
 
 
 def taken_bytes() -> int:
-    """Memory that this process has for itself now; 0 where the system does not say."""
+    """Return this process's private memory in bytes, or 0 if the OS does not report it."""
     return _memory.taken()
 
 
 def reachable_bytes() -> int | None:
-    """`free_bytes` with the swap: a process that wants more than this is ended. None: the system does not say.
+    """Return `free_bytes` plus free swap, beyond which the process would be killed; None if unknown.
 
-    On macOS and Windows, whose swap grows, it is what is installed.
+    On macOS and Windows, where swap grows on demand, this is the installed memory.
     """
     machine = _memory.machine()
     if machine is None:
@@ -65,9 +65,9 @@ def reachable_bytes() -> int | None:
 
 
 def cache_tokens(bytes_each: int, max_context: int, free: int | None = None) -> int:
-    """Positions for a cache that needs so many bytes for each.
+    """Return the default cache size in positions, given `bytes_each` bytes per position.
 
-    :param free: bytes; None: :func:`free_bytes`.
+    :param free: free memory in bytes; None: :func:`free_bytes`.
     """
     free = free_bytes() if free is None else free
     fitting = int(free * SHARE) // bytes_each
@@ -79,10 +79,11 @@ def cache_tokens(bytes_each: int, max_context: int, free: int | None = None) -> 
 def cache_and_sessions(
     bytes_each: int, session_bytes: int, max_context: int, positions: int | None, free: int
 ) -> tuple[int, int]:
-    """:func:`cache_tokens` for a model whose sessions take so many bytes whatever their length, and for how many
-    sessions there is room. They get half of what one whole text leaves.
+    """Return (cache positions, sessions) for a model whose sessions each need a fixed `session_bytes`.
 
-    :param positions: of the cache, where somebody has chosen them.
+    Sessions get half of the budget that remains after one full context. :func:`cache_tokens` sizes the cache.
+
+    :param positions: the cache size, if the user has set one.
     """
     spare = int(free * SHARE) - (positions or max_context + ROOM) * bytes_each
     sessions = min(max(1, spare // 2 // max(1, session_bytes)), MOST_CONTEXTS)
@@ -91,8 +92,10 @@ def cache_and_sessions(
 
 @contextmanager
 def context_asked_for(asked: bool) -> Iterator[None]:
-    """Around the loading of a target, whichever engine calls :func:`cache_tokens` for it. If `asked`, the cache gets
-    more than its usual share where one text needs that: else `--max-context` could not help where memory is short.
+    """Tell :func:`cache_tokens`, while a target loads in any engine, whether the user requested the context length.
+
+    If `asked`, the cache may exceed its usual share to fit one full context. Otherwise `--max-context` would have no
+    effect when memory is scarce.
     """
     token = _asked.set(asked)
     try:
@@ -102,7 +105,7 @@ def context_asked_for(asked: bool) -> Iterator[None]:
 
 
 def _left(limits: Sequence[tuple[str, str]]) -> list[int]:
-    """Bytes that each of these limits leaves, in each group around this process that has it."""
+    """Return the bytes left under each of these limits, in every cgroup of this process that sets it."""
     found = [_left_in_group(group, *names) for group in folders("memory") for names in limits]
     return [each for each in found if each is not None]
 
@@ -124,6 +127,6 @@ def _statistics(folder: Path) -> dict[str, str]:
 
 
 def _file_cache(told: Mapping[str, str]) -> int:
-    """Bytes of files that count as used in a group, and that the system drops where memory is wanted."""
-    whole = "total_" if "total_inactive_file" in told else ""  # version 1: with the groups below
+    """Return the bytes of page cache that count as a cgroup's usage, but that the OS can reclaim."""
+    whole = "total_" if "total_inactive_file" in told else ""  # cgroup v1: include descendant groups
     return int(told.get(f"{whole}inactive_file", 0)) + int(told.get(f"{whole}active_file", 0))

@@ -1,4 +1,4 @@
-"""Models by their names, whatever that takes: what is not on this machine is fetched."""
+"""Resolve a model name to local files, downloading the model if necessary."""
 
 from __future__ import annotations
 
@@ -42,19 +42,19 @@ def obtain(
     option: str = "--model",
     in_part: bool = False,
 ) -> ModelFiles:
-    """The files behind any name that `locate` takes; those of the hub are fetched where they are missing.
+    """Return the files for any name that `locate` accepts, downloading missing hub models.
 
-    A model that its engine does not serve is refused before it is fetched. So is one for which the memory of this
-    machine is too small, where the hub says how large it is.
+    A model that its engine does not support is refused before the download. So is one that is too large for this
+    machine's memory, if the hub reports its size.
 
-    :param progress: called with (stage, done, total) while something is fetched.
-    :param say: takes lines for people, the first before anything is fetched.
-    :param text_only: for those who need the tokenizer alone, as clients and drafters do: no weights are fetched.
-    :param compute: what it will be computed with.
-    :param option: of the command line, which gave the name: messages say what to write there instead.
-    :param in_part: only some of its layers will be loaded: whoever does that looks whether there is memory for them.
+    :param progress: called with (stage, done, total) during a download.
+    :param say: receives status lines for the user, the first before the download starts.
+    :param text_only: download only the tokenizer, which is enough for clients and drafters.
+    :param compute: the settings that the model will run with.
+    :param option: the command-line option that supplied the name, for use in error messages.
+    :param in_part: only some layers will be loaded, so the caller must do the memory check.
 
-    Raises ModelError and UnsupportedModel, which say what to do.
+    Raises ModelError and UnsupportedModel, with messages that say what to do.
     """
     if text_only:
         return locate_text(name, progress)
@@ -63,7 +63,7 @@ def obtain(
     except (ModelError, UnsupportedModel):
         if not can_be_fetched(name):
             raise
-        if not in_part and (some := locate_layers(name)) is not None:  # their headers tell it without the hub
+        if not in_part and (some := locate_layers(name)) is not None:  # local headers give the size without the hub
             check_room([wanted(some, name, option, compute)])
 
         def look(hub: HubName, wanted_files: Sequence[str], listing: Listing) -> None:
@@ -75,7 +75,7 @@ def obtain(
 
             def judge(files: ModelFiles) -> None:
                 served_by(files, compute)
-                if not in_part:  # now with its recurrent state, and with a header's word where the hub had none
+                if not in_part:  # check again with the recurrent state, and the header's sizes if the hub had none
                     own = not found.weights and files.kind == "llama"
                     check_room([wanted(files, name, option, compute) if own else replace(found, files=files)])
 
@@ -90,11 +90,11 @@ def obtain(
 
 
 def judge_download(name: str, judge: Callable[[ModelFiles], object]) -> Look:
-    """For `pull`: before weights are fetched, `judge` gets the model's config.json or GGUF header, and may raise."""
+    """Return a check for `pull` that passes config.json or the GGUF header to `judge`, which may raise to refuse."""
 
     def look(hub: HubName, files: Sequence[str], listing: Listing) -> None:
         here = cache_folder(hub) / "snapshots" / listing.commit
-        # A header cannot be read of a file whose size a mirror does not say.
+        # The header cannot be downloaded separately if a mirror does not report the file's size.
         if listing.sizes[files[-1]] and not all((here / file).is_file() for file in files):
             with previewed(hub, files[-1], listing) as found:
                 judge(_as_named(found, name))
@@ -104,7 +104,7 @@ def judge_download(name: str, judge: Callable[[ModelFiles], object]) -> Look:
 
 @contextmanager
 def without_weights(name: str, progress: Progress = quiet) -> Iterator[ModelFiles]:
-    """A model that :func:`can_be_fetched`, with configuration and tokenizer, for as long as the block takes.
+    """Yield the configuration and tokenizer of a model that :func:`can_be_fetched`, valid only inside the block.
 
     Raises ModelError and UnsupportedModel.
     """
@@ -134,12 +134,13 @@ def obtain_layers(
     say: Say = silent,
     compute: Compute = DEFAULT,
 ) -> ModelFiles:
-    """The files behind a name, for whoever computes some layers of a target. Where it is a model of the hub that is not
-    here, no more is fetched than its headers and the tensors of these layers.
+    """Return the files for running some layers of a target.
 
-    :param part: chooses the layers, from files of which the headers may be all that is there; None: none yet.
+    For a hub model that is not downloaded yet, only the headers and the tensors of those layers are downloaded.
 
-    Whoever calls this looks whether there is memory for them. Raises as :func:`obtain`.
+    :param part: chooses the layers, given files that may have only headers; returns None to download no layers yet.
+
+    The caller must do the memory check. Raises as :func:`obtain` does.
     """
     try:
         files = locate_some(name)
@@ -159,12 +160,12 @@ def obtain_layers(
 
 
 def _check_engine(files: ModelFiles, listing: Listing, name: str) -> None:
-    """Raise ModelError where the hub says that another engine computes the model: it reads whole files."""
+    """Raise ModelError if the hub's listing shows that the model needs another engine, which reads whole files."""
     if listing.architecture and files.refusal:
-        raise ModelError(f"{name} can't be fetched by layers, as {files.refusal}: run `dsdp pull {name}` first")
+        raise ModelError(f"{name} can't be downloaded by layer, because {files.refusal}: run `dsdp pull {name}` first")
 
 
 def can_be_fetched(name: str) -> bool:
-    """Whether it names a model of the hub, and nothing on this machine."""
+    """Return whether `name` is a hub model rather than a local path."""
     whole = name.removesuffix(Q4)
     return whole in PULLABLE or (parse_name(whole) is not None and not Path(whole).expanduser().exists())

@@ -1,7 +1,7 @@
-"""The test model behind a stated clock: it answers when a device would that is not there, and costs no processor time.
+"""The test model TM-1 with simulated latency: it sleeps as long as a real device would compute, using no CPU time.
 
-For measurements of all that is around the computing: ``tm-1:v=4096,s=7@14,2,2.5`` takes 14 ms for a forward, 2 ms for
-each row beyond the first, and 2.5 ms for each position of a prompt.
+This is for benchmarking everything except the model. ``tm-1:v=4096,s=7@14,2,2.5`` takes 14 ms per forward pass, 2 ms
+per additional row, and 2.5 ms per prompt token.
 """
 
 from __future__ import annotations
@@ -21,27 +21,28 @@ _FIGURES = re.compile(r"(\d{1,5}(?:\.\d+)?),(\d{1,5}(?:\.\d+)?),(\d{1,5}(?:\.\d+
 
 @dataclass(frozen=True, slots=True)
 class Device:
-    """Milliseconds."""
+    """The latencies of a simulated device, in milliseconds."""
 
     forward: float
-    """a forward pass of one row"""
+    """Milliseconds for a forward pass of one row."""
     row: float
-    """each further row"""
+    """Milliseconds per additional row."""
     position: float
-    """each position of a prompt, beside its forward pass"""
+    """Milliseconds per prompt token, in addition to the forward pass."""
 
     @classmethod
     def parse(cls, text: str) -> Device:
-        """From "14,2,2.5". Raises BadRequest."""
+        """Parse a string such as "14,2,2.5". Raises BadRequest."""
         found = _FIGURES.fullmatch(text)
         if found is None:
-            raise BadRequest(f"{text!r} is no device; 14,2,2.5 is one: ms a forward, a further row, a prompt position")
+            raise BadRequest(f"{text!r} is not a device like 14,2,2.5 (ms per forward pass, extra row, prompt token)")
         return cls(*map(float, found.groups()))
 
 
 class PretendedTarget(Tm1Target):
-    """TM-1 on a device that is only stated (see `TargetBackend`). Its state stays where it is: what a transfer costs
-    depends on the size of a real model's.
+    """TM-1 on a simulated device (see `TargetBackend`).
+
+    It does not transfer its state, because the cost of a transfer depends on the size of a real model's state.
     """
 
     layout = ""
@@ -68,7 +69,7 @@ class PretendedTarget(Tm1Target):
         return computed
 
     def score(self, requests: Sequence[TreeRequest]) -> list[Rows]:
-        """Rows for every node of every request."""
+        """Return the logits for every node of every request."""
         begin = self._clock()
         rows = sum(max(1, len(r.prefix) - self.cached(r.key, r.prefix)) + len(r.tokens) for r in requests)
         scored = super().score(requests)
@@ -76,19 +77,19 @@ class PretendedTarget(Tm1Target):
         return scored
 
     def guess(self, key: Hashable, prefix: Sequence[int], count: int, choose: Choose) -> list[int]:
-        """See `Guesses`. A guess takes as long as a further row."""
+        """See `Guesses`. Each guess takes as long as an additional row."""
         begin = self._clock()
         guesses = super().guess(key, prefix, count, choose)
         self._last(begin, self.device.row * len(guesses))
         return guesses
 
     def _last(self, begin: float, milliseconds: float) -> None:
-        """Until so long after ``begin``."""
+        """Sleep until ``milliseconds`` after ``begin``."""
         self._sleep(max(0.0, begin + milliseconds / 1000 - self._clock()))
 
 
 def pretended_target(
     options: str, device: str, capacity: int | None = None, max_context: int | None = None
 ) -> PretendedTarget:
-    """From what stands behind "tm-1:" and behind "@". Raises BadRequest for a bad name."""
+    """Create a target from the name's `options` (after "tm-1:") and `device` (after "@"). Raises BadRequest."""
     return PretendedTarget(parse_options(options), Device.parse(device), capacity, max_context)

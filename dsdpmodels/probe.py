@@ -1,7 +1,7 @@
-"""What a target may promise, found by trying: the bits of a row in forwards of many sizes, beside many neighbours.
+"""Test a target for batch invariance by comparing a row's logits across batches of many sizes and contents.
 
-Kernels are chosen by the number of rows, and some sum up in another order than others. Where a row has the same bits in
-every forward of `floor` rows and more, a backend that pads smaller forwards keeps the promise of `TargetBackend`.
+Kernels are selected by batch size, and sum in different orders. If a row is bit-identical in every batch of at least
+`floor` rows, a backend that pads smaller batches meets the guarantee of `TargetBackend`.
 """
 
 from __future__ import annotations
@@ -13,32 +13,32 @@ from dataclasses import dataclass
 import numpy as np
 
 Compute = Callable[[Sequence[int]], np.ndarray]
-"""One forward, not padded, in which each token follows a context that is always the same one, and sees none of the
-others. Ids may repeat. Gives [tokens, n], any dtype: the logits of each, or whatever they depend on."""
+"""Runs one unpadded forward pass in which each token follows the same fixed context and sees no other token. Ids may
+repeat. Returns [tokens, n] in any dtype: each token's logits, or values that determine them."""
 
 ComputesChains = Callable[[Sequence[Sequence[int]]], np.ndarray]
-"""The same for chains of tokens: each follows that context, and a token sees those before it in its chain. Gives the
-rows of one chain after those of the other."""
+"""Like `Compute`, but for chains: each chain follows the fixed context, and a token sees the earlier tokens of its
+chain. Returns the rows of all chains, concatenated in order."""
 
-EVERY = 32  # up to so many rows, `probe_chains` tries every size
-DEPTH = 4  # tokens of its short chains
-SEEN = 12  # rows that are compared at least in each size: another kernel gives some rows the same bits
-REPEATED = 3  # every so many rows are one and the same: mixtures of experts then compute groups of unequal sizes
+EVERY = 32  # `probe_chains` tries every batch size up to this
+DEPTH = 4  # tokens per short chain in `probe_chains`
+SEEN = 12  # minimum rows to compare per batch size, because a different kernel can match on some rows
+REPEATED = 3  # every n-th row repeats the same token, so that MoE models compute groups of unequal sizes
 
 
 @dataclass(frozen=True)
 class Probed:
-    """What a probe found."""
+    """The result of a probe."""
 
-    floor: int | None  # the least rows of a forward; None: a row's bits depend on its neighbours in every size
-    answers: str  # names the bits that came out (hex): machines on which it differs don't compute the same function
+    floor: int | None  # minimum batch size; None: a row's logits depend on the other rows at every size
+    answers: str  # hex digest of the output; machines with different digests compute different functions
 
 
 def probe(compute: Compute, vocab_size: int, most: int, seed: int = 1) -> Probed:
-    """The floor for forwards of up to `most` rows.
+    """Find the smallest batch size (`floor`) from which all batches of up to `most` rows agree.
 
-    A floor of `most` means that only forwards of that very size agree. Sizes are tried from above, all small ones and
-    some of the larger; computes about seven times `most` rows.
+    A floor of `most` means that only batches of exactly that size agree. Sizes are tried in descending order: some
+    large ones and all small ones. Computes about seven times `most` rows.
     """
     rng = np.random.default_rng(seed)
     tokens = _tokens(rng, vocab_size, most)
@@ -55,11 +55,11 @@ def probe(compute: Compute, vocab_size: int, most: int, seed: int = 1) -> Probed
 
 
 def probe_chains(compute: ComputesChains, vocab_size: int, most: int, seed: int = 1) -> int | None:
-    """The floor as :func:`probe` finds it, but by chains, and in every size up to `EVERY`.
+    """Find the floor like :func:`probe`, but with chains, and at every size up to `EVERY`.
 
-    Gates have a few numbers for each row, and those behind the last whole vector get other bits. Which sizes leave some
-    over depends on the model, and what a gate does to a recurrent state shows only in later rows. For `most` = 32 this
-    computes 62 forwards of 664 rows together.
+    Gates have only a few values per row, and values after the last full SIMD vector get different bits. Which sizes
+    leave a remainder depends on the model, and a gate's effect on the recurrent state shows only in later rows. For
+    `most` = 32 this computes 664 rows in 62 forward passes.
     """
     rng = np.random.default_rng(seed)
     tokens = _tokens(rng, vocab_size, most)
@@ -72,14 +72,14 @@ def probe_chains(compute: ComputesChains, vocab_size: int, most: int, seed: int 
     known = dict(bits(chains))
 
     def same(size: int, lengths: Sequence[int]) -> bool:
-        """Chains of these lengths, then short ones. Those may come twice, so that a mixture's groups differ."""
+        """Compare a batch of chains of these lengths plus short ones, which may repeat to vary MoE group sizes."""
         asked = [tokens[:length] for length in lengths]
         while left := size - sum(map(len, asked)):
             asked.append(chains[rng.integers(len(chains))][: min(left, int(rng.integers(2, DEPTH + 1)))])
         return all(row == known.setdefault(path, row) for path, row in bits(asked))
 
     def agrees(size: int) -> bool:
-        """The rows of a chain may share a call of attention, so its length may choose a kernel too."""
+        """Test one batch size. A chain's rows may share an attention call, so its length can select a kernel too."""
         if size < most:
             return same(size, [int(rng.integers(1, size + 1))])
         return same(size, [size]) and same(size, [n for n in range(1, size) if n * (n + 1) <= 2 * size])
@@ -88,7 +88,7 @@ def probe_chains(compute: ComputesChains, vocab_size: int, most: int, seed: int 
 
 
 def answers(compute: Compute, vocab_size: int, most: int, seed: int = 1) -> str:
-    """`Probed.answers` alone, from one forward."""
+    """Compute only `Probed.answers`, with one forward pass."""
     return _named(compute(_tokens(np.random.default_rng(seed), vocab_size, most)))
 
 
@@ -112,6 +112,6 @@ def _named(rows: np.ndarray) -> str:
 
 
 def sizes(most: int) -> list[int]:
-    """The sizes that are tried, descending: where kernels change, by experience, and beside it."""
+    """Return the batch sizes to try, descending: those at and near which kernels are known to change."""
     wanted = {*range(1, 10), 12, 16, 17, 33, 48, 65, 128, most}
     return sorted((size for size in wanted if size <= most), reverse=True)

@@ -1,4 +1,4 @@
-"""What a text repeats: the tokens that followed its last few tokens before."""
+"""An n-gram index for prompt lookup: finds the tokens that previously followed a sequence's last few tokens."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ LONGEST, SHORTEST = 4, 2  # lengths of the n-grams looked up; a single token rec
 
 
 class Index:
-    """What followed each n-gram of one token sequence."""
+    """The tokens that followed each n-gram of one token sequence."""
 
     def __init__(self, longest: int = LONGEST, shortest: int = SHORTEST) -> None:
         self.sizes = range(longest, shortest - 1, -1)
@@ -16,7 +16,7 @@ class Index:
         self._next: dict[tuple[int, ...], list[int]] = {}
 
     def follow(self, prefix: Sequence[int]) -> Index:
-        """Index `prefix`, of which the part that it shares with the last one costs next to nothing; returns itself."""
+        """Index `prefix` and return self. If `prefix` extends the previous one, only the new tokens are indexed."""
         if list(prefix[: len(self.tokens)]) != self.tokens:
             self.tokens, self._next = [], {}
         for token in prefix[len(self.tokens) :]:
@@ -30,15 +30,15 @@ class Index:
         self.tokens.append(token)
 
     def lookup(self, path: Sequence[int]) -> Iterator[tuple[int, list[int]]]:
-        """For each length of n-gram, longest first: the tokens that followed the end of the sequence and `path`, in
-        order of occurrence.
+        """Yield (n, tokens), longest n-gram first: the tokens that followed the last n tokens of the sequence plus
+        `path`, in order of occurrence.
         """
         tail = (*self.tokens[-self.sizes[0] :], *path)
         for size in self.sizes:
             yield size, self._next.get(tail[-size:], []) if len(tail) >= size else []
 
     def guesses(self, path: Sequence[int], count: int) -> list[int]:
-        """At most `count` tokens that may come after `path`: each time what followed the longest n-gram last."""
+        """Predict up to `count` tokens after `path`, each the most recent follower of the longest matching n-gram."""
         found: list[int] = []
         while len(found) < count:
             followers = next((followers for _, followers in self.lookup((*path, *found)) if followers), None)

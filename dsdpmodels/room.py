@@ -1,4 +1,4 @@
-"""Whether models have room in this machine's memory: from their headers or a hub's listing, before any is loaded."""
+"""Check whether models fit in this machine's memory before loading them, from their headers or a hub listing."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ from .files.safetensors_files import read_json
 from .files.scratch import Say, silent, size_text
 
 FLOAT, SIXTEEN, EIGHT, FOUR = 4, 2, 34 / 32, 20 / 32
-"""Bytes of a weight as engines hold it."""
+"""Bytes per weight in memory, for 32-, 16-, 8- and 4-bit formats."""
 BESIDE, BESIDE_FOUR = 1.15, 1.3
-"""What a model takes at most, over the bytes of its weights: four-bit forms are made of larger ones."""
+"""Peak memory relative to the weights' size. It is higher for four-bit weights, which are made from larger ones."""
 KNOWN = {"smollm2-1.7b": 1_711_376_384, "smollm2-360m": 361_821_120, "smollm2": 134_515_008}
-"""Weights of the models that have short names, the best first."""
+"""Parameter counts of the models that have short names, best first."""
 
 
 DEFAULT = Compute()
 
 
 class NoRoom(ModelError):
-    """Models need more memory than there is; the text says what would fit."""
+    """The models need more memory than is available. The message suggests what would fit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,17 +44,18 @@ class Wanted:
 
     files: ModelFiles
     weights: Mapping[str, int]
-    """their number by type, as files call it: BF16, Q4_K; empty: nobody says"""
+    """The number of weights by stored type, such as BF16 or Q4_K. Empty if unknown."""
     typed: str
-    """as the user named it"""
+    """The model name as the user typed it."""
     option: str = "--model"
     compute: Compute = DEFAULT
     in_part: bool = False
-    """only some of its layers, which were chosen by the room that they take"""
+    """Whether only some layers will be loaded, which were chosen by the memory they need."""
 
     def bytes(self) -> int:
-        """Memory that it takes beside its KV cache, without what is on another device or `mapped`. The recurrent state
-        of one session counts: without it nothing is served.
+        """Return the bytes of memory needed, excluding the KV cache, other devices and `mapped` bytes.
+
+        Includes the recurrent state of one session, which is the minimum for serving.
 
         Raises what :func:`~dsdpmodels.choice.choose` raises.
         """
@@ -67,15 +68,15 @@ class Wanted:
             state = engine_for(self.files, OWN).state_bytes(self.files)[1] if whole else 0
             if self.files.gguf is None or four_bits:
                 return state + own_bytes(self.weights, four_bits, beside=not self.in_part)
-            # The embedding stays in the file, and so leaves room for what else there is.
+            # The embedding stays in the file, which offsets the remaining overhead.
             return state + int(sum(count * held_bits(kind) for kind, count in self.weights.items())) // 8
         held = _torch_bytes(self) if engine == TORCH else 0
-        if self.files.path is None or not (held or self.mapped()):  # a hub's listing does not tell the state
+        if self.files.path is None or not (held or self.mapped()):  # a hub listing does not give the state size
             return held
         return held + engine_for(self.files, engine).state_bytes(self.files)[1]
 
     def mapped(self) -> int:
-        """Bytes of its file that llama.cpp reads again for each token where memory does not hold them."""
+        """Return the bytes that llama.cpp memory-maps, and rereads for every token if they do not fit in memory."""
         if self.engine() != LLAMA_CPP:
             return 0
         return int((1 - self.choice().on_gpu) * llama_cpp_bytes(self.files, self.weights))
@@ -92,7 +93,7 @@ class Wanted:
 def wanted(
     files: ModelFiles, typed: str, option: str = "--model", compute: Compute = DEFAULT, share: float = 1.0
 ) -> Wanted:
-    """Reads the headers of a model's files. `share`: of its layers that are to be loaded. Raises UnsupportedModel."""
+    """Build a `Wanted` from a model's headers. `share`: the fraction of layers to load. Raises UnsupportedModel."""
     weights = {} if files.path is None else mark_of(files.path).get("contents") or contents(files.path)
     counts = {kind: int(share * count) for kind, count in weights.items()}
     return Wanted(files, counts, typed, option, compute, in_part=share < 1.0)
@@ -106,7 +107,7 @@ def listed(
     option: str = "--model",
     compute: Compute = DEFAULT,
 ) -> Wanted:
-    """The same for a model that is still on the hub."""
+    """Build a `Wanted` from the hub listing of a model that is not downloaded yet."""
     gguf = files[-1].endswith(".gguf")
     own = listing.architecture in (*ARCHITECTURES, *STACK_ARCHITECTURES)
     found = ModelFiles(
@@ -121,7 +122,7 @@ def listed(
 
 
 def own_bytes(weights: Mapping[str, int], four_bits: bool = False, beside: bool = True) -> int:
-    """Memory that a model takes in the own engine, beside its cache. `beside`: with what loading it takes."""
+    """Return a model's bytes in the built-in engine, excluding the cache. `beside`: include the loading overhead."""
     total, mixed = 0.0, any(kind in FOUR_BITS for kind in weights)
     for kind, count in weights.items():
         if four_bits or kind in FOUR_BITS:
@@ -135,7 +136,7 @@ def own_bytes(weights: Mapping[str, int], four_bits: bool = False, beside: bool 
 
 
 def _unpacked(weights: Mapping[str, int]) -> int:
-    """Their number at most: MXFP4 has two in each element of U8."""
+    """Return an upper bound on the number of weights. MXFP4 packs two into each U8 element."""
     return sum(weights.values()) + weights.get("U8", 0)
 
 
@@ -149,7 +150,7 @@ def _torch_bytes(model: Wanted) -> int:
     device, weights = find_device(compute), model.weights
     if device.type != "cpu":
         return 0
-    if model.files.path is not None and not model.in_part:  # without the picture part, and with what is unpacked
+    if model.files.path is not None and not model.in_part:  # excludes the vision part, includes dequantization
         return int(weight_bytes(read_json(model.files.path / "config.json"), compute) * BESIDE)
     stored = max(weights, key=lambda kind: weights[kind])
     held = precision({"F32": torch.float32, "F16": torch.float16}.get(stored, torch.bfloat16), device)
@@ -157,17 +158,17 @@ def _torch_bytes(model: Wanted) -> int:
 
 
 def check_room(models: Sequence[Wanted], say: Say = silent) -> None:
-    """Raise :class:`NoRoom` unless this machine can hold all these models at once; say where it has to use its swap.
+    """Raise :class:`NoRoom` unless all these models fit in memory together. Warn through `say` if they need swap.
 
     Raises what :func:`~dsdpmodels.choice.choose` raises.
     """
     for model in models:
         model.engine()
     if not any(model.weights for model in models):
-        return  # The test model runs without the packages for models, one of which tells the memory.
+        return  # The test model must run without the model packages, one of which measures memory.
     free = memory.free_bytes()
     if sum(_unpacked(model.weights) for model in models) * FLOAT * BESIDE <= free:
-        return  # whatever computes them
+        return  # they fit in any engine
     sizes = [model.bytes() for model in models]
     total, most = sum(sizes), memory.reachable_bytes()
     names = " and ".join(dict.fromkeys(model.files.name for model in models if model.weights))
@@ -176,7 +177,7 @@ def check_room(models: Sequence[Wanted], say: Say = silent) -> None:
         return f"{names} need{'' if ' and ' in names else 's'} {size_text(count)} of memory"
 
     if most is not None and total > most:
-        smaller = next((text for text, size in _smaller(models, sizes) if size <= most), "end other programs")
+        smaller = next((text for text, size in _smaller(models, sizes) if size <= most), "close other programs")
         raise NoRoom(f"{needed(total)}, and {size_text(most)} are free: {smaller}")
     total += sum(model.mapped() for model in models)
     if total > free:
@@ -184,11 +185,11 @@ def check_room(models: Sequence[Wanted], say: Say = silent) -> None:
 
 
 def _smaller(models: Sequence[Wanted], sizes: Sequence[int]) -> Iterator[tuple[str, int]]:
-    """What to type instead, and the memory that it takes: what changes least first."""
+    """Yield (suggestion, bytes needed) for options that use less memory, smallest change first."""
     total = sum(sizes)
     for model, size in sorted(zip(models, sizes), key=lambda each: -each[1]):
         if model.files.gguf and not model.files.dense and model.engine() == OWN:
-            yield "`--engine llama.cpp` reads what memory does not hold from the disk, slowly", total - size
+            yield "`--engine llama.cpp` reads from disk what does not fit in memory, which is slow", total - size
         if model.files.kind == "llama" and not model.files.options:
             less = total - size + replace(model, files=replace(model.files, options="q4")).bytes()
             yield f"`{model.option} {model.typed}{Q4}` needs {size_text(less)}", less

@@ -1,4 +1,4 @@
-"""What models are on this machine: listed, explained, removed."""
+"""List, describe and remove the models that are stored on this machine."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ from .files.tokens import Text, vocabulary_of
 
 @dataclass(frozen=True)
 class Stored:
-    """A model that was fetched, or converted from a file of the user's."""
+    """A model that was downloaded, or converted from a user's file."""
 
     name: str
-    """what `locate` takes"""
+    """A name that `locate` accepts."""
     size: int
-    """bytes on the disk, with what was made of the model; of a file of the user's that alone"""
+    """Bytes on disk, including derived files. For a user's own file, only the derived files count."""
     path: Path
     in_part: bool = False
-    """only some layers are here, for this machine's part of the model"""
+    """Whether only the layers for this machine's pipeline stage are stored."""
 
 
 def stored() -> list[Stored]:
-    """All that `remove` can remove."""
+    """Return all models that `remove` can delete."""
     made = _joined(_converted())
     hub = []
     for name in cached_names():
@@ -52,7 +52,7 @@ def stored() -> list[Stored]:
 
 
 def _joined(models: Iterable[Stored]) -> list[Stored]:
-    """What was made of a .gguf file is one model, in however many folders."""
+    """Merge entries with the same name, because one .gguf file may have several derived folders."""
     found: dict[str, Stored] = {}
     for model in models:
         before = found.get(model.name)
@@ -70,9 +70,7 @@ def _pulled() -> Iterator[Stored]:
 
 
 def _converted() -> Iterator[Stored]:
-    """What was made of .gguf files, packed weights, tokenizers that a client fetched without the weights, and some
-    layers of models.
-    """
+    """Yield the derived folders: GGUF conversions, packed weights, tokenizer-only downloads and partial downloads."""
     for path in sorted((home() / "models").glob(f"*/{MARK}")):
         mark = mark_of(path.parent)
         if source := mark.get("gguf") or mark.get("text_of") or mark.get("packed_of") or mark.get("part_of"):
@@ -80,16 +78,18 @@ def _converted() -> Iterator[Stored]:
 
 
 def size_of(path: Path) -> int:
-    """Bytes of a file with its other parts, or of all files in a folder; what links lead to is counted, and what was
-    never fetched is not.
+    """Return the bytes of a file and its other shards, or of all files in a folder.
+
+    Follows links, and excludes the parts of sparse files that were never downloaded.
     """
     files = parts_of(path) if path.is_file() else path.rglob("*")
     return sum(file.stat().st_size for file in files if file.is_file()) - holes(path)
 
 
 def about(files: ModelFiles, compute: Compute) -> dict[str, Any]:
-    """What people want to know of a model before they serve it; `engine` is None where it will not be served, and `why`
-    then says what to do. Raises UnsupportedModel.
+    """Return a summary of a model for users. Raises UnsupportedModel.
+
+    If the model cannot be served, `engine` is None and `why` says what to do.
     """
     if files.path is None:
         return {"model": files.name, "kind": files.kind, "vocabulary": vocabulary_of(files)[0]}
@@ -120,9 +120,9 @@ def about(files: ModelFiles, compute: Compute) -> dict[str, Any]:
 
 
 def remove(name: str) -> Stored:
-    """Remove a model that was fetched, with its four-bit form, or that alone, or what was made of a .gguf file.
+    """Delete a downloaded model and its four-bit copy, only that copy (NAME:q4), or what was derived from a .gguf file.
 
-    Raises ModelError for files of the user's.
+    Never deletes a user's own files. Raises ModelError if there is nothing to delete.
     """
     whole = name.removesuffix(Q4)
     path = Path(whole).expanduser()
@@ -147,7 +147,7 @@ def remove(name: str) -> Stored:
 
 
 def _remove_from_cache(name: HubName, path: Path) -> None:
-    """A whole repository, or one .gguf file of it, and what was made of that."""
+    """Delete a whole repository or one of its .gguf files from the hub cache, along with derived files."""
     for model in _converted():
         if Path(model.name) == path.absolute():
             shutil.rmtree(model.path)

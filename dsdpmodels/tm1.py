@@ -167,7 +167,7 @@ class Tm1Target:
         contexts = [int.from_bytes(rows[at : at + 8], "big") for at in range(0, len(rows), ROW_BYTES)]
         before = contexts[-2] if len(contexts) > 1 else self._contexts.of(key, prefix[:have])
         if state_row(advance(before, int(prefix[end - 1]))) != rows[-ROW_BYTES:]:
-            raise StateDiffers(f"position {end - 1} has another state when it is computed here")
+            raise StateDiffers(f"the state of position {end - 1} differs from the one computed here")
         self._contexts.put(key, prefix[:end], contexts)
         self._check_held()
         return end
@@ -200,7 +200,7 @@ class Tm1Target:
 
     def _check_held(self) -> None:
         if self.capacity is not None and self._contexts.held > self.capacity:
-            raise CacheFull(f"{self._contexts.held} positions are more than the {self.capacity} that it holds")
+            raise CacheFull(f"{self._contexts.held} positions exceed the cache capacity of {self.capacity}")
 
     def release(self, key: Hashable) -> None:
         """Forget the session."""

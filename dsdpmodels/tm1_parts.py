@@ -1,4 +1,4 @@
-"""TM-1 in parts: the head and the stages of a group, to try everything around the computing without a real model."""
+"""The test model TM-1 split into a pipeline head and stages, for testing pipeline parallelism without a real model."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class _Logits:
         self._model = model
 
     def logits(self, hidden: np.ndarray) -> np.ndarray:
-        """From contexts [rows, 1]."""
+        """Return the logits for TM-1 contexts, [rows, 1]."""
         return np.stack([self._model.row(context) for context in hidden[:, 0].tolist()])
 
 
@@ -43,7 +43,7 @@ class Tm1Head:
     """See `ComputesHead`."""
 
     def __init__(self, options: str, layers: int, slots: int | None = None, max_context: int | None = None) -> None:
-        """`options`: what stands behind "tm-1:". Raises BadRequest and ModelError."""
+        """`options`: the part of the model name after "tm-1:". Raises BadRequest and ModelError."""
         self._model = parse_options(options).target
         self.held = held_of(self._model, range(layers), slots, max_context or MAX_CONTEXT)
 
@@ -59,5 +59,5 @@ class Tm1Stage(LayersStage):
     """See `ComputesPart`."""
 
     def __init__(self, options: str, part: range, slots: int | None = None, max_context: int | None = None) -> None:
-        """`options`: what stands behind "tm-1:". Raises BadRequest and ModelError."""
+        """`options`: the part of the model name after "tm-1:". Raises BadRequest and ModelError."""
         super().__init__(held_of(parse_options(options).target, part, slots, max_context or MAX_CONTEXT))
