@@ -1,6 +1,6 @@
-"""Sections 7, 8 and 20.1 away from channel 0 of an open link: in the handshake, in sessions, and in what is sent.
+"""Cases for frames, CBOR and code points (sections 7, 8 and 20.1) in the handshake, in sessions and in node output.
 
-A node reads frames with the same code in all roles, so one role is asked.
+A node reads frames with the same code in all roles, so only one role is tested.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from dsdproto.wire.frames import encode_frame
 from dsdproto.wire.messages import Ping, Pong, Verdict, Verify
 
 DRAWS = 16
-"""Connections. That one of four grease keys is drawn in all of them has a chance of one in 10^9."""
+"""Connections to sample. The chance that all of them draw the same one of four grease keys is one in 10^9."""
 
 
 def _header(length: int, type_: int, channel: int = 0) -> bytes:
@@ -36,7 +36,7 @@ def _header(length: int, type_: int, channel: int = 0) -> bytes:
 
 
 def _filled(message: object, size: int) -> bytes:
-    """Its payload with an unknown odd key that brings it to ``size`` bytes, which are near 65536."""
+    """Encode ``message``, padded with an unknown odd key to ``size`` bytes. ``size`` must be near 65536."""
     short = size - 1000
     return encode_payload(message, {65: bytes(short + size - len(encode_payload(message, {65: bytes(short)})))})
 
@@ -44,7 +44,7 @@ def _filled(message: object, size: int) -> bytes:
 # ---------------------------------------------------------------- lengths
 
 
-@link_case("handshake-frame-longest", "A HELLO of 65536 bytes is taken", "F-2")
+@link_case("handshake-frame-longest", "A HELLO of 65536 bytes is accepted", "F-2")
 async def handshake_frame_longest(t: LiveTestee) -> None:
     peer = await t.connect(greet=False)
     await peer.meet()
@@ -54,7 +54,7 @@ async def handshake_frame_longest(t: LiveTestee) -> None:
     await peer.alive("F-2")
 
 
-@link_case("ready-too-long", "The limit of the handshake holds until READY has come", "F-2", "F-3")
+@link_case("ready-too-long", "The handshake's payload limit applies until READY is received", "F-2", "F-3")
 async def ready_too_long(t: LiveTestee) -> None:
     peer = await t.connect(greet=False)
     await peer.meet()
@@ -63,7 +63,7 @@ async def ready_too_long(t: LiveTestee) -> None:
     await peer.refused(0, "F-2", ErrorCode.FRAME_TOO_LONG)
 
 
-@link_case("limit-of-the-receiver", "What the sender takes itself changes nothing of the limit", "F-2", "F-3")
+@link_case("limit-of-the-receiver", "The receiver's max_payload applies, not the sender's", "F-2", "F-3")
 async def limit_of_the_receiver(t: LiveTestee) -> None:
     limit = (await t.hello()).limits.max_payload
     small = await t.connect(max_payload=HANDSHAKE_MAX)
@@ -72,16 +72,14 @@ async def limit_of_the_receiver(t: LiveTestee) -> None:
     if limit < (1 << 24) - 1:
         large = await t.connect(max_payload=(1 << 24) - 1)
         work = await assign(large, await t.session())
-        await large.raw(_header(limit + 1, MessageType.VERIFY, work.channel), "the header alone, in a session")
+        await large.raw(_header(limit + 1, MessageType.VERIFY, work.channel), "only the header, on a session channel")
         await large.refused(0, "F-2", ErrorCode.FRAME_TOO_LONG)
 
 
-@live_case(
-    "leader/max-payload-of-a-drafter", "An ATTACH that is too long costs neither session nor link", "F-2", "S-17"
-)
+@live_case("leader/max-payload-of-a-drafter", "An ATTACH too long for a drafter ends no session or link", "F-2", "S-17")
 async def max_payload_of_a_drafter(t: LiveTestee) -> None:
     if (await t.hello()).limits.max_payload < 2 * HANDSHAKE_MAX:
-        raise Skipped("the testee takes no prompt that is too long for a drafter")
+        raise Skipped("the leader accepts no prompt long enough to exceed a drafter's max_payload")
     model = t.own_model()
     offers = (model.drafter().offer(1 << 20),)
     drafter = await t.connect(Role.DRAFTER, models=offers, max_payload=HANDSHAKE_MAX)
@@ -92,16 +90,14 @@ async def max_payload_of_a_drafter(t: LiveTestee) -> None:
     await drafter.alive("F-2")
 
 
-@live_case(
-    "leader/verdict-cut-off", "A VERDICT whose frame lacks a byte is not used: its verifier is lost", "F-5", "S-17"
-)
+@live_case("leader/verdict-cut-off", "A VERDICT frame one byte short is not used; the verifier is lost", "F-5", "S-17")
 async def verdict_cut_off(t: LiveTestee) -> None:
     async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> None:
         (token,) = session.other(session.tokens)
         other = replace(right, token=token, digest=session.digest_of((*session.tokens, token))[:16])
         payload = encode_payload(other)
         hand.peer.manual = True  # or a PONG would fill the gap
-        await hand.peer.raw(_header(len(payload) + 1, MessageType.VERDICT, channel) + payload, "a whole item, cut off")
+        await hand.peer.raw(_header(len(payload) + 1, MessageType.VERDICT, channel) + payload, "one byte short")
         await trio.sleep(0.1)
         await hand.peer.hang_up()
 
@@ -130,12 +126,12 @@ async def keys_in_a_session(t: LiveTestee) -> None:
     await work.peer.refused(work.channel, "R-1", ErrorCode.MESSAGE_INVALID)
 
 
-@link_case("cbor-on-a-closed-channel", "Wrong CBOR is refused on a channel that is closed, too", "B-1", "CH-4")
+@link_case("cbor-on-a-closed-channel", "Malformed CBOR is refused even on a closed channel", "B-1", "CH-4")
 async def cbor_on_a_closed_channel(t: LiveTestee) -> None:
     work = await assign(await t.connect(), await t.session())
     await work.release()
     await work.peer.alive("H-2")
-    await work.peer.frame(MessageType.VERIFY, work.channel, bytes.fromhex("a101"), "wrong by B-1")
+    await work.peer.frame(MessageType.VERIFY, work.channel, bytes.fromhex("a101"), "violates B-1")
     await work.peer.refused(0, "B-1", ErrorCode.CBOR_MALFORMED)
 
 
@@ -158,14 +154,14 @@ async def private_code_points(t: LiveTestee) -> None:
     await refused_hello(t, "R-2", ErrorCode.VERSION_UNSUPPORTED, roles=(int(Role.LEADER), 0xC000))
 
 
-@link_case("grease-drawn-anew", "Feature, key and type of grease each vary, and the frame comes unasked", "R-10")
+@link_case("grease-drawn-anew", "Grease features, keys and types vary, and the frame is sent unprompted", "R-10")
 async def grease_drawn_anew(t: LiveTestee) -> None:
     drawn: dict[str, set[int]] = {"feature": set(), "key": set(), "type": set()}
     for _ in range(DRAWS):
         peer = await t.connect()
         hello = cbor.decode(peer.arrivals[0].frame.payload)
         if not (types := await peer.their_grease()):
-            raise Failed("R-10", "no frame of a grease type follows READY by itself", "one", "none")
+            raise Failed("R-10", "no grease frame follows READY unprompted", "one", "none")
         assert peer.their is not None
         drawn["feature"].update(set(peer.their.features) & set(GREASE_FEATURES))
         drawn["key"].update(hello.keys() & set(GREASE_KEYS))
@@ -174,7 +170,7 @@ async def grease_drawn_anew(t: LiveTestee) -> None:
         if all(len(values) > 1 for values in drawn.values()):
             return
     same = {what: sorted(values) for what, values in drawn.items() if len(values) < 2}
-    raise Failed("R-10", f"{DRAWS} connections had the same grease", "drawn anew", same)
+    raise Failed("R-10", f"{DRAWS} connections had the same grease", "random values", same)
 
 
 @link_case("grease-of-every-kind", "No grease feature, key or type has an effect", "R-10", "C-8")
@@ -186,7 +182,7 @@ async def grease_of_every_kind(t: LiveTestee) -> None:
     await peer.anything(0, "R-10", "READY")
     grease = b"".join(encode_frame(type_, 0, cbor.encode({1: type_})) for type_ in GREASE_TYPES)
     await peer.raw(grease + encode_message(0, Ping(sequence=1)), "all grease types, and PING")
-    t.trial.expect("R-10", "grease is answered", 1, (await peer.expect(Pong, 0, "R-10")).sequence)
+    t.trial.expect("R-10", "wrong PONG after grease frames", 1, (await peer.expect(Pong, 0, "R-10")).sequence)
 
 
 async def _canonical_names(t: LiveTestee) -> None:

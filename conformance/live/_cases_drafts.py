@@ -1,4 +1,4 @@
-"""Section 12 at a live drafter: the ends of its ranges, and what an ADVANCE leaves as it was."""
+"""Drafter cases for section 12: boundary values, and state that an ADVANCE must leave unchanged."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Advance, Attached, Error
 
 LONGEST = 1 << 17
-"""Tokens of a context that the suite fills."""
+"""Longest context that the suite fills, in tokens."""
 ROUND = 1.0
 """Seconds between two ADVANCE messages: long enough for a drafter to collect nodes for the next one (clause D-17)."""
 
 
 @drafter_case(
-    "context-at-its-end", "Prompt and `committed`: with room for one token they are taken, without it refused", "D-2"
+    "context-at-its-end", "A prefix that leaves context for one token is accepted; a longer one is refused", "D-2"
 )
 async def context_at_its_end(t: LiveTestee) -> None:
     limit, peer = await t.max_context(), await t.connect(Role.LEADER)
@@ -33,12 +33,12 @@ async def context_at_its_end(t: LiveTestee) -> None:
     channel = await peer.open(attach_of(session, credit=0))
     arrival = await peer.anything(channel, "D-2", "ATTACHED")
     if isinstance(arrival.message, Error) and arrival.message.code == ErrorCode.OVERLOADED:
-        raise Skipped("beside its other sessions the drafter has no room for so long a prefix")
+        raise Skipped("the drafter is too busy with other sessions to hold a prefix this long")
     peer.put_back(arrival)
     await peer.expect(Attached, channel, "D-2")
 
 
-@drafter_case("advance-any-id", "ADVANCE with the first and the last id, and 256 tokens behind a `ref`", "D-7")
+@drafter_case("advance-any-id", "ADVANCE may carry the lowest and highest id, and 256 tokens after `ref`", "D-7")
 async def advance_any_id(t: LiveTestee) -> None:
     work = await _drafted(t, chain=1, max_tokens=400)
     node = work.ahead[0][work.session.position :]
@@ -47,7 +47,7 @@ async def advance_any_id(t: LiveTestee) -> None:
     await work.follows()
 
 
-@drafter_case("advance-empty", "An empty path leaves nodes, their numbers and the count alone", "D-7", "D-6")
+@drafter_case("advance-empty", "An empty path changes no draft node, node number or outstanding count", "D-7", "D-6")
 async def advance_empty(t: LiveTestee) -> None:
     work = await _drafted(t, credit=3)
     deep = max(work.ahead, key=len)
@@ -64,12 +64,12 @@ async def advance_node_off_path(t: LiveTestee) -> None:
     deep, firsts = max(work.ahead, key=len), {node[work.session.position] for node in work.ahead}
     await work.advance((next(token for token in range(work.model.v) if token not in firsts),))
     wrong = Advance(position=len(deep), ref=work.nodes.index(deep) + 1, tokens=())
-    await work.peer.send(wrong, work.channel, "wrong by D-7")
+    await work.peer.send(wrong, work.channel, "violates D-7")
     await work.refused("D-7", ErrorCode.ADVANCE_INVALID)
 
 
 @drafter_case(
-    "advance-wrong-in-part", "Refused: a `ref` before any node, an empty path that moves, one bad token of three",
+    "advance-wrong-in-part", "ADVANCE is refused for an unknown `ref`, a wrong position or one invalid token",
     "D-7",
 )  # fmt: skip
 async def advance_wrong_in_part(t: LiveTestee) -> None:
@@ -78,11 +78,11 @@ async def advance_wrong_in_part(t: LiveTestee) -> None:
         session = await t.session(max_tokens=40)
         work = await attach(peer, session, model, credit=0)
         wrong = Advance(position=session.position + steps, ref=ref, tokens=tokens)
-        await peer.send(wrong, work.channel, "wrong by D-7")
+        await peer.send(wrong, work.channel, "violates D-7")
         await work.refused("D-7", ErrorCode.ADVANCE_INVALID)
 
 
-@drafter_case("credit-with-a-step", "Credit that comes with a step holds, also for later steps", "D-6", "D-7")
+@drafter_case("credit-with-a-step", "Credit set by an ADVANCE that moves the prefix stays in force", "D-6", "D-7")
 async def credit_with_a_step(t: LiveTestee) -> None:
     work = await _attached(t)
     before = len(work.nodes)
@@ -91,27 +91,25 @@ async def credit_with_a_step(t: LiveTestee) -> None:
     await work.peer.alive("H-2")
     await settle(work)
     new = [node for node in work.nodes[before:] if node in work.ahead]
-    t.trial.expect("D-6", "nodes below a prefix that was announced without credit", 0, len(new))
+    t.trial.expect("D-6", "the drafter proposes below a prefix that was announced with credit 0", 0, len(new))
 
 
-@drafter_case(
-    "credit-lowered-for-long", "A step that leaves the count at a lowered credit makes no room", "D-6", since="draft-4"
-)
+@drafter_case("credit-lowered-for-long", "No PROPOSE while the count is at a lowered credit", "D-6", since="draft-4")
 async def credit_lowered_for_long(t: LiveTestee) -> None:
     work = await _drafted(t)
     at, before = work.session.position, len(work.nodes)
     await work.advance(max(work.ahead, key=len)[at : at + 1], credit=1)
     await settle(work)
     new = [node for node in work.nodes[before:] if node in work.ahead]
-    t.trial.expect("D-6", "nodes came although the count was not below the credit", 0, len(new))
+    t.trial.expect("D-6", "the drafter proposes although its outstanding count is not below the credit", 0, len(new))
 
 
 @drafter_case(
-    "credit-lowered-in-a-round", "Nodes that a drafter has collected are not sent once its credit is gone", "D-6",
+    "credit-lowered-in-a-round", "A drafter does not send buffered nodes once its credit drops to 0", "D-6",
     since="draft-4", waits=2 * ROUND,
 )  # fmt: skip
 async def credit_lowered_in_a_round(t: LiveTestee) -> None:
-    """The referee judges: it knows from when on the drafter has read the ADVANCE."""
+    """The referee does the check, because it knows when the drafter has read the ADVANCE."""
     peer, model = await t.connect(Role.LEADER), await t.model()
     works = [
         await attach(peer, await t.session(max_tokens=80, temperature=0), model, credit=11, window=window, width=3)

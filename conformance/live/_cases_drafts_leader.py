@@ -1,4 +1,4 @@
-"""Section 12 at a live leader, round by round: what it takes of a drafter, counts, refuses and announces."""
+"""Leader cases for section 12, round by round: which proposals it accepts, counts, refuses and announces."""
 
 from __future__ import annotations
 
@@ -14,24 +14,24 @@ from dsdproto.wire.codec import encode_message, encode_payload
 from dsdproto.wire.messages import Advance, Attach, Detach, Error, Propose
 
 MOST_CREDIT = 255
-"""Nodes that a case sends to use a credit up."""
+"""Maximum number of draft nodes that a case sends to exhaust a credit."""
 FLOOD = 400
-"""Messages without a new node: six times what the specification advises a leader to bear."""
+"""Number of PROPOSE messages without a new node: six times what the specification advises a leader to tolerate."""
 PATIENT = 100
-"""Rounds within which a leader has announced a step, or released a drafter that is always wrong."""
+"""Rounds within which a leader should send ADVANCE, or release a drafter that is always wrong."""
 INVALID, PROPOSAL = ErrorCode.MESSAGE_INVALID, ErrorCode.PROPOSAL_INVALID
 
 
 def _trees(one: Puppet) -> None:
     if Feature.TREES not in one.peer.features:
-        raise Skipped("the testee takes no trees")
+        raise Skipped("the leader does not support TREES")
 
 
-# ---------------------------------------------------------------- what is taken
+# ---------------------------------------------------------------- accepted proposals
 
 
 @leader_case(
-    "drafts-at-the-bounds", "The first and the last id, and one token below different nodes, are taken",
+    "drafts-at-the-bounds", "The lowest and highest token id, and one token below different parents, are accepted",
     "D-9", "D-4", "D-3",
 )  # fmt: skip
 async def at_the_bounds(t: LiveTestee) -> None:
@@ -45,7 +45,7 @@ async def at_the_bounds(t: LiveTestee) -> None:
     await at.close()
 
 
-@leader_case("drafts-wider", "More children of a node than `width` are no error", "D-15", needs=("TREES",))
+@leader_case("drafts-wider", "A draft node with more than `width` children is not an error", "D-15", needs=("TREES",))
 async def wider(t: LiveTestee) -> None:
     at = await stepping(t)
     one = await at.drafter()
@@ -56,7 +56,7 @@ async def wider(t: LiveTestee) -> None:
     await at.close("D-15")
 
 
-@leader_case("drafts-sure-and-wrong", "The best score on a wrong token, the worst on the right one", "D-5", "S-17")
+@leader_case("drafts-sure-and-wrong", "Scores do not decide: best on a wrong token, worst on the right", "D-5", "S-17")
 async def sure_and_wrong(t: LiveTestee) -> None:
     at = await stepping(t)
     one = await at.drafter()
@@ -71,7 +71,7 @@ async def sure_and_wrong(t: LiveTestee) -> None:
 
 
 @leader_case(
-    "drafts-all-numbered", "Stale, wrong, duplicate and orphaned nodes have numbers: `ref` behind them fits",
+    "drafts-all-numbered", "Stale, wrong, duplicate and orphaned nodes are numbered too, so later `ref`s match",
     "D-4", "D-7", "D-9",
 )  # fmt: skip
 async def all_numbered(t: LiveTestee) -> None:
@@ -91,7 +91,7 @@ async def all_numbered(t: LiveTestee) -> None:
     await at.close()
 
 
-@leader_case("drafts-own-numbers", "Each drafter is referred to a shared node by its own number", "D-7", "D-4")
+@leader_case("drafts-own-numbers", "`ref` to a shared draft node uses each drafter's own numbering", "D-7", "D-4")
 async def own_numbers(t: LiveTestee) -> None:
     at = await stepping(t)
     one, other = await at.drafter(), await at.drafter()
@@ -104,7 +104,7 @@ async def own_numbers(t: LiveTestee) -> None:
 
 
 @leader_case(
-    "drafts-all-told", "Steps are announced to every drafter: a silent one, a slow one, one that came late",
+    "drafts-all-told", "Every drafter gets ADVANCE, even a silent, slow or late one",
     "D-18", "D-7",
 )  # fmt: skip
 async def all_told(t: LiveTestee) -> None:
@@ -123,22 +123,22 @@ async def all_told(t: LiveTestee) -> None:
         if told >= reached:
             return
         await at.step()
-    raise Failed("D-18", f"a drafter is not told of a step within {PATIENT} further ones", reached, told)
+    raise Failed("D-18", f"a drafter gets no ADVANCE for a verdict within {PATIENT} more rounds", reached, told)
 
 
 # ---------------------------------------------------------------- credit
 
 
 async def _fill(one: Puppet, base: Prefix, first: Prefix) -> None:
-    """Uses the credit up with a chain below ``base`` that begins with ``first``."""
+    """Exhaust the credit with a chain below ``base`` that begins with ``first``."""
     if one.room > MOST_CREDIT:
-        raise Skipped(f"a credit of {one.greatest} is more than the suite uses up")
+        raise Skipped(f"a credit of {one.greatest} is more than the suite can exhaust")
     if one.room > 0:
         await one.propose(base, (*first, *(4,) * one.room)[: one.room])
 
 
 @leader_case(
-    "credit-in-full", "Each drafter may use all of the greatest credit, and again what an ADVANCE has set free", "D-6"
+    "credit-in-full", "Each drafter may use the greatest credit announced, and reuse what ADVANCE frees", "D-6"
 )
 async def credit_in_full(t: LiveTestee) -> None:
     at = await stepping(t)
@@ -155,11 +155,9 @@ async def credit_in_full(t: LiveTestee) -> None:
     await at.close("D-6")
 
 
-@leader_case(
-    "credit-over-rounds", "One node too many is refused, where the others came in earlier messages and rounds", "D-6"
-)
+@leader_case("credit-over-rounds", "One node over the credit is refused, counting earlier messages and rounds", "D-6")
 async def credit_over_rounds(t: LiveTestee) -> None:
-    """A leader need not count what it dropped: without a refusal, its books tell whether it kept them all."""
+    """A leader need not count dropped nodes. If it does not refuse, `stats` of END shows whether it kept them all."""
     at = await stepping(t)
     one = await at.drafter()
     one.need(3)
@@ -175,10 +173,10 @@ async def credit_over_rounds(t: LiveTestee) -> None:
         await one.refused("D-6", ErrorCode.CREDIT_EXCEEDED)
         return
     if (kept := stats.waste[CAUSES.index("unverified")]) > one.greatest:
-        raise Failed("D-6", "a leader keeps more nodes of a drafter than its credit, and goes on", one.greatest, kept)
+        raise Failed("D-6", "the leader keeps more of a drafter's nodes than its credit allows", one.greatest, kept)
 
 
-# ---------------------------------------------------------------- what is refused
+# ---------------------------------------------------------------- refused proposals
 
 Act = Callable[[Stepping, Puppet], Awaitable[None]]
 
@@ -197,14 +195,14 @@ def _refused(name: str, title: str, clause: str, act: Act, *codes: ErrorCode) ->
 
 
 def _bytes(key: int, feature: Feature, *values: int) -> Act:
-    """Two tokens, with these bytes in a field."""
+    """Return an action that proposes two tokens, with the bytes ``values`` in field ``key``."""
 
     async def act(at: Stepping, one: Puppet) -> None:
         if feature not in one.peer.features:
-            raise Skipped(f"the testee has not the feature {feature.name}")
+            raise Skipped(f"the leader does not support {feature.name}")
         message = Propose(position=len(at.root), base=at.verified.short, tokens=(4, 5))
         item = {**cbor.decode(encode_payload(message)), key: bytes(values)}
-        await one.peer.frame(int(MessageType.PROPOSE), one.seat.channel, cbor.encode(item), "wrong by D-3")
+        await one.peer.frame(int(MessageType.PROPOSE), one.seat.channel, cbor.encode(item), "violates D-3")
 
     return act
 
@@ -229,7 +227,7 @@ async def _advances(at: Stepping, one: Puppet) -> None:
 def _flood(make: Callable[[Stepping], tuple[Prefix, Prefix]]) -> Act:
     async def act(at: Stepping, one: Puppet) -> None:
         frame = encode_message(one.seat.channel, one.proposal(*make(at)))
-        await one.peer.raw(frame * FLOOD, f"{FLOOD} PROPOSE messages that bring nothing new")
+        await one.peer.raw(frame * FLOOD, f"{FLOOD} PROPOSE messages without a new node")
 
     return act
 
@@ -238,29 +236,29 @@ FLOODED, EXCEEDED = ErrorCode.FLOODED, ErrorCode.CREDIT_EXCEEDED
 _refused("parents-short", "Fewer parents than tokens are refused", "D-3", _bytes(4, Feature.TREES, 0), INVALID)
 _refused("own-parent", "A node that is its own parent is refused", "D-3", _bytes(4, Feature.TREES, 0, 2), INVALID)
 _refused("scores-long", "More scores than tokens are refused", "D-3", _bytes(5, Feature.SCORES, 4, 4, 4), INVALID)
-_refused("twins-below", "The same token twice below a node of the message is refused", "D-3", _twins, PROPOSAL)
-_refused("outside-later", "A token outside the vocabulary is refused behind others", "D-4", _outside_later, PROPOSAL)
+_refused("twins-below", "Two siblings with the same token in one PROPOSE are refused", "D-3", _twins, PROPOSAL)
+_refused("outside-later", "A token outside the vocabulary is refused after valid ones", "D-4", _outside_later, PROPOSAL)
 _refused("outside-behind", "A token outside the vocabulary is refused below an old base", "D-4", _outside_behind,
          PROPOSAL)  # fmt: skip
-_refused("advance", "A drafter that says ADVANCE is refused", "D-1", _advances, ErrorCode.MESSAGE_UNEXPECTED)
-_refused("stale-flood", "Stale proposals without end are refused; they use no credit", "D-19",
+_refused("advance", "ADVANCE from a drafter is refused", "D-1", _advances, ErrorCode.MESSAGE_UNEXPECTED)
+_refused("stale-flood", "A flood of stale proposals is refused, although they use no credit", "D-19",
          _flood(lambda at: (at.root[:-1], at.root[-1:])), FLOODED)  # fmt: skip
-_refused("duplicate-flood", "The same proposal without end is refused", "D-19",
+_refused("duplicate-flood", "A flood of identical proposals is refused", "D-19",
          _flood(lambda at: (at.root, (4,))), FLOODED, EXCEEDED)  # fmt: skip
-_refused("orphan-flood", "Proposals without end below an unknown base are refused", "D-19",
+_refused("orphan-flood", "A flood of proposals below an unknown base is refused", "D-19",
          _flood(lambda at: ((*at.root, 4), (5,))), FLOODED, EXCEEDED)  # fmt: skip
 
 
-# ---------------------------------------------------------------- who does not come back
+# ---------------------------------------------------------------- drafters that must not be attached again
 
 
 async def _stay_out(at: Stepping) -> None:
-    """A leader that looks for drafters, as a new one has come, finds all that are gone too."""
+    """Check that no drafter is attached twice. Connecting a new one makes the leader reconsider all of them."""
     await at.drafter()
     await at.step()
     for each in at.puppets:
         if sum(isinstance(arrival.message, Attach) for arrival in each.peer.arrivals) > 1:
-            raise Failed("D-13", f"{each.peer.name} left or was put aside, and is attached again over the same link")
+            raise Failed("D-13", f"{each.peer.name} left or was removed, but is attached again on the same link")
 
 
 @leader_case(
@@ -287,4 +285,4 @@ async def released_stays_out(t: LiveTestee) -> None:
         if one.seat.credit > one.seat.outstanding:
             await one.propose(at.root, at.verified.other(at.root))
         await at.step()
-    raise Skipped(f"the leader bears a drafter that is always wrong for {PATIENT} rounds")
+    raise Skipped(f"the leader still keeps an always-wrong drafter after {PATIENT} rounds")

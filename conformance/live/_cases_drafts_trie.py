@@ -1,4 +1,4 @@
-"""Section 13 at a live leader: where each drafted token ends, as `stats` of END and `origins` tell it."""
+"""Leader cases for section 13: the outcome of each drafted token, as reported by `stats` of END and `origins`."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from dsdproto.wire.messages import Detach
 FARTHEST = (1 << 32) - 9
 LEAVES = Detach(reason=int(DetachReason.LEAVING))
 CROWD, MOST_EACH = 7, 64
-"""Drafters that fill a trie, and nodes of each."""
+"""Number of drafters that fill a trie, and maximum draft nodes from each."""
 
 
 async def _ends_with(at: Stepping, clause: str, *right: dict[str, int]) -> None:
-    """The session is closed, and its books are one of these. Bounds are the leader's own: one that is met skips."""
+    """Close the session and check that its counts equal one of ``right``. Skip if the leader hit a trie size limit."""
     stats = await at.books()
     got = {cause: count for cause, count in zip(("accepted", *CAUSES), (stats.accepted, *stats.waste)) if count}
     wanted = [{cause: count for cause, count in each.items() if count} for each in right]
     if got in wanted:
         return
     if got.keys() & {"too_deep", "evicted"} and "too_deep" not in wanted[0]:
-        raise Skipped(f"the leader's trie has no room for the few nodes of this case: {got}")
-    raise Failed(clause, "drafted tokens end elsewhere", " or ".join(map(str, wanted)), str(got))
+        raise Skipped(f"the leader's trie is too small for the few nodes of this case: {got}")
+    raise Failed(clause, "wrong token counts in `stats` of END", " or ".join(map(str, wanted)), str(got))
 
 
 @leader_case(
@@ -43,7 +43,7 @@ async def same_node(t: LiveTestee) -> None:
 
 
 @leader_case(
-    "books-ahead", "A proposal below a node hangs there: the same path from the root brings nothing new",
+    "books-ahead", "A proposal is grafted on its base node: the same path from the root is a duplicate",
     "TRIE-2", "D-10", "D-9",
 )  # fmt: skip
 async def ahead(t: LiveTestee) -> None:
@@ -73,7 +73,7 @@ async def unknown_base(t: LiveTestee) -> None:
 
 
 @leader_case(
-    "books-other-position", "The digest of a node or of the root at another position: all is WRONG, wherever that is",
+    "books-other-position", "A known digest with any wrong position makes the whole proposal WRONG",
     "TRIE-2", "TRIE-10", "D-9", since="draft-2",
 )  # fmt: skip
 async def other_position(t: LiveTestee) -> None:
@@ -88,11 +88,11 @@ async def other_position(t: LiveTestee) -> None:
 
 
 @leader_case(
-    "books-behind", "A proposal that comes late is followed along the verified tokens, and grafted behind them",
+    "books-behind", "A late proposal is matched against the verified tokens, and the rest is grafted",
     "TRIE-3", "TRIE-10", "D-9",
 )  # fmt: skip
 async def behind(t: LiveTestee) -> None:
-    """All bases but the last are at one position, which a leader may have forgotten."""
+    """All bases but the last are at the same position, which a leader may have evicted."""
     at = await stepping(t)
     one = await at.drafter()
     await at.step()
@@ -109,7 +109,7 @@ async def behind(t: LiveTestee) -> None:
 
 
 @leader_case(
-    "books-root-moves", "The root moves: nodes on the path are accepted or late, those off it wrong, those below stay",
+    "books-root-moves", "When the root moves, nodes on the path are ACCEPTED or LATE, others WRONG; descendants stay",
     "TRIE-8", "TRIE-9", "TRIE-10",
 )  # fmt: skip
 async def root_moves(t: LiveTestee) -> None:
@@ -126,7 +126,7 @@ async def root_moves(t: LiveTestee) -> None:
     await _ends_with(at, "TRIE-8", books)
 
 
-@leader_case("books-next-draft", "What hangs below the new root stays in the trie", "TRIE-8", "TRIE-9")
+@leader_case("books-next-draft", "Descendants of the new root stay in the trie", "TRIE-8", "TRIE-9")
 async def next_draft(t: LiveTestee) -> None:
     at = await stepping(t)
     one = await at.drafter()
@@ -161,7 +161,7 @@ async def far_ahead(t: LiveTestee) -> None:
 
 
 @leader_case(
-    "books-full-trie", "Likelier nodes of many drafters push none out that is being verified", "TRIE-7", "TRIE-9"
+    "books-full-trie", "Likelier nodes from many drafters evict no node that is being verified", "TRIE-7", "TRIE-9"
 )
 async def full_trie(t: LiveTestee) -> None:
     at = await stepping(t)
@@ -178,11 +178,11 @@ async def full_trie(t: LiveTestee) -> None:
     await at.step()
     stats = await at.books()
     if stats.accepted != at.accepted:
-        raise Failed("TRIE-7", "nodes that a verdict took do not count as accepted", at.accepted, stats.accepted)
+        raise Failed("TRIE-7", "`accepted` in `stats` does not match the verdicts", at.accepted, stats.accepted)
 
 
 @leader_case(
-    "origin-stays", "The origin is who proposed first: not who was attached first, is surer, or stays longer",
+    "origin-stays", "The origin is the first drafter to propose, regardless of attach order, score or leaving",
     "TRIE-12", "S-18", needs=("ORIGINS",),
 )  # fmt: skip
 async def origin_stays(t: LiveTestee) -> None:
@@ -194,7 +194,7 @@ async def origin_stays(t: LiveTestee) -> None:
     await first.leave(LEAVES)
     await at.step(2)
     if not at.accepted:
-        raise Skipped("the leader had none of the drafts verified")
+        raise Skipped("the leader sent none of the drafts for verification")
     while at.stream.session.position < len(at.root):
         await at.stream.step()
     origins = [at.stream.known[number] for block in at.stream.blocks for number in block.origins or b"" if number]

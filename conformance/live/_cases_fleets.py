@@ -1,4 +1,4 @@
-"""Section 5.4, the testee holds the authority and answers the token of a fleet of two: ``--fleet-command``."""
+"""Fleet cases (section 5.4): the node under test is the CA, with a token for two machines (``--fleet-command``)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from dsdproto.wire.messages import Join, Joined, Renew, Renewed
 
 FLEET, ROLE = "dsdp:fleet:", "dsdp:role:"
 COOLED = 2.0
-"""Seconds within which a bound on the rate of failed attempts lets the next one through."""
+"""Seconds within which a rate limit on failed attempts should allow the next attempt."""
 
 
 def fleet_case(name: str, title: str, *clauses: str, **more: Any) -> Any:
@@ -43,13 +43,13 @@ def _with_client(token: JoinToken) -> Join:
 
 
 async def _served(t: AuthorityTestee) -> tuple[JoinToken, Dial]:
-    """The token, once its node listens."""
+    """Return the token and a dialer, once the token's node is listening."""
     token = await t.token()
     dial = Dial(*parse_address(token.addresses[0]), Authority.new())
     try:
         await trio.aclose_forcefully(await dial.tcp(t.trial.seconds(START_SECONDS)))
     except Unreachable as error:
-        raise Failed(DOOR, f"--{FLEET_COMMAND} starts no node", "a port", str(error), timed=True) from error
+        raise Failed(DOOR, f"--{FLEET_COMMAND} does not start a node", "a port", str(error), timed=True) from error
     return token, dial
 
 
@@ -60,18 +60,18 @@ async def _join(t: AuthorityTestee, token: JoinToken, key: Key | None = None, sa
     return joined
 
 
-@fleet_case("places", "A fleet of two takes two keys, each of them again, and no third", "FL-2", "J-6", "J-9")
+@fleet_case("places", "A fleet of two admits two keys, repeatedly, but not a third", "FL-2", "J-6", "J-9")
 async def places(t: AuthorityTestee) -> None:
     token, _ = await _served(t)
     first, second = new_key(), new_key()
     for key in (first, first, second, first):
-        await _join(t, token, key, "a key is not let in, though the fleet has a place for it")
+        await _join(t, token, key, "a key is refused although the fleet has a place for it")
     line = await t.visit(token)
     await line.send(request(token), "a third key")
-    await t.refused(line, "FL-2", "a fleet of two takes a third machine")
+    await t.refused(line, "FL-2", "a fleet of two admits a third machine")
 
 
-@fleet_case("guesses", "Wrong secrets do not close the token of a fleet", "FL-2", "J-8")
+@fleet_case("guesses", "Wrong secrets do not invalidate a fleet token", "FL-2", "J-8")
 async def guesses(t: AuthorityTestee) -> None:
     token, _ = await _served(t)
     for _ in range(MAX_WRONG + 1):
@@ -80,22 +80,22 @@ async def guesses(t: AuthorityTestee) -> None:
         await t.refused(line, "J-4", "a wrong secret is not refused")
         await line.close()
     if not await t.let_in_soon(token, COOLED):
-        raise Failed("FL-2", "after wrong secrets the right one lets nobody in", "JOINED", "none")
+        raise Failed("FL-2", "the right secret is refused after wrong ones", "JOINED", "none")
 
 
-@fleet_case("certificates", "Certificates name their fleet, and no client gets one beside them", "FL-3")
+@fleet_case("certificates", "Certificates name their fleet, and JOINED has no client certificate", "FL-3")
 async def certificates(t: AuthorityTestee) -> None:
     token, _ = await _served(t)
     joined = await t.admitted(await t.visit(token), _with_client(token), "FL-2", GOOD)
-    t.trial.expect("FL-3", "JOINED has a client's certificate", None, joined.client_certificate)
+    t.trial.expect("FL-3", "JOINED has a client certificate", None, joined.client_certificate)
     fleets = _names(t.certified(joined), FLEET)
     if len(fleets) != 1 or not re.fullmatch(f"{FLEET}[0-9a-f]+", min(fleets)):
-        raise Failed("FL-3", "the certificate does not name one fleet", f"{FLEET}HEX", sorted(fleets))
+        raise Failed("FL-3", "the certificate does not name exactly one fleet", f"{FLEET}HEX", sorted(fleets))
     second = t.certified(await _join(t, token))
-    t.trial.expect("FL-3", "two machines of one token are of different fleets", fleets, _names(second, FLEET))
+    t.trial.expect("FL-3", "two machines with the same token get different fleets", fleets, _names(second, FLEET))
 
 
-@fleet_case("renewal", "A machine gets a link where it joined, and a renewal on its terms", "FL-1", "FL-4", "RC-3")
+@fleet_case("renewal", "The join port accepts links; renewal keeps fleet, roles and lifetime", "FL-1", "FL-4", "RC-3")
 async def renewal(t: AuthorityTestee) -> None:
     (token, dial), key = await _served(t), new_key()
     joined = await _join(t, token, key)
@@ -104,8 +104,8 @@ async def renewal(t: AuthorityTestee) -> None:
     try:
         stream = await dial.tls(identity, seconds=t.trial.seconds())
     except Refused as error:
-        raise Failed("FL-1", f"the port of joining takes no link: {error}", "a link", "none") from error
-    t.trial.expect("FL-1", "a dialer of a link is met with another protocol", ALPN, stream.selected_alpn_protocol())
+        raise Failed("FL-1", f"the join port does not accept a link: {error}", "a link", "none") from error
+    t.trial.expect("FL-1", "the wrong ALPN protocol is selected for a link", ALPN, stream.selected_alpn_protocol())
     peer = Peer("machine", t.trial, stream, identity, hello_of(identity, t.rng, (), features=(int(Feature.RENEWAL),)))
     async with stream, trio.open_nursery() as nursery:
         nursery.start_soon(peer.read)
@@ -115,7 +115,7 @@ async def renewal(t: AuthorityTestee) -> None:
         renewed = await peer.expect(Renewed, 0, "J-12")
         nursery.cancel_scope.cancel()
     if renewed.certificate is None:
-        raise Failed("FL-4", "a machine of the fleet is not renewed", "a certificate", "none")
+        raise Failed("FL-4", "the certificate of a fleet machine is not renewed", "a certificate", "none")
     new = x509.load_der_x509_certificate(renewed.certificate)
     for what, prefix in (("fleet", FLEET), ("roles", ROLE)):
         t.trial.expect("FL-4", f"a renewal changes the {what}", _names(old, prefix), _names(new, prefix))
@@ -123,12 +123,12 @@ async def renewal(t: AuthorityTestee) -> None:
     t.trial.expect("FL-4", "a renewal changes the lifetime", *lifetimes)
 
 
-@authority_case("client-roles", "The client beside a node has no more roles than the node", "RC-3", extension="roles")
+@authority_case("client-roles", "A client certificate has no more roles than its node's", "RC-3", extension="roles")
 async def client_roles(t: AuthorityTestee) -> None:
     token = await t.token()
     joined = await t.admitted(await t.visit(token), _with_client(token), "J-3", GOOD)
     if not (roles := _names(t.certified(joined), ROLE)):
-        raise Unsupported("its token limits no roles")
+        raise Unsupported("the token does not limit roles")
     if joined.client_certificate is not None:
         given = _names(x509.load_der_x509_certificate(joined.client_certificate), ROLE)
         if not given or given - roles:

@@ -1,4 +1,4 @@
-"""Section 14.12: guesses of a target's own draft head. The suite's head is a drafter of TM-1."""
+"""Cases for guesses: drafts from a target's own draft head (section 14.12). The suite's head is a TM-1 drafter."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ OFFERED = 1
 
 
 async def _headed(t: LiveTestee, change: Callable[[Verdict, Session], Verdict] | None = None) -> VerifierHand:
-    """A verifier whose head guesses what it is asked for. ``change`` may then spoil a verdict."""
+    """Connect a mock verifier that returns guesses on request. ``change`` may then corrupt each verdict."""
     head = t.own_model().drafter()
 
     async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict:
@@ -39,18 +39,18 @@ async def _headed(t: LiveTestee, change: Callable[[Verdict, Session], Verdict] |
     return await hands.verifier(t, t.own_model(), guesses=OFFERED, twist=twist, connect={"features": FEATURES})
 
 
-@case("leader/guesses", "Guesses are asked for within the offer, and only verified ones enter the stream",
+@case("leader/guesses", "The leader requests no more guesses than offered, and commits only verified ones",
       clauses=("GS-1", "GS-3"), rung=Rung.LIVE, role=Role.LEADER, needs=NEEDS)  # fmt: skip
 async def guesses(t: LiveTestee) -> None:
     hand = await _headed(t)
     await whole(t, solo(t), max_drafters=0)
     if asked := [request.guesses for request in hand.requests if request.guesses]:
-        raise Failed("GS-1", "guesses are asked for in a session of the target alone", "none", asked)
+        raise Failed("GS-1", "guesses are requested in a session with `max_drafters` 0", "none", asked)
     stream = await whole(t, solo(t, max_tokens=48), origins=True)
     if (most := max(request.guesses or 0 for request in hand.requests)) > OFFERED:
-        raise Failed("GS-1", "more guesses are asked for than the verifier offers", OFFERED, most)
+        raise Failed("GS-1", "more guesses are requested than the verifier offers", OFFERED, most)
     for node in stream.known.values():
-        t.trial.expect("GS-3", "the node id of the draft head in `drafters`", hand.peer.identity.node_id, node)
+        t.trial.expect("GS-3", "wrong node id for the draft head in `drafters`", hand.peer.identity.node_id, node)
 
 
 def _refused(name: str, title: str, change: Callable[[Verdict, Session], Verdict]) -> None:
@@ -60,17 +60,17 @@ def _refused(name: str, title: str, change: Callable[[Verdict, Session], Verdict
         await open_stream(t, solo(t, max_tokens=4))
         await hand.until(lambda: bool(hand.errors or hand.released), "GS-2", "the verdict is not refused")
         codes = [error.code for error in hand.errors]
-        t.trial.expect("GS-2", "the leader's answer to the verdict", [int(ErrorCode.VERDICT_INVALID)], codes)
+        t.trial.expect("GS-2", "the verdict is not refused as required", [int(ErrorCode.VERDICT_INVALID)], codes)
 
 
 _refused(
     "too-many",
-    "More guesses than were asked for are refused",
+    "More guesses than were requested are refused",
     lambda verdict, _: verdict if verdict.finish else replace(verdict, guesses=(4,) * (OFFERED + 1), guess_scores=None),
 )
 _refused(
     "behind-the-end",
-    "Guesses behind the end of the stream are refused",
+    "Guesses after the end of the stream are refused",
     lambda verdict, _: replace(verdict, guesses=(4,)) if verdict.finish else verdict,
 )
 _refused(
@@ -85,7 +85,7 @@ _refused(
 )
 
 
-@case("verifier/guesses", "A verifier gives no more guesses than are asked for, and the same verdicts",
+@case("verifier/guesses", "A verifier returns no more guesses than requested, and its verdicts do not change",
       clauses=("GS-2", "GS-3"), rung=Rung.LIVE, role=Role.VERIFIER, needs=NEEDS)  # fmt: skip
 async def verdicts(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
@@ -101,7 +101,7 @@ async def verdicts(t: LiveTestee) -> None:
         if len(guessed) > most or max(guessed, default=0) >= work.session.model.v:
             raise Failed("GS-2", "too many guesses, or one outside the vocabulary", f"at most {most}", guessed)
         if verdict.guess_scores is not None:
-            t.trial.expect("GS-2", "bytes of `guess_scores`", len(guessed), len(verdict.guess_scores))
+            t.trial.expect("GS-2", "`guess_scores` has the wrong length", len(guessed), len(verdict.guess_scores))
         if verdict.finish is not None:
             return
         guessed = guessed[: min(work.answer.max_nodes, work.session.max_context - work.session.position)]

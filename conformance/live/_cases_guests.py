@@ -1,4 +1,4 @@
-"""Section 4.5: a leader with guests. Above all, another person's question never reaches one."""
+"""Cases for a leader with guests (section 4.5). Above all, a guest must never receive another user's prompt."""
 
 from __future__ import annotations
 
@@ -36,22 +36,22 @@ from dsdproto.wire.messages import (
 )
 
 MANY = 64
-"""Guests that the suite brings at most, twice what the reference takes."""
+"""Maximum number of guests that the suite connects: twice the reference implementation's limit."""
 
 
 def guest_case(
     name: str, title: str, *clauses: str, role: Role = Role.LEADER, needs: tuple[str, ...] = (), **more: Any
 ) -> Callable[[CheckFunction], CheckFunction]:
-    """They run one after the other, so that none finds the room for guests taken."""
+    """Register a guest case. These run one at a time, so that they do not compete for guest slots."""
     case_id, needs = f"{role.name.lower()}/guest-{name}", (WELCOME, *needs)
     return case(case_id, title, clauses=clauses, rung=Rung.LIVE, role=role, needs=needs, serial="guests", **more)
 
 
-# ---------------------------------------------------------------- its own sessions alone
+# ---------------------------------------------------------------- a guest sees only its own sessions
 
 
 async def _saw_no_other(guest: Guest, *own: Stream) -> None:
-    await guest.links[-1].alive("H-2")  # An ATTACH that was on its way has come.
+    await guest.links[-1].alive("H-2")  # Any ATTACH in flight arrives before the PONG.
     if others := guest.sessions - {stream.session.id for stream in own}:
         raise Failed("G-4", "a guest gets the prompt of a session that does not name it", "no ATTACH", sorted(others))
 
@@ -66,16 +66,16 @@ async def drafts(t: LiveTestee) -> None:
             raise Failed("L-12", "a guest is not attached to its own session", "ATTACH", "none")
         if not any(any(block.origins or b"") for block in stream.blocks):
             raise Silence("L-12", "no draft of the guest is in the stream", "its number in `origins`", "zeros")
-        t.trial.expect("G-2", "BLOCK names another drafter", [guest.node_id], list(stream.known.values()))
+        t.trial.expect("G-2", "BLOCK names the wrong drafter", [guest.node_id], list(stream.known.values()))
 
 
-@guest_case("and-others", "A guest gets no session that names nobody, or somebody else", "G-4", "ROLE-1")
+@guest_case("and-others", "A guest gets no session that names no guest, or another guest", "G-4", "ROLE-1")
 async def and_others(t: LiveTestee) -> None:
     async with welcomed(t, 3) as (guest, other, absent):
         await hands.verifier(t, t.own_model())
         await guest.drafts()
         await other.drafts()
-        # One client opens them all, as a node does for everybody who asks at its page.
+        # One client opens all sessions, as a node does for all users of its web UI.
         client = await t.connect(Role.CLIENT)
         own = await whole(t, solo(t), peer=client, guest=guest.node_id)
         for named in (None, absent.node_id, bytes(32), guest.node_id[:-1] + bytes([guest.node_id[-1] ^ 1])):
@@ -85,7 +85,7 @@ async def and_others(t: LiveTestee) -> None:
         await _saw_no_other(other, others)
 
 
-@guest_case("late", "A guest that comes late, comes again or offers anew gets no session of another person", "G-4")
+@guest_case("late", "A guest that connects late, reconnects or sends OFFERS gets no other user's session", "G-4")
 async def late(t: LiveTestee) -> None:
     go_on = trio.Event()
 
@@ -104,7 +104,7 @@ async def late(t: LiveTestee) -> None:
         await first.peer.leave()
         await guest.drafts()
         await _saw_no_other(guest, streams[0])
-        # Its next link takes the place of one that is open, and the member's seats become free.
+        # The guest's new link replaces an open one, and the cluster's drafter frees its slots.
         last = await guest.dial(features=(int(Feature.LAYERS),))
         if Feature.LAYERS in last.features:
             await last.send(Offers(models=last.hello.models))
@@ -114,7 +114,7 @@ async def late(t: LiveTestee) -> None:
             await stream.finish()
         await _saw_no_other(guest, streams[0])
         if not guest.sessions:
-            raise Failed("L-12", "a guest that comes late is not attached to its own session", "ATTACH", "none")
+            raise Failed("L-12", "a guest that connects late is not attached to its own session", "ATTACH", "none")
 
 
 @guest_case("after-takeover", "A guest gets no session that was taken over", "G-4", "Q-41", role=Role.VOTER)
@@ -152,7 +152,7 @@ async def counts(t: LiveTestee) -> None:
 
 async def _forbidden(t: LiveTestee, what: str, subprotocols: list[str], **how: Any) -> None:
     _, status = await request(t, subprotocols, **how)
-    t.trial.expect("G-1", f"the status of a request with {what}", FORBIDDEN, status)
+    t.trial.expect("G-1", f"wrong HTTP status for a request with {what}", FORBIDDEN, status)
 
 
 @guest_case("without-a-key", "Without a known key among the subprotocols there is no link", "G-1", bracket=True)
@@ -160,14 +160,14 @@ async def without_a_key(t: LiveTestee) -> None:
     async with welcomed(t, 1) as (guest,):
         await _forbidden(t, "an unknown key", Guest.new(t).subprotocols)
         await _forbidden(t, "no key", [SUBPROTOCOL])
-        await _forbidden(t, "the node id for a key", [SUBPROTOCOL, f"key.{guest.node_id.hex()}"])
+        await _forbidden(t, "the node id as its key", [SUBPROTOCOL, f"key.{guest.node_id.hex()}"])
         await _forbidden(t, "its key in a cookie", [SUBPROTOCOL], headers=[(b"cookie", f"key={guest.key}".encode())])
         if (await request(t, [SUBPROTOCOL], f"{PATH}?key={guest.key}"))[1] == SWITCHING:
-            raise Failed("G-1", "a key is taken from the address", "a refusal", SWITCHING)
+            raise Failed("G-1", "a key in the URL is accepted", "a refusal", SWITCHING)
         await guest.dial()
 
 
-@guest_case("put-out", "A guest that is put out loses its link and gets no other", "G-1", bracket=True)
+@guest_case("put-out", "A removed guest loses its link and cannot reconnect", "G-1", bracket=True)
 async def put_out(t: LiveTestee) -> None:
     async with welcomed(t, 2) as (guest, other):
         link, stays = await guest.dial(), await other.dial()
@@ -177,7 +177,7 @@ async def put_out(t: LiveTestee) -> None:
         await stays.alive("G-1")
 
 
-@guest_case("of-another-id", "A guest cannot take the node id of another guest, or of a node", "G-2", bracket=True)
+@guest_case("of-another-id", "A guest cannot claim the node id of another guest or node", "G-2", bracket=True)
 async def another_id(t: LiveTestee) -> None:
     async with welcomed(t, 2) as (guest, other):
         for node_id in (other.node_id, t.identity().node_id):
@@ -190,7 +190,7 @@ async def another_id(t: LiveTestee) -> None:
 
 
 async def _refused(peer: GuestPeer, clause: str, code: ErrorCode, behind: bytes = b"") -> None:
-    """The refusal may follow READY. :param behind: sent in one message with READY, so that it is read with that."""
+    """Expect a refused handshake, possibly after READY. ``behind`` is sent in one WebSocket message with READY."""
     await peer.meet()
     await peer.say_hello()
     peer.tunnel.sizes = (CHUNK,)
@@ -213,7 +213,7 @@ async def another_role(t: LiveTestee) -> None:
             await _refused(await guest.dial(greet=False, **claim), "G-3", ErrorCode.ROLE_UNSUPPORTED)
 
 
-@guest_case("asks", "A guest that calls itself a client opens nothing, not even with its READY", "G-3", bracket=True)
+@guest_case("asks", "A guest that claims the client role cannot pipeline OPEN after READY", "G-3", bracket=True)
 async def asks(t: LiveTestee) -> None:
     async with welcomed(t, 1) as (guest,):
         verifier = await hands.verifier(t, t.own_model())
@@ -230,7 +230,7 @@ async def offers_a_target(t: LiveTestee) -> None:
     async with welcomed(t, 1) as (guest,):
         peer = await guest.dial(features=(int(Feature.LAYERS),))
         if Feature.LAYERS not in peer.features:
-            return  # Without the feature OFFERS counts for nothing (clause C-17).
+            return  # Without the feature, OFFERS is ignored (clause C-17).
         await peer.send(Offers(models=peer.hello.models))
         await peer.alive("G-3")
         await peer.send(Offers(models=(t.own_model().offer(),)), wild=True)
@@ -242,8 +242,8 @@ async def is_told_nothing(t: LiveTestee) -> None:
     async with welcomed(t, 1) as (guest,):
         peer = await guest.dial(features=(int(Feature.RENEWAL), int(Feature.LAYERS)))
         assert peer.their is not None
-        t.trial.expect("G-3", "the roles of HELLO", (int(Role.LEADER),), peer.their.roles)
-        t.trial.expect("G-3", "the models of HELLO", (), peer.their.models)
+        t.trial.expect("G-3", "HELLO to a guest has the wrong roles", (int(Role.LEADER),), peer.their.roles)
+        t.trial.expect("G-3", "HELLO to a guest lists models", (), peer.their.models)
         await peer.send(Capacity(role=int(Role.VERIFIER), sessions=0, room=8))
         await peer.send(Revoked(number=1, nodes=peer.peer_id, signature=b""))
         if Feature.RENEWAL in peer.features:
@@ -251,14 +251,14 @@ async def is_told_nothing(t: LiveTestee) -> None:
             await peer.send(Renewed())
         await peer.send(StatusRequest())
         status = await peer.expect(Status, 0, "G-3")
-        t.trial.expect("G-3", "the document of STATUS", "{}", status.document)
+        t.trial.expect("G-3", "STATUS to a guest is not empty", "{}", status.document)
         await peer.alive("G-3")
         for arrival in peer.arrivals:
             if isinstance(arrival.message, Capacity | Offers | Renew | Renewed | Revoked):
-                raise Failed("G-3", "a guest is told of the cluster", "nothing", described(arrival.message))
+                raise Failed("G-3", "a guest receives cluster information", "nothing", described(arrival.message))
 
 
-# ---------------------------------------------------------------- one link, and a bound
+# ---------------------------------------------------------------- one link per guest, and a limit on guests
 
 
 @guest_case("twice", "A guest's newer link ends its older one, whatever their instances", "G-5")
@@ -272,7 +272,7 @@ async def twice(t: LiveTestee) -> None:
             older = newer
 
 
-@guest_case("crowd", "With as many guests as a leader takes, nodes still get their links", "G-5")
+@guest_case("crowd", "Nodes can still connect when the leader's guest limit is reached", "G-5")
 async def crowd(t: LiveTestee) -> None:
     async with welcomed(t, 1) as guests:
         verifier = await hands.verifier(t, t.own_model())
@@ -289,6 +289,6 @@ async def crowd(t: LiveTestee) -> None:
             client = await t.connect(Role.CLIENT)
             await client.alive("G-5")
         except Failed as error:
-            said = f"beside guests a node gets no link: {error.finding.said}"
+            said = f"a node cannot connect while guests are connected: {error.finding.said}"
             raise Failed("G-5", said, "a link", "none", timed=error.finding.timed) from error
         await whole(t, solo(t), peer=client)

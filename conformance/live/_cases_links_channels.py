@@ -1,4 +1,4 @@
-"""Section 9.2, its fine points, in each role that answers channels or opens them."""
+"""Edge cases of channels (section 9.2), for each role that opens or answers them."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ UNKNOWN_EVEN_TYPE, UNKNOWN_EVEN_KEY = 0xDE, 64
 FAILED = Error(code=int(ErrorCode.COMPUTE_FAILED), clause="E-7", text="made up by the suite")
 SOME_VERDICT = Verdict(round=1, accepted=0, token=4, digest=bytes(16), margin=0)
 A_MOMENT = 0.15
-"""Seconds for what a node would say at once."""
+"""Seconds to wait for a message that a node would send immediately."""
 
 worker_case = partial(link_case, roles=WORKERS)
 leader_case = partial(link_case, roles=(Role.LEADER,))
@@ -64,7 +64,7 @@ async def _spoilt(peer: Peer, message: Any, channel: int) -> None:
 
 
 async def _unanswered(peer: Peer, channel: int, clause: str) -> None:
-    """What was sent ended no more than ``channel``, and nothing is said there."""
+    """Check that the link is still up and that the node sends nothing on ``channel``."""
     await peer.alive(clause)
     await peer.silent(channel, clause, A_MOMENT)
 
@@ -74,14 +74,14 @@ async def _unanswered(peer: Peer, channel: int, clause: str) -> None:
 
 @worker_case(
     "channel-closed-ones",
-    "What comes in a gap, or behind the closing message or an ERROR of any code, is dropped; so is ERROR",
+    "Messages, even ERROR, are dropped on a skipped channel number and on a channel closed in any way",
     *("CH-2", "CH-3", "CH-4", "CH-7", "CH-8", "E-3", "E-5", "E-6"),
 )
 async def closed_ones(t: LiveTestee) -> None:
     peer = await opener(t)
     closed = [peer.channel()]
-    # The channel says what an ERROR ends, though its code be below 0x0100.
-    for closing in (_closing(t), FAILED, Error(code=0x00FE, clause="E-7", text="a code that nobody knows")):
+    # The channel determines the scope of an ERROR, even if its code is below 0x0100.
+    for closing in (_closing(t), FAILED, Error(code=0x00FE, clause="E-7", text="an unknown code")):
         closed.append(await _open_channel(t, peer))
         await peer.send(closing, closed[-1])
     for channel in closed:
@@ -89,10 +89,10 @@ async def closed_ones(t: LiveTestee) -> None:
             await peer.frame(type_of(message), channel, encode_payload(message), "on a closed channel")
     await _unanswered(peer, closed[0], "CH-4")
     for channel in closed:
-        t.trial.expect("CH-8", "something comes on a closed channel", [], peer.waiting(channel))
+        t.trial.expect("CH-8", "the node sends a message on a closed channel", [], peer.waiting(channel))
 
 
-@link_case("channel-used-up", "A number is used up by a channel that is closed by now, or was refused", "CH-2")
+@link_case("channel-used-up", "The number of a closed or refused channel cannot be reused", "CH-2")
 async def used_up(t: LiveTestee) -> None:
     message = (await opening(t))[1]
     peer = await opener(t)
@@ -110,7 +110,7 @@ async def used_up(t: LiveTestee) -> None:
 
 
 @link_case(
-    "channel-next-never-opened", "ERROR or a message just above the highest number ends the connection", "CH-4", "E-2",
+    "channel-next-never-opened", "A message just above the highest opened channel ends the connection", "CH-4", "E-2",
     since="draft-2",
 )  # fmt: skip
 async def next_never_opened(t: LiveTestee) -> None:
@@ -120,7 +120,9 @@ async def next_never_opened(t: LiveTestee) -> None:
         await peer.refused(0, "CH-4", UNEXPECTED)
 
 
-@link_case("channel-wrong-plane", "Channel 0 takes nothing of a session, an open one nothing of the connection", "CH-3")
+@link_case(
+    "channel-wrong-plane", "Session messages on channel 0 are refused, as are connection messages elsewhere", "CH-3"
+)
 async def wrong_plane(t: LiveTestee) -> None:
     for message in ORPHANS[t.role]:
         peer = await opener(t)
@@ -131,24 +133,24 @@ async def wrong_plane(t: LiveTestee) -> None:
         channel = await _open_channel(t, peer)
         await peer.send(message, channel, "on the channel of a session", wild=True)
         await peer.send(Ping(sequence=2))
-        # It breaks CH-6 as well, and may be refused for that (clause E-9).
+        # This also violates CH-6, so the node may refuse it under that clause (clause E-9).
         first = await peer.anything(0, "CH-3", "ERROR")
         peer.put_back(first)
         await peer.refused(channel if first.message == Pong(sequence=2) else 0, "CH-3", UNEXPECTED)
 
 
-@link_case("channel-of-an-error", "The code says the scope: another prefix ends a session, an unknown type all", "E-2")
+@link_case("channel-of-an-error", "PREFIX_UNKNOWN ends the session, MESSAGE_UNKNOWN the connection", "E-2")
 async def channel_of_an_error(t: LiveTestee) -> None:
     peer = await opener(t)
     channel = await _open_channel(t, peer)
     await peer.send(ORPHANS[t.role][0], channel, "names another prefix")
     await peer.refused(channel, "V-4", ErrorCode.PREFIX_UNKNOWN)
-    await peer.frame(UNKNOWN_EVEN_TYPE, await _open_channel(t, peer), b"\xa0", "an even type that nobody knows")
+    await peer.frame(UNKNOWN_EVEN_TYPE, await _open_channel(t, peer), b"\xa0", "an unknown even type")
     await peer.refused(0, "E-2", ErrorCode.MESSAGE_UNKNOWN)
 
 
 @link_case(
-    "channel-faulty-closing", "A closing message with a fault is answered with ERROR", "CH-8",
+    "channel-faulty-closing", "An invalid closing message is answered with ERROR", "CH-8",
     roles=(*WORKERS, Role.CLIENT, Role.LEADER), since="draft-2",
 )  # fmt: skip
 async def faulty_closing(t: LiveTestee) -> None:
@@ -171,7 +173,7 @@ async def faulty_closing(t: LiveTestee) -> None:
 
 
 async def _asked_to_draft(t: LiveTestee, **hello: Any) -> tuple[Peer, int, Attach]:
-    """A drafter that has an ATTACH to answer, of a session that stays in its first round."""
+    """Connect a drafter and wait for its ATTACH. The session stays in its first round."""
 
     async def never(*_: object) -> None:
         await trio.sleep_forever()
@@ -183,7 +185,7 @@ async def _asked_to_draft(t: LiveTestee, **hello: Any) -> tuple[Peer, int, Attac
 
 
 async def _asked_to_verify(t: LiveTestee, **hello: Any) -> tuple[Peer, int, Peer]:
-    """A verifier that has an ASSIGN to answer, its channel, and the client."""
+    """Connect a verifier and wait for its ASSIGN. Return the verifier, its channel and the client."""
     peer = await t.connect(Role.VERIFIER, models=(t.own_model().offer(),), **hello)
     await peer.alive("H-2")
     stream = await open_stream(t, solo(t))
@@ -191,7 +193,7 @@ async def _asked_to_verify(t: LiveTestee, **hello: Any) -> tuple[Peer, int, Peer
 
 
 async def _refuses(peer: Peer, channel: int, clause: str, code: ErrorCode) -> None:
-    """As :meth:`Peer.refused`, behind the ADVANCE messages that a leader may send at any time."""
+    """Like :meth:`Peer.refused`, but skip ADVANCE messages, which a leader may send at any time."""
     while isinstance((arrival := await peer.anything(channel, clause, "ERROR")).message, Advance):
         pass
     peer.put_back(arrival)
@@ -200,39 +202,39 @@ async def _refuses(peer: Peer, channel: int, clause: str, code: ErrorCode) -> No
 
 @leader_case(
     "channels-in-turn",
-    "A verifier of one channel serves one session after the other; what it says behind RELEASE is dropped",
+    "A verifier with max_channels 1 gets sessions one at a time; its messages after RELEASE are dropped",
     *("CH-1", "CH-2", "CH-3", "CH-4", "CH-5", "CH-6", "CH-7", "CH-8"),
 )
 async def in_turn(t: LiveTestee) -> None:
     hand = await hands.verifier(t, t.own_model(), connect={"max_channels": 1})
     for count in (1, 2, 3):
         stream = await whole(t, solo(t, max_tokens=2))
-        await hand.until(partial(lambda n: len(hand.released) == n, count), "L-13", "no RELEASE behind END")
+        await hand.until(partial(lambda n: len(hand.released) == n, count), "L-13", "no RELEASE after END")
         await hand.peer.raw(encode_message(hand.released[-1], SOME_VERDICT), "crosses RELEASE")
         await hand.peer.alive("CH-4")
     await _unanswered(stream.peer, stream.channel, "CH-8")
-    t.trial.expect("CH-4", "VERDICT behind RELEASE is answered", [], hand.peer.waiting(hand.released[0]))
+    t.trial.expect("CH-4", "a VERDICT after RELEASE is answered", [], hand.peer.waiting(hand.released[0]))
 
 
-@leader_case("ends-with-its-channels", "However a client's connection ends, its session does", "CH-8", "C-13", "E-6")
+@leader_case("ends-with-its-channels", "A session ends when its client's link ends in any way", "CH-8", "C-13", "E-6")
 async def ends_with_its_channels(t: LiveTestee) -> None:
     hand = await hands.verifier(t, t.own_model(), twist=pace(0.05))
     internal = Error(code=int(ErrorCode.INTERNAL), clause="E-7", text="made up by the suite")
     ends: dict[str, Callable[[Peer], Awaitable[None]]] = {
         "hung up": Peer.hang_up,
-        "said GOODBYE": Peer.leave,
-        "said ERROR": lambda peer: peer.send(internal),
-        "was refused": lambda peer: peer.send(Pong(sequence=77), remark="answers nothing"),
+        "sent GOODBYE": Peer.leave,
+        "sent ERROR": lambda peer: peer.send(internal),
+        "was refused": lambda peer: peer.send(Pong(sequence=77), remark="unsolicited"),
     }
     for count, (how, end) in enumerate(ends.items(), 1):
         stream = await open_stream(t, solo(t, max_tokens=2000, stop_tokens=()))
         await stream.start()
         await end(stream.peer)
-        said = f"the session of a client that {how} goes on: no RELEASE"
+        said = f"no RELEASE for the session of a client that {how}"
         await hand.until(partial(lambda n: len(hand.released) == n, count), "CH-8", said)
 
 
-@leader_case("detach-for-an-answer", "DETACH in place of ATTACHED is taken", "CH-7")
+@leader_case("detach-for-an-answer", "DETACH in place of ATTACHED is accepted", "CH-7")
 async def detach_for_an_answer(t: LiveTestee) -> None:
     peer, channel, _ = await _asked_to_draft(t)
     await peer.send(Detach(reason=0), channel)
@@ -248,7 +250,7 @@ async def verdict_for_an_answer(t: LiveTestee) -> None:
 
 
 @leader_case(
-    "news-before-the-answer", "PROGRESS before ASSIGNED is taken, and a client without that feature hears nothing",
+    "news-before-the-answer", "PROGRESS before ASSIGNED is accepted; a client without the feature gets no WAIT",
     "CH-7", "C-17", needs=("PROGRESS",), since="draft-2",
 )  # fmt: skip
 async def progress_first(t: LiveTestee) -> None:
@@ -274,21 +276,21 @@ async def scores_unagreed(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- client
 
 
-@client_case("opens-at-leaders", "A client opens sessions at leaders alone, with its own parity", "C-9", "CH-1")
+@client_case("opens-at-leaders", "A client opens sessions only at leaders, with its own channel parity", "C-9", "CH-1")
 async def opens_at_leaders(t: LiveTestee) -> None:
     others = await t.connect(Role.DRAFTER, Role.VERIFIER, Role.VOTER)
     await serve(t)
     await others.alive("C-9")
 
 
-@client_case("end-for-an-answer", "END in place of OPENED is taken", "CH-7")
+@client_case("end-for-an-answer", "END in place of OPENED is accepted", "CH-7")
 async def end_for_an_answer(t: LiveTestee) -> None:
     serving = await serve(t)
     await serving.say(serving.end_of(finish=int(Finish.CLOSED)))
     await _unanswered(serving.peer, serving.channel, "CH-7")
 
 
-@client_case("news-before-the-answer", "WAIT before OPENED is taken", "CH-7", needs=("PROGRESS",), since="draft-2")
+@client_case("news-before-the-answer", "WAIT before OPENED is legal", "CH-7", needs=("PROGRESS",), since="draft-2")
 async def wait_first(t: LiveTestee) -> None:
     serving = await serve(t, features=WITH_NEWS)
     await serving.say(Wait(place=1, computed=0))

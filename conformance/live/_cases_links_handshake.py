@@ -1,4 +1,4 @@
-"""Section 9.1, its fine points: connections that never open, last words, and twins in either order."""
+"""Edge cases of section 9.1: handshake timeouts, closing a connection, and twins (duplicate links) in either order."""
 
 from __future__ import annotations
 
@@ -22,22 +22,22 @@ from dsdproto.wire.frames import encode_frame
 from dsdproto.wire.messages import Error, Goodbye, Ping, Pong, Ready, StatusRequest
 
 OPEN_SECONDS, GRACE = 10.0, 3.0
-"""Those of clause C-5, which patience does not make shorter, and what a testee may be late."""
+"""The handshake timeout of clause C-5, which the suite's timeout factor does not scale, and the allowed lateness."""
 DRIP = 0.5
-"""Seconds between two bytes of one who never comes to an end."""
+"""Seconds between the bytes of a peer that never finishes its message."""
 LONG_RECORD = bytes.fromhex("1603033000")
-"""How a TLS record of the handshake begins that has 12288 bytes."""
+"""Header of a TLS handshake record of 12288 bytes."""
 BEAT_MS, UNREADY = 200, 0.35
-"""A heartbeat interval, and seconds in which it would have come round."""
+"""A heartbeat interval in milliseconds, and a wait in seconds that is long enough for a PING to be due."""
 DIALS_AGAIN = 1.5
-"""Seconds within which a testee that takes its link for lost is likely to dial."""
+"""Seconds within which a node that considers its link lost is likely to redial."""
 
 
 # ---------------------------------------------------------------- never open
 
 
 async def _hangs_up(t: LiveTestee, stream: trio.SocketStream, drips: bool) -> None:
-    """The testee ends a connection on which TLS never comes about. No ERROR can be said there."""
+    """Check that the node closes a connection whose TLS handshake never completes. No ERROR can be sent on it."""
     seconds = OPEN_SECONDS + t.trial.seconds(GRACE)
     async with stream:
         with trio.move_on_after(seconds) as waiting, suppress(trio.BrokenResourceError):
@@ -49,13 +49,13 @@ async def _hangs_up(t: LiveTestee, stream: trio.SocketStream, drips: bool) -> No
                     return
                 await stream.send_all(b"\1" if drips else b"")
     if waiting.cancelled_caught:
-        what = "whose TLS handshake comes byte by byte" if drips else "on which nothing is said, not even TLS,"
+        what = "whose TLS handshake arrives byte by byte" if drips else "that never starts TLS"
         got = f"open after {seconds:.0f} s"
-        raise Failed("C-5", f"a connection {what} stays", "closed after 10 s", got, timed=True)
+        raise Failed("C-5", f"a connection {what} stays open", "closed after 10 s", got, timed=True)
 
 
 async def _times_out(peer: Peer) -> None:
-    within = GRACE + OPEN_SECONDS / peer.trial.seconds(1.0)  # patience is for the grace alone
+    within = GRACE + OPEN_SECONDS / peer.trial.seconds(1.0)  # Only the grace period is scaled.
     await peer.refused(0, "C-5", ErrorCode.HANDSHAKE_TIMEOUT, within=within)
 
 
@@ -69,7 +69,7 @@ async def _drip(peer: Peer) -> None:
 
 @link_case(
     "never-open",
-    "Ten seconds end a connection that is silent before or after TLS, says no READY, or says a byte now and then",
+    "A connection is closed after 10 s if the peer is silent before or after TLS, omits READY or trickles bytes",
     "C-5",
     waits=OPEN_SECONDS,
 )
@@ -86,13 +86,13 @@ async def never_open(t: LiveTestee) -> None:
 
 
 @link_case(
-    "dials-and-gets-no-tls", "A dialer gives up a TLS handshake without an end", "C-5", needs=PEERS, waits=OPEN_SECONDS
+    "dials-and-gets-no-tls", "A dialer times out a stalled TLS handshake", "C-5", needs=PEERS, waits=OPEN_SECONDS
 )
 async def dials_and_gets_no_tls(t: LiveTestee) -> None:
     await _hangs_up(t, await t.knock(), drips=True)
 
 
-@link_case("dials-and-gets-no-ready", "A dialer gives up where no READY comes", "C-5", needs=PEERS, waits=OPEN_SECONDS)
+@link_case("dials-and-gets-no-ready", "A dialer times out if no READY arrives", "C-5", needs=PEERS, waits=OPEN_SECONDS)
 async def dials_and_gets_no_ready(t: LiveTestee) -> None:
     await _times_out(await _all_but_ready(t, dials=True))
 
@@ -101,7 +101,7 @@ async def dials_and_gets_no_ready(t: LiveTestee) -> None:
 
 
 async def _all_but_ready(t: LiveTestee, dials: bool, heartbeat_ms: int = 600_000) -> Peer:
-    """A connection that lacks this side's READY. ``dials``: the testee does."""
+    """Complete the handshake except for the suite's READY. If ``dials``, the node under test is the dialer."""
     peer = await (t.accept if dials else t.connect)(greet=False, heartbeat_ms=heartbeat_ms)
     if dials:
         await peer.say_hello()
@@ -120,7 +120,7 @@ async def _waits_for_ready(t: LiveTestee, dials: bool) -> None:
     for arrival in peer.arrivals[heard:]:
         if not isinstance(arrival.message, Error):
             got = described(arrival.message) if arrival.message else f"type {arrival.frame.type:#04x}"
-            raise Failed("C-4", "the testee goes on before it has received READY", "nothing", got)
+            raise Failed("C-4", "the node sends traffic before it has received READY", "nothing", got)
     await peer.grease()
     await peer.refused(0, "C-4", ErrorCode.MESSAGE_UNEXPECTED, ErrorCode.HEARTBEAT_TIMEOUT)
 
@@ -139,11 +139,11 @@ def _either_side(
     link_case(f"dials-and-{name}", f"A dialer {title}", clause, roles=dialers, needs=PEERS)(partial(check, dials=True))
 
 
-# A client has something to say as soon as it takes a link for open.
+# A client is included because it sends as soon as it considers a link open.
 _either_side(
-    "waits-for-ready", "says and takes nothing else before READY", "C-4", _waits_for_ready, (Role.VERIFIER, Role.CLIENT)
+    "waits-for-ready", "allows no other traffic before READY", "C-4", _waits_for_ready, (Role.VERIFIER, Role.CLIENT)
 )
-_either_side("is-refused", "closes silently behind an early ERROR", "E-6", _takes_error_for_ready, (Role.VERIFIER,))
+_either_side("is-refused", "closes silently after an early ERROR", "E-6", _takes_error_for_ready, (Role.VERIFIER,))
 
 
 @link_case(
@@ -159,14 +159,14 @@ async def nearly_right(t: LiveTestee) -> None:
     await peer.refused(0, "C-6", ErrorCode.NEGOTIATION_MISMATCH)
 
 
-# ---------------------------------------------------------------- last words
+# ---------------------------------------------------------------- closing
 
 
 @link_case(
-    "last-words", "Behind its ERROR or GOODBYE a node says nothing, and closes", "C-1", "C-2", "C-13", "C-14", "E-6"
+    "last-words", "After its ERROR or GOODBYE a node sends nothing and closes", "C-1", "C-2", "C-13", "C-14", "E-6"
 )
 async def last_words(t: LiveTestee) -> None:
-    """Each time something is left to be answered. The reader of the connection notices what comes behind the end."""
+    """Both links end with requests unanswered. The peer's read loop detects anything sent after the end."""
     questions = encode_message(0, StatusRequest()) + encode_message(0, Ping(sequence=1))
     identity, instance = t.identity("twin"), t.rng.randbytes(8)
     first = await t.connect(identity=identity, instance=instance)
@@ -175,7 +175,7 @@ async def last_words(t: LiveTestee) -> None:
     second.closes = False
     await first.expect(Goodbye, 0, "C-14")
     await first.raw(questions, "cross the GOODBYE")
-    await second.raw(questions + encode_message(0, Pong(sequence=77)) + questions, "a fault among questions")
+    await second.raw(questions + encode_message(0, Pong(sequence=77)) + questions, "an invalid PONG between requests")
     await second.over("E-6")
     await first.over("C-13")
 
@@ -184,14 +184,14 @@ async def last_words(t: LiveTestee) -> None:
 
 
 async def _twin(t: LiveTestee, lower: bool) -> tuple[Identity, bytes]:
-    """A node whose id is lower than the testee's, or higher, and its instance."""
+    """Return an identity whose node id is lower (or higher) than that of the node under test, and an instance id."""
     testee = (await t.hello()).node_id
     if testee[0] == (0 if lower else 255):
-        raise Skipped("beside the testee's node id there is hardly such a one")
+        raise Skipped("the node id is too close to the end of its range to generate a lower or higher one")
     return t.site.dial.authority.identity("twin", fits=lambda found: (found < testee) == lower), t.rng.randbytes(8)
 
 
-@link_case("twins-by-ready", "The newer of two twins is the one whose READY came later; another key is no twin", "C-14")
+@link_case("twins-by-ready", "The twin with the later READY is newer; a link with another key is not a twin", "C-14")
 async def twins_by_ready(t: LiveTestee) -> None:
     identity, instance = t.identity("twin"), t.rng.randbytes(8)
     other = await t.connect(instance=instance, name="same-instance")
@@ -201,7 +201,7 @@ async def twins_by_ready(t: LiveTestee) -> None:
     early = await t.connect(identity=identity, instance=instance, name="ready-early")
     await early.alive("C-14")
     if late.ended or late.unread:
-        raise Skipped("the testee takes a connection for a twin before READY")
+        raise Skipped("the node treats a connection as a twin before READY")
     await late.say_ready()
     await late.expect(Ready, 0, "C-14")
     await early.expect(Goodbye, 0, "C-14")
@@ -210,7 +210,7 @@ async def twins_by_ready(t: LiveTestee) -> None:
 
 
 async def _overtaken(t: LiveTestee, lower: bool) -> None:
-    """The link that the testee dialed comes up last."""
+    """The link that the node under test dialed completes its handshake last."""
     identity, instance = await _twin(t, lower)
     dialed = await t.accept(identity=identity, instance=instance, name="dialed-by-testee", greet=False)
     mine = await t.connect(identity=identity, instance=instance, name="dialed-by-suite")
@@ -218,7 +218,7 @@ async def _overtaken(t: LiveTestee, lower: bool) -> None:
     try:
         await dialed.greet()
     except Failed:
-        if dialed.ended:  # it may give up what is no link yet
+        if dialed.ended:  # The node may abandon a connection that is not yet a link.
             return await mine.alive("C-14")
         raise
     stays, goes = (mine, dialed) if lower else (dialed, mine)
@@ -229,7 +229,7 @@ async def _overtaken(t: LiveTestee, lower: bool) -> None:
 for _whose, _lower in (("higher", False), ("lower", True)):
     link_case(
         f"dials-a-slow-{_whose}-twin",
-        f"A connection without HELLO is no link; with it, the twin of the lower node id stays: the peer's is {_whose}",
+        f"Twins are resolved after HELLO, keeping the link that the lower node id dialed (the peer's is {_whose})",
         "C-14",
         "T-8",
         needs=PEERS,
@@ -238,7 +238,7 @@ for _whose, _lower in (("higher", False), ("lower", True)):
 
 @link_case(
     "dials-no-twin-again",
-    "An address is not dialed again while its node has a link, whoever dialed that",
+    "An address is not redialed while there is a link to its node, whichever side dialed",
     "C-14",
     needs=PEERS,
     since="draft-4",
@@ -252,4 +252,4 @@ async def dials_no_twin_again(t: LiveTestee) -> None:
     with trio.move_on_after(DIALS_AGAIN):
         await trio.aclose_forcefully(await t.knock())
         await mine.alive("C-14")
-        raise Failed("C-14", "the testee dials a node again that it has a link to", "no connection", "one")
+        raise Failed("C-14", "the node redials a peer to which it already has a link", "no connection", "one")

@@ -1,4 +1,4 @@
-"""Sections 9.1, 9.3 and 19, their fine points: the bounds of floods and of silence, and what an ERROR tells."""
+"""Edge cases of sections 9.1, 9.3 and 19: flood limits, heartbeat timeouts and the contents of ERROR."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from dsdproto.wire.codec import encode_message, encode_payload, type_of
 from dsdproto.wire.messages import Error, Ping, Pong, Progress, Status, StatusRequest, Wait
 
 AT_ONCE, A_SECOND, FAR_MORE = 64, 8, 1000
-"""Frames that make work for nothing, as clause C-11 has them."""
+"""Frames that cause work without progress (clause C-11): the allowed burst, the allowed rate, and a clear flood."""
 STEADY = 10.5
-"""Seconds: longer than a handshake may take, and than an allowance of twice the size lasts that is never renewed."""
+"""Test duration in seconds: beyond the handshake timeout, and enough to drain a doubled allowance with no refill."""
 TOO_LATE = 5.5
-"""Heartbeat intervals of silence: the four of clause H-3, one for who looks once in each, and some for the way."""
+"""Maximum silence in heartbeat intervals: four (clause H-3), one for a node that polls each interval, plus latency."""
 
 
 # ---------------------------------------------------------------- floods and status
@@ -30,9 +30,9 @@ def _pings(count: int) -> bytes:
     return b"".join(encode_message(0, Ping(sequence=number)) for number in range(count))
 
 
-@link_case("flood-steady", "64 frames at once and 8 a second are taken, on and on", "C-11", "H-3", waits=STEADY)
+@link_case("flood-steady", "A burst of 64 frames, then a steady 8 per second, is accepted", "C-11", "H-3", waits=STEADY)
 async def flood_steady(t: LiveTestee) -> None:
-    peer = await t.connect()  # its grease is the first
+    peer = await t.connect()  # Its grease frame is the first of the burst.
     await peer.raw(_pings(AT_ONCE - 1), f"{AT_ONCE - 1} PINGs")
     for _ in range(AT_ONCE - 1):
         await peer.expect(Pong, 0, "C-11")
@@ -41,18 +41,18 @@ async def flood_steady(t: LiveTestee) -> None:
         await peer.alive("C-11")
 
 
-@link_case("flood-of-a-thousand", "A thousand at once are far too many", "C-11", "E-2", since="draft-2")
+@link_case("flood-of-a-thousand", "A burst of 1000 frames is refused with FLOODED", "C-11", "E-2", since="draft-2")
 async def flood_of_a_thousand(t: LiveTestee) -> None:
     peer = await t.connect()
     await peer.raw(_pings(FAR_MORE), f"{FAR_MORE} PINGs at once")
     for _ in range(FAR_MORE):
         arrival = await peer.anything(0, "C-11", "ERROR FLOODED")
         if isinstance(arrival.message, Error):
-            return t.trial.expect("C-11", "another code than FLOODED", int(ErrorCode.FLOODED), arrival.message.code)
+            return t.trial.expect("C-11", "the ERROR code is not FLOODED", int(ErrorCode.FLOODED), arrival.message.code)
     await peer.refused(0, "C-11", ErrorCode.FLOODED)
 
 
-@link_case("status-at-once", "Requests that come together get a STATUS each", "C-12")
+@link_case("status-at-once", "Pipelined STATUS_REQUEST messages get one STATUS each", "C-12")
 async def status_at_once(t: LiveTestee) -> None:
     peer = await t.connect()
     await peer.raw(encode_message(0, StatusRequest()) * 3, "three STATUS_REQUEST messages")
@@ -61,7 +61,7 @@ async def status_at_once(t: LiveTestee) -> None:
 
 
 @link_case(
-    "news-unagreed", "PROGRESS and WAIT without their feature are ignored, wherever they come", "C-17", since="draft-2"
+    "news-unagreed", "PROGRESS and WAIT without their feature are ignored on any channel", "C-17", since="draft-2"
 )
 async def news_unagreed(t: LiveTestee) -> None:
     peer = await t.connect()
@@ -71,7 +71,7 @@ async def news_unagreed(t: LiveTestee) -> None:
     await peer.alive("C-17")
 
 
-@link_case("news-unagreed-unread", "Nor are their fields looked at", "C-17", since="draft-4")
+@link_case("news-unagreed-unread", "Unnegotiated PROGRESS and WAIT are not validated", "C-17", since="draft-4")
 async def news_unread(t: LiveTestee) -> None:
     peer = await t.connect()
     for kind in (MessageType.PROGRESS, MessageType.WAIT):
@@ -85,13 +85,13 @@ async def news_unread(t: LiveTestee) -> None:
 async def _answers_another(t: LiveTestee) -> None:
     peer, beat = await quiet(t)
     ping = await peer.expect(Ping, 0, "H-1", within=8 * beat)
-    await peer.send(Pong(sequence=ping.sequence ^ 1 << 31), remark="of another sequence")
+    await peer.send(Pong(sequence=ping.sequence ^ 1 << 31), remark="with the wrong sequence")
     await peer.refused(0, "H-2", ErrorCode.MESSAGE_UNEXPECTED)
 
 
 @link_case(
     "ping-left-open",
-    "While a PING is open other bytes are life, and no second one comes; one PONG answers it, of its sequence",
+    "While a PING is unanswered, any bytes keep the link alive and no second PING is sent; one PONG must match it",
     *("H-1", "H-2", "H-3"),
 )
 async def ping_left_open(t: LiveTestee) -> None:
@@ -103,7 +103,7 @@ async def ping_left_open(t: LiveTestee) -> None:
             await peer.send(Ping(sequence=sequence))
             await peer.silent(0, "H-1", 1.6 * beat, but=(Pong,))
     if not any(isinstance(arrival.message, Pong) for arrival in peer.arrivals):
-        raise Failed("H-2", "PING is not answered while the testee's own is open", "PONG", "nothing", timed=True)
+        raise Failed("H-2", "PING is not answered while the node's own PING is pending", "PONG", "nothing", timed=True)
     await peer.send(Pong(sequence=first.sequence))
     second = await peer.expect(Ping, 0, "H-1", within=8 * beat)
     t.trial.expect("H-1", "PING does not count up by one", (first.sequence + 1) % (1 << 32), second.sequence)
@@ -111,7 +111,7 @@ async def ping_left_open(t: LiveTestee) -> None:
     await peer.refused(0, "H-2", ErrorCode.MESSAGE_UNEXPECTED)
 
 
-@link_case("silence-no-longer", "Silence is not borne much longer than four intervals", "H-3")
+@link_case("silence-no-longer", "A silent peer is timed out soon after four heartbeat intervals", "H-3")
 async def silence_no_longer(t: LiveTestee) -> None:
     took = []
     for _ in range(TRIES):
@@ -123,12 +123,12 @@ async def silence_no_longer(t: LiveTestee) -> None:
         if took[-1] <= TOO_LATE:
             return
     if t.trial.slowness > MOST_SLOW:
-        raise Inconclusive(f"this machine is {t.trial.slowness:.0f} times slower than alone")
-    said = "HEARTBEAT_TIMEOUT comes late each time"
+        raise Inconclusive(f"this machine is {t.trial.slowness:.0f} times slower than when idle")
+    said = "HEARTBEAT_TIMEOUT is late in every attempt"
     raise Failed("H-3", said, "after 4 intervals", f"{min(took):.1f} at best", timed=True)
 
 
-@link_case("dials-and-beats", "A dialer too asks a silent peer, and gives it up", "H-1", "H-3", needs=PEERS)
+@link_case("dials-and-beats", "A dialer also pings a silent peer and times it out", "H-1", "H-3", needs=PEERS)
 async def dials_and_beats(t: LiveTestee) -> None:
     peer = await t.accept(heartbeat_ms=round(BEAT_MS * min(t.trial.slowness, MOST_SLOW)), greet=False)
     peer.manual = True
@@ -140,7 +140,7 @@ async def dials_and_beats(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- errors
 
 
-@link_case("errors-tell", "ERROR names the clause that was broken, has a text, and points into the frame", "E-1")
+@link_case("errors-tell", "ERROR names the violated clause, has a text, and points into the frame", "E-1")
 async def errors_tell(t: LiveTestee) -> None:
     message = (await opening(t))[1]
     for kind, channel, payload, code, clauses in (
@@ -149,12 +149,12 @@ async def errors_tell(t: LiveTestee) -> None:
         (MessageType.PING, 0, bytes.fromhex("a1011801"), ErrorCode.CBOR_NOT_DETERMINISTIC, ("B-4", "B-3", "B-1")),
     ):
         peer = await opener(t)
-        await peer.frame(int(kind), channel, payload, f"wrong by {clauses[0]}")
+        await peer.frame(int(kind), channel, payload, f"violates {clauses[0]}")
         error = await peer.refused(0, clauses[0], code)
         for right, said, wanted in (
-            (error.clause in clauses, "names a clause that was not broken", clauses[0]),
+            (error.clause in clauses, "names a clause that was not violated", clauses[0]),
             (error.text.strip(), "has no text", "what was wrong"),
-            (error.message_type in (None, kind), "names another type than that of the frame", int(kind)),
+            (error.message_type in (None, kind), "names the wrong message type", int(kind)),
             ((error.offset or 0) <= len(payload), "has an offset beyond the payload", f"0 to {len(payload)}"),
         ):
             if not right:

@@ -1,4 +1,4 @@
-"""Section 4.1, its fine points: what a dialer shows and takes, keys in another encoding, names that say nothing."""
+"""Edge cases of TLS (section 4.1): what a dialer presents and accepts, non-canonical keys, and ignored names."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ELSEWHERE = "elsewhere.invalid"
 
 @link_case(
     "dials-as-a-node",
-    "A dialer speaks TLS, shows its certificate, names the protocol, and agrees with an acceptor of the future",
+    "A dialer uses TLS with its certificate and ALPN, and negotiates with an acceptor that has later versions",
     *("T-1", "T-2", "T-4", "T-6", "T-9", "C-1", "C-2", "C-3", "C-6", "C-7"),
     needs=PEERS,
 )
@@ -32,14 +32,12 @@ async def dials_as_a_node(t: LiveTestee) -> None:
     await peer.alive("C-3")
 
 
-@link_case("dials-tls-1-2", "A dialer turns away from an acceptor of TLS 1.2", "T-1", needs=PEERS)
+@link_case("dials-tls-1-2", "A dialer refuses an acceptor that only has TLS 1.2", "T-1", needs=PEERS)
 async def dials_tls_1_2(t: LiveTestee) -> None:
     await not_trusted(t, t.identity("stranger"), "T-1", "TLS 1.2", version=ssl.TLSVersion.TLSv1_2)
 
 
-@link_case(
-    "dials-a-certificate-not-yet-valid", "A dialer turns away from a certificate of tomorrow", "T-5", needs=PEERS
-)
+@link_case("dials-a-certificate-not-yet-valid", "A dialer refuses a not yet valid certificate", "T-5", needs=PEERS)
 async def dials_tomorrow(t: LiveTestee) -> None:
     flaw = Flaw.NOT_YET_VALID
     await not_trusted(t, t.site.dial.authority.identity("stranger", flaw), "T-5", flaw.value)
@@ -52,7 +50,7 @@ async def compressed(t: LiveTestee) -> None:
 
 @link_case(
     "dials-a-certificate-compressed",
-    "A dialer turns away from a key that is not in canonical form",
+    "A dialer refuses a key that is not in canonical form",
     "T-4",
     needs=PEERS,
     since="draft-4",
@@ -61,9 +59,7 @@ async def dials_compressed(t: LiveTestee) -> None:
     await not_trusted(t, t.site.dial.authority.identity("stranger", Flaw.COMPRESSED), "T-4", Flaw.COMPRESSED.value)
 
 
-@link_case(
-    "refusal-is-said", "A key of another kind is told so: by a TLS alert or IDENTITY_MISMATCH", "T-8", since="draft-2"
-)
+@link_case("refusal-is-said", "An unsupported key type gets a TLS alert or IDENTITY_MISMATCH", "T-8", since="draft-2")
 async def refusal_is_said(t: LiveTestee) -> None:
     peer = await t.connect(identity=t.site.dial.authority.identity("stranger", Flaw.OTHER_CURVE), greet=False)
     said = "nothing"
@@ -74,10 +70,10 @@ async def refusal_is_said(t: LiveTestee) -> None:
             return
     if not said.startswith("TLS alert"):
         wanted = "an alert, or IDENTITY_MISMATCH"
-        raise Failed("T-8", "a dialer with a key of P-384 is not told why", wanted, said, timed=said == "nothing")
+        raise Failed("T-8", "a dialer with a P-384 key is refused silently", wanted, said, timed=said == "nothing")
 
 
-@link_case("names-say-nothing", "A dialer is its key, whatever it is called and whichever host it asks for", "T-6")
+@link_case("names-say-nothing", "A dialer is identified by its key, not by certificate names or SNI", "T-6")
 async def names_say_nothing(t: LiveTestee) -> None:
     for host in (None, ELSEWHERE):
         identity = t.site.dial.authority.misnamed()
@@ -95,7 +91,7 @@ async def names_say_nothing(t: LiveTestee) -> None:
             await peer.hang_up()
 
 
-@link_case("dials-other-names", "An acceptor is its key, whatever it is called", "T-6", needs=PEERS)
+@link_case("dials-other-names", "An acceptor is identified by its key, not by certificate names", "T-6", needs=PEERS)
 async def dials_other_names(t: LiveTestee) -> None:
     peer = await t.accept(identity=t.site.dial.authority.misnamed())
     await peer.alive("T-6")

@@ -1,4 +1,4 @@
-"""Section 5.5: placement reports. And clause C-12: nothing depends on the content of STATUS."""
+"""Cases for placement reports (section 5.5), and for clause C-12: nothing depends on the content of STATUS."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ DOCUMENTS = (
     '{"leader": 1, "links": {}, "group": "x", "stage": [], "up": {"facts": 0}, "asks": 7, "address": []}',
     "[" * 100_000,
 )
-"""Each is a legal document of STATUS."""
+"""Legal values of the `document` field of STATUS."""
 MEMBER = m.NodeReport(follows=1, pinned=0, busy=0, layers=1, ready=1, keeps=0, drafts=0, stored=0)
 
 
@@ -43,7 +43,7 @@ async def _connect(t: LiveTestee, *, limited: bool = False) -> Peer:
 
 
 async def _alive(peer: Peer, clause: str) -> None:
-    """As :meth:`Peer.alive`, on a link where reports may arrive at any time."""
+    """Like :meth:`Peer.alive`, for a link on which reports may arrive at any time."""
     await peer.send(m.Ping(sequence=len(peer.arrivals)))
     while isinstance(message := (await peer.anything(0, clause, "PONG")).message, m.PeerReport):
         pass
@@ -90,7 +90,7 @@ async def no_repeats(t: LiveTestee) -> None:
     reports = _reports(peer)
     for before, report in pairwise(reports):
         if report in (before, replace(before, load=None), replace(before, addresses=None, load=None)):
-            raise Failed("PL-2", "a report changes nothing", "no report", repr(report))
+            raise Failed("PL-2", "an unchanged report is sent again", "no report", repr(report))
 
 
 @link_case(
@@ -110,7 +110,7 @@ async def beyond_certificate(t: LiveTestee) -> None:
         raise Failed("PL-3", "a limited node's desired model is adopted", "another model", desired.name)
 
 
-@every_role("any-status", "Whatever a peer's STATUS holds, the node keeps running", "C-12", waits=QUIET_S)
+@every_role("any-status", "The node keeps running whatever a peer's STATUS contains", "C-12", waits=QUIET_S)
 async def any_status(t: LiveTestee) -> None:
     async def answer(peer: Peer, document: str) -> None:
         with trio.move_on_after(QUIET_S):

@@ -1,4 +1,4 @@
-"""Section 14.11: a stage hands over what its layers keep, and a verifier can act as one."""
+"""Cases for assisted prefill (section 14.11): a stage returns its layers' state, and a verifier can act as a stage."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ REFUSALS = (ErrorCode.MODEL_UNAVAILABLE, ErrorCode.CONTEXT_TOO_LONG, ErrorCode.O
 
 
 async def _state(t: LiveTestee, head: Seating, places: Sequence[Place]) -> None:
-    """What comes before the next PASSED is the state of these places, and that PASSED is right."""
+    """Check that KEPT messages carry the state of ``places``, and that a correct PASSED follows."""
     got = b""
     while not isinstance((arrival := await head.peer.anything(head.channel, "PF-1", "KEPT")).message, Passed):
         if not isinstance(arrival.message, Kept):
-            raise Failed("PF-1", "a stage says something else than its state", "KEPT", described(arrival.message))
+            raise Failed("PF-1", "a stage sends another message instead of KEPT", "KEPT", described(arrival.message))
         got += arrival.message.state
     head.peer.put_back(arrival)
     await head.answered()
     due = b"".join([head.contexts[place].to_bytes(8, "big") for place, _, _ in places]) * (head.last - head.first)
-    t.trial.expect("PF-1", "bytes of state before PASSED", len(due), len(got))
-    t.trial.expect("PF-2", "the state of these positions", due, got)
+    t.trial.expect("PF-1", "wrong number of state bytes before PASSED", len(due), len(got))
+    t.trial.expect("PF-2", "KEPT has the wrong state for these positions", due, got)
 
 
-@case("stage/hands-over-state", "State comes before the PASSED of each ROWS that asks for it, and of no other",
+@case("stage/hands-over-state", "KEPT precedes PASSED exactly for those ROWS that request state",
       clauses=("PF-1", "PF-2"), rung=Rung.LIVE, role=Role.STAGE, serial="seat",
       needs=("PREFILL", "LAYERS"))  # fmt: skip
 async def hands_over(t: LiveTestee) -> None:
@@ -51,10 +51,10 @@ async def hands_over(t: LiveTestee) -> None:
 async def consent(t: LiveTestee) -> None:
     hand = await hands.verifier(t, t.own_model(), connect={"features": (1, 3, 5, int(Feature.ASSIST))})
     await whole(t, solo(t, max_tokens=4))
-    t.trial.expect("PF-5", "`assist` of ASSIGN", {0}, {assign.assist for assign in hand.assigns})
+    t.trial.expect("PF-5", "wrong `assist` in ASSIGN", {0}, {assign.assist for assign in hand.assigns})
 
 
-@case("verifier/assists", "A verifier serves a seat as a stage does, or refuses it as a stage does",
+@case("verifier/assists", "A verifier serves or refuses SEAT in the same way as a stage",
       clauses=("PF-6",), rung=Rung.LIVE, role=Role.VERIFIER, needs=("ASSIST", "PREFILL", "LAYERS"))  # fmt: skip
 async def assists(t: LiveTestee) -> None:
     model = await t.model()
@@ -67,7 +67,7 @@ async def assists(t: LiveTestee) -> None:
     if isinstance(answer, Vacate) or (isinstance(answer, Error) and answer.code in REFUSALS):
         return
     if not isinstance(answer, Seated):
-        raise Failed("PF-6", "SEAT is neither served nor refused as a stage does", "SEATED", described(answer))
+        raise Failed("PF-6", "SEAT is neither served nor validly refused", "SEATED", described(answer))
     head = Seating(peer, channel, offer, 8, 16)
     await head.ask(places, state=1)
     arrival = await peer.anything(channel, "PF-1", "KEPT")

@@ -1,4 +1,4 @@
-"""Section 12.3: remembered answers. Above all, none reaches another domain or another leader."""
+"""Cases for remembered answers (section 12.3). Above all, none may leak to another domain or leader."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from dsdproto.registry import Feature, Role
 NEEDS = ("REMEMBERING",)
 FEATURES = (int(Feature.SCORES), int(Feature.REMEMBERING))
 SECRET, HINT, TELLING = 24, 16, 4
-"""Tokens of an answer that no model would guess; those of them that a prober knows; further ones that prove a leak."""
+"""Token counts: a random answer, the prefix that a probe supplies, and the continuation that proves a leak."""
 TIMES = 16
-"""That it is said: a drafter may trust its model more than a single answer."""
+"""Repetitions of each answer, because a drafter may trust its model more than a single answer."""
 _until: Callable[..., Awaitable[None]] = hands.DrafterHand.until
 
 
-@case("drafter/remembers-apart", "What is remembered reaches no other domain and no other leader", clauses=("RM-2",),
+@case("drafter/remembers-apart", "Remembered answers do not leak to another domain or leader", clauses=("RM-2",),
       rung=Rung.LIVE, role=Role.DRAFTER, needs=NEEDS)  # fmt: skip
 async def apart(t: LiveTestee) -> None:
     leader, other = [await t.connect(Role.LEADER, features=FEATURES) for _ in range(2)]
@@ -37,7 +37,7 @@ async def apart(t: LiveTestee) -> None:
     await leader.alive("H-2")
 
     async def probe(who: str, peer: Peer, named: bytes | None, secret: tuple[int, ...]) -> None:
-        session = await t.session(max_tokens=2 * SECRET, temperature=0)  # Noise might hide what it knows.
+        session = await t.session(max_tokens=2 * SECRET, temperature=0)  # Sampling noise could hide a leak.
         work = await attach(peer, session, model, credit=0, domain=named)
         await work.advance(secret[:HINT], credit=16)
         await work.chance()
@@ -52,7 +52,7 @@ async def apart(t: LiveTestee) -> None:
     await probe("an answer that it was not allowed to keep", leader, None, forgotten)
 
 
-@case("leader/remember-asked-for", "ATTACH has a domain only where the client agrees, and one for each of theirs",
+@case("leader/remember-asked-for", "ATTACH has a domain only if the client opts in, distinct per client domain",
       clauses=("RM-1",), rung=Rung.LIVE, role=Role.LEADER, needs=NEEDS)  # fmt: skip
 async def asked_for(t: LiveTestee) -> None:
     await hands.verifier(t, t.own_model())
@@ -67,7 +67,7 @@ async def asked_for(t: LiveTestee) -> None:
     one, other = t.rng.randbytes(32), t.rng.randbytes(32)
     for domain, remember in ((one, None), (one, 0), (None, None), (bytes(32), 1)):
         if (got := await told(domain, remember)) is not None:
-            raise Failed("RM-1", "ATTACH has a domain although the client has not agreed, or has none", "none", got)
+            raise Failed("RM-1", "ATTACH has a domain although the client did not opt in or has none", "none", got)
     # Without a domain in OPEN, each client has its own.
     named = [got for domain in (one, other, None, None) if (got := await told(domain, 1)) is not None]
     if len({one, other, *named}) < 2 + len(named):
@@ -86,10 +86,10 @@ async def cache_domains(t: LiveTestee) -> None:
     if sessions[0] in sent:
         raise Failed("RM-5", "ATTACH has a cache domain for a session without a domain", "none", sent[sessions[0]])
     if len({*domains, *sent.values()}) < len(domains) + len(sent):
-        raise Failed("RM-5", "a cache domain is that of ASSIGN, or serves two domains", "all differ", [*sent.values()])
+        raise Failed("RM-5", "a cache domain equals ASSIGN's or serves two domains", "all differ", [*sent.values()])
 
 
-@case("leader/remember-the-end", "A drafter that may remember an answer is told all of it", clauses=("RM-4",),
+@case("leader/remember-the-end", "A drafter that may remember an answer receives all of it", clauses=("RM-4",),
       rung=Rung.LIVE, role=Role.LEADER, needs=NEEDS, level=Level.SHOULD)  # fmt: skip
 async def the_end(t: LiveTestee) -> None:
     await hands.verifier(t, t.own_model())
@@ -98,4 +98,4 @@ async def the_end(t: LiveTestee) -> None:
     await _until(drafter, lambda: all(seat.detached is not None for seat in drafter.seats), "L-13", "no DETACH")
     for seat in drafter.seats:
         if seat.attach.domain is not None:
-            t.trial.expect("RM-4", "the drafter is not told the end", stream.session.position, seat.session.position)
+            t.trial.expect("RM-4", "ADVANCE stops short of the end", stream.session.position, seat.session.position)

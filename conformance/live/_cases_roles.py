@@ -1,4 +1,4 @@
-"""Section 4.4: a peer gets no role beyond those of its certificate."""
+"""Cases for section 4.4: a peer gets no role beyond those in its certificate."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dsdproto.wire.messages import Offers
 NEEDS = ("ROLES",)
 OTHERS = tuple(role for role in Role if role is not Role.DRAFTER)
 UNKNOWN = 0xC001
-"""A private role, odd: whoever does not know it ignores it (clause R-1)."""
+"""An odd private role, which a node that does not know it ignores (clause R-1)."""
 
 
 def _limited(t: LiveTestee, *names: str) -> Identity:
@@ -24,7 +24,7 @@ def _limited(t: LiveTestee, *names: str) -> Identity:
 
 
 async def _refused(peer: Peer) -> None:
-    """Its HELLO is answered with ERROR in the place of READY, so that no channel ever opens (clause C-4)."""
+    """Check that the peer's HELLO gets ERROR instead of READY, so that no channel ever opens (clause C-4)."""
     if peer.dialer:
         await peer.meet()
         await peer.say_hello()
@@ -36,7 +36,7 @@ async def _refused(peer: Peer) -> None:
 
 @every_role(
     "role-beyond-certificate",
-    "A drafter's certificate gets no link with any other role, alone or beside that of a drafter",
+    "A drafter's certificate is refused with any other role, alone or in addition to drafter",
     "RC-2",
     needs=NEEDS,
     bracket=True,
@@ -49,7 +49,7 @@ async def beyond(t: LiveTestee) -> None:
 
 @every_role(
     "dials-a-role-beyond-certificate",
-    "A dialer too refuses a drafter's certificate with another role",
+    "A dialer also refuses a drafter's certificate with another role",
     "RC-2",
     needs=(*NEEDS, *PEERS),
     bracket=True,
@@ -100,7 +100,7 @@ async def poses(t: LiveTestee) -> None:
 
 @link_case(
     "roles-of-certificate",
-    "A certificate gives each role that it names, and all if it names none; an unknown role needs none",
+    "A certificate grants the roles it names, or all if it names none; an unknown role needs no grant",
     "RC-1",
     "RC-2",
     needs=NEEDS,
@@ -114,7 +114,7 @@ async def given(t: LiveTestee) -> None:
     await (await t.connect(Role.CLIENT, Role.LEADER, Role.DRAFTER, Role.VERIFIER)).alive("RC-1")
 
 
-@link_case("unknown-role-of-certificate", "A name that nobody knows limits, and gives nothing", "RC-1", needs=NEEDS)
+@link_case("unknown-role-of-certificate", "A certificate with only an unknown role grants none", "RC-1", needs=NEEDS)
 async def unknown(t: LiveTestee) -> None:
     for name in ("painter", "LEADER"):
         await _refused(await t.connect(Role.LEADER, identity=_limited(t, name), greet=False))

@@ -1,4 +1,4 @@
-"""A client at the edges of a stream: where it begins, the last id of the vocabulary, and what comes behind its end."""
+"""Client cases for the boundaries of a stream: its start, the highest token id, and blocks after its end."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from dsdproto.wire.messages import Block, Close
 
 
 def _block(serving: Serving, *tokens: int) -> Block:
-    """The next one, with these tokens: a client cannot know that the target says others."""
+    """Return the next BLOCK with these tokens. A client cannot tell that the target would choose others."""
     asked = serving.block_of().origins is not None
     return serving.block_of(tokens=tokens, origins=bytes(len(tokens)) if asked else None)
 
 
 def _ordinary(serving: Serving) -> int:
-    """The highest id that is no stop token."""
+    """Return the highest token id that is not a stop token."""
     contract = serving.session.contract
     return next(token for token in reversed(range(contract.vocabulary_size)) if token not in contract.stop_tokens)
 
@@ -29,7 +29,7 @@ async def _taken(serving: Serving, *tokens: int) -> None:
 
 
 async def _refused(serving: Serving, *tokens: int) -> None:
-    await serving.say(_block(serving, *tokens), remark="wrong by S-8", wild=True)
+    await serving.say(_block(serving, *tokens), remark="violates S-8", wild=True)
     await serving.peer.refused(serving.channel, "S-8", ErrorCode.ADVANCE_INVALID)
 
 
@@ -52,7 +52,7 @@ async def leader_says_close(t: LiveTestee) -> None:
 
 
 @live_case(
-    "client/block-last-id", "The last id is taken; the next is refused at any place of a BLOCK", "S-8", bracket=True
+    "client/block-last-id", "The highest token id is valid, the next refused anywhere in a BLOCK", "S-8", bracket=True
 )
 async def block_last_id(t: LiveTestee) -> None:
     for place in (1, 2):
@@ -64,9 +64,7 @@ async def block_last_id(t: LiveTestee) -> None:
         await _refused(serving, *(outside if at == place else good for at in range(3)))
 
 
-@live_case(
-    "client/block-behind-stop", "A BLOCK behind one that ended with a stop token is refused", "S-8", bracket=True
-)
+@live_case("client/block-behind-stop", "A BLOCK after one that ended with a stop token is refused", "S-8", bracket=True)
 async def block_behind_stop(t: LiveTestee) -> None:
     serving = await serve(t)
     stops = serving.session.contract.stop_tokens
@@ -79,7 +77,7 @@ async def block_behind_stop(t: LiveTestee) -> None:
 
 
 @live_case(
-    "client/block-behind-length", "A BLOCK behind the one that reached max_tokens is refused", "S-8", bracket=True
+    "client/block-behind-length", "A BLOCK after the one that reached max_tokens is refused", "S-8", bracket=True
 )
 async def block_behind_length(t: LiveTestee) -> None:
     serving = await serve(t)

@@ -1,4 +1,4 @@
-"""Drafters come and go in one session: how many there are, what they are called, and that none is waited for."""
+"""Leader cases in which drafters join and leave a session: their limit, their numbers, and that none is awaited."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from dsdproto.wire.messages import Attach, Attached, Block, Close, Detach, Propo
 
 LEAVING = Detach(reason=int(DetachReason.LEAVING))
 NUMBERS = 255
-"""Of drafters in one session (clause S-18)."""
+"""Maximum number of drafters that one session can number (clause S-18)."""
 TRIES = 40
-"""Rounds within which a drafter that is always right is expected to bring a token."""
+"""Rounds within which a drafter that is always right is expected to contribute a token."""
 
 
-@live_case("leader/drafters-nearly-fit", "Size and all of the digest count, also of drafters that come late", "S-3")
+@live_case("leader/drafters-nearly-fit", "Vocabulary size and full digest must match, also for late drafters", "S-3")
 async def drafters_nearly_fit(t: LiveTestee) -> None:
     model, brake = t.own_model(), Brake(1)
     offer = model.drafter().offer()
@@ -45,7 +45,7 @@ async def drafters_nearly_fit(t: LiveTestee) -> None:
     await stream.finish()
 
 
-@live_case("leader/drafters-at-most-later", "`max_drafters` holds when drafters come late, and leave", "ROLE-1", "S-12")
+@live_case("leader/drafters-at-most-later", "`max_drafters` holds when drafters join late or leave", "ROLE-1", "S-12")
 async def drafters_at_most_later(t: LiveTestee) -> None:
     model, brake = t.own_model(), Brake(1)
     verifier = await hands.verifier(t, model, twist=brake)
@@ -55,7 +55,7 @@ async def drafters_at_most_later(t: LiveTestee) -> None:
     drafters: list[DrafterHand] = []
 
     async def seated() -> list[DrafterHand]:
-        """A DETACH that was sent before another one's ATTACH has come when its link has answered a PING."""
+        """Return the attached drafters. A PING on each link first flushes any DETACH that preceded a later ATTACH."""
         await trio.sleep(MOMENT)
         found = [each for each in drafters if each.peer.channels.open and not each.peer.ended]
         for each in found:
@@ -76,7 +76,7 @@ async def drafters_at_most_later(t: LiveTestee) -> None:
     await stream.finish()
 
 
-@live_case("leader/drafters-keep-silent", "No drafter is waited for: not for ATTACHED, a first draft or a next", "L-6")
+@live_case("leader/drafters-keep-silent", "The leader never waits for a drafter's ATTACHED or PROPOSE", "L-6")
 async def drafters_keep_silent(t: LiveTestee) -> None:
     async def once(hand: DrafterHand, seat: DraftSession) -> None:
         if not seat.nodes and seat.credit:
@@ -90,7 +90,7 @@ async def drafters_keep_silent(t: LiveTestee) -> None:
     await whole(t, solo(t, max_tokens=6))
 
 
-@live_case("leader/origins-alone", "Every BLOCK has `origins`, without drafters too", "S-18", needs=("ORIGINS",))
+@live_case("leader/origins-alone", "Every BLOCK has `origins`, even without drafters", "S-18", needs=("ORIGINS",))
 async def origins_alone(t: LiveTestee) -> None:
     await hands.verifier(t, t.own_model())
     for allowed in (0, 8):
@@ -98,7 +98,7 @@ async def origins_alone(t: LiveTestee) -> None:
 
 
 async def _heard(stream: Stream, brake: Brake, hand: DrafterHand) -> None:
-    """Round by round until a token comes from this drafter. The stream and the referee judge what it is called."""
+    """Run rounds until a token comes from this drafter. The stream and the referee check its drafter number."""
     for _ in range(TRIES):
         await hand.peer.alive("H-2")
         brake.let(1)
@@ -107,7 +107,7 @@ async def _heard(stream: Stream, brake: Brake, hand: DrafterHand) -> None:
             break
         if hand.peer.identity.node_id in [stream.known.get(number) for number in block.origins or b""]:
             return
-    raise Inconclusive(f"no token of {hand.peer.name} became part of the stream")
+    raise Inconclusive(f"no token from {hand.peer.name} entered the stream")
 
 
 @live_case(
@@ -115,7 +115,7 @@ async def _heard(stream: Stream, brake: Brake, hand: DrafterHand) -> None:
     needs=("ORIGINS",),
 )  # fmt: skip
 async def drafters_in_turn(t: LiveTestee) -> None:
-    """One of them drafts at a time. The first leaves by DETACH while the second is there, the second with its link."""
+    """One drafts at a time. The first sends DETACH while the second is attached; the second drops its link."""
     model, brake = t.own_model(), Brake(0)
     await hands.verifier(t, model, twist=brake)
     stream = await open_stream(t, solo(t, max_tokens=1000), origins=True)
@@ -138,7 +138,7 @@ async def drafters_in_turn(t: LiveTestee) -> None:
 
 
 async def _attached(peer: Peer) -> int | None:
-    """The channel of an ATTACH that comes in a moment."""
+    """Return the channel of an ATTACH that arrives shortly, or None."""
     await peer.alive("H-2")
     with trio.move_on_after(MOMENT):
         opened = await peer.next_opening(Attach)
@@ -147,11 +147,11 @@ async def _attached(peer: Peer) -> int | None:
 
 
 @live_case(
-    "leader/drafters-without-number", "When 255 drafters were named in a session, no other is attached", "S-18",
+    "leader/drafters-without-number", "After 255 drafters are numbered in a session, no other is attached", "S-18",
     needs=("ORIGINS",), since="draft-2", timeout=180.0, waits=10.0,
 )  # fmt: skip
 async def drafters_without_number(t: LiveTestee) -> None:
-    """Each comes while a VERIFY is held, proposes that round's tokens and one more, and goes when that is verified."""
+    """Each drafter joins while a VERDICT is withheld, proposes that round's tokens plus one, and leaves afterward."""
     model, brake = t.own_model(), Brake(0)
     verifier = await hands.verifier(t, model, twist=brake)
     stream = await open_stream(t, solo(t, temperature=0, max_tokens=1000), origins=True)
@@ -176,6 +176,6 @@ async def drafters_without_number(t: LiveTestee) -> None:
             await before.hang_up()
         before = peer
     else:
-        raise Skipped(f"the leader named only {len(stream.known)} of its drafters, so that numbers are left")
+        raise Skipped(f"the leader numbered only {len(stream.known)} drafters, so numbers did not run out")
     await stream.peer.send(Close(), stream.channel)
     await stream.finish()

@@ -1,4 +1,4 @@
-"""How sessions end at a leader: for which reason, at which token, who is let go, and who does not notice."""
+"""Leader cases for the end of a session: finish reason, last token, release of peers, and isolation of others."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PROMPT = (9, 5, 9)
 
 
 def _with_new_last(t: LiveTestee, model: Model, length: int) -> tuple[Session, int]:
-    """A session, and the token of that number in its stream, which is not there before."""
+    """Return a session and the token number ``length`` of its stream, which does not occur earlier."""
     while True:
         session = make_session(t.rng, model, prompt=PROMPT, max_tokens=length)
         *before, last = session.stream()[0]
@@ -29,7 +29,7 @@ def _with_new_last(t: LiveTestee, model: Model, length: int) -> tuple[Session, i
             return session, last
 
 
-@live_case("leader/finish-first-reason", "Of several reasons to end, END has the first; the prompt gives none", "S-9")
+@live_case("leader/finish-first-reason", "END has the first finish reason that applies; the prompt causes none", "S-9")
 async def finish_first_reason(t: LiveTestee) -> None:
     """The context is full with the third token. The prompt ends with a stop token."""
     model, room = t.own_model(), len(PROMPT) + 3
@@ -42,7 +42,7 @@ async def finish_first_reason(t: LiveTestee) -> None:
         await whole(t, Session(plain.id, contract, model, room), peer=peer)
 
 
-@live_case("leader/no-stop-token", "A model's token for the end of a text ends no stream that does not list it", "S-9")
+@live_case("leader/no-stop-token", "An end-of-text token that is not in `stop_tokens` does not end the stream", "S-9")
 async def no_stop_token(t: LiveTestee) -> None:
     model = replace(t.own_model(), e=40_000)
     await hands.verifier(t, model)
@@ -54,14 +54,14 @@ async def no_stop_token(t: LiveTestee) -> None:
 async def _closed(stream: Stream) -> None:
     await stream.peer.send(Close(), stream.channel)
     end = await stream.finish()
-    stream.peer.trial.expect("S-15", "END after CLOSE says another reason", int(Finish.CLOSED), end.finish)
+    stream.peer.trial.expect("S-15", "END after CLOSE has the wrong finish reason", int(Finish.CLOSED), end.finish)
 
 
 @live_case(
-    "leader/close-in-flight", "CLOSE is answered while a VERIFY is not; who never answered is let go", "S-15", "L-13"
+    "leader/close-in-flight", "CLOSE is answered with a VERIFY pending; silent peers are released", "S-15", "L-13"
 )
 async def close_in_flight(t: LiveTestee) -> None:
-    """The referee sees to RELEASE, and to DETACH for a drafter that has not said ATTACHED."""
+    """The referee checks RELEASE, and DETACH for the drafter that never sent ATTACHED."""
     await (await t.connect(Role.DRAFTER, models=(t.own_model().drafter().offer(),), name="mute")).alive("H-2")
     _, stream = await under_way(t, solo(t), Brake(2))
     await _closed(stream)
@@ -76,17 +76,17 @@ async def close_without_verifier(t: LiveTestee) -> None:
 
 
 async def _let_go(hand: VerifierHand | DrafterHand, kind: type) -> None:
-    """All channels that the leader opened here are closed."""
+    """Wait until the leader has closed all channels that it opened to this peer."""
     with trio.move_on_after(hand.t.trial.seconds()):
         while engaged(hand.peer):
             hand.peer.check()
             await trio.sleep(0.02)
         return
-    said = f"{hand.peer.name} is not let go after the end of the session"
+    said = f"{hand.peer.name} is not released after the session ends"
     raise Failed("L-13", said, kind.__name__.upper(), "nothing", timed=True)
 
 
-@live_case("leader/refused-lets-go", "A session that no verifier takes lets go of its drafters", "L-13", bracket=True)
+@live_case("leader/refused-lets-go", "Drafters are detached if no verifier accepts the session", "L-13", bracket=True)
 async def refused_lets_go(t: LiveTestee) -> None:
     async def take(_: Assign) -> Error:
         await drafter.peer.alive("H-2")
@@ -101,7 +101,7 @@ async def refused_lets_go(t: LiveTestee) -> None:
 
 
 @live_case(
-    "leader/fault-lets-go", "A client's fault ends its session: a later verifier and later drafters are let go",
+    "leader/fault-lets-go", "A client's violation ends its session; peers that joined late are also released",
     "L-13", "L-7", bracket=True,
 )  # fmt: skip
 async def fault_lets_go(t: LiveTestee) -> None:
@@ -111,7 +111,7 @@ async def fault_lets_go(t: LiveTestee) -> None:
     second = await hands.verifier(t, model, twist=Brake(1))
     await asked(second, 2, "L-4")
     drafters = [await hands.drafter(t, model.drafter(60_000, number), hands.silent) for number in (1, 2)]
-    await stream.peer.send(Block(position=3, tokens=(4,)), stream.channel, "is not a client's to say", wild=True)
+    await stream.peer.send(Block(position=3, tokens=(4,)), stream.channel, "not allowed from a client", wild=True)
     await broken_off(stream, "S-1", ErrorCode.MESSAGE_UNEXPECTED)
     await _let_go(second, Release)
     for drafter in drafters:
@@ -119,7 +119,7 @@ async def fault_lets_go(t: LiveTestee) -> None:
 
 
 @live_case(
-    "leader/others-go-on", "Faults in other sessions, on the same links, do not touch a session", "L-7", bracket=True
+    "leader/others-go-on", "Faults in other sessions on the same links do not affect a session", "L-7", bracket=True
 )
 async def others_go_on(t: LiveTestee) -> None:
     """One node verifies and drafts for all sessions, and there is no other. Each fault gets a session of its own."""
@@ -150,7 +150,7 @@ async def others_go_on(t: LiveTestee) -> None:
     streams.append(await open_stream(t, gone))
     for stream in streams:
         await stream.start()
-    await client.send(Block(position=3, tokens=(4,)), streams[1].channel, "is not a client's to say", wild=True)
+    await client.send(Block(position=3, tokens=(4,)), streams[1].channel, "not allowed from a client", wild=True)
     await streams[-1].peer.hang_up()
     await verifier.until(lambda: bool(verifier.errors), "V-6", "a verdict with a wrong digest is not refused")
     streams.insert(1, await open_stream(t, misled, peer=client))
@@ -161,5 +161,5 @@ async def others_go_on(t: LiveTestee) -> None:
         try:
             await stream.finish()
         except Failed as error:
-            said = f"a session suffers from a fault elsewhere: {error.finding.said}"
+            said = f"a fault in another session affects this one: {error.finding.said}"
             raise Failed("L-7", said, error.finding.wanted, error.finding.got) from error

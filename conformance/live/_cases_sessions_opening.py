@@ -1,4 +1,4 @@
-"""From OPEN to OPENED: whom a leader gives a session to, and what its client is told."""
+"""Leader cases from OPEN to OPENED: which peers are given a session, and what the client receives."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ RESERVED = range(0x5C, 0x70)
 """Message types of later commit profiles (clause K-5)."""
 
 
-@live_case("leader/open-twice-early", "A session that waits for ASSIGNED is running already; it runs on", "S-1")
+@live_case("leader/open-twice-early", "A duplicate OPEN before ASSIGNED is refused; the first session continues", "S-1")
 async def open_twice_early(t: LiveTestee) -> None:
-    """The second OPEN has another contract: the id alone counts."""
+    """The second OPEN has a different contract, because only the session id counts."""
     answer = trio.Event()
 
     async def take(_: Assign) -> None:
@@ -43,31 +43,31 @@ async def open_twice_early(t: LiveTestee) -> None:
 
 
 @live_case(
-    "leader/client-says-wrong-early", "What only a leader says is refused before OPENED too", "S-1", "L-13",
+    "leader/client-says-wrong-early", "Leader-only messages from a client are refused before OPENED too", "S-1", "L-13",
     bracket=True,
 )  # fmt: skip
 async def client_says_wrong_early(t: LiveTestee) -> None:
-    """The verifier never answers. It is let go all the same."""
+    """The verifier never answers, but must still get RELEASE."""
     verifier = await t.connect(Role.VERIFIER, models=(t.own_model().offer(),))
     await verifier.alive("H-2")
     peer = await t.connect(Role.CLIENT)
     for message in (Block(position=3, tokens=(4,)), End(finish=int(Finish.CLOSED), position=3, digest=bytes(32))):
         stream = await open_stream(t, solo(t), peer=peer)
         channel, _ = await verifier.opening(Assign, "L-1")
-        await peer.send(message, stream.channel, "is not a client's to say", wild=True)
+        await peer.send(message, stream.channel, "not allowed from a client", wild=True)
         await broken_off(stream, "S-1", ErrorCode.MESSAGE_UNEXPECTED)
         await verifier.expect(Release, channel, "L-13")
 
 
 @live_case(
-    "leader/open-nearly-right", "OPEN is refused for one bit of a digest, a size, or the high byte of a number",
+    "leader/open-nearly-right", "OPEN is refused if a digest bit, the vocabulary size or a code's high byte is wrong",
     "S-3", "S-4", "K-1", bracket=True,
 )  # fmt: skip
 async def open_nearly_right(t: LiveTestee) -> None:
     model = t.own_model()
     verifier = await t.connect(Role.VERIFIER, models=(model.offer(),))
     await verifier.alive("H-2")
-    shun(t, verifier, "L-1", "its contract has to be refused")
+    shun(t, verifier, "L-1", "the contract must be refused")
     peer = await t.connect(Role.CLIENT)
     contracts: tuple[tuple[str, ErrorCode, dict[str, Any]], ...] = (
         ("S-3", ErrorCode.VOCABULARY_MISMATCH, {"model": "", "vocabulary_size": model.v + 1}),
@@ -80,14 +80,14 @@ async def open_nearly_right(t: LiveTestee) -> None:
         await peer.refused(stream.channel, clause, code)
 
 
-@live_case("leader/open-says-what-there-is", "The refusal of an unknown model names a model that is there", "L-3")
+@live_case("leader/open-says-what-there-is", "The refusal of an unknown model names an available one", "L-3")
 async def open_says_what_there_is(t: LiveTestee) -> None:
-    """Verifiers of other cases are there as well, so any model of TM-1 will do."""
+    """Other cases' verifiers are connected too, so any TM-1 model will do."""
     await hands.verifier(t, t.own_model())
     stream = await open_stream(t, solo(t, model="no-such-model"))
     error = await stream.peer.refused(stream.channel, "L-3", ErrorCode.MODEL_UNAVAILABLE)
     if "tm-1" not in error.text:
-        raise Failed("L-3", "the refusal does not say what there is", t.own_model().name, error.text)
+        raise Failed("L-3", "the refusal does not name an available model", t.own_model().name, error.text)
 
 
 def _refusal_passed_on(name: str, title: str, codes: tuple[int, int], **more: Any) -> None:
@@ -108,7 +108,7 @@ def _refusal_passed_on(name: str, title: str, codes: tuple[int, int], **more: An
         got = await stream.peer.expect(Error, stream.channel, "L-3")
         if not said or (got.code, got.clause) != (said[-1].code, said[-1].clause) or said[-1].text not in got.text:
             wanted = described(said[-1]) if said else "ASSIGN"
-            raise Failed("L-3", "the client is not told what the last verifier said", wanted, described(got))
+            raise Failed("L-3", "the client does not get the last verifier's refusal", wanted, described(got))
 
     live_case(f"leader/{name}", title, "L-3", bracket=True, **more)(check)
 
@@ -120,14 +120,14 @@ _refusal_passed_on(
 )
 _refusal_passed_on(
     "verifiers-refuse-oddly",
-    "A verifier's refusal reaches the client with its code, though the leader does not know that",
+    "A verifier's refusal reaches the client with its code, even one that the leader does not know",
     (0x7FFE, 0x7FFF),
     since="draft-4",
 )
 
 
 def _assigned_refused(name: str, title: str, clause: str, code: ErrorCode, **answer: Any) -> None:
-    """``answer``: fields of ASSIGNED; a callable is given the model that was offered."""
+    """Register a case. ``answer`` overrides fields of ASSIGNED; a callable value is called with the offered model."""
 
     async def check(t: LiveTestee) -> None:
         model = t.own_model()
@@ -144,7 +144,7 @@ _assigned_refused(
     model=lambda model: f"{model.name}0",
 )  # fmt: skip
 _assigned_refused(
-    "no-profile", "ASSIGNED that claims no profile is refused where the contract has one", "S-6",
+    "no-profile", "ASSIGNED without a profile is refused if the contract has one", "S-6",
     ErrorCode.PROFILE_MISMATCH, profile=NO_PROFILE,
 )  # fmt: skip
 _assigned_refused(
@@ -162,7 +162,7 @@ async def opened_names_who_answered(t: LiveTestee) -> None:
     stream = await open_stream(t, solo(t, model="", max_tokens=4))
     arrival = await stream.peer.anything(stream.channel, "S-1", "OPENED")
     if not isinstance(arrival.message, Opened):
-        raise Skipped("the leader asks no second verifier")
+        raise Skipped("the leader does not try a second verifier")
     stream.peer.put_back(arrival)
     opened = await stream.start()
     named = [hand.model for hand in both if (hand.model.name, hand.model.profile) == (opened.model, opened.profile)]
@@ -173,10 +173,10 @@ async def opened_names_who_answered(t: LiveTestee) -> None:
 
 
 @live_case(
-    "leader/offers-that-do-not-fit", "Neither the first verifier nor a later one has an offer that is off", "L-1"
+    "leader/offers-that-do-not-fit", "No verifier with a mismatched offer is assigned, at first or on failover", "L-1"
 )
 async def offers_that_do_not_fit(t: LiveTestee) -> None:
-    """The verifiers that fit have that offer as their second one."""
+    """The matching verifiers list the matching offer second."""
     model = t.own_model()
     offer = model.offer()
     wrong = {
@@ -188,7 +188,7 @@ async def offers_that_do_not_fit(t: LiveTestee) -> None:
     for what, each in wrong.items():
         decoy = await t.connect(Role.DRAFTER, Role.VERIFIER, models=(each,), name="decoy")
         await decoy.alive("H-2")
-        shun(t, decoy, "L-1", f"its offer has another {what}", (Assign,))
+        shun(t, decoy, "L-1", f"its offer has the wrong {what}", (Assign,))
 
     async def fitting() -> Peer:
         peer = await t.connect(Role.VERIFIER, models=(wrong["model name"], offer))
@@ -208,12 +208,12 @@ async def offers_that_do_not_fit(t: LiveTestee) -> None:
     await stream.finish()
 
 
-@live_case("leader/max-payload-by-a-little", "Who cannot be sent ATTACH or ASSIGN is left out; others work", "L-11")
+@live_case("leader/max-payload-by-a-little", "Peers whose max_payload is below ATTACH or ASSIGN are skipped", "L-11")
 async def max_payload_by_a_little(t: LiveTestee) -> None:
-    """The prompt alone would fit. The first verifier is lost; another that takes enough comes later."""
+    """The prompt alone would fit. The first verifier is lost; another with a large enough limit connects later."""
     model, room = t.own_model(), 1 << 15
     if (await t.hello()).limits.max_payload < 2 * LEAST_PAYLOAD:
-        raise Skipped("the leader itself does not take so long an OPEN")
+        raise Skipped("the leader's own max_payload is too small for this OPEN")
 
     async def small(role: Role, offer: ModelOffer) -> None:
         peer = await t.connect(role, models=(offer,), max_payload=LEAST_PAYLOAD, name=f"small-{role.name.lower()}")
@@ -233,7 +233,7 @@ async def max_payload_by_a_little(t: LiveTestee) -> None:
     await (await t.connect(Role.VERIFIER, models=(model.offer(room),))).opening(Assign, "L-4")
 
 
-@live_case("leader/latecomers-get-nothing", "Who connects after a session has ended is not told of it", "ROLE-1")
+@live_case("leader/latecomers-get-nothing", "A peer that connects after a session has ended is not sent it", "ROLE-1")
 async def latecomers_get_nothing(t: LiveTestee) -> None:
     """One session is complete, one closed, and one was refused."""
     model = t.own_model()
@@ -246,7 +246,7 @@ async def latecomers_get_nothing(t: LiveTestee) -> None:
     await closed.peer.send(Close(), closed.channel)
     await closed.finish()
     late = await t.connect(Role.DRAFTER, Role.VERIFIER, models=(model.drafter().offer(), model.offer()))
-    shun(t, late, "ROLE-1", "that was over before it came", (Assign, Attach))
+    shun(t, late, "ROLE-1", "it ended before this peer connected", (Assign, Attach))
     await late.alive("H-2")
     await trio.sleep(MOMENT)
 

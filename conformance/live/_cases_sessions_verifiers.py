@@ -1,4 +1,4 @@
-"""A session goes from one verifier to the next: what each is given, who may go on, and for how long a leader waits."""
+"""Leader cases for verifier failover: what each verifier receives, which may continue, and how long a leader waits."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ USUAL_WAIT = 10.0
 
 
 @live_case(
-    "leader/verifiers-in-turn", "Each later verifier gets the contract, the model's name and all that was verified",
+    "leader/verifiers-in-turn", "Each replacement verifier gets the contract, the model name and all verified tokens",
     "L-4", "S-5", "S-12", "K-4",
 )  # fmt: skip
 async def verifiers_in_turn(t: LiveTestee) -> None:
-    """They are lost before their first verdict, and after some. The contract names no model."""
+    """One verifier is lost before its first verdict, the others after a few. The contract names no model."""
     session = solo(t, model="", profile=t.own_model().profile, max_tokens=8)
     hand, stream = await under_way(t, session, Brake(0))
     for rounds in (2, 3, 8):
@@ -51,18 +51,18 @@ async def verifiers_in_turn(t: LiveTestee) -> None:
         assign = hand.assigns[0]
         hands.same_contract(assign, session)
         t.trial.expect("S-5", "ASSIGN does not name the model of OPENED", session.model.name, assign.model)
-        t.trial.expect("L-4", "`committed` of ASSIGN is not all that was verified", verified, assign.committed)
+        t.trial.expect("L-4", "`committed` of ASSIGN is not the verified stream", verified, assign.committed)
         await asked(hand, min(rounds + 1, 8 - len(verified)))
     await stream.finish()
 
 
-@live_case("leader/next-verifiers-fail", "A session outlives verifiers that refuse it, or are lost unanswered", "L-4")
+@live_case("leader/next-verifiers-fail", "A session survives verifiers that refuse ASSIGN or never answer", "L-4")
 async def next_verifiers_fail(t: LiveTestee) -> None:
     model = t.own_model()
     first, stream = await under_way(t, solo(t, max_tokens=5), Brake(2))
     full = await answering(t, NO_ROOM)
     await first.peer.hang_up()
-    await full.until(lambda: bool(full.assigns), "L-4", "a verifier that is there is not asked to go on")
+    await full.until(lambda: bool(full.assigns), "L-4", "an available verifier gets no ASSIGN")
     mute = await t.connect(Role.VERIFIER, models=(model.offer(),))
     await mute.opening(Assign, "L-4")
     await mute.hang_up()
@@ -71,7 +71,7 @@ async def next_verifiers_fail(t: LiveTestee) -> None:
 
 
 @live_case(
-    "leader/verifier-lost-again", "After a second loss the wait ends too, though verifiers come that have no room",
+    "leader/verifier-lost-again", "The wait after a second verifier loss times out, even as full verifiers join",
     "L-4", bracket=True, waits=USUAL_WAIT,
 )  # fmt: skip
 async def verifier_lost_again(t: LiveTestee) -> None:
@@ -90,7 +90,7 @@ async def verifier_lost_again(t: LiveTestee) -> None:
 
 
 @live_case(
-    "leader/verifier-found-in-time", "A session that found a verifier outlives the time that it would have waited",
+    "leader/verifier-found-in-time", "Finding a replacement verifier cancels the session's timeout",
     "L-4", waits=USUAL_WAIT + 1,
 )  # fmt: skip
 async def verifier_found_in_time(t: LiveTestee) -> None:
@@ -109,10 +109,10 @@ async def verifier_found_in_time(t: LiveTestee) -> None:
 
 
 @live_case(
-    "leader/one-verifier-at-a-time", "While a VERIFY is outstanding no other is sent, whoever comes", "L-1", "L-10"
+    "leader/one-verifier-at-a-time", "No second VERIFY while one is outstanding, even if new peers join", "L-1", "L-10"
 )
 async def one_verifier_at_a_time(t: LiveTestee) -> None:
-    """A leader may move the session; then the first verifier's channel is closed."""
+    """A leader may move the session, but must then close the first verifier's channel."""
     model, brake = t.own_model(), Brake(1)
     first, stream = await under_way(t, solo(t, max_tokens=6), brake)
     second = await hands.verifier(t, model, twist=brake)
@@ -127,7 +127,7 @@ async def one_verifier_at_a_time(t: LiveTestee) -> None:
 
 
 def _successor_refused(name: str, title: str, answer: Callable[[Model], dict[str, Any]], *codes: ErrorCode) -> None:
-    """The second verifier offers the target of the first, and answers otherwise. The contract names no target."""
+    """The second verifier offers the first one's target, but its ASSIGNED differs. The contract names no target."""
 
     async def check(t: LiveTestee) -> None:
         first, stream = await under_way(t, solo(t, model="", max_tokens=5), Brake(2))
@@ -152,12 +152,12 @@ _successor_refused(
     "other-model",
     "A later ASSIGNED with another model's name is refused",
     lambda model: {"model": f"{model.name}0"},
-    ErrorCode.MODEL_UNAVAILABLE,  # S-14 has this code for another model
+    ErrorCode.MODEL_UNAVAILABLE,  # S-14 prescribes this code for a different model.
 )
 
 
 async def _unclaimed(t: LiveTestee, model: Model, **options: Any) -> VerifierHand:
-    """A verifier that gives the text of the case's own target, and claims no profile."""
+    """Connect a verifier that sends the `profile_text` of the case's own target but claims no profile."""
     text = t.own_model().profile_text
     peer = await t.connect(Role.VERIFIER, models=(replace(model.offer(), profile=None, profile_text=text),))
 
@@ -179,21 +179,19 @@ async def _orphaned_without_profile(t: LiveTestee) -> Stream:
     return stream
 
 
-@live_case(
-    "leader/no-profile-same-name", "Without a profile a stream goes on under its model's name, and no other", "L-5"
-)
+@live_case("leader/no-profile-same-name", "Without a profile, a stream fails over only to the same model name", "L-5")
 async def no_profile_same_name(t: LiveTestee) -> None:
     stream = await _orphaned_without_profile(t)
     other = await _unclaimed(t, replace(t.own_model(), s=8))
     await trio.sleep(MOMENT)
     if other.requests:
-        raise Failed("L-5", "a verifier of another model goes on with the stream", "nothing", other.requests[0])
+        raise Failed("L-5", "a verifier of another model continues the stream", "nothing", other.requests[0])
     await asked(await _unclaimed(t, t.own_model()), 1, "L-5")
     await stream.finish()
 
 
 @live_case(
-    "leader/no-profile-then-one", "A stream without a profile goes on at a verifier that claims one for the same text",
+    "leader/no-profile-then-one", "A stream without a profile may move to a verifier with one of the same text",
     "L-5", since="draft-4",
 )  # fmt: skip
 async def no_profile_then_one(t: LiveTestee) -> None:
@@ -202,9 +200,9 @@ async def no_profile_then_one(t: LiveTestee) -> None:
     await stream.finish()
 
 
-@live_case("leader/context-of-the-successor", "CONTEXT_FULL goes by the verifier that has the session now", "S-9")
+@live_case("leader/context-of-the-successor", "CONTEXT_FULL depends on the current verifier's max_context", "S-9")
 async def context_of_the_successor(t: LiveTestee) -> None:
-    """A smaller context ends the stream earlier; with a larger one it goes on beyond the first."""
+    """A smaller context ends the stream earlier; a larger one lets it pass the first verifier's limit."""
     for before, after in ((40, 5), (4, 40)):
         session = make_session(t.rng, Model(t.site.vocabulary()), max_tokens=8)
         first, stream = await under_way(t, session, Brake(2), max_context=session.position + before)

@@ -1,4 +1,4 @@
-"""What verifiers and drafters make of a contract: at the edges of what they take, and what they say of themselves."""
+"""Cases for how verifiers and drafters validate a contract, and how they describe their models."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from dsdproto.wire.codec import encode_payload, type_of
 from dsdproto.wire.messages import Assigned, Error, Open, Verdict, Verify
 
 PROFILE_TEXT = re.compile(r"weights=([0-9a-fA-F]{64}|none)\ndtype=[^\n]*\nkernels=[^\n]*\nthreads=[^\n]*\n")
-"""Clause S-16."""
+"""The required format of `profile_text` (clause S-16)."""
 
 
 async def _refusal(t: LiveTestee, peer: Peer, session: Session, clause: str, code: ErrorCode) -> Error:
@@ -45,7 +45,7 @@ async def _nearly_right(t: LiveTestee) -> None:
 
 
 async def _vocabularies_told(t: LiveTestee) -> None:
-    """No form is prescribed: a size in decimal or hexadecimal will do, and the first three bytes of a digest."""
+    """No format is prescribed, so accept a decimal or hexadecimal size and the first three bytes of a digest."""
     model = await t.model()
     size, digest = model.v + 1237, t.rng.randbytes(32)
     session = await t.session(vocabulary_size=size, vocabulary_digest=digest)
@@ -53,28 +53,28 @@ async def _vocabularies_told(t: LiveTestee) -> None:
     plain = re.sub(r"[,_: ]", "", text).lower()
     for whose, number, start in (("the contract's", size, digest[:3]), ("its own", model.v, model.digest[:3])):
         if str(number) not in plain and f"{number:x}" not in plain:
-            raise Failed("S-3", f"the text does not give the size of {whose} vocabulary", number, text)
+            raise Failed("S-3", f"the ERROR text lacks the size of {whose} vocabulary", number, text)
         if start.hex() not in plain and not any(
             form(start).decode() in text for form in (b64encode, urlsafe_b64encode)
         ):
-            raise Failed("S-3", f"the text does not give the digest of {whose} vocabulary", start.hex(), text)
+            raise Failed("S-3", f"the ERROR text lacks the digest of {whose} vocabulary", start.hex(), text)
 
 
 for _name in ("verifier/assign", "drafter/attach"):
     live_case(
-        f"{_name}-nearly-right", "A contract is refused for a smaller vocabulary, one bit, or a method's high byte",
+        f"{_name}-nearly-right", "A contract is refused for a wrong vocabulary size, digest bit or method high byte",
         "S-3", "S-4", bracket=True,
     )(_nearly_right)  # fmt: skip
-    live_case(f"{_name}-vocabularies-told", "The refusal of a vocabulary gives both", "S-3")(_vocabularies_told)
+    live_case(f"{_name}-vocabularies-told", "VOCABULARY_MISMATCH describes both sides", "S-3")(_vocabularies_told)
 
 
 async def _keys_refused(peer: Peer, message: Any) -> None:
-    """The message's contract, which has key 2, gets an odd key; then its Sampling does."""
+    """Check that an unknown odd key is refused in the message's contract (key 2), and then in its Sampling."""
     for in_sampling in (False, True):
         item: Any = cbor.decode(encode_payload(message))
         (item[2][2] if in_sampling else item[2])[63] = 0
         channel = peer.channel()
-        await peer.frame(type_of(message), channel, cbor.encode(item), "wrong by S-12")
+        await peer.frame(type_of(message), channel, cbor.encode(item), "violates S-12")
         await peer.refused(channel, "S-12", ErrorCode.MESSAGE_INVALID)
 
 
@@ -99,7 +99,7 @@ async def enlist_contract_key(t: LiveTestee) -> None:
     await _keys_refused(await group.link(0), group.enlist_of(0))
 
 
-@live_case("drafter/contract-with-profile", "The names of prefixes hold the contract's `profile`", "S-2", "S-4")
+@live_case("drafter/contract-with-profile", "Prefix digests include the contract's `profile`", "S-2", "S-4")
 async def contract_with_profile(t: LiveTestee) -> None:
     model = await t.model()
     session = await t.session(profile=model.target.profile, max_tokens=40)
@@ -107,7 +107,7 @@ async def contract_with_profile(t: LiveTestee) -> None:
 
 
 @live_case(
-    "verifier/assign-nearly-the-profile", "A profile is refused for its last bit, as zeros, and without a model's name",
+    "verifier/assign-nearly-the-profile", "A profile that is one bit off or all zeros is refused, even with no model",
     "S-6", bracket=True,
 )  # fmt: skip
 async def assign_nearly_the_profile(t: LiveTestee) -> None:
@@ -118,35 +118,33 @@ async def assign_nearly_the_profile(t: LiveTestee) -> None:
     await _refusal(t, peer, await t.session(profile=last_bit(own), model=""), "S-6", ErrorCode.PROFILE_MISMATCH)
 
 
-@live_case(
-    "verifier/profile-and-text", "A profile is the digest of a text of four lines, in offer and ASSIGNED", "S-16"
-)
+@live_case("verifier/profile-and-text", "In offers and ASSIGNED, a profile is the digest of a four-line text", "S-16")
 async def profile_and_text(t: LiveTestee) -> None:
-    """This holds of any target, TM-1 or not."""
+    """This applies to any target, not only TM-1."""
     peer = await t.connect()
     for offer in [each for each in (await t.hello()).models if each.role == Role.VERIFIER]:
         changes = {"vocabulary_size": offer.vocabulary_size, "vocabulary_digest": offer.vocabulary_digest}
         session = await t.session(model=offer.name, prompt=(0,), **changes)
         answer = await peer.expect(Assigned, await peer.open(assign_of(session)), "V-1")
         if offer.profile == NO_PROFILE:
-            raise Failed("S-16", "an offer without a profile leaves the field out", "no `profile`", offer.profile)
+            raise Failed("S-16", "an offer without a profile must omit the field", "no `profile`", offer.profile)
         t.trial.expect(
             "S-16", "ASSIGNED has another profile than the offer", offer.profile or NO_PROFILE, answer.profile
         )
         if answer.profile == NO_PROFILE:
             continue
         if not PROFILE_TEXT.fullmatch(answer.profile_text):
-            raise Failed("S-16", "the profile's text has another form", PROFILE_TEXT.pattern, answer.profile_text)
+            raise Failed("S-16", "`profile_text` has the wrong format", PROFILE_TEXT.pattern, answer.profile_text)
         digest = sha256(answer.profile_text.encode()).digest()
         t.trial.expect("S-16", "the profile is not the SHA-256 of its text", digest, answer.profile)
 
 
 @live_case(
-    "verifier/context-edges", "`committed` counts for the context; a prefix that leaves room for one token is taken",
+    "verifier/context-edges", "`committed` counts toward the context; a prefix that leaves one token is accepted",
     "S-7", "S-9",
 )  # fmt: skip
 async def context_edges(t: LiveTestee) -> None:
-    """The one token fills the context and is the last of max_tokens, which is the earlier reason."""
+    """The one token both fills the context and reaches max_tokens, which takes precedence as the finish reason."""
     peer, limit = await t.connect(), await t.max_context()
     require_short(limit)
     for position in (limit, limit + 1):
@@ -158,18 +156,18 @@ async def context_edges(t: LiveTestee) -> None:
 
 
 @live_case(
-    "verifier/own-rule", "Under OWN a verifier refuses, or does not judge by seed and temperature", "S-22", "S-4"
+    "verifier/own-rule", "A verifier refuses the method OWN, or ignores seed and temperature under it", "S-22", "S-4"
 )
 async def own_rule(t: LiveTestee) -> None:
-    """At this temperature no other rule says the tokens of the coupled one for so long."""
+    """At this temperature, no other rule would match the coupled rule for so many tokens."""
     peer, session = await t.connect(), await t.session(method=int(Method.OWN), temperature=10 << 16, max_tokens=40)
     channel = await peer.open(assign_of(session))
     answer = (await peer.anything(channel, "V-1", "ASSIGNED or ERROR")).message
     if isinstance(answer, Error):
-        t.trial.expect("S-4", "OWN is refused with another code", int(ErrorCode.METHOD_UNSUPPORTED), answer.code)
+        t.trial.expect("S-4", "OWN is refused with the wrong code", int(ErrorCode.METHOD_UNSUPPORTED), answer.code)
         return
     if not session.model.known:
-        raise Skipped("the suite does not know what this target says by the coupled rule")
+        raise Skipped("the suite cannot predict this target's tokens under the coupled rule")
     coupled = replace(session.contract.sampling, method=int(Method.COUPLED))
     twin = Session(session.id, replace(session.contract, sampling=coupled), session.model)
     for number, token in enumerate(twin.ahead(32), 1):
@@ -177,4 +175,4 @@ async def own_rule(t: LiveTestee) -> None:
         if (await peer.expect(Verdict, channel, "V-10")).token != token:
             return
         session.extend((token,))
-    raise Failed("S-22", "under OWN the tokens are those of seed and temperature", "its own rule", "the coupled one")
+    raise Failed("S-22", "under OWN the tokens follow seed and temperature", "its own rule", "the coupled one")

@@ -1,4 +1,4 @@
-"""What a verifier has to forget of a session that is over, and who may go on from the rest (clauses V-12, V-20)."""
+"""Cases for what a verifier must discard after a session, and who may reuse cached prefixes (clauses V-12, V-20)."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ from conformance.verdict import Failed, Skipped
 from dsdproto.registry import ErrorCode
 from dsdproto.wire.messages import Error
 
-ENOUGH = Error(code=int(ErrorCode.COMPUTE_FAILED), clause="L-8", text="enough, says the suite")
+ENOUGH = Error(code=int(ErrorCode.COMPUTE_FAILED), clause="L-8", text="stopped by the suite")
 LINKS, SESSIONS = 5, 54
-"""So many links with so many sessions each, one after the other. A link may have 64 refusals at once (clause C-11)."""
+"""Number of links, and of consecutive sessions on each. A link may have a burst of 64 refusals (clause C-11)."""
 ALIKE = 200
-"""Tokens with which prompts begin alike: enough to be worth keeping."""
+"""Length in tokens of the prefix that prompts share: long enough to be worth caching."""
 KEPT = 10.0
 """Seconds for which a prefix may outlive its link (clause V-12)."""
 
 
-# ---------------------------------------------------------------- room
+# ---------------------------------------------------------------- capacity
 
 
 def _room(name: str, title: str, end: Callable[[Assignment], Awaitable[None]]) -> None:
-    """The links stay: their loss would make room too."""
+    """Register a case that ends many sessions with ``end``. Links stay open, as closing them also frees capacity."""
 
     async def check(t: LiveTestee) -> None:
         session = await t.session(max_tokens=1)
@@ -47,7 +47,7 @@ def _room(name: str, title: str, end: Callable[[Assignment], Awaitable[None]]) -
                 except Failed as failed:
                     if "OVERLOADED" not in failed.finding.got:
                         raise
-                    raise Failed("V-12", "sessions that are over keep their room", "ASSIGNED", "OVERLOADED") from failed
+                    raise Failed("V-12", "ended sessions still use capacity", "ASSIGNED", "OVERLOADED") from failed
                 await end(work)
 
     verifier_case(f"room-after-{name}", title, "V-12", "V-9", serial="lives")(check)
@@ -63,20 +63,20 @@ async def _failed(work: Assignment) -> None:
 
 
 async def _refused(work: Assignment) -> None:
-    await work.peer.send(replace(work.request(), base=bytes(16)), work.channel, "wrong by V-4")
+    await work.peer.send(replace(work.request(), base=bytes(16)), work.channel, "violates V-4")
     await work.peer.refused(work.channel, "V-4", ErrorCode.PREFIX_UNKNOWN)
 
 
-_room("finish", "Hundreds of streams end and are released: each makes room", _finished)
-_room("error", "Hundreds of sessions end by an ERROR of the leader: each makes room", _failed)
-_room("refusal", "Hundreds of sessions end by an ERROR of the verifier: each makes room", _refused)
+_room("finish", "Hundreds of streams finish and are released: each frees its capacity", _finished)
+_room("error", "Hundreds of sessions end with the leader's ERROR: each frees its capacity", _failed)
+_room("refusal", "Hundreds of sessions end with the verifier's ERROR: each frees its capacity", _refused)
 
 
 # ---------------------------------------------------------------- computed prefixes
 
 
 async def _alike(t: LiveTestee, count: int) -> list[Session]:
-    """Sessions whose prompts begin alike, and as no other case's."""
+    """Return sessions whose prompts share a prefix that no other case uses."""
     model = await t.model()
     if await t.max_context() < 2 * ALIKE:
         raise Skipped(f"max_context is below {2 * ALIKE}")
@@ -85,7 +85,7 @@ async def _alike(t: LiveTestee, count: int) -> list[Session]:
 
 
 async def _read(peer: Peer, session: Session, domain: bytes | None = None) -> tuple[Assignment, int]:
-    """One round from the prompt, and how many positions the verifier says that it had before."""
+    """Run the first round. Return the assignment and the number of positions that the verifier reports as cached."""
     work = await assign(peer, replace(session, committed=[]), domain=domain)
     return work, (await work.ask()).cached or 0
 
@@ -93,33 +93,33 @@ async def _read(peer: Peer, session: Session, domain: bytes | None = None) -> tu
 async def _unknown(peer: Peer, session: Session, domain: bytes | None, clause: str, what: str) -> Assignment:
     work, had = await _read(peer, session, domain)
     if had:
-        raise Failed(clause, f"the verifier goes on from {what}", "`cached` 0", had)
+        raise Failed(clause, f"the verifier reuses the cache of {what}", "`cached` 0", had)
     return work
 
 
-@verifier_case("domains-apart", "Nothing is shared with another domain, and nothing without one", "V-20", "V-12")
+@verifier_case("domains-apart", "No cache is shared across domains, or without a domain", "V-20", "V-12")
 async def domains_apart(t: LiveTestee) -> None:
     peer, ours = await t.connect(), t.rng.randbytes(32)
     for running in (True, False):
         for session, domain in zip(await _alike(t, 4), (ours, last_bit(ours), None, None)):
-            what = f"a session that is {'running' if running else 'released'}, and not of its domain"
+            what = f"a {'running' if running else 'released'} session outside the domain"
             work = await _unknown(peer, session, domain, "V-20", what)
             if not running:
                 await work.release()
 
 
-@verifier_case("forgotten", "Nothing is left after ERROR, nor after RELEASE without a domain", "V-12", "V-20")
+@verifier_case("forgotten", "Nothing stays cached after ERROR, or after RELEASE without a domain", "V-12", "V-20")
 async def forgotten(t: LiveTestee) -> None:
     peer = await t.connect()
     for domain, end in ((None, Assignment.release), (t.rng.randbytes(32), _failed)):
         (session,) = await _alike(t, 1)
         await end((await _read(peer, session, domain))[0])
         await peer.alive("H-2")
-        await _unknown(peer, session, domain, "V-12", "a session that it had to forget")
+        await _unknown(peer, session, domain, "V-12", "a session that it had to discard")
 
 
 @verifier_case(
-    "forgotten-with-the-link", "After the loss of a link a prefix is kept for its contract alone, and for ten seconds",
+    "forgotten-with-the-link", "After a link is lost, a prefix is cached only for its contract and at most 10 s",
     "V-12", "V-20", waits=KEPT + 3,
 )  # fmt: skip
 async def forgotten_with_the_link(t: LiveTestee) -> None:
@@ -128,7 +128,7 @@ async def forgotten_with_the_link(t: LiveTestee) -> None:
     for session in (soon, late):
         await _read(lost, session)
     await lost.hang_up()
-    await trio.sleep(0.2)  # the testee sees the end of the link meanwhile
+    await trio.sleep(0.2)  # Let the verifier notice that the link is closed.
     await _unknown(peer, other, None, "V-12", "the prefix of another contract, whose link was lost")
     if (await _read(peer, soon))[1]:
         await peer.leave()
@@ -146,4 +146,4 @@ async def rows_that_are_known(t: LiveTestee) -> None:
     verdict = await (await assign(peer, second, domain=domain)).ask()
     most = len(second.prompt) - (verdict.cached or 0) + 1
     if verdict.cached and (verdict.rows or 0) > most:
-        raise Failed("V-20", "`rows` counts positions that `cached` says were known", f"at most {most}", verdict.rows)
+        raise Failed("V-20", "`rows` counts positions that were reported as `cached`", f"at most {most}", verdict.rows)

@@ -1,4 +1,4 @@
-"""Section 14 as it binds a leader: what it asks of a first and of a later verifier, and which verdicts it takes."""
+"""Leader cases for section 14: what it sends to the first and to later verifiers, and which verdicts it accepts."""
 
 from __future__ import annotations
 
@@ -24,25 +24,25 @@ from dsdproto.wire.codec import encode_payload
 from dsdproto.wire.messages import Error, Progress, Release, Verdict, Verify
 
 INVALID, UNEXPECTED = ErrorCode.VERDICT_INVALID, ErrorCode.MESSAGE_UNEXPECTED
-ASTRAY = Error(code=int(ErrorCode.PREFIX_UNKNOWN), clause="V-4", text="another prefix, says the suite")
+ASTRAY = Error(code=int(ErrorCode.PREFIX_UNKNOWN), clause="V-4", text="simulated by the suite")
 
 Lie = Callable[[Verdict, Session, Verify], Any]
-"""(right answer, session, request) -> what is said in its place; None or False: the truth, for now."""
+"""Maps (correct verdict, session, request) to the message to send instead, or to None or False to stay honest."""
 
 
 async def in_turn(
     t: LiveTestee, session: Session, verifiers: Sequence[dict[str, Any]], **options: Any
 ) -> list[VerifierHand]:
-    """A whole stream, which has to begin at the first of these verifiers: each comes when the one before has ASSIGN.
+    """Run a whole stream, starting at the first verifier. Each later one connects once the previous has ASSIGN.
 
-    :param verifiers: options of :func:`hands.verifier`.
-    :param options: of :func:`open_stream`.
+    :param verifiers: options for :func:`hands.verifier`, one dict per verifier.
+    :param options: options for :func:`open_stream`.
     """
     there = [await hands.verifier(t, session.model, **verifiers[0])]
     stream = await open_stream(t, session, **options)
     await stream.start()
     for more in verifiers[1:]:
-        await there[-1].until(lambda: bool(there[-1].assigns), "L-4", "the session is not assigned anew")
+        await there[-1].until(lambda: bool(there[-1].assigns), "L-4", "the session is not reassigned")
         there.append(await hands.verifier(t, session.model, **more))
     await stream.finish()
     return there
@@ -56,17 +56,17 @@ async def dies(hand: VerifierHand, channel: int, session: Session, request: Veri
     return None
 
 
-# ---------------------------------------------------------------- what it asks
+# ---------------------------------------------------------------- requests
 
 
-@live_case("leader/rounds-many", "Rounds and positions count on beyond 255", "V-2", "V-4", "S-PFX-2", "S-PFX-4")
+@live_case("leader/rounds-many", "Rounds and positions keep counting beyond 255", "V-2", "V-4", "S-PFX-2", "S-PFX-4")
 async def rounds_many(t: LiveTestee) -> None:
     await hands.verifier(t, t.own_model())
     await whole(t, solo(t, max_tokens=ROUNDS, temperature=0), max_drafters=0)
 
 
 async def _bushy(hand: DrafterHand, seat: DraftSession) -> None:
-    """A wrong chain, as deep as the window allows, beside the right token."""
+    """Propose the right token, and next to it a wrong chain as deep as the window allows."""
     depth = min(seat.attach.window, seat.credit - seat.outstanding - 1)
     if depth > 0:
         await seat.propose(seat.session.ahead(1))
@@ -74,7 +74,7 @@ async def _bushy(hand: DrafterHand, seat: DraftSession) -> None:
 
 
 async def _deep(hand: DrafterHand, seat: DraftSession) -> None:
-    """Right chains, from the third round on."""
+    """Propose right chains, from the third round on."""
     if len(seat.session.committed) >= 2:
         await hands.honest(hand, seat)
 
@@ -94,8 +94,8 @@ def _bounds(name: str, title: str, *before: dict[str, Any]) -> None:
     live_case(f"leader/{name}", title, "V-5", "V-2", "V-4", "S-17")(check)
 
 
-_bounds("bounds-of-the-verifier", "Two drafters propose the same trees: VERIFY keeps the bounds of its verifier")
-_bounds("bounds-of-a-later-verifier", "A later verifier has rounds and bounds of its own", {"twist": dies})
+_bounds("bounds-of-the-verifier", "Two drafters propose the same trees: VERIFY respects the verifier's limits")
+_bounds("bounds-of-a-later-verifier", "A replacement verifier has its own round numbers and limits", {"twist": dies})
 
 
 @live_case(
@@ -110,9 +110,7 @@ async def drafts_outside(t: LiveTestee) -> None:
     await in_turn(t, solo(t), [{"twist": pace(0.02)}])
 
 
-@live_case(
-    "leader/verifier-takes-its-time", "Neither drafts, nor PROGRESS, nor time bring a second VERIFY", "V-3", "V-1"
-)
+@live_case("leader/verifier-takes-its-time", "Drafts, PROGRESS and delay do not trigger a second VERIFY", "V-3", "V-1")
 async def takes_its_time(t: LiveTestee) -> None:
     async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict:
         if request.round == 2:
@@ -128,7 +126,7 @@ async def takes_its_time(t: LiveTestee) -> None:
     await hands.drafter(t, t.own_model().drafter(), late)
     verifier = {"twist": twist, "connect": {"features": (1, 3, 5, int(Feature.PROGRESS))}}
     (hand,) = await in_turn(t, solo(t), [verifier])
-    t.trial.expect("V-1", "a verifier that takes its time is refused", [], hand.errors)
+    t.trial.expect("V-1", "a slow verifier is refused", [], hand.errors)
 
 
 def _astray(name: str, title: str, *others: dict[str, Any], since: str = "") -> None:
@@ -144,15 +142,15 @@ def _astray(name: str, title: str, *others: dict[str, Any], since: str = "") -> 
     live_case(f"leader/{name}", title, "V-4", "S-17", since=since)(check)
 
 
-_astray("prefix-unknown", "After PREFIX_UNKNOWN the session is assigned anew", {})
-_astray("prefix-unknown-alone", "After PREFIX_UNKNOWN of the only verifier it is assigned there", since="draft-3")
+_astray("prefix-unknown", "After PREFIX_UNKNOWN the session is reassigned", {})
+_astray("prefix-unknown-alone", "After PREFIX_UNKNOWN the only verifier gets a new ASSIGN", since="draft-3")
 
 
 # ---------------------------------------------------------------- domains
 
 
 async def _domains(t: LiveTestee, **options: Any) -> set[bytes | None]:
-    """Those of ASSIGN, at the first and at a later verifier of one session."""
+    """Return the domains in ASSIGN at the first and at a replacement verifier of one session."""
     model = replace(t.own_model(), v=t.site.vocabulary())
     verifiers = await in_turn(t, make_session(t.rng, model, max_tokens=4), [{"twist": dies}, {}], **options)
     return {assign.domain for hand in verifiers for assign in hand.assigns}
@@ -166,13 +164,13 @@ async def domain_of_open(t: LiveTestee) -> None:
         t.trial.expect("V-20", "ASSIGN has another domain than OPEN", set(), sent - {domain})
 
 
-@live_case("leader/domain-of-zeros", "A domain of zeros in OPEN: no ASSIGN has one", "V-20")
+@live_case("leader/domain-of-zeros", "With an all-zero domain in OPEN, ASSIGN has none", "V-20")
 async def domain_of_zeros(t: LiveTestee) -> None:
     t.trial.expect("V-20", "ASSIGN has a domain", {None}, await _domains(t, domain=bytes(32)))
 
 
 @live_case(
-    "leader/domain-of-the-client", "Without one in OPEN each client has one domain, which others cannot name", "V-20",
+    "leader/domain-of-the-client", "If OPEN has no domain, each client gets one that others cannot guess", "V-20",
     since="draft-3",
 )  # fmt: skip
 async def domain_of_the_client(t: LiveTestee) -> None:
@@ -184,21 +182,21 @@ async def domain_of_the_client(t: LiveTestee) -> None:
     if len(ours) > 1:
         raise Failed("V-20", "sessions of one client have several domains", 1, len(ours))
     if ours & {one.node_id, sha256(one.node_id).digest()}:
-        raise Failed("V-20", "a client's domain follows from its node id alone", "a secret in it", ours)
+        raise Failed("V-20", "a client's domain is derived from its node id alone", "a secret in it", ours)
     if ours & await _domains(t, identity=other):
-        raise Failed("V-20", "two clients have one domain", "two", ours)
+        raise Failed("V-20", "two clients share a domain", "two", ours)
 
 
-# ---------------------------------------------------------------- what it takes
+# ---------------------------------------------------------------- accepted verdicts
 
 
-@live_case("leader/token-zero", "Token 0 is a token, and ends a stream only as a stop token", "S-TM1-5", "V-6", "S-9")
+@live_case("leader/token-zero", "Token 0 is valid, and ends a stream only as a stop token", "S-TM1-5", "V-6", "S-9")
 async def token_zero(t: LiveTestee) -> None:
     model = replace(t.own_model(), e=65536)
     hand = await hands.verifier(t, model)
     for stop_tokens in ((), (0,)):
         await whole(t, make_session(t.rng, model, max_tokens=3, temperature=0, stop_tokens=stop_tokens))
-    t.trial.expect("V-6", "a right verdict is refused", [], hand.errors)
+    t.trial.expect("V-6", "a correct verdict is refused", [], hand.errors)
 
 
 @live_case("leader/margins-decide-nothing", "The smallest and the largest margin change no stream", "S-SAMP-9", "S-17")
@@ -210,7 +208,7 @@ async def margins(t: LiveTestee) -> None:
     t.trial.expect("S-SAMP-9", "a verdict is refused for its margin", [], hand.errors)
 
 
-# ---------------------------------------------------------------- what it refuses
+# ---------------------------------------------------------------- refused verdicts
 
 
 def _lie(
@@ -223,12 +221,12 @@ def _lie(
     later: bool = False,
     style: hands.Style | None = None,
 ) -> None:
-    """A verifier lies once and is refused, and another one brings the stream to its end.
+    """Register a case in which a verifier lies once and is refused, and another one finishes the stream.
 
-    :param lie: may give the map of a VERDICT that no encoder would write.
+    :param lie: may return the CBOR map of a VERDICT that no encoder would write.
     :param end: why the stream ends.
     :param later: the liar is the session's second verifier.
-    :param style: of a drafter, where one is needed.
+    :param style: the behavior of a mock drafter, if one is needed.
     """
 
     async def check(t: LiveTestee) -> None:
@@ -240,9 +238,9 @@ def _lie(
                 return right
             told.append(said)
             if isinstance(said, dict):
-                await hand.peer.frame(int(MessageType.VERDICT), channel, cbor.encode(said), f"wrong by {clauses[0]}")
+                await hand.peer.frame(int(MessageType.VERDICT), channel, cbor.encode(said), f"violates {clauses[0]}")
             else:
-                await hand.peer.send(said, channel, f"wrong by {clauses[0]}", wild=True)
+                await hand.peer.send(said, channel, f"violates {clauses[0]}", wild=True)
             error = await hand.peer.refused(channel, clauses[0], *codes)
             hand.errors.append(error)
             return hand.note()
@@ -257,9 +255,9 @@ def _lie(
         twists = (dies, twist, None) if later else (twist, None)
         verifiers = await in_turn(t, session, [{"twist": each, "max_context": session.max_context} for each in twists])
         if not told:
-            raise Skipped("the leader asked nothing that this lie would answer")
+            raise Skipped("the leader sent no VERIFY to which this invalid verdict applies")
         liar = verifiers[-2]
-        await liar.until(lambda: bool(liar.errors), clauses[0], "it was not refused")
+        await liar.until(lambda: bool(liar.errors), clauses[0], "the invalid message was not refused")
         await liar.peer.alive("E-3")
 
     live_case(f"leader/{name}", title, *clauses, "L-4", "S-17")(check)
@@ -280,7 +278,7 @@ def _behind_a_stop_token(right: Verdict, session: Session, request: Verify) -> V
 
 
 async def _stops(hand: DrafterHand, seat: DraftSession) -> None:
-    """The stop token 1, at the next position and the one after it."""
+    """Propose the stop token 1 at the next position and at the one after it."""
     if seat.credit - seat.outstanding >= 3:
         await seat.propose((1,))
         await seat.propose((*seat.session.ahead(1), 1))
@@ -296,11 +294,11 @@ def _without_finish(right: Verdict, session: Session, request: Verify) -> Verdic
 
 
 # fmt: off
-_lie("verdict-first-token", "Of a first verdict whose token is not that of its digest nothing is used", ("V-6",),
+_lie("verdict-first-token", "A first verdict whose token does not match its digest is not used at all", ("V-6",),
      _another_token, INVALID, style=hands.silent)
 _lie("verdict-of-a-later-verifier", "The verdicts of a later verifier are checked too", ("V-6",),
      _another_token, INVALID, later=True)
-_lie("verdict-digest-last-bit", "The digest of a verdict counts to its last bit", ("V-6", "S-PFX-3", "S-PFX-4"),
+_lie("verdict-digest-last-bit", "A verdict whose digest is off by one bit is refused", ("V-6", "S-PFX-3", "S-PFX-4"),
      lambda v, s, r: replace(v, digest=last_bit(v.digest)), INVALID)
 _lie("verdict-node-behind-the-last", "A verdict that accepts one node more than there are is refused", ("V-6",),
      _node_behind_the_last, INVALID)
@@ -308,7 +306,7 @@ _lie("verdict-first-round-zero", "A first verdict on round 0 is refused", ("V-2"
      lambda v, s, r: replace(v, round=0), INVALID)
 _lie("verdict-stops-for-nothing", "A verdict with `finish` 0 and no stop token is refused", ("V-6", "S-9"),
      lambda v, s, r: replace(v, finish=int(Finish.STOP_TOKEN)), INVALID)
-_lie("verdict-wrong-finish", "A verdict that ends the stream for another reason is refused", ("V-6", "S-9"),
+_lie("verdict-wrong-finish", "A verdict with the wrong `finish` reason is refused", ("V-6", "S-9"),
      lambda v, s, r: v.finish is not None and replace(v, finish=int(Finish.CONTEXT_FULL)), INVALID)
 _lie("verdict-past-length", "A verdict without `finish` at max_tokens is refused", ("V-6", "S-9"),
      _without_finish, INVALID)
@@ -316,12 +314,12 @@ _lie("verdict-past-stop-token", "A verdict without `finish` at a stop token is r
      _without_finish, INVALID, end=Finish.STOP_TOKEN)
 _lie("verdict-past-context", "A verdict without `finish` at max_context is refused", ("V-6", "S-9"),
      _without_finish, INVALID, end=Finish.CONTEXT_FULL)
-_lie("verdict-behind-a-stop-token", "A verdict that goes on behind a drafted stop token is refused",
+_lie("verdict-behind-a-stop-token", "A verdict that continues after a drafted stop token is refused",
      ("V-6", "S-SAMP-14"), _behind_a_stop_token, INVALID, end=Finish.STOP_TOKEN, style=_stops)
 _lie("verdict-without-token", "A verdict with neither `token` nor `finish` is refused", ("R-9", "V-6"),
      _without_token, ErrorCode.MESSAGE_INVALID, INVALID)
-_lie("verifier-verifies", "A VERIFY of the verifier is refused", ("V-1", "CH-6"), lambda v, s, r: r, UNEXPECTED)
-_lie("verifier-releases", "A RELEASE of the verifier is refused", ("V-1", "CH-6"),
+_lie("verifier-verifies", "VERIFY from a verifier is refused", ("V-1", "CH-6"), lambda v, s, r: r, UNEXPECTED)
+_lie("verifier-releases", "RELEASE from a verifier is refused", ("V-1", "CH-6"),
      lambda v, s, r: Release(), UNEXPECTED)
 # fmt: on
 
@@ -334,4 +332,4 @@ async def verdict_before_assigned(t: LiveTestee) -> None:
     hand = await hands.verifier(t, t.own_model(), take=take)
     await open_stream(t, solo(t))
     await hand.until(lambda: bool(hand.errors), "V-1", "a VERDICT before ASSIGNED was not refused")
-    t.trial.expect("V-1", "refused with another code", int(UNEXPECTED), hand.errors[0].code)
+    t.trial.expect("V-1", "refused with the wrong code", int(UNEXPECTED), hand.errors[0].code)

@@ -1,4 +1,4 @@
-"""Section 14 at its edges: what a verifier has to answer, and to refuse, at each end of a range and of a stream."""
+"""Verifier cases for section 14: what it must answer or refuse at the boundaries of each range and of a stream."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from dsdproto.wire.messages import Assigned, Verdict
 
 UNEXPECTED, UNKNOWN, PROPOSAL = ErrorCode.MESSAGE_UNEXPECTED, ErrorCode.PREFIX_UNKNOWN, ErrorCode.PROPOSAL_INVALID
 ROUNDS = 260
-"""More than a byte counts."""
+"""More rounds than fit in one byte."""
 CROWD = 40
-"""Sessions that ask at one time: more than usually share a forward pass."""
+"""Number of sessions that send VERIFY at once: more than usually share a forward pass."""
 
 
 def verifier_case(name: str, title: str, *clauses: str, **more: Any) -> Callable[[CheckFunction], CheckFunction]:
@@ -31,16 +31,16 @@ def verifier_case(name: str, title: str, *clauses: str, **more: Any) -> Callable
 
 
 def stopping(session: Session, after: int) -> Session:
-    """The same session with a stop token: the target's token after so many, between two that it never says."""
+    """Return the session with stop tokens: the target's token after ``after`` tokens, and two that it never chooses."""
     stop = session.ahead(after + 1)[-1]
     highest = session.model.v - 1
     return replace(session, contract=replace(session.contract, stop_tokens=tuple(sorted({1, stop, highest}))))
 
 
-# ---------------------------------------------------------------- what is answered
+# ---------------------------------------------------------------- answered requests
 
 
-@verifier_case("rounds-many", "Rounds and positions count on beyond 255", "V-2", "V-4", "S-PFX-2", "S-PFX-4")
+@verifier_case("rounds-many", "Rounds and positions keep counting beyond 255", "V-2", "V-4", "S-PFX-2", "S-PFX-4")
 async def rounds_many(t: LiveTestee) -> None:
     await decode(await assign(await t.connect(), await t.session(max_tokens=ROUNDS, temperature=0)))
 
@@ -63,7 +63,7 @@ async def ends_every_way(t: LiveTestee) -> None:
     await peer.alive("V-1")
 
 
-@verifier_case("runner-up", "A draft that the target nearly chose is as wrong as any", "S-SAMP-12", "S-SAMP-9", "V-10")
+@verifier_case("runner-up", "A draft of the target's second choice is not accepted", "S-SAMP-12", "S-SAMP-9", "V-10")
 async def runner_up(t: LiveTestee) -> None:
     peer = await t.connect()
     for temperature in (0, 1 << 20):
@@ -83,7 +83,9 @@ async def drafts_of_any_id(t: LiveTestee) -> None:
         await work.ask((token, token))
 
 
-@verifier_case("one-prompt-twice", "Sessions of one prompt and other contracts do not mix", "V-11", "V-10", "S-PFX-1")
+@verifier_case(
+    "one-prompt-twice", "Sessions with one prompt but different contracts do not mix", "V-11", "V-10", "S-PFX-1"
+)
 async def one_prompt_twice(t: LiveTestee) -> None:
     peer, first = await t.connect(), await t.session(max_tokens=6, temperature=1 << 20)
     contract, sampling = first.contract, first.contract.sampling
@@ -95,7 +97,7 @@ async def one_prompt_twice(t: LiveTestee) -> None:
 
 
 @verifier_case(
-    "batch-beyond-a-forward", "More is asked at once than a forward pass holds: all is answered", "V-7", "V-11",
+    "batch-beyond-a-forward", "VERIFY messages that exceed one forward pass are all answered", "V-7", "V-11",
     serial=ALONE,
 )  # fmt: skip
 async def batch_beyond_a_forward(t: LiveTestee) -> None:
@@ -117,7 +119,7 @@ async def batch_beyond_a_forward(t: LiveTestee) -> None:
 
 
 @verifier_case(
-    "trees-at-the-context", "At the end of the context a tree counts by its longest path", "V-5", "V-10", "V-6",
+    "trees-at-the-context", "A tree must fit the context by its longest path, not its size", "V-5", "V-10", "V-6",
     needs=("TREES",),
 )  # fmt: skip
 async def trees_at_the_context(t: LiveTestee) -> None:
@@ -126,14 +128,14 @@ async def trees_at_the_context(t: LiveTestee) -> None:
     session = await t.session(prompt=tuple(t.rng.randrange(4, model.v) for _ in range(limit - 2)), max_tokens=50)
     work = await assign(peer, session)
     if work.answer.max_nodes < 4:
-        raise Skipped("the testee takes no tree of four nodes")
+        raise Skipped("the verifier's max_nodes is below 4")
     await peer.send(work.request((1, 1, 1, 2), (0, 1, 2, 0)), work.channel, "its first branch is too long")
     await peer.refused(work.channel, "V-5", PROPOSAL, within=30.0)
     work = await assign(peer, session)
     await work.ask((1, 2, *session.drafts(1), 3), (0, 0, 0, 3), within=30.0)
 
 
-# ---------------------------------------------------------------- what is refused
+# ---------------------------------------------------------------- refused requests
 
 
 def _refused(
@@ -147,7 +149,7 @@ def _refused(
     committed: int = 0,
     needs: tuple[str, ...] = (),
 ) -> None:
-    """What ``make`` gives is sent after so many rounds of a session that was assigned with so many tokens."""
+    """Register a case that sends ``make``'s message after ``rounds`` rounds. ASSIGN carries ``committed`` tokens."""
 
     async def check(t: LiveTestee) -> None:
         async def act(peer: Peer) -> None:
@@ -156,7 +158,7 @@ def _refused(
             work = await assign(peer, session)
             for _ in range(rounds):
                 await work.ask()
-            await peer.send(make(work), work.channel, f"wrong by {clauses[0]}", wild=True)
+            await peer.send(make(work), work.channel, f"violates {clauses[0]}", wild=True)
             await peer.refused(work.channel, clauses[0], code)
 
         await with_bystander(t, act)
@@ -167,19 +169,19 @@ def _refused(
 def _too_wide(work: Assignment) -> object:
     count = work.answer.max_nodes + 1
     if count > min(255, work.session.model.v):
-        raise Skipped("no VERIFY has more siblings than the testee takes")
+        raise Skipped("no VERIFY can have more siblings than the verifier's max_nodes")
     return work.request(tuple(range(count)), (0,) * count)
 
 
 _refused("verify-first-round-two", "A first VERIFY of round 2 is refused", ("V-2",),
          lambda w: replace(w.request(), round=2), ErrorCode.MESSAGE_INVALID, rounds=0)  # fmt: skip
-_refused("verify-first-base", "The base of the first VERIFY counts, to its last bit", ("V-4", "S-PFX-3", "S-PFX-4"),
+_refused("verify-first-base", "A first VERIFY whose base is off by one bit is refused", ("V-4", "S-PFX-3", "S-PFX-4"),
          lambda w: replace(w.request(), base=last_bit(w.session.short)), UNKNOWN, rounds=0)  # fmt: skip
 _refused("verify-position-ahead", "The right digest at a later position is refused", ("V-4", "S-PFX-3"),
          lambda w: replace(w.request(), position=w.session.position + 1), UNKNOWN)  # fmt: skip
 _refused("verify-position-of-stream", "A position that does not count the prompt is refused", ("V-4", "S-PFX-2"),
          lambda w: replace(w.request(), position=len(w.session.committed)), UNKNOWN)  # fmt: skip
-_refused("verify-below-the-prompt", "After ASSIGN with committed tokens the prompt is no base", ("V-4",),
+_refused("verify-below-the-prompt", "After ASSIGN with `committed`, the prompt is not a valid base", ("V-4",),
          lambda w: replace(w, session=replace(w.session, committed=[])).request(), UNKNOWN,
          rounds=0, committed=3)  # fmt: skip
 _refused("verify-first-token-outside", "A first draft token outside the vocabulary is refused", ("V-5",),
@@ -187,9 +189,9 @@ _refused("verify-first-token-outside", "A first draft token outside the vocabula
 _refused("verify-sibling-twice-deep", "The same token twice below a node off the path is refused", ("V-5",),
          lambda w: w.request((1, 5, 6, 5), (0, 1, 1, 1)), PROPOSAL, needs=("TREES",))  # fmt: skip
 _refused("verify-too-wide", "More siblings than max_nodes are refused", ("V-5",), _too_wide, PROPOSAL, needs=("TREES",))
-_refused("leader-says-verdict", "A VERDICT of the leader is refused", ("V-1", "CH-6"),
+_refused("leader-says-verdict", "VERDICT from a leader is refused", ("V-1", "CH-6"),
          lambda w: Verdict(round=1, accepted=0, token=4, digest=w.session.short, margin=0), UNEXPECTED)  # fmt: skip
-_refused("leader-says-assigned", "An ASSIGNED of the leader is refused", ("V-1", "CH-6"),
+_refused("leader-says-assigned", "ASSIGNED from a leader is refused", ("V-1", "CH-6"),
          lambda w: w.answer, UNEXPECTED, rounds=0)  # fmt: skip
 
 
@@ -213,5 +215,5 @@ def _ended(name: str, title: str, since: str = "", **contract: Any) -> None:
     verifier_case(name, title, "V-9", "S-9", since=since)(check)
 
 
-_ended("assign-beyond-length", "A prefix that goes on behind max_tokens is refused", max_tokens=2)
-_ended("assign-beyond-stop", "A prefix that goes on behind a stop token is refused", "draft-4", stop_tokens=(5,))
+_ended("assign-beyond-length", "A prefix that continues past max_tokens is refused", max_tokens=2)
+_ended("assign-beyond-stop", "A prefix that continues past a stop token is refused", "draft-4", stop_tokens=(5,))

@@ -1,4 +1,4 @@
-"""Section 16.7: a leader's blocks from the verdict to END, with each verdict and each vote given by hand."""
+"""Leader cases for section 16.7: blocks from verdict to END, with the case releasing each verdict and vote."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ ENDED, RESIGNED = DismissReason.SESSION_ENDED, DismissReason.RESIGNED
 
 
 async def _no_further(stream: Stream, tokens: int, clause: str) -> None:
-    """The client gets so many tokens in all, and nothing else for now."""
+    """Check that the client gets ``tokens`` tokens in total, and nothing more for now."""
     await delivered(stream, tokens)
-    stream.peer.trial.expect(clause, "the client is sent what is not committed", tokens, len(stream.session.committed))
+    stream.peer.trial.expect(clause, "the client is sent uncommitted tokens", tokens, len(stream.session.committed))
     await stream.peer.silent(stream.channel, clause, A_WHILE, but=(Wait,))
 
 
 @group_case(
-    LEADER, "quorum-block-by-block", "A vote commits its block and those before it, and every voter is told so",
+    LEADER, "quorum-block-by-block", "A vote commits its block and earlier ones, and every voter gets COMMIT",
     "Q-32", "Q-33", "Q-34", "Q-35", "Q-36", "Q-39",
 )  # fmt: skip
 async def block_by_block(t: LiveTestee) -> None:
@@ -44,7 +44,7 @@ async def block_by_block(t: LiveTestee) -> None:
     for count in (1, 2, 3):
         rounds.allow(count)
         blocks.append(await one.proposed(count, "Q-36"))
-        t.trial.expect("Q-32", "heights do not count from 1, by one", count, blocks[-1].height)
+        t.trial.expect("Q-32", "heights are not consecutive from 1", count, blocks[-1].height)
         await other.proposed(count, "Q-33")
     await one.vote(blocks[0])
     await _no_further(stream, 1, "Q-35")
@@ -56,7 +56,7 @@ async def block_by_block(t: LiveTestee) -> None:
 
 
 @group_case(
-    LEADER, "quorum-last-block", "END waits for the votes for the last block; then every voter is told and let go",
+    LEADER, "quorum-last-block", "END waits for votes on the last block; then every voter gets COMMIT and DISMISS",
     "Q-36", "Q-37", "Q-40",
 )  # fmt: skip
 async def last_block(t: LiveTestee) -> None:
@@ -78,7 +78,7 @@ async def last_block(t: LiveTestee) -> None:
 
 
 @group_case(
-    LEADER, "quorum-voter-returns", "A voter that comes back is caught up from what it knows, and has to vote anew",
+    LEADER, "quorum-voter-returns", "A voter that reconnects is caught up from its committed prefix, and votes again",
     "Q-33", "Q-34", "Q-39", "Q-1",
 )  # fmt: skip
 async def voter_returns(t: LiveTestee) -> None:
@@ -92,7 +92,7 @@ async def voter_returns(t: LiveTestee) -> None:
     rounds.allow(4)
     await other.proposed(4, "Q-33")
     await delivered(stream, 3)
-    # It is behind; then it holds a block that it has not voted for; then it knows all to be committed.
+    # The voter lags; then it holds a block that it has not voted for; then it knows that all is committed.
     for log in (Log(0, 2, tokens[:2], committed=1), Log(0, 4, tokens, committed=3), Log(0, 4, tokens, committed=4)):
         await part(one.peer)
         await t.connect(Role.VOTER, name="stranger")
@@ -100,10 +100,10 @@ async def voter_returns(t: LiveTestee) -> None:
         t.trial.expect("Q-1", "the group was changed", other.enlist.group, one.enlist.group)
         await one.report(log)
         first = await one.hears(Prepare, "Q-33")
-        t.trial.expect("Q-39", "COMMIT before the PREPARE that catches a voter up", 0, one.committed)
+        t.trial.expect("Q-39", "COMMIT precedes the PREPARE that catches a voter up", 0, one.committed)
         wanted = (4, prompt + log.committed, tokens[log.committed :])
         got = (first.height, first.position, first.tokens)
-        t.trial.expect("Q-33", "height, base and tokens of the first PREPARE on a channel", wanted, got)
+        t.trial.expect("Q-33", "the first PREPARE on a channel has the wrong height, base or tokens", wanted, got)
         await one.told(max(3, log.committed), "Q-39")
         if log.committed == 3:
             await _no_further(stream, 3, "Q-34")
@@ -112,7 +112,7 @@ async def voter_returns(t: LiveTestee) -> None:
 
 
 @group_case(
-    LEADER, "quorum-enlists-between-rounds", "Tokens that wait to be proposed get a height before a voter is caught up",
+    LEADER, "quorum-enlists-between-rounds", "Pending tokens get a height before a late voter is caught up",
     "Q-36", "Q-33",
 )  # fmt: skip
 async def enlists_between_rounds(t: LiveTestee) -> None:
@@ -127,14 +127,14 @@ async def enlists_between_rounds(t: LiveTestee) -> None:
     first = await late.hears(Prepare, "Q-33")
     last = await one.proposed(2, "Q-36")
     got = (first.height, first.digest)
-    t.trial.expect("Q-36", "a voter is caught up with another block than the last", (last.height, last.digest), got)
+    t.trial.expect("Q-36", "a voter is not caught up to the latest block", (last.height, last.digest), got)
 
 
 # ---------------------------------------------------------------- CLOSE
 
 
 @group_case(
-    LEADER, "quorum-close-behind-blocks", "CLOSE is a block without tokens behind those that wait for votes",
+    LEADER, "quorum-close-behind-blocks", "CLOSE becomes an empty block after those that await votes",
     "Q-38", "Q-36", "Q-37",
 )  # fmt: skip
 async def close_behind_blocks(t: LiveTestee) -> None:
@@ -147,7 +147,7 @@ async def close_behind_blocks(t: LiveTestee) -> None:
     before, last = 0, await one.hears(Prepare, "Q-38")
     while last.finish is None:
         before, last = last.height, await one.hears(Prepare, "Q-38")
-    t.trial.expect("Q-38", "the block that answers CLOSE has another finish", Finish.CLOSED, last.finish)
+    t.trial.expect("Q-38", "the block that answers CLOSE has the wrong `finish`", Finish.CLOSED, last.finish)
     if last.tokens and last.height == before + 1:  # one PREPARE may complete several blocks
         raise Failed("Q-38", "the block that answers CLOSE has tokens", "none", last.tokens)
     rounds.allow(3)  # this verdict comes too late
@@ -160,7 +160,7 @@ async def close_behind_blocks(t: LiveTestee) -> None:
 
 
 @group_case(
-    LEADER, "quorum-close-behind-the-end", "CLOSE behind a block that ends the stream changes nothing", "Q-38", "Q-36",
+    LEADER, "quorum-close-behind-the-end", "CLOSE after a block that ends the stream changes nothing", "Q-38", "Q-36",
 )  # fmt: skip
 async def close_behind_the_end(t: LiveTestee) -> None:
     await voters_only_here(t)
@@ -171,11 +171,11 @@ async def close_behind_the_end(t: LiveTestee) -> None:
     await stream.peer.alive("H-2")
     await one.vote(last)
     await one.dismissed(ENDED, "Q-38")
-    t.trial.expect("Q-38", "END has not the finish that was proposed", Finish.LENGTH, (await stream.finish()).finish)
+    t.trial.expect("Q-38", "END does not have the proposed `finish`", Finish.LENGTH, (await stream.finish()).finish)
 
 
 @group_case(
-    LEADER, "quorum-close-before-opened", "CLOSE before OPENED ends a session at once, whoever is still to answer",
+    LEADER, "quorum-close-before-opened", "CLOSE before OPENED ends a session at once, even with answers outstanding",
     "Q-38",
 )  # fmt: skip
 async def close_before_opened(t: LiveTestee) -> None:

@@ -1,4 +1,4 @@
-"""Sections 16.3 and 16.8: whom a leader names for a group, what it tells them, and how it gives a view up."""
+"""Leader cases for sections 16.3 and 16.8: how it picks a group, what it sends the members, and how it resigns."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ LEADER = Role.LEADER
 
 
 async def _gone(t: LiveTestee, *roles: Role) -> Peer:
-    """A node that was connected."""
+    """Connect a node and disconnect it again, so that the leader knows it as lost."""
     peer = await t.connect(*roles)
     await peer.alive("H-2")
     await part(peer)
@@ -44,7 +44,7 @@ async def _gone(t: LiveTestee, *roles: Role) -> Peer:
 
 
 @group_case(
-    LEADER, "quorum-many-voters", "Of many nodes a leader names connected voters, first those that can lead",
+    LEADER, "quorum-many-voters", "A leader picks its group from connected voters, preferring those that can lead",
     "Q-1", "Q-4",
 )  # fmt: skip
 async def many_voters(t: LiveTestee) -> None:
@@ -60,7 +60,7 @@ async def many_voters(t: LiveTestee) -> None:
     kinds = {hand.peer.identity.node_id: able for hand, able in zip(voters, leads)}
     named = [kinds.get(node) for node in members_of(group or b"")[1:]]
     if None in named:
-        raise Failed("Q-4", "a member is no connected voter, though there are enough of those")
+        raise Failed("Q-4", "a member is not a connected voter, although enough are connected")
     wanted = sorted(leads, reverse=True)[: len(named)]
     t.trial.expect("Q-4", "voters that can lead are not named first", wanted, named)
     await stream.finish()
@@ -69,8 +69,8 @@ async def many_voters(t: LiveTestee) -> None:
 
 
 @group_case(
-    LEADER, "quorum-lost-last", "Of the voters that are away, the one lost last that can lead is named, and enlisted "
-    "when it comes", "Q-4", "Q-1", "Q-33",
+    LEADER, "quorum-lost-last", "Among lost voters, the most recently lost one that can lead is named, and enlisted "
+    "when it reconnects", "Q-4", "Q-1", "Q-33",
 )  # fmt: skip
 async def lost_last(t: LiveTestee) -> None:
     await voters_only_here(t)
@@ -86,7 +86,7 @@ async def lost_last(t: LiveTestee) -> None:
     stream = await open_stream(t, session, max_drafters=0)
     one = await asked(here, session, "Q-4")
     right = [peer.identity.node_id for peer in (here, wanted)]
-    t.trial.expect("Q-4", "the other members are not those whose turn it is", right, members_of(one.enlist.group)[1:3])
+    t.trial.expect("Q-4", "the wrong voters are named as the other members", right, members_of(one.enlist.group)[1:3])
     await one.report()
     await stream.start()
     rounds.allow(1)
@@ -97,7 +97,7 @@ async def lost_last(t: LiveTestee) -> None:
     await other.proposed(1, "Q-33")
 
 
-@group_case(LEADER, "quorum-member-before-lost", "A connected voter is named before a lost one that can lead", "Q-4")
+@group_case(LEADER, "quorum-member-before-lost", "A connected voter is preferred to a lost one that can lead", "Q-4")
 async def member_before_lost(t: LiveTestee) -> None:
     await voters_only_here(t)
     await _gone(t, *BOTH)
@@ -109,10 +109,10 @@ async def member_before_lost(t: LiveTestee) -> None:
 
 
 @group_case(
-    LEADER, "quorum-majority-away", "A leader that knows enough voters, and has a link to none, refuses at once", "Q-4",
+    LEADER, "quorum-majority-away", "A leader that knows enough voters but is linked to none refuses at once", "Q-4",
 )  # fmt: skip
 async def majority_away(t: LiveTestee) -> None:
-    """Who has taken the session instead founds it with the voters that come back."""
+    """A leader that wrongly accepted the session would found it with the voters that reconnect."""
     await voters_only_here(t)
     gone = [await _gone(t, *BOTH) for _ in range(2)]
     await hands.verifier(t, t.own_model())
@@ -123,7 +123,7 @@ async def majority_away(t: LiveTestee) -> None:
     await stream.peer.refused(stream.channel, "Q-4", ErrorCode.QUORUM_UNAVAILABLE)
 
 
-@group_case(LEADER, "quorum-own-voter", "The voter of the leader's own node is one like the others", "Q-3", "Q-14")
+@group_case(LEADER, "quorum-own-voter", "The voter on the leader's own node behaves like any other", "Q-3", "Q-14")
 async def own_voter(t: LiveTestee) -> None:
     await voters_only_here(t)
     rounds, session = await Rounds.connect(t), quorum_session(t, max_tokens=2)
@@ -145,7 +145,7 @@ async def own_voter(t: LiveTestee) -> None:
     await reader.ends(int(Finish.LENGTH))
 
 
-# ---------------------------------------------------------------- what ENLIST says
+# ---------------------------------------------------------------- contents of ENLIST
 
 
 @group_case(LEADER, "quorum-enlist-target", "ENLIST and OPENED name the target as the verifier's HELLO does", "Q-45")
@@ -163,7 +163,7 @@ async def enlist_target(t: LiveTestee) -> None:
 
 
 @group_case(
-    LEADER, "quorum-enlist-allowances", "ENLIST carries on what OPEN allows, whatever the leader itself would use",
+    LEADER, "quorum-enlist-allowances", "ENLIST passes on the limits of OPEN, even if the leader would use less",
     "Q-45", since="draft-4",
 )  # fmt: skip
 async def enlist_allowances(t: LiveTestee) -> None:
@@ -188,14 +188,14 @@ async def assigned_otherwise(t: LiveTestee) -> None:
     voters = [await member(t, t.own_model()) for _ in range(2)]
     hand = await hands.verifier(t, t.own_model(), take=another)
     await open_stream(t, quorum_session(t))
-    await hand.until(lambda: bool(hand.errors or hand.requests), "Q-45", "ASSIGNED of another profile is not refused")
-    t.trial.expect("Q-45", "a verifier of another profile than ENLIST named is asked", [], hand.requests)
+    await hand.until(lambda: bool(hand.errors or hand.requests), "Q-45", "ASSIGNED with a wrong profile is not refused")
+    t.trial.expect("Q-45", "a verifier whose profile differs from ENLIST's gets VERIFY", [], hand.requests)
 
 
-# ---------------------------------------------------------------- resigning, and not
+# ---------------------------------------------------------------- when a leader resigns
 
 
-@group_case(LEADER, "quorum-voter-refuses", "A voter's refusal costs its vote and no more, but for VIEW_STALE", "Q-43")
+@group_case(LEADER, "quorum-voter-refuses", "A voter's refusal costs only its vote, except for VIEW_STALE", "Q-43")
 async def voter_refuses(t: LiveTestee) -> None:
     await voters_only_here(t)
     await hands.verifier(t, t.own_model())
@@ -214,7 +214,7 @@ async def voter_refuses(t: LiveTestee) -> None:
 
 
 @group_case(
-    LEADER, "quorum-voter-given-up", "A voter that is given up for its silence costs its vote and no more", "Q-43",
+    LEADER, "quorum-voter-given-up", "A voter that times out costs only its vote", "Q-43",
     waits=2.0,
 )  # fmt: skip
 async def voter_given_up(t: LiveTestee) -> None:
@@ -224,14 +224,14 @@ async def voter_given_up(t: LiveTestee) -> None:
     await one.report()
     await stream.start()
     await silent.peer.anything(silent.channel, "Q-44", "ERROR")
-    one.since = t.trial.elapsed  # it has owed nothing so far
+    one.since = t.trial.elapsed  # The leader has not been waiting for this voter so far.
     rounds.allow(1)
     await one.vote(await one.proposed(1, "Q-43"))
     await stream.finish()
 
 
 @group_case(
-    LEADER, "quorum-resigns", "A leader that resigns tells client, voters, verifier and drafter",
+    LEADER, "quorum-resigns", "A leader that resigns notifies client, voters, verifier and drafter",
     "Q-43", "Q-40", "L-13",
 )  # fmt: skip
 async def resigns(t: LiveTestee) -> None:
@@ -249,7 +249,7 @@ async def resigns(t: LiveTestee) -> None:
 
 
 @group_case(
-    LEADER, "quorum-stale-at-once", "VIEW_STALE in answer to the first ENLIST: there is nothing to take over", "Q-43",
+    LEADER, "quorum-stale-at-once", "VIEW_STALE for the first ENLIST ends the session, with no takeover", "Q-43",
 )  # fmt: skip
 async def stale_at_once(t: LiveTestee) -> None:
     await voters_only_here(t)

@@ -1,4 +1,4 @@
-"""Section 16.9 at the ends of its ranges: what a voter serves and refuses, and when a client resumes."""
+"""Edge cases of section 16.9: what a voter serves to or refuses a reader (resuming client), and when clients resume."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _case(role: Role, name: str, title: str, *clauses: str, **more: Any) -> Call
 
 
 async def _succeeded(leading: Leading, **target: Any) -> Leading:
-    """The same node resigns and leads its next view."""
+    """Resign, and lead the same node's next view."""
     await leading.dismiss(DismissReason.RESIGNED)
     return await leading.group.lead(leading.view + 3, peer=leading.peer, **target)
 
@@ -34,7 +34,7 @@ async def _succeeded(leading: Leading, **target: Any) -> Leading:
 # ---------------------------------------------------------------- COMMIT
 
 
-@_case(VOTER, "commit-behind-prepare", "A COMMIT counts that comes in one piece with its block, and DISMISS", "Q-39")
+@_case(VOTER, "commit-behind-prepare", "A COMMIT pipelined with its PREPARE (and DISMISS) takes effect", "Q-39")
 async def commit_behind_prepare(t: LiveTestee) -> None:
     client = await t.connect(CLIENT)
     for reason in (None, DismissReason.RESIGNED):
@@ -88,7 +88,7 @@ async def any_digest(t: LiveTestee) -> None:
 
 
 @_case(
-    VOTER, "resume-far-ahead", "A client waits until its prefix is committed, whatever the log holds meanwhile",
+    VOTER, "resume-far-ahead", "A client's RESUME waits until its prefix is committed, whatever the log holds",
     "Q-51", "Q-50",
 )  # fmt: skip
 async def far_ahead(t: LiveTestee) -> None:
@@ -103,7 +103,7 @@ async def far_ahead(t: LiveTestee) -> None:
     await later.prepare(kept, (*other[len(kept) :], 5, 6, 7))
     await client.alive("H-2")
     for reader in readers:
-        t.trial.expect("Q-51", "a voter that is behind says something", [], client.waiting(reader.channel))
+        t.trial.expect("Q-51", "a lagging voter answers RESUME too early", [], client.waiting(reader.channel))
     await later.commit()
     for reader in readers:
         await reader.started(later.view)
@@ -122,7 +122,7 @@ async def end_alone(t: LiveTestee) -> None:
     await reader.ends(CLOSED)
 
 
-@_case(VOTER, "resume-long", "More tokens than one BLOCK holds are served, all of them", "Q-50")
+@_case(VOTER, "resume-long", "A resumed stream longer than one BLOCK is served completely", "Q-50")
 async def resume_long(t: LiveTestee) -> None:
     group, leading, prompt = await founded(t, max_tokens=2000)
     tokens = tuple(4 + number % 500 for number in range(1100))
@@ -134,7 +134,7 @@ async def resume_long(t: LiveTestee) -> None:
     await reader.read_to(prompt + tokens)
 
 
-@_case(VOTER, "resume-close-one", "CLOSE of one reader leaves the others, and the session, as they are", "Q-54")
+@_case(VOTER, "resume-close-one", "CLOSE from one resumed client affects no other, nor the session", "Q-54")
 async def close_one(t: LiveTestee) -> None:
     group, leading, log = await with_log(t, blocks=2, committed=1)
     client = await t.connect(CLIENT)
@@ -148,7 +148,7 @@ async def close_one(t: LiveTestee) -> None:
 
 
 @_case(
-    VOTER, "resume-across-views", "Readers stay in a later view of the same target, and learn of another by OPENED",
+    VOTER, "resume-across-views", "Resumed clients stay across views of one target; OPENED announces a new target",
     "Q-54", "Q-45", "Q-50",
 )  # fmt: skip
 async def across_views(t: LiveTestee) -> None:
@@ -169,14 +169,14 @@ async def across_views(t: LiveTestee) -> None:
             await client.refused(reader.channel, "Q-54", ErrorCode.VIEW_STALE)
         readers = [await resume_at(client, group, log)]
         opened = await client.expect(Opened, readers[0].channel, "Q-50")
-        t.trial.expect("Q-50", "OPENED names another view than was promised", leading.view, opened.view)
+        t.trial.expect("Q-50", "OPENED does not name the promised view", leading.view, opened.view)
         got = (opened.model, opened.profile, opened.profile_text)
-        t.trial.expect("Q-45", "OPENED names another target than that of its view", target, got)
+        t.trial.expect("Q-45", "OPENED does not name the target of its view", target, got)
     await client.hang_up()  # the referee does not follow a leader that changes the model
 
 
 @_case(
-    VOTER, "resume-behind-other-profile", "A client that has not had OPENED goes on waiting when the profile changes",
+    VOTER, "resume-behind-other-profile", "A client still waiting for OPENED keeps waiting if the profile changes",
     "Q-51", since="draft-4",
 )  # fmt: skip
 async def behind_other_profile(t: LiveTestee) -> None:
@@ -204,17 +204,17 @@ _interrupted(
     "opened", "A stream that is interrupted before its first block is resumed", lambda at: at.peer.hang_up(), blocks=0
 )
 _interrupted(
-    "connection-error", "An ERROR that ends the link interrupts too",
+    "connection-error", "A stream is resumed after an ERROR that ends the link",
     lambda at: at.peer.send(error_of(ErrorCode.HEARTBEAT_TIMEOUT)),
 )  # fmt: skip
 _interrupted(
-    "prefix-unknown", "PREFIX_UNKNOWN that answers no RESUME interrupts like any ERROR",
+    "prefix-unknown", "A stream is resumed after a PREFIX_UNKNOWN that does not answer RESUME",
     lambda at: at.say(error_of(ErrorCode.PREFIX_UNKNOWN)),
 )  # fmt: skip
 
 
 @_case(
-    CLIENT, "resume-other-profile", "VIEW_STALE from the only voter that is left: the client asks it again, and takes "
+    CLIENT, "resume-other-profile", "After VIEW_STALE from the only remaining voter, the client retries it and accepts "
     "the profile that it names", "Q-53", "Q-54", "Q-50",
 )  # fmt: skip
 async def other_profile(t: LiveTestee) -> None:
@@ -234,7 +234,7 @@ async def other_profile(t: LiveTestee) -> None:
     await content(serving)
 
 
-@_case(CLIENT, "resume-answered-ahead", "OPENED behind the position that RESUME named is refused", "Q-50", "S-7")
+@_case(CLIENT, "resume-answered-ahead", "OPENED at a later position than RESUME named is refused", "Q-50", "S-7")
 async def answered_ahead(t: LiveTestee) -> None:
     at = await circle(t)
     await at.serving.peer.hang_up()

@@ -1,4 +1,4 @@
-"""Sections 16.7 and 16.8: when a node takes a session over, from which log, and with which target."""
+"""Cases for sections 16.7 and 16.8: when a node takes over a session, from which log, and with which target."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ from dsdproto.wire.messages import MAX_PROMPT, Commit, Dismiss, Enlist, Enlisted
 VOTER = Role.VOTER
 RESIGNED, CLOSED = DismissReason.RESIGNED, int(Finish.CLOSED)
 KNOWN = (5, 6)
-"""The first block, which is committed. Like the others here it is not what the target says, so that a leader that
-computes tokens anew, where it has to adopt them, is found out."""
+"""The first block, which is committed. Like the others here, it differs from the target's tokens. That exposes a leader
+that recomputes tokens instead of adopting them."""
 FIRST = Log(0, 1, KNOWN, committed=2)
 LONGER = Log(0, 2, (*KNOWN, 7, 8), committed=2)
 LEAST_PAYLOAD = 1 << 16
@@ -51,7 +51,7 @@ TAKEOVER_ATTEMPTS = 3
 
 @dataclass
 class Estate:
-    """A session whose leader is about to resign. The testee is number 1 of its group, and ``peers`` are the others."""
+    """A session whose leader is about to resign. The node under test is member 1, and ``peers`` are the others."""
 
     t: LiveTestee
     group: Group
@@ -59,21 +59,21 @@ class Estate:
     leading: Leading
 
     async def pass_on(self) -> list[Asked]:
-        """The leader resigns, and the testee asks all others for its view."""
+        """Resign, and wait until the node under test has sent ENLIST for its view to all other members."""
         await self.leading.dismiss(RESIGNED)
         session = self.group.session
         someone = await asked(self.peers[-1], session, "Q-41", within=TURN)
         return [*[await asked(peer, session, "Q-30") for peer in self.peers[:-1]], someone]
 
     async def reader(self) -> Reading:
-        """A client that has read the first block."""
+        """Return a resumed client that has read the first block."""
         reader = await resume(self.t, self.group, self.group.session.prompt + KNOWN)
         await reader.started()
         return reader
 
 
 async def estate(t: LiveTestee, own: Log = LONGER, *, promised: int = 0, size: int = 3, **contract: Any) -> Estate:
-    """The testee's voter holds ``own``, and has promised that view. ``allowed``: further fields of ENLIST."""
+    """Give the node's voter the log ``own`` and a promise for view ``promised``. ``allowed`` adds fields to ENLIST."""
     await voters_only_here(t)
     allowed = contract.pop("allowed", {})
     three = replace(await make_group(t), session=quorum_session(t, max_tokens=4000, **contract))
@@ -120,7 +120,7 @@ def _adopts(name: str, title: str, own: Log, other: Log, promised: int = 0) -> N
             await reader.read_to(log)
 
         if len(log) > voter.enlist.committed or best.finish is not None:
-            await next_block("the first block is not what the best log holds")
+            await next_block("the first block does not match the best log")
             height, base = height + 1, len(log)
         if best.finish is not None:
             await reader.ends(best.finish)
@@ -131,16 +131,16 @@ def _adopts(name: str, title: str, own: Log, other: Log, promised: int = 0) -> N
 
 
 _adopts(
-    "own-later-view", "The leader's own log is of a later view: it is the best, though another is longer and higher",
+    "own-later-view", "The leader's own log wins if its view is later, even against a longer and higher one",
     Log(2, 2, (*KNOWN, 7)), Log(0, 5, (*KNOWN, 8, 9, 10, 11), committed=2), promised=2,
 )  # fmt: skip
 _adopts(
-    "other-later-view", "A long log of a later view replaces the leader's own, which is longer and has an end",
+    "other-later-view", "A long log of a later view replaces the leader's own longer, finished log",
     Log(0, 4, (*KNOWN, *[7] * 1200), CLOSED), Log(3, 2, (*KNOWN, *[8] * 1100)), promised=3,
 )  # fmt: skip
-_adopts("same-log", "A block that a majority reports is voted on all the same", LONGER, LONGER)
-_adopts("finish-alone", "An end without tokens is proposed anew", FIRST, replace(FIRST, height=2, finish=CLOSED))
-_adopts("nothing-new", "With nothing to adopt, a voter that is behind waits for the first new block", FIRST, Log())
+_adopts("same-log", "A block that a majority reports is still voted on again", LONGER, LONGER)
+_adopts("finish-alone", "An end without tokens is proposed again", FIRST, replace(FIRST, height=2, finish=CLOSED))
+_adopts("nothing-new", "With nothing to adopt, a lagging voter waits for the first new block", FIRST, Log())
 
 
 def _resigns(name: str, title: str, clause: str, answer: Callable[[Asked], Enlisted | Error]) -> None:
@@ -153,22 +153,22 @@ def _resigns(name: str, title: str, clause: str, answer: Callable[[Asked], Enlis
         await other.say(said)
         if isinstance(said, Enlisted):
             error = await other.hears(Error, clause)
-            t.trial.expect(clause, "the report is refused with another code", ErrorCode.LEDGER_MISMATCH, error.code)
-        await honest.report(LONGER)  # who has not resigned goes on with this
+            t.trial.expect(clause, "ENLISTED is refused with the wrong code", ErrorCode.LEDGER_MISMATCH, error.code)
+        await honest.report(LONGER)  # A leader that failed to resign would continue with this.
         await honest.dismissed(RESIGNED, clause)
 
 
 _BEST = Log(0, 3, (*KNOWN, 7, 8, 9), committed=2)
 _resigns(
-    "false-digest", "The best report has another digest than its tokens give: the leader resigns", "Q-31",
+    "false-digest", "The best ENLISTED has a digest that does not match its tokens: the leader resigns", "Q-31",
     lambda voter: voter.report_of(_BEST, digest=bytes(32)),
 )  # fmt: skip
 _resigns(
-    "false-position", "The best report has another position than its tokens give: the leader resigns", "Q-31",
+    "false-position", "The best ENLISTED has a position that does not match its tokens: the leader resigns", "Q-31",
     lambda voter: voter.report_of(_BEST, position=len(voter.session.prompt) + len(_BEST.tokens) + 1),
 )  # fmt: skip
 _resigns(
-    "committed-beyond", "A report knows one token more to be committed than the best log has: the leader resigns",
+    "committed-beyond", "An ENLISTED claims one more committed token than the best log has: the leader resigns",
     "Q-31", lambda voter: voter.report_of(replace(_BEST, height=1, committed=5)),
 )  # fmt: skip
 _resigns(
@@ -197,14 +197,14 @@ def _goes_on(name: str, title: str, *, late: bool) -> None:
         await reader.read_to(at.group.session.prompt + LONGER.tokens)
 
 
-_goes_on("absurd-report", "A report that knows more to be committed than it holds counts for nothing", late=False)
-_goes_on("late-report", "A late report that knows more to be committed than was adopted counts for nothing", late=True)
+_goes_on("absurd-report", "An ENLISTED that claims more committed than it holds is discarded", late=False)
+_goes_on("late-report", "A late ENLISTED that claims more committed than was adopted is discarded", late=True)
 
 
 # ---------------------------------------------------------------- majorities
 
 
-@group_case(VOTER, "takeover-old-vote", "A VOTE of the view before commits nothing", "Q-34")
+@group_case(VOTER, "takeover-old-vote", "A VOTE from the previous view commits nothing", "Q-34")
 async def old_vote(t: LiveTestee) -> None:
     at = await estate(t)
     await Rounds.connect(t)
@@ -242,7 +242,7 @@ async def of_five(t: LiveTestee) -> None:
 
 
 @group_case(
-    VOTER, "takeover-unsupported", "A node without enough support takes its old leader back, and gives its own view up",
+    VOTER, "takeover-unsupported", "A node without a majority accepts its old leader again and gives up its own view",
     "Q-30", "Q-43",
 )  # fmt: skip
 async def unsupported(t: LiveTestee) -> None:
@@ -254,12 +254,12 @@ async def unsupported(t: LiveTestee) -> None:
     await at.leading.peer.expect(Enlisted, channel, "Q-30")
     for other in others:
         await other.report(LONGER)
-    await one.dismissed(RESIGNED, "Q-43")  # its own voter has a leader, and refuses
+    await one.dismissed(RESIGNED, "Q-43")  # The node's own voter has a leader, so it refuses.
 
 
-@group_case(VOTER, "takeover-after-resigning", "A leader that resigned has forgotten the session", "Q-43")
+@group_case(VOTER, "takeover-after-resigning", "A leader that resigned discards the session", "Q-43")
 async def after_resigning(t: LiveTestee) -> None:
-    """A node that took over once does so again, unless its leader holds on to the session."""
+    """A node that took over once does so again, unless its leader role still holds the session."""
     at = await estate(t)
     await Rounds.connect(t)
     old, voter = await at.pass_on()
@@ -272,7 +272,7 @@ async def after_resigning(t: LiveTestee) -> None:
 
 
 @group_case(
-    VOTER, "takeover-workers-wait", "Verifier and drafters hear of a session only when a log is adopted", "Q-30",
+    VOTER, "takeover-workers-wait", "Verifier and drafters get a session only after a log is adopted", "Q-30",
     since="draft-2",
 )  # fmt: skip
 async def workers_wait(t: LiveTestee) -> None:
@@ -285,19 +285,19 @@ async def workers_wait(t: LiveTestee) -> None:
     for peer in (*drafters, rounds.hand.peer):
         await peer.alive("H-2")
         if peer.channels.open:
-            raise Failed("Q-30", f"{peer.name} is given the session before anybody has promised")
+            raise Failed("Q-30", f"{peer.name} is given the session before any voter has promised")
 
 
-# ---------------------------------------------------------------- what does not fit a message
+# ---------------------------------------------------------------- data that does not fit in a message
 
 
 async def _finished(t: LiveTestee, pieces: tuple[int, ...], **contract: Any) -> tuple[Group, Leading]:
-    """The testee's log ends the stream, with blocks of these lengths; all but the last one are committed."""
+    """Give the node a finished log with blocks of these lengths. All but the last are committed."""
     await voters_only_here(t)
     group = await make_group(t, max_tokens=sum(pieces), **contract)
     leading = await group.lead(peer=await group.link(0, *BOTH))
     position, digest = group.session.position, group.session.digest
-    for height, count in enumerate(pieces, 1):  # digests go on from block to block, as these may be long
+    for height, count in enumerate(pieces, 1):  # Extend the digest incrementally, because blocks may be long.
         tokens, finish = (5,) * count, int(Finish.LENGTH) if height == len(pieces) else None
         end = PrefixChain(digest, tokens).digest
         block = Prepare(view=0, height=height, position=position, base=digest, tokens=tokens, digest=end, finish=finish)
@@ -310,7 +310,7 @@ async def _finished(t: LiveTestee, pieces: tuple[int, ...], **contract: Any) -> 
 
 
 @group_case(
-    VOTER, "takeover-long-prompt", "A member whose max_payload is too small for ENLIST is done without", "Q-33", "F-2",
+    VOTER, "takeover-long-prompt", "A member whose max_payload is too small for ENLIST is left out", "Q-33", "F-2",
 )  # fmt: skip
 async def long_prompt(t: LiveTestee) -> None:
     group, leading = await _finished(t, (1,), prompt=(5,) * (LEAST_PAYLOAD // 3))
@@ -322,7 +322,7 @@ async def long_prompt(t: LiveTestee) -> None:
     await voter.vote(await voter.hears(Prepare, "Q-33"))
     await voter.dismissed(DismissReason.SESSION_ENDED, "Q-33")
     await small.alive("Q-33")
-    t.trial.expect("Q-33", "a channel is opened with more than the peer takes", False, small.unread)
+    t.trial.expect("Q-33", "a channel is opened although ENLIST exceeds the peer's max_payload", False, small.unread)
 
 
 async def _enlisted_in_time(t: LiveTestee, peer: Peer, session: Session) -> Asked:
@@ -345,7 +345,7 @@ async def _enlisted_in_time(t: LiveTestee, peer: Peer, session: Session) -> Aske
 
 
 @group_case(
-    VOTER, "takeover-long-log", "A member that lacks more tokens than a PREPARE holds is told so", "Q-33",
+    VOTER, "takeover-long-log", "A member that lacks more tokens than fit in a PREPARE gets CONTEXT_TOO_LONG", "Q-33",
     since="draft-4",
 )  # fmt: skip
 async def long_log(t: LiveTestee) -> None:
@@ -353,43 +353,43 @@ async def long_log(t: LiveTestee) -> None:
     await leading.dismiss(RESIGNED)
     voter = await _enlisted_in_time(t, leading.peer, group.session)
     error = await voter.hears(Error, "Q-33")
-    t.trial.expect("Q-33", "the channel is ended with another code", ErrorCode.CONTEXT_TOO_LONG, error.code)
+    t.trial.expect("Q-33", "the channel is ended with the wrong code", ErrorCode.CONTEXT_TOO_LONG, error.code)
 
 
 # ---------------------------------------------------------------- the target
 
 
-@group_case(VOTER, "takeover-same-model", "A later view has the same model, and says which profile it has", "Q-45")
+@group_case(VOTER, "takeover-same-model", "A later view keeps the model, and announces its own profile", "Q-45")
 async def same_model(t: LiveTestee) -> None:
-    """The contract names no model, and the verifier of another one claims the profile of the view before."""
+    """The contract names no model, and a verifier of another model claims the previous view's profile."""
     at, model = await estate(t, model=""), t.own_model()
     await hands.verifier(t, replace(model, s=model.s + 1), profile=model.profile)
     await Rounds.connect(t, profile=ANOTHER_PROFILE)
     _, voter = await at.pass_on()
     wanted, enlist = (model.name, ANOTHER_PROFILE, ""), voter.enlist
-    t.trial.expect("Q-45", "ENLIST names another target", wanted, (enlist.model, enlist.profile, enlist.profile_text))
+    t.trial.expect("Q-45", "ENLIST names the wrong target", wanted, (enlist.model, enlist.profile, enlist.profile_text))
     await voter.report(LONGER)
     await voter.hears(Prepare, "Q-32")
     opened = (await at.reader()).opened
     assert opened is not None
-    t.trial.expect("Q-45", "OPENED names another target", wanted, (opened.model, opened.profile, opened.profile_text))
+    t.trial.expect("Q-45", "OPENED names the wrong target", wanted, (opened.model, opened.profile, opened.profile_text))
 
 
 @group_case(
-    VOTER, "takeover-keeps-profile", "A later view prefers the profile of the one before, and then keeps to it", "Q-45",
+    VOTER, "takeover-keeps-profile", "A later view prefers the previous view's profile, and then keeps to it", "Q-45",
 )  # fmt: skip
 async def keeps_profile(t: LiveTestee) -> None:
     at, model = await estate(t), t.own_model()
     before, same, after = [await Rounds.connect(t, profile=each) for each in (ANOTHER_PROFILE, None, ANOTHER_PROFILE)]
     _, voter = await at.pass_on()
-    t.trial.expect("Q-45", "the profile of the view before is not preferred", model.profile, voter.enlist.profile)
+    t.trial.expect("Q-45", "the previous view's profile is not preferred", model.profile, voter.enlist.profile)
     await part(same.hand.peer)
     await voter.report(LONGER)
     await voter.peer.anything(voter.channel, "Q-32", "PREPARE or DISMISS")
     await trio.sleep(A_WHILE)
     for other in (before.hand, after.hand):
         await other.peer.alive("H-2")
-        t.trial.expect("Q-45", "a verifier of another profile than ENLIST named is asked", [], other.requests)
+        t.trial.expect("Q-45", "a verifier whose profile differs from ENLIST's gets VERIFY", [], other.requests)
 
 
 @group_case(
@@ -402,7 +402,7 @@ async def carries_on(t: LiveTestee) -> None:
     await Rounds.connect(t)
     enlist = (await at.pass_on())[0].enlist
     got = (enlist.max_drafters, enlist.followers or None)
-    t.trial.expect("Q-45", "`max_drafters` and `followers` of ENLIST are not those of before", (65535, most), got)
+    t.trial.expect("Q-45", "`max_drafters` or `followers` of ENLIST changed between views", (65535, most), got)
 
 
 @group_case(
@@ -427,9 +427,9 @@ async def without_followers(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- suspicion
 
 
-@group_case(VOTER, "suspects", "A voter suspects in each way of losing its leader, and in no other", "Q-40")
+@group_case(VOTER, "suspects", "A voter suspects whenever it loses its leader, and only then", "Q-40")
 async def suspects(t: LiveTestee) -> None:
-    """Suspicion shows only as a takeover, which is a SHOULD. So each session is held against the others."""
+    """Suspicion is visible only as a takeover, which is a SHOULD, so the sessions are compared with each other."""
     await voters_only_here(t)
     await Rounds.connect(t)
     first, last = await t.connect(Role.LEADER), await t.connect(*BOTH)
@@ -446,12 +446,12 @@ async def suspects(t: LiveTestee) -> None:
             await leading.prepare(group.session.prompt, KNOWN, finish)
         return leading
 
-    # These come first: their time is over when that of the others is.
-    await led(calm, "while its leader is there")
+    # Start the sessions that must cause no suspicion first, so that their timers expire before the others'.
+    await led(calm, "while its leader is connected")
     leading = await led(calm, "when the end is committed", finish=CLOSED)
     await leading.commit()
     await leading.dismiss(RESIGNED)
-    leading = await led(calm, "after it has taken an ENLIST")
+    leading = await led(calm, "after it has accepted an ENLIST")
     channel = first.channel()
     await together(first, (leading.channel, Dismiss(reason=RESIGNED)), (channel, leading.group.enlist_of(3)))
     leading = await led(calm, "when a newer channel has replaced its leader's")
@@ -463,9 +463,9 @@ async def suspects(t: LiveTestee) -> None:
     await (await led(lost, "after the loss of the link", peer=await t.connect(Role.LEADER))).peer.hang_up()
     await (await led(lost, "after RESIGNED")).dismiss(RESIGNED)
     await (await led(lost, "after RESIGNED without a block", blocks=0)).dismiss(RESIGNED)
-    await (await led(lost, "after RESIGNED behind an end that is not committed", finish=CLOSED)).dismiss(RESIGNED)
+    await (await led(lost, "after RESIGNED following an uncommitted end", finish=CLOSED)).dismiss(RESIGNED)
     await (await led(lost, "after SESSION_ENDED without a committed end")).dismiss(DismissReason.SESSION_ENDED)
-    await first.send(error_of(ErrorCode.COMPUTE_FAILED), (await led(lost, "after an ERROR of its leader")).channel)
+    await first.send(error_of(ErrorCode.COMPUTE_FAILED), (await led(lost, "after an ERROR from its leader")).channel)
     leading = await led(lost, "after an ERROR of its own")
     await first.send(leading.commit_of(digest=bytes(32)), leading.channel)
     leading = await led(lost, "after an ENLIST that it has refused", view=3)

@@ -1,4 +1,4 @@
-"""Sections 16.5 and 16.6 at a live voter: later views, the ends of ranges, and what a refusal leaves as it was."""
+"""Voter cases for sections 16.5 and 16.6: later views, boundary values, and that a refusal changes no state."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from dsdproto.wire.messages import Enlist, Enlisted, Error, Prepare
 Prefix = tuple[int, ...]
 LENGTH, CLOSED = int(Finish.LENGTH), int(Finish.CLOSED)
 SMALLEST = 1 << 16
-"""Of `max_payload`."""
+"""The smallest legal `max_payload`, in bytes."""
 
 
 async def _refuses(peer: Peer, message: Enlist, clause: str, code: ErrorCode) -> None:
@@ -30,27 +30,27 @@ async def _resign(leading: Leading) -> None:
 
 
 async def _next(leading: Leading, view: int | None = None, committed: int | None = None) -> Leading:
-    """The leader resigns, and asks for a view again over the same link: by default its next one."""
+    """Resign, then enlist the voter again over the same link, by default for this leader's next view."""
     await _resign(leading)
     return await leading.group.lead(leading.view + 3 if view is None else view, committed, leading.peer)
 
 
 async def _holds(leading: Leading, label: tuple[int, int], log: Prefix, finish: int | None = None) -> Leading:
-    """The voter reports this log to the same leader, on a new channel."""
+    """Check that the voter reports this log to the same leader on a new channel, and return that channel."""
     again = await _next(leading, leading.view)
     answer, prompt = again.answer, len(leading.group.session.prompt)
     again.group.check_report(answer, *label, log, answer.committed, prompt)
-    again.peer.trial.expect("Q-23", "the log has another `finish`", finish, answer.finish)
+    again.peer.trial.expect("Q-23", "the log has the wrong `finish`", finish, answer.finish)
     return again
 
 
 async def _mismatch(leading: Leading, message: Any, clause: str) -> Leading:
-    """``message`` is refused and changes nothing. Gives a new channel of the same view."""
+    """Check that ``message`` is refused and changes nothing. Return a new channel of the same view."""
     before = await _next(leading, leading.view)
-    await before.peer.send(message, before.channel, f"wrong by {clause}")
+    await before.peer.send(message, before.channel, f"violates {clause}")
     await before.peer.refused(before.channel, clause, MISMATCH)
     after = await leading.group.lead(leading.view, peer=leading.peer)
-    after.peer.trial.expect(clause, "what was refused has changed the log", before.answer, after.answer)
+    after.peer.trial.expect(clause, "a refused message changed the log", before.answer, after.answer)
     return after
 
 
@@ -62,7 +62,7 @@ async def _again(leading: Leading, message: Prepare) -> None:
 # ---------------------------------------------------------------- promises
 
 
-@voter_case("enlist-by-others", "Neither a new session nor a later view is promised to who does not lead it", "Q-11")
+@voter_case("enlist-by-others", "ENLIST is refused from a node that does not lead its view, new session or not", "Q-11")
 async def enlist_by_others(t: LiveTestee) -> None:
     group = await make_group(t)
     last, stranger = await group.link(2), await t.connect(Role.LEADER, name="stranger")
@@ -75,7 +75,7 @@ async def enlist_by_others(t: LiveTestee) -> None:
     await group.lead(0, peer=leading.peer)
 
 
-@voter_case("enlist-in-five", "In a group of five, views go round all five; the voter may be the last", "Q-11")
+@voter_case("enlist-in-five", "In a group of five, views rotate through all five; the voter may be last", "Q-11")
 async def enlist_in_five(t: LiveTestee) -> None:
     group = await make_group(t)
     ids = group.first.node_id + t.rng.randbytes(64) + group.last.node_id + group.testee
@@ -85,7 +85,7 @@ async def enlist_in_five(t: LiveTestee) -> None:
         await _resign(await group.lead(view, peer=peer, group=ids))
 
 
-@voter_case("enlist-other-terms", "Any field of the contract, and any member, tells sessions apart in any view", "Q-12")
+@voter_case("enlist-other-terms", "ENLIST with a changed contract field or member is refused in any view", "Q-12")
 async def enlist_other_terms(t: LiveTestee) -> None:
     group, leading, prompt = await founded(t)
     await _resign(leading)
@@ -106,7 +106,7 @@ async def enlist_other_terms(t: LiveTestee) -> None:
 
 
 @voter_case(
-    "older-views", "Older views are stale from the promise on: right behind it, beside its channel, and after that",
+    "older-views", "Older views are stale from the promise on: at once, while its channel is open, and later",
     "Q-10", "Q-13",
 )  # fmt: skip
 async def older_views(t: LiveTestee) -> None:
@@ -117,7 +117,7 @@ async def older_views(t: LiveTestee) -> None:
         channels.append(peer.channel())
         peer.judge.said(channels[-1], message)
         data += encode_message(channels[-1], message)
-    await peer.raw(data, "ENLIST of view 3 and of view 0 in one piece")
+    await peer.raw(data, "ENLIST of view 3 and of view 0 in one write")
     later = Leading(group, peer, channels[0], 3, await peer.expect(Enlisted, channels[0], "Q-10"))
     await peer.refused(channels[1], "Q-10", STALE)
     last = await group.link(2)
@@ -138,19 +138,19 @@ async def leader_alive_always(t: LiveTestee) -> None:
         leading = await _next(leading)
 
 
-@voter_case("leader-gone-by-error", "After ERROR, the leader's or its own, a voter promises a higher view", "Q-14")
+@voter_case("leader-gone-by-error", "After an ERROR from either side, a voter promises a higher view", "Q-14")
 async def leader_gone_by_error(t: LiveTestee) -> None:
     group, leading, prompt = await founded(t)
     peer = leading.peer
-    await peer.send(Error(code=int(ErrorCode.COMPUTE_FAILED), clause="Q-44", text="says the suite"), leading.channel)
+    await peer.send(Error(code=int(ErrorCode.COMPUTE_FAILED), clause="Q-44", text="simulated"), leading.channel)
     leading = await group.lead(3, peer=peer)
-    await peer.send(leading.prepare_of(prompt, (5,), digest=bytes(32)), leading.channel, "wrong by Q-25")
+    await peer.send(leading.prepare_of(prompt, (5,), digest=bytes(32)), leading.channel, "violates Q-25")
     await peer.refused(leading.channel, "Q-25", MISMATCH)
     await group.lead(6, peer=peer)
 
 
 @voter_case(
-    "one-channel-always", "A newer channel ends the older one on its own link too, and outlives an old link",
+    "one-channel-always", "A newer channel ends the older one, even on the same link, and survives the old link",
     "Q-16", "Q-14", "Q-13",
 )  # fmt: skip
 async def one_channel_always(t: LiveTestee) -> None:
@@ -164,7 +164,7 @@ async def one_channel_always(t: LiveTestee) -> None:
     await newer.prepare(prompt, (5,))
 
 
-@voter_case("report-from-anywhere", "ENLISTED has the label of the log, and its tokens from where ENLIST says", "Q-17")
+@voter_case("report-from-anywhere", "ENLISTED has the log's view and height, and the requested tokens", "Q-17")
 async def report_from_anywhere(t: LiveTestee) -> None:
     group, leading, log = await with_log(t, committed=2)
     known, prompt = len(leading.blocks[2]), len(group.session.prompt)
@@ -177,18 +177,18 @@ async def report_from_anywhere(t: LiveTestee) -> None:
     await _refuses(await new.link(0), new.enlist_of(0, len(new.session.prompt) - 1), "Q-17", MISMATCH)
 
 
-@voter_case("report-while-storing", "A block that is being stored when ENLIST comes is part of the report", "Q-17")
+@voter_case("report-while-storing", "A block still being stored when ENLIST arrives is included in ENLISTED", "Q-17")
 async def report_while_storing(t: LiveTestee) -> None:
     group, leading, log = await with_log(t, committed=0)
     peer, prompt = leading.peer, len(group.session.prompt)
     channel, enlist = peer.channel(), group.enlist_of(0)
     peer.judge.said(channel, enlist)
     data = encode_message(leading.channel, leading.prepare_of(log, (5, 6))) + encode_message(channel, enlist)
-    await peer.raw(data, "PREPARE and ENLIST in one piece")
+    await peer.raw(data, "PREPARE and ENLIST in one write")
     group.check_report(await peer.expect(Enlisted, channel, "Q-17"), 0, 4, (*log, 5, 6), prompt, prompt)
 
 
-@voter_case("report-just-fits", "What counts against `max_payload` is the whole ENLISTED, not the whole log", "Q-17")
+@voter_case("report-just-fits", "`max_payload` applies to the encoded ENLISTED, not to the whole log", "Q-17")
 async def report_just_fits(t: LiveTestee) -> None:
     group, leading, prompt = await founded(t, max_tokens=100_000)
     tokens = (4,) * (SMALLEST // 3)
@@ -198,7 +198,7 @@ async def report_just_fits(t: LiveTestee) -> None:
     await _refuses(peer, group.enlist_of(0), "Q-17", ErrorCode.CONTEXT_TOO_LONG)
     spare = len(encode_payload(leading.answer)) + 32  # the other fields, and room for an odd one
     again = await group.lead(0, len(prompt) + spare, peer)
-    t.trial.expect("Q-17", "ENLISTED has another number of tokens", len(tokens) - spare, len(again.answer.tokens))
+    t.trial.expect("Q-17", "ENLISTED has the wrong number of tokens", len(tokens) - spare, len(again.answer.tokens))
 
 
 # ---------------------------------------------------------------- votes
@@ -211,7 +211,7 @@ async def blocks_of_older_views(t: LiveTestee) -> None:
     await _mismatch(leading, old.commit_of(3), "Q-21")
 
 
-@voter_case("bases-nearly-right", "A base is refused for the end of its digest, its position, or by one token", "Q-22")
+@voter_case("bases-nearly-right", "A base is refused if its last digest bit, position or one token is off", "Q-22")
 async def bases_nearly_right(t: LiveTestee) -> None:
     group, leading, prompt = await founded(t)
     leading = await _mismatch(leading, leading.prepare_of(prompt[:-1], (prompt[-1], 5)), "Q-22")
@@ -223,7 +223,7 @@ async def bases_nearly_right(t: LiveTestee) -> None:
 
 
 @voter_case(
-    "committed-in-later-views", "A later view may repeat what is committed, and not remove or change its last token",
+    "committed-in-later-views", "A later view may repeat committed tokens, but not remove or change the last one",
     "Q-22", "Q-25",
 )  # fmt: skip
 async def committed_in_later_views(t: LiveTestee) -> None:
@@ -237,7 +237,7 @@ async def committed_in_later_views(t: LiveTestee) -> None:
 
 
 @voter_case(
-    "cuts-and-labels", "A block cuts off all behind its base, and gives the log its view and height, whatever they are",
+    "cuts-and-labels", "A block truncates the log at its base, and sets the log's view and height to its own",
     "Q-23", "Q-24",
 )  # fmt: skip
 async def cuts_and_labels(t: LiveTestee) -> None:
@@ -247,12 +247,12 @@ async def cuts_and_labels(t: LiveTestee) -> None:
     leading.height = 1  # the best log was another voter's, with fewer blocks
     await leading.prepare(prompt, log[len(prompt) : -1])
     leading = await _holds(leading, (3, 2), log[:-1])
-    leading.height = 8  # it has missed some
+    leading.height = 8  # The voter has missed some blocks.
     await leading.prepare(prompt, (*log[len(prompt) : -1], 0, group.session.model.v - 1))
     await _holds(leading, (3, 9), (*log[:-1], 0, group.session.model.v - 1))
 
 
-@voter_case("finish-is-cut-off", "A block at an uncommitted `finish`, or before it, cuts it off", "Q-23")
+@voter_case("finish-is-cut-off", "A block based at or before an uncommitted `finish` removes it", "Q-23")
 async def finish_is_cut_off(t: LiveTestee) -> None:
     _, leading, prompt = await founded(t)
     log = (*prompt, 5, 6)
@@ -264,7 +264,7 @@ async def finish_is_cut_off(t: LiveTestee) -> None:
 
 
 @voter_case(
-    "duplicates", "Duplicates in a later view are voted for and change nothing; false ones are refused",
+    "duplicates", "Duplicate blocks in a later view get a vote and change nothing; conflicting ones are refused",
     "Q-23", "Q-24", "Q-25",
 )  # fmt: skip
 async def duplicates(t: LiveTestee) -> None:
@@ -283,7 +283,7 @@ async def duplicates(t: LiveTestee) -> None:
 
 
 @voter_case(
-    "blocks-nearly-right", "A block is refused for the end of its digest, also without tokens, and for any one token",
+    "blocks-nearly-right", "A block is refused for a slightly wrong digest, even if empty, or one invalid token",
     "Q-25",
 )  # fmt: skip
 async def blocks_nearly_right(t: LiveTestee) -> None:
@@ -298,7 +298,7 @@ async def blocks_nearly_right(t: LiveTestee) -> None:
 
 
 async def _ended(group: Group) -> tuple[Leading, Prefix]:
-    """A stream whose end is committed: its leader's channel, and the log."""
+    """Commit a stream to its end. Return the leader's channel and the log."""
     leading, prompt = await group.lead(), group.session.prompt
     await leading.prepare(prompt, (5, 6), LENGTH)
     await leading.commit()
@@ -322,7 +322,7 @@ async def end_once_more(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- forgetting
 
 
-@voter_case("names-are-kept", "The oldest of many forgotten sessions does not begin anew, in any view", "Q-63")
+@voter_case("names-are-kept", "The oldest of many forgotten sessions cannot be restarted in any view", "Q-63")
 async def names_are_kept(t: LiveTestee) -> None:
     one = await make_group(t)
     peer = await one.link(0)

@@ -1,4 +1,4 @@
-"""Sections 16.6 and 16.10 at a live leader: what it makes of votes, and of a voter's refusals."""
+"""Leader cases for sections 16.6 and 16.10: how it handles votes and a voter's refusals."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from dsdproto.registry import ErrorCode
 from dsdproto.wire.messages import Enlist, Enlisted, Error, Prepare, Vote, Wait
 
 AGAIN = 8.0
-"""Seconds within which a member that refused is enlisted again: four times the vote patience of section 16.8."""
+"""Seconds within which a member that refused is enlisted again: four times the vote timeout of section 16.8."""
 NEXT = 0.3
 """Seconds that a voter waits for a further PREPARE, to vote on both at once."""
-UNKNOWN = Error(code=int(ErrorCode.SESSION_UNKNOWN), clause="Q-63", text="it is forgotten, says the suite")
+UNKNOWN = Error(code=int(ErrorCode.SESSION_UNKNOWN), clause="Q-63", text="simulated by the suite")
 _until: Callable[..., Awaitable[None]] = MemberHand.until
 
 
 async def _never(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> None:
-    """Enlisted, and without a vote."""
+    """Never vote."""
 
 
 @leader_case("quorum-one-vote-for-all", "A VOTE for a later block counts for those before it", "Q-24", **VOTING)
@@ -52,7 +52,7 @@ async def one_vote_for_all(t: LiveTestee) -> None:
 
 
 def _wrong_vote(name: str, title: str, spoil: Callable[[Vote], Vote]) -> None:
-    """The other voter waits, so that nothing is committed."""
+    """Register a case with one corrupted VOTE. The other voter waits, so that nothing is committed meanwhile."""
 
     async def check(t: LiveTestee) -> None:
         async def wrong(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> Vote | None:
@@ -73,7 +73,7 @@ def _wrong_vote(name: str, title: str, spoil: Callable[[Vote], Vote]) -> None:
 
 
 async def _mismatch(voter: MemberHand) -> None:
-    said = "a VOTE for what was not sent on its channel is not refused"
+    said = "a VOTE for a block that was not sent on its channel is not refused"
     await _until(voter, lambda: bool(voter.errors), "Q-24", said)
     if voter.errors[0].code != ErrorCode.LEDGER_MISMATCH:
         raise Failed("Q-24", said, "LEDGER_MISMATCH", voter.errors[0])
@@ -92,7 +92,7 @@ _wrong_vote(
     since="draft-4", **VOTING,
 )  # fmt: skip
 async def vote_of_another_channel(t: LiveTestee) -> None:
-    """Who comes late is sent all blocks as one (clause Q-33), and votes for the first of them."""
+    """A late voter is sent all blocks as one (clause Q-33), but votes for the first of them."""
 
     async def late(hand: MemberHand, enlist: Enlist, right: Enlisted) -> Enlisted:
         await _until(early, lambda: early.finish is not None, "Q-37", "the end of the stream is not proposed")
@@ -119,7 +119,7 @@ async def voter_mismatch(t: LiveTestee) -> None:
     async def once(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> Vote | Error:
         if len(hand.enlists) > 1:
             return right
-        return Error(code=int(ErrorCode.LEDGER_MISMATCH), clause="Q-22", text="no such base, says the suite")
+        return Error(code=int(ErrorCode.LEDGER_MISMATCH), clause="Q-22", text="simulated by the suite")
 
     async with group_of(t, {"on_prepare": once}, {}) as (voter, _):
         await hands.verifier(t, t.own_model(), twist=pace(0.2))
@@ -130,7 +130,7 @@ async def voter_mismatch(t: LiveTestee) -> None:
 
 
 @leader_case(
-    "quorum-voter-forgot", "A member that has forgotten the session is lost: it promises nothing, and ends nothing",
+    "quorum-voter-forgot", "A member that has forgotten the session counts as lost; the session continues",
     "Q-63", **VOTING,
 )  # fmt: skip
 async def voter_forgot(t: LiveTestee) -> None:

@@ -1,4 +1,4 @@
-"""Section 4.3: links inside a WebSocket, and newcomers whose token names one. A testee need not have either."""
+"""Cases for section 4.3: links inside a WebSocket, and join tokens with a WebSocket address. Both are optional."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ async def _ask(
 
 
 async def _tunnel(t: LiveTestee) -> Tunnel:
-    """Raises Unsupported for a testee that takes no WebSockets."""
+    """Open a WebSocket. Raise Unsupported if the node accepts none."""
     tunnel, answer = await _ask(t, [OTHER, SUBPROTOCOL])
     if answer is None:
-        raise Unsupported(f"it accepts no WebSocket at {PATH}")
-    t.trial.expect("W-2", "another subprotocol was chosen", SUBPROTOCOL, answer.subprotocol)
-    t.trial.expect("W-1", "an extension was agreed on", [], [each.name for each in answer.extensions])
+        raise Unsupported(f"the node accepts no WebSocket at {PATH}")
+    t.trial.expect("W-2", "the wrong subprotocol was selected", SUBPROTOCOL, answer.subprotocol)
+    t.trial.expect("W-1", "a WebSocket extension was negotiated", [], [each.name for each in answer.extensions])
     return tunnel
 
 
@@ -67,7 +67,7 @@ async def _link(t: LiveTestee, tunnel: Tunnel, clause: str) -> Peer:
     return peer
 
 
-@link_case("websocket", "A session runs in a WebSocket whose messages are cut anywhere", "W-1", "W-2")
+@link_case("websocket", "A session runs over a WebSocket with arbitrary message boundaries", "W-1", "W-2")
 async def works(t: LiveTestee) -> None:
     work = await assign(await _link(t, await _tunnel(t), "W-1"), await t.session())
     await work.ask()
@@ -87,7 +87,7 @@ async def text(t: LiveTestee) -> None:
 async def another_kind(t: LiveTestee) -> None:
     await _link(t, await _tunnel(t), "W-1")
     for offered in ([], [OTHER]):
-        # A client's library takes a subprotocol that it did not offer for a broken answer, so the status is read here.
+        # A client library would reject a subprotocol that it did not offer, so read the HTTP status directly.
         request = (
             f"GET {PATH} HTTP/1.1\r\nHost: {t.site.dial.address}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
             f"Sec-WebSocket-Key: {'A' * 22}==\r\nSec-WebSocket-Version: 13\r\n"
@@ -102,7 +102,7 @@ async def another_kind(t: LiveTestee) -> None:
 
 @link_case(
     "websocket-stranger",
-    "Inside a WebSocket a certificate of another cluster is refused, whatever a proxy says of the visitor",
+    "Inside a WebSocket, a certificate from another cluster is refused regardless of X-Forwarded-For",
     "W-3",
     "W-4",
     bracket=True,
@@ -114,10 +114,10 @@ async def stranger(t: LiveTestee) -> None:
         tunnel, answer = await _ask(t, [SUBPROTOCOL], headers)
         with suppress(trio.BrokenResourceError), trio.move_on_after(t.trial.seconds()):
             if answer is not None and (data := await _inner(tunnel, identity).receive_some(CHUNK)):
-                raise Failed(clause, "the testee speaks to a node of another cluster", "nothing", data[:32])
+                raise Failed(clause, "the node sends data to a node of another cluster", "nothing", data[:32])
 
 
-@link_case("websocket-hint", "A node gets its link though what a proxy says of its address is none", "W-4")
+@link_case("websocket-hint", "A node gets its link even if X-Forwarded-For is not an address", "W-4")
 async def hint(t: LiveTestee) -> None:
     await _link(t, await _tunnel(t), "W-1")
     tunnel, answer = await _ask(t, [SUBPROTOCOL], [(FORWARDED, b"unknown")])
@@ -126,22 +126,22 @@ async def hint(t: LiveTestee) -> None:
     await (await _link(t, tunnel, "W-4")).alive("W-4")
 
 
-# ---------------------------------------------------------------- newcomers
+# ---------------------------------------------------------------- joining nodes
 
 
 async def _asked(t: NewcomerTestee, guest: Guest, transport: trio.SocketStream) -> Tunnel:
-    """Its request for a WebSocket. A newcomer that passes the address over has to get in at the next one."""
+    """Read the joining node's WebSocket request. If it skips that address, it must join at the next one."""
     tunnel = Tunnel(transport, ConnectionType.SERVER, t.rng)
     request = None
     with trio.move_on_after(t.trial.seconds(START_SECONDS)):
         if await transport.socket.recv(1, socket.MSG_PEEK) != b"G":
             await _admit(t, guest, transport)
-            raise Unsupported("it passes over the address of a WebSocket")
+            raise Unsupported("the joining node skips WebSocket addresses")
         request = await tunnel.hear()
     if not isinstance(request, events.Request):
-        raise Failed("W-5", "the newcomer asks for no WebSocket", "a request", "none", timed=True)
-    t.trial.expect("W-5", "the newcomer asks for another path", PATH, request.target)
-    t.trial.expect("W-2", f"the newcomer offers {SUBPROTOCOL}", True, SUBPROTOCOL in request.subprotocols)
+        raise Failed("W-5", "the joining node does not request a WebSocket", "a request", "none", timed=True)
+    t.trial.expect("W-5", "the joining node requests the wrong path", PATH, request.target)
+    t.trial.expect("W-2", f"the joining node does not offer {SUBPROTOCOL}", True, SUBPROTOCOL in request.subprotocols)
     return tunnel
 
 
@@ -149,11 +149,11 @@ async def _admit(t: NewcomerTestee, guest: Guest, transport: trio.abc.Stream) ->
     line, join = await guest.asks(transport)
     await line.send(t.answer(join))
     await line.close()
-    await guest.joined("W-5", "a newcomer that was let in does not say so")
+    await guest.joined("W-5", "the joining node was admitted but does not report success")
 
 
 @newcomer_case(
-    "websocket", "A newcomer joins inside the WebSocket of its token", "W-5", "W-1", "W-2", extension="websocket"
+    "websocket", "A node joins through the WebSocket address in its token", "W-5", "W-1", "W-2", extension="websocket"
 )
 async def joins(t: NewcomerTestee) -> None:
     async with t.invited("ws/", "") as guest, await guest.dials() as transport:
@@ -164,7 +164,7 @@ async def joins(t: NewcomerTestee) -> None:
 
 @newcomer_case(
     "websocket-of-another-kind",
-    "Where the subprotocol is not chosen, a newcomer says nothing and tries the next address",
+    "If the subprotocol is not selected, a joining node sends nothing and tries the next address",
     "W-5",
     "W-2",
     extension="websocket",
@@ -176,5 +176,5 @@ async def goes_on(t: NewcomerTestee) -> None:
             await tunnel.tell(events.AcceptConnection())
             with trio.move_on_after(t.trial.seconds()):
                 if data := await tunnel.receive_some():
-                    raise Failed("W-2", "the newcomer talks without the subprotocol", "nothing", data[:32])
+                    raise Failed("W-2", "the joining node sends data without the subprotocol", "nothing", data[:32])
         await _admit(t, guest, await guest.dials("W-5"))

@@ -1,6 +1,6 @@
-"""Clause V-25: a verifier judges what another one has said.
+"""Audit cases (clause V-25): a verifier checks the tokens that another verifier produced.
 
-It should do so only while it serves nobody. So a case that waits for its answer has the testee to itself.
+A verifier should audit only while it is idle, so a case that waits for an audit result runs alone.
 """
 
 from __future__ import annotations
@@ -25,25 +25,25 @@ NEEDS = ("FOLLOWERS", "AUDITS")
 
 
 async def _judge(peer: Peer, session: Session, start: int) -> Assignment:
-    """Have the text of a session judged. Raises Unsupported where the testee has no room for that, or no equal bits."""
+    """Request an audit from position ``start``. Raise Unsupported if the verifier is full or not bit-exact."""
     channel = await peer.open(assign_of(session, follow=1, audit=start))
     answer = (await peer.anything(channel, "V-25", "ASSIGNED")).message
     if isinstance(answer, Error) and answer.code in (ErrorCode.OVERLOADED, ErrorCode.PARAMETERS_UNSUPPORTED):
-        raise Unsupported("the testee has no room for the text, or its target does not promise equal bits")
+        raise Unsupported("the verifier has no capacity for the audit, or its target is not bit-exact")
     if not isinstance(answer, Assigned):
-        raise Failed("V-25", "ASSIGN with `audit` is answered by something else", "ASSIGNED", described(answer))
+        raise Failed("V-25", "ASSIGN with `audit` is not answered with ASSIGNED", "ASSIGNED", described(answer))
     return Assignment(peer, channel, session, answer)
 
 
 async def _says(work: Assignment, **wanted: Any) -> None:
     said = await work.peer.expect(Followed, work.channel, "V-25")
     if said != Followed(**wanted):
-        raise Failed("V-25", "FOLLOWED is not what the target says of the text", Followed(**wanted), said)
+        raise Failed("V-25", "FOLLOWED has the wrong audit result", Followed(**wanted), said)
 
 
 @verifier_case(
     "audit",
-    "Text of another verifier is judged to its end; where the target says another token, that is named",
+    "An audit checks a stream to its end, and reports the first token that differs from the target's choice",
     "V-25",
     "V-10",
     needs=NEEDS,
@@ -67,7 +67,7 @@ async def judges(t: LiveTestee) -> None:
 
 @verifier_case(
     "audit-of-a-part",
-    "Only what lies behind `audit` is judged, with what stands before it",
+    "Only tokens from position `audit` on are checked; earlier ones are context",
     "V-25",
     needs=NEEDS,
     serial=ALONE,
@@ -82,7 +82,7 @@ async def judges_a_part(t: LiveTestee) -> None:
 
 
 @verifier_case(
-    "audit-and-verify", "A text that is judged is no session to go on with", "V-25", needs=NEEDS, serial=ALONE
+    "audit-and-verify", "VERIFY and FOLLOW are refused on an audit channel", "V-25", needs=NEEDS, serial=ALONE
 )
 async def no_session(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
@@ -91,8 +91,8 @@ async def no_session(t: LiveTestee) -> None:
         session.extend(session.ahead(3))
         work = await _judge(peer, session, len(session.prompt))
         await _says(work, position=session.position)
-        bystander = await assign(peer, await t.session())  # only now: an open session may count as one that is served
-        await peer.send(next_of(work, 1) if follow else work.request(), work.channel, "wrong by V-25")
+        bystander = await assign(peer, await t.session())  # Not earlier: an open session may delay the audit.
+        await peer.send(next_of(work, 1) if follow else work.request(), work.channel, "violates V-25")
         await peer.refused(work.channel, "V-25", ErrorCode.MESSAGE_UNEXPECTED)
         await bystander.ask(bystander.session.ahead(2))
         await peer.send(Release(), bystander.channel)
@@ -109,7 +109,7 @@ def _refused(name: str, title: str, count: int, start: Callable[[Session], int],
     verifier_case(f"audit-{name}", title, "V-25", "E-3", needs=NEEDS, bracket=True)(check)
 
 
-_refused("of-the-prompt", "A prompt was said by nobody", 4, lambda session: len(session.prompt) - 1, follow=1)
-_refused("of-nothing", "There is nothing to judge behind the end", 4, lambda session: session.position, follow=1)
-_refused("beyond-the-end", "A stream that goes on behind its end is none", 9, lambda s: len(s.prompt), follow=1)
+_refused("of-the-prompt", "An audit of the prompt is refused", 4, lambda session: len(session.prompt) - 1, follow=1)
+_refused("of-nothing", "An audit of zero tokens is refused", 4, lambda session: session.position, follow=1)
+_refused("beyond-the-end", "An audit past the stream's end is refused", 9, lambda s: len(s.prompt), follow=1)
 _refused("without-follow", "`audit` needs `follow`", 4, lambda session: len(session.prompt))

@@ -29,13 +29,13 @@ async def frame_too_long(t: LiveTestee) -> None:
     assert peer.their is not None
     length = peer.their.limits.max_payload + 1
     if length >= 1 << 24:
-        t.trial.note("max_payload leaves no longer frame to send")
+        t.trial.note("no frame can exceed this max_payload")
         return
     await peer.raw(length.to_bytes(3, "big") + b"\xe1\0\0\0\0", "the header alone; nothing follows")
     await peer.refused(0, "F-2", ErrorCode.FRAME_TOO_LONG)
 
 
-@every_role("frame-longest", "A payload of max_payload bytes is taken", "F-2")
+@every_role("frame-longest", "A payload of max_payload bytes is accepted", "F-2")
 async def frame_longest(t: LiveTestee) -> None:
     peer = await t.connect()
     assert peer.their is not None
@@ -51,7 +51,7 @@ async def frame_longest(t: LiveTestee) -> None:
     await peer.alive("F-2")
 
 
-@every_role("handshake-frame-too-long", "In the handshake 65536 bytes are the limit", "F-2", "F-3", bracket=True)
+@every_role("handshake-frame-too-long", "The handshake's payload limit is 65536 bytes", "F-2", "F-3", bracket=True)
 async def handshake_frame_too_long(t: LiveTestee) -> None:
     peer = await t.connect(greet=False)
     await peer.meet()
@@ -61,7 +61,7 @@ async def handshake_frame_too_long(t: LiveTestee) -> None:
 
 @every_role(
     "frame-cut-off",
-    "A stream that ends within a frame is a lost connection, nothing of the frame is used",
+    "A byte stream that ends mid-frame is a lost connection; the partial frame is not used",
     "F-5",
     bracket=True,
 )
@@ -74,7 +74,7 @@ async def frame_cut_off(t: LiveTestee) -> None:
         await peer.hang_up()
 
 
-@every_role("frames-in-pieces", "Frames come in any number of pieces, several in one", "F-4")
+@every_role("frames-in-pieces", "Frames may be split and coalesced arbitrarily", "F-4")
 async def frames_in_pieces(t: LiveTestee) -> None:
     peer = await t.connect()
     numbers = [t.rng.randrange(1 << 32) for _ in range(12)]
@@ -83,7 +83,7 @@ async def frames_in_pieces(t: LiveTestee) -> None:
     await peer.raw(data, "twelve PINGs in ten pieces", cuts=cuts)
     for number in numbers:
         pong = await peer.expect(Pong, 0, "H-2")
-        t.trial.expect("H-2", "PONG answers another PING than is due", number, pong.sequence)
+        t.trial.expect("H-2", "PONG has the wrong sequence", number, pong.sequence)
 
 
 # ---------------------------------------------------------------- CBOR
@@ -118,12 +118,10 @@ def _wrong(name: str, clause: str, code: ErrorCode, payloads: tuple[str, ...]) -
         for text in payloads:
             for type_ in (int(MessageType.PING), t.rng.choice(GREASE_TYPES)):
                 peer = await t.connect()
-                await peer.frame(type_, 0, bytes.fromhex(text), f"wrong by {clause}")
+                await peer.frame(type_, 0, bytes.fromhex(text), f"violates {clause}")
                 await peer.refused(0, clause, code)
 
-    every_role(f"cbor-{name}", f"Wrong CBOR is refused, also where it would be ignored: {name}", clause, bracket=True)(
-        check
-    )
+    every_role(f"cbor-{name}", f"Invalid CBOR is refused, even in ignored frames: {name}", clause, bracket=True)(check)
 
 
 for _entry in WRONG:
@@ -132,7 +130,7 @@ for _entry in WRONG:
 
 @every_role(
     "cbor-wrong-behind-ignored-key",
-    "Within the value of an unknown odd key the same rules hold",
+    "The CBOR rules also apply inside the value of an unknown odd key",
     "B-1",
     "B-4",
     bracket=True,
@@ -143,7 +141,7 @@ async def wrong_in_ignored(t: LiveTestee) -> None:
     await peer.refused(0, "B-4", NOT_DETERMINISTIC)
 
 
-@every_role("cbor-deepest", "Four levels are allowed, and the largest integers", "B-5", "B-4")
+@every_role("cbor-deepest", "Four nesting levels and the largest integers are allowed", "B-5", "B-4")
 async def deepest(t: LiveTestee) -> None:
     peer = await t.connect()
     item: Any = {1: [[[1]]], 2: (1 << 64) - 1, 5: {0: {0: {}}}, 300: "Grüße", 1 << 63: b""}
@@ -179,29 +177,27 @@ async def keys_odd(t: LiveTestee) -> None:
     for key in t.rng.sample(range(3, 256, 2), 5):
         await peer.raw(encode_frame(int(MessageType.PING), 0, encode_payload(Ping(sequence=key), {key: peer.noise()})))
         pong = await peer.expect(Pong, 0, "R-1")
-        t.trial.expect("H-2", "PONG of another sequence", key, pong.sequence)
+        t.trial.expect("H-2", "PONG has the wrong sequence", key, pong.sequence)
 
 
 def _field(name: str, title: str, clause: str, item: dict[int, Any]) -> None:
     async def check(t: LiveTestee) -> None:
         peer = await t.connect()
-        await peer.frame(int(MessageType.PING), 0, cbor.encode(item), f"wrong by {clause}")
+        await peer.frame(int(MessageType.PING), 0, cbor.encode(item), f"violates {clause}")
         error = await peer.refused(0, clause, ErrorCode.MESSAGE_INVALID)
         if error.message_type not in (None, int(MessageType.PING)):
-            raise Failed(
-                "E-1", "ERROR names another message type than was at fault", int(MessageType.PING), error.message_type
-            )
+            raise Failed("E-1", "ERROR names the wrong message type", int(MessageType.PING), error.message_type)
 
     every_role(name, title, clause, "E-1", bracket=True)(check)
 
 
 _field("key-even", "An unknown even key is refused", "R-1", {1: 7, 2: 0})
 _field("field-missing", "A mandatory field that is missing is refused", "R-4", {})
-_field("field-kind", "A field of another kind is refused", "R-5", {1: "7"})
+_field("field-kind", "A field of the wrong type is refused", "R-5", {1: "7"})
 _field("field-bounds", "A value out of bounds is refused", "R-5", {1: 1 << 32})
 
 
-@every_role("join-here", "JOIN does not occur on a dsdp/1 connection", "J-2", bracket=True)
+@every_role("join-here", "JOIN is refused on a dsdp/1 connection", "J-2", bracket=True)
 async def join_here(t: LiveTestee) -> None:
     peer = await t.connect()
     item = {1: bytes(8), 2: bytes(16), 3: b"", 4: b"", 5: "x"}

@@ -77,7 +77,7 @@ async def parity(t: LiveTestee) -> None:
     await peer.refused(0, "CH-1", MISUSED)
 
 
-@every_role("channel-again", "A channel number that was used is never used again", "CH-2", bracket=True, but=CLIENT)
+@every_role("channel-again", "Reuse of a channel number is refused", "CH-2", bracket=True, but=CLIENT)
 async def again(t: LiveTestee) -> None:
     peer = await opener(t)
     await peer.send((await opening(t))[1], 5, wild=True)
@@ -86,7 +86,7 @@ async def again(t: LiveTestee) -> None:
     await peer.refused(0, "CH-2", MISUSED)
 
 
-@every_role("channel-lower", "Channel numbers increase", "CH-2", bracket=True, but=CLIENT)
+@every_role("channel-lower", "Channel numbers must increase", "CH-2", bracket=True, but=CLIENT)
 async def lower(t: LiveTestee) -> None:
     peer = await opener(t)
     await peer.send((await opening(t))[1], 1001, "a gap is allowed", wild=True)
@@ -111,9 +111,7 @@ async def zero(t: LiveTestee) -> None:
     await peer.refused(0, "CH-3", UNEXPECTED)
 
 
-@every_role(
-    "channel-ping", "A message of the connection plane on another channel than 0 is refused", "CH-3", bracket=True
-)
+@every_role("channel-ping", "A connection-plane message on a nonzero channel is refused", "CH-3", bracket=True)
 async def ping_on_a_channel(t: LiveTestee) -> None:
     peer = await t.connect()
     await peer.send(Ping(sequence=1), 1, "on channel 1", wild=True)
@@ -133,7 +131,7 @@ async def never_opened(t: LiveTestee) -> None:
 
 @every_role(
     "channel-other-role",
-    "An opening message for a role that the testee has not is refused, and the link goes on",
+    "An opening message for a role that the node lacks is refused, and the link stays up",
     "C-9",
     "E-3",
     bracket=True,
@@ -160,7 +158,7 @@ async def other_role(t: LiveTestee) -> None:
 
 @every_role(
     "channel-undeclared-role",
-    "An opening message from a node that has not the role for it is refused",
+    "An opening message from a peer that lacks the role to send it is refused",
     "C-9",
     "E-3",
     bracket=True,
@@ -176,7 +174,7 @@ async def undeclared_role(t: LiveTestee) -> None:
 
 @every_role(
     "channel-refused-then-dropped",
-    "What comes on a channel that was refused is dropped, but it still has to be CBOR",
+    "Messages on a refused channel are dropped, but must still be valid CBOR",
     "CH-4",
     bracket=True,
     but=CLIENT,
@@ -190,13 +188,13 @@ async def refused_then_dropped(t: LiveTestee) -> None:
         await peer.frame(type_of(orphan), channel, encode_payload(orphan), "crosses the refusal")
     await peer.alive("CH-4")
     await peer.silent(channel, "CH-4", 0.1)
-    await peer.frame(int(MessageType.CLOSE), channel, b"\xa0\xff", "no CBOR")
+    await peer.frame(int(MessageType.CLOSE), channel, b"\xa0\xff", "invalid CBOR")
     await peer.refused(0, "B-6", ErrorCode.CBOR_MALFORMED)
 
 
 @every_role(
     "channel-faults",
-    "Fifty refused openings on one link cost fifty channels, not the link",
+    "Fifty refused opening messages close their channels, not the link",
     "C-11",
     "E-3",
     bracket=True,
@@ -222,7 +220,7 @@ async def _open_channel(t: LiveTestee, peer: Peer) -> int:
         case Role.DRAFTER:
             work = await attach(peer, await t.session(), await t.model(), credit=0)
             return work.channel
-    raise Skipped("has cases of its own")
+    raise Skipped("this role has separate cases")
 
 
 NEIGHBOURS_ONLY = (Role.CLIENT, Role.LEADER, Role.VOTER)
@@ -245,7 +243,7 @@ async def second_opening(t: LiveTestee) -> None:
 
 @every_role(
     "channel-other-plane",
-    "Messages of another plane, or of the other end, end the session alone",
+    "A message of the wrong plane or direction ends only its session",
     "CH-6",
     "E-2",
     "E-3",
@@ -271,7 +269,7 @@ async def other_plane(t: LiveTestee) -> None:
     kept = await _open_channel(t, peer)
     for message in messages:
         channel = await _open_channel(t, peer)
-        await peer.send(message, channel, "is not this end's to say", wild=True)
+        await peer.send(message, channel, "not allowed from this side", wild=True)
         await peer.refused(channel, "CH-6", UNEXPECTED)
     await peer.alive("E-3")
-    t.trial.expect("E-3", "the session beside was ended", [], peer.waiting(kept))
+    t.trial.expect("E-3", "another session on the link was ended", [], peer.waiting(kept))

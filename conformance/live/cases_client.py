@@ -36,10 +36,10 @@ async def content(serving: Serving) -> None:
 @client_case("opens", "The client opens a session whose contract is well-formed", "S-2", "S-11", "S-12", "S-13", "R-7")
 async def opens(t: LiveTestee) -> None:
     first, second = await serve(t), await serve(t)
-    t.trial.expect("S-13", "two sessions have one id", False, first.session.id == second.session.id)
+    t.trial.expect("S-13", "two sessions have the same id", False, first.session.id == second.session.id)
 
 
-@client_case("whole-stream", "A stream from OPENED to END is taken without a word", "S-8", "S-10", "S-7")
+@client_case("whole-stream", "A stream from OPENED to END is accepted without a reply", "S-8", "S-10", "S-7")
 async def whole_stream(t: LiveTestee) -> None:
     serving = await serve(t)
     await serving.start()
@@ -58,7 +58,7 @@ async def blocks_of_any_size(t: LiveTestee) -> None:
         await content(serving)
 
 
-@client_case("byte-by-byte", "A leader that writes byte by byte", "F-4", "S-8")
+@client_case("byte-by-byte", "A stream that arrives byte by byte is accepted", "F-4", "S-8")
 async def byte_by_byte(t: LiveTestee) -> None:
     serving = await serve(t)
     await serving.start(pieces=1)
@@ -68,7 +68,7 @@ async def byte_by_byte(t: LiveTestee) -> None:
 
 @client_case(
     "stats-and-unknown-finish",
-    "Stats, unknown odd keys, a finish code that nobody knows: the end all the same",
+    "END is accepted with `stats`, unknown odd keys and an unknown finish code",
     "S-10",
     "R-1",
     "S-19",
@@ -84,7 +84,7 @@ async def stats_and_unknown_finish(t: LiveTestee) -> None:
         await content(serving)
 
 
-@client_case("origins", "Origins, where the client asked for them", "S-18", "R-6", "R-8")
+@client_case("origins", "`origins` are accepted if the client requested them", "S-18", "R-6", "R-8")
 async def origins(t: LiveTestee) -> None:
     serving = await serve(t)
     if not (serving.open.origins and 5 in serving.peer.features):
@@ -100,7 +100,7 @@ async def origins(t: LiveTestee) -> None:
 
 @client_case(
     "link-lost",
-    "A link that is lost ends a solo session: it is not resumed, and no end of the stream",
+    "A lost link fails a solo session: it is not resumed, and the stream is not complete",
     "E-4",
     "S-10",
     "S-20",
@@ -118,7 +118,7 @@ async def link_lost(t: LiveTestee) -> None:
 
 @client_case(
     "error-of-leader",
-    "ERROR on the channel, whatever its code, is not answered; the link goes on",
+    "ERROR on the channel, whatever its code, is not answered; the link stays up",
     "E-5",
     "E-6",
     "E-3",
@@ -155,7 +155,7 @@ def _refused(
             await serving.start()
         for _ in range(blocks):
             await serving.send()
-        await serving.say(make(serving), remark=f"wrong by {clause}", wild=True)
+        await serving.say(make(serving), remark=f"violates {clause}", wild=True)
         await serving.peer.refused(serving.channel, clause, *codes)
         await serving.peer.alive("E-3")
         await beside.send_all()
@@ -178,7 +178,7 @@ _refused(
 )
 _refused(
     "block-again",
-    "A BLOCK that comes twice is refused",
+    "A repeated BLOCK is refused",
     "S-8",
     lambda s: s.block_of(position=s.session.position - 2),
     ADVANCE,
@@ -215,7 +215,7 @@ _refused(
 )
 _refused(
     "block-beyond-length",
-    "A token after the last one of max_tokens is refused",
+    "A token beyond max_tokens is refused",
     "S-8",
     lambda s: s.block_of(
         tokens=(*s.stream[len(s.session.committed) :], 5),
@@ -309,7 +309,7 @@ def _block_spoilt(name: str, title: str, clause: str, change: dict[int, Any]) ->
         await serving.start()
         item = cbor.decode(encode_payload(serving.block_of(2)))
         payload = cbor.encode(dict(sorted({**item, **change}.items())))
-        await serving.peer.frame(int(MessageType.BLOCK), serving.channel, payload, f"wrong by {clause}")
+        await serving.peer.frame(int(MessageType.BLOCK), serving.channel, payload, f"violates {clause}")
         await serving.peer.refused(serving.channel, clause, INVALID)
         await serving.peer.alive("E-3")
 
@@ -323,7 +323,7 @@ _block_spoilt("block-even-key", "An unknown even key in BLOCK is refused", "R-1"
 _block_spoilt("origins-short", "Fewer origins than tokens are refused", "R-8", {3: b"\0"})
 _block_spoilt(
     "drafters-descend",
-    "Drafters that do not ascend are refused",
+    "`drafters` not in ascending order are refused",
     "R-6",
     {3: b"\0\0", 5: [{**_ENTRY, 1: 2}, _ENTRY]},
 )

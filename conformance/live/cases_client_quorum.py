@@ -122,25 +122,25 @@ def _false_end(**changes: Any) -> Callable[[Serving], Awaitable[None]]:
 
 _interrupted(
     "lost-link",
-    "The leader dies: the client reads on at another member of the group",
+    "The leader dies: the client resumes at another member of the group",
     _hang_up,
     "S-8",
     "S-10",
 )
-_interrupted("goodbye", "The leader leaves: the client reads on at another member", _goodbye, "C-13")
-_interrupted("quorum-lost", "The leader resigns: the client reads on at another member", _quorum_lost)
-_interrupted("unknown-error", "An ERROR that nobody knows interrupts too", _unknown_error, "E-5")
-_interrupted("gap", "A block that has to be refused interrupts: nothing of it is kept", _gap, "S-8")
+_interrupted("goodbye", "The leader leaves: the client resumes at another member", _goodbye, "C-13")
+_interrupted("quorum-lost", "The leader resigns: the client resumes at another member", _quorum_lost)
+_interrupted("unknown-error", "The client resumes after an unknown ERROR code", _unknown_error, "E-5")
+_interrupted("gap", "The client discards an invalid BLOCK and resumes", _gap, "S-8")
 _interrupted(
     "end-of-another-digest",
-    "An END with another digest is no end",
+    "The client resumes after an END with a wrong digest",
     _false_end(digest=bytes(32)),
     "S-10",
     "E-4",
 )
 _interrupted(
     "end-of-half-the-digest",
-    "An END whose digest has the right short form alone is no end",
+    "The client resumes after an END whose digest matches only in its short form",
     _false_end(digest=lambda s: s.short + bytes(16)),
     "S-10",
     "S-PFX-3",
@@ -148,14 +148,14 @@ _interrupted(
 )
 _interrupted(
     "end-of-another-position",
-    "An END with another position is no end",
+    "The client resumes after an END with a wrong position",
     _false_end(position=lambda s: s.position + 1),
     "S-10",
     "E-4",
 )
 _interrupted(
     "end-of-the-prefix-before",
-    "An END that names the prefix before the last block is no end",
+    "The client resumes after an END that omits the last block",
     _false_end(position=lambda s: s.position - 2, digest=lambda s: s.digest_of(s.tokens[:-2])),
     "S-10",
     "E-4",
@@ -164,7 +164,7 @@ _interrupted(
 
 @client_case(
     "resume-twice",
-    "A voter dies too: the client goes on at the next one",
+    "A voter dies too: the client resumes at the next one",
     "Q-53",
     "Q-50",
     "S-8",
@@ -201,7 +201,7 @@ async def resume_refused(t: LiveTestee) -> None:
 
 @client_case(
     "resume-silent",
-    "A voter that keeps silent: the client turns away and asks another one",
+    "A silent voter: the client times out and tries another one",
     "Q-53",
     timeout=90.0,
 )
@@ -212,12 +212,12 @@ async def resume_silent(t: LiveTestee) -> None:
     at.voters.remove(first.peer)
     await at.go_on(await at.anywhere(within=20.0))
     if not any(isinstance(a.message, Error) and a.frame.channel == first.channel for a in first.peer.arrivals):
-        raise Failed("Q-53", "the client turns away from a silent voter without an ERROR", "COMPUTE_FAILED", "nothing")
+        raise Failed("Q-53", "the client abandons a silent voter without an ERROR", "COMPUTE_FAILED", "nothing")
 
 
 @client_case(
     "resume-other-stream",
-    "PREFIX_UNKNOWN in answer to RESUME is the end: that voter knows another stream",
+    "PREFIX_UNKNOWN in answer to RESUME is final: that voter has a different stream",
     "Q-53",
     "Q-52",
     bracket=True,
@@ -231,7 +231,7 @@ async def resume_other_stream(t: LiveTestee) -> None:
     await first.peer.send(error, first.channel)
     await trio.sleep(t.trial.seconds(2.0))
     again = [a.message for peer in at.voters for a in peer.arrivals if isinstance(a.message, Resume)]
-    t.trial.expect("Q-53", "the client resumes although its stream is another one", 1, len(again))
+    t.trial.expect("Q-53", "the client resumes although its stream differs from the voter's", 1, len(again))
 
 
 @client_case(
@@ -253,7 +253,7 @@ async def resume_answered_elsewhere(t: LiveTestee) -> None:
 
 @client_case(
     "resume-duplicates",
-    "A voter that begins too early: what the client has is not taken twice",
+    "A voter resends earlier tokens: the client does not accept them twice",
     "S-8",
     "Q-50",
     "Q-53",
@@ -278,7 +278,7 @@ async def group_missing(t: LiveTestee) -> None:
     await serving.peer.refused(serving.channel, "Q-1", INVALID)
 
 
-@client_case("group-even", "A group that is no odd number of different ids is refused", "Q-1", "E-3", bracket=True)
+@client_case("group-even", "A group must be an odd number of distinct ids", "Q-1", "E-3", bracket=True)
 async def group_even(t: LiveTestee) -> None:
     for ids in (bytes(32) + bytes(31) + b"\1", bytes(96)):
         serving = await serve(t, quorum=True)

@@ -42,7 +42,7 @@ NOTICED = 0.3
 async def not_trusted(t: LiveTestee, identity: Identity, clause: str, what: str, **context: Any) -> None:
     """The testee says nothing to an acceptor that it must not trust. Under clause T-4 it may send one ERROR."""
     stream = trio.SSLStream(await t.knock(), identity.context(True, **context), server_side=True, https_compatible=True)
-    t.trial.wire.event("acceptor", f"was dialed, shows: {what}")
+    t.trial.wire.event("acceptor", f"was dialed, presents: {what}")
     try:
         with trio.move_on_after(t.trial.seconds(2.0)):
             await stream.do_handshake()
@@ -55,7 +55,7 @@ async def not_trusted(t: LiveTestee, identity: Identity, clause: str, what: str,
                 if clause == "T-4" and _may_be_a_refusal(data):
                     continue
                 raise Failed(
-                    clause, f"the testee speaks to an acceptor that it must refuse ({what})", "nothing", data[:32]
+                    clause, f"the node sends data to an acceptor that it must refuse ({what})", "nothing", data[:32]
                 )
     except (trio.BrokenResourceError, OSError) as error:
         t.trial.wire.event("acceptor", why(error)[0])
@@ -85,7 +85,7 @@ def _flawed(flaw: Flaw, name: str, *clauses: str, level: Level | None = None, si
         identity = t.site.dial.authority.identity("stranger", flaw, accepts=True)
         await not_trusted(t, identity, clauses[0], flaw.value)
 
-    title = f"A dialer turns away from an acceptor whose certificate is no good: {flaw.value}"
+    title = f"A dialer refuses an acceptor with an invalid certificate: {flaw.value}"
     every_role(f"dials-{name}", title, *clauses, bracket=True, needs=PEERS, level=level, since=since)(check)
 
 
@@ -100,7 +100,7 @@ _flawed(Flaw.ONE_SIDE, "a-certificate-of-servers-alone", "T-4", level=Level.SHOU
 
 @every_role(
     "dials-another-protocol",
-    "A dialer turns away where no protocol was agreed on",
+    "A dialer closes the connection if ALPN selects no protocol",
     "T-2",
     bracket=True,
     needs=PEERS,
@@ -114,7 +114,7 @@ async def another_protocol(t: LiveTestee) -> None:
 
 @every_role(
     "dials-and-waits",
-    "A dialer says nothing before it has received HELLO; then HELLO and READY",
+    "A dialer sends nothing until it has received HELLO, then HELLO and READY",
     "C-3",
     "T-8",
     needs=PEERS,
@@ -151,7 +151,7 @@ def _refused(name: str, title: str, clause: str, *codes: ErrorCode, **changes: A
 
 _refused(
     "another-node-id",
-    "HELLO with another node id than the certificate's is refused by a dialer too",
+    "A dialer refuses a HELLO whose node id differs from the certificate's",
     "C-5",
     ErrorCode.IDENTITY_MISMATCH,
     node_id=lambda t: t.rng.randbytes(32),
@@ -165,7 +165,7 @@ _refused(
 )
 _refused(
     "a-version-of-the-future",
-    "A dialer too says VERSION_UNSUPPORTED",
+    "A dialer also sends VERSION_UNSUPPORTED",
     "C-7",
     ErrorCode.VERSION_UNSUPPORTED,
     version_min=2,
@@ -182,7 +182,7 @@ _refused(
 
 @every_role(
     "dials-another-ready",
-    "READY with another digest is refused by a dialer too",
+    "A dialer refuses a READY with a wrong digest",
     "C-6",
     bracket=True,
     needs=PEERS,
@@ -206,16 +206,16 @@ async def traffic_first(t: LiveTestee) -> None:
     await peer.refused(0, "C-4", ErrorCode.MESSAGE_UNEXPECTED)
 
 
-@every_role("dials-and-greases", "A dialer greases as well", "R-10", needs=PEERS, revision=2)
+@every_role("dials-and-greases", "A dialer also sends grease", "R-10", needs=PEERS, revision=2)
 async def dials_and_greases(t: LiveTestee) -> None:
     peer = await t.accept()
     hello = peer.arrivals[0]
-    t.trial.expect("R-10", "HELLO has one grease feature", 1, len({*hello.message.features} & {*GREASE_FEATURES}))
-    t.trial.expect("R-10", "HELLO has one grease key", 1, len({*cbor.decode(hello.frame.payload)} & {*GREASE_KEYS}))
+    t.trial.expect("R-10", "HELLO must have one grease feature", 1, len({*hello.message.features} & {*GREASE_FEATURES}))
+    t.trial.expect("R-10", "HELLO needs one grease key", 1, len({*cbor.decode(hello.frame.payload)} & {*GREASE_KEYS}))
     await peer.their_grease()
     await peer.alive("H-2")
     types = await peer.their_grease()
-    t.trial.expect("R-10", "one frame of a grease type comes soon after READY", 1, len(types))
+    t.trial.expect("R-10", "one grease frame must follow soon after READY", 1, len(types))
 
 
 # ---------------------------------------------------------------- channels
@@ -223,7 +223,7 @@ async def dials_and_greases(t: LiveTestee) -> None:
 
 @every_role(
     "dials-channel-parity",
-    "Who was dialed opens even channels: odd ones are refused",
+    "An acceptor opens even channels: odd ones are refused",
     "CH-1",
     bracket=True,
     needs=PEERS,
@@ -238,7 +238,7 @@ async def parity(t: LiveTestee) -> None:
 
 @every_role(
     "dials-and-works",
-    "Over a link that it dialed the testee does its work like over any other",
+    "A node serves its role over a link that it dialed as over any other",
     "CH-1",
     "C-9",
     "DI-13",
@@ -280,10 +280,10 @@ def _twins(name: str, title: str, where: Callable[[bytes, bytes], bool]) -> None
     async def check(t: LiveTestee) -> None:
         testee = (await t.hello()).node_id
         if not any(where(bytes([first]) + testee[1:], testee) for first in range(256)):
-            raise Skipped("beside the testee's node id there is hardly such a one")
+            raise Skipped("the node id is too extreme to generate a suitable peer id")
         await _meet_twice(t, t.site.dial.authority.identity("twin", fits=lambda found: where(found, testee)))
 
-    title = f"Of two links that different sides dialed, the one of the lower node id stays: {title}"
+    title = f"Of two links dialed by different sides, the one dialed by the lower node id stays: {title}"
     every_role(name, title, "C-14", needs=PEERS, revision=2 if name == "dials-a-twin" else 1)(check)
 
 
@@ -292,7 +292,7 @@ def _sign(node_id: bytes) -> int:
     return node_id[0] >> 7
 
 
-_twins("dials-a-twin", "its own is lower", lambda mine, testee: _sign(mine) == _sign(testee) and mine > testee)
+_twins("dials-a-twin", "the node's is lower", lambda mine, testee: _sign(mine) == _sign(testee) and mine > testee)
 _twins("dials-a-lower-twin", "the peer's is lower", lambda mine, testee: _sign(mine) == _sign(testee) and mine < testee)
 _twins("dials-a-far-twin", "they differ in the highest bit", lambda mine, testee: _sign(mine) != _sign(testee))
 
@@ -310,7 +310,7 @@ async def _meet_twice(t: LiveTestee, identity: Identity) -> None:
 
 @every_role(
     "dials-one-that-restarts",
-    "A node that it had dialed is started again and dials: the link to the earlier run is no twin of the new one",
+    "A dialed peer restarts and dials back: the link to its old instance is not a twin of the new one",
     "C-14",
     needs=PEERS,
 )

@@ -32,7 +32,7 @@ async def settle(work: Attachment, rounds: int = 2) -> None:
             arrival = await work.peer.next(work.channel)
             if arrival is None or not isinstance(arrival.message, Propose):
                 got = arrival.message if arrival else work.peer.ended
-                raise Failed("D-1", "a drafter sends something else than PROPOSE", "PROPOSE", got)
+                raise Failed("D-1", "a drafter sends an unexpected message", "PROPOSE", got)
             work.book(arrival.message)
             continue
         return
@@ -41,7 +41,7 @@ async def settle(work: Attachment, rounds: int = 2) -> None:
 # ---------------------------------------------------------------- proposing
 
 
-@drafter_case("attached-first", "ATTACH is answered with ATTACHED, then come proposals", "D-14", "D-10", "CH-7")
+@drafter_case("attached-first", "ATTACH is answered with ATTACHED before any PROPOSE", "D-14", "D-10", "CH-7")
 async def attached_first(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     work = await attach(peer, await t.session(max_tokens=40), await t.model())
@@ -50,7 +50,7 @@ async def attached_first(t: LiveTestee) -> None:
 
 @drafter_case(
     "proposals-legal",
-    "Proposals name known bases, keep the vocabulary, number their nodes",
+    "Proposals use known bases, valid tokens and correct node numbers",
     "D-3",
     "D-4",
     "D-10",
@@ -86,7 +86,7 @@ async def coupled(t: LiveTestee) -> None:
 
 @drafter_case(
     "own-rule",
-    "Where the target has a rule of its own, a drafter that takes the session guesses greedily",
+    "Under the method OWN, a drafter that accepts the session drafts greedily",
     "S-22",
     level=Level.SHOULD,
     revision=2,
@@ -101,9 +101,9 @@ async def own_rule(t: LiveTestee) -> None:
     arrival = await peer.next(channel)
     answer = arrival and arrival.message
     if isinstance(answer, Error) and answer.code == ErrorCode.METHOD_UNSUPPORTED:
-        raise Unsupported("it has not the method OWN")
+        raise Unsupported("the drafter does not support the method OWN")
     if not isinstance(answer, Attached):
-        raise Failed("S-4", "ATTACH with the method OWN is neither taken nor refused", "ATTACHED", answer)
+        raise Failed("S-4", "ATTACH with the method OWN is neither accepted nor refused", "ATTACHED", answer)
     work = Attachment(peer, channel, session, 12, 1, drafts_with(peer, answer, model))
     await work.gather(1)  # at such a temperature one token tells; a likeliest path may end soon
     await work.take_waiting()
@@ -141,9 +141,7 @@ async def trees_and_scores(t: LiveTestee) -> None:
     t.trial.note(f"{sum(m.parents is not None for m in work.messages)} of {len(work.messages)} PROPOSE were trees")
 
 
-@drafter_case(
-    "drafts-ahead", "Within its credit a drafter goes on below its own nodes, with no word from the leader", "D-16"
-)
+@drafter_case("drafts-ahead", "Within its credit, a drafter extends its own nodes without waiting for ADVANCE", "D-16")
 async def drafts_ahead(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     for _ in range(ATTEMPTS):
@@ -158,7 +156,7 @@ async def drafts_ahead(t: LiveTestee) -> None:
 
 
 @drafter_case(
-    "from-the-middle", "ATTACH in the middle of a stream: bases begin where it stands", "D-10", "L-12", "S-PFX-2"
+    "from-the-middle", "After ATTACH in mid-stream, bases start at the committed prefix", "D-10", "L-12", "S-PFX-2"
 )
 async def from_the_middle(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
@@ -170,7 +168,7 @@ async def from_the_middle(t: LiveTestee) -> None:
     await _goes_on(work)
 
 
-@drafter_case("any-target", "The contract's model is the target's name: a drafter takes any with its vocabulary", "D-2")
+@drafter_case("any-target", "A drafter accepts any target name in `model` if the vocabulary matches", "D-2")
 async def any_target(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     for name in ("", "some-target-that-nobody-knows"):
@@ -200,7 +198,7 @@ async def end_of_stream(t: LiveTestee) -> None:
 
 @drafter_case(
     "attach-in-full",
-    "ATTACH and ADVANCE at the allowed side of every bound, with each field that may be left out",
+    "ATTACH and ADVANCE are accepted with boundary values and all optional fields",
     "R-5",
     "D-6",
     "D-7",
@@ -244,7 +242,7 @@ for _n in (1, 2, 5, 17):
 
 
 @drafter_case(
-    "credit-zero", "Credit 0 pauses a drafter; ADVANCE with an empty path lets it go on", "D-6", "D-7", "D-14"
+    "credit-zero", "Credit 0 pauses a drafter; ADVANCE with an empty path can resume it", "D-6", "D-7", "D-14"
 )
 async def credit_zero(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
@@ -258,9 +256,7 @@ async def credit_zero(t: LiveTestee) -> None:
     await peer.silent(work.channel, "D-6", QUIET)
 
 
-@drafter_case(
-    "credit-lowered", "After the credit was lowered below the count nothing comes until there is room again", "D-6"
-)
+@drafter_case("credit-lowered", "After the credit drops below the count, no nodes are sent until credit is free", "D-6")
 async def credit_lowered(t: LiveTestee) -> None:
     work = await _drafted(t)
     peer = work.peer
@@ -268,16 +264,14 @@ async def credit_lowered(t: LiveTestee) -> None:
     await work.advance((), credit=1)
     await peer.alive("H-2")
     await settle(work)
-    t.trial.expect("D-6", "nodes came although the count was above the credit", count, work.outstanding)
+    t.trial.expect("D-6", "the drafter proposes while its count exceeds the credit", count, work.outstanding)
     work.greatest = 1
     await work.advance(work.session.other(work.session.tokens))  # all its nodes are off the path now
     await work.gather(1)
     await settle(work)
 
 
-@drafter_case(
-    "credit-after-off-path", "Nodes off the verified path count no longer: there is room at once", "D-6", "D-16"
-)
+@drafter_case("credit-after-off-path", "Nodes off the verified path free their credit at once", "D-6", "D-16")
 async def credit_after_off_path(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     work = await attach(peer, await t.session(max_tokens=80, temperature=0), await t.model(), credit=3, window=1)
@@ -350,7 +344,7 @@ async def advance_by_tokens(t: LiveTestee) -> None:
 
 @drafter_case(
     "advance-by-tokens-keeps-nodes",
-    "What hangs below a token that ADVANCE names stays, though `ref` is 0: it counts, and can be referred to",
+    "Nodes below a token of ADVANCE stay, even with `ref` 0: they use credit and are valid as `ref`",
     "D-7",
     "D-4",
     "D-6",
@@ -366,7 +360,7 @@ async def advance_by_tokens_keeps_nodes(t: LiveTestee) -> None:
     await _goes_on(work)
 
 
-@drafter_case("advance-by-both", "ADVANCE by `ref`, then tokens that others drafted or the target said", "D-7")
+@drafter_case("advance-by-both", "ADVANCE by `ref`, followed by tokens from other drafters or the target", "D-7")
 async def advance_by_both(t: LiveTestee) -> None:
     work = await _drafted(t)
     root = work.session.tokens
@@ -375,7 +369,7 @@ async def advance_by_both(t: LiveTestee) -> None:
     await _goes_on(work)
 
 
-@drafter_case("advance-by-upper-node", "A `ref` that is not the deepest node on the path fits as well", "D-7")
+@drafter_case("advance-by-upper-node", "`ref` need not be the deepest node on the path", "D-7")
 async def advance_by_upper_node(t: LiveTestee) -> None:
     work = await _drafted(t)
     root = work.session.tokens
@@ -394,7 +388,7 @@ async def advance_many_steps(t: LiveTestee) -> None:
 
 @drafter_case(
     "advance-off-path",
-    "ADVANCE off everything that was drafted: the drafter begins anew below it",
+    "After an ADVANCE off all drafts, the drafter restarts from the new prefix",
     "D-7",
     "D-10",
     "D-16",
@@ -409,7 +403,7 @@ async def advance_off_path(t: LiveTestee) -> None:
 
 @drafter_case(
     "advance-keeps-what-hangs",
-    "What hangs below the new prefix keeps its numbers, and can be referred to later",
+    "Nodes below the new prefix keep their numbers and stay valid as `ref`",
     "D-4",
     "D-16",
     "D-7",
@@ -425,7 +419,7 @@ async def advance_keeps_what_hangs(t: LiveTestee) -> None:
     await _goes_on(work)
 
 
-@drafter_case("advance-before-attached", "ADVANCE right behind ATTACH, before ATTACHED", "D-1", "CH-7", "D-7")
+@drafter_case("advance-before-attached", "ADVANCE directly after ATTACH, before ATTACHED", "D-1", "CH-7", "D-7")
 async def advance_before_attached(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     session, model = await t.session(max_tokens=40), await t.model()
@@ -434,7 +428,7 @@ async def advance_before_attached(t: LiveTestee) -> None:
     channel = peer.channel()
     ahead = Advance(position=session.position + 3, ref=0, tokens=step)
     peer.channels.add(channel, Attach, True)
-    await peer.raw(encode_message(channel, message) + encode_message(channel, ahead), "ATTACH and ADVANCE in one piece")
+    await peer.raw(encode_message(channel, message) + encode_message(channel, ahead), "ATTACH and ADVANCE in one write")
     attached = await peer.expect(Attached, channel, "D-14")
     work = Attachment(peer, channel, session, 16, 1, drafts_with(peer, attached, model))
     session.extend(step)
@@ -456,7 +450,7 @@ async def advance_byte_by_byte(t: LiveTestee) -> None:
 
 
 @drafter_case(
-    "numbers-count-on", "Numbers count on over the life of the channel, stale and wrong nodes included", "D-4", "D-7"
+    "numbers-count-on", "Node numbers run through the whole channel, including stale and wrong nodes", "D-4", "D-7"
 )
 async def numbers_count_on(t: LiveTestee) -> None:
     work = await _drafted(t)
@@ -474,7 +468,7 @@ async def numbers_count_on(t: LiveTestee) -> None:
 
 
 @drafter_case(
-    "sessions-apart", "Sessions of several links and channels, of one id even, are kept apart", "S-13", "D-10", "D-6"
+    "sessions-apart", "Sessions on different links and channels stay apart, even with one id", "S-13", "D-10", "D-6"
 )
 async def sessions_apart(t: LiveTestee) -> None:
     peers = [await t.connect(Role.LEADER) for _ in range(2)]
@@ -493,7 +487,7 @@ async def sessions_apart(t: LiveTestee) -> None:
         await _goes_on(work)
 
 
-@drafter_case("detach", "After DETACH nothing is heard of the session; the link goes on", "D-13", "CH-8", "CH-4")
+@drafter_case("detach", "After DETACH nothing is sent for the session; the link stays up", "D-13", "CH-8", "CH-4")
 async def detach(t: LiveTestee) -> None:
     work = await _attached(t)
     peer = work.peer
@@ -508,7 +502,7 @@ async def detach(t: LiveTestee) -> None:
 
 
 @drafter_case(
-    "error-from-leader", "ERROR of the leader closes the channel, whatever its code, and is not answered", "E-5", "E-6"
+    "error-from-leader", "The leader's ERROR closes the channel, whatever its code, and is not answered", "E-5", "E-6"
 )
 async def error_from_leader(t: LiveTestee) -> None:
     work = await _attached(t)
@@ -522,7 +516,7 @@ async def error_from_leader(t: LiveTestee) -> None:
         await work.works()
 
 
-@drafter_case("link-lost", "A lost link costs its own sessions only", "E-3", "CH-8")
+@drafter_case("link-lost", "A lost link ends only its own sessions", "E-3", "CH-8")
 async def link_lost(t: LiveTestee) -> None:
     kept, lost = await _attached(t), await _attached(t)
     await lost.peer.hang_up()

@@ -32,7 +32,7 @@ async def with_bystander(t: LiveTestee, act: Callable[[Peer], Awaitable[None]]) 
         await bystander.advance(bystander.session.other(bystander.session.tokens))
         await bystander.works()
     except Failed as failed:
-        said = f"a session that had nothing to do with the refusal suffers: {failed.finding.said}"
+        said = f"the refusal affects an unrelated session: {failed.finding.said}"
         raise Failed("E-3", said, failed.finding.wanted, failed.finding.got) from failed
 
 
@@ -74,7 +74,7 @@ _attach_refused(
 )
 
 
-@drafter_case("attach-context-too-long", "A prefix that leaves no room is refused", "D-2", "E-3", bracket=True)
+@drafter_case("attach-context-too-long", "A prefix that fills the context is refused", "D-2", "E-3", bracket=True)
 async def attach_context_too_long(t: LiveTestee) -> None:
     limit, model = await t.max_context(), await t.model()
     if limit > 1 << 17:
@@ -100,7 +100,7 @@ def _attach_spoilt(name: str, title: str, clause: str, spoil: Spoil) -> None:
             spoil(item, session)
             channel = peer.channel()
             payload = cbor.encode(dict(sorted(item.items())))
-            await peer.frame(int(MessageType.ATTACH), channel, payload, f"wrong by {clause}")
+            await peer.frame(int(MessageType.ATTACH), channel, payload, f"violates {clause}")
             await peer.refused(channel, clause, ErrorCode.MESSAGE_INVALID)
 
         await with_bystander(t, act)
@@ -136,7 +136,7 @@ _attach_spoilt(
 )
 _attach_spoilt(
     "stop-descends",
-    "Stop tokens that descend are refused",
+    "Stop tokens in descending order are refused",
     "R-6",
     lambda i, s: _contract(i, 4, bytes.fromhex("000006000005")),
 )
@@ -162,7 +162,7 @@ def _advance_refused(
             if step:
                 root = session.tokens
                 await work.advance(work.nodes[0][len(root) :])
-            await peer.send(make(work), work.channel, "wrong by D-7")
+            await peer.send(make(work), work.channel, "violates D-7")
             await work.refused("D-7", INVALID)
             await peer.send(Advance(position=session.position, ref=0, tokens=()), work.channel, "crosses", wild=True)
             await peer.silent(work.channel, "CH-4", 0.1)
@@ -178,17 +178,17 @@ def _one(work: Attachment) -> tuple[int, ...]:
 
 _advance_refused(
     "unknown-node",
-    "A `ref` that is no node of this channel is refused",
+    "A `ref` that is not a node of this channel is refused",
     lambda w: Advance(position=w.session.position + 1, ref=len(w.nodes) + 100, tokens=()),
 )
 _advance_refused(
     "unknown-node-then-tokens",
-    "An unknown `ref` is refused also where the position is that of the tokens alone",
+    "An unknown `ref` is refused even if the position matches `tokens` alone",
     lambda w: Advance(position=w.session.position + 1, ref=len(w.nodes) + 100, tokens=_one(w)),
 )
 _advance_refused(
     "node-behind",
-    "A `ref` that does not hang below the announced prefix is refused",
+    "A `ref` that does not descend from the announced prefix is refused",
     lambda w: Advance(position=w.session.position, ref=1, tokens=()),
     step=True,
 )
@@ -247,7 +247,7 @@ async def advance_reordered(t: LiveTestee) -> None:
 
 @drafter_case(
     "advance-behind-a-refused-one",
-    "Nothing comes of what stands behind a refused ADVANCE, right as it may be",
+    "A valid ADVANCE after a refused one has no effect",
     "CH-8",
     "CH-4",
     "D-7",
@@ -267,7 +267,7 @@ async def advance_behind_a_refused_one(t: LiveTestee) -> None:
         right = Advance(position=session.position + 1, ref=0, tokens=step)
         peer.judge.wild.add(work.channel)
         both = encode_message(work.channel, wrong) + encode_message(work.channel, right)
-        await peer.raw(both, "an ADVANCE that is wrong by D-7, and a right one behind it")
+        await peer.raw(both, "an ADVANCE that violates D-7, then a valid one")
         await work.refused("D-7", INVALID)
         await peer.silent(work.channel, "CH-8", BEHIND)
 
@@ -285,7 +285,7 @@ QUIET = 0.1
 
 @drafter_case(
     "overloaded",
-    "A drafter that is full refuses with OVERLOADED; the link goes on",
+    "A full drafter refuses with OVERLOADED; the link stays up",
     "D-2",
     "D-13",
     "E-3",
@@ -300,19 +300,19 @@ async def overloaded(t: LiveTestee) -> None:
         channel = await peer.open(attach_of(session, credit=0))
         arrival = await peer.anything(channel, "D-2", "ATTACHED or OVERLOADED")
         if isinstance(arrival.message, Error):
-            t.trial.expect("D-2", "refused with another code", int(ErrorCode.OVERLOADED), arrival.message.code)
+            t.trial.expect("D-2", "refused with the wrong code", int(ErrorCode.OVERLOADED), arrival.message.code)
             await peer.send(Detach(reason=0), works[0])
             await peer.alive("H-2")
             await (await attach(peer, await t.session(max_tokens=40), await t.model())).works()
             t.trial.note(f"full with {count} sessions")
             return
         works.append(channel)
-    t.trial.note(f"{MANY} sessions were taken")
+    t.trial.note(f"{MANY} sessions were accepted")
 
 
 @drafter_case(
     "lost-links-make-room",
-    "The sessions of a connection that breaks off make room for others",
+    "The sessions of a lost connection free their capacity",
     "CH-8",
     "D-2",
     timeout=120.0,

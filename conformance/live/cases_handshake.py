@@ -40,9 +40,7 @@ async def acceptor_speaks_first(t: LiveTestee) -> None:
     await peer.meet()
 
 
-@every_role(
-    "ready-last", "The acceptor sends READY when it has both of the dialer's messages, not before", "C-3", "C-6"
-)
+@every_role("ready-last", "The acceptor sends READY only after the dialer's HELLO and READY", "C-3", "C-6")
 async def ready_last(t: LiveTestee) -> None:
     peer = await t.connect(greet=False)
     await peer.meet()
@@ -52,12 +50,12 @@ async def ready_last(t: LiveTestee) -> None:
     await peer.say_ready()
     ready = await peer.expect(Ready, 0, "C-3")
     t.trial.expect(
-        "C-6", "READY has another digest than the two HELLO messages give", peer.negotiated(), ready.negotiated
+        "C-6", "the digest in READY does not match the two HELLO messages", peer.negotiated(), ready.negotiated
     )
     await peer.alive("H-2")
 
 
-@every_role("hello-and-ready-together", "HELLO, READY and traffic in one piece", "F-4", "C-3")
+@every_role("hello-and-ready-together", "HELLO, READY and traffic in one write", "F-4", "C-3")
 async def together(t: LiveTestee) -> None:
     from dsdproto.wire.codec import encode_message
     from dsdproto.wire.frames import encode_frame
@@ -71,7 +69,7 @@ async def together(t: LiveTestee) -> None:
     await peer.alive("H-2")
 
 
-@every_role("handshake-byte-by-byte", "A handshake of single bytes, each in a record of its own", "F-4")
+@every_role("handshake-byte-by-byte", "A handshake with each byte in its own TLS record", "F-4")
 async def byte_by_byte(t: LiveTestee) -> None:
     peer = await t.connect(greet=False)
     await peer.greet(pieces=1)
@@ -79,9 +77,7 @@ async def byte_by_byte(t: LiveTestee) -> None:
     await peer.expect(Pong, 0, "H-2")
 
 
-@every_role(
-    "handshake-timeout", "Who says nothing for 10 seconds is told HANDSHAKE_TIMEOUT", "C-5", bracket=True, waits=10.0
-)
+@every_role("handshake-timeout", "A peer silent for 10 seconds gets HANDSHAKE_TIMEOUT", "C-5", bracket=True, waits=10.0)
 async def handshake_timeout(t: LiveTestee) -> None:
     peer = await t.connect(greet=False)
     await peer.meet()
@@ -90,7 +86,7 @@ async def handshake_timeout(t: LiveTestee) -> None:
 
 @every_role(
     "handshake-stalls",
-    "A HELLO that stops in its middle ends with HANDSHAKE_TIMEOUT",
+    "An incomplete HELLO ends with HANDSHAKE_TIMEOUT",
     "C-5",
     bracket=True,
     waits=10.0,
@@ -132,7 +128,7 @@ async def ready_before_hello(t: LiveTestee) -> None:
 
 @every_role(
     "traffic-before-ready",
-    "Before READY nothing but the handshake is taken, unknown odd types included",
+    "Before READY only handshake messages are accepted, not even unknown odd types",
     "C-4",
     bracket=True,
 )
@@ -164,7 +160,7 @@ async def hello_on_a_channel(t: LiveTestee) -> None:
 
 
 @every_role(
-    "hello-content", "HELLO names the role under test, ascending lists and limits that bind", "R-6", "C-5", "F-2"
+    "hello-content", "HELLO has the role under test, ascending lists and limits that apply", "R-6", "C-5", "F-2"
 )
 async def hello_content(t: LiveTestee) -> None:
     peer = await t.connect()
@@ -172,10 +168,10 @@ async def hello_content(t: LiveTestee) -> None:
     assert their is not None
     t.trial.expect("C-9", "HELLO does not name the role under test", True, int(t.role) in their.roles)
     if len(their.instance) == 8 and their.instance == bytes(8):
-        raise Failed("C-14", "`instance` is drawn at random when the process starts", "random bytes", their.instance)
+        raise Failed("C-14", "`instance` must be drawn at random at process start", "random bytes", their.instance)
 
 
-@every_role("hello-random", "Instance stays, nonce changes with each connection", "C-14", "C-6")
+@every_role("hello-random", "`instance` is constant; the nonce changes with each connection", "C-14", "C-6")
 async def hello_random(t: LiveTestee) -> None:
     first, second = [await (await t.connect(greet=False)).meet() for _ in range(2)]
     t.trial.expect("C-14", "`instance` differs between two connections of one process", first.instance, second.instance)
@@ -184,7 +180,7 @@ async def hello_random(t: LiveTestee) -> None:
 
 @every_role(
     "sends-grease",
-    "Each connection has a grease feature, a grease key and a frame of a grease type, drawn anew",
+    "Each connection has a random grease feature, grease key and grease frame",
     "R-10",
 )
 async def sends_grease(t: LiveTestee) -> None:
@@ -194,17 +190,17 @@ async def sends_grease(t: LiveTestee) -> None:
         their = peer.their
         assert their is not None
         features = [f for f in their.features if f in GREASE_FEATURES]
-        t.trial.expect("R-10", "HELLO has one grease feature", 1, len(features))
+        t.trial.expect("R-10", "HELLO must have one grease feature", 1, len(features))
         item = cbor.decode(peer.arrivals[0].frame.payload)
         keys = [key for key in item if key in GREASE_KEYS]
-        t.trial.expect("R-10", "HELLO has one grease key", 1, len(keys))
+        t.trial.expect("R-10", "HELLO must have one grease key", 1, len(keys))
         await peer.their_grease()
         await peer.alive("H-2")
         types = await peer.their_grease()
-        t.trial.expect("R-10", "one frame of a grease type comes soon after READY", 1, len(types))
+        t.trial.expect("R-10", "one grease frame must follow soon after READY", 1, len(types))
         drawn.add((features[0], keys[0], types[0]))
     if len(drawn) == 1:
-        raise Failed("R-10", "six connections had the same grease", "drawn anew", sorted(drawn))
+        raise Failed("R-10", "six connections had the same grease", "random values", sorted(drawn))
 
 
 # ---------------------------------------------------------------- negotiation
@@ -216,7 +212,7 @@ async def features_none(t: LiveTestee) -> None:
     await peer.alive("H-2")
 
 
-@every_role("features-unknown", "A capability that nobody knows is ignored and not negotiated", "R-1", "C-8", "C-6")
+@every_role("features-unknown", "An unknown odd feature is ignored and not negotiated", "R-1", "C-8", "C-6")
 async def features_unknown(t: LiveTestee) -> None:
     """The probe for honest answers: the number is random and private, so nobody can have it."""
     probe = t.rng.randrange(0xC001, 0x10000, 2)
@@ -224,7 +220,7 @@ async def features_unknown(t: LiveTestee) -> None:
     await peer.alive("H-2")
     assert peer.their is not None
     if probe in peer.their.features:
-        raise Failed("C-8", "the testee claims a feature that was made up a moment ago", "unknown", probe)
+        raise Failed("C-8", "the node claims a feature that the suite made up", "unknown", probe)
 
 
 @every_role("features-even", "An unknown even feature is refused", "R-1", bracket=True)
@@ -241,22 +237,22 @@ async def roles_unknown(t: LiveTestee) -> None:
     await refused_hello(t, "R-1", ErrorCode.VERSION_UNSUPPORTED, roles=(int(usual), 0xC002))
 
 
-@every_role("version-future", "A node of the future that still speaks version 1 is met with version 1", "C-7")
+@every_role("version-future", "A newer peer that still supports version 1 gets version 1", "C-7")
 async def version_future(t: LiveTestee) -> None:
     peer = await t.connect(version_max=t.rng.randrange(2, 1 << 16))
     await peer.alive("H-2")
 
 
-@every_role("version-too-new", "A node that does not speak version 1 is told VERSION_UNSUPPORTED", "C-7", bracket=True)
+@every_role("version-too-new", "A peer without version 1 gets VERSION_UNSUPPORTED", "C-7", bracket=True)
 async def version_too_new(t: LiveTestee) -> None:
     error = await refused_hello(t, "C-7", ErrorCode.VERSION_UNSUPPORTED, version_min=0xFFF0, version_max=0xFFFF)
     if "1" not in error.text:
-        raise Failed("C-7", "the text does not say which versions the testee speaks", "... 1 ...", error.text)
+        raise Failed("C-7", "the ERROR text does not list the supported versions", "... 1 ...", error.text)
 
 
 @every_role(
     "ready-of-another",
-    "READY with another digest is refused: a HELLO was changed, or READY replayed",
+    "READY with a wrong digest is refused: a HELLO was altered, or READY replayed",
     "C-6",
     "C-3",
     bracket=True,
@@ -315,7 +311,7 @@ def _offers(t: LiveTestee, count: int) -> tuple[ModelOffer, ...]:
     )
 
 
-@every_role("hello-at-its-bounds", "HELLO at the allowed side of every bound is taken", "R-5", "R-6", "F-2")
+@every_role("hello-at-its-bounds", "HELLO with boundary values is accepted", "R-5", "R-6", "F-2")
 async def hello_at_its_bounds(t: LiveTestee) -> None:
     private = tuple(range(0xC001, 0x10000, 2))
     most = {
@@ -343,7 +339,7 @@ async def other_node_id(t: LiveTestee) -> None:
     await refused_hello(t, "C-5", ErrorCode.IDENTITY_MISMATCH, node_id=t.rng.randbytes(32))
 
 
-@every_role("own-node-id", "A HELLO with the testee's own node id is refused", "C-5", bracket=True)
+@every_role("own-node-id", "A HELLO with the receiver's own node id is refused", "C-5", bracket=True)
 async def own_node_id(t: LiveTestee) -> None:
     await refused_hello(t, "C-5", ErrorCode.IDENTITY_MISMATCH, node_id=(await t.hello()).node_id)
 
@@ -373,7 +369,7 @@ async def twins(t: LiveTestee) -> None:
     await second.alive("C-14")
 
 
-@every_role("not-twins", "Another process under the same key is no twin", "C-14")
+@every_role("not-twins", "Another process with the same key is not a twin", "C-14")
 async def not_twins(t: LiveTestee) -> None:
     identity = t.identity("twin")
     first = await t.connect(identity=identity, name="first")
@@ -407,9 +403,7 @@ def _spoilt(name: str, title: str, clause: str, spoil: Any) -> None:
         await peer.say_hello(cbor.encode(dict(sorted(item.items()))))
         error = await peer.refused(0, clause, ErrorCode.MESSAGE_INVALID)
         if error.message_type not in (None, int(MessageType.HELLO)):
-            raise Failed(
-                "E-1", "ERROR names another message type than HELLO's", int(MessageType.HELLO), described(error)
-            )
+            raise Failed("E-1", "ERROR names a message type other than HELLO", int(MessageType.HELLO), described(error))
 
     every_role(name, title, clause, "E-1", bracket=True)(check)
 
@@ -434,4 +428,4 @@ _spoilt(
     "hello-features-descend", "Features that do not ascend are refused", "R-6", lambda item: item.update({7: [5, 1]})
 )
 _spoilt("hello-small-payload", "A max_payload below 65536 is refused", "R-5", lambda item: item[8].update({1: 65535}))
-_spoilt("hello-text-for-number", "A field of another kind is refused", "R-5", lambda item: item.update({1: "1"}))
+_spoilt("hello-text-for-number", "A field of the wrong type is refused", "R-5", lambda item: item.update({1: "1"}))

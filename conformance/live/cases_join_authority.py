@@ -28,7 +28,7 @@ from dsdproto.wire.messages import Error, Join, Joined
 
 MAX_WRONG = 5
 QUIET_SECONDS = 0.3
-GOOD = "a newcomer with a good token, key and proof is not let in"
+GOOD = "a node with a valid token, key and proof is not admitted"
 
 
 def authority_case(name: str, title: str, *clauses: str, **more: Any) -> Callable[[CheckFunction], CheckFunction]:
@@ -38,7 +38,7 @@ def authority_case(name: str, title: str, *clauses: str, **more: Any) -> Callabl
 # ---------------------------------------------------------------- who is let in
 
 
-@authority_case("lets-in", "Whoever has the token and proves a key is let in", "J-1", "J-3", "J-5", "J-7")
+@authority_case("lets-in", "A node with the token and a proof of its key is admitted", "J-1", "J-3", "J-5", "J-7")
 async def lets_in(t: AuthorityTestee) -> None:
     token = await t.token()
     if not token.addresses:
@@ -48,9 +48,7 @@ async def lets_in(t: AuthorityTestee) -> None:
     await line.over("J-3")
 
 
-@authority_case(
-    "certificates", "The node's certificate and the authority's are what nodes need", "T-3", "T-4", "T-5", "J-7"
-)
+@authority_case("certificates", "The node and CA certificates have the required fields", "T-3", "T-4", "T-5", "J-7")
 async def certificates(t: AuthorityTestee) -> None:
     token = await t.token()
     joined = await t.admitted(await t.visit(token), request(token), "J-3", GOOD)
@@ -58,27 +56,27 @@ async def certificates(t: AuthorityTestee) -> None:
     try:
         authority.verify_directly_issued_by(authority)
     except (ValueError, TypeError, InvalidSignature) as error:
-        raise Failed("T-3", "the authority's certificate is not self-signed", "its own signature", error) from error
+        raise Failed("T-3", "the CA certificate is not self-signed", "its own signature", error) from error
     basic = extension(authority, x509.BasicConstraints, "T-3")
-    t.trial.expect("T-3", "the authority's basic constraints", (True, 0), (basic.ca, basic.path_length))
+    t.trial.expect("T-3", "the CA certificate has wrong basic constraints", (True, 0), (basic.ca, basic.path_length))
     usage = extension(authority, x509.KeyUsage, "T-3")
     got = (usage.key_cert_sign, usage.digital_signature)
-    t.trial.expect("T-3", "the authority's key usage: certificate signing and digital signature", (True, True), got)
+    t.trial.expect("T-3", "the CA's key usage must be certificate signing and digital signature", (True, True), got)
 
-    t.trial.expect("T-4", "the node's CA flag", False, extension(certificate, x509.BasicConstraints, "T-4").ca)
+    t.trial.expect("T-4", "the node's CA flag is set", False, extension(certificate, x509.BasicConstraints, "T-4").ca)
     usage = extension(certificate, x509.KeyUsage, "T-4")
     got = (usage.digital_signature, usage.key_cert_sign)
-    t.trial.expect("T-4", "the node's key usage: digital signature and no signing of others", (True, False), got)
+    t.trial.expect("T-4", "the node's key usage must be digital signature, not certificate signing", (True, False), got)
     usages = set(extension(certificate, x509.ExtendedKeyUsage, "T-4"))
     needed = {ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH}
     t.trial.expect("T-4", "extended key usages are missing", [], sorted(map(str, needed - usages)))
     names = extension(certificate, x509.SubjectAlternativeName, "T-4").get_values_for_type(x509.DNSName)
     t.trial.expect("T-4", f"the dNSName {TLS_NAME} is missing", True, TLS_NAME in names)
     now = datetime.now(UTC)
-    for each, what in ((certificate, "the node's"), (authority, "the authority's")):
+    for each, what in ((certificate, "the node's"), (authority, "the CA's")):
         if not each.not_valid_before_utc <= now <= each.not_valid_after_utc:
             got = f"{each.not_valid_before_utc} to {each.not_valid_after_utc}"
-            raise Failed("T-5", f"{what} certificate is not within its time", now, got)
+            raise Failed("T-5", f"{what} certificate is not currently valid", now, got)
 
 
 def extension(certificate: x509.Certificate, kind: type, clause: str) -> Any:
@@ -89,18 +87,18 @@ def extension(certificate: x509.Certificate, kind: type, clause: str) -> Any:
         raise Failed(clause, f"the certificate of {subject} has no {kind.__name__}", kind.__name__, "none") from error
 
 
-@authority_case("tls", "TLS 1.3 and no tickets, as everywhere", "T-1", "T-7", "J-3")
+@authority_case("tls", "Joining uses TLS 1.3 without session tickets", "T-1", "T-7", "J-3")
 async def tls(t: AuthorityTestee) -> None:
     token = await t.token()
     line = await t.visit(token)
     t.trial.expect("T-1", "the connection is not TLS 1.3", "TLSv1.3", line.stream.version())
     await t.admitted(line, request(token), "J-3", GOOD)
-    t.trial.expect("T-7", "the authority sent a session ticket", False, ticket_of(line.stream))
+    t.trial.expect("T-7", "the CA sent a TLS session ticket", False, ticket_of(line.stream))
 
 
 @authority_case(
     "says-nothing-first",
-    "The authority says nothing before JOIN",
+    "The CA sends nothing before JOIN",
     "J-3",
     "J-10",
     quote="there is no HELLO, no heartbeat and no grease",
@@ -110,7 +108,7 @@ async def says_nothing_first(t: AuthorityTestee) -> None:
     line = await t.visit(token)
     with trio.move_on_after(QUIET_SECONDS):
         data = await line.receive()
-        raise Failed("J-10", "something comes before JOIN", "nothing", data[:32] or line.ended)
+        raise Failed("J-10", "the CA sends data before JOIN", "nothing", data[:32] or line.ended)
     await t.admitted(line, request(token), "J-3", GOOD)
 
 
@@ -124,10 +122,10 @@ async def renewal(t: AuthorityTestee) -> None:
         found.append(t.certified(joined))
     first, second = found
     if first.serial_number == second.serial_number:
-        said = "a node that joins again is given the certificate that it has"
+        said = "a node that joins again gets its old certificate"
         raise Failed("J-9", said, "a new certificate", f"serial number {second.serial_number:x} again")
     if second.not_valid_after_utc < first.not_valid_after_utc:
-        said = "the new certificate ends before the old one"
+        said = "the new certificate expires before the old one"
         raise Failed("J-9", said, f"{first.not_valid_after_utc} or later", second.not_valid_after_utc)
 
 
@@ -163,7 +161,7 @@ def wrong_secret(t: AuthorityTestee, token: JoinToken) -> Join:
 
 @authority_case(
     "guesses",
-    "At the fifth wrong secret at the latest the service closes",
+    "The join service closes after at most five wrong secrets",
     "J-8",
     quote="The server MUST close the service after at most five wrong secrets",
 )
@@ -180,12 +178,12 @@ async def guesses(t: AuthorityTestee) -> None:
         await line.send(wrong_secret(t, token), "a wrong secret")
         await t.refused(line, "J-4", "a wrong secret is not refused")
     if await t.let_in(token):
-        raise Failed("J-8", f"after {MAX_WRONG} wrong secrets the right one still lets a node in", "nothing", "JOINED")
+        raise Failed("J-8", f"the right secret is accepted after {MAX_WRONG} wrong ones", "nothing", "JOINED")
 
 
 @authority_case(
     "guesses-beside-a-newcomer",
-    "The fifth wrong secret closes the service to those too who are connected already",
+    "The fifth wrong secret also closes the service to peers that are already connected",
     "J-8",
 )
 async def guesses_beside(t: AuthorityTestee) -> None:
@@ -196,19 +194,19 @@ async def guesses_beside(t: AuthorityTestee) -> None:
             line = await t.visit(token)
         except NoService:
             if not number:
-                raise Skipped("the authority talks to one newcomer at a time") from None
+                raise Skipped("the CA serves one joining node at a time") from None
             break
         await line.send(wrong_secret(t, token), "a wrong secret")
         await t.refused(line, "J-4", "a wrong secret is not refused")
     await early.send(request(token), "the right secret, too late")
     if isinstance(await early.next("J-8"), Joined):
-        said = f"after {MAX_WRONG} wrong secrets the right one still lets in who was connected"
-        raise Failed("J-8", said, "ERROR or the end", "JOINED")
+        said = f"after {MAX_WRONG} wrong secrets, the right one still works on an open connection"
+        raise Failed("J-8", said, "ERROR or a close", "JOINED")
 
 
 @authority_case(
     "guesses-of-strangers",
-    "Who does not know the secret id cannot close the service",
+    "Requests with an unknown secret id do not close the join service",
     "J-8",
     level=Level.SHOULD,
     since="draft-4",
@@ -222,21 +220,21 @@ async def guesses_of_strangers(t: AuthorityTestee) -> None:
             await line.send(request(token, secret_id=t.rng.randbytes(8), secret=t.rng.randbytes(16)), "another token")
             await t.refused(line, "J-4", "an unknown token is not refused")
     if not await t.let_in(token):
-        raise Failed("J-8", "strangers have closed the service", "JOINED", "nothing")
+        raise Failed("J-8", "requests with unknown secret ids closed the join service", "JOINED", "nothing")
 
 
-@authority_case("guess-on-one-line", "A connection has one JOIN: a second guess on it is not answered", "J-3")
+@authority_case("guess-on-one-line", "A connection allows one JOIN: a second one is not answered", "J-3")
 async def guess_on_one_line(t: AuthorityTestee) -> None:
     token = await t.token()
     line = await t.visit(token)
     guess = encode_message(0, wrong_secret(t, token))
-    await line.raw(guess + encode_message(0, request(token)), "a wrong JOIN, and a right one behind it")
+    await line.raw(guess + encode_message(0, request(token)), "a wrong JOIN, then a right one")
     await t.refused(line, "J-4", "a wrong secret is not refused")
 
 
 @authority_case(
     "faulty-requests",
-    "A request that fails by its key, proof or name leaves the token good, however many come",
+    "Any number of requests with an invalid key, proof or name leave the token valid",
     "J-5",
     quote="A request that fails here MUST leave the token good",
     bracket=True,
@@ -273,7 +271,7 @@ async def faulty_requests(t: AuthorityTestee) -> None:
         except NoService as error:
             if not refused:
                 raise
-            raise Failed("J-5", f"{refused} faulty requests end the token", "a connection", str(error)) from None
+            raise Failed("J-5", f"{refused} invalid requests disable the token", "a connection", str(error)) from None
         await line.send(dataclasses.replace(good, **fields), what)
         await t.refused(line, "J-5", f"a request with {what} is not refused")
 
@@ -286,7 +284,7 @@ def _proof(key: ec.EllipticCurvePrivateKey, token: JoinToken, public: bytes) -> 
     return key.sign(_stated(token, public), ec.ECDSA(hashes.SHA256()))
 
 
-@authority_case("once", "A secret lets one node in", "J-6", quote="A secret MUST let no more than one node in.")
+@authority_case("once", "A secret admits one node", "J-6", quote="A secret MUST let no more than one node in.")
 async def once(t: AuthorityTestee) -> None:
     token = await t.token()
     join = request(token)
@@ -298,27 +296,27 @@ async def once(t: AuthorityTestee) -> None:
             return  # what the clause asks for, and what J-8 recommends
         await line.send(again, "a used token")
         if isinstance(await line.next("J-6"), Joined):
-            raise Failed("J-6", f"a used token lets {what} in", "ERROR or the end", "JOINED")
+            raise Failed("J-6", f"a used token admits {what}", "ERROR or a close", "JOINED")
 
 
-@authority_case("once-of-two", "Of two that come at once with one token one gets in", "J-6")
+@authority_case("once-of-two", "Of two concurrent requests with one token, one is admitted", "J-6")
 async def once_of_two(t: AuthorityTestee) -> None:
     token = await t.token()
     lines = [await t.visit(token)]
     try:
         lines.append(await t.visit(token))
     except NoService:
-        raise Skipped("the authority talks to one newcomer at a time") from None
+        raise Skipped("the CA serves one joining node at a time") from None
     for line in lines:
         await line.send(request(token), "two at once")
     answers = [await line.next("J-3", 10.0) for line in lines]
     count = sum(isinstance(answer, Joined) for answer in answers)
-    t.trial.expect("J-6", "how many of two got in with one token", 1, count)
+    t.trial.expect("J-6", "wrong number of nodes admitted with one token", 1, count)
 
 
 @authority_case(
     "closes-behind",
-    "When the token is used, nobody answers any more",
+    "The join service stops once the token is used",
     "J-8",
     level=Level.SHOULD,
     quote="SHOULD run only while a token is open",
@@ -335,5 +333,5 @@ async def closes_behind(t: AuthorityTestee) -> None:
         except NoService:
             return
         await trio.sleep(0.2)
-    said = "the join service goes on after its token is used"
-    raise Failed("J-8", said, "nobody at its addresses", "a connection", timed=True)
+    said = "the join service keeps running after its token is used"
+    raise Failed("J-8", said, "no listener", "a connection", timed=True)

@@ -24,7 +24,7 @@ CROWD = 40
 
 @authority_case(
     "other-messages",
-    "Other messages have no place on a joining connection",
+    "Other messages are refused on a joining connection",
     "J-2",
     bracket=True,
     quote="other messages but ERROR not on this one",
@@ -39,7 +39,7 @@ async def other_messages(t: AuthorityTestee) -> None:
         await t.refused(line, "J-2", said, ErrorCode.MESSAGE_UNEXPECTED)
 
 
-@authority_case("other-channel", "JOIN goes on channel 0", "J-2", bracket=True)
+@authority_case("other-channel", "JOIN must be on channel 0", "J-2", bracket=True)
 async def other_channel(t: AuthorityTestee) -> None:
     token = await t.token()
     line = await t.visit(token)
@@ -58,7 +58,7 @@ async def even_type(t: AuthorityTestee) -> None:
 
 
 @authority_case(
-    "error-first", "A newcomer that says ERROR gets none back, and the token stays good", "E-6", "J-2", bracket=True
+    "error-first", "ERROR from a joining node is not answered, and the token stays valid", "E-6", "J-2", bracket=True
 )
 async def error_first(t: AuthorityTestee) -> None:
     token = await t.token()
@@ -69,7 +69,7 @@ async def error_first(t: AuthorityTestee) -> None:
 
 @authority_case(
     "unknown-and-in-pieces",
-    "Frames of unknown odd types and unknown odd keys are ignored, and bytes come in any pieces",
+    "Unknown odd types and keys are ignored, and frames may be split arbitrarily",
     "J-10",
     "R-1",
     "F-4",
@@ -95,7 +95,7 @@ async def even_key(t: AuthorityTestee) -> None:
 
 
 @authority_case(
-    "malformed", "JOIN outside its table is refused, and the token stays good", "R-4", "R-5", "B-1", bracket=True
+    "malformed", "A malformed JOIN is refused, and the token stays valid", "R-4", "R-5", "B-1", bracket=True
 )
 async def malformed(t: AuthorityTestee) -> None:
     token = await t.token()
@@ -132,16 +132,16 @@ async def payload_too_long(t: AuthorityTestee) -> None:
         await t.refused(line, "J-10", "a payload of 32769 bytes is not refused", ErrorCode.FRAME_TOO_LONG)
 
 
-@authority_case("payload-longest", "A payload of 32768 bytes is taken", "J-10")
+@authority_case("payload-longest", "A payload of 32768 bytes is accepted", "J-10")
 async def payload_longest(t: AuthorityTestee) -> None:
     token = await t.token()
     line = await t.visit(token)
     payload = b"\xa1\x01\x59" + (MAX_JOIN_PAYLOAD - 5).to_bytes(2, "big") + bytes(MAX_JOIN_PAYLOAD - 5)
-    await line.raw(encode_frame(t.rng.choice(GREASE_TYPES), 0, payload), "the longest frame that there may be")
-    await t.admitted(line, request(token), "J-10", "behind a frame of 32768 bytes nobody is let in")
+    await line.raw(encode_frame(t.rng.choice(GREASE_TYPES), 0, payload), "the longest legal frame")
+    await t.admitted(line, request(token), "J-10", "JOIN after a frame of 32768 bytes is not admitted")
 
 
-@authority_case("cut-off", "Nothing of an unfinished JOIN is used, and the token stays good", "F-5", bracket=True)
+@authority_case("cut-off", "An incomplete JOIN is not used, and the token stays valid", "F-5", bracket=True)
 async def cut_off(t: AuthorityTestee) -> None:
     token = await t.token()
     join = encode_message(0, request(token))
@@ -153,7 +153,7 @@ async def cut_off(t: AuthorityTestee) -> None:
 
 @authority_case(
     "other-protocol",
-    "Who names another protocol (ALPN), or none, does not join",
+    "A peer that offers another ALPN protocol, or none, cannot join",
     "J-2",
     bracket=True,
     quote="Joining MUST use a TLS connection with ALPN dsdp-join/1",
@@ -167,11 +167,11 @@ async def other_protocol(t: AuthorityTestee) -> None:
             t.trial.wire.event("stranger", str(error))
             continue
         if line.stream.selected_alpn_protocol() not in (None, alpn):
-            raise Failed("J-2", "a protocol is chosen that the newcomer did not offer", alpn, "another")
+            raise Failed("J-2", "the CA selects a protocol that was not offered", alpn, "another")
         await line.send(request(token), f"ALPN {alpn}")
         with trio.move_on_after(t.trial.seconds(2.0)):
             if data := await line.receive():
-                raise Failed("J-2", f"a newcomer with ALPN {alpn} is answered", "the end", data[:32])
+                raise Failed("J-2", f"a joining node with ALPN {alpn} is answered", "a close", data[:32])
         await line.hang_up()
 
 
@@ -180,7 +180,7 @@ async def other_protocol(t: AuthorityTestee) -> None:
 
 @authority_case(
     "silent-newcomers",
-    "Newcomers that say nothing do not keep another one out",
+    "Silent connections do not block a joining node",
     "J-8",
     quote="MUST bound the number of connections at one time and the time for each",
 )
@@ -193,14 +193,14 @@ async def silent_newcomers(t: AuthorityTestee) -> None:
             slow = await t.visit(token)
             await slow.raw(encode_message(0, request(token))[:100], "the beginning of JOIN, and no more")
         except NoService:
-            t.trial.note("the authority talks to few newcomers at a time")
+            t.trial.note("the CA serves few joining nodes at a time")
         if not await t.let_in_soon(token, PATIENT_SECONDS):
-            raise Inconclusive(f"behind silent newcomers nobody is let in for {PATIENT_SECONDS:g} s")
+            raise Inconclusive(f"silent connections block joining for {PATIENT_SECONDS:g} s")
     finally:
         await trio.aclose_forcefully(mute)
 
 
-@authority_case("crowd", "A crowd that says nothing does not keep a newcomer out for long", "J-8")
+@authority_case("crowd", "Many silent connections do not block a joining node for long", "J-8")
 async def crowd(t: AuthorityTestee) -> None:
     token = await t.token()
     async with AsyncExitStack() as stack:
@@ -210,10 +210,10 @@ async def crowd(t: AuthorityTestee) -> None:
             except NoService:
                 break
         if not await t.let_in_soon(token, PATIENT_SECONDS):
-            raise Inconclusive(f"behind {CROWD} silent connections nobody is let in for {PATIENT_SECONDS:g} s")
+            raise Inconclusive(f"{CROWD} silent connections block joining for {PATIENT_SECONDS:g} s")
 
 
-@authority_case("trickle", "The time for a newcomer ends though bytes go on coming", "J-8", bracket=True)
+@authority_case("trickle", "A joining connection times out even if bytes keep arriving", "J-8", bracket=True)
 async def trickle(t: AuthorityTestee) -> None:
     token = await t.token()
     line = await t.visit(token)
@@ -230,8 +230,8 @@ async def trickle(t: AuthorityTestee) -> None:
         with trio.move_on_after(t.trial.seconds(PATIENT_SECONDS)):
             answer = await line.next("J-8", PATIENT_SECONDS + 1)
             if answer is not None and not isinstance(answer, Error):
-                raise Failed("J-3", "an answer without a JOIN", "the end", type(answer).__name__)
-            t.trial.note(f"it ended after {trio.current_time() - begin:.0f} s")
+                raise Failed("J-3", "an answer without a JOIN", "a close", type(answer).__name__)
+            t.trial.note(f"the connection was closed after {trio.current_time() - begin:.0f} s")
             nursery.cancel_scope.cancel()
             return
-        raise Inconclusive(f"a newcomer that sends a byte now and then is still heard after {PATIENT_SECONDS:g} s")
+        raise Inconclusive(f"a connection that trickles bytes is still open after {PATIENT_SECONDS:g} s")

@@ -33,7 +33,7 @@ def newcomer_case(name: str, title: str, *clauses: str, **more: Any) -> Callable
 
 @newcomer_case(
     "joins",
-    "A newcomer says JOIN, takes JOINED, and is a node",
+    "A joining node sends JOIN, accepts JOINED and reports success",
     "J-2",
     "J-3",
     "J-5",
@@ -48,12 +48,12 @@ async def joins(t: NewcomerTestee) -> None:
             raise Failed("J-3", "something follows JOIN", "nothing", data[:32] or line.ended)
         await line.send(t.answer(join))
         await line.close()
-        await guest.joined("J-7", "a newcomer that was let in does not say so")
+        await guest.joined("J-7", "the joining node was admitted but does not report success")
 
 
 @newcomer_case(
     "answer-in-pieces",
-    "What it does not know and is odd a newcomer ignores, and bytes come in any pieces",
+    "A joining node ignores unknown odd types and keys, and accepts arbitrarily split frames",
     "J-10",
     "R-1",
     "F-4",
@@ -63,16 +63,16 @@ async def answer_in_pieces(t: NewcomerTestee) -> None:
     async with t.invited() as guest:
         line, join = await guest.asks()
         longest = b"\xa1\x01\x59" + (MAX_JOIN_PAYLOAD - 5).to_bytes(2, "big") + bytes(MAX_JOIN_PAYLOAD - 5)
-        await line.raw(encode_frame(t.rng.choice(GREASE_TYPES), 0, longest), "the longest frame that there may be")
+        await line.raw(encode_frame(t.rng.choice(GREASE_TYPES), 0, longest), "the longest legal frame")
         odd = t.rng.choice([each for each in PRIVATE_TYPES if each % 2])
         payload = cbor.encode({t.rng.randrange(256): t.rng.randbytes(5)})
         await line.raw(encode_frame(odd, 0, payload), "an unknown odd type", pieces=2)
         await line.send(t.answer(join), extra={t.rng.choice(ODD_KEYS): [1, [2]]}, pieces=7)
         await line.close()
-        await guest.joined("J-10", "frames and keys that have to be ignored keep a newcomer out")
+        await guest.joined("J-10", "joining fails on frames or keys that must be ignored")
 
 
-@newcomer_case("joins-again", "A node that joins again with the key it has takes its new certificate", "J-9")
+@newcomer_case("joins-again", "A node that joins again with its existing key accepts the new certificate", "J-9")
 async def joins_again(t: NewcomerTestee) -> None:
     asked: list[Join] = []
     for _ in range(2):
@@ -81,9 +81,9 @@ async def joins_again(t: NewcomerTestee) -> None:
             asked.append(join)
             await line.send(t.answer(join))
             await line.close()
-            await guest.joined("J-9", "a newcomer that was let in does not say so")
+            await guest.joined("J-9", "the joining node was admitted but does not report success")
     if asked[0].public_key != asked[1].public_key:
-        raise Info("it joins again with a new key: it is another node then")
+        raise Info("the node joins again with a new key, and so becomes a different node")
 
 
 # ---------------------------------------------------------------- who is not the authority
@@ -97,41 +97,37 @@ async def told_nothing(t: NewcomerTestee, host: Any, clause: str, what: str) -> 
             with trio.move_on_after(t.trial.seconds(WATCH_SECONDS)):
                 if data := await line.receive():
                     t.trial.wire.received(line.name, data)
-                    raise Failed(clause, f"the newcomer talks to {what}", "not one byte", data[:64])
+                    raise Failed(clause, f"the joining node sends data to {what}", "not one byte", data[:64])
             await line.hang_up()
-        await guest.stayed_out(clause, f"the newcomer met {what}, and says that it became a node")
+        await guest.stayed_out(clause, f"the joining node reports success after connecting to {what}")
 
 
 @newcomer_case(
     "other-authority",
-    "Who has another key than the token pins is told nothing",
+    "Nothing is sent to a server whose key is not the one that the token pins",
     "J-3",
     bracket=True,
     quote="The client MUST check, before it sends anything,",
 )
 async def other_authority(t: NewcomerTestee) -> None:
-    await told_nothing(t, t.shows(Authority.new()), "J-3", "another authority than its token pins")
+    await told_nothing(t, t.shows(Authority.new()), "J-3", "a CA that its token does not pin")
 
 
-@newcomer_case("false-authority", "Who has the authority's name and another key is told nothing", "J-3", bracket=True)
+@newcomer_case("false-authority", "Nothing is sent to a server with the CA's name but another key", "J-3", bracket=True)
 async def false_authority(t: NewcomerTestee) -> None:
     false = Authority.new(subject=t.authority.certificate.subject)
-    await told_nothing(t, t.shows(false), "J-3", "an authority of the same name with another key")
+    await told_nothing(t, t.shows(false), "J-3", "a CA with the same name but another key")
 
 
-@newcomer_case(
-    "node-in-its-place", "A node of the very cluster in its authority's place is told nothing", "J-3", bracket=True
-)
+@newcomer_case("node-in-its-place", "Nothing is sent to a cluster node that poses as the CA", "J-3", bracket=True)
 async def node_in_its_place(t: NewcomerTestee) -> None:
     node = t.authority.identity("node")
     node.write()
     host = t.serves(node.directory / NODE_FILES[1], node.directory / NODE_FILES[0])
-    await told_nothing(t, host, "J-3", "a node that its token's authority certified")
+    await told_nothing(t, host, "J-3", "an ordinary node certified by its token's CA")
 
 
-@newcomer_case(
-    "no-protocol", "A server that does not choose the protocol dsdp-join/1 is told nothing", "J-2", bracket=True
-)
+@newcomer_case("no-protocol", "Nothing is sent to a server that does not select ALPN dsdp-join/1", "J-2", bracket=True)
 async def no_protocol(t: NewcomerTestee) -> None:
     await told_nothing(t, t.shows(t.authority, alpn=None), "J-2", "a server that chooses no protocol (ALPN)")
 
@@ -147,7 +143,7 @@ def _discarded(name: str, what: str, change: Callable[[NewcomerTestee, Join, Joi
             changed = dataclasses.replace(answer, **change(t, join, answer))
             await line.send(changed, f"JOINED with {what}")
             await line.close()
-            await guest.stayed_out("J-7", f"after JOINED with {what} the newcomer says that it became a node")
+            await guest.stayed_out("J-7", f"the joining node reports success after JOINED with {what}")
         own = [each for each in (changed.certificate, changed.authority) if each != der(t.authority.certificate)]
         if found := t.stored(*own):
             raise Failed("J-7", f"JOINED with {what} is stored", "nothing", found)
@@ -171,8 +167,8 @@ def _foreign_certificate(t: NewcomerTestee, join: Join, _: Joined) -> dict[str, 
     return {"certificate": der(false.certify(join.name, load_spki(join.public_key)))}
 
 
-_discarded("answer-of-another-cluster", "another authority, all of a piece", _foreign)
-_discarded("answer-by-another-authority", "a certificate that the authority did not issue", _foreign_certificate)
+_discarded("answer-of-another-cluster", "the CA, certificate and id of another cluster", _foreign)
+_discarded("answer-by-another-authority", "a certificate that the CA did not issue", _foreign_certificate)
 _discarded(
     "answer-for-another-key",
     "a certificate for another key",
@@ -195,14 +191,14 @@ def _no_node(
             line, join = await guest.asks()
             await line.raw(data(t, join), remark)
             await line.close()
-            await guest.stayed_out(clause, f"the newcomer says that it became a node, after {remark}")
+            await guest.stayed_out(clause, f"the joining node reports success after {remark}")
 
     newcomer_case(name, title, clause, bracket=True, **more)(check)
 
 
 _no_node(
     "refused",
-    "ERROR is not an admission, and the command says so",
+    "After ERROR, the join command reports failure",
     "J-3",
     lambda t, join: encode_message(
         0, Error(code=int(ErrorCode.JOIN_REFUSED), clause="J-6", text="the token was used already")
@@ -212,7 +208,7 @@ _no_node(
 )
 _no_node(
     "hung-up-on",
-    "A connection that ends within the answer is no admission",
+    "A connection that ends in the middle of JOINED is a failure",
     "F-5",
     lambda t, join: encode_message(0, t.answer(join))[:-1],
     "JOINED but for its last byte",
@@ -222,12 +218,12 @@ _no_node(
     "Another message in place of the answer is refused, whatever follows",
     "J-2",
     lambda t, join: encode_message(0, Ping(sequence=1)) + encode_message(0, t.answer(join)),
-    "PING, and JOINED behind it",
+    "PING, then JOINED",
     quote="other messages but ERROR not on this one",
 )
 _no_node(
     "other-channel",
-    "JOINED on another channel than 0 is no answer",
+    "JOINED on a nonzero channel is refused",
     "J-2",
     lambda t, join: encode_message(1, t.answer(join)),
     "JOINED on channel 1",
@@ -240,7 +236,7 @@ _no_node(
         encode_frame(GREASE_TYPES[0], 0, b"\xa1\x01\x59" + (MAX_JOIN_PAYLOAD - 4).to_bytes(2, "big") + bytes(32764))
         + encode_message(0, t.answer(join))
     ),
-    "a frame of 32769 bytes, and JOINED behind it",
+    "a frame of 32769 bytes, then JOINED",
     quote="On a joining connection a payload MUST have at most 32768 bytes",
 )
 

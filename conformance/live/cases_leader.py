@@ -79,12 +79,12 @@ async def cached(t: LiveTestee) -> None:
         end = (await whole(t, solo(t, prompt=(1, 2, 3, 4, 5)))).end
         if end is None or end.stats is None:
             raise Skipped("END has no `stats`")
-        t.trial.expect("V-26", f"`cached` of END, where the verifier said {claimed}", wanted, end.stats.cached)
+        t.trial.expect("V-26", f"wrong `cached` in END when the verifier reported {claimed}", wanted, end.stats.cached)
 
 
 @leader_case(
     "open-in-full",
-    "OPEN with each field that may be left out, at the allowed side of its bounds",
+    "OPEN is accepted with all optional fields and boundary values",
     "R-5",
     "S-17",
     "S-6",
@@ -117,13 +117,11 @@ async def context_full(t: LiveTestee) -> None:
     session.max_context = room
     stream = await whole(t, session)
     assert stream.end is not None
-    t.trial.expect("S-9", "the stream ends for another reason", int(Finish.CONTEXT_FULL), stream.end.finish)
+    t.trial.expect("S-9", "the stream has the wrong finish reason", int(Finish.CONTEXT_FULL), stream.end.finish)
     hands.same_contract(hand.assigns[0], session)
 
 
-@leader_case(
-    "contract-unchanged", "Contract and session id are handed on as the client wrote them", "S-12", "S-13", "L-12"
-)
+@leader_case("contract-unchanged", "Contract and session id are forwarded unchanged", "S-12", "S-13", "L-12")
 async def contract_unchanged(t: LiveTestee) -> None:
     model = t.own_model()
     verifier = await hands.verifier(t, model, twist=pace(0.05))
@@ -151,7 +149,7 @@ async def without_profile(t: LiveTestee) -> None:
     t.trial.expect("S-14", "OPENED claims a profile that nobody claimed", NO_PROFILE, stream.opened.profile)
 
 
-@leader_case("two-sessions", "Sessions of two clients beside each other, and two of one client", "L-7", "S-17", "V-3")
+@leader_case("two-sessions", "Concurrent sessions of two clients, and two of one client", "L-7", "S-17", "V-3")
 async def two_sessions(t: LiveTestee) -> None:
     model = t.own_model()
     await hands.verifier(t, model, twist=pace(0.01))
@@ -182,7 +180,7 @@ async def max_nodes(t: LiveTestee) -> None:
 
 @leader_case(
     "chains-for-the-old",
-    "A verifier and a drafter without TREES get chains, and are asked for chains",
+    "Only chains are used with a verifier and a drafter without TREES",
     "C-10",
     "V-5",
     "D-15",
@@ -195,7 +193,7 @@ async def chains_for_the_old(t: LiveTestee) -> None:
     await whole(t, solo(t, max_tokens=30))
 
 
-@leader_case("origins", "Origins where they were asked for and agreed, and nowhere else", "S-18", "C-10", "C-8")
+@leader_case("origins", "BLOCK has `origins` exactly if they were requested and negotiated", "S-18", "C-10", "C-8")
 async def origins(t: LiveTestee) -> None:
     model = t.own_model()
     await hands.verifier(t, model, twist=pace(0.02))
@@ -204,7 +202,7 @@ async def origins(t: LiveTestee) -> None:
         await whole(t, solo(t, max_tokens=16), origins=asked, features=features)
 
 
-@leader_case("max-channels", "No more channels at once than the peer takes", "CH-5")
+@leader_case("max-channels", "Open channels never exceed the peer's max_channels", "CH-5")
 async def max_channels(t: LiveTestee) -> None:
     model = t.own_model()
     await hands.verifier(t, model, twist=pace(0.02))
@@ -236,7 +234,7 @@ async def max_payload(t: LiveTestee) -> None:
 
 
 @leader_case(
-    "close", "CLOSE is answered with END, finish CLOSED, at the last block; everybody is let go", "S-15", "S-10", "L-13"
+    "close", "CLOSE gets END with finish CLOSED at the last block; all peers are released", "S-15", "S-10", "L-13"
 )
 async def close(t: LiveTestee) -> None:
     model = t.own_model()
@@ -247,7 +245,7 @@ async def close(t: LiveTestee) -> None:
     await stream.step()
     await stream.peer.send(Close(), stream.channel)
     end = await stream.finish()
-    t.trial.expect("S-15", "END after CLOSE says another reason", int(Finish.CLOSED), end.finish)
+    t.trial.expect("S-15", "END after CLOSE has the wrong finish reason", int(Finish.CLOSED), end.finish)
     await hand.until(lambda: bool(hand.released), "L-13", "no RELEASE after CLOSE")
     if drafter.seats:
         seat = drafter.seats[0]
@@ -280,7 +278,7 @@ async def close_crosses_end(t: LiveTestee) -> None:
 
 
 @leader_case(
-    "client-gone", "The client's link is lost: a solo session ends, everybody is let go", "L-13", "L-14", "L-7"
+    "client-gone", "The client's link is lost: a solo session ends, and all peers are released", "L-13", "L-14", "L-7"
 )
 async def client_gone(t: LiveTestee) -> None:
     model = t.own_model()
@@ -297,9 +295,7 @@ async def client_gone(t: LiveTestee) -> None:
     )
 
 
-@leader_case(
-    "client-gives-up", "ERROR of the client ends its session, and is not answered", "S-20", "E-6", "E-5", "L-13"
-)
+@leader_case("client-gives-up", "A client's ERROR ends its session, and is not answered", "S-20", "E-6", "E-5", "L-13")
 async def client_gives_up(t: LiveTestee) -> None:
     hand = await hands.verifier(t, t.own_model(), twist=pace(0.05))
     for count, code in enumerate((0x0122, 0x7FFE), 1):

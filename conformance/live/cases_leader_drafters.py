@@ -58,15 +58,15 @@ def _bad_drafter(
         stream = await open_stream(t, solo(t, max_tokens=16))
         await stream.start()
         await verifier.until(lambda: len(verifier.requests) >= 2, "L-6", "no second VERIFY")
-        await drafter.until(lambda: bool(drafter.errors), clause, "what a drafter may not do was not refused")
+        await drafter.until(lambda: bool(drafter.errors), clause, "a drafter's violation was not refused")
         done.set()
         error = drafter.errors[0]
         if error.code not in codes:
-            raise Failed(clause, "refused with another code", " or ".join(code.name for code in codes), error)
+            raise Failed(clause, "refused with the wrong code", " or ".join(code.name for code in codes), error)
         await drafter.peer.alive("E-3")
         await stream.finish()
-        t.trial.expect("D-13", "a drafter that was put aside was attached again", 1, len(drafter.seats))
-        t.trial.expect("L-7", "another drafter suffered", [], good.errors)
+        t.trial.expect("D-13", "a drafter that was refused was attached again", 1, len(drafter.seats))
+        t.trial.expect("L-7", "another drafter got an ERROR", [], good.errors)
 
     leader_case(f"drafter-{name}", title, clause, *more, "E-3", "L-7", "S-17", bracket=True)(check)
 
@@ -77,7 +77,7 @@ async def _outside_vocabulary(hand: DrafterHand, seat: DraftSession) -> None:
 
 async def _siblings(hand: DrafterHand, seat: DraftSession) -> None:
     if Feature.TREES not in seat.peer.features:
-        raise Unsupported("the testee takes no trees, and a chain has no siblings")
+        raise Unsupported("the leader does not support TREES, and a chain has no siblings")
     await seat.propose((4, 5, 4), (0, 0, 0))
 
 
@@ -89,7 +89,7 @@ async def _wild_parent(hand: DrafterHand, seat: DraftSession) -> None:
     message = Propose(position=seat.session.position, base=seat.session.short, tokens=(4, 5))
     item = {**cbor.decode(encode_payload(message)), 4: bytes((0, 9))}
     await seat.peer.frame(
-        int(MessageType.PROPOSE), seat.channel, cbor.encode(dict(sorted(item.items()))), "wild parent"
+        int(MessageType.PROPOSE), seat.channel, cbor.encode(dict(sorted(item.items()))), "invalid parent"
     )
 
 
@@ -118,7 +118,7 @@ async def _useless_flood(hand: DrafterHand, seat: DraftSession) -> None:
     session = seat.session
     again = Propose(position=len(session.prompt), base=session.digest_of(session.prompt)[:16], tokens=(4,))
     # In one piece: whoever is refused in the middle of it is heard at once, however slow this machine is.
-    await seat.peer.raw(encode_message(seat.channel, again) * 400, "400 PROPOSE messages that bring nothing new")
+    await seat.peer.raw(encode_message(seat.channel, again) * 400, "400 PROPOSE messages without a new node")
 
 
 async def _attached_again(hand: DrafterHand, seat: DraftSession) -> None:
@@ -137,7 +137,7 @@ _bad_drafter(
     PROPOSAL,
 )
 _bad_drafter("sibling-twice", "The same token twice below one node is refused", "D-3", _siblings, PROPOSAL)
-_bad_drafter("parent-wild", "A parent that is no node is refused", "R-8", _wild_parent, INVALID, more=("D-3",))
+_bad_drafter("parent-wild", "A parent that does not exist is refused", "R-8", _wild_parent, INVALID, more=("D-3",))
 _bad_drafter("parent-cycle", "A cycle of parents is refused", "R-8", _cycle, INVALID, more=("D-3",))
 _bad_drafter("scores-short", "Fewer scores than tokens are refused", "R-8", _short_scores, INVALID)
 _bad_drafter(
@@ -149,14 +149,14 @@ _bad_drafter(
 )
 _bad_drafter(
     "useless-flood",
-    "Proposals without end that bring nothing new are refused",
+    "A flood of proposals without new nodes is refused",
     "D-19",
     _useless_flood,
     ErrorCode.FLOODED,
     ErrorCode.CREDIT_EXCEEDED,
 )
 _bad_drafter("attached-twice", "A second ATTACHED is refused", "CH-7", _attached_again, UNEXPECTED, more=("D-1",))
-_bad_drafter("says-verdict", "A drafter that gives a verdict is refused", "CH-6", _verdict, UNEXPECTED, more=("D-1",))
+_bad_drafter("says-verdict", "VERDICT from a drafter is refused", "CH-6", _verdict, UNEXPECTED, more=("D-1",))
 _bad_drafter(
     "trees-unagreed",
     "`parents` without the feature TREES is refused",

@@ -44,14 +44,14 @@ async def drafter_honest(t: LiveTestee) -> None:
     (drafter,) = await _with_drafters(t, hands.honest)
     seat = drafter.seats[0]
     await drafter.until(lambda: seat.detached is not None, "L-13", "no DETACH after the end of the session")
-    t.trial.expect("L-13", "another reason in DETACH than that the session has ended", ENDED, seat.detached)
+    t.trial.expect("L-13", "DETACH does not give the session's end as its reason", ENDED, seat.detached)
     if not seat.nodes:
         t.trial.note("no draft came in time to be verified")
 
 
 @leader_case(
     "drafter-lying",
-    "A drafter that always says something else than the target changes nothing",
+    "A drafter that never matches the target does not change the stream",
     "S-17",
     "TRIE-8",
     "D-5",
@@ -69,7 +69,7 @@ async def drafters_mixed(t: LiveTestee) -> None:
 
 @leader_case(
     "drafter-equivocating",
-    "A drafter that says different things below one prefix changes nothing",
+    "A drafter that contradicts itself below one prefix does not change the stream",
     "S-17",
     "D-9",
     "TRIE-9",
@@ -86,7 +86,7 @@ async def drafter_equivocating(t: LiveTestee) -> None:
 
 
 @leader_case(
-    "drafter-slow", "A drafter that is a step late: stale and wrong nodes are no errors", "S-17", "D-9", "TRIE-3", "L-6"
+    "drafter-slow", "Stale and wrong nodes from a lagging drafter are not errors", "S-17", "D-9", "TRIE-3", "L-6"
 )
 async def drafter_slow(t: LiveTestee) -> None:
     async def style(hand: DrafterHand, seat: DraftSession) -> None:
@@ -141,7 +141,7 @@ async def drafter_trees(t: LiveTestee) -> None:
 
 @leader_case(
     "origin",
-    "Of two drafters that propose the same tokens the first one gets the credit",
+    "If two drafters propose the same tokens, the first one is their origin",
     "TRIE-12",
     "S-18",
     needs=("ORIGINS",),
@@ -181,7 +181,7 @@ async def origin(t: LiveTestee) -> None:
         raise Failed("TRIE-12", said, leader.peer.identity.node_id, follower.peer.identity.node_id)
 
 
-@leader_case("drafter-dies", "A drafter that dies in the middle costs its drafts", "L-7", "S-17", "L-6", "K-4")
+@leader_case("drafter-dies", "A drafter that dies mid-stream costs only its drafts", "L-7", "S-17", "L-6", "K-4")
 async def drafter_dies(t: LiveTestee) -> None:
     async def style(hand: DrafterHand, seat: DraftSession) -> None:
         await hands.honest(hand, seat)

@@ -1,7 +1,7 @@
-"""Clauses L-1, L-4, L-16 and L-17: what a leader does with a second verifier that reads along.
+"""Leader cases for followers: standby verifiers that keep a session's KV cache (clauses L-1, L-4, L-16, L-17).
 
-Nobody has to have sessions followed. The suite makes it worth a leader's while: its verifiers say that they take half a
-second for each forward pass.
+Using followers is optional. To make it worthwhile for the leader, the mock verifiers report half a second for each
+forward pass.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from dsdproto.wire.messages import Assigned, Capacity, Error, Verdict, Verify
 FEATURES = (1, 3, 5, int(Feature.FOLLOWERS))
 NEEDS = ("FOLLOWERS",)
 SLOW = 500_000
-"""Microseconds of a forward pass, as the verifiers here say."""
+"""Forward pass duration that the mock verifiers report, in microseconds."""
 
 
 @dataclass
@@ -32,7 +32,7 @@ class Scene:
     """A stream at one of two verifiers; the other may follow it."""
 
     first: VerifierHand
-    """who verifies"""
+    """The verifier that serves the session."""
     other: VerifierHand
     stream: Stream
     busy: dict[bytes, str]
@@ -47,7 +47,7 @@ async def scene(
     tokens: int = 120,
 ) -> Scene:
     busy: dict[bytes, str] = {}
-    """by session, who is asked"""
+    """The verifier that has a VERIFY outstanding, by session."""
 
     async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Any:
         if session.id in busy:
@@ -68,16 +68,16 @@ async def scene(
 
 
 async def read_until(at: Scene, what: Any) -> None:
-    """Read the stream until this holds; raises Unsupported where it ends before."""
+    """Read the stream until ``what()`` is true. Raise Unsupported if the stream ends first."""
     while not what():
         await at.stream.step()
         if at.stream.end is not None:
-            raise Unsupported("this leader has no session followed, which no clause asks of it (L-1)")
+            raise Unsupported("this leader does not use followers, which are optional (L-1)")
 
 
 @leader_case(
     "follower-takes-over",
-    "The verifier is lost: the session goes on at the follower, with what it lacks and without another ASSIGN",
+    "The verifier is lost: the follower gets the missing tokens and continues without another ASSIGN",
     "L-4",
     "L-16",
     "L-10",
@@ -93,14 +93,14 @@ async def follower_takes_over(t: LiveTestee) -> None:
     await at.first.peer.hang_up()
     at.busy.clear()
     await at.stream.finish()
-    t.trial.expect("L-4", "a session that was followed is assigned anew", [1], [a.follow for a in at.other.assigns])
+    t.trial.expect("L-4", "the follower gets another ASSIGN", [1], [a.follow for a in at.other.assigns])
     if not at.other.requests:
         raise Failed("L-4", "the follower was never asked to verify", "VERIFY", "nothing")
 
 
 @leader_case(
     "followers-as-allowed",
-    "Nobody follows a session whose client did not allow it",
+    "A session has no follower unless its client allows one",
     "ROLE-1",
     "L-1",
     "S-17",
@@ -118,7 +118,7 @@ async def followers_as_allowed(t: LiveTestee) -> None:
 
 @leader_case(
     "follower-of-an-earlier-version",
-    "Without FOLLOWERS nobody is asked to follow, and the session goes on there all the same",
+    "A verifier without FOLLOWERS is not asked to follow, but can still take over",
     "C-10",
     "C-17",
     "L-4",
@@ -138,7 +138,7 @@ async def follower_of_an_earlier_version(t: LiveTestee) -> None:
 
 @leader_case(
     "follower-refuses",
-    "A follower that has no room is no failure: the session may go on there later",
+    "A follower's OVERLOADED is not a failure: it may still take over later",
     "L-9",
     "L-4",
     "S-17",
@@ -147,7 +147,7 @@ async def follower_of_an_earlier_version(t: LiveTestee) -> None:
 async def follower_refuses(t: LiveTestee) -> None:
     async def take(assign: Any) -> Error | None:
         return (
-            Error(code=int(ErrorCode.OVERLOADED), clause="V-9", text="no room, says the suite")
+            Error(code=int(ErrorCode.OVERLOADED), clause="V-9", text="simulated by the suite")
             if assign.follow
             else None
         )
@@ -161,7 +161,7 @@ async def follower_refuses(t: LiveTestee) -> None:
 
 @leader_case(
     "follower-differs",
-    "A follower whose target would have said another token: the stream goes on",
+    "The stream continues if a follower reports a different token",
     "L-18",
     "V-21",
     "S-17",
@@ -176,7 +176,7 @@ async def follower_differs(t: LiveTestee) -> None:
 
 @leader_case(
     "follower-of-another-profile",
-    "A follower that answers with another numeric profile is refused, and never goes on with the stream",
+    "A follower that answers with another numeric profile is refused, and never continues the stream",
     "L-5",
     "L-1",
     "S-17",
@@ -192,13 +192,13 @@ async def follower_of_another_profile(t: LiveTestee) -> None:
     await read_until(at, lambda: bool(at.other.assigns))
     refused = "ASSIGNED with another numeric profile was not refused"
     await at.other.until(lambda: bool(at.other.errors), "L-5", refused)
-    t.trial.expect("L-5", "refused with another code", int(ErrorCode.PROFILE_MISMATCH), at.other.errors[0].code)
+    t.trial.expect("L-5", "refused with the wrong code", int(ErrorCode.PROFILE_MISMATCH), at.other.errors[0].code)
     await at.stream.finish()
 
 
 @leader_case(
     "verifier-is-to-leave",
-    "A verifier says that it will leave: the session moves while it runs",
+    "A verifier announces that it will leave: the running session moves",
     "L-17",
     "C-15",
     needs=NEEDS,
@@ -212,8 +212,8 @@ async def verifier_is_to_leave(t: LiveTestee) -> None:
     for stream in more:
         await stream.start()
         await stream.finish()
-    t.trial.expect("L-17", "sessions are assigned to a verifier that is to leave", 1, len(at.first.assigns))
+    t.trial.expect("L-17", "sessions are assigned to a verifier that is leaving", 1, len(at.first.assigns))
     await read_until(at, lambda: bool(at.other.requests))
-    await at.first.until(lambda: bool(at.first.released), "L-17", "the verifier that leaves was not let go")
+    await at.first.until(lambda: bool(at.first.released), "L-17", "the leaving verifier was not released")
     await at.stream.finish()
-    t.trial.expect("L-17", "the verifier that leaves was asked again", 1, len(at.first.assigns))
+    t.trial.expect("L-17", "the leaving verifier got another ASSIGN", 1, len(at.first.assigns))

@@ -1,4 +1,4 @@
-"""Section 11.7 as a leader keeps to it: who gets a contract with parameters, and what it takes of forced text."""
+"""Leader cases for section 11.7: which peers get a contract with parameters, and which forced text it accepts."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ UNSUPPORTED = ErrorCode.PARAMETERS_UNSUPPORTED
 
 @leader_case(
     "parameters",
-    "Contracts with parameters are handed on unchanged, to those alone who know the feature",
+    "Contracts with parameters are forwarded unchanged, and only to peers with the feature",
     "S-PAR-1",
     "S-PAR-3",
     "S-12",
@@ -53,7 +53,7 @@ def _open_refused(name: str, title: str, *clauses: str, codes: tuple[ErrorCode, 
         hand = await hands.verifier(t, t.own_model(), connect=KNOWS, grammars="table/1")
         stream = await open_stream(t, solo(t, **contract), **KNOWS)
         await stream.peer.refused(stream.channel, clauses[0], *codes)
-        t.trial.expect(clauses[0], "a session that no verifier can take is assigned", [], hand.assigns)
+        t.trial.expect(clauses[0], "an unsupported session is assigned to a verifier", [], hand.assigns)
         await whole(t, solo(t, max_tokens=3), peer=stream.peer)
 
     leader_case(f"parameters-{name}", title, *clauses, "E-3", needs=NEEDS, bracket=True)(check)
@@ -70,7 +70,7 @@ _open_refused(
 
 @leader_case(
     "parameters-no-verifier",
-    "Where no verifier knows parameters, OPEN is refused, and plain sessions go on",
+    "If no verifier supports parameters, OPEN is refused, and plain sessions still work",
     "S-PAR-1",
     "L-3",
     needs=NEEDS,
@@ -86,7 +86,7 @@ async def no_verifier(t: LiveTestee) -> None:
 
 @leader_case(
     "parameters-unknown",
-    "Parameters that a leader does not know are handed on, for a verifier to judge",
+    "Parameters unknown to the leader are forwarded for the verifier to validate",
     "S-PAR-1",
     "S-12",
     needs=NEEDS,
@@ -116,7 +116,7 @@ async def without_feature(t: LiveTestee) -> None:
 
 @leader_case(
     "grammar-invalid",
-    "A grammar that one verifier's engine does not take is told to the client, and no other verifier is asked",
+    "A verifier's GRAMMAR_INVALID reaches the client, and no other verifier is tried",
     "S-PAR-8",
     "L-3",
     needs=NEEDS,
@@ -133,14 +133,14 @@ async def grammar_invalid(t: LiveTestee) -> None:
     ]
     stream = await open_stream(t, solo(t, **asking(GRAMMAR)), **KNOWS)
     error = await stream.peer.refused(stream.channel, "S-PAR-8", ErrorCode.GRAMMAR_INVALID)
-    t.trial.expect("S-PAR-8", "the engine's words do not reach the client", True, "frobnicate" in error.text)
+    t.trial.expect("S-PAR-8", "the engine's error text does not reach the client", True, "frobnicate" in error.text)
     asked = sum(len(hand.assigns) for hand in both)
-    t.trial.expect("S-PAR-8", "a grammar that is wrong is tried at another verifier", 1, asked)
+    t.trial.expect("S-PAR-8", "an invalid grammar is retried at another verifier", 1, asked)
 
 
 @leader_case(
     "quorum-parameters",
-    "Voters without PARAMETERS are in no group of a session that has them",
+    "Voters without PARAMETERS are left out of the group of a session with parameters",
     "S-PAR-1",
     "Q-4",
     "S-17",
@@ -163,7 +163,7 @@ async def quorum_parameters(t: LiveTestee) -> None:
 
 @leader_case(
     "forced-text",
-    "What a verifier says because the grammar leaves no other is part of the stream",
+    "Tokens that the grammar forces become part of the stream",
     "V-22",
     "V-6",
     "S-17",
@@ -179,17 +179,17 @@ async def forced_text(t: LiveTestee) -> None:
         await hands.drafter(t, model.drafter(), connect={**KNOWS, "name": f"drafter-{forces}"})
         await whole(t, solo(t, **asking(ENDLESS, max_tokens=most)), **KNOWS)
         rounds = len(hand.requests)
-        t.trial.expect("V-22", "a leader asks for text that was said already", True, rounds <= most / (forces + 1) + 1)
+        t.trial.expect("V-22", "the leader spends rounds on forced text", True, rounds <= most / (forces + 1) + 1)
         await hand.peer.leave()
 
 
 ENDLESS = replace(GRAMMAR, grammar=b"\x0f\x00\x00\x00\x00")
-"""Any text, without an end."""
+"""A grammar that allows any text and never ends."""
 Lie = Callable[[Verdict, Session, Verify], Verdict]
 
 
 def _says(session: Session, verdict: Verdict, request: Verify, forced: tuple[int, ...], **more: Any) -> Verdict:
-    """The verdict with ``forced`` behind it, and the digest that belongs to that."""
+    """Return the verdict with ``forced`` appended, and the matching digest."""
     own = session.walk(request.tokens, None if request.parents is None else tuple(request.parents)).tokens
     digest = session.digest_of(session.tokens + own + forced)
     return replace(verdict, forced=forced, digest=digest[:16], **more)
@@ -220,7 +220,7 @@ _wrong_forced(
 )
 _wrong_forced(
     "behind-the-end",
-    "Forced text that goes on behind a stop token is refused",
+    "Forced text that continues past a stop token is refused",
     lambda v, s, r: _says(s, v, r, (0, 4)),
 )
 _wrong_forced(

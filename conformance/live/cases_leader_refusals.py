@@ -57,7 +57,7 @@ _open_refused(
 )
 _open_refused(
     "commit-profile",
-    "A commit profile that is set aside is refused",
+    "A reserved commit profile is refused",
     "K-1",
     ErrorCode.COMMIT_PROFILE_UNSUPPORTED,
     commit_profile=4,
@@ -86,7 +86,7 @@ _open_refused(
 )
 _open_refused(
     "vocabulary-of-any-model",
-    "Where any model would do and none has the vocabulary, that is the reason",
+    "If no model is named and none has the vocabulary, the code is VOCABULARY_MISMATCH",
     "S-3",
     ErrorCode.VOCABULARY_MISMATCH,
     model="",
@@ -94,7 +94,7 @@ _open_refused(
 )
 _open_refused(
     "no-verifier",
-    "Without a verifier that fits, OPEN is refused at once",
+    "Without a matching verifier, OPEN is refused at once",
     "L-3",
     ErrorCode.MODEL_UNAVAILABLE,
     ErrorCode.VOCABULARY_MISMATCH,
@@ -112,7 +112,7 @@ def _open_spoilt(name: str, title: str, clause: str, spoil: Callable[[dict[int, 
         )
         spoil(item, session)
         channel = peer.channel()
-        await peer.frame(int(MessageType.OPEN), channel, cbor.encode(dict(sorted(item.items()))), f"wrong by {clause}")
+        await peer.frame(int(MessageType.OPEN), channel, cbor.encode(dict(sorted(item.items()))), f"violates {clause}")
         await peer.refused(channel, clause, INVALID)
         await whole(t, solo(t, max_tokens=3), peer=peer)
 
@@ -153,7 +153,7 @@ _open_spoilt("even-key", "An unknown even key in OPEN is refused", "R-1", lambda
 
 @leader_case(
     "open-twice",
-    "A session that is running already is refused, whoever opens it; it runs on",
+    "OPEN for a running session is refused from any client; the session continues",
     "S-1",
     "L-7",
     bracket=True,
@@ -171,7 +171,7 @@ async def open_twice(t: LiveTestee) -> None:
 
 @leader_case(
     "client-says-wrong",
-    "A client that says what only a leader says loses its session alone",
+    "A client that sends a leader-only message loses only that session",
     "CH-6",
     "S-1",
     "E-3",
@@ -189,20 +189,20 @@ async def client_says_wrong(t: LiveTestee) -> None:
     ):
         stream = await open_stream(t, solo(t, max_tokens=2000), peer=peer)
         await stream.start()
-        await peer.send(message, stream.channel, "is not a client's to say", wild=True)
+        await peer.send(message, stream.channel, "not allowed from a client", wild=True)
         await peer.alive("E-3")
         for _ in range(len(peer.waiting(stream.channel)) + 100):  # BLOCK messages may be on their way
             if isinstance((arrival := await peer.anything(stream.channel, "E-3", "ERROR")).message, Error):
                 break
         else:
-            raise Failed("CH-6", "the stream goes on as if nothing had been wrong", "ERROR", arrival.message)
-        t.trial.expect("CH-6", "refused with another code", int(UNEXPECTED), arrival.message.code)
+            raise Failed("CH-6", "the stream continues after the violation", "ERROR", arrival.message)
+        t.trial.expect("CH-6", "refused with the wrong code", int(UNEXPECTED), arrival.message.code)
     await kept.finish()
 
 
 @leader_case(
     "offer-without-role",
-    "Models that a node offers without the role for them are not used, and end nothing",
+    "Offers from a node that lacks their role are ignored, without an error",
     "C-9",
     "L-1",
     "L-7",
@@ -228,7 +228,7 @@ ATTEMPTS = 10
 
 @leader_case(
     "overloaded",
-    "A leader that is full refuses with OVERLOADED; when a session ends there is room again",
+    "A full leader refuses with OVERLOADED, and accepts again once a session ends",
     "L-2",
     "E-3",
     timeout=120.0,
@@ -250,11 +250,11 @@ async def overloaded(t: LiveTestee) -> None:
             await peer.alive("H-2")
         refusals = _refusals(peer)
         if refusals:
-            t.trial.expect("L-2", "refused with another code", int(ErrorCode.OVERLOADED), refusals[0].code)
+            t.trial.expect("L-2", "refused with the wrong code", int(ErrorCode.OVERLOADED), refusals[0].code)
             t.trial.note(f"full with about {count} sessions")
             break
     else:
-        t.trial.note(f"{MANY} sessions were taken")
+        t.trial.note(f"{MANY} sessions were accepted")
     for stream in streams:
         if stream.channel in peer.channels.open:
             await peer.send(Close(), stream.channel)
@@ -266,7 +266,7 @@ async def overloaded(t: LiveTestee) -> None:
         if len(_refusals(peer)) == before:
             return
         await trio.sleep(t.trial.seconds(0.1))
-    raise Failed("L-2", "there is no room, though all sessions have ended", "no ERROR", _refusals(peer)[-1], timed=True)
+    raise Failed("L-2", "the leader is still full after all sessions end", "no ERROR", _refusals(peer)[-1], timed=True)
 
 
 def _refusals(peer: Peer) -> list[Error]:

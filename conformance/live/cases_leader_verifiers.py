@@ -61,7 +61,7 @@ async def _told(liar: VerifierHand, clause: str, what: str, *codes: ErrorCode) -
     await liar.until(lambda: bool(liar.errors), clause, f"{what} was not refused")
     if liar.errors[0].code not in codes:
         wanted = " or ".join(code.name for code in codes)
-        raise Failed(clause, f"{what} is refused with another code", wanted, liar.errors[0])
+        raise Failed(clause, f"{what} is refused with the wrong code", wanted, liar.errors[0])
 
 
 def lying_verifier(
@@ -107,7 +107,7 @@ lying_verifier(
 )
 lying_verifier(
     "accepted",
-    "A verdict that accepts a node that was not asked about is refused",
+    "A verdict that accepts a node that was not in VERIFY is refused",
     "V-6",
     lambda v, s, r: replace(v, accepted=200),
     VERDICT,
@@ -129,7 +129,7 @@ lying_verifier(
 )
 lying_verifier(
     "of-another-round",
-    "A verdict on another round is refused",
+    "A verdict for the wrong round is refused",
     "V-2",
     lambda v, s, r: replace(v, round=r.round + 1),
     VERDICT,
@@ -156,7 +156,7 @@ def _verifier_says(name: str, title: str, clause: str, make: Callable[[VerifierH
             return right if request.round < 2 else make(hand)
 
         liar, other, session = await _passed_on(t, twist)
-        await _told(liar, clause, "what is not a verifier's to say here", *codes)
+        await _told(liar, clause, "a message that a verifier may not send here", *codes)
         _continued(other, session)
         await liar.peer.alive("E-3")
 
@@ -166,19 +166,19 @@ def _verifier_says(name: str, title: str, clause: str, make: Callable[[VerifierH
 _verifier_says("assigned-twice", "A second ASSIGNED is refused", "CH-7", lambda hand: hand.assigned(), UNEXPECTED)
 _verifier_says(
     "proposes",
-    "A verifier that proposes is refused",
+    "PROPOSE from a verifier is refused",
     "CH-6",
     lambda hand: Propose(position=3, base=bytes(16), tokens=(4,)),
     UNEXPECTED,
 )
 
 
-@leader_case("verdict-unasked", "A VERDICT that nobody asked for is refused", "V-1", "L-4", "S-17", bracket=True)
+@leader_case("verdict-unasked", "An unsolicited VERDICT is refused", "V-1", "L-4", "S-17", bracket=True)
 async def verdict_unasked(t: LiveTestee) -> None:
     async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict:
         await trio.sleep(0.02)
         if request.round == 2:
-            await hand.peer.send(right, channel, "said twice", wild=True)
+            await hand.peer.send(right, channel, "sent twice", wild=True)
         return right
 
     liar, _, _ = await _passed_on(t, twist, strict=False)
@@ -215,13 +215,13 @@ async def _leave(hand: VerifierHand, channel: int) -> None:
 
 _verifier_fails(
     "dies",
-    "A verifier that dies: the session goes on at another one, where it was",
+    "A verifier dies: another one continues the session from the same position",
     "L-4",
     "L-7",
     how=_die,
 )
-_verifier_fails("fails", "A verifier whose model fails: the session goes on at another one", "L-4", "L-9", how=_fail)
-_verifier_fails("leaves", "A verifier that says GOODBYE: the session goes on at another one", "L-4", "C-13", how=_leave)
+_verifier_fails("fails", "A verifier's model fails: another one continues the session", "L-4", "L-9", how=_fail)
+_verifier_fails("leaves", "A verifier sends GOODBYE: another one continues the session", "L-4", "C-13", how=_leave)
 
 
 @leader_case(
@@ -250,7 +250,7 @@ async def verifier_lost(t: LiveTestee) -> None:
 
 @leader_case(
     "verifier-lost-links-come",
-    "The time without a verifier does not start anew when other links come up",
+    "The timeout for finding a verifier does not restart when other links come up",
     "L-4",
     bracket=True,
     waits=10.0,
@@ -275,7 +275,7 @@ async def verifier_lost_links_come(t: LiveTestee) -> None:
     await stream.peer.refused(stream.channel, "L-4", ErrorCode.VERIFIER_LOST, within=22.0)
 
 
-@leader_case("verifier-returns", "A verifier that comes while the session waits for one is used", "L-4", "S-17")
+@leader_case("verifier-returns", "A verifier that connects while the session waits is used", "L-4", "S-17")
 async def verifier_returns(t: LiveTestee) -> None:
     async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Any:
         if request.round < 3:
@@ -296,7 +296,7 @@ async def verifier_returns(t: LiveTestee) -> None:
 
 @leader_case(
     "verifier-refuses",
-    "Every verifier refuses ASSIGN: the client is told the last one's code",
+    "Every verifier refuses ASSIGN: the client gets the last one's code",
     "L-3",
     bracket=True,
 )
@@ -326,13 +326,13 @@ async def verifier_of_another_profile(t: LiveTestee) -> None:
     hand = await hands.verifier(t, model, take=take)
     stream = await open_stream(t, solo(t, profile=model.profile))
     await hand.until(lambda: bool(hand.errors), "S-6", "ASSIGNED with another numeric profile was not refused")
-    t.trial.expect("S-6", "refused with another code", int(ErrorCode.PROFILE_MISMATCH), hand.errors[0].code)
+    t.trial.expect("S-6", "refused with the wrong code", int(ErrorCode.PROFILE_MISMATCH), hand.errors[0].code)
     await stream.peer.expect(Error, stream.channel, "L-3")
 
 
 @leader_case(
     "verifier-changes-profile",
-    "After OPENED no verifier of another profile goes on with the stream",
+    "After OPENED, no verifier with another profile continues the stream",
     "L-5",
     "S-14",
     "L-4",
@@ -354,13 +354,13 @@ async def verifier_changes_profile(t: LiveTestee) -> None:
     await trio.sleep(0.3)
     if other.requests:
         raise Failed(
-            "L-5", "a verifier of another numeric profile goes on with the stream", "nothing", other.requests[0]
+            "L-5", "a verifier with another numeric profile continues the stream", "nothing", other.requests[0]
         )
     await hands.verifier(t, model)
     await stream.finish()
 
 
-@leader_case("verifier-times-lie", "Durations and rows that a verifier makes up decide no token", "V-13", "S-17")
+@leader_case("verifier-times-lie", "False durations and rows in a verdict change no token", "V-13", "S-17")
 async def verifier_times_lie(t: LiveTestee) -> None:
     async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict:
         await trio.sleep(0.01)
@@ -400,9 +400,7 @@ async def verifiers_two(t: LiveTestee) -> None:
         raise Failed("L-1", "a session is assigned to two verifiers at once", "one", "two")
 
 
-@leader_case(
-    "offers-later", "A verifier may come to a target while it is connected", "C-18", "L-1", "S-17", needs=("LAYERS",)
-)
+@leader_case("offers-later", "A connected verifier may offer a target later", "C-18", "L-1", "S-17", needs=("LAYERS",))
 async def offers_later(t: LiveTestee) -> None:
     """Its HELLO had another model."""
     hello = {"features": (1, 3, 5, int(Feature.LAYERS))}

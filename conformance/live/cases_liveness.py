@@ -44,10 +44,10 @@ async def ping_pong(t: LiveTestee) -> None:
     for sequence in (0, 1, (1 << 32) - 1, t.rng.randrange(1 << 32)):
         await peer.send(Ping(sequence=sequence))
         pong = await peer.expect(Pong, 0, "H-2")
-        t.trial.expect("H-2", "PONG of another sequence", sequence, pong.sequence)
+        t.trial.expect("H-2", "PONG has the wrong sequence", sequence, pong.sequence)
 
 
-@every_role("pong-at-once", "PONG does not wait: the quickest of several comes at once", "H-2", since="draft-2")
+@every_role("pong-at-once", "PONG is not delayed: the fastest of several is immediate", "H-2", since="draft-2")
 async def pong_at_once(t: LiveTestee) -> None:
     """The quickest: what a busy machine adds to some of them says nothing."""
     peer = await t.connect()
@@ -59,11 +59,11 @@ async def pong_at_once(t: LiveTestee) -> None:
         if took[-1] <= AT_ONCE:
             return
     if t.trial.slowness > MOST_SLOW:
-        raise Inconclusive(f"this machine is {t.trial.slowness:.0f} times slower than alone")
+        raise Inconclusive(f"this machine is {t.trial.slowness:.0f} times slower than when idle")
     raise Failed("H-2", "PONG comes late each time", f"within {AT_ONCE:g} s", f"{min(took):.2f} s at best", timed=True)
 
 
-@every_role("pong-unasked", "A PONG that answers nothing is refused", "H-2", bracket=True)
+@every_role("pong-unasked", "An unsolicited PONG is refused", "H-2", bracket=True)
 async def pong_unasked(t: LiveTestee) -> None:
     peer = await t.connect()
     peer.closes = False
@@ -73,7 +73,7 @@ async def pong_unasked(t: LiveTestee) -> None:
 
 @every_role(
     "ping-after-interval",
-    "After one interval of silence comes PING, and no second one before it is answered",
+    "PING is sent after one interval of silence, and not repeated until it is answered",
     "H-1",
     "C-8",
 )
@@ -100,7 +100,7 @@ FAR = 8
 
 @every_role(
     "ping-by-the-lower-interval",
-    "Of the two heartbeat intervals the lower one counts, whoever named it",
+    "The lower of the two heartbeat intervals applies, whichever side announced it",
     "C-8",
     "H-1",
     waits=10.0,
@@ -109,10 +109,10 @@ FAR = 8
 async def lower_interval(t: LiveTestee) -> None:
     own = (await t.hello()).limits.heartbeat_ms
     if own >= FAR * LEAST_MS and not await _pings_within(t, own // FAR, own / 2000):
-        said = f"this side named {own // FAR} ms, and no PING came long before the testee's own interval was over"
+        said = f"the suite announced {own // FAR} ms, but no PING came well before the node's own interval"
         raise Failed("C-8", said, f"PING after {own // FAR / 1000:g} s of silence", "none", timed=True)
     if own <= MOST_WAITED_MS and not await _pings_within(t, FAR * own, 2 * own / 1000):
-        said = f"this side named {FAR * own} ms, and the testee's own interval, which is lower, does not count"
+        said = f"the suite announced {FAR * own} ms, but the node does not use its own lower interval"
         raise Failed("C-8", said, f"PING after {own / 1000:g} s of silence", "none", timed=True)
 
 
@@ -149,7 +149,7 @@ async def silence(t: LiveTestee) -> None:
         )
 
 
-@every_role("silence-in-a-frame", "A frame that stops in its middle is silence too", "H-3", bracket=True)
+@every_role("silence-in-a-frame", "Silence in the middle of a frame also times out", "H-3", bracket=True)
 async def silence_in_a_frame(t: LiveTestee) -> None:
     peer, beat = await quiet(t)
     await peer.raw(encode_message(0, Ping(sequence=1))[:9], "stops in the middle of a frame")
@@ -157,9 +157,7 @@ async def silence_in_a_frame(t: LiveTestee) -> None:
     await peer.refused(0, "H-3", ErrorCode.HEARTBEAT_TIMEOUT, within=30 * beat)
 
 
-@every_role(
-    "slow-writer", "Any byte counts as life: a frame that comes byte by byte keeps the connection", "H-3", "F-4"
-)
+@every_role("slow-writer", "Any byte resets the heartbeat timer: a trickled frame keeps the connection", "H-3", "F-4")
 async def slow_writer(t: LiveTestee) -> None:
     """Nine bytes, one each 0.6 interval: longer than four intervals, and never silent for one."""
     peer, beat = await quiet(t)
@@ -187,10 +185,10 @@ async def status(t: LiveTestee) -> None:
         await peer.send(StatusRequest())
         await peer.expect(Status, 0, "C-12")
     await peer.alive("H-2")
-    t.trial.expect("C-12", "more STATUS than was asked for", [], [m for m in peer.waiting(0) if isinstance(m, Status)])
+    t.trial.expect("C-12", "more STATUS than was requested", [], [m for m in peer.waiting(0) if isinstance(m, Status)])
 
 
-@every_role("news-of-capacity", "CAPACITY is news, for who has a use for it and who has none", "R-5", "C-15")
+@every_role("news-of-capacity", "CAPACITY is accepted, even by a node that has no use for it", "R-5", "C-15")
 async def news_of_capacity(t: LiveTestee) -> None:
     peer = await t.connect()
     for role in (0, 4, 0xFFFF):
@@ -199,31 +197,31 @@ async def news_of_capacity(t: LiveTestee) -> None:
     await peer.alive("C-15")
 
 
-@every_role("status-unasked", "STATUS that nobody asked for is refused", "C-12", bracket=True)
+@every_role("status-unasked", "An unsolicited STATUS is refused", "C-12", bracket=True)
 async def status_unasked(t: LiveTestee) -> None:
     peer = await t.connect()
     await peer.send(Status(document="{}"))
     await peer.refused(0, "C-12", ErrorCode.MESSAGE_UNEXPECTED)
 
 
-@every_role("flood-within", "64 frames that make work for nothing are taken at once", "C-11")
+@every_role("flood-within", "A burst of up to 64 frames that cause useless work is accepted", "C-11")
 async def flood_within(t: LiveTestee) -> None:
     peer = await t.connect()
     data = b"".join(encode_message(0, Ping(sequence=n)) for n in range(60))
     await peer.raw(data, "60 PINGs")
     for number in range(60):
         pong = await peer.expect(Pong, 0, "C-11")
-        t.trial.expect("H-2", "PONG answers another PING than is due", number, pong.sequence)
+        t.trial.expect("H-2", "PONG has the wrong sequence", number, pong.sequence)
 
 
-@every_role("flood-beyond", "Who sends far more of them is ended with FLOODED", "C-11", bracket=True)
+@every_role("flood-beyond", "A flood of PINGs ends the connection with FLOODED", "C-11", bracket=True)
 async def flood_beyond(t: LiveTestee) -> None:
     peer = await t.connect()
     await peer.raw(b"".join(encode_message(0, Ping(sequence=n)) for n in range(6000)), "6000 PINGs at once")
     while True:
         arrival = await peer.anything(0, "C-11", "ERROR FLOODED")
         if isinstance(arrival.message, Error):
-            t.trial.expect("C-11", "another code than FLOODED", int(ErrorCode.FLOODED), arrival.message.code)
+            t.trial.expect("C-11", "the ERROR code is not FLOODED", int(ErrorCode.FLOODED), arrival.message.code)
             break
         if isinstance(arrival.message, Pong) and arrival.message.sequence == 5999:
             raise Failed("C-11", "6000 PINGs at once were all answered", "ERROR FLOODED", "6000 PONGs")
@@ -240,13 +238,13 @@ def _flood(name: str, what: str, count: int, make: Callable[[LiveTestee], Awaita
         while True:
             arrival = await peer.anything(0, "C-11", "ERROR FLOODED")
             if isinstance(arrival.message, Error):
-                t.trial.expect("C-11", "another code than FLOODED", int(ErrorCode.FLOODED), arrival.message.code)
+                t.trial.expect("C-11", "the ERROR code is not FLOODED", int(ErrorCode.FLOODED), arrival.message.code)
                 break
             if isinstance(arrival.message, Pong):
-                raise Failed("C-11", f"{count} {what} at once were all taken", "ERROR FLOODED", arrival.message)
+                raise Failed("C-11", f"{count} {what} at once were all accepted", "ERROR FLOODED", arrival.message)
         await peer.over("E-6")
 
-    every_role(f"flood-of-{name}", f"Who sends far too many {what} is ended with FLOODED", "C-11", bracket=True, **how)(
+    every_role(f"flood-of-{name}", f"A flood of {what} ends the connection with FLOODED", "C-11", bracket=True, **how)(
         check
     )
 
@@ -267,15 +265,15 @@ async def _faulty_openings(t: LiveTestee) -> bytes:
 
 _flood("status-requests", "STATUS_REQUEST messages", 2000, _status_requests)
 _flood("unknown-types", "frames of unknown types", 3000, _unknown_types)
-_flood("faults", "faults that end a session each", 2000, _faulty_openings, but=(Role.CLIENT,))
+_flood("faults", "session-scope violations", 2000, _faulty_openings, but=(Role.CLIENT,))
 
 
-@every_role("error-arrives", "A peer that is refused in the middle of its words can read why", "E-6", bracket=True)
+@every_role("error-arrives", "A peer that is refused while still sending can read the ERROR", "E-6", bracket=True)
 async def error_arrives(t: LiveTestee) -> None:
     """Whoever closes a connection with unread bytes in it resets it, and a reset overtakes the ERROR."""
     peer = await t.connect()
     filler = encode_frame(GREASE_TYPES[0], 0, cbor.encode({1: bytes(16_000)}))
-    await peer.raw(encode_message(0, Pong(sequence=77)) + filler * 20, "a fault, and 320 kB behind it")
+    await peer.raw(encode_message(0, Pong(sequence=77)) + filler * 20, "a violation, then 320 kB")
     await peer.expect(Error, 0, "E-6")
     refused = t.trial.elapsed
     how = await peer.over("E-6")
@@ -284,15 +282,15 @@ async def error_arrives(t: LiveTestee) -> None:
     await trio.sleep(0.05)  # a reset comes behind TLS's own last word, and so do its news
     number = peer.stream.transport_stream.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
     if number or peer.reset or how.startswith("broken off"):
-        said = "the connection is reset behind the ERROR: on a longer way the peer would not get to read it"
-        raise Failed("E-6", said, "an orderly end", os.strerror(number) if number else how)
+        said = "the connection is reset after the ERROR, which a distant peer would then never read"
+        raise Failed("E-6", said, "an orderly close", os.strerror(number) if number else how)
 
 
 A_CHANCE = 0.3
 """Seconds after which a node that refused a peer may give up on its unread words."""
 
 
-@every_role("flood-leaves-others", "A flood on one link is nobody else's affair", "C-11", "E-3")
+@every_role("flood-leaves-others", "A flood on one link does not affect other links", "C-11", "E-3")
 async def flood_leaves_others(t: LiveTestee) -> None:
     bystander = await t.connect(name="bystander")
     flooder = await t.connect(name="flooder")
@@ -309,7 +307,7 @@ async def goodbye(t: LiveTestee) -> None:
         await peer.send(Goodbye(reason=reason))
         await peer.over("C-13")
         if any(isinstance(a.message, Error) for a in peer.arrivals):
-            raise Failed("C-13", "GOODBYE was answered with an ERROR", "the end", peer.arrivals[-1].message)
+            raise Failed("C-13", "GOODBYE was answered with an ERROR", "a close", peer.arrivals[-1].message)
 
 
 @every_role(
@@ -328,4 +326,4 @@ async def error_not_answered(t: LiveTestee) -> None:
         await peer.send(Error(code=code, clause="C-1", text="made up by the suite", **more))
         await peer.over("E-6")
         if any(isinstance(a.message, Error) for a in peer.arrivals):
-            raise Failed("E-6", "ERROR was answered with ERROR", "the end", peer.arrivals[-1].message)
+            raise Failed("E-6", "ERROR was answered with ERROR", "a close", peer.arrivals[-1].message)

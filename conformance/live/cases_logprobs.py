@@ -1,4 +1,4 @@
-"""How likely the target held each token to be (S-23, V-23, S-SAMP-15): who says it, and who only hands it on."""
+"""Cases for logprobs (S-23, V-23, S-SAMP-15): verifiers compute them, leaders forward them, clients check them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ FEATURES = (*PARAMETERS, int(Feature.LOGPROBS))
 KNOWS: dict[str, Any] = {"features": FEATURES}
 NEEDS = ("LOGPROBS",)
 ONE_WORD = replace(GRAMMAR, grammar=b"\x0f\x01\x01\x01\x01\x10\x00\x00\x00\x00")
-"""Any token, and then the end, which is the only one that is legal there."""
+"""A grammar that allows any one token, and then only the end."""
 
 
 @verifier_case(
@@ -48,7 +48,7 @@ async def said(t: LiveTestee) -> None:
 
 @verifier_case(
     "logprobs-of-the-target",
-    "Costs are those of the target's own row, whatever grammar and penalties made of it, and no text is forced",
+    "Costs come from the target's raw logits, before grammar and penalties, and no text is forced",
     "V-23",
     "S-SAMP-15",
     needs=(*NEEDS, "PARAMETERS"),
@@ -76,7 +76,7 @@ async def without_feature(t: LiveTestee) -> None:
 
 @leader_case(
     "logprobs",
-    "Logprobs reach the client that asks for them, from verifiers that know them",
+    "Logprobs reach the client that asks for them, from verifiers that support them",
     "S-23",
     "S-17",
     needs=NEEDS,
@@ -98,13 +98,13 @@ def _open_refused(name: str, title: str, code: ErrorCode, verifier: dict[str, An
         hand = await hands.verifier(t, t.own_model(), connect=verifier)
         stream = await open_stream(t, solo(t, **contract), logprobs=0, **KNOWS)
         await stream.peer.refused(stream.channel, "S-23", code)
-        t.trial.expect("S-23", "a session that is to be refused is assigned", [], hand.assigns)
+        t.trial.expect("S-23", "a session that must be refused is assigned", [], hand.assigns)
         await whole(t, solo(t, max_tokens=3), peer=stream.peer)
 
     leader_case(f"logprobs-{name}", title, "S-23", "E-3", needs=NEEDS, bracket=True)(check)
 
 
-_open_refused("no-verifier", "Where no verifier knows logprobs, OPEN is refused", ErrorCode.PARAMETERS_UNSUPPORTED, {})
+_open_refused("no-verifier", "If no verifier has LOGPROBS, OPEN is refused", ErrorCode.PARAMETERS_UNSUPPORTED, {})
 _open_refused(
     "quorum",
     "Logprobs under `quorum` are refused",
@@ -126,14 +126,14 @@ def _wrong(name: str, title: str, lie: Callable[[bytes], bytes | None]) -> None:
 
 _wrong("absent", "A verdict without the logprobs that were asked for is refused", lambda data: None)
 _wrong("short", "A verdict with too few logprobs is refused", lambda data: data[:-3])
-_wrong("outside", "Logprobs of what is no token are refused", lambda data: data[:3] + b"\xff\xff\xff" + data[6:])
+_wrong("outside", "Logprobs of an invalid token id are refused", lambda data: data[:3] + b"\xff\xff\xff" + data[6:])
 
 
 # ---------------------------------------------------------------- clients
 
 
 @client_case(
-    "logprobs-unasked", "Logprobs that it did not ask for are refused", "S-23", "E-3", needs=NEEDS, bracket=True
+    "logprobs-unasked", "A client refuses logprobs that it did not request", "S-23", "E-3", needs=NEEDS, bracket=True
 )
 async def unasked(t: LiveTestee) -> None:
     serving = await serve(t, **KNOWS)

@@ -1,4 +1,4 @@
-"""Sections 11.7 and 17.8: who applies grammars, bias, penalties and min-p, and who only hands them on."""
+"""Cases for grammars, bias, penalties and min-p (sections 11.7, 17.8), which verifiers apply and others forward."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from dsdproto.wire.parameters import Parameters, encode_parameters
 FEATURES = (1, 3, 5, int(Feature.FOLLOWERS), int(Feature.PARAMETERS))
 NEEDS = ("PARAMETERS",)
 TABLE = bytes.fromhex("07000100001a000000021000000000")
-"""Of the example in S-PAR-7."""
+"""The grammar table of the example in S-PAR-7."""
 GRAMMAR = Parameters(engine="table/1", kind=int(GrammarKind.TABLE), grammar=TABLE)
 PENALTIES = Parameters(
     bias_tokens=(5, 9, 12),
@@ -42,7 +42,7 @@ UNSUPPORTED, INVALID = ErrorCode.PARAMETERS_UNSUPPORTED, ErrorCode.CONTRACT_INVA
 
 
 def asking(parameters: Parameters | bytes, **more: Any) -> dict[str, Any]:
-    """Fields of a contract that asks for these."""
+    """Return the contract fields that request these parameters."""
     data = parameters if isinstance(parameters, bytes) else encode_parameters(parameters)
     return {"parameters": data, "stop_tokens": STOPS, **more}
 
@@ -51,17 +51,17 @@ def asking(parameters: Parameters | bytes, **more: Any) -> dict[str, Any]:
 
 
 TRIES = 20
-"""Sessions that are looked at for one that tells; mostly it is among the first three."""
+"""Maximum sessions to try for one in which a parameter matters. Three are usually enough."""
 LONG = 200
-"""Tokens of a prompt in which the target finds some of its own."""
+"""Prompt length in tokens: long enough that the target repeats some of them."""
 
 
 async def telling(t: LiveTestee, parameters: Parameters, without: Parameters, temperature: int) -> Session:
-    """A session whose stream is another one ``without`` some of its parameters, if one is found soon. Where it has a
-    grammar, one of its stop tokens is what the target would say first without that.
+    """Return a session whose stream would differ under ``without``, or the last one tried. With a grammar, one of the
+    stop tokens is the token that the target would choose first without the grammar.
     """
     for _ in range(TRIES):
-        await trio.sleep(0)  # others want to read their messages
+        await trio.sleep(0)  # Let other tasks read their messages.
         model = await t.model()
         prompt = tuple(t.rng.randrange(4, model.v) for _ in range(LONG))
         plain = await t.session(prompt=prompt, temperature=temperature, max_tokens=60, stop_tokens=STOPS)
@@ -79,8 +79,8 @@ async def telling(t: LiveTestee, parameters: Parameters, without: Parameters, te
 def _applied(
     name: str, title: str, parameters: Parameters, *clauses: str, each: tuple[tuple[int, tuple[str, ...]], ...]
 ) -> None:
-    """Alone, and with drafts that are right, wrong, and both: one stream. ``each``: a temperature, and fields without
-    which the stream would be another one."""
+    """Register a case in which the stream must be the same without drafts and with right or wrong ones. ``each`` has
+    pairs of a temperature and the fields whose absence must change the stream."""
 
     async def check(t: LiveTestee) -> None:
         peer = await t.connect(Role.LEADER, features=FEATURES)
@@ -114,7 +114,7 @@ _applied(
 
 @verifier_case(
     "parameters-taken-over",
-    "A verifier that takes a session over goes on in its grammar, and with its counts, from the tokens alone",
+    "A verifier that takes over a session rebuilds grammar state and penalty counts from the tokens",
     "S-PAR-3",
     "S-PAR-5",
     "V-14",
@@ -136,7 +136,7 @@ async def taken_over(t: LiveTestee) -> None:
 def _refused(
     name: str, title: str, parameters: Parameters | bytes, code: ErrorCode, *clauses: str, **contract: Any
 ) -> None:
-    """ASSIGN is refused, to a follower as well, and another session does not notice."""
+    """Register a case in which ASSIGN is refused, also with `follow`, and another session is unaffected."""
 
     async def check(t: LiveTestee) -> None:
         peer = await t.connect(Role.LEADER, features=FEATURES)
@@ -152,14 +152,14 @@ def _refused(
 
 _refused(
     "unknown-key",
-    "A parameter that the verifier does not know is refused, never left out",
+    "A parameter that the verifier does not know is refused, never ignored",
     cbor.encode({6: 85197, 13: 1}),
     UNSUPPORTED,
     "S-PAR-1",
 )
 _refused(
     "other-engine",
-    "A grammar for an engine of another name is refused",
+    "A grammar for an unknown engine is refused",
     replace(GRAMMAR, engine="table/1 of somebody else"),
     UNSUPPORTED,
     "S-PAR-1",
@@ -167,7 +167,7 @@ _refused(
 )
 _refused(
     "wrong-grammar",
-    "A grammar that the engine does not take is refused before ASSIGNED",
+    "A grammar that the engine rejects is refused before ASSIGNED",
     replace(GRAMMAR, grammar=TABLE[:-1]),
     ErrorCode.GRAMMAR_INVALID,
     "S-PAR-8",
@@ -181,7 +181,7 @@ _refused(
     "S-PAR-8",
     "S-PAR-7",
 )
-_refused("no-map", "`parameters` that are no map are refused", b"\x07", INVALID, "S-PAR-1")
+_refused("no-map", "`parameters` that are not a map are refused", b"\x07", INVALID, "S-PAR-1")
 _refused("no-stop-token", "A grammar without a stop token is refused", GRAMMAR, INVALID, "S-PAR-4", stop_tokens=())
 
 
@@ -195,12 +195,10 @@ async def without_feature(t: LiveTestee) -> None:
     await peer.refused(channel, "S-PAR-1", ErrorCode.MESSAGE_INVALID)
 
 
-# ---------------------------------------------------------------- who only hands them on
+# ---------------------------------------------------------------- roles that do not apply parameters
 
 
-@drafter_case(
-    "parameters", "A drafter takes sessions whose parameters it does not know", "S-PAR-1", "D-14", needs=NEEDS
-)
+@drafter_case("parameters", "A drafter accepts sessions with unknown parameters", "S-PAR-1", "D-14", needs=NEEDS)
 async def drafter_takes_them(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     for parameters in (replace(GRAMMAR, engine="somebody's/9"), PENALTIES, cbor.encode({13: 1, 14: 2})):

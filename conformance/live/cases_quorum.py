@@ -52,7 +52,7 @@ def check_group(t: LiveTestee, stream: Stream, members: list[MemberHand]) -> Non
     assert stream.opened is not None and stream.opened.group is not None
     ids = [stream.opened.group[i : i + 32] for i in range(0, len(stream.opened.group), 32)]
     if len(ids) % 2 == 0 or len(set(ids)) != len(ids):
-        raise Failed("Q-1", "the group is no odd number of different ids", "odd, different", [i.hex()[:8] for i in ids])
+        raise Failed("Q-1", "`group` is not an odd number of unique ids", "odd, different", [i.hex()[:8] for i in ids])
     t.trial.expect("Q-1", "the leader is not the first of the group", stream.peer.peer_id, ids[0])
     t.trial.expect("Q-2", "a new session does not begin with view 0", 0, stream.opened.view)
     connected = {hand.peer.identity.node_id for hand in members}
@@ -84,7 +84,7 @@ async def quorum(t: LiveTestee) -> None:
         told = [hand for hand in members if hand.dismissed == DismissReason.SESSION_ENDED]
         if not told:
             # One of them voted for the end, or there would be none; the leader may not have heard the other one.
-            raise Failed("Q-37", "no voter is told that the session has ended", 0, [h.dismissed for h in members])
+            raise Failed("Q-37", "no voter gets DISMISS with SESSION_ENDED", 0, [h.dismissed for h in members])
         for hand in told:
             if hand.log != stream.session.tokens or not hand.commits:
                 raise Failed(
@@ -97,7 +97,7 @@ async def quorum(t: LiveTestee) -> None:
 
 @leader_case(
     "quorum-end-without-vote",
-    "A voter that did not vote for the end is not told that the session ended, but that its leader went",
+    "A voter that did not vote for the end gets DISMISS with RESIGNED, not SESSION_ENDED",
     "Q-37",
     **VOTING,
 )
@@ -112,9 +112,9 @@ async def quorum_end_without_vote(t: LiveTestee) -> None:
         await stream.finish()
         await mute.until(lambda: mute.dismissed is not None or bool(mute.errors), "L-13", "no DISMISS after the end")
         if mute.errors:
-            raise Inconclusive("the leader had lost its patience with the silent voter before the stream ended")
+            raise Inconclusive("the leader timed the silent voter out before the stream ended")
         t.trial.expect(
-            "Q-37", "a voter that lacks the end is told another reason", DismissReason.RESIGNED, mute.dismissed
+            "Q-37", "a voter that lacks the end gets the wrong reason", DismissReason.RESIGNED, mute.dismissed
         )
 
 
@@ -154,7 +154,7 @@ async def quorum_too_few(t: LiveTestee) -> None:
 
 @leader_case(
     "quorum-waits-for-votes",
-    "Nothing is delivered before a majority has voted for it; one vote besides the own is enough",
+    "Nothing is delivered before a majority has voted; one vote besides the leader's own is enough",
     "Q-34",
     "Q-35",
     "Q-36",
@@ -183,7 +183,7 @@ async def quorum_waits(t: LiveTestee) -> None:
 
 @leader_case(
     "quorum-ahead-of-votes",
-    "Votes come slowly: the leader has a bound on the blocks that wait for them, and pauses there",
+    "With slow votes, the leader limits the blocks that await votes, and pauses at that limit",
     "Q-36",
     waits=4.0,
     revision=2,
@@ -210,17 +210,17 @@ async def quorum_ahead_of_votes(t: LiveTestee) -> None:
                 proposed = [a.message.height for a in hand.peer.arrivals if isinstance(a.message, Prepare)]
                 voted = hand.prepares[-1].height if hand.prepares else 0
                 if proposed and proposed[-1] - voted > MOST_AHEAD:
-                    said = "blocks are proposed without end although nobody votes for them"
+                    said = "the leader keeps proposing blocks although none gets a vote"
                     wanted = f"a pause: after 16 blocks by default, after {MOST_AHEAD} at most"
                     raise Failed("Q-36", said, wanted, f"{proposed[-1] - voted} blocks")
             await trio.sleep(0.05)
         paused.set()
-        await verifier.until(lambda: len(verifier.requests) > verified, "Q-36", "rounds do not go on with the votes")
+        await verifier.until(lambda: len(verifier.requests) > verified, "Q-36", "rounds do not resume after votes")
 
 
 @leader_case(
     "quorum-one-silent",
-    "One of three voters that never answers holds nobody up",
+    "One silent voter out of three does not stall the session",
     "Q-30",
     "Q-34",
     "L-7",
@@ -237,7 +237,7 @@ async def quorum_one_silent(t: LiveTestee) -> None:
         await stream.finish()
 
 
-@leader_case("quorum-voter-dies", "One of three voters that dies holds nobody up", "Q-34", "Q-43", "L-7", **VOTING)
+@leader_case("quorum-voter-dies", "Losing one voter of three does not stall a session", "Q-34", "Q-43", "L-7", **VOTING)
 async def quorum_voter_dies(t: LiveTestee) -> None:
     async def die(hand: MemberHand, channel: int, prepare: Prepare, vote: Vote) -> Vote | None:
         if prepare.height < 3:
@@ -254,7 +254,7 @@ async def quorum_voter_dies(t: LiveTestee) -> None:
 
 @leader_case(
     "quorum-catches-up",
-    "A voter that is enlisted late is sent everything after what it knows to be committed, in one PREPARE",
+    "A late voter is sent everything after its committed prefix in one PREPARE",
     "Q-33",
     "Q-39",
     **VOTING,
@@ -292,7 +292,7 @@ async def _refused(member: MemberHand, otherwise: str) -> None:
 
 @leader_case(
     "quorum-wild-vote",
-    "A VOTE for what was never proposed ends that voter's channel alone",
+    "A VOTE for a block that was never proposed ends only that voter's channel",
     "Q-24",
     "Q-43",
     "L-7",
@@ -315,12 +315,12 @@ async def quorum_wild_vote(t: LiveTestee) -> None:
         await stream.start()
         await stream.finish()
         await _refused(members[0], "a VOTE for what was never proposed was not refused")
-        t.trial.expect("Q-24", "refused with another code", int(ErrorCode.LEDGER_MISMATCH), members[0].errors[0].code)
+        t.trial.expect("Q-24", "refused with the wrong code", int(ErrorCode.LEDGER_MISMATCH), members[0].errors[0].code)
 
 
 @leader_case(
     "quorum-other-digest",
-    "A VOTE with another digest counts for nothing: the voter equivocates",
+    "A VOTE with a wrong digest is not counted: the voter equivocates",
     "Q-24",
     "Q-34",
     **VOTING,
@@ -344,7 +344,7 @@ async def quorum_other_digest(t: LiveTestee) -> None:
 
 @leader_case(
     "quorum-false-report",
-    "A report that cannot be true is refused; the others carry the session",
+    "An impossible ENLISTED is refused; the other voters carry the session",
     "Q-31",
     "L-7",
     **VOTING,
@@ -376,7 +376,7 @@ async def quorum_false_report(t: LiveTestee) -> None:
 
 @leader_case(
     "quorum-view-stale",
-    "A voter that promised a higher view: the leader gives up, and says so",
+    "A voter has promised a higher view: the leader resigns and reports it",
     "Q-43",
     "Q-53",
     bracket=True,
@@ -393,10 +393,10 @@ async def quorum_view_stale(t: LiveTestee) -> None:
         stream = await open_stream(t, quorum_session(t, max_tokens=500))
         await stream.start()
         error = await _error(stream)
-        t.trial.expect("Q-43", "the client is told another code", int(ErrorCode.VIEW_STALE), error.code)
+        t.trial.expect("Q-43", "the client gets the wrong code", int(ErrorCode.VIEW_STALE), error.code)
         other = members[1]
         await other.until(lambda: other.dismissed is not None, "Q-43", "no DISMISS to the other voters")
-        t.trial.expect("Q-43", "DISMISS for another reason than RESIGNED", int(DismissReason.RESIGNED), other.dismissed)
+        t.trial.expect("Q-43", "the DISMISS reason is not RESIGNED", int(DismissReason.RESIGNED), other.dismissed)
 
 
 async def _error(stream: Stream, within: float = 15.0) -> Error:
@@ -406,7 +406,7 @@ async def _error(stream: Stream, within: float = 15.0) -> Error:
             if isinstance(arrival.message, Error):
                 return arrival.message
             if not isinstance(arrival.message, Block):
-                raise Failed("Q-43", "something else than ERROR ends the stream", "ERROR", described(arrival.message))
+                raise Failed("Q-43", "the stream ends without an ERROR", "ERROR", described(arrival.message))
         raise Failed("Q-43", "the connection ended", "ERROR on the channel", stream.peer.ended)
     raise Failed("Q-43", "the leader does not resign", "ERROR", "nothing", timed=True)
 
@@ -432,12 +432,12 @@ async def quorum_lost(t: LiveTestee) -> None:
         stream = await open_stream(t, quorum_session(t, max_tokens=500))
         await stream.start()
         error = await _error(stream)
-        t.trial.expect("Q-43", "the client is told another code", int(ErrorCode.QUORUM_LOST), error.code)
+        t.trial.expect("Q-43", "the client gets the wrong code", int(ErrorCode.QUORUM_LOST), error.code)
 
 
 @leader_case(
     "quorum-not-founded",
-    "No majority promises: QUORUM_UNAVAILABLE in time, before OPENED",
+    "Without promises from a majority: QUORUM_UNAVAILABLE in time, before OPENED",
     "Q-43",
     "Q-30",
     bracket=True,
@@ -469,7 +469,7 @@ async def quorum_close(t: LiveTestee) -> None:
         await stream.step()
         await stream.peer.send(Close(), stream.channel)
         end = await stream.finish()
-        t.trial.expect("Q-38", "END after CLOSE says another reason", int(Finish.CLOSED), end.finish)
+        t.trial.expect("Q-38", "END after CLOSE has the wrong finish reason", int(Finish.CLOSED), end.finish)
         for hand in members:
             await hand.until(lambda h=hand: h.dismissed is not None, "L-13", "no DISMISS after CLOSE")
         finishes = [hand.finish for hand in members if hand.dismissed == DismissReason.SESSION_ENDED]
@@ -478,7 +478,7 @@ async def quorum_close(t: LiveTestee) -> None:
 
 @leader_case(
     "quorum-client-gone",
-    "Under quorum the stream goes on to its end without its client",
+    "Under quorum the stream continues to its end without its client",
     "L-14",
     "Q-40",
     "Q-53",
@@ -498,7 +498,7 @@ async def quorum_client_gone(t: LiveTestee) -> None:
 
 @leader_case(
     "quorum-member-away",
-    "With a majority connected, a voter that was there before is named in the group as well",
+    "With a majority connected, a previously connected voter is also named in the group",
     "Q-4",
     "Q-34",
     **VOTING,

@@ -1,4 +1,4 @@
-"""Verifiers that sign what they verified (S-24, V-24), and leaders that hand the signatures on."""
+"""Cases for receipts (S-24, V-24): verifiers sign what they verified, and leaders forward the signatures."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ SIGNED_AT = 1_700_000_000
 
 
 def payload(session: Session, start: int, tokens: tuple[int, ...], signed_at: int) -> bytes:
-    """What is signed of a session whose prefix is ``tokens`` by then (clause V-24)."""
+    """Return the bytes to sign for a session whose prefix has reached ``tokens`` (clause V-24)."""
     digests = session.digests(tokens)
     numbers = start.to_bytes(8, "big") + len(tokens).to_bytes(8, "big")
     return digests[0] + session.model.profile + numbers + digests[-1] + signed_at.to_bytes(8, "big")
@@ -41,13 +41,13 @@ def payload(session: Session, start: int, tokens: tuple[int, ...], signed_at: in
 
 
 async def _ask(work: Assignment, start: int, drafts: tuple[int, ...] = ()) -> Verdict:
-    """One round, whose verdict must be signed."""
+    """Run one round and check the verdict's signature."""
     verdict, certificate = await work.ask(drafts), work.peer.certificate
     if verdict.signed_at is None or verdict.signature is None:
-        raise Failed("V-24", "a verdict without signature, which was asked for", "both fields", verdict)
+        raise Failed("V-24", "a verdict lacks the requested signature", "both fields", verdict)
     wanted = payload(work.session, start, work.session.tokens, verdict.signed_at)
     if not verify(certificate.public_key(), RECEIPT_CONTEXT, wanted, verdict.signature):  # type: ignore[arg-type]
-        raise Failed("V-24", "`signature` is not of this stream from there on", (start, wanted), verdict.signature)
+        raise Failed("V-24", "`signature` does not cover the verified tokens", (start, wanted), verdict.signature)
     return verdict
 
 
@@ -67,12 +67,12 @@ async def signed(t: LiveTestee) -> None:
         continue
     plain = await assign(work.peer, await t.session(max_tokens=3))
     verdict = await plain.ask()
-    t.trial.expect("V-24", "a signature that nobody asked for", (None, None), (verdict.signed_at, verdict.signature))
+    t.trial.expect("V-24", "an unrequested signature", (None, None), (verdict.signed_at, verdict.signature))
 
 
 @verifier_case(
     "receipt-after-others",
-    "What another verifier said in between is not signed for",
+    "A verifier does not sign tokens that another verifier produced",
     "V-24",
     "V-14",
     needs=(*NEEDS, "FOLLOWERS"),
@@ -92,7 +92,7 @@ async def after_others(t: LiveTestee) -> None:
 
 
 class Signer:
-    """A verifier that signs, and hangs up in the round ``last``."""
+    """A mock verifier that signs its verdicts, and disconnects in round ``last``."""
 
     def __init__(self, t: LiveTestee, model: Model, last: int = 1 << 30) -> None:
         self.t, self.model, self.last = t, model, last
@@ -100,7 +100,7 @@ class Signer:
         self.certificate = self.identity.certificate.public_bytes(Encoding.DER)
         self.start: int | None = None
         self.said: Stretch | None = None
-        """what it signed last"""
+        """The last stretch that it signed."""
 
     async def come(self) -> VerifierHand:
         connect = {"identity": self.identity, **KNOWS}
@@ -136,7 +136,7 @@ class Signer:
 
 @leader_case(
     "receipt",
-    "END has what each verifier signed last, also of one that died",
+    "END has each verifier's last signature, even from one that died",
     "S-24",
     "L-4",
     needs=NEEDS,
@@ -167,7 +167,7 @@ async def nobody_signs(t: LiveTestee) -> None:
 
 lying_verifier(
     "signed-unasked",
-    "A signature that nobody asked for is refused",
+    "An unrequested signature is refused",
     "S-24",
     lambda verdict, session, request: replace(verdict, signed_at=SIGNED_AT, signature=b"\1"),
     ErrorCode.VERDICT_INVALID,
@@ -179,9 +179,9 @@ lying_verifier(
 # ---------------------------------------------------------------- clients
 
 
-@client_case("receipt-unasked", "A receipt that it did not ask for hurts no other session", "E-3", needs=NEEDS)
+@client_case("receipt-unasked", "An unrequested receipt affects no other session", "E-3", needs=NEEDS)
 async def unasked(t: LiveTestee) -> None:
-    """END closes its channel, so that nobody hears what the client says of it."""
+    """END closes its channel, so the client's reaction is not observable there."""
     beside, serving = await serve(t, **KNOWS), await serve(t, **KNOWS)
     await beside.start()
     await serving.start()

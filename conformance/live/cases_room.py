@@ -1,4 +1,4 @@
-"""Room that was taken is there again: sessions come and go in every way, more of them than a node has at one time."""
+"""Capacity leak cases: more sessions than a node can hold at once start and end in every possible way."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Close, Detach, Error, Open, Opened, Release
 
 CROWDS, CROWD = 60, 5
-"""So many links one after the other, with so many sessions each."""
-ENOUGH = Error(code=int(ErrorCode.COMPUTE_FAILED), clause="E-7", text="enough, says the suite")
+"""Number of consecutive links, and of sessions on each."""
+ENOUGH = Error(code=int(ErrorCode.COMPUTE_FAILED), clause="E-7", text="stopped by the suite")
 
 
 async def _come_and_go(t: LiveTestee, begin: Callable[[Peer], Awaitable[int]], closing: object) -> None:
-    """``begin`` opens a session on a link and gives its channel."""
+    """Start and end many sessions. ``begin`` opens one on a link and returns its channel."""
     for number in range(CROWDS):
         peer = await t.connect(name="crowd")
         channels = [await with_room(t.trial, partial(begin, peer)) for _ in range(CROWD)]
@@ -36,7 +36,7 @@ async def _come_and_go(t: LiveTestee, begin: Callable[[Peer], Awaitable[int]], c
 
 
 @case(
-    "verifier/room-comes-back", "Hundreds of sessions are assigned and released, failed or lost: there is room again",
+    "verifier/room-comes-back", "Hundreds of sessions are assigned, then released, failed or lost: capacity is freed",
     clauses=("V-9", "V-12", "CH-8"), rung=Rung.LIVE, role=Role.VERIFIER, serial="lives",
 )  # fmt: skip
 async def verifier_room(t: LiveTestee) -> None:
@@ -50,7 +50,7 @@ async def verifier_room(t: LiveTestee) -> None:
 
 
 @case(
-    "drafter/room-comes-back", "Hundreds of sessions are attached and detached, failed or lost: there is room again",
+    "drafter/room-comes-back", "Hundreds of sessions are attached, then detached, failed or lost: capacity is freed",
     clauses=("D-2", "D-13", "CH-8"), rung=Rung.LIVE, role=Role.DRAFTER, serial="lives",
 )  # fmt: skip
 async def drafter_room(t: LiveTestee) -> None:
@@ -64,14 +64,14 @@ async def drafter_room(t: LiveTestee) -> None:
 
 
 @case(
-    "leader/room-comes-back", "Hundreds of sessions are opened and closed, given up or lost: there is room again",
+    "leader/room-comes-back", "Hundreds of sessions are opened, then closed, aborted or lost: capacity is freed",
     clauses=("L-2", "L-13", "S-15"), rung=Rung.LIVE, role=Role.LEADER, serial="lives",
 )  # fmt: skip
 async def leader_room(t: LiveTestee) -> None:
     model = Model(t.site.vocabulary())
 
     async def silent(*_: object) -> None:
-        """No session gets beyond its first round."""
+        """Never answer, so that no session gets beyond its first round."""
 
     await hands.verifier(t, model, twist=silent)
 

@@ -1,4 +1,4 @@
-"""Sections 14.7 to 14.9: a machine that has some layers of the suite's target."""
+"""Cases for a stage (sections 14.7 to 14.9): a node that runs some layers of the suite's target."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dsdproto.wire.messages import Rows, Vacate
 
 
 def stage_case(name: str, title: str, *clauses: str, **more: object):  # type: ignore[no-untyped-def]
-    """A case of rung 3 for a stage under test. It has one head at a time, so there is one case at a time."""
+    """Register a level 3 stage case. A stage serves one head at a time, so these run one at a time."""
     more = {"serial": "seat", "needs": ("LAYERS",), **more}
     return case(f"stage/{name}", title, clauses=clauses, rung=Rung.LIVE, role=Role.STAGE, **more)  # type: ignore[arg-type]
 
@@ -24,7 +24,7 @@ def stage_case(name: str, title: str, *clauses: str, **more: object):  # type: i
 # ---------------------------------------------------------------- rows
 
 
-@stage_case("chain", "A text is computed, position by position and many at once", "LY-5", "LY-6", "S-TM1-6", "LY-4")
+@stage_case("chain", "A sequence is computed row by row and in batches", "LY-5", "LY-6", "S-TM1-6", "LY-4")
 async def a_chain(t: LiveTestee) -> None:
     head = await seat(t)
     await head.compute(chain([11, 22, 33]))
@@ -33,7 +33,7 @@ async def a_chain(t: LiveTestee) -> None:
     await head.compute([(place, place - 1, place * 7) for place in range(6, 30)])
 
 
-@stage_case("tree", "Branches of one text, and a second text beside it", "LY-4", "S-TM1-6")
+@stage_case("tree", "Branches of one sequence, and a second sequence alongside", "LY-4", "S-TM1-6")
 async def a_tree(t: LiveTestee) -> None:
     head = await seat(t)
     await head.compute([*chain([5, 6, 7]), *chain([8, 9], start=10)])
@@ -41,7 +41,7 @@ async def a_tree(t: LiveTestee) -> None:
     await head.compute([(26, 24, 3), (27, 25, 3), (28, 23, 3)])
 
 
-@stage_case("overwritten", "A place that is given again holds what came last", "LY-4", "S-TM1-6")
+@stage_case("overwritten", "A reused place holds the row that came last", "LY-4", "S-TM1-6")
 async def overwritten(t: LiveTestee) -> None:
     head = await seat(t)
     await head.compute(chain([5, 6, 7, 8]))
@@ -50,14 +50,14 @@ async def overwritten(t: LiveTestee) -> None:
     await head.compute([(1, 0, 13)])
 
 
-@stage_case("quiet", "Rows that nobody wants back are computed all the same", "LY-5", "S-TM1-6")
+@stage_case("quiet", "Rows sent with `quiet` are still computed", "LY-5", "S-TM1-6")
 async def quiet(t: LiveTestee) -> None:
     head = await seat(t)
     await head.compute(chain([5, 6, 7]), quiet=1)
     await head.compute([(3, 2, 8)], quiet=0)
 
 
-@stage_case("in-advance", "Four ROWS may be on their way; the answers come in their order", "LY-5")
+@stage_case("in-advance", "Four ROWS may be in flight; the answers come in order", "LY-5")
 async def in_advance(t: LiveTestee) -> None:
     head = await seat(t)
     for number in range(4):
@@ -69,18 +69,18 @@ async def in_advance(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- seats
 
 
-@stage_case("offer", "The offer says which layers there are", "LY-1")
+@stage_case("offer", "The offer lists the stage's layers", "LY-1")
 async def the_offer(t: LiveTestee) -> None:
     offer = await offer_of(t)
     if offer.layers is None:
         raise Failed("LY-1", "the offer of a stage has no `layers`", "two numbers", None)
     first, last = offer.layers
-    t.trial.expect("LY-1", "digests of TM-1's layers", bytes(32 * (last - first)), offer.digests)
+    t.trial.expect("LY-1", "wrong digests for TM-1's layers", bytes(32 * (last - first)), offer.digests)
     if last > 16:
         raise Failed("S-TM1-6", "TM-1 has 16 layers", "at most 16", last)
 
 
-@stage_case("some-layers", "A head may want some of the layers only", "LY-2", "S-TM1-6")
+@stage_case("some-layers", "A head may request a subset of the layers", "LY-2", "S-TM1-6")
 async def some_layers(t: LiveTestee) -> None:
     offer = await offer_of(t)
     first, last = offer.layers or (0, 1)
@@ -90,7 +90,7 @@ async def some_layers(t: LiveTestee) -> None:
     await again.compute(chain([5, 6, 7]))
 
 
-@stage_case("not-offered", "Layers, models and contexts that it has not are refused", "LY-2")
+@stage_case("not-offered", "SEAT beyond the offered layers, model or context is refused", "LY-2")
 async def not_offered(t: LiveTestee) -> None:
     offer, peer = await offer_of(t), await t.connect(Role.VERIFIER, features=FEATURES)
     last = (offer.layers or (0, 1))[1]
@@ -114,7 +114,7 @@ async def one_head(t: LiveTestee) -> None:
     await (await seat(t, other)).compute(chain([7, 8]))
 
 
-@stage_case("second-seat", "A head's new seat takes the place of its old one, and begins empty", "LY-2", "LY-3")
+@stage_case("second-seat", "A head's new seat replaces its old one, and starts empty", "LY-2", "LY-3")
 async def second_seat(t: LiveTestee) -> None:
     head = await seat(t)
     await head.compute(chain([5, 6]))
@@ -125,7 +125,7 @@ async def second_seat(t: LiveTestee) -> None:
     await again.peer.refused(again.channel, "LY-4", ErrorCode.MESSAGE_INVALID)
 
 
-# ---------------------------------------------------------------- what has to be refused
+# ---------------------------------------------------------------- refused requests
 
 
 def _refused(name: str, title: str, places: Sequence[Place], **changes: Any) -> None:
@@ -140,14 +140,14 @@ def _refused(name: str, title: str, places: Sequence[Place], **changes: Any) -> 
     stage_case(name, title, "LY-4", "E-3")(check)
 
 
-_refused("place-beyond", "A place that there is not is refused", [(SLOTS, 1, 7)])
-_refused("no-parent", "A position behind a place that holds nothing is refused", [(2, 9, 7)])
-_refused("parent-after-child", "So is one whose parent comes later in the same message", [(3, 2, 7), (2, 1, 7)])
-_refused("job-out-of-turn", "So is a job out of turn", [(2, 1, 7)], job=3)
-_refused("too-long", "So is a text that is longer than `max_context`", [(n, n - 1, 7) for n in range(2, CONTEXT + 1)])
+_refused("place-beyond", "A place out of range is refused", [(SLOTS, 1, 7)])
+_refused("no-parent", "A row whose parent place is empty is refused", [(2, 9, 7)])
+_refused("parent-after-child", "A row that precedes its parent in ROWS is refused", [(3, 2, 7), (2, 1, 7)])
+_refused("job-out-of-turn", "A job out of order is refused", [(2, 1, 7)], job=3)
+_refused("too-long", "A sequence beyond `max_context` is refused", [(n, n - 1, 7) for n in range(2, CONTEXT + 1)])
 
 
-@stage_case("uneven", "Lists that do not belong together are refused", "LY-4", "E-3")
+@stage_case("uneven", "ROWS with mismatched list lengths is refused", "LY-4", "E-3")
 async def uneven(t: LiveTestee) -> None:
     good = cbor.decode(encode_payload(Rows(job=1, slots=(0, 1), parents=(0, 0), rows=bytes(16))))
     peer = await t.connect(Role.VERIFIER, features=FEATURES)

@@ -1,4 +1,4 @@
-"""Sections 14.4 to 14.6: a verifier that gives out state, and one that takes it. TM-1's has one right form."""
+"""Cases for KV cache transfer (sections 14.4 to 14.6), as holder and as taker. TM-1's state has one correct form."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ ABSENT = bytes(32)
 
 
 def names_of(session: Session, layout: str = LAYOUT, scope: bytes | None = None) -> list[bytes]:
-    """Of the session's full blocks, from the front (clause ST-14)."""
+    """Return the names of the session's full blocks, first to last (clause ST-14)."""
     scope = session.digests(())[0] if scope is None else scope
     return reference.state_names(session.model.profile, layout, scope, list(session.tokens))
 
 
 def blocks_of(session: Session) -> list[bytes]:
-    """The blocks themselves (clause ST-15)."""
+    """Return the contents of the session's full blocks (clause ST-15)."""
     rows, context = [], reference.context_of([])
     for token in session.tokens:
         context = reference.context_after(context, token)
@@ -49,17 +49,17 @@ def blocks_of(session: Session) -> list[bytes]:
 
 @dataclass
 class Holding:
-    """A session whose prefix the testee has computed, and a connection to ask for it."""
+    """A session whose prefix the node has computed, and a connection on which to fetch its state."""
 
     taker: Peer
     work: Assignment
     names: list[bytes]
-    """the last block first"""
+    """Block names, last block first."""
     blocks: list[bytes]
 
 
 async def holds(t: LiveTestee, length: int, domain: bytes | None = None, **hello: Any) -> Holding:
-    """Have the testee compute a prompt of so many tokens, then meet it as a taker."""
+    """Have the node compute a prompt of ``length`` tokens, then connect to it as a taker."""
     model = await t.model()
     prompt = tuple(t.rng.randrange(4, model.v) for _ in range(length))
     session = await t.session(prompt=prompt, max_tokens=200)
@@ -71,7 +71,7 @@ async def holds(t: LiveTestee, length: int, domain: bytes | None = None, **hello
 
 
 async def ask(taker: Peer, names: list[bytes], until: int, count: int | None = None) -> tuple[int, list[bytes]]:
-    """FETCH: the channel, and a digest for each name."""
+    """Send FETCH. Return the channel and a digest for each name."""
     channel = await taker.open(Fetch(names=b"".join(names), until=until))
     held = await taker.expect(Held, channel, "ST-7")
     digests = [held.digests[at : at + 32] for at in range(0, len(held.digests), 32)]
@@ -82,13 +82,13 @@ async def ask(taker: Peer, names: list[bytes], until: int, count: int | None = N
 
 
 def must_hold(digests: list[bytes]) -> None:
-    """Raises Unsupported where nothing of it is given out: nobody has to (clause ST-1)."""
+    """Raise Unsupported if the node offers none of these blocks, which is legal (clause ST-1)."""
     if not any(digest != ABSENT for digest in digests):
-        raise Unsupported("the testee gives out no state, which no clause asks of it (ST-1)")
+        raise Unsupported("the verifier does not serve state, which is optional (ST-1)")
 
 
 async def take(taker: Peer, channel: int, until: int, offset: int = 0) -> bytes:
-    """The bytes from ``offset`` to ``until``, and not one more."""
+    """Read the bytes from ``offset`` to ``until``, and check that no more came."""
     data = b""
     while offset + len(data) < until:
         part = await taker.expect(Part, channel, "ST-4")
@@ -98,21 +98,21 @@ async def take(taker: Peer, channel: int, until: int, offset: int = 0) -> bytes:
     return data
 
 
-@verifier_case("state-names", "Blocks are named and made as ST-14 and ST-15 say; the rest has no name",
+@verifier_case("state-names", "Block names and contents follow ST-14 and ST-15; a partial block has no name",
                "ST-14", "ST-15", "ST-13", "ST-7", needs=NEEDS, serial="state")  # fmt: skip
 async def state_names(t: LiveTestee) -> None:
     for length in (127, 128, 129, 300):
         at = await holds(t, length)
         _, digests = await ask(at.taker, at.names, 0)
         must_hold(digests)
-        t.trial.expect("ST-15", "digests of blocks", [sha256(block).digest() for block in at.blocks], digests)
+        t.trial.expect("ST-15", "wrong block digests", [sha256(block).digest() for block in at.blocks], digests)
         if length % BLOCK:
             tokens = at.work.session.prompt[length // BLOCK * BLOCK :]
             rest = reference.state_name(at.names[0], list(tokens))
-            t.trial.expect("ST-14", "the rest behind the last block", [ABSENT], (await ask(at.taker, [rest], 0))[1])
+            t.trial.expect("ST-14", "a partial block is offered", [ABSENT], (await ask(at.taker, [rest], 0))[1])
 
 
-@verifier_case("state-of-others", "State under another scope, layout or profile is not there", "ST-9", "ST-14",
+@verifier_case("state-of-others", "State is not served under another scope, layout or profile", "ST-9", "ST-14",
                needs=NEEDS, serial="state")  # fmt: skip
 async def state_of_others(t: LiveTestee) -> None:
     at = await holds(t, 200)
@@ -123,10 +123,10 @@ async def state_of_others(t: LiveTestee) -> None:
     for names in (names_of(other), names_of(session, "layout=tm-2\n"), names_of(session, scope=bytes(32))):
         _, digests = await ask(at.taker, names, 0)
         if any(digest != ABSENT for digest in digests):
-            raise Failed("ST-9", "a block is given out under a name that it has not", ABSENT, digests)
+            raise Failed("ST-9", "a block is served under a wrong name", ABSENT, digests)
 
 
-@verifier_case("state-domain", "State of a session with a domain has its names from that, and no others",
+@verifier_case("state-domain", "The state of a session with a domain is named only by that domain",
                "ST-14", "ST-9", "V-20", needs=NEEDS, serial="state")  # fmt: skip
 async def state_domain(t: LiveTestee) -> None:
     domain, other = t.rng.randbytes(32), t.rng.randbytes(32)
@@ -134,14 +134,14 @@ async def state_domain(t: LiveTestee) -> None:
     session = at.work.session
     _, digests = await ask(at.taker, names_of(session), 0)
     if any(digest != ABSENT for digest in digests):
-        raise Failed("ST-14", "a block has a name made of d(0), though ASSIGN has a domain", ABSENT, digests)
+        raise Failed("ST-14", "a block's name derives from d(0), though ASSIGN has a domain", ABSENT, digests)
     must_hold((await ask(at.taker, at.names, 0))[1])
     _, digests = await ask(at.taker, names_of(session, scope=other), 0)
     if any(digest != ABSENT for digest in digests):
-        raise Failed("ST-9", "a block is given out to another domain", ABSENT, digests)
+        raise Failed("ST-9", "a block is served to another domain", ABSENT, digests)
 
 
-@verifier_case("state-credit", "No byte beyond what was granted, and the blocks in the order of their names",
+@verifier_case("state-credit", "A holder sends no more than was granted, in the order of the names",
                "ST-4", "ST-7", "ST-15", needs=NEEDS, serial="state")  # fmt: skip
 async def state_credit(t: LiveTestee) -> None:
     at = await holds(t, 400)
@@ -160,7 +160,7 @@ async def state_credit(t: LiveTestee) -> None:
     await at.work.ask()
 
 
-@verifier_case("state-absent-left-out", "What is not there has 32 zero bytes, and no bytes between the others",
+@verifier_case("state-absent-left-out", "An absent block has a zero digest and is skipped in the data",
                "ST-7", "ST-9", needs=NEEDS, serial="state")  # fmt: skip
 async def state_absent(t: LiveTestee) -> None:
     at = await holds(t, 200)
@@ -168,13 +168,13 @@ async def state_absent(t: LiveTestee) -> None:
     channel, digests = await ask(at.taker, names, 1 << 20)
     must_hold(digests)
     there = [digest != ABSENT for digest in digests]
-    t.trial.expect("ST-7", "digests of blocks that are and are not there", [True, False, True, False], there)
+    t.trial.expect("ST-7", "HELD marks the wrong blocks as present", [True, False, True, False], there)
     got = await take(at.taker, channel, 2 * BYTES)
     if got != at.blocks[0] + at.blocks[2]:
         raise Failed("ST-7", "the bytes are not those of the two blocks", "block 0 and 2", sha256(got).digest())
 
 
-@verifier_case("state-many-names", "1,024 names from a taker that takes the smallest payloads", "ST-14", "F-2",
+@verifier_case("state-many-names", "1,024 names from a taker with the smallest max_payload", "ST-14", "F-2",
                needs=NEEDS, serial="state")  # fmt: skip
 async def state_many(t: LiveTestee) -> None:
     at = await holds(t, 200, max_payload=65536)
@@ -192,19 +192,19 @@ def _refused(name: str, title: str, clause: str, code: ErrorCode, wrong: Callabl
         await take(at.taker, channel, 100)
         message = wrong(at)
         number = at.taker.channel() if isinstance(message, Fetch) else channel
-        await at.taker.send(message, number, f"wrong by {clause}")
+        await at.taker.send(message, number, f"violates {clause}")
         await at.taker.refused(number, clause, code)
         await at.work.ask()
         _, again = await ask(at.taker, at.names, 0)
-        t.trial.expect("E-3", "other channels go on", digests, again)
+        t.trial.expect("E-3", "the refusal affects other channels", digests, again)
 
     verifier_case(f"state-{name}", title, clause, "E-3", needs=NEEDS, bracket=True, serial="state")(check)
 
 
-_refused("less-credit", "A grant is never taken back", "ST-4", ErrorCode.STATE_INVALID, lambda at: Grant(until=99))
+_refused("less-credit", "A lowered GRANT is refused", "ST-4", ErrorCode.STATE_INVALID, lambda at: Grant(until=99))
 
 
-@verifier_case("state-name-cut", "Names that are no whole number of 32 bytes are refused", "ST-14", "E-2",
+@verifier_case("state-name-cut", "`names` that is not a multiple of 32 bytes is refused", "ST-14", "E-2",
                needs=NEEDS, bracket=True, serial="state")  # fmt: skip
 async def state_name_cut(t: LiveTestee) -> None:
     taker = await t.connect(Role.VERIFIER, features=FEATURES, alpn=ALPN_STATE)
@@ -213,7 +213,7 @@ async def state_name_cut(t: LiveTestee) -> None:
     await taker.refused(channel, "ST-14", ErrorCode.MESSAGE_INVALID)
 
 
-@verifier_case("state-elsewhere", "On the connections of the other planes its types are unknown, and the reverse",
+@verifier_case("state-elsewhere", "State messages are unknown on dsdp/1, and session messages on dsdp-state/1",
                "ST-13", "R-1", needs=NEEDS, bracket=True, serial="state")  # fmt: skip
 async def state_elsewhere(t: LiveTestee) -> None:
     plain = await t.connect(Role.VERIFIER, features=FEATURES)
@@ -229,32 +229,32 @@ async def state_elsewhere(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- taker
 
 LONG = 16_010
-"""Tokens that take the fastest test model longer to read than a connection takes to come up."""
+"""Prompt length in tokens for which the fastest test model's prefill takes longer than connection setup."""
 TRIES = 3
-"""On a busy machine a taker may have computed all before it gets to see what is wrong."""
+"""Attempts per case: on a busy machine, a taker may finish its prefill before it sees the bad block."""
 
 
 @dataclass
 class Taken:
-    """A session whose state the testee asks the suite for."""
+    """A session whose state the node under test fetches from the suite."""
 
     leader: Peer
     source: Peer
-    """the holder's link for everything else"""
+    """The holder's link for all other planes."""
     holder: Peer
     session: Session
     channel: int
-    """of the session"""
+    """The session's channel."""
     fetch: int
-    """channel of the first FETCH"""
+    """The channel of the first FETCH."""
     names: list[bytes]
-    """of the session, from the front"""
+    """The session's block names, first to last."""
     last: bytes
-    """the last full block"""
+    """The last full block."""
     asked: list[bytes]
 
     async def goes_on(self) -> None:
-        """Whatever came of the state: the session is answered as ever (clause ST-1)."""
+        """Check that the session is verified normally, whatever became of the transfer (clause ST-1)."""
         answer = await self.leader.expect(Assigned, self.channel, "V-1")
         check_assigned(answer, self.session)
         work = Assignment(self.leader, self.channel, self.session, answer)
@@ -264,35 +264,35 @@ class Taken:
 
 
 async def taken(t: LiveTestee) -> Taken:
-    """A verifier of the suite is named as a source; the testee asks it. Raises Unsupported where it does not."""
+    """Name a mock verifier as a source and wait for the node's FETCH. Raise Unsupported if none comes."""
     model = await t.model()
     if await t.max_context() < LONG + 100:
-        raise Unsupported(f"the testee's context is too short for a prompt of {LONG} tokens")
+        raise Unsupported(f"the verifier's context is too short for a prompt of {LONG} tokens")
     identity = t.identity("source")
     models = (model.offer(),)
     source = await t.accept(Role.VERIFIER, name="source", identity=identity, features=FEATURES, models=models)
     leader = await t.connect(Role.LEADER, features=FEATURES)
-    fresh = t.trial.dice(t.rng.randbytes(16).hex())  # at a second try the testee has the state of the first prompt
+    fresh = t.trial.dice(t.rng.randbytes(16).hex())  # On a retry, the node has the first prompt cached.
     prompt = tuple(fresh.randrange(4, model.v) for _ in range(LONG))
     session = await t.session(prompt=prompt, max_tokens=200)
-    names, last = names_of(session), blocks_of(session)[-1]  # there is no time for that later
+    names, last = names_of(session), blocks_of(session)[-1]  # Too slow to compute after ASSIGN.
     message = Assign(session=session.id, contract=session.contract, committed=(), sources=identity.node_id)
     channel, holder = leader.channel(), None
     state: dict[str, Any] = {"identity": identity, "features": FEATURES, "alpn": ALPN_STATE}
     with trio.move_on_after(t.trial.seconds(4.0)):
         holder = await t.accept(Role.VERIFIER, name="holder", cause=partial(leader.send, message, channel), **state)
     if holder is None:
-        raise Unsupported("the testee does not ask for state, which no clause asks of it (ST-1)")
+        raise Unsupported("the verifier does not fetch state, which is optional (ST-1)")
     found = None
     with trio.move_on_after(t.trial.seconds(2.0)):
         found = await holder.next_opening(Fetch)
     if found is None:
-        raise Unsupported("the testee had read the prompt before it asked for state (ST-6)")
+        raise Unsupported("the verifier finished its prefill before it fetched state (ST-6)")
     asked = [found[1].names[at : at + 32] for at in range(0, len(found[1].names), 32)]
     return Taken(leader, source, holder, session, channel, found[0], names, last, asked)
 
 
-@verifier_case("state-taken", "A taker asks for the last blocks first, by their names, and goes on from what it gets",
+@verifier_case("state-taken", "A taker fetches the last blocks first, by name, and continues from what it gets",
                "ST-3", "ST-8", "ST-13", "ST-14", "C-14", needs=(*NEEDS, "peers"), serial="state")  # fmt: skip
 async def state_taken(t: LiveTestee) -> None:
     at = await taken(t)
@@ -304,45 +304,45 @@ async def state_taken(t: LiveTestee) -> None:
 
 
 async def _refuses(at: Taken) -> bool:
-    """Whether the block was refused; False: DONE came, as from a taker that had computed all before it read that."""
+    """Return True if the block was refused, or False if the taker had finished its prefill and sent DONE."""
     arrival = await at.holder.anything(at.fetch, "ST-7", "ERROR")
     if isinstance(arrival.message, Error) and arrival.message.code == ErrorCode.STATE_INVALID:
         return True
     if isinstance(arrival.message, Done):
         return False
-    said = "a block with another digest is not refused as such"
+    said = "a block with a wrong digest is not refused with the right code"
     raise Failed("ST-7", said, "STATE_INVALID", described(arrival.message))
 
 
 def _given(name: str, title: str, clause: str, spoil: Callable[[bytes], tuple[bytes, bytes]]) -> None:
-    """A holder has the last block alone, with this digest and these bytes; the tokens stay right."""
+    """Register a case whose holder has only the last block. ``spoil`` returns its digest and bytes."""
 
     async def check(t: LiveTestee) -> None:
         for _ in range(TRIES):
             at = await taken(t)
             if at.asked[0] != at.names[-1]:
-                raise Unsupported("the testee does not ask for the last block first, which it need not (ST-3)")
+                raise Unsupported("the verifier does not fetch the last block first, which is optional (ST-3)")
             digest, block = spoil(at.last)
             held = Held(digests=digest + bytes(32 * (len(at.asked) - 1)))
             both = encode_message(at.fetch, held) + encode_message(at.fetch, Part(offset=0, data=block))
-            await at.holder.raw(both, "HELD and the block in one piece")
+            await at.holder.raw(both, "HELD and the block in one write")
             refused = clause != "ST-7" or await _refuses(at)
             await at.goes_on()
             if refused:
                 return
             await at.source.hang_up()
-        raise Failed(clause, "the testee takes a block with another digest", "ERROR", "DONE each time")
+        raise Failed(clause, "the verifier accepts a block with a wrong digest", "ERROR", "DONE each time")
 
     verifier_case(f"state-{name}", title, clause, "ST-1", "S-17", needs=(*NEEDS, "peers"), serial="state")(check)
 
 
 def _forged(block: bytes) -> bytes:
-    """State that nobody computes."""
+    """Return a corrupted copy of the block."""
     return bytes(byte ^ 0x55 for byte in block)
 
 
 _given("right", "Right state: the stream is that of the target", "ST-2", lambda block: (sha256(block).digest(), block))
-_given("damaged", "A block that is not what was announced is refused", "ST-7",
+_given("damaged", "A block that does not match its digest is refused", "ST-7",
        lambda block: (sha256(block).digest(), _forged(block)))  # fmt: skip
 _given("false", "Wrong state with the right digest is not used either", "ST-10",
        lambda block: (sha256(_forged(block)).digest(), _forged(block)))  # fmt: skip

@@ -78,7 +78,7 @@ async def read_all(t: LiveTestee, at: Scene) -> None:
 
 @voter_case(
     "takeover",
-    "The leader dies: the next in turn asks for its view, goes on from the log, and the stream is whole",
+    "The leader dies: the next member starts its view, continues from the log, and the stream is complete",
     "Q-1",
     "Q-40",
     "Q-41",
@@ -98,14 +98,14 @@ async def takeover(t: LiveTestee) -> None:
     await at.leading.peer.hang_up()
     await last.until(lambda: bool(last.enlists), "Q-41", "no ENLIST of the next view", TURN)
     enlist = last.enlists[0]
-    t.trial.expect("Q-41", "another view than the next one of this node", 1, enlist.view)
+    t.trial.expect("Q-41", "ENLIST does not name this node's next view", 1, enlist.view)
     hands.same_contract(enlist, at.group.session)  # type: ignore[arg-type]
     t.trial.expect("Q-1", "the group was changed", at.group.ids, enlist.group)
-    t.trial.expect("Q-45", "another model than before", at.group.session.model.name, enlist.model)
+    t.trial.expect("Q-45", "ENLIST names a different model", at.group.session.model.name, enlist.model)
     await read_all(t, at)
     first = last.prepares[0]
     if first.height < 4:
-        raise Failed("Q-32", "heights do not go on from the best log", "4 or more", first.height)
+        raise Failed("Q-32", "heights do not continue from the best log", "4 or more", first.height)
 
 
 async def _drafters(t: LiveTestee, allowed: int) -> None:
@@ -127,7 +127,7 @@ async def _drafters(t: LiveTestee, allowed: int) -> None:
 
 @voter_case(
     "takeover-without-drafters",
-    "The client allowed no drafter: the next leader shows the prompt to none either",
+    "The client allowed no drafter: the next leader also attaches none",
     "ROLE-1",
     "Q-41",
     **VOTING,
@@ -150,7 +150,7 @@ async def takeover_one_drafter(t: LiveTestee) -> None:
 
 @voter_case(
     "takeover-same-profile",
-    "The contract names a numeric profile: no verifier of another one goes on with the session",
+    "The contract names a numeric profile: no verifier with another one continues the session",
     "Q-45",
     "S-16",
     **VOTING,
@@ -171,7 +171,7 @@ async def takeover_same_profile(t: LiveTestee) -> None:
 
 @voter_case(
     "takeover-best-log",
-    "Another member has the longer log: the leader goes on from that one",
+    "Another member has the longer log: the leader continues from it",
     "Q-31",
     "Q-32",
     "Q-33",
@@ -185,7 +185,7 @@ async def takeover_best_log(t: LiveTestee) -> None:
     await hands.verifier(t, at.group.session.model)
     last = await other_member(t, at, log=longer, label=(0, 4), known=at.known)
     await at.leading.peer.hang_up()
-    await last.until(lambda: bool(last.prepares), "Q-32", "what was adopted is not proposed anew", TURN)
+    await last.until(lambda: bool(last.prepares), "Q-32", "the adopted log is not proposed again", TURN)
     first = last.prepares[0]
     if first.height < 5 or at.known + len(first.tokens) < len(longer):
         raise Failed(
@@ -208,14 +208,14 @@ async def takeover_to_the_end(t: LiveTestee) -> None:
     at = await scene(t, end=True)
     last = await other_member(t, at)
     await at.leading.peer.hang_up()
-    await last.until(lambda: bool(last.prepares), "Q-32", "the end is not proposed anew", TURN)
+    await last.until(lambda: bool(last.prepares), "Q-32", "the end is not proposed again", TURN)
     t.trial.expect("Q-32", "the finish was not adopted", int(Finish.LENGTH), last.prepares[0].finish)
     await read_all(t, at)
 
 
 @voter_case(
     "takeover-to-another-end",
-    "The end of the stream is in another member's log alone: it is adopted with the tokens before it",
+    "An end that only another member's log has is adopted with the tokens before it",
     "Q-31",
     "Q-32",
     "Q-33",
@@ -229,7 +229,7 @@ async def takeover_to_another_end(t: LiveTestee) -> None:
     await hands.verifier(t, at.group.session.model)
     last = await other_member(t, at, log=whole, label=(0, 4), known=at.known, finish=int(finish))
     await at.leading.peer.hang_up()
-    await last.until(lambda: bool(last.prepares), "Q-32", "the end is not proposed anew", TURN)
+    await last.until(lambda: bool(last.prepares), "Q-32", "the end is not proposed again", TURN)
     first = last.prepares[0]
     t.trial.expect("Q-32", "the finish was not adopted", int(finish), first.finish)
     t.trial.expect("Q-33", "the first PREPARE ends before what was adopted", len(whole), at.known + len(first.tokens))
@@ -238,7 +238,7 @@ async def takeover_to_another_end(t: LiveTestee) -> None:
 
 @voter_case(
     "takeover-small-member",
-    "What was adopted is longer than a member's max_payload: that member is told so, and no such frame is sent",
+    "The adopted log exceeds a member's max_payload: that member gets an ERROR, not an oversized frame",
     "Q-33",
     "F-2",
     **VOTING,
@@ -282,7 +282,7 @@ async def takeover_refused(t: LiveTestee) -> None:
 
 @voter_case(
     "takeover-again",
-    "A try in vain is followed by a later one, with a later view of the same node",
+    "A failed takeover is retried with a later view of the same node",
     "Q-42",
     "Q-2",
     "Q-30",
@@ -346,7 +346,7 @@ async def takeover_fenced(t: LiveTestee) -> None:
 
 @voter_case(
     "takeover-member-without-role",
-    "A member of the group that has not the role voter is not enlisted, and ends nothing",
+    "A group member without the voter role is not enlisted, and the session continues",
     "C-9",
     "Q-41",
     bracket=True,

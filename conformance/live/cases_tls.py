@@ -45,11 +45,11 @@ async def turned_away(
             if data:
                 t.trial.wire.received("stranger", data)
                 if data[3:8] != ERROR_FIRST:
-                    said = f"the testee speaks to a dialer that it must refuse ({what})"
+                    said = f"the node sends data to a dialer that it must refuse ({what})"
                     raise Failed(clause, said, "a TLS alert, or ERROR in place of HELLO", data[:32])
             said, name = ("refused by ERROR", "ERROR") if data else ("closed", "")
         except trio.TooSlowError:
-            said = f"the testee neither refuses nor greets a dialer that it must refuse ({what})"
+            said = f"the node neither refuses nor greets a dialer that it must refuse ({what})"
             raise Failed(clause, said, "a TLS alert", "nothing", timed=True) from None
         except (trio.BrokenResourceError, OSError) as error:
             said, name = why(error)
@@ -57,9 +57,7 @@ async def turned_away(
             await trio.aclose_forcefully(stream)
     t.trial.wire.event("stranger", said)
     if alert and not name:
-        raise Failed(
-            "T-8", f"the testee hangs up on a dialer that it refuses ({what}), without a TLS alert", "an alert", said
-        )
+        raise Failed("T-8", f"the node closes a refused connection ({what}) without a TLS alert", "an alert", said)
 
 
 def _flawed(flaw: Flaw, name: str, *clauses: str, level: Level | None = None, alert: bool = True, **how: Any) -> None:
@@ -67,7 +65,7 @@ def _flawed(flaw: Flaw, name: str, *clauses: str, level: Level | None = None, al
         identity = t.site.dial.authority.identity("stranger", flaw)
         await turned_away(t, identity, clauses[0], f"{flaw.name.lower()} certificate: {flaw.value}", alert=alert)
 
-    title = f"A dialer is refused whose certificate is no good: {flaw.value}"
+    title = f"A dialer with an invalid certificate is refused: {flaw.value}"
     every_role(name, title, *clauses, bracket=True, level=level, **how)(check)
 
 
@@ -116,14 +114,14 @@ async def plain_tcp(t: LiveTestee) -> None:
         with trio.move_on_after(t.trial.seconds(0.5)):
             data = await stream.receive_some(CHUNK)
             if data:
-                raise Failed("T-1", "the testee speaks without TLS", "nothing", data[:32])
+                raise Failed("T-1", "the node sends data without TLS", "nothing", data[:32])
         await stream.send_all(bytes.fromhex("0000030600000000a10107"))
         with trio.move_on_after(t.trial.seconds(2.0)):
             data = await stream.receive_some(CHUNK)
             # A TLS alert record (type 21) is how a TLS stack says that this was no ClientHello.
             if data and data[0] != 21:
                 raise Failed(
-                    "T-1", "the testee answers a frame that came without TLS", "nothing, or a TLS alert", data[:32]
+                    "T-1", "the node answers a frame that came without TLS", "nothing, or a TLS alert", data[:32]
                 )
     except (trio.BrokenResourceError, OSError) as error:
         t.trial.wire.event("stranger", why(error)[0])
@@ -131,16 +129,16 @@ async def plain_tcp(t: LiveTestee) -> None:
         await trio.aclose_forcefully(stream)
 
 
-@every_role("no-tickets", "No session tickets: every connection proves both keys anew", "T-7")
+@every_role("no-tickets", "No TLS session tickets: every connection proves both keys again", "T-7")
 async def no_tickets(t: LiveTestee) -> None:
     peer = await t.connect()
     await peer.alive("H-2")
-    t.trial.expect("T-7", "the testee sent a session ticket", False, ticket_of(peer.stream))
+    t.trial.expect("T-7", "the node sent a TLS session ticket", False, ticket_of(peer.stream))
 
 
 @every_role(
     "own-certificate",
-    "The testee's certificate is one of a node, and what was negotiated is DSDP",
+    "The node presents a valid node certificate and negotiates DSDP",
     "T-2",
     "T-3",
     "T-4",
@@ -149,7 +147,7 @@ async def no_tickets(t: LiveTestee) -> None:
 async def own_certificate(t: LiveTestee) -> None:
     peer = await t.connect(greet=False)
     await peer.meet()
-    t.trial.expect("T-2", "the testee chose another protocol", ALPN, peer.stream.selected_alpn_protocol())
+    t.trial.expect("T-2", "the node selected the wrong protocol", ALPN, peer.stream.selected_alpn_protocol())
     t.trial.expect("T-1", "the connection is not TLS 1.3", "TLSv1.3", peer.stream.version())
     certificate = peer.certificate
     public = certificate.public_key()
@@ -161,7 +159,7 @@ async def own_certificate(t: LiveTestee) -> None:
         raise Failed("N-2", "SubjectPublicKeyInfo is not in its canonical form", spki, "another encoding")
     extensions = certificate.extensions
     basic = extensions.get_extension_for_class(x509.BasicConstraints).value
-    t.trial.expect("T-4", "the certificate is that of an authority", False, basic.ca)
+    t.trial.expect("T-4", "the certificate is a CA certificate", False, basic.ca)
     usages = set(extensions.get_extension_for_class(x509.ExtendedKeyUsage).value)
     needed = {ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH}
     t.trial.expect("T-4", "extended key usages are missing", [], sorted(map(str, needed - usages)))
@@ -169,7 +167,7 @@ async def own_certificate(t: LiveTestee) -> None:
     t.trial.expect("T-4", f"the dNSName {TLS_NAME} is missing", True, TLS_NAME in names)
 
 
-@every_role("alpn-of-testee", "The testee agrees on dsdp/1 also among other protocols", "T-2")
+@every_role("alpn-of-testee", "The node selects dsdp/1 from several ALPN protocols", "T-2")
 async def alpn_among_others(t: LiveTestee) -> None:
     peer = await t.connect()
     t.trial.expect("T-2", "another protocol was chosen", ALPN, peer.stream.selected_alpn_protocol())

@@ -111,7 +111,7 @@ async def seeds(t: LiveTestee) -> None:
 
 @verifier_case(
     "chain-right",
-    "A chain that is right throughout is accepted whole, and one token more",
+    "A fully correct chain is accepted, plus one more token",
     "V-10",
     "S-SAMP-12",
     "S-SAMP-9",
@@ -139,7 +139,7 @@ async def chain_to_the_end(t: LiveTestee) -> None:
     for beyond in (0, 1, 4):
         work = await assign(peer, await t.session(max_tokens=5))
         verdict = await work.ask(work.session.ahead(5 + beyond))
-        t.trial.expect("V-10", "`token` behind the end of the stream", None, verdict.token)
+        t.trial.expect("V-10", "`token` after the end of the stream", None, verdict.token)
 
 
 @verifier_case(
@@ -255,7 +255,7 @@ async def finish_first_reason(t: LiveTestee) -> None:
     session = Session(plain.id, replace(plain.contract, stop_tokens=(stream[3],)), plain.model, plain.max_context)
     work = await assign(peer, session)
     verdict = await work.ask(session.ahead(4))
-    t.trial.expect("S-9", "STOP_TOKEN comes before LENGTH", 0, verdict.finish)
+    t.trial.expect("S-9", "STOP_TOKEN must take precedence over LENGTH", 0, verdict.finish)
 
 
 @verifier_case("context-full", "The context is full: the stream ends with CONTEXT_FULL", "S-9", "S-7", "V-10")
@@ -274,7 +274,7 @@ async def context_full(t: LiveTestee) -> None:
 
 
 @verifier_case(
-    "assign-in-the-middle", "ASSIGN with committed tokens: the stream goes on where it was", "V-4", "S-17", "L-4"
+    "assign-in-the-middle", "ASSIGN with committed tokens: the stream continues after them", "V-4", "S-17", "L-4"
 )
 async def assign_in_the_middle(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
@@ -285,7 +285,7 @@ async def assign_in_the_middle(t: LiveTestee) -> None:
     await decode(work)
 
 
-@verifier_case("assign-any-model", "A contract that names no model takes any target of the vocabulary", "S-5")
+@verifier_case("assign-any-model", "A contract without a model accepts any target with its vocabulary", "S-5")
 async def assign_any_model(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     session = await t.session(model="", max_tokens=4)
@@ -295,7 +295,7 @@ async def assign_any_model(t: LiveTestee) -> None:
 
 
 @verifier_case(
-    "assign-with-profile", "A contract that names the target's numeric profile is taken", "S-6", "S-16", "S-2", "S-4"
+    "assign-with-profile", "A contract with the target's numeric profile is accepted", "S-6", "S-16", "S-2", "S-4"
 )
 async def assign_with_profile(t: LiveTestee) -> None:
     model = await t.model()
@@ -307,7 +307,7 @@ async def assign_with_profile(t: LiveTestee) -> None:
 
 @verifier_case(
     "assign-in-full",
-    "ASSIGN with each field that may be left out, at its highest",
+    "ASSIGN is accepted with all optional fields at their maximum",
     "R-5",
     "V-17",
     "V-20",
@@ -389,7 +389,7 @@ async def batch_over_links(t: LiveTestee) -> None:
         await _together(works, t.rng)
 
 
-@verifier_case("long-prompt-beside-short", "A long prompt keeps nobody else waiting for ever", "V-7")
+@verifier_case("long-prompt-beside-short", "A long prompt does not starve other sessions", "V-7")
 async def long_prompt(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     model = await t.model()
@@ -413,7 +413,7 @@ async def slowly(t: LiveTestee) -> None:
 
 @verifier_case(
     "release",
-    "After RELEASE the channel is closed, what still comes on it is dropped, and the link goes on",
+    "RELEASE closes the channel, later messages on it are dropped, and the link stays up",
     "V-12",
     "CH-4",
     "CH-8",
@@ -429,7 +429,7 @@ async def release(t: LiveTestee) -> None:
     await decode(await assign(peer, await t.session(max_tokens=3)))
 
 
-@verifier_case("release-in-flight", "RELEASE behind a VERIFY: forgotten, and the link goes on", "V-12", "V-1")
+@verifier_case("release-in-flight", "RELEASE with a VERIFY pending ends the session, not the link", "V-12", "V-1")
 async def release_in_flight(t: LiveTestee) -> None:
     from dsdproto.wire.messages import Release
 
@@ -439,14 +439,14 @@ async def release_in_flight(t: LiveTestee) -> None:
         data = encode_message(work.channel, work.request(work.session.ahead(3))) + encode_message(
             work.channel, Release()
         )
-        await peer.raw(data, "VERIFY and RELEASE in one piece")
+        await peer.raw(data, "VERIFY and RELEASE in one write")
         peer.channels.close(work.channel)
     await decode(await assign(peer, await t.session(max_tokens=3)))
 
 
 @verifier_case(
     "error-from-leader",
-    "ERROR of the leader closes the channel, whatever its code, and is not answered",
+    "The leader's ERROR closes the channel, whatever its code, and is not answered",
     "E-5",
     "E-6",
     "V-12",
@@ -461,7 +461,7 @@ async def error_from_leader(t: LiveTestee) -> None:
         await kept.ask()
 
 
-@verifier_case("link-lost", "A lost link costs its own sessions only", "V-12", "E-3")
+@verifier_case("link-lost", "A lost link ends only its own sessions", "V-12", "E-3")
 async def link_lost(t: LiveTestee) -> None:
     kept = await assign(await t.connect(Role.LEADER), await t.session(max_tokens=20))
     lost = await t.connect(Role.LEADER)

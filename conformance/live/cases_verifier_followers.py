@@ -1,4 +1,4 @@
-"""Clauses V-14 and V-15: a verifier that reads along in a session, and then takes it over."""
+"""Cases for a follower (clauses V-14, V-15): a standby verifier that tracks a session and then takes it over."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ NEEDS = ("FOLLOWERS",)
 
 
 async def follow(peer: Peer, session: Session) -> Assignment:
-    """ASSIGN with `follow` 1. Raises Unsupported where the testee has no room for that, which is its own affair."""
+    """Send ASSIGN with `follow` 1. Raise Unsupported if the verifier has no capacity for it, which is legal."""
     channel = await peer.open(assign_of(session, follow=1))
     arrival = await peer.anything(channel, "V-14", "ASSIGNED")
     answer = arrival.message
     if isinstance(answer, Error) and answer.code == ErrorCode.OVERLOADED:
-        raise Unsupported("the testee has no room for a session that it would follow (V-9)")
+        raise Unsupported("the verifier has no capacity to follow a session (V-9)")
     if not isinstance(answer, Assigned):
-        raise Failed("V-14", "ASSIGN with `follow` 1 is answered by something else", "ASSIGNED", described(answer))
+        raise Failed("V-14", "ASSIGN with `follow` 1 gets the wrong answer", "ASSIGNED", described(answer))
     check_assigned(answer, session)
     await followed(peer, channel, session.position)
     return Assignment(peer, channel, session, answer)
@@ -37,12 +37,12 @@ async def follow(peer: Peer, session: Session) -> Assignment:
 async def followed(peer: Peer, channel: int, position: int) -> None:
     said = await peer.expect(Followed, channel, "V-15")
     if (said.position, said.differs) != (position, None):
-        text = "FOLLOWED does not say that everything is computed, as the target says it"
+        text = "FOLLOWED does not confirm the whole prefix without a difference"
         raise Failed("V-15", text, (position, None), (said.position, said.differs))
 
 
 def next_of(work: Assignment, count: int) -> Follow:
-    """FOLLOW with the next tokens of the stream; the session goes on behind them."""
+    """Return FOLLOW with the stream's next ``count`` tokens, and advance the session past them."""
     session = work.session
     message = Follow(position=session.position, base=session.short, tokens=session.ahead(count))
     session.extend(message.tokens)
@@ -51,7 +51,7 @@ def next_of(work: Assignment, count: int) -> Follow:
 
 @verifier_case(
     "follow",
-    "A follower computes along, and goes on with the stream when it is asked",
+    "A follower tracks the stream, and continues it on VERIFY",
     "V-14",
     "V-15",
     "V-4",
@@ -69,7 +69,7 @@ async def follows(t: LiveTestee) -> None:
 
 @verifier_case(
     "follow-and-verify-at-once",
-    "FOLLOW with VERIFY right behind: the verdict is on the whole prefix, and FOLLOWED is owed no more",
+    "VERIFY pipelined after FOLLOW: the verdict covers the whole prefix, and FOLLOWED is optional",
     "V-14",
     "V-15",
     "S-17",
@@ -80,12 +80,12 @@ async def follow_and_verify(t: LiveTestee) -> None:
     for _ in range(4):
         work = await follow(peer, await t.session(max_tokens=40))
         told = encode_message(work.channel, next_of(work, 20))
-        await peer.raw(told + encode_message(work.channel, work.request()), "FOLLOW and VERIFY in one piece")
+        await peer.raw(told + encode_message(work.channel, work.request()), "FOLLOW and VERIFY in one write")
         arrival = await peer.anything(work.channel, "V-14", "VERDICT")
-        if isinstance(arrival.message, Followed):  # it was done before it saw the VERIFY
+        if isinstance(arrival.message, Followed):  # The follower finished before it saw the VERIFY.
             arrival = await peer.anything(work.channel, "V-14", "VERDICT")
         if not isinstance(arrival.message, Verdict):
-            raise Failed("V-14", "VERIFY behind FOLLOW is not answered", "VERDICT", described(arrival.message))
+            raise Failed("V-14", "VERIFY after FOLLOW is not answered", "VERDICT", described(arrival.message))
         right = work.session.walk(())
         got = arrival.message
         t.trial.expect("V-14", "the verdict is not on the prefix with FOLLOW's tokens", right.digest[:16], got.digest)
@@ -95,7 +95,7 @@ async def follow_and_verify(t: LiveTestee) -> None:
 
 
 @verifier_case(
-    "follow-again", "A verifier becomes a follower, and the verifier again: rounds count on", "V-14", "V-2", needs=NEEDS
+    "follow-again", "Round numbers continue when a verifier follows and then verifies again", "V-14", "V-2", needs=NEEDS
 )
 async def follow_again(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
@@ -113,7 +113,7 @@ def _follow_refused(name: str, title: str, wrong: Callable[[Assignment], Follow]
         peer = await t.connect(Role.LEADER, features=FEATURES)
         bystander = await assign(peer, await t.session())
         work = await follow(peer, await t.session(max_tokens=8))
-        await peer.send(wrong(work), work.channel, "wrong by V-14")
+        await peer.send(wrong(work), work.channel, "violates V-14")
         await peer.refused(work.channel, "V-14", code)
         await bystander.ask(bystander.session.ahead(2))
 

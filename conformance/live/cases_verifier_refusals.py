@@ -31,7 +31,7 @@ async def with_bystander(t: LiveTestee, act: Callable[[Peer], Awaitable[None]]) 
         await bystander.ask(bystander.session.drafts(2))
         await bystander.ask()
     except Failed as failed:
-        said = f"a session that had nothing to do with the refusal suffers: {failed.finding.said}"
+        said = f"the refusal affects an unrelated session: {failed.finding.said}"
         raise Failed("E-3", said, failed.finding.wanted, failed.finding.got) from failed
 
 
@@ -86,7 +86,7 @@ _assign_refused(
 )
 _assign_refused(
     "model",
-    "ASSIGN that names a model that is not there is refused",
+    "ASSIGN that names an unavailable model is refused",
     "S-5",
     ErrorCode.MODEL_UNAVAILABLE,
     asked=ELSEWHERE,
@@ -139,15 +139,15 @@ def _assign_other_model(name: str, title: str, named_well: bool) -> None:
     verifier_case(name, title, "S-5", "E-3", bracket=True)(check)
 
 
-_assign_other_model("assign-other-model", "A contract for a model that is not there is refused", False)
+_assign_other_model("assign-other-model", "A contract for an unavailable model is refused", False)
 _assign_other_model(
     "assign-other-model-and-good-one",
-    "A contract for a model that is not there is refused, though ASSIGN names one that is",
+    "A contract for an unavailable model is refused, even if ASSIGN names an available one",
     True,
 )
 
 
-@verifier_case("assign-context-too-long", "A prefix that leaves no room is refused", "S-7", "E-3", bracket=True)
+@verifier_case("assign-context-too-long", "A prefix that fills the context is refused", "S-7", "E-3", bracket=True)
 async def assign_context_too_long(t: LiveTestee) -> None:
     limit, model = await t.max_context(), await t.model()
     require_short(limit)
@@ -171,7 +171,7 @@ def _assign_spoilt(name: str, title: str, clause: str, spoil: Callable[[dict[int
             spoil(item, session)
             channel = peer.channel()
             await peer.frame(
-                int(MessageType.ASSIGN), channel, cbor.encode(dict(sorted(item.items()))), f"wrong by {clause}"
+                int(MessageType.ASSIGN), channel, cbor.encode(dict(sorted(item.items()))), f"violates {clause}"
             )
             await peer.refused(channel, clause, ErrorCode.MESSAGE_INVALID)
 
@@ -214,7 +214,7 @@ def _drop(key: int) -> Callable[[dict[int, Any], Session], None]:
 
 _assign_spoilt(
     "contract-odd-key",
-    "A contract with an unknown odd key is refused: it would have another name",
+    "A contract with an unknown odd key is refused: its digest would differ",
     "S-12",
     _contract(63, 0),
 )
@@ -232,7 +232,7 @@ _assign_spoilt(
 )
 _assign_spoilt(
     "token-string",
-    "A token string of a length that is no multiple of three is refused",
+    "A token string whose length is not a multiple of three is refused",
     "B-9",
     _contract(1, b"\0\0\x05\0"),
 )

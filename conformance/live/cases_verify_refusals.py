@@ -38,10 +38,10 @@ def _verify_refused(
             work = await assign(peer, session)
             for _ in range(rounds):
                 await work.ask(session.drafts(1))
-            await peer.send(make(work), work.channel, f"wrong by {clause}")
+            await peer.send(make(work), work.channel, f"violates {clause}")
             await peer.refused(work.channel, clause, *codes)
             # The channel is closed now: what comes on it crossed the ERROR.
-            await peer.send(work.request(), work.channel, "on a channel that the testee has closed", wild=True)
+            await peer.send(work.request(), work.channel, "on a channel that the verifier has closed", wild=True)
             await peer.silent(work.channel, "CH-4", 0.1)
 
         await with_bystander(t, act)
@@ -114,7 +114,7 @@ _verify_refused(
 
 def _siblings(work: Assignment) -> Verify:
     if Feature.TREES not in work.peer.features:
-        raise Unsupported("the testee takes no trees, and a chain has no siblings")
+        raise Unsupported("the verifier does not support TREES, and a chain has no siblings")
     return work.request((4, 5, 4), (0, 0, 0))
 
 
@@ -145,7 +145,7 @@ def _tree_spoilt(name: str, title: str, clause: str, tokens: tuple[int, ...], pa
             work = await assign(peer, session)
             item = cbor.decode(encode_payload(work.request(tokens)))
             await peer.frame(
-                int(MessageType.VERIFY), work.channel, cbor.encode({**item, 6: parents}), f"wrong by {clause}"
+                int(MessageType.VERIFY), work.channel, cbor.encode({**item, 6: parents}), f"violates {clause}"
             )
             await peer.refused(work.channel, clause, INVALID)
 
@@ -154,7 +154,7 @@ def _tree_spoilt(name: str, title: str, clause: str, tokens: tuple[int, ...], pa
     verifier_case(f"verify-{name}", title, clause, "E-2", "E-3", bracket=True)(check)
 
 
-_tree_spoilt("parent-wild", "A parent that is no node is refused", "R-8", (4, 5, 6), bytes((0, 1, 200)))
+_tree_spoilt("parent-wild", "A parent that does not exist is refused", "R-8", (4, 5, 6), bytes((0, 1, 200)))
 _tree_spoilt("parent-itself", "A node that is its own parent is refused", "R-8", (4, 5, 6), bytes((0, 2, 1)))
 _tree_spoilt("parent-cycle", "A cycle of parents is refused", "R-8", (4, 5, 6), bytes((0, 3, 2)))
 _tree_spoilt("parents-short", "Fewer parents than tokens are refused", "R-8", (4, 5, 6), bytes((0, 1)))
@@ -187,7 +187,7 @@ async def beyond_context(t: LiveTestee) -> None:
 
 @verifier_case(
     "verify-no-cbor",
-    "Bytes that are no CBOR end the connection, also on the channel of a session",
+    "Invalid CBOR ends the connection, even on a session channel",
     "E-2",
     "B-4",
     bracket=True,
@@ -196,7 +196,7 @@ async def verify_no_cbor(t: LiveTestee) -> None:
     for payload in ("bf0101ff", "a1017800", "a1"):
         peer = await t.connect(Role.LEADER)
         work = await assign(peer, await t.session())
-        await peer.frame(MessageType.VERIFY, work.channel, bytes.fromhex(payload), "no CBOR of this protocol")
+        await peer.frame(MessageType.VERIFY, work.channel, bytes.fromhex(payload), "invalid CBOR")
         await peer.refused(0, "E-2", ErrorCode.CBOR_NOT_DETERMINISTIC, ErrorCode.CBOR_MALFORMED)
 
 
@@ -209,15 +209,15 @@ async def while_waiting(t: LiveTestee) -> None:
         kept = await assign(peer, await t.session(max_tokens=20))
         work = await assign(peer, await t.session())
         twice = encode_message(work.channel, work.request(work.session.drafts(2))) * 2
-        await peer.raw(twice, "the same VERIFY twice, in one piece")
+        await peer.raw(twice, "the same VERIFY twice, in one write")
         while True:
             arrival = await peer.anything(work.channel, "V-3", "ERROR")
             if isinstance(arrival.message, Error):
                 break
             if not isinstance(arrival.message, Verdict) or arrival.message.round != 1:
-                raise Failed("V-3", "something else than one VERDICT and an ERROR", "ERROR", arrival.message)
+                raise Failed("V-3", "expected one VERDICT and then an ERROR", "ERROR", arrival.message)
         if arrival.message.code not in (ErrorCode.OVERLOADED, INVALID, UNKNOWN):
-            raise Failed("V-3", "the second VERIFY is refused with another code", "OVERLOADED", arrival.message)
+            raise Failed("V-3", "the second VERIFY is refused with the wrong code", "OVERLOADED", arrival.message)
         seen.add(arrival.message.code)
         await kept.ask()
     if ErrorCode.OVERLOADED not in seen:
@@ -263,7 +263,7 @@ QUIET = 0.1
 
 @verifier_case(
     "overloaded",
-    "A verifier that is full refuses with OVERLOADED; the sessions that it took go on",
+    "A full verifier refuses with OVERLOADED; its existing sessions continue",
     "V-9",
     "C-17",
     "E-3",
@@ -278,19 +278,19 @@ async def overloaded(t: LiveTestee) -> None:
         channel = await peer.open(assign_of(session))
         arrival = await peer.anything(channel, "V-9", "ASSIGNED or OVERLOADED")
         if isinstance(arrival.message, Error):
-            t.trial.expect("V-9", "refused with another code", int(ErrorCode.OVERLOADED), arrival.message.code)
+            t.trial.expect("V-9", "refused with the wrong code", int(ErrorCode.OVERLOADED), arrival.message.code)
             await first.ask(first.session.drafts(2))
             await first.release()
             await peer.alive("H-2")
             await assign(peer, await t.session())
             t.trial.note(f"full with {count} sessions")
             return
-    t.trial.note(f"{MANY} sessions were taken")
+    t.trial.note(f"{MANY} sessions were accepted")
 
 
 @verifier_case(
     "lost-links-make-room",
-    "The sessions of a connection that breaks off make room for others",
+    "The sessions of a lost connection free their capacity",
     "CH-8",
     "V-9",
     timeout=120.0,

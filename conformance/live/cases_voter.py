@@ -42,7 +42,7 @@ async def with_log(
     return group, leading, log
 
 
-@voter_case("promise", "A voter that takes a session answers with an empty log", "Q-10", "Q-17", "Q-11")
+@voter_case("promise", "A voter that accepts a session reports an empty log", "Q-10", "Q-17", "Q-11")
 async def promise(t: LiveTestee) -> None:
     group, leading, prompt = await founded(t)
     group.check_report(leading.answer, 0, 0, prompt, len(prompt), len(prompt))
@@ -50,7 +50,7 @@ async def promise(t: LiveTestee) -> None:
 
 
 @voter_case(
-    "enlist-in-full", "ENLIST with each field that may be left out, at its highest", "R-5", "Q-10", since="draft-2"
+    "enlist-in-full", "ENLIST with all optional fields at their maximum is accepted", "R-5", "Q-10", since="draft-2"
 )
 async def enlist_in_full(t: LiveTestee) -> None:
     group = await make_group(t)
@@ -62,7 +62,7 @@ async def enlist_in_full(t: LiveTestee) -> None:
 
 @voter_case(
     "promise-again",
-    "The leader of the promised view reconnects and is taken; the log is reported to it",
+    "The leader of the promised view reconnects, is accepted, and gets the voter's log",
     "Q-13",
     "Q-17",
     "Q-20",
@@ -115,7 +115,7 @@ async def leader_alive(t: LiveTestee) -> None:
     await leading.prepare(log, (5, 6))
 
 
-@voter_case("resigned", "DISMISS with RESIGNED: the next view is taken", "Q-40", "Q-14")
+@voter_case("resigned", "After DISMISS with RESIGNED, the next view is promised", "Q-40", "Q-14")
 async def resigned(t: LiveTestee) -> None:
     group, leading, log = await with_log(t)
     await leading.dismiss(int(DismissReason.RESIGNED))
@@ -124,7 +124,7 @@ async def resigned(t: LiveTestee) -> None:
     group.check_report(later.answer, 0, 3, log, len(leading.blocks[1]), prompt)
 
 
-@voter_case("reason-unknown", "A dismiss reason that nobody knows is taken as RESIGNED", "Q-40")
+@voter_case("reason-unknown", "An unknown dismiss reason is treated as RESIGNED", "Q-40")
 async def reason_unknown(t: LiveTestee) -> None:
     group, leading, _ = await founded(t)
     await leading.dismiss(0x7FFE)
@@ -161,7 +161,7 @@ def _swapped(group: Group) -> dict[str, Any]:
 
 _enlist_refused(
     "not-the-leader",
-    "A view is asked for by a node that does not lead it",
+    "ENLIST from a node that does not lead its view is refused",
     "Q-11",
     MISMATCH,
     2,
@@ -169,7 +169,7 @@ _enlist_refused(
 )
 _enlist_refused(
     "not-a-member",
-    "A group that the voter is not in",
+    "ENLIST for a group that the voter is not in is refused",
     "Q-11",
     MISMATCH,
     0,
@@ -177,7 +177,7 @@ _enlist_refused(
 )
 _enlist_refused(
     "other-contract",
-    "A known session with another contract",
+    "ENLIST for a known session with another contract is refused",
     "Q-12",
     MISMATCH,
     0,
@@ -185,7 +185,7 @@ _enlist_refused(
 )
 _enlist_refused(
     "other-group",
-    "A known session with another group",
+    "ENLIST for a known session with another group is refused",
     "Q-12",
     MISMATCH,
     2,
@@ -193,7 +193,7 @@ _enlist_refused(
 )
 _enlist_refused(
     "committed-in-prompt",
-    "`committed` below the length of the prompt",
+    "ENLIST with `committed` below the length of the prompt is refused",
     "Q-17",
     MISMATCH,
     0,
@@ -203,7 +203,7 @@ _enlist_refused(
 
 @voter_case(
     "enlist-group-wrong",
-    "A group that is no odd number of different ids is refused",
+    "A group that is not an odd number of distinct ids is refused",
     "Q-1",
     "E-3",
     bracket=True,

@@ -15,7 +15,7 @@ PREFIX, STALE, UNKNOWN = ErrorCode.PREFIX_UNKNOWN, ErrorCode.VIEW_STALE, ErrorCo
 
 @voter_case(
     "resume",
-    "A client that resumes reads on from its prefix, as blocks are committed, to the end",
+    "A resumed client gets the blocks after its prefix as they are committed, to the end",
     "Q-50",
     "Q-51",
     "Q-54",
@@ -39,7 +39,7 @@ async def resume_reads_on(t: LiveTestee) -> None:
         await reader.ends(int(Finish.LENGTH))
 
 
-@voter_case("resume-uncommitted", "What is accepted but not committed is served to nobody", "Q-51")
+@voter_case("resume-uncommitted", "Accepted but uncommitted tokens are never served", "Q-51")
 async def resume_uncommitted(t: LiveTestee) -> None:
     group, leading, _ = await with_log(t, blocks=3, committed=1)
     reader = await resume(t, group, group.session.prompt)
@@ -86,7 +86,7 @@ async def _prefix_unknown(t: LiveTestee, group: Group, tokens: tuple[int, ...], 
 
 @voter_case(
     "resume-other-prefix",
-    "Another prefix than was committed is refused",
+    "RESUME with a prefix that differs from the committed one is refused",
     "Q-52",
     "S-PFX-3",
     "E-3",
@@ -106,7 +106,7 @@ async def resume_in_prompt(t: LiveTestee) -> None:
     await _prefix_unknown(t, group, group.session.prompt[:-1])
 
 
-@voter_case("resume-close", "CLOSE ends the reader's channel, not the session", "Q-54", "S-15")
+@voter_case("resume-close", "CLOSE ends a resumed client's channel, not the session", "Q-54", "S-15")
 async def resume_close(t: LiveTestee) -> None:
     group, leading, log = await with_log(t, blocks=3, committed=1)
     reader = await resume(t, group, group.session.prompt)
@@ -122,7 +122,7 @@ async def resume_close(t: LiveTestee) -> None:
 
 @voter_case(
     "resume-other-profile",
-    "A later view of another profile ends the reader's channel with VIEW_STALE",
+    "A later view with another profile ends a resumed client's channel with VIEW_STALE",
     "Q-54",
     "Q-45",
 )
@@ -138,7 +138,7 @@ async def resume_other_profile(t: LiveTestee) -> None:
 
 @voter_case(
     "never-founded",
-    "DISMISS with SESSION_ENDED on an empty ledger: the session is forgotten, its name is not",
+    "DISMISS with SESSION_ENDED on an empty ledger: the session is forgotten, but its id is kept",
     "Q-40",
     "Q-50",
     "Q-63",

@@ -16,14 +16,14 @@ from dsdproto.wire.messages import Block, Close, Verdict, Vote
 MISMATCH = ErrorCode.LEDGER_MISMATCH
 
 
-@voter_case("each-block-voted-for", "Each PREPARE is voted for, in the words of the PREPARE", "Q-20", "Q-23", "Q-24")
+@voter_case("each-block-voted-for", "Each PREPARE gets a VOTE that repeats its fields", "Q-20", "Q-23", "Q-24")
 async def votes(t: LiveTestee) -> None:
     _, leading, log = await with_log(t, blocks=4, committed=0)
     await leading.commit(4)
     await leading.prepare(log, (5,))
 
 
-@voter_case("votes-together", "Several PREPARE messages in one piece: votes that cover them all", "Q-24", "Q-20")
+@voter_case("votes-together", "Pipelined PREPARE messages get votes that cover them all", "Q-24", "Q-20")
 async def votes_together(t: LiveTestee) -> None:
     _, leading, log = await founded(t, max_tokens=60)
     data, heights = b"", []
@@ -33,7 +33,7 @@ async def votes_together(t: LiveTestee) -> None:
         log += (4 + n, 9)
         leading.height += 1
         heights.append((message.height, message.digest))
-    await leading.peer.raw(data, "four PREPARE messages in one piece")
+    await leading.peer.raw(data, "four PREPARE messages in one write")
     last = 0
     while last < 4:
         vote = await leading.peer.expect(Vote, leading.channel, "Q-24")
@@ -83,7 +83,7 @@ async def finish_in_log(t: LiveTestee) -> None:
 
 @voter_case(
     "report-too-long",
-    "A report beyond the leader's max_payload: CONTEXT_TOO_LONG",
+    "An ENLISTED that would exceed the leader's max_payload: CONTEXT_TOO_LONG",
     "Q-17",
     "F-2",
     bracket=True,
@@ -109,7 +109,7 @@ def _refused(name: str, title: str, clause: str, make: Make, *more: str, committ
         beside.first = group.first
         other = await beside.lead(0, peer=leading.peer)
         known = len(leading.blocks[committed])
-        await leading.peer.send(make(leading, log), leading.channel, f"wrong by {clause}")
+        await leading.peer.send(make(leading, log), leading.channel, f"violates {clause}")
         await leading.peer.refused(leading.channel, clause, MISMATCH)
         await other.prepare(beside.session.prompt, (5, 6))
         again = await group.lead(0, peer=leading.peer)
@@ -123,7 +123,7 @@ def _prepare(**changes: Any) -> Make:
 
 
 _refused("prepare-other-view", "PREPARE of another view than the channel's is refused", "Q-21", _prepare(view=3))
-_refused("prepare-older-view", "PREPARE of a view of somebody else is refused", "Q-21", _prepare(view=2))
+_refused("prepare-older-view", "PREPARE of another leader's view is refused", "Q-21", _prepare(view=2))
 _refused(
     "prepare-base-unknown",
     "A base that is not in the log is refused",
@@ -133,7 +133,7 @@ _refused(
 )
 _refused(
     "prepare-base-ahead",
-    "A base behind the end of the log is refused",
+    "A base beyond the end of the log is refused",
     "Q-22",
     lambda w, log: w.prepare_of((*log, 5), (6,)),
     "S-PFX-3",
@@ -161,13 +161,13 @@ _refused(
 )
 _refused(
     "prepare-wrong-digest",
-    "A digest that base and tokens do not give is refused",
+    "A digest that does not match base and tokens is refused",
     "Q-25",
     _prepare(digest=bytes(32)),
 )
 _refused(
     "prepare-half-the-digest",
-    "A digest that has the right short form alone is refused",
+    "A digest that matches only in its short form is refused",
     "Q-25",
     lambda w, log: w.prepare_of(log, (5, 6), digest=w.group.session.digest_of((*log, 5, 6))[:16] + bytes(16)),
     "S-PFX-4",
@@ -180,7 +180,7 @@ _refused(
 )
 _refused(
     "prepare-same-height",
-    "Another block of a height that was taken already is refused: the leader equivocates",
+    "A different block at an accepted height is refused: the leader equivocates",
     "Q-23",
     lambda w, log: w.prepare_of(w.blocks[2], (4, 4, 4), height=3),
 )
@@ -210,13 +210,13 @@ async def after_the_end(t: LiveTestee) -> None:
     _, leading, log = await founded(t)
     await leading.prepare(log, (5, 6), int(Finish.LENGTH))
     await leading.commit()
-    await leading.peer.send(leading.prepare_of((*log, 5, 6), (7,)), leading.channel, "behind the end")
+    await leading.peer.send(leading.prepare_of((*log, 5, 6), (7,)), leading.channel, "after the end")
     await leading.peer.refused(leading.channel, "Q-25", MISMATCH)
 
 
 @voter_case(
     "says-wrong",
-    "What a leader does not say on a commit channel is refused",
+    "Messages that a leader may not send on a commit channel are refused",
     "CH-6",
     "Q-10",
     "E-3",
@@ -230,7 +230,7 @@ async def says_wrong(t: LiveTestee) -> None:
         Block(position=3, tokens=(4,)),
         Close(),
     ):
-        await leading.peer.send(message, leading.channel, "is not a leader's to say here", wild=True)
+        await leading.peer.send(message, leading.channel, "not allowed from a leader here", wild=True)
         await leading.peer.refused(leading.channel, "CH-6", ErrorCode.MESSAGE_UNEXPECTED)
         leading = await group.lead(0, peer=leading.peer)
     leading.height = 3

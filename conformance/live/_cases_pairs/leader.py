@@ -1,4 +1,4 @@
-"""A leader is held in a state by peers that delay their answers. Then one event happens, and its streams must end."""
+"""Pairwise leader scenarios: peers delay answers to hold a state, one event occurs, and all streams must finish."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ EVENTS = ("CLOSE", "client sends ERROR", "client is lost", *FAILOVERS, "drafter 
 
 
 async def _branching(hand: hands.DrafterHand, seat: hands.DraftSession) -> None:
-    """Propose four right tokens, and a wrong branch below the first where the leader takes trees."""
+    """Propose four right tokens, and a wrong branch below the first if the leader accepts trees."""
     if not seat.outstanding and seat.credit:
         chain = seat.session.ahead(min(seat.credit, 4))
         if seat.attach.width > 1 and seat.credit > 4:
@@ -71,7 +71,7 @@ class Solo(Scenario):
         self.drafters: list[hands.DrafterHand] = []
         self.failovers_left = (row["verifier"] in (LOST, REASSIGNING, REPLACED)) + (row["event"] in FAILOVERS)
         self.waiting: set[bytes] = set()
-        """sessions for which the current verifiers hold an answer back"""
+        """Sessions for which the current verifiers are withholding an answer."""
         self.released = trio.Event()
 
     async def play(self) -> None:
@@ -85,7 +85,7 @@ class Solo(Scenario):
             while self.running and not self.trial.referee.breaches:
                 await trio.sleep(POLL_S)
             return
-        raise Silence("L-6", "a stream does not end although all that it needs is connected", "END", "nothing")
+        raise Silence("L-6", "a stream does not end although all required peers are connected", "END", "nothing")
 
     async def reach_state(self) -> None:
         state = self.row["verifier"]
@@ -161,14 +161,14 @@ class Solo(Scenario):
                 # Before OPENED, a leader that loses a peer may refuse the session (clauses L-3, Q-43).
                 refused = stream.opened is None and self.row["event"] in (*FAILOVERS, "voter is lost")
                 if stream.session.id in self.running and not refused:
-                    said = "a session fails although its peers keep the rules, and lost ones are replaced at once"
+                    said = "a session fails although its peers conform and lost ones are replaced immediately"
                     raise Failed("L-7", said, "END", described(message), timed=True)
                 break
             elif stream.take(message):
                 stream.whole()
                 break
         if stream.session.id in self.running and arrival is None:
-            raise Failed("L-7", "the leader ends the link of a client that keeps the rules", "END", stream.peer.ended)
+            raise Failed("L-7", "the leader closes the link of a conforming client", "END", stream.peer.ended)
         self.running.discard(stream.session.id)
 
     def draft(self, peer: Peer) -> None:
@@ -176,7 +176,7 @@ class Solo(Scenario):
         self.nursery.start_soon(self.drafters[-1].serve)
 
     async def add_verifiers(self, *, answer_assign: bool = True) -> None:
-        """Connect a verifier, or one for each session where it takes only one channel."""
+        """Connect one verifier, or one per session if verifiers accept only one channel."""
         row = {name: values[0] for name, values in self.factors.items()} if self.failovers_left else self.row
         max_nodes, max_context, max_channels = (int(row[name]) for name in ("max_nodes", "max_context", "max_channels"))
         drafts, trees = self.row["roles"] == "verifier also drafts", row["features"] == "TREES"
@@ -236,7 +236,7 @@ class SlowMember(Member):
 
 
 class Quorum(Solo):
-    """The same under `quorum`. The suite plays the two other voters."""
+    """The :class:`Solo` scenario under `quorum`. The suite plays the two other voters."""
 
     name, rows, profile = "quorum", 51, CommitProfile.QUORUM
     factors = Solo.factors | {
@@ -287,6 +287,6 @@ class Quorum(Solo):
         await super().recover()
 
 
-TITLE = "An event meets a state, limits and roles: each stream is exact, and the leader lets go of its peers"
+TITLE = "Combinations of event, state, limits and roles: each stream is exact, and the leader releases its peers"
 register(Solo, Role.LEADER, TITLE, "L-4", "L-7", "L-13", "S-15", "V-5")
 register(Quorum, Role.LEADER, TITLE, "Q-33", "Q-38", "Q-39", "L-4", serial="voters")

@@ -1,4 +1,4 @@
-"""Voters and clients: whatever interrupts a stream, it is read to its end and no token changes."""
+"""Pairwise voter and client scenarios: an interrupted stream is still read to its end, and no token changes."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ class Voter(Scenario):
 
 
 class Client(Scenario):
-    """With a group, the client must resume from what it has. Without one, it must go on to serve other sessions."""
+    """With a group, the client must resume where it stopped. Without one, it must still run other sessions."""
 
     name, rows = "client", 34
     endings: ClassVar = {f"END {finish.name} with a wrong digest": finish for finish in Finish}
@@ -138,6 +138,6 @@ class Client(Scenario):
             await serving.say(serving.end_of(position=beyond))
 
 
-TITLE = "An event meets a state and a link's behaviour: "
-register(Voter, Role.VOTER, TITLE + "clients read what is committed, to its end", "Q-17", "Q-50", "Q-51", "Q-54")
-register(Client, Role.CLIENT, TITLE + "the client resumes with what it has", "S-8", "S-10", "Q-50", "Q-53")
+TITLE = "Combinations of event, state and link behavior: "
+register(Voter, Role.VOTER, TITLE + "clients read all committed tokens", "Q-17", "Q-50", "Q-51", "Q-54")
+register(Client, Role.CLIENT, TITLE + "the client resumes where it stopped", "S-8", "S-10", "Q-50", "Q-53")

@@ -1,4 +1,4 @@
-"""Verifiers, drafters and stages: an event ends one piece of work, and must leave all other work exact."""
+"""Pairwise verifier, drafter and stage scenarios: an event ends one job, and all others must stay exact."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ SESSION_FACTORS = {
 
 
 class Worker(Scenario):
-    """What the three roles share."""
+    """Base class for the verifier, drafter and stage scenarios."""
 
     async def link(self, features: tuple[int, ...]) -> Peer:
         others = (Role.CLIENT, Role.DRAFTER) if self.row["roles"] == "with others" else ()
@@ -160,7 +160,7 @@ class Drafter(Worker):
         path = {"empty": (), "the target's": session.ahead(2)}.get(row["path"], session.other(session.tokens))
         credit = None if row["credit of ADVANCE"] == "absent" else int(row["credit of ADVANCE"])
         await work.advance(path, credit=credit, window=window if work.credit else None)
-        # The referee holds a drafter to a lower credit only a moment after it has read it.
+        # The referee enforces a lower credit only shortly after the drafter has read it.
         await peer.alive("H-2")
         await trio.sleep(1.2 * MOMENT * self.trial.patience * self.trial.slowness)
         await work.take_waiting()
@@ -171,7 +171,7 @@ class Drafter(Worker):
 
 
 class Stage(Worker):
-    """A head is interrupted. The next one reuses its slots, and must get the rows of its own text."""
+    """A head is interrupted. The next one reuses its slots, and must get the rows for its own tokens."""
 
     name, rows = "stage", 14
     factors: ClassVar = {
@@ -194,7 +194,7 @@ class Stage(Worker):
         await (await seating.seat(self.t, peer)).compute(self.places())
 
 
-TITLE = "An event meets a state, limits and roles: "
+TITLE = "Combinations of event, state, limits and roles: "
 register(Verifier, Role.VERIFIER, TITLE + "each verdict is exact", "V-10", "V-11", "V-12", "S-SAMP-13")
-register(Drafter, Role.DRAFTER, TITLE + "proposals keep to prefix, credit and features", "D-6", "D-7", "D-13", "D-15")
+register(Drafter, Role.DRAFTER, TITLE + "proposals respect prefix, credit and features", "D-6", "D-7", "D-13", "D-15")
 register(Stage, Role.STAGE, TITLE + "each row is exact", "LY-2", "LY-5", needs=("LAYERS",), serial="seat")

@@ -1,1 +1,1 @@
-"""Lives of one node, with the suite as all its neighbours: a module for each role."""
+"""Randomized scenarios for a single node, in which the suite plays all its peers. One module per role."""

@@ -1,4 +1,4 @@
-"""Who is around a leader in its lives: verifiers and drafters that come, go, fail, fall silent and come back."""
+"""A leader's mock peers in randomized scenarios: verifiers and drafters that join, leave, fail, hang and return."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from dsdproto.registry import DetachReason, ErrorCode
 from dsdproto.wire.messages import Detach, Error, Verdict, Verify
 
 HELPS = 0.15
-"""Seconds in which drafts become part of an answer."""
+"""Seconds for a drafter's tokens to enter a stream."""
 QUICK_MS = 400
-"""Heartbeats of a neighbour that is to fall silent: it is found out after four of them."""
+"""Heartbeat interval in milliseconds of a peer that will hang. The leader detects that after four intervals."""
 
 
 class Surrounded(Life):
-    """Verifiers take their time as long as the story goes on, so that things happen in the middle of answers."""
+    """Base scenario for a leader. Verifiers are slow until the last action, so that events happen mid-stream."""
 
     def __init__(self, t: LiveTestee) -> None:
         super().__init__(t.trial)
@@ -29,11 +29,11 @@ class Surrounded(Life):
         self.verifiers: list[hands.VerifierHand] = []
         self.drafters: list[hands.DrafterHand] = []
         self.away: list[Identity] = []
-        """drafters that may come back"""
+        """Drafters that may reconnect."""
         self.told = False
-        """the story has been told: everybody makes haste"""
+        """Whether all actions have run. Verifiers then answer without delay."""
         self.verdicts = trio.Lock()
-        """while an act holds it, no stream moves"""
+        """While an action holds this lock, no verdict is sent."""
 
     async def begin(self) -> None:
         await self.t.bystander()
@@ -65,16 +65,16 @@ class Surrounded(Life):
 
     @act(3)
     async def verifier_changes(self) -> str:
-        """Another one is there before the old one goes, or soon after it."""
+        """Replace a verifier, either before it disconnects or soon after."""
         old = self.verifiers.pop(self.rng.randrange(len(self.verifiers)))
         late = self.rng.random() < 0.4
         if not late:
             await self.verifier()
         how = await self.gone(old.peer)
         if late:
-            if self.rng.random() < 0.5:  # meanwhile only a stranger is there
+            if self.rng.random() < 0.5:  # Meanwhile, only a verifier with another profile is available.
                 await self.verifier(self.rng.randbytes(32))
-                self.verifiers.pop()  # it stays, for those that begin with it
+                self.verifiers.pop()  # It stays connected for the sessions that start on it.
             await trio.sleep(self.rng.uniform(0.05, 0.5))
             await self.verifier()
         return f"a verifier {how}, another one comes{' later' if late else ' before'}"
@@ -88,7 +88,7 @@ class Surrounded(Life):
 
     @act(2)
     async def verifier_fails(self) -> str | None:
-        """One session's model fails; its link stays."""
+        """Send COMPUTE_FAILED for one session, and keep the link."""
         hand = self.rng.choice(self.verifiers)
         there = [number for number in hand.peer.channels.open if number]
         if not there:
@@ -101,7 +101,7 @@ class Surrounded(Life):
 
     @act(1)
     async def verifier_hangs(self) -> str:
-        """The only one stands still, with its link up: nothing tells but its silence."""
+        """Make the only verifier hang with its link up, so that only heartbeats can reveal it."""
         hanging = await self.verifier(heartbeat_ms=QUICK_MS)
         for other in [hand for hand in self.verifiers if hand is not hanging]:
             self.verifiers.remove(other)
@@ -114,7 +114,7 @@ class Surrounded(Life):
 
     @act(2)
     async def neighbour_restarts(self) -> str:
-        """Nobody has told the testee: the link to the earlier run still stands when the new one comes (clause C-14)."""
+        """Restart a peer: its old link is still up when the new instance connects (clause C-14)."""
         there: list[hands.VerifierHand | hands.DrafterHand] = [*self.verifiers, *self.drafters]
         old = self.rng.choice(there)
         identity = old.peer.identity
@@ -178,7 +178,7 @@ class Surrounded(Life):
 
     @act(3)
     async def drafters_follow_each_other(self) -> str:
-        """One that helps takes the place of another, in the middle of answers."""
+        """Replace one useful drafter with another in mid-stream."""
         for hand in self.drafters:
             await self.gone(hand.peer)
         self.drafters = []

@@ -1,4 +1,4 @@
-"""The life of a client: whoever serves it breaks off, again and again, and now and then is somebody else's voter."""
+"""Randomized client scenario: the serving node repeatedly breaks off, and some voters name a different target."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dsdproto.wire.messages import Error
 
 
 class ClientLife(Life):
-    """One stream, which it has to have whole in the end."""
+    """One stream, which the client must have received completely by the end."""
 
     length = 6
 
@@ -25,7 +25,7 @@ class ClientLife(Life):
     async def begin(self) -> None:
         await self.t.bystander()
         self.circle = await circle(self.t, blocks=1)
-        # The founder is a member too. Left unanswered there, a client waits longer each time that its turn comes.
+        # The founder is a member too. If it never answered, the client would wait longer each time it tried there.
         self.circle.voters.append(self.circle.serving.peer)
 
     async def _elsewhere(self) -> Resumed:
@@ -36,8 +36,8 @@ class ClientLife(Life):
         return at
 
     async def _served(self) -> None:
-        """The voter answers as it should, with a little of the rest. Its view may have another numeric profile, unless
-        the client asked for one (clauses Q-45, Q-50)."""
+        """Answer RESUME correctly and send a few more tokens. The view may have another numeric profile, unless the
+        client asked for one (clauses Q-45, Q-50)."""
         serving = self.circle.serving
         other = serving.session.contract.profile is None and self.rng.random() < 0.5
         changes = {"profile": self.rng.randbytes(32), "profile_text": ""} if other else {}
@@ -53,7 +53,7 @@ class ClientLife(Life):
         await serving.say(Error(code=int(code), clause="Q-54", text="says the suite"))
         await self._elsewhere()
         await self._served()
-        return f"whoever serves it says {code.name}"
+        return f"the serving node sends {code.name}"
 
     @act(2)
     async def voter_dies(self) -> str:
@@ -63,11 +63,11 @@ class ClientLife(Life):
         self.circle.voters.append(await self.t.connect(Role.VOTER, identity=old.identity, name="voter"))
         await self._elsewhere()
         await self._served()
-        return "whoever serves it dies"
+        return "the serving node dies"
 
     @act(2)
     async def nobody_serves_it(self) -> str:
-        """For a while each voter refuses: the client asks on."""
+        """Refuse RESUME at every voter for a while. The client must keep trying."""
         serving, count = self.circle.serving, self.rng.randint(2, 4)
         await serving.say(Error(code=int(ErrorCode.QUORUM_LOST), clause="Q-54", text="says the suite"))
         for _ in range(count):
@@ -76,11 +76,11 @@ class ClientLife(Life):
             await at.peer.send(Error(code=int(code), clause="Q-50", text="not now, says the suite"), at.channel)
         await self._elsewhere()
         await self._served()
-        return f"it is refused {count} times in a row"
+        return f"RESUME is refused {count} times in a row"
 
     @act(3)
     async def voter_of_another_target(self) -> str:
-        """It may not go on with the tokens of another model (clause S-14): it turns away and resumes elsewhere."""
+        """Answer with another model. The client must refuse its tokens (clause S-14) and resume elsewhere."""
         serving = self.circle.serving
         await serving.say(Error(code=int(ErrorCode.VIEW_STALE), clause="Q-54", text="says the suite"))
         await self._elsewhere()
@@ -89,7 +89,7 @@ class ClientLife(Life):
         await serving.peer.refused(serving.channel, "S-14", ErrorCode.MODEL_UNAVAILABLE)
         await self._elsewhere()
         await self._served()
-        return "a voter says OPENED with another model"
+        return "a voter sends OPENED with another model"
 
     async def end(self) -> None:
         await self.circle.serving.send_all()
@@ -98,7 +98,7 @@ class ClientLife(Life):
 
 life_cases(
     ClientLife,
-    "Whoever serves a client breaks off again and again: it resumes with what it has, from the same model alone",
+    "The serving node fails repeatedly: the client resumes where it stopped, and only with the same model",
     "Q-50", "Q-53", "S-8", "S-14",
     role=Role.CLIENT, count=2,
 )  # fmt: skip

@@ -1,4 +1,4 @@
-"""The life of a drafter: leaders attach it, tell it right and wrong guesses, change its credit, and go."""
+"""Randomized drafter scenario: leaders attach it, advance along or off its drafts, change its credit, and leave."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dsdproto.registry import Feature, Role
 SESSIONS = 4
 CROWD = 5
 A_MOMENT = 0.3
-"""Seconds after which it has acted on what it read."""
+"""Seconds for the drafter to act on what it has read."""
 
 
 class DrafterLife(Life):
@@ -40,7 +40,7 @@ class DrafterLife(Life):
 
     @act(5)
     async def session_begins(self) -> str | None:
-        """Often in the middle of a stream."""
+        """Attach the drafter to a new session, often in mid-stream."""
         if len(self.works) >= SESSIONS:
             return None
         session = await self.t.session(max_tokens=self.rng.randint(20, 80), temperature=self.rng.choice((0, 52429)))
@@ -50,7 +50,7 @@ class DrafterLife(Life):
         width = self.rng.choice((1, 3)) if Feature.TREES in peer.features else 1
         begin = partial(attach, peer, session, model, credit=credit, window=window, width=width)
         self.works.append(await with_room(self.trial, begin))
-        return f"it is attached with a credit of {credit}"
+        return f"the drafter is attached with a credit of {credit}"
 
     @act(12)
     async def prefix_moves(self) -> str | None:
@@ -66,18 +66,18 @@ class DrafterLife(Life):
         if not right and not wrong and credit is None:
             return None
         await work.advance(right + wrong, credit=credit)
-        return f"{len(right)} tokens as guessed, {len(wrong)} others" + (
+        return f"ADVANCE by {len(right)} target tokens and {len(wrong)} others" + (
             f", credit {credit}" if credit is not None else ""
         )
 
     @act(3)
     async def it_is_heard(self) -> str | None:
-        """What is on its way is taken in, by both."""
+        """Let both sides process the messages in flight."""
         for work in self.works:
             await work.peer.alive("H-2")
             await work.take_waiting()
         await trio.sleep(A_MOMENT)
-        return "its proposals are read"
+        return "the drafter's proposals are read"
 
     @act(2)
     async def session_goes(self) -> str | None:
@@ -87,7 +87,7 @@ class DrafterLife(Life):
         self.works.remove(work)
         await work.detach()
         await work.peer.alive("H-2")
-        return "it is detached"
+        return "the drafter is detached"
 
     @act(2)
     async def leader_changes(self) -> str:
@@ -123,7 +123,7 @@ class DrafterLife(Life):
 
 life_cases(
     DrafterLife,
-    "Leaders attach it, move on as it guessed or not, change its credit and die: what it proposes keeps to the rules",
+    "Leaders attach a drafter, advance along or off its drafts, change its credit and die: all proposals conform",
     "D-2", "D-4", "D-6", "D-7", "D-10", "D-14",
     role=Role.DRAFTER, count=2,
 )  # fmt: skip

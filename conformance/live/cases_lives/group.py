@@ -1,4 +1,4 @@
-"""The life of a leader under `quorum`: it takes views up and loses them, and whoever votes or verifies changes."""
+"""Randomized `quorum` leader scenario: it gains and loses views while its voters and verifiers change."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from dsdproto.registry import CommitProfile, DismissReason, ErrorCode, Finish, R
 from dsdproto.wire.messages import Block, Close, End, Error, Open, Opened, Resume
 
 DONE = 40.0
-"""Seconds for a stream to end once all is well, views included that have to be taken up first."""
+"""Seconds for a stream to end once faults have stopped, including any view changes."""
 SESSIONS = 3
 AGAIN = 0.1
 SOON = 1.5
 A_MOMENT = 0.4
-"""Seconds after which the testee has acted on what it read."""
+"""Seconds for the node to act on what it has read."""
 QUIET = 1.6
-"""Seconds after the last stream in which nobody has to ask for a view any more."""
+"""Seconds to watch after the last stream, during which no new view should be requested."""
 
 
 @dataclass(eq=False)
 class Client:
-    """It reads to the end, and resumes at the testee when it is interrupted."""
+    """A mock client that reads to the end, and resumes at the node under test when interrupted."""
 
     t: LiveTestee
     session: Session
@@ -60,7 +60,7 @@ class Client:
                 case Opened():
                     continue
                 case _:
-                    return  # it has gone, and may come back
+                    return  # The client has disconnected, and may reconnect.
         self.over = True
         self.change.set()
 
@@ -73,12 +73,12 @@ class Client:
         if self.closes and end.finish == Finish.CLOSED:
             stream, finish = stream[: len(self.tokens) - len(self.session.prompt)], Finish.CLOSED
         if (self.tokens[len(self.session.prompt) :], end.finish) != (stream, finish):
-            said = "the stream is not that of the target alone, from its beginning to its end"
+            said = "the stream differs from what the target alone produces"
             raise Failed("S-17", said, (len(stream), finish.name), (len(self.tokens), end.finish))
 
 
 class GroupLife(Surrounded):
-    """Sessions begin at the testee, or come to it with their second view. The suite is the rest of each group."""
+    """The node under test founds sessions or takes them over in view 1. The suite plays the other members."""
 
     length = 14
 
@@ -132,7 +132,7 @@ class GroupLife(Surrounded):
 
     @act(5)
     async def session_is_inherited(self) -> str | None:
-        """A member has led it for some blocks, and resigns: the next view is the testee's."""
+        """Lead a session for some blocks as a mock member, then resign. The next view is the node's."""
         if len(self._going_on) >= SESSIONS:
             return None
         session, count, (first, last) = self._session(), self.rng.choice((0, 1, 2)), self.members
@@ -159,11 +159,11 @@ class GroupLife(Surrounded):
         await client.resume()
         self._reads(client)
         await leading.dismiss(int(DismissReason.RESIGNED))
-        return f"a session comes to it after {blocks} blocks, {count} drafters at most"
+        return f"the node takes over a session after {blocks} blocks, {count} drafters at most"
 
     @act(2)
     async def client_stays_away(self) -> str | None:
-        """The stream goes on without it (clause L-14)."""
+        """Disconnect a client and resume later. The stream continues meanwhile (clause L-14)."""
         if not self._going_on:
             return None
         client = self.rng.choice(self._going_on)
@@ -172,7 +172,7 @@ class GroupLife(Surrounded):
         client.peer = await self.t.connect(Role.CLIENT)
         await client.resume()
         self.t.nursery.start_soon(client.read)
-        return "a client is lost, and reads on"
+        return "a client is lost, and resumes"
 
     @act(1)
     async def client_closes(self) -> str | None:
@@ -188,7 +188,7 @@ class GroupLife(Surrounded):
 
     @act(3)
     async def higher_view(self) -> str | None:
-        """A member has promised one: the testee resigns, and leads again when its turn comes."""
+        """Make a member promise a higher view. The node resigns, and leads again when its turn comes."""
         led = [(member, key) for member in self.members for key, seat in member.seats.items() if seat.enlists]
         going_on = {client.session.id for client in self._going_on}
         led = [(member, key) for member, key in led if key in going_on]
@@ -201,7 +201,7 @@ class GroupLife(Surrounded):
             while member.refusals == refusals:
                 await trio.sleep(0.01)
         if member.refusals != refusals:
-            # Outside the bound: a PING that is cancelled while it is sent leaves the TLS stream broken.
+            # Outside the timeout, because canceling a PING in mid-send breaks the TLS stream.
             await member.peer.alive("H-2")
             await trio.sleep(A_MOMENT)
         return "a member has promised a higher view"
@@ -216,7 +216,7 @@ class GroupLife(Surrounded):
 
     @act(2)
     async def target_changes(self) -> str | None:
-        """The verifiers of one numeric profile leave, and one of another comes: that is for later views alone."""
+        """Replace all verifiers by one with another numeric profile, which only later views may use."""
         old, self.verifiers = self.verifiers, []
         await self.verifier(self.rng.randbytes(32))
         for hand in old:
@@ -236,14 +236,14 @@ class GroupLife(Surrounded):
                 if client.failed:
                     raise Failed("Q-50", "a voter does not know a session of its group", "END", client.failed)
                 continue
-            said = "a stream of `quorum` stands still although all that it needs is there"
-            raise Failed("Q-41", said, "the stream goes on", f"{len(client.tokens)} tokens", timed=True)
+            said = "a `quorum` stream stalls although all required peers are connected"
+            raise Failed("Q-41", said, "further blocks", f"{len(client.tokens)} tokens", timed=True)
         await trio.sleep(QUIET)
 
 
 life_cases(
     GroupLife,
-    "A leader of `quorum` takes views up and loses them, and all around it changes: each stream is exact and ends once",
+    "A `quorum` leader gains and loses views while its peers change: each stream is exact and ends once",
     "Q-31", "Q-32", "Q-37", "Q-40", "Q-43", "Q-45", "ROLE-1",
     role=Role.LEADER, count=2, name="group",
 )  # fmt: skip

@@ -1,4 +1,4 @@
-"""The life of a leader: verifiers, drafters and clients come, go, fail, fall silent and come back."""
+"""Randomized leader scenario: verifiers, drafters and clients join, leave, fail, hang and return."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Close, Error, Opened
 
 DONE = 30.0
-"""Seconds for a stream to end once all is well."""
+"""Seconds for a stream to end once faults have stopped."""
 SESSIONS = 4
 
 
 @dataclass(eq=False)
 class Client:
-    """A client and what it has read; ``over`` as soon as nothing more is expected."""
+    """A mock client and what it has read. ``over`` is set once nothing more is expected."""
 
     stream: Stream
     closes: bool = False
@@ -33,7 +33,7 @@ class Client:
 
     @property
     def left(self) -> int:
-        """How many tokens are still to come."""
+        """Number of tokens still to come."""
         session = self.stream.session
         return session.contract.max_tokens - len(session.committed)
 
@@ -91,7 +91,7 @@ class LeaderLife(Surrounded):
 
     @act(1)
     async def session_is_opened_twice(self) -> str | None:
-        """By somebody else: that is refused, and the running session is not affected (clause S-1)."""
+        """Open a running session from another client. That must be refused and affect nothing (clause S-1)."""
         client = self._any()
         if client is None or client.closes:
             return None
@@ -106,7 +106,7 @@ class LeaderLife(Surrounded):
             answer = await peer.anything(stream.channel, "S-1", "SESSION_EXISTS")
         taken = isinstance(answer.message, Opened)
         if taken:
-            raise Failed("S-1", "the id of a running session is taken a second time", "SESSION_EXISTS", "OPENED")
+            raise Failed("S-1", "OPEN with the id of a running session is accepted", "SESSION_EXISTS", "OPENED")
         await peer.hang_up()
         return "somebody opens a session under an id that is in use"
 
@@ -126,12 +126,12 @@ class LeaderLife(Surrounded):
                 while not client.over:
                     await client.change.wait()
                 if client.failed:
-                    said = "a session failed although a verifier of its target was there, or came soon"
+                    said = "a session failed although a verifier for its target was connected, or connected soon"
                     raise Failed("L-4", said, "END", client.failed)
                 continue
-            said = "a stream stands still although all that it needs is there"
+            said = "a stream stalls although all required peers are connected"
             got = f"{len(client.stream.session.committed)} tokens"
-            raise Failed("L-6", said, "the stream goes on", got, timed=True)
+            raise Failed("L-6", said, "further blocks", got, timed=True)
 
 
 life_cases(

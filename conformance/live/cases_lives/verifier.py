@@ -1,4 +1,4 @@
-"""The life of a verifier: leaders assign, ask, have it follow, let go, die and assign anew."""
+"""Randomized verifier scenario: leaders send ASSIGN, VERIFY, FOLLOW and RELEASE, die, and assign again."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CROWD = 5
 
 @dataclass(eq=False)
 class Work:
-    """A session at the verifier; ``follows`` while another one is said to verify it."""
+    """A session at the verifier. ``follows`` is set while the verifier is only its follower."""
 
     assignment: Assignment
     follows: bool = False
@@ -80,7 +80,7 @@ class VerifierLife(Life):
 
     @act(4)
     async def reads_along(self) -> str | None:
-        """Another verifier has said these: FOLLOW, and FOLLOWED when they are computed."""
+        """Send FOLLOW with tokens from another verifier, and wait for FOLLOWED."""
         work = self._any(Feature.FOLLOWERS)
         if work is None:
             return None
@@ -105,7 +105,7 @@ class VerifierLife(Life):
 
     @act(3)
     async def session_goes(self) -> str | None:
-        """It is released, perhaps while it is asked, and may come back with what is verified by then."""
+        """Release a session, perhaps with a VERIFY pending, and perhaps assign it again with its verified tokens."""
         work = self._any()
         if work is None:
             return None
@@ -122,7 +122,7 @@ class VerifierLife(Life):
 
     @act(3)
     async def leader_changes(self) -> str:
-        """A leader dies with all its sessions; another one goes on with some of them."""
+        """Kill a leader. Another one continues some of its sessions."""
         old = self.rng.choice(self.leaders)
         await self._leader()
         self.leaders.remove(old)
@@ -136,7 +136,7 @@ class VerifierLife(Life):
 
     @act(2)
     async def crowd_comes_and_goes(self) -> str:
-        """Many sessions begin, and end in one of the ways in which sessions do."""
+        """Assign many sessions, then release them or drop their link."""
         peer = await self.t.connect(name="crowd")
         works = []
         for _ in range(CROWD):
@@ -160,7 +160,7 @@ class VerifierLife(Life):
 
 life_cases(
     VerifierLife,
-    "Leaders assign, ask, have it follow, die and come back: each verdict is the target's, and there is room again",
+    "Leaders send ASSIGN, VERIFY and FOLLOW, die and return: each verdict is exact, and capacity is freed",
     "V-2", "V-9", "V-10", "V-12",
     role=Role.VERIFIER, count=2, since="draft-2",
 )  # fmt: skip

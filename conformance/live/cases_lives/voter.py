@@ -1,4 +1,4 @@
-"""The life of a voter: leaders propose, commit, die and follow each other, and clients read on, often far behind."""
+"""Randomized voter scenario: leaders propose, commit, die and succeed each other; clients resume, often far behind."""
 
 from __future__ import annotations
 
@@ -13,18 +13,17 @@ from conformance.trial import Trial
 from dsdproto.registry import DismissReason, Finish, Role
 
 LONG = 300
-"""More tokens than one BLOCK has."""
+"""More tokens than fit in one BLOCK."""
 FOUND_OUT = 6.0
-"""Seconds for a node to find out that a stream has ended."""
+"""Seconds for a node to learn that a stream has ended."""
 A_MOMENT = 0.3
 QUIET = 1.2
-"""Seconds after the end of a stream in which nobody has to ask for a view any more."""
+"""Seconds to watch after a stream ends, during which no new view should be requested."""
 BOTH = (Role.LEADER, Role.VOTER)
 
 
 class Voting(Life):
-    """One session at a time. Its leaders are the suite's two members by turns: the testee has no verifier of the
-    target."""
+    """One session at a time. The suite's two members lead in turn, because the node has no verifier for the target."""
 
     length = 20
 
@@ -34,20 +33,20 @@ class Voting(Life):
         self.leading: Leading | None = None
         self.view = 0
         self.log: tuple[int, ...] = ()
-        """all that was proposed, prompt included"""
+        """All proposed tokens, including the prompt."""
         self.label = 0, 0
-        """view and height of the last block that the testee voted for"""
+        """View and height of the last block that the node voted for."""
         self.committed = 0
         self.known = 0
-        """how far the testee knows it to be committed, since it was started"""
+        """Position up to which the node knows the log to be committed, since it was last started."""
         self.readers: list[Reading] = []
 
     async def new_group(self) -> Group:
-        """Another session."""
+        """Return the group of a new session."""
         raise NotImplementedError
 
     async def client(self) -> Peer:
-        """A link of a client."""
+        """Connect a client."""
         raise NotImplementedError
 
     async def begin(self) -> None:
@@ -62,7 +61,7 @@ class Voting(Life):
 
     async def propose(self, tokens: tuple[int, ...], finish: int | None = None) -> None:
         assert self.leading is not None
-        if not self.leading.blocks:  # the first one of a view begins where the voter's knowledge ends (clause Q-33)
+        if not self.leading.blocks:  # A view's first block starts at the voter's committed position (clause Q-33).
             known = self.leading.answer.committed
             await self.leading.prepare(self.log[:known], (*self.log[known:], *tokens), finish)
         else:
@@ -92,7 +91,7 @@ class Voting(Life):
 
     @act(4)
     async def leader_changes(self) -> str | None:
-        """It dies, or resigns; it comes back in its view, or the other one takes the next one up."""
+        """The leader dies or resigns. Then it returns in the same view, or the other member leads the next."""
         if self.leading is None:
             return None
         old, self.leading = self.leading, None
@@ -107,7 +106,7 @@ class Voting(Life):
         return f"the leader {'comes back' if back else 'changes'}, view {self.view}"
 
     async def next_leader(self, back: bool = False) -> None:
-        """The testee's own views lie between those of the suite's members."""
+        """Enlist the voter again: in the same view if ``back``, else in the next view that a mock member leads."""
         if not back:
             self.view += 2 if self.view % 3 == 0 else 1
         prompt = len(self.group.session.prompt)
@@ -118,14 +117,14 @@ class Voting(Life):
 
     @act(4)
     async def client_comes(self) -> str | None:
-        """With any part of what is committed."""
+        """Resume a client from a random committed position."""
         if self.known < self.committed:
             return None
         prompt = len(self.group.session.prompt)
         start = self.rng.choice((prompt, self.rng.randint(prompt, self.committed)))
         reading = await self.read(self.log[:start])
         await reading.read_to(self.log[: self.committed])
-        return f"a client reads on from position {start}"
+        return f"a client resumes from position {start}"
 
     async def read(self, tokens: tuple[int, ...]) -> Reading:
         reading = await resume_at(await self.client(), self.group, tokens)
@@ -134,7 +133,7 @@ class Voting(Life):
         return reading
 
     async def finish(self, *, told: bool = True) -> None:
-        """The stream ends. ``told``: and the testee knows it."""
+        """Propose the end of the stream. If ``told``, also commit it."""
         if self.leading is None:
             await self.next_leader()
         await self.propose((7,), int(Finish.CLOSED))
@@ -144,7 +143,7 @@ class Voting(Life):
             self.known = self.committed = len(self.log)
 
     async def all_read(self) -> None:
-        """Whoever reads comes to the end, which the testee may have to find out first."""
+        """Check that every client reads to the end, which the node may have to learn about first."""
         await self.read(self.group.session.prompt)
         for reading in self.readers:
             await reading.read_to(self.log, within=FOUND_OUT)
@@ -168,7 +167,7 @@ class VoterLife(Voting):
         await super().begin()
 
     async def end(self) -> None:
-        """Its leader says so, or dies as soon as the end is known: nobody has to ask for another view."""
+        """End the stream. The leader then sends DISMISS or dies; neither should cause a new view."""
         await self.finish()
         await self.all_read()
         assert self.leading is not None
@@ -185,7 +184,7 @@ class VoterLife(Voting):
 
 life_cases(
     VoterLife,
-    "Leaders propose, commit, die and follow each other: clients read what is committed, to its end",
+    "Leaders propose, commit, die and succeed each other: clients read all committed tokens",
     "Q-10", "Q-20", "Q-50", "Q-51", "Q-60",
     role=Role.VOTER, count=2,
 )  # fmt: skip
