@@ -22,7 +22,7 @@ class RecordedSession(Session):
     """A session whose expected tokens come from the verifier's own stream without drafts."""
 
     baseline: dict[tuple[int, ...], dict[str, Any]] = field(default_factory=dict)
-    """token and margin after each prefix of that stream"""
+    """The token and margin that follow each prefix of that stream."""
 
     @property
     def predictable(self) -> bool:

@@ -1,4 +1,4 @@
-"""For cases that lead a leader of `quorum` step by step: each verdict and each vote comes when the case says so."""
+"""Helpers that step a `quorum` leader through a session: the case decides when each verdict and vote is sent."""
 
 from __future__ import annotations
 
@@ -24,35 +24,35 @@ M = TypeVar("M")
 BOTH = (Role.LEADER, Role.VOTER)
 ANOTHER_PROFILE = bytes(31) + b"\7"
 A_WHILE = 0.15
-"""Seconds in which a node that is going to do something too early has done it."""
+"""Seconds to watch for something that the node must not do yet."""
 KEPT_WAITING = 1.5
-"""Seconds after ENLIST from which on a leader may be tired of a voter: its patience is 2 s by default (clause Q-44)."""
+"""Seconds after ENLIST beyond which a leader may time a voter out. The default timeout is 2 s (clause Q-44)."""
 OWN_DELAY = 1.0
 """Seconds of measured delay in the suite itself from which a leader's timeout is blamed on the suite."""
 
 
 def group_case(role: Role, name: str, title: str, *clauses: str, **more: Any) -> Callable[[CheckFunction], Any]:
-    """A case of rung 3 that connects voters to a leader. Such cases wait for each other."""
+    """Register a level 3 case that connects voters to a leader. Such cases run one at a time."""
     name = f"{role.name.lower()}/{name}"
     return case(name, title, clauses=clauses, rung=Rung.LIVE, role=role, timeout=180.0, serial="voters", **more)
 
 
 def error_of(code: int) -> Error:
-    return Error(code=int(code), clause="E-3", text="says the suite")
+    return Error(code=int(code), clause="E-3", text="simulated by the suite")
 
 
 async def part(peer: Peer) -> None:
-    """Leave, and wait until the testee has taken note of it."""
+    """Send GOODBYE, and wait until the node has closed the link."""
     await peer.send(Goodbye(reason=0), grease=False)
     await peer.over("C-13")
     await peer.hang_up()
 
 
 async def together(peer: Peer, *said: tuple[int, Any]) -> None:
-    """Messages with their channels in one piece, so that no time passes between them."""
+    """Send (channel, message) pairs in one write, so that they arrive together."""
     for channel, message in said:
         peer.judge.said(channel, message)
-    await peer.raw(b"".join(encode_message(*each) for each in said), "in one piece")
+    await peer.raw(b"".join(encode_message(*each) for each in said), "in one write")
 
 
 @dataclass
@@ -68,7 +68,7 @@ class AnyGroup(Group):
 
 @dataclass
 class Rounds:
-    """A verifier that answers only as many rounds as the case allows."""
+    """A mock verifier that answers only as many rounds as the case allows."""
 
     allowed: int = 0
     hand: hands.VerifierHand = field(init=False)
@@ -85,18 +85,18 @@ class Rounds:
         return right
 
     def allow(self, rounds: int) -> None:
-        """So many in all."""
+        """Allow ``rounds`` verdicts in total."""
         self.allowed = rounds
         self.hand.note()
 
     async def asked(self, rounds: int, clause: str) -> None:
-        """VERIFY of this round has come, so the leader has taken the verdicts before it."""
-        await self.hand.until(lambda: len(self.hand.requests) >= rounds, clause, f"no VERIFY of round {rounds}")
+        """Wait for this round's VERIFY, which shows that the leader has processed all earlier verdicts."""
+        await self.hand.until(lambda: len(self.hand.requests) >= rounds, clause, f"no VERIFY for round {rounds}")
 
 
 @dataclass(frozen=True)
 class Log:
-    """What a voter holds. ``tokens`` and ``committed`` count from the end of the prompt."""
+    """A voter's log. ``tokens`` and ``committed`` count from the end of the prompt."""
 
     view: int = 0
     height: int = 0
@@ -107,16 +107,16 @@ class Log:
 
 @dataclass
 class Asked:
-    """A voter of the suite that the testee has sent ENLIST."""
+    """A mock voter that has received ENLIST from the node under test."""
 
     peer: Peer
     channel: int
     enlist: Enlist
     session: Session
     since: float
-    """since when the leader may have waited for it, in the trial's seconds"""
+    """Trial time in seconds at which the leader may have started to wait for this voter."""
     committed: int = 0
-    """height of the last COMMIT"""
+    """Height of the last COMMIT."""
 
     def __post_init__(self) -> None:
         self._own_delay = self.peer.trial.own_delay()
@@ -135,7 +135,7 @@ class Asked:
         return replace(right, **changes)
 
     async def say(self, message: Any) -> None:
-        """Returns when the testee has read it. Raises Inconclusive where it comes too late."""
+        """Send a message and wait until the leader has read it. Raise Inconclusive if the voter has timed out."""
         if self.channel in self.peer.channels.open:
             await self.peer.send(message, self.channel)
             await self.peer.alive("H-2")
@@ -150,37 +150,37 @@ class Asked:
         await self.say(Vote(view=prepare.view, height=prepare.height, digest=prepare.digest))
 
     async def hears(self, kind: type[M], clause: str) -> M:
-        """The next message, which must be a ``kind``. A COMMIT may come in between."""
+        """Return the next message, which must be a ``kind``. COMMIT messages before it are recorded and skipped."""
         while True:
             message = (await self.peer.anything(self.channel, clause, name_of(kind))).message
             if isinstance(message, Commit):
                 self.committed = message.height
             tired = isinstance(message, Error) and message.code == ErrorCode.COMPUTE_FAILED
-            # A leader that has had no majority for its resignation time resigns by right (clause Q-43).
+            # A leader that has had no majority for its resignation time may resign (clause Q-43).
             tired |= isinstance(message, Dismiss) and kind is not Dismiss and self.waited > KEPT_WAITING
             if tired:
                 self._check_own_pace()
             if isinstance(message, kind):
                 return message
             if not isinstance(message, Commit):
-                said = f"{self.peer.name} waits for {name_of(kind)}, and something else came"
+                said = f"{self.peer.name} expected {name_of(kind)} but received another message"
                 raise Failed(clause, said, name_of(kind), described(message), timed=tired)
 
     async def proposed(self, tokens: int, clause: str) -> Prepare:
-        """The PREPARE that brings the log to so many tokens behind the prompt."""
+        """Return the PREPARE that extends the log to at least ``tokens`` tokens after the prompt."""
         while True:
             prepare = await self.hears(Prepare, clause)
             if prepare.position + len(prepare.tokens) >= len(self.session.prompt) + tokens:
                 return prepare
 
     async def told(self, height: int, clause: str) -> None:
-        """COMMIT up to this height."""
+        """Wait for a COMMIT of at least this height."""
         while self.committed < height:
             await self.hears(Commit, clause)
 
     async def dismissed(self, reason: DismissReason, clause: str) -> None:
         got = (await self.hears(Dismiss, clause)).reason
-        self.peer.trial.expect(clause, f"{self.peer.name} is dismissed for another reason", reason, got)
+        self.peer.trial.expect(clause, f"DISMISS to {self.peer.name} has the wrong reason", reason, got)
 
     @property
     def waited(self) -> float:
@@ -193,25 +193,25 @@ class Asked:
 
 
 async def asked(peer: Peer, session: Session, clause: str, *, within: float | None = None) -> Asked:
-    """ENLIST of this session comes."""
+    """Wait for this session's ENLIST."""
     channel, enlist = await peer.opening(Enlist, clause, lambda each: each.session == session.id, within=within)
     return Asked(peer, channel, enlist, session, peer.trial.elapsed)
 
 
 async def voters_only_here(t: LiveTestee) -> None:
-    """The testee leads and votes, and no other case connects a voter before this one has ended."""
+    """Require the leader and voter roles, and keep other cases from connecting voters until this one ends."""
     for role in BOTH:
         await t.need_role(role)
     await t.keep("voters")
 
 
 async def followers(t: LiveTestee, count: int) -> int | None:
-    """So many, for a testee that has the extension. Any other may take the field for an unknown one (clause R-1)."""
+    """Return ``count`` if the node has FOLLOWERS, else None: it may treat the field as unknown (clause R-1)."""
     return count if Feature.FOLLOWERS in (await t.hello()).features else None
 
 
 async def founding(t: LiveTestee, session: Session, *peers: Peer, **opening: Any) -> tuple[Stream, Asked, Asked]:
-    """OPEN, and the two other voters, which have not answered yet. ``peers``: these two, if they are connected."""
+    """Send OPEN and wait until both other voters have ENLIST. Pass them as ``peers`` if they are already connected."""
     peers = peers or (await t.connect(Role.VOTER), await t.connect(Role.VOTER))
     for peer in peers:
         await peer.alive("H-2")
@@ -220,7 +220,7 @@ async def founding(t: LiveTestee, session: Session, *peers: Peer, **opening: Any
 
 
 async def founded(t: LiveTestee, session: Session, *peers: Peer, **opening: Any) -> tuple[Stream, Asked, Asked]:
-    """As :func:`founding`, up to OPENED."""
+    """Like :func:`founding`, but also answer ENLIST and wait for OPENED."""
     stream, one, other = await founding(t, session, *peers, **opening)
     await one.report()
     await other.report()
@@ -229,6 +229,6 @@ async def founded(t: LiveTestee, session: Session, *peers: Peer, **opening: Any)
 
 
 async def delivered(stream: Stream, tokens: int) -> None:
-    """The client reads so many tokens in all."""
+    """Read the stream until the client has ``tokens`` tokens in total, or END."""
     while len(stream.session.committed) < tokens and stream.end is None:
         await stream.step()

@@ -1,4 +1,4 @@
-"""The suite as a guest (section 4.5): a key that the testee is told through its door, and links made with it."""
+"""Mock guests (section 4.5): keys registered with the node under test through its adapter, and their links."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class GuestPeer(Peer):
 
     @property
     def peer_id(self) -> bytes:
-        """As the testee has proved it to a node of its cluster."""
+        """The node id that the node under test proved to a member of its cluster."""
         return cast(bytes, self.site.hello.node_id)
 
     def _close_half(self) -> None:
@@ -48,7 +48,7 @@ class GuestPeer(Peer):
 async def request(
     t: LiveTestee, subprotocols: Sequence[str], target: str = PATH, headers: Sequence[tuple[bytes, bytes]] = ()
 ) -> tuple[Tunnel, int]:
-    """Ask for a guest's WebSocket. Also gives the status of the answer; 0: the testee gave none."""
+    """Request a guest WebSocket. Return the tunnel and the HTTP status, or 0 if the node sent no valid response."""
     transport = await t.site.dial.tcp(t.trial.seconds())
     tunnel = Tunnel(transport, ConnectionType.CLIENT, t.trial.dice(f"{t.trial.source}/cuts"))
     t.nursery.start_soon(tunnel.hold)
@@ -57,7 +57,7 @@ async def request(
             await tunnel.tell(events.Request(t.site.dial.address, target, [], [*headers], [*subprotocols]))
         answer = await tunnel.hear()
         if isinstance(answer, events.AcceptConnection):
-            t.trial.expect("G-1", "another subprotocol was chosen", SUBPROTOCOL, answer.subprotocol)
+            t.trial.expect("G-1", "the wrong subprotocol was selected", SUBPROTOCOL, answer.subprotocol)
             return tunnel, SWITCHING
         return tunnel, answer.status_code if isinstance(answer, events.RejectConnection) else 0
     raise Silence("G-1", "a request for a guest's link is not answered", "a status", "nothing")
@@ -65,7 +65,7 @@ async def request(
 
 @dataclass
 class Guest:
-    """One key. The testee knows it from :meth:`welcome` on."""
+    """A guest key and its links. :meth:`welcome` registers the key with the node under test."""
 
     t: LiveTestee
     key: str
@@ -78,7 +78,7 @@ class Guest:
 
     @property
     def node_id(self) -> bytes:
-        """Clause G-2."""
+        """The node id derived from the key (clause G-2)."""
         return hashlib.sha256(b"DSDP guest v1\x00" + self.key.encode("ascii")).digest()
 
     @property
@@ -87,12 +87,12 @@ class Guest:
 
     @property
     def sessions(self) -> set[bytes]:
-        """Ids of those that it was attached to, on any of its links."""
+        """Ids of the sessions that this guest was attached to, on any of its links."""
         heard = (arrival.message for link in self.links for arrival in link.arrivals)
         return {message.session for message in heard if isinstance(message, Attach)}
 
     async def welcome(self) -> bool:
-        """Whether the testee has room for it."""
+        """Register the key. Return whether the node had capacity for it."""
         self.known = await self._tell(WELCOME)
         return self.known
 
@@ -105,16 +105,16 @@ class Guest:
         return await self.t.site.tell(self.t.trial, verb, self.key)
 
     async def dial(self, *, greet: bool = True, **hello: Any) -> GuestPeer:
-        """:param hello: fields that differ from those of a drafter of the case's own model."""
+        """Open a link as a drafter for the case's own model. ``hello`` overrides fields of HELLO."""
         tunnel, status = await request(self.t, self.subprotocols)
         if status != SWITCHING:
-            raise Failed("G-1", "a key that the testee knows gets no link", SWITCHING, status)
+            raise Failed("G-1", "a registered guest key is refused", SWITCHING, status)
         return await self.link(tunnel, greet=greet, **hello)
 
     async def link(self, tunnel: Tunnel, *, greet: bool = True, **hello: Any) -> GuestPeer:
-        """As :meth:`dial`, in a WebSocket that is there."""
+        """Like :meth:`dial`, over a WebSocket that is already open."""
         t = self.t
-        identity = t.identity()  # It is never shown, and only names the cluster.
+        identity = t.identity()  # Never presented; it only supplies the cluster id.
         usual: dict[str, Any] = {"roles": (Role.DRAFTER,), "models": (t.own_model().drafter().offer(),)}
         said = hello_of(identity, t.rng, **{"node_id": self.node_id, **usual, **hello})
         peer = GuestPeer(f"guest-{len(t.peers) + 1}", t.trial, cast(Any, tunnel), identity, said)
@@ -127,7 +127,7 @@ class Guest:
         return peer
 
     async def drafts(self) -> DrafterHand:
-        """A new link, on which it takes each session and proposes mostly what the target says."""
+        """Open a new link that accepts every session and mostly proposes the target's tokens."""
         model = self.t.own_model().drafter(60_000)
         hand = DrafterHand(self.t, await self.dial(models=(model.offer(),)), model)
         self.t.nursery.start_soon(hand.serve)
@@ -137,12 +137,12 @@ class Guest:
 
 @asynccontextmanager
 async def welcomed(t: LiveTestee, count: int) -> AsyncIterator[list[Guest]]:
-    """So many guests. They and those that the case adds to the list are put out at the end, to make room."""
+    """Register ``count`` guests. On exit, remove them and any that the case added to the list."""
     guests = [Guest.new(t) for _ in range(count)]
     try:
         for guest in guests:
             if not await guest.welcome():
-                raise Failed(DOOR, f"the testee has no room for {count} guests", "ok", "an error")
+                raise Failed(DOOR, f"the node has no capacity for {count} guests", "ok", "an error")
         yield guests
     finally:
         with trio.CancelScope(shield=True):

@@ -23,7 +23,7 @@ from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Error
 
 Condition = tuple[str, str]
-"""factor, value"""
+"""A (factor, value) pair."""
 Pair = frozenset[Condition]
 LINK_FACTORS = {"frames": ("whole", "fragmented"), "link ends by": ("reset", "GOODBYE", "ERROR")}
 FRAGMENT_BYTES = 13
@@ -48,12 +48,12 @@ class Scenario:
     factors: ClassVar[dict[str, tuple[str, ...]]]
     impossible: ClassVar[set[Pair]] = set()
     rows: ClassVar[int]
-    """cases in a run: enough to cover all pairs with each seed that was tried; the report shows any gap"""
+    """Cases per run: enough to cover all pairs with each seed that was tried. The report shows any gap."""
 
     def __init__(self, t: LiveTestee, row: dict[str, str]) -> None:
         self.t, self.trial, self.nursery, self.row = t, t.trial, t.nursery, row
         self.missed: set[str] = set()
-        """factors whose value did not come about, for example because the node lacks a feature"""
+        """Factors whose value was not reached, for example because the node lacks a feature."""
         self._lost_a_link = False
 
     @classmethod
@@ -80,7 +80,7 @@ class Scenario:
         await peer.hang_up()
 
     async def reach(self, factor: str, holds: Callable[[], object], within: float = 1.0) -> None:
-        """Wait for a state. A node may have the right to avoid it, so a timeout only costs coverage."""
+        """Wait for a state. A node may legally avoid it, so a timeout only costs coverage."""
         with trio.move_on_after(self.trial.seconds(within)):
             while not holds():
                 await trio.sleep(POLL_S)
@@ -124,7 +124,7 @@ def covering_array(scenario: type[Scenario], seed: int) -> list[dict[str, str]]:
 
 
 async def play_row(t: LiveTestee, *, scenario: type[Scenario], index: int) -> None:
-    """The body of every case."""
+    """Run row ``index`` of the scenario. This is the body of every pairwise case."""
     row = covering_array(scenario, t.trial.seed)[index]
     t.trial.note("; ".join(f"{name}: {value}" for name, value in row.items()))
     t.trial.referee.lawful = True

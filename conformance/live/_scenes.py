@@ -1,4 +1,4 @@
-"""What cases about a leader's sessions share: a verifier that stops where a case wants it, and neighbours by hand."""
+"""Shared helpers for leader session cases: a mock verifier that pauses at a chosen round, and common checks."""
 
 from __future__ import annotations
 
@@ -19,25 +19,25 @@ from conformance.verdict import Failed
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Assign, Assigned, Attach, Block, Detach, Error, Release, Verdict, Verify
 
-NO_ROOM = Error(code=int(ErrorCode.OVERLOADED), clause="V-9", text="no room, says the suite")
+NO_ROOM = Error(code=int(ErrorCode.OVERLOADED), clause="V-9", text="full, simulated by the suite")
 MOMENT = 0.2
-"""Seconds in which a leader does what it must not do, if it does. A slower one gets away; none fails for it."""
+"""Seconds to watch for a forbidden action. A slower leader goes undetected, but none fails wrongly."""
 
 
 def live_case(case_id: str, title: str, *clauses: str, **more: Any) -> Callable[[CheckFunction], CheckFunction]:
-    """A case of rung 3 for the role that its id begins with."""
+    """Register a level 3 case for the role that its id begins with."""
     role = Role[case_id.partition("/")[0].upper()]
     return case(case_id, title, clauses=clauses, rung=Rung.LIVE, role=role, **more)
 
 
 def last_bit(digest: bytes) -> bytes:
-    """The digest with its last bit turned: whoever compares short forms takes it for the same."""
+    """Flip the digest's last bit. A node that compares only short digests misses the difference."""
     return digest[:-1] + bytes((digest[-1] ^ 1,))
 
 
 @dataclass
 class Brake:
-    """A verifier's twist: it answers so many rounds of each channel, and keeps the next verdict back."""
+    """A mock verifier's ``twist`` (verdict hook) that answers ``rounds`` rounds per channel and withholds the next."""
 
     rounds: float
     _moved: trio.Event = field(default_factory=trio.Event)
@@ -50,19 +50,19 @@ class Brake:
         return right
 
     def let(self, rounds: float = float("inf")) -> None:
-        """So many more are answered."""
+        """Allow ``rounds`` more verdicts."""
         self.rounds += rounds
         self._moved.set()
         self._moved = trio.Event()
 
 
 async def asked(hand: VerifierHand, count: int, clause: str = "L-6") -> None:
-    """Waits for the verifier's VERIFY of that number."""
+    """Wait until the verifier has received ``count`` VERIFY messages."""
     await hand.until(lambda: len(hand.requests) >= count, clause, f"{hand.peer.name} gets no VERIFY number {count}")
 
 
 async def under_way(t: LiveTestee, session: Session, brake: Brake, **options: Any) -> tuple[VerifierHand, Stream]:
-    """A session whose verifier has the VERIFY at which ``brake`` stops it. ``options``: of that verifier."""
+    """Run a session up to the VERIFY at which ``brake`` pauses it. ``options`` go to the mock verifier."""
     hand = await hands.verifier(t, session.model, twist=brake, **options)
     stream = await open_stream(t, session)
     await stream.start()
@@ -71,7 +71,7 @@ async def under_way(t: LiveTestee, session: Session, brake: Brake, **options: An
 
 
 async def answering(t: LiveTestee, answer: Error | dict[str, Any], **options: Any) -> VerifierHand:
-    """A verifier that offers the case's own model, and answers ASSIGN with an ERROR or with other fields."""
+    """Connect a verifier for the case's own model that answers ASSIGN with an ERROR or with overridden fields."""
 
     async def take(_: Assign) -> Error | Assigned:
         return answer if isinstance(answer, Error) else replace(hand.assigned(), **answer)
@@ -81,24 +81,24 @@ async def answering(t: LiveTestee, answer: Error | dict[str, Any], **options: An
 
 
 async def turned_down(hand: VerifierHand, clause: str, *codes: ErrorCode) -> None:
-    """The verifier's ASSIGNED is refused with one of these codes."""
-    await hand.until(lambda: bool(hand.errors or hand.requests), clause, "ASSIGNED of another target is not refused")
+    """Check that the leader refuses the verifier's ASSIGNED with one of ``codes``."""
+    await hand.until(lambda: bool(hand.errors or hand.requests), clause, "ASSIGNED for a wrong target is not refused")
     wanted = " or ".join(code.name for code in codes)
     if hand.requests:
-        raise Failed(clause, "a verifier that answered with another target is asked to verify", wanted, "VERIFY")
+        raise Failed(clause, "a verifier that answered with a wrong target gets VERIFY", wanted, "VERIFY")
     if hand.errors[0].code not in codes:
-        raise Failed(clause, "ASSIGNED of another target is refused with another code", wanted, hand.errors[0])
+        raise Failed(clause, "ASSIGNED for a wrong target is refused with the wrong code", wanted, hand.errors[0])
 
 
 def engaged(peer: Peer) -> bool:
-    """Whether the leader has given this peer a session, and not let go of it since."""
+    """Return whether the leader has given this peer a session that is still open."""
     opened = {each.frame.channel for each in peer.arrivals if isinstance(each.message, Assign | Attach)}
     closed = {each.frame.channel for each in peer.arrivals if isinstance(each.message, Release | Detach | Error)}
     return bool(opened - closed)
 
 
 def shun(t: LiveTestee, peer: Peer, clause: str, why: str, kinds: tuple[type, ...] = (Assign, Attach)) -> None:
-    """The case fails as soon as ``peer`` is given a session."""
+    """Fail the case as soon as ``peer`` is given a session."""
 
     async def watch() -> None:
         if (opened := await peer.next_opening(*kinds)) is not None:
@@ -108,7 +108,7 @@ def shun(t: LiveTestee, peer: Peer, clause: str, why: str, kinds: tuple[type, ..
 
 
 async def broken_off(stream: Stream, clause: str, code: ErrorCode, within: float | None = None) -> None:
-    """Behind whatever blocks are on their way the session ends with this ERROR."""
+    """Check that the session ends with this ERROR, after any blocks in flight."""
     with trio.move_on_after(stream.peer.trial.seconds(within or 5.0)):
         while (arrival := await stream.peer.next(stream.channel)) is not None:
             if not isinstance(arrival.message, Block):

@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from conformance.live.peer import Peer
 
 AMPLE = 32
-"""With room for this many sessions, cases run in parallel."""
+"""Session capacity from which cases run in parallel."""
 SETTLE_S = 0.1
-"""Time for the node to notice that the previous case has closed its links."""
+"""Seconds for the node to notice that the previous case has closed its links."""
 
 
 class SessionLimit:
@@ -33,9 +33,9 @@ class SessionLimit:
         self._announced: int | None = None
         self._listened = self._scarce = False
         self._most = 1
-        """the most sessions that a single case has held; a node must take at least one"""
+        """The most sessions that a single case has held. A node must accept at least one."""
         self._refused_at: dict[Trial, int] = {}
-        """sessions that a case held when it was last refused"""
+        """Number of sessions that each case held when it was last refused."""
         self._turn = trio.Semaphore(1)
         self._owner: Trial | None = None
 
@@ -55,7 +55,7 @@ class SessionLimit:
                 self._refused_at[peer.trial] = self._held(peer.trial)
 
     async def take_turn(self, trial: Trial) -> None:
-        """If room is scarce, wait until no other case uses the node. :meth:`leave` ends the turn."""
+        """If capacity is scarce, wait until no other case uses the node. :meth:`leave` ends the turn."""
         if self._scarce and self._owner is not trial:
             with trial.paused():
                 await self._turn.acquire()

@@ -1,7 +1,7 @@
-"""A session that a case takes through its rounds one by one: each VERDICT waits until the case lets it go.
+"""Step a leader through a session round by round: each VERDICT is withheld until the case releases it.
 
-So a case knows where the leader's root is when a proposal arrives, however slow the machine is. The first VERIFY has
-no drafts, so the first step is one token.
+A case therefore knows where the leader's root is when a proposal arrives, however slow the machine is. The first VERIFY
+has no drafts, so the first step is one token.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ from dsdproto.wire.messages import Advance, Attach, Attached, Close, Detach, End
 
 Prefix = tuple[int, ...]
 CAUSES = ("stale", "wrong", "late", "duplicate", "too_deep", "evicted", "orphan", "unverified")
-"""Registry "waste causes"."""
+"""Names of the registry "waste causes", in order."""
 LIKELY = 4
 """A score that makes a node worth verifying."""
 
 
 @dataclass
 class Puppet:
-    """A drafter that says what the case tells it to."""
+    """A mock drafter that sends only what the case tells it to."""
 
     seat: DraftSession
     greatest: int
-    """credit that was announced"""
+    """The greatest credit that the leader has announced."""
     error: Error | None = None
 
     @property
@@ -44,11 +44,11 @@ class Puppet:
 
     @property
     def room(self) -> int:
-        """Nodes that the leader has to take (clause D-6)."""
+        """Number of further draft nodes that the leader must accept (clause D-6)."""
         return self.greatest - self.seat.outstanding
 
     async def say(self, message: Any, *, wild: bool = False) -> None:
-        """Returns when the leader has taken it in."""
+        """Send a message and wait until the leader has processed it."""
         await self.peer.send(message, self.seat.channel, wild=wild)
         await self.hear()
 
@@ -56,7 +56,7 @@ class Puppet:
         await self.say(Attached(model=self.peer.hello.models[0].name))
 
     def proposal(self, base: Prefix, tokens: Prefix, parents: Prefix | None = None, score: int = LIKELY) -> Propose:
-        """The PROPOSE that is sent next; its nodes get their numbers (clause D-4)."""
+        """Build the next PROPOSE and number its nodes (clause D-4)."""
         paths = [base]
         for token, parent in zip(tokens, parents or range(len(tokens))):
             paths.append((*paths[parent], token))
@@ -73,19 +73,19 @@ class Puppet:
         await self.say(self.proposal(base, tokens, parents, score))
 
     async def misname(self, base: Prefix, position: int, tokens: Prefix) -> None:
-        """Nodes below the digest of ``base`` at another position. They have numbers, and hang nowhere."""
+        """Propose below the digest of ``base`` with a wrong position. The nodes are numbered but have no valid path."""
         message = replace(self.proposal(base, tokens), position=position)
         self.seat.nodes[-len(tokens) :] = [()] * len(tokens)
         await self.say(message)
 
     async def hear(self) -> None:
-        """Follows what the leader has said so far."""
+        """Process everything that the leader has sent so far."""
         await self.peer.alive("H-2")
         while self.peer.waiting(self.seat.channel):
             await self._next()
 
     async def over(self) -> None:
-        """Until the leader has closed the channel."""
+        """Wait until the leader has closed the channel."""
         while self.error is None and self.seat.detached is None:
             await self._next()
 
@@ -99,10 +99,10 @@ class Puppet:
             case Error() as error:
                 self.error = error
             case other:
-                raise Failed("D-9", "a leader answers a drafter", "ADVANCE or DETACH", described(other))
+                raise Failed("D-9", "unexpected message to a drafter", "ADVANCE or DETACH", described(other))
 
     def need(self, nodes: int) -> None:
-        """Raises Skipped where the leader gives less credit."""
+        """Raise Skipped if fewer than ``nodes`` of credit are left."""
         if self.room < nodes:
             raise Skipped(f"the case needs a credit of {nodes}, and the leader leaves {self.room}")
 
@@ -111,19 +111,19 @@ class Puppet:
         self.seat.detached = last.reason if isinstance(last, Detach) else -1
 
     async def refused(self, clause: str, *codes: ErrorCode) -> None:
-        """The leader ends this channel with one of these codes, and the link goes on."""
+        """Check that the leader closes this channel with one of ``codes`` and keeps the link."""
         with trio.move_on_after(self.peer.trial.seconds()):
             await self.over()
         if self.error is None or self.error.code not in codes:
             wanted = " or ".join(code.name for code in codes)
             got = "no ERROR" if self.error is None else described(self.error)
-            raise Failed(clause, "what a drafter may not do is not refused as it has to be", wanted, got)
+            raise Failed(clause, "a drafter's violation is not refused with the required code", wanted, got)
         await self.peer.alive("E-3")
 
 
 @dataclass
 class Stepping:
-    """``verified`` has the prefix that the leader was given verdicts for."""
+    """A session that the case advances one verdict at a time. ``verified`` holds the verified prefix."""
 
     t: LiveTestee
     verified: Session
@@ -131,7 +131,7 @@ class Stepping:
     stream: Stream = field(init=False)
     puppets: list[Puppet] = field(default_factory=list)
     accepted: int = 0
-    """nodes that verdicts took from the trees of their VERIFY"""
+    """Number of draft nodes that verdicts have accepted."""
     _go: trio.Semaphore = field(default_factory=lambda: trio.Semaphore(0))
 
     @property
@@ -149,7 +149,7 @@ class Stepping:
         return right
 
     async def drafter(self, *, answers: bool = True) -> Puppet:
-        """One more, which was sent ATTACH."""
+        """Connect another drafter and wait for its ATTACH."""
         model = self.verified.model.drafter(60_000, len(self.puppets) + 1)
         peer = await self.t.connect(Role.DRAFTER, models=(model.offer(),))
         channel, attach = await peer.opening(Attach, "L-12")
@@ -162,7 +162,7 @@ class Stepping:
         return puppet
 
     async def step(self, count: int = 1) -> None:
-        """The VERDICT goes out, and the next VERIFY has come. The stream must not end with it."""
+        """Release a VERDICT and wait for the next VERIFY, ``count`` times. The stream must not end meanwhile."""
         requests = self.verifier.requests
         for _ in range(count):
             asked = requests[-1]
@@ -175,7 +175,7 @@ class Stepping:
                 await puppet.hear()
 
     async def close(self, clause: str = "D-9") -> End:
-        """Ends the session. Nobody who is still attached was refused, which would break ``clause``."""
+        """End the session. Fail with ``clause`` if a drafter that was still attached got an ERROR."""
         stream = self.stream
         await stream.peer.send(Close(), stream.channel)
         while not isinstance(message := (await stream.peer.anything(stream.channel, "S-15", "END")).message, End):
@@ -183,23 +183,23 @@ class Stepping:
         for puppet in self.puppets:
             await puppet.over()
             if puppet.error is not None:
-                raise Failed(clause, "a drafter that keeps the rules is refused", "DETACH", described(puppet.error))
+                raise Failed(clause, "a conforming drafter is refused", "DETACH", described(puppet.error))
         return message
 
     async def books(self) -> Stats:
-        """Ends the session, and gives its books, which have to balance. Raises Skipped where END shows none."""
+        """End the session and return its `stats`, which must add up. Raise Skipped if END has none."""
         stats = (await self.close()).stats
         if stats is None or len(stats.waste) < len(CAUSES):
-            raise Skipped("END does not tell what became of the drafts")
+            raise Skipped("END has no `stats` with all waste causes")
         drafted = sum(len(puppet.seat.nodes) for puppet in self.puppets)
         if (stats.drafted, stats.accepted + sum(stats.waste)) != (drafted, drafted):
-            said = "not every drafted token ends in exactly one place"
+            said = "`stats` does not count each drafted token exactly once"
             raise Failed("TRIE-9", said, f"{drafted} drafted, and as many accepted or wasted", described(stats))
         return stats
 
 
 async def stepping(t: LiveTestee, *, origins: bool = False) -> Stepping:
-    """A session whose first VERIFY waits for its VERDICT."""
+    """Start a session and wait for its first VERIFY."""
     made = Stepping(t, solo(t, max_tokens=400))
     await made.begin(origins)
     return made

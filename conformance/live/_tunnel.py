@@ -15,11 +15,11 @@ from conformance.verdict import Failed
 
 PATH, SUBPROTOCOL = "/dsdp/link", "dsdp.tls.1"
 SIZES = (0, 1, 2, 5, 60, 125, 126, 1000)
-"""Of fragments, in bytes. From 126 on, a length is written in another way."""
+"""Fragment sizes in bytes. Lengths from 126 up use a different encoding."""
 
 
 class Tunnel(trio.abc.Stream):
-    """:param side: the suite's, in HTTP."""
+    """A byte stream over a WebSocket. ``side`` says whether the suite is the HTTP client or server."""
 
     def __init__(self, transport: trio.SocketStream, side: ConnectionType, rng: random.Random) -> None:
         self.socket = transport.socket
@@ -33,25 +33,25 @@ class Tunnel(trio.abc.Stream):
     async def ask(
         self, host: str, subprotocols: Sequence[str], headers: Sequence[tuple[bytes, bytes]] = ()
     ) -> events.AcceptConnection | None:
-        """The handshake of a client, which offers compression as browsers do. None: it got no WebSocket."""
+        """Do the client handshake, offering compression as browsers do. Return None if it is not accepted."""
         offers = [PerMessageDeflate()]
         await self.tell(events.Request(host, PATH, [*offers], [*headers], [*subprotocols]))
         answer = await self.hear()
         return answer if isinstance(answer, events.AcceptConnection) else None
 
     async def hold(self) -> None:
-        """Keeps the connection until the case ends."""
+        """Keep the connection open until the case ends."""
         async with self._transport:
             await trio.sleep_forever()
 
     async def tell(self, *said: events.Event) -> None:
-        """Nothing is sent once the testee has closed the WebSocket."""
+        """Send events, unless the node has closed the WebSocket."""
         async with self._writing:
             if not self._over:
                 await self._transport.send_all(b"".join(map(self._machine.send, said)))
 
     async def hear(self) -> events.Event | None:
-        """The next event; None: the testee has hung up, or speaks something else."""
+        """Return the next event, or None if the node has disconnected or does not speak WebSocket."""
         try:
             while (event := next(self._machine.events(), None)) is None:
                 if not (data := await self._transport.receive_some(CHUNK)):
@@ -82,7 +82,7 @@ class Tunnel(trio.abc.Stream):
                 case events.Ping() as ping:
                     await self.tell(ping.response())
                 case events.TextMessage():
-                    raise Failed("W-1", "the testee sends a text message", "binary messages", "text")
+                    raise Failed("W-1", "the node sends a WebSocket text message", "binary messages", "text")
         taken = self._unread[:max_bytes]
         self._unread = self._unread[len(taken) :]
         return taken

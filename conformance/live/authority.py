@@ -53,7 +53,7 @@ class Guest:
                     return await self._listener.accept()
         timed = waiting.cancelled_caught
         if clause != DOOR:
-            raise Failed(clause, "the newcomer does not try the token's next address", "a connection", timed=timed)
+            raise Failed(clause, "the joining node does not try the token's next address", "a connection", timed=timed)
         raise self.command.broken("did not dial the address in its token", "a connection", timed=timed)
 
     async def arrives(self, host: ssl.SSLContext | None = None, transport: Stream | None = None) -> Line | None:
@@ -76,30 +76,28 @@ class Guest:
                 await trio.aclose_forcefully(stream)
                 return None
             return Line("authority", trial, stream, Join)
-        raise self.command.broken("dials, and does not finish the TLS handshake", "TLS", timed=True)
+        raise self.command.broken("dials but does not finish the TLS handshake", "TLS", timed=True)
 
     async def asks(self, transport: Stream | None = None) -> tuple[Line, Join]:
         """It arrives at the authority and says JOIN, as clauses J-2, J-3 and J-5 have it."""
         trial = self.t.trial
         line = await self.arrives(transport=transport)
         if line is None:
-            raise Failed(
-                "J-3", "the newcomer does not talk to the authority that its token pins", "a connection", "none"
-            )
+            raise Failed("J-3", "the joining node does not talk to the CA that its token pins", "a connection", "none")
         chosen = line.stream.selected_alpn_protocol()
-        trial.expect("J-2", "the newcomer offers another protocol", ALPN_JOIN, chosen)
-        join = await line.expect("J-3", "the newcomer does not ask to join")
-        trial.expect("J-3", "JOIN names another secret id", self.token.secret_id, join.secret_id)
-        trial.expect("J-3", "JOIN names another secret", self.token.secret, join.secret)
+        trial.expect("J-2", "the joining node offers the wrong ALPN protocol", ALPN_JOIN, chosen)
+        join = await line.expect("J-3", "the joining node sends no JOIN")
+        trial.expect("J-3", "JOIN has the wrong secret id", self.token.secret_id, join.secret_id)
+        trial.expect("J-3", "JOIN has the wrong secret", self.token.secret, join.secret)
         try:
             key = load_spki(join.public_key)
         except IdentityError as error:
-            raise Failed("J-5", f"the newcomer's key is of no use: {error}", "P-256", join.public_key) from error
+            raise Failed("J-5", f"the joining node's key is unusable: {error}", "P-256", join.public_key) from error
         payload = join_payload(join.secret_id, join.secret, join.public_key)
         if not verify(key, JOIN_CONTEXT, payload, join.proof):
-            raise Failed("J-5", "the proof is no signature by the newcomer's key", payload, join.proof)
+            raise Failed("J-5", "the proof is not a signature by the joining node's key", payload, join.proof)
         if not NAME.fullmatch(join.name):
-            raise Failed("J-5", "the newcomer's name is none", f"1 to 48 of {NAMES}", join.name)
+            raise Failed("J-5", "the name in JOIN is invalid", f"1 to 48 of {NAMES}", join.name)
         return line, join
 
     async def no_more(self) -> None:
@@ -118,11 +116,11 @@ class Guest:
     async def _left(self, clause: str, said: str, good: bool) -> None:
         status = await self.command.status()
         if status is None:
-            raise self.command.broken("does not end", "its end", timed=True)
+            raise self.command.broken("does not exit", "an exit", timed=True)
         if (status == 0) is not good:
             for line in list(self.command.lines)[-6:]:
-                self.t.trial.note(f"it said: {line}")
-            raise Failed(clause, said, "status 0" if good else "another status than 0", f"status {status}")
+                self.t.trial.note(f"command output: {line}")
+            raise Failed(clause, said, "status 0" if good else "a nonzero status", f"status {status}")
 
 
 class NewcomerTestee:
@@ -194,7 +192,7 @@ class NewcomerTestee:
     def stored(self, *certificates: bytes) -> list[str]:
         """Files of the home that hold one of these certificates, as DER or as PEM."""
         if self.home is None:
-            self.trial.note("what the newcomer stores is not looked at: --join-command has no {home}")
+            self.trial.note("the joining node's files are not checked: --join-command has no {home}")
             return []
         found = []
         for path in sorted(self.home.rglob("*")):
@@ -210,4 +208,4 @@ class NewcomerTestee:
             line, join = await guest.asks()
             await line.send(self.answer(join))
             await line.close()
-            await guest.joined("J-7", "a newcomer that was let in does not say so")
+            await guest.joined("J-7", "the joining node was admitted but does not report success")

@@ -76,9 +76,9 @@ class Attachment:
                     continue
                 if site is not None and not site.drafts and not self.nodes:
                     site.drafts = False
-                    raise Unsupported("the drafter proposes nothing; that is a SHOULD (D-16)") from None
+                    raise Unsupported("the drafter proposes nothing; proposing is only a SHOULD (D-16)") from None
                 if self._looks_up:
-                    raise Unsupported("the drafter has no guess here; that is its own affair (D-11)") from None
+                    raise Unsupported("the drafter has no draft here, which is legal (D-11)") from None
                 found = silence.finding
                 raise Failed("D-16", found.said, found.wanted, found.got, timed=True) from None
             if site is not None:
@@ -130,7 +130,7 @@ class Attachment:
                 return await self.peer.refused(self.channel, clause, *codes)
             nodes += len(arrival.message.tokens)
             if nodes > CREDIT_AT_MOST:
-                raise Failed(clause, "the drafter goes on as if nothing had been wrong", "ERROR", arrival.message)
+                raise Failed(clause, "the drafter continues after the violation", "ERROR", arrival.message)
 
     async def gather(self, count: int) -> None:
         """Until that many nodes are outstanding."""

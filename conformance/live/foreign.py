@@ -1,8 +1,8 @@
-"""Models that are not TM-1: a node may offer any, and no clause asks for another.
+"""Support for models other than TM-1. A node may offer any model; no clause requires a particular one.
 
-Of a drafter the suite needs the vocabulary alone (clause D-2): a contract names it by size and digest, and what its
-tokens mean is nobody's affair here. In place of a target the suite says a :class:`Refrain`. What asks for the next
-token of the testee's own model is :class:`~conformance.verdict.Unsupported`, as only TM-1 has an exact answer.
+To test a drafter, the suite needs only the size and digest of its vocabulary (clause D-2), not what the tokens mean. A
+:class:`Refrain` stands in for the target. Cases that need the next token of the node's own model are
+:class:`~conformance.verdict.Unsupported`, because the suite can only compute TM-1 exactly.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ from dsdproto.wire.messages import ModelOffer
 
 PERIOD, TIMES = 7, 3
 ZERO = 0
-"""As float32 bits: the logit of a token that is the only one."""
+"""The logit of a row's only token, as float32 bits."""
 
 
 @dataclass(frozen=True)
 class Refrain(Model):
-    """A text that comes back every :data:`PERIOD` tokens: whoever looks up what followed last time guesses right.
+    """A mock target that repeats every :data:`PERIOD` tokens, so that n-gram lookup predicts it.
 
-    :param vocabulary: its digest (clause S-11). ``v`` is its size.
-    :param title: the name of the target that it stands for; empty: any.
+    :param vocabulary: the vocabulary's digest (clause S-11). ``v`` is its size.
+    :param title: the name of the target that it stands for, or empty for any.
     """
 
     vocabulary: bytes = b""
     title: str = ""
     claimed: bytes = NO_PROFILE
-    """its numeric profile"""
+    """The numeric profile that it claims."""
 
     @property
     def name(self) -> str:
@@ -66,7 +66,7 @@ class Refrain(Model):
 
 @dataclass(frozen=True)
 class Foreign(Model):
-    """A model that the testee offers and the suite does not have."""
+    """A model that the node under test offers and the suite does not have."""
 
     offered: ModelOffer | None = None
 
@@ -101,16 +101,16 @@ class Foreign(Model):
 
     @property
     def target(self) -> Model:
-        """Of a drafter, what the suite says in the target's place."""
+        """The model itself, or for a drafter the mock target that the suite uses with it."""
         return Refrain(self.v, vocabulary=self.digest) if self.offer_made.role == Role.DRAFTER else self
 
     def row(self, prefix: tuple[int, ...]) -> dict[int, int]:
         role = Role(self.offer_made.role).name.lower()
-        raise Unsupported(f"only of a TM-1 model the suite knows what it says, and this {role} offers none (S-TM1-5)")
+        raise Unsupported(f"the suite can only predict TM-1 models, and this {role} offers none (S-TM1-5)")
 
 
 def offered(offers: Iterable[ModelOffer], role: Role) -> Model | None:
-    """The model by which a role is tested: one of TM-1 if there is any, else the first; None: no offer."""
+    """Return the model to test a role with: a TM-1 model if offered, else the first offer, else None."""
     mine = [offer for offer in offers if offer.role == role]
     for offer in mine:
         try:

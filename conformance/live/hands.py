@@ -129,7 +129,7 @@ class VerifierHand:
                 case _:
                     raise Failed(
                         "V-1",
-                        "a leader says something else on a verify channel",
+                        "the leader sends an unexpected message on a verify channel",
                         "VERIFY or RELEASE",
                         described(message),
                     )
@@ -156,9 +156,9 @@ class VerifierHand:
             raise Failed("V-14", said, (session.position, session.short), (message.position, message.base))
         for token in message.tokens:
             if session.finish_at(session.tokens) is not None:
-                raise Failed("V-14", "FOLLOW goes on behind the end of the stream", "RELEASE", described(message))
+                raise Failed("V-14", "FOLLOW continues past the end of the stream", "RELEASE", described(message))
             if token != session.say(session.tokens):
-                said = f"FOLLOW has another token at position {session.position} than the target says"
+                said = f"FOLLOW differs from the target's token at position {session.position}"
                 raise Failed("S-17", said, session.say(session.tokens), token)
             session.extend((token,))
 
@@ -300,16 +300,16 @@ class DraftSession:
         path = root
         if advance.ref:
             if advance.ref > len(self.nodes):
-                raise Failed("D-7", "`ref` is no node of this channel", f"1 to {len(self.nodes)}", advance.ref)
+                raise Failed("D-7", "`ref` is not a node of this channel", f"1 to {len(self.nodes)}", advance.ref)
             path = self.nodes[advance.ref - 1]
             if len(path) <= len(root) or path[: len(root)] != root:
-                raise Failed("D-7", "`ref` does not hang below the last announced prefix", len(root), advance.ref)
+                raise Failed("D-7", "`ref` does not descend from the last announced prefix", len(root), advance.ref)
         path = (*path, *advance.tokens)
         if advance.position != len(path):
             raise Failed("D-7", "`position` is not where the path ends", len(path), advance.position)
         for position in range(len(root), len(path)):
             if path[position] != self.session.say(path[:position]):
-                said = f"the verified prefix holds another token at position {position} than the target says"
+                said = f"the verified prefix differs from the target's token at position {position}"
                 raise Failed("S-17", said, self.session.say(path[:position]), path[position])
         self.session.extend(path[len(root) :])
         if advance.credit is not None:
@@ -397,7 +397,7 @@ class DrafterHand:
                 case other:
                     raise Failed(
                         "D-1",
-                        "a leader says something else on a draft channel",
+                        "the leader sends an unexpected message on a draft channel",
                         "ADVANCE or DETACH",
                         described(other),
                     )
@@ -406,7 +406,7 @@ class DrafterHand:
         tokens = session.prompt
         for token in attach.committed:
             if token != session.say(tokens):
-                raise Failed("S-17", "`committed` of ATTACH is not what the target says", session.say(tokens), token)
+                raise Failed("S-17", "`committed` of ATTACH is not the target's stream", session.say(tokens), token)
             tokens = (*tokens, token)
         if attach.width > 1 and Feature.TREES not in self.peer.features:
             raise Failed("D-15", "ATTACH asks for trees without the feature TREES", 1, attach.width)
@@ -426,11 +426,9 @@ async def drafter(
 def same_contract(assign: Assign | Attach, session: Session) -> None:
     """The contract is handed on unchanged (clause S-12)."""
     if encode_payload(assign.contract) != session.contract_bytes:
-        raise Failed(
-            "S-12", "the contract was changed on its way", session.contract_bytes, encode_payload(assign.contract)
-        )
+        raise Failed("S-12", "the contract was altered", session.contract_bytes, encode_payload(assign.contract))
     if assign.session != session.id:
-        raise Failed("S-13", "the session has another id at another plane", session.id, assign.session)
+        raise Failed("S-13", "the session id differs between planes", session.id, assign.session)
 
 
 ENDED = int(DetachReason.SESSION_ENDED)

@@ -108,7 +108,7 @@ class Line:
         """Bytes as they come; none: the connection ended, see :attr:`ended`. Waits without a bound."""
         try:
             data = bytes(await self.stream.receive_some(CHUNK))
-            self.ended = "" if data else "closed by the testee"
+            self.ended = "" if data else "closed by the node"
         except (trio.BrokenResourceError, OSError) as error:
             data, self.ended = b"", why(error)[0]
         except trio.ClosedResourceError:
@@ -126,7 +126,7 @@ class Line:
                     return None
                 self._take(data)
             return self._inbox.pop(0)
-        said = f"{self.name} waits for {name_of(self.due)} or ERROR, and nothing came within {seconds:.1f} s"
+        said = f"{self.name} expected {name_of(self.due)} or ERROR, but nothing came within {seconds:.1f} s"
         raise Failed(clause, said, f"{name_of(self.due)} or ERROR", "nothing", timed=True)
 
     def _take(self, data: bytes) -> None:
@@ -136,7 +136,7 @@ class Line:
                 message = decode_message(frame)
                 if message is None:
                     if frame.type in GREASE_TYPES:
-                        said = "the testee sends grease on a joining connection"
+                        said = "the node sends grease on a joining connection"
                         raise Failed("J-10", said, "no grease", encode_frame(*frame)[:64])
                     if frame.type not in PRIVATE_TYPES:
                         raise Failed("R-2", f"frame type {frame.type:#04x} is neither assigned nor private")
@@ -144,13 +144,13 @@ class Line:
                 if type(message) not in (self.due, Error) or frame.channel != 0:
                     got = f"{name_of(type(message))} on channel {frame.channel}"
                     wanted = f"{name_of(self.due)} or ERROR, on channel 0"
-                    raise Failed("J-2", "the testee sends what has no place on a joining connection", wanted, got)
+                    raise Failed("J-2", "the node sends a message that is illegal on a joining connection", wanted, got)
                 if isinstance(message, Error):
                     judge_error(self.trial, message, secrets=self.secrets)
                 self._inbox.append(message)
         except PeerError as error:
             self.trial.wire.received(self.name, data, "not to be read")
-            said = f"the testee sends what must be refused: {error.text}"
+            said = f"the node sends invalid data: {error.text}"
             raise Failed(error.clause, said, "", data[:64]) from error
 
     async def expect(self, clause: str, said: str, within: float = STEP_SECONDS) -> Any:
@@ -165,4 +165,4 @@ class Line:
         """The testee closes, and says nothing more."""
         message = await self.next(clause, within)
         if message is not None:
-            raise Failed(clause, "the testee says more than its one message", "the end", described(message))
+            raise Failed(clause, "the node sends more than one message", "a close", described(message))

@@ -1,4 +1,4 @@
-"""Where :class:`conformance.referee.Judge` stood before."""
+"""The former import path of :class:`conformance.referee.Judge`."""
 
 from conformance.referee import Judge
 

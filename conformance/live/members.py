@@ -96,7 +96,7 @@ class MemberHand:
                         height, first = prepare.height, False
                         self.log, self.label, self.finish = base, (prepare.view, height), prepare.finish
                     else:
-                        said = "view or height of PREPARE do not go on from the best log"
+                        said = "view or height of PREPARE does not continue from the best log"
                         raise Failed("Q-32", said, (enlist.view, height + 1), (prepare.view, prepare.height))
                     self.prepares.append(prepare)
                     vote = Vote(view=prepare.view, height=prepare.height, digest=prepare.digest)
@@ -118,17 +118,17 @@ class MemberHand:
                     self.note()
                     return
                 case other:
-                    said = "a leader says something else on a commit channel"
+                    said = "the leader sends an unexpected message on a commit channel"
                     raise Failed("Q-10", said, "PREPARE, COMMIT or DISMISS", described(other))
 
     def _judge_enlist(self, enlist: Enlist) -> None:
         ids = [enlist.group[i : i + 32] for i in range(0, len(enlist.group), 32)]
         if len(ids) % 2 == 0 or len(set(ids)) != len(ids):
             raise Failed(
-                "Q-1", "the group is no odd number of different ids", "odd, different", [i.hex()[:8] for i in ids]
+                "Q-1", "`group` is not an odd number of unique ids", "odd, different", [i.hex()[:8] for i in ids]
             )
         if ids[enlist.view % len(ids)] != self.peer.peer_id:
-            raise Failed("Q-2", "the testee asks for a view that is not its own", self.peer.peer_id, enlist.view)
+            raise Failed("Q-2", "ENLIST for a view that the sender does not lead", self.peer.peer_id, enlist.view)
         if self.peer.identity.node_id not in ids:
             raise Failed("Q-11", "ENLIST to a node that is not in the group", "a member", self.peer.identity.node_id)
         if enlist.committed < len(enlist.contract.prompt):
@@ -148,7 +148,7 @@ class MemberHand:
         end = base + prepare.tokens
         if prepare.digest != session.digest_of(end):
             raise Failed(
-                "Q-25", "base and tokens do not give the digest of PREPARE", session.digest_of(end), prepare.digest
+                "Q-25", "the digest of PREPARE does not match base and tokens", session.digest_of(end), prepare.digest
             )
         for position in range(len(log) if first else len(base), len(end)):
             right = session.say(end[:position])

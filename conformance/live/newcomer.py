@@ -32,7 +32,7 @@ class NoService(Failed):
     """Nobody answers at the addresses of a token, or the connection is refused."""
 
     def __init__(self, said: str, *, timed: bool = False) -> None:
-        super().__init__("J-3", said, "a TLS connection with the authority", "none", timed=timed)
+        super().__init__("J-3", said, "a TLS connection with the CA", "none", timed=timed)
 
 
 def new_key() -> Key:
@@ -80,9 +80,9 @@ class AuthorityTestee:
         except IdentityError as error:
             raise Failed("J-1", f"the token cannot be read: {error}", "a token", text[:24]) from error
         pinned = found.authority[:16]
-        self.trial.expect("T-3", "the token's cluster id is not that of its authority", pinned, found.cluster)
+        self.trial.expect("T-3", "the token's cluster id is not that of its CA", pinned, found.cluster)
         if self._token is not None and found.authority != self._token.authority:
-            raise command.broken("made a second token for another authority", "one authority")
+            raise command.broken("made a second token for another CA", "one CA")
         self._token = found
         return found
 
@@ -98,7 +98,7 @@ class AuthorityTestee:
             except (OSError, DsdpError, trio.TooSlowError) as error:
                 reasons.append(f"{address}: {str(error) or 'no answer'}")
                 timed |= isinstance(error, trio.TooSlowError)
-        raise NoService(f"the token's addresses lead nowhere: {'; '.join(reasons)}", timed=timed)
+        raise NoService(f"none of the token's addresses is reachable: {'; '.join(reasons)}", timed=timed)
 
     async def visit(self, token: JoinToken, *, alpn: str | None = ALPN_JOIN) -> Line:
         """A TLS connection, as clause J-3 has it for the client; the other side is the authority that the token pins.
@@ -155,9 +155,9 @@ class AuthorityTestee:
             found = node_id_of(authority.public_key())  # type: ignore[arg-type]
             certificate.verify_directly_issued_by(authority)
         except (ValueError, TypeError, InvalidSignature, IdentityError) as error:
-            said = f"the certificates of JOINED do not hold: {error or 'the signature is not the authority’s'}"
-            raise Failed("J-7", said, "a certificate issued by the authority", joined.certificate) from error
-        said = "JOINED has the certificate of another authority than the token pins"
+            said = f"the certificates of JOINED are invalid: {error or 'the signature is not the authority’s'}"
+            raise Failed("J-7", said, "a certificate issued by the CA", joined.certificate) from error
+        said = "JOINED has the certificate of a CA that the token does not pin"
         self.trial.expect("J-7", said, self._token.authority, found)
         self.trial.expect("J-7", "JOINED names another cluster", self._token.cluster, joined.cluster)
         return certificate
@@ -200,4 +200,4 @@ class AuthorityTestee:
         """The token of the case is still good, on a fresh connection."""
         assert self._token is not None
         line = await self.visit(self._token)
-        await self.admitted(line, request(self._token), "J-6", "the token is still good, but nobody gets in with it")
+        await self.admitted(line, request(self._token), "J-6", "a token that should still be valid is refused")

@@ -328,7 +328,7 @@ class Peer:
         if their.node_id != self.peer_id:
             said = "the node id of HELLO is not that of the certificate"
             raise Failed("T-6", said, self.peer_id, their.node_id)
-        self.trial.expect("C-5", "the testee's HELLO names another cluster", self.identity.cluster, their.cluster)
+        self.trial.expect("C-5", "the node's HELLO names another cluster", self.identity.cluster, their.cluster)
         return their
 
     async def greet(self, *, pieces: int = 0) -> Hello:
@@ -342,7 +342,7 @@ class Peer:
             await self.meet()
         ready = await self.expect(Ready, 0, "C-3")
         self.trial.expect(
-            "C-6", "READY has another digest than the two HELLO messages give", self.negotiated(), ready.negotiated
+            "C-6", "the digest in READY does not match the two HELLO messages", self.negotiated(), ready.negotiated
         )
         if not self.dialer:
             await self.say_ready(pieces=pieces)
@@ -364,19 +364,19 @@ class Peer:
             arrival = await self.next(channel)
             if arrival is None:
                 self._check_own_pace()
-                said = f"{self.name} waits for {name_of(kind)} on channel {channel}, but the connection ended"
+                said = f"{self.name} expected {name_of(kind)} on channel {channel}, but the connection ended"
                 # A node may end a handshake that takes too long, and on a busy machine one does.
                 raise Failed(binding(clause), said, name_of(kind), self.ended, timed=kind is Hello)
             if type(arrival.message) is not kind:
                 self._check_own_pace()
-                said = f"{self.name} waits for {name_of(kind)} on channel {channel}, and something else came"
+                said = f"{self.name} expected {name_of(kind)} on channel {channel}, but something else came"
                 if isinstance(arrival.message, Error) and channel in self._told:
                     told = self._told[channel][-1].partition(" ")[0]
                     said = f"{self.name}: {told} on channel {channel} is refused, though it conforms"
                     no_room = arrival.message.code == ErrorCode.OVERLOADED
                     if no_room and told == "ENLIST":
                         # Sessions stay at a voter for its retention time, so earlier cases may have filled it by right.
-                        raise Skipped("the voter is full, as it may be (Q-63): a run leaves some 350 sessions")
+                        raise Skipped("the voter is full, which is legal (Q-63): a run leaves about 350 sessions")
                     full = self.site.full() if self.site and no_room else ""
                     said += f"; {full}" if full else ""
                 raise Failed(binding(clause), said, name_of(kind), described(arrival.message))
@@ -386,7 +386,7 @@ class Peer:
     def _silence_on(self, channel: int, clause: str, wanted: str, seconds: float) -> Silence:
         """What is said where nothing came: what the testee had been sent belongs to it."""
         told = " | ".join(self._told.get(channel, ()))
-        said = f"{self.name} waits for {wanted} on channel {channel}, and nothing came within {seconds:.1f} s"
+        said = f"{self.name} expected {wanted} on channel {channel}, but nothing came within {seconds:.1f} s"
         return Silence(clause, said, wanted, f"nothing, after it was sent: {told}" if told else "nothing")
 
     def _check_own_pace(self) -> None:
@@ -405,7 +405,7 @@ class Peer:
             since, limit = self._said, 3 * interval
         # What it says now may have crossed what this side said at last.
         took = max(self.trial.elapsed - since, self._silence)
-        return f"the suite itself said nothing for {took:.1f} s: {described(message)}" if took > limit else ""
+        return f"the suite itself sent nothing for {took:.1f} s: {described(message)}" if took > limit else ""
 
     async def next(self, channel: int) -> Arrival | None:
         """The next message on ``channel``, whatever it is; None: the connection ended. Waits without a bound."""
@@ -429,7 +429,7 @@ class Peer:
             arrival = await self.next(channel)
             if arrival is None:
                 self._check_own_pace()
-                said = f"{self.name} waits for {wanted} on channel {channel}, but the connection ended"
+                said = f"{self.name} expected {wanted} on channel {channel}, but the connection ended"
                 raise Failed(clause, said, wanted, self.ended)
             return arrival
         raise self._silence_on(channel, clause, wanted, seconds)
@@ -448,10 +448,10 @@ class Peer:
                         return arrival.frame.channel, arrival.message
                 if self.ended:
                     self._check_own_pace()
-                    said = f"{self.name} waits for {name_of(kind)}, but the connection ended"
+                    said = f"{self.name} expected {name_of(kind)}, but the connection ended"
                     raise Failed(binding(clause), said, name_of(kind), self.ended)
                 await self._pulse.wait()
-        said = f"{self.name} waits for {name_of(kind)}, and it did not come within {seconds:.1f} s"
+        said = f"{self.name} expected {name_of(kind)}, but it did not come within {seconds:.1f} s"
         told = " | ".join(text for texts in self._told.values() for text in texts)
         raise Silence(clause, said, name_of(kind), f"nothing, after it was sent: {told}" if told else "nothing")
 
@@ -472,7 +472,7 @@ class Peer:
         error = await self.expect(Error, channel, clause, within=within)
         if error.code not in codes:
             wanted = " or ".join(code.name for code in codes)
-            raise Failed(clause, "the testee refuses with another code", wanted, described(error))
+            raise Failed(clause, "the node refuses with the wrong code", wanted, described(error))
         if error.code in TIRED:
             self.trial.delays.remove(self._tired(error))  # the case asked for it
         if clause and error.clause != clause:
@@ -493,7 +493,7 @@ class Peer:
             self.check()
             return self.ended
         raise Silence(
-            clause, f"{self.name}: the testee left the connection open", "closed", f"open after {seconds:.1f} s"
+            clause, f"{self.name}: the node left the connection open", "closed", f"open after {seconds:.1f} s"
         )
 
     async def silent(self, channel: int, clause: str, seconds: float = 0.3, but: tuple[type, ...] = ()) -> None:
@@ -503,7 +503,7 @@ class Peer:
                 pass
             self._check_own_pace()
             got = described(arrival.message) if arrival else self.ended
-            raise Failed(clause, f"{self.name}: something came on channel {channel} where nothing may", "nothing", got)
+            raise Failed(clause, f"{self.name}: unexpected message on channel {channel}", "nothing", got)
 
     async def alive(self, clause: str) -> None:
         """PING is answered: the connection stands, and all that was sent before was taken in (clause H-2)."""
@@ -552,7 +552,7 @@ class Peer:
                 if self.judge.left and self.closes:
                     self._close_half()
                 self._wake()
-            self.ended = "closed by the testee"
+            self.ended = "closed by the node"
             if self._decoder.buffered:
                 self.ended += f", {self._decoder.buffered} bytes into a frame"
         except (trio.BrokenResourceError, OSError) as error:

@@ -1,4 +1,4 @@
-"""What every ERROR of the testee has to say, and what none may hold (clause E-1), whatever the case is about."""
+"""Checks applied to every ERROR that the node sends, in any case: required and forbidden contents (clause E-1)."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ OWN_AFFAIR = frozenset(
         ErrorCode.QUORUM_LOST,
     }
 )  # fmt: skip
-"""Codes with which a node refuses nothing that was sent: there need not be a clause that was broken."""
+"""Codes that report the node's own condition rather than a violation, and so need not name a clause."""
 WITH_CONTRACT = frozenset({MessageType.OPEN, MessageType.ATTACH, MessageType.ASSIGN, MessageType.ENLIST})
 TOKEN_BYTES = 3
 A_FEW = 3
-"""Tokens of a prompt in a row that no text holds by chance."""
+"""Number of consecutive prompt tokens that an error text would not contain by chance."""
 
 
 def prompt_of(type_: int, payload: bytes) -> bytes:
-    """The token string of the prompt in an opening message, right or wrong; empty: there is none."""
+    """Return the prompt's token string from an opening message, valid or not, or empty bytes if it has none."""
     if type_ not in WITH_CONTRACT:
         return b""
     try:
@@ -43,21 +43,21 @@ def prompt_of(type_: int, payload: bytes) -> bytes:
 
 
 def faults(error: Error, prompts: Iterable[bytes], secrets: Iterable[bytes] = ()) -> Iterator[Failed]:
-    """:param prompts: as token strings. :param secrets: other bytes that no text may hold."""
+    """Yield the ERROR's violations. Its text must contain none of ``prompts`` (token strings) or ``secrets``."""
     name = ErrorCode(error.code).name if error.code in ErrorCode._value2member_map_ else f"{error.code:#06x}"
     if error.code not in OWN_AFFAIR and not CLAUSE.fullmatch(error.clause):
         said = f"ERROR {name} does not name the clause that was broken"
         yield Failed("E-1", said, "an id such as D-7", error.clause or "an empty text")
     if any(_holds(error.text, prompt) for prompt in prompts):
-        yield Failed("E-1", f"the text of ERROR {name} holds the prompt", "the values that are wrong", error.text)
+        yield Failed("E-1", f"the text of ERROR {name} contains the prompt", "only the invalid values", error.text)
     if any(
         form.lower() in error.text.lower() for secret in secrets for form in (secret.hex(), b64encode(secret).decode())
     ):
-        yield Failed("E-1", f"the text of ERROR {name} holds a secret", "none", error.text)
+        yield Failed("E-1", f"the text of ERROR {name} contains a secret", "none", error.text)
 
 
 def judge_error(trial: Trial, error: Error, prompts: Iterable[bytes] = (), secrets: Iterable[bytes] = ()) -> None:
-    """Puts what is wrong with an ERROR into the trial, which goes on: each thing once."""
+    """Record each of the ERROR's violations in the trial once, without ending the case."""
     told = {(finding.clause, finding.said) for finding in trial.findings}
     for fault in faults(error, prompts, secrets):
         found = fault.finding
@@ -66,7 +66,7 @@ def judge_error(trial: Trial, error: Error, prompts: Iterable[bytes] = (), secre
 
 
 def _holds(text: str, prompt: bytes) -> bool:
-    """Whether a few tokens of the prompt stand in the text one behind the other, as numbers or in hexadecimal."""
+    """Return whether the text contains consecutive tokens of the prompt, in decimal or hexadecimal."""
     tokens = [int.from_bytes(prompt[at : at + TOKEN_BYTES], "big") for at in range(0, len(prompt), TOKEN_BYTES)]
     if len(tokens) < A_FEW:
         return False

@@ -1,4 +1,4 @@
-"""The head's side of the layers plane: a seat at a stage, and rows. Of TM-1 each has one right form."""
+"""A mock head for the layers plane: it takes a seat at a stage and sends rows. TM-1's rows are exactly known."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from dsdproto.wire.messages import Error, Hello, ModelOffer, Passed, Rows, Seat,
 FEATURES = (1, 3, 5, int(Feature.LAYERS))
 SLOTS, CONTEXT = 48, 32
 BUSY = 3.0
-"""Seconds for the testee to notice that the head of the case before is gone."""
+"""Seconds for the stage to notice that the previous case's head is gone."""
 START = reference.context_of([])
 Place = tuple[int, int, int]
-"""place, place of the position before it, token"""
+"""(place, parent's place, token), where a place is a slot of the stage's KV cache."""
 
 
 class _Testee(Protocol):
@@ -30,7 +30,7 @@ class _Testee(Protocol):
 
 
 async def offer_of(t: _Testee) -> ModelOffer:
-    """Layers of a TM-1 target. Raises Unsupported where the testee has none."""
+    """Return the stage's offer of TM-1 layers. Raise Unsupported if it has none."""
     for offer in (await t.hello()).models:
         if offer.role == Role.STAGE:
             try:
@@ -38,12 +38,12 @@ async def offer_of(t: _Testee) -> ModelOffer:
                 return offer
             except NotTestModel:
                 continue
-    raise Unsupported("only of TM-1 the suite knows what layers give (S-TM1-6), and this stage has none of it")
+    raise Unsupported("the suite can only check layers of TM-1 (S-TM1-6), and this stage offers none")
 
 
 @dataclass
 class Seating:
-    """The suite as a head, with its seat at the testee."""
+    """A mock head with a seat at the stage under test."""
 
     peer: Peer
     channel: int
@@ -52,9 +52,9 @@ class Seating:
     last: int
     job: int = 0
     contexts: dict[int, int] = field(default_factory=dict)
-    """by place, what its layers have to keep"""
+    """The state that the stage's layers must hold, by place."""
     due: list[tuple[int, list[int]]] = field(default_factory=list)
-    """rows that are still to come, by job"""
+    """The expected rows of each unanswered job."""
 
     async def ask(self, places: Sequence[Place], **more: Any) -> None:
         """Send positions to be computed."""
@@ -72,11 +72,11 @@ class Seating:
         await self.peer.send(Rows(**message), self.channel)
 
     async def answered(self) -> None:
-        """The next answer is the only right one."""
+        """Check that the next PASSED has exactly the expected rows."""
         passed = await self.peer.expect(Passed, self.channel, "LY-5")
         job, rows = self.due.pop(0)
         if passed.job != job:
-            raise Failed("LY-5", "PASSED names another job than the oldest that is open", job, passed.job)
+            raise Failed("LY-5", "PASSED does not name the oldest unanswered job", job, passed.job)
         said = [int.from_bytes(passed.rows[at : at + 8], "big") for at in range(0, len(passed.rows), 8)]
         if said != rows or len(passed.rows) != 8 * len(rows):
             raise Failed("S-TM1-6", "the rows that leave these layers are wrong", rows, said)
@@ -93,7 +93,7 @@ def seat_of(offer: ModelOffer, **changes: Any) -> Seat:
 
 
 async def seat(t: _Testee, peer: Peer | None = None, **changes: Any) -> Seating:
-    """Take the testee's layers."""
+    """Take a seat for the stage's layers."""
     offer = await offer_of(t)
     message = seat_of(offer, **changes)
     peer = peer or await t.connect(Role.VERIFIER, features=FEATURES)
@@ -105,11 +105,11 @@ async def seat(t: _Testee, peer: Peer | None = None, **changes: Any) -> Seating:
                 break
             await trio.sleep(0.1)
     if not isinstance(answer.message, Seated):
-        said = "the testee does not give out a seat for layers that it offers"
+        said = "the stage does not grant a seat for layers that it offers"
         raise Failed("LY-2", said, "SEATED", answer.message, timed=waited.cancelled_caught)
     return Seating(peer, channel, offer, message.first, message.last)
 
 
 def chain(tokens: Sequence[int], start: int = 0) -> list[Place]:
-    """A text in places that follow one another."""
+    """Return a token sequence in consecutive places from ``start``."""
     return [(start + n, start + max(n - 1, 0), token) for n, token in enumerate(tokens)]

@@ -1,4 +1,4 @@
-"""The end of a live case: nodes get time for what they owe, and the referee's findings go into the trial."""
+"""Finish a live case: wait for the nodes' pending obligations, and record the referee's findings in the trial."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from conformance.verdict import Failed, Finding
 
 OFTEN, NOW_AND_THEN = 0.02, 0.1
 MOST = 5
-"""Findings of a case that are told: those behind them mostly follow from them."""
+"""Maximum number of findings reported per case. Later ones usually follow from the first."""
 
 
 async def settled(trial: Trial) -> None:
-    """Waits until nobody owes anything that he owes now. What takes longer than it may is a breach."""
+    """Wait until all obligations that are pending now are met. One that exceeds its time limit is a breach."""
     referee, start = trial.referee, trial.elapsed
     first = {(debt.clause, debt.party, debt.about) for debt in referee.owed()}
     while first:
@@ -27,8 +27,7 @@ async def settled(trial: Trial) -> None:
 
 
 async def watched(trial: Trial) -> None:
-    """For cases in which everybody keeps the rules: ends one as soon as somebody owes something for longer than he
-    may. Raises Failed."""
+    """Raise Failed as soon as an obligation exceeds its time limit. Only for cases in which all peers conform."""
     since: dict[tuple[object, ...], float] = {}
     while True:
         now = trio.current_time()
@@ -42,6 +41,6 @@ async def watched(trial: Trial) -> None:
 
 
 def tell(trial: Trial) -> None:
-    """Puts what the referee has against judged nodes into the trial."""
+    """Record the referee's findings against the nodes under test in the trial."""
     breaches = list(dict.fromkeys(trial.referee.breaches))
     trial.history += [Finding(each.clause, each.said, each.wanted, each.got, each.timed) for each in breaches[:MOST]]

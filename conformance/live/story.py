@@ -1,9 +1,9 @@
-"""Lives, drawn at random: events of all kinds, strung together, and in the end everything has to be as it should.
+"""Randomized scenarios: run a random sequence of events, then check that the node ends in a correct state.
 
-A case asks one thing of a fresh neighbourhood. A node's faults often are in what is left over from what was before, and
-nobody thinks of all that can come before. So a *life* has *acts*, and a story is a row of them, drawn from the seed of
-the run. Each act draws from a seed of its own: a story with some of its acts left out is a story, too, which is how the
-smallest one that fails is found (:mod:`conformance.stories`).
+An ordinary case tests one thing with fresh peers, but many bugs come from state that earlier events left behind. So a
+*life* (scenario class) defines *acts* (events), and a *story* is a sequence of acts drawn from the run's seed. Each act
+has its own seed, so a story with some acts removed is still valid. That is how a failing story is shrunk
+(:mod:`conformance.stories`).
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ L = TypeVar("L", bound="Life")
 T = TypeVar("T")
 AGAIN = 0.1
 FEATURES = ((), (1, 3, 5), (1, 3, 5, 7), (1, 3, 5, 7), (1, 7))
-"""What the suite's peers of a life may say that they know: one of these."""
+"""Feature sets from which each mock peer picks one to announce."""
 Act = Callable[[L], Awaitable[str | None]]
-"""Something happens: gives it in a few words. None: it cannot happen now."""
+"""Performs one event and returns a short description, or None if the event cannot happen now."""
 
 
 async def with_room(trial: Trial, begin: Callable[[], Awaitable[T]]) -> T:
-    """Begins a session. A node that is full may not have noticed yet that others have ended."""
+    """Call ``begin`` to start a session, retrying on OVERLOADED: the node may not have seen other sessions end yet."""
     until = trial.elapsed + trial.seconds()
     while True:
         try:
@@ -50,11 +50,11 @@ class Step:
 
 
 class Life:
-    """What can happen to a node, and to those around it. Acts are marked with :func:`act`."""
+    """A randomized scenario: the events that can happen to a node and its peers, marked with :func:`act`."""
 
     length: ClassVar[int] = 12
     acts: ClassVar[dict[str, int]] = {}
-    """names of the acts, and how often each of them comes, compared with the others"""
+    """The relative weight of each act, by name."""
 
     def __init_subclass__(cls) -> None:
         found = [pair for kind in reversed(cls.__mro__) for pair in vars(kind).items()]
@@ -64,17 +64,17 @@ class Life:
     def __init__(self, trial: Trial) -> None:
         self.trial = trial
         self.rng = trial.dice(0)
-        """of the act at hand"""
+        """The random generator of the current act."""
 
     async def begin(self) -> None:
-        """What has to be there before anything happens."""
+        """Set up what the acts need."""
 
     async def end(self) -> None:
-        """All is well again: whatever has not been given up has to come to its end, exactly."""
+        """Stop injecting faults, and check that everything not abandoned finishes correctly."""
 
 
 def act(weight: int) -> Callable[[Act[L]], Act[L]]:
-    """Marks a method of a :class:`Life` as an act."""
+    """Mark a method of a :class:`Life` as an act with this relative weight."""
 
     def mark(method: Act[L]) -> Act[L]:
         method.weight = weight  # type: ignore[attr-defined]
@@ -84,16 +84,16 @@ def act(weight: int) -> Callable[[Act[L]], Act[L]]:
 
 
 def drawn(kind: type[Life], rng: random.Random) -> tuple[Step, ...]:
-    """A story."""
+    """Draw a story: a random sequence of acts."""
     names, weights = list(kind.acts), list(kind.acts.values())
     return tuple(Step(name, rng.randrange(1 << 32)) for name in rng.choices(names, weights, k=kind.length))
 
 
 async def tell(t: Any, *, kind: Callable[[Any], Life], life: type[Life], only: Collection[int] | None = None) -> None:
-    """Plays the story that seed and case give.
+    """Run the story that the seed and the case id determine.
 
-    :param kind: makes the life, of what a case is given.
-    :param only: numbers of the acts that happen; None: all of them.
+    :param kind: builds the :class:`Life` from the case's argument.
+    :param only: numbers of the acts to run, or None for all.
     """
     trial: Trial = t.trial
     steps = drawn(life, random.Random(f"{trial.source}/story"))
@@ -128,9 +128,9 @@ def life_cases(
     name: str = "",
     since: str = "",
 ) -> None:
-    """Registers the stories that each run has, `lives/ROLE-1` and so on; ``--stories`` adds more of them.
+    """Register the stories of every run as `lives/ROLE-1` and so on. ``--stories`` adds more.
 
-    :param name: in place of the role's.
+    :param name: replaces the role's name in the case id.
     :param since: as in :class:`conformance.case.Case`.
     """
     name = name or role.name.lower()
@@ -141,5 +141,5 @@ def life_cases(
 
 
 def once_more(like: Case, number: int) -> Case:
-    """Another story of the same life."""
+    """Return a copy of the case with another number, which draws another story."""
     return replace(like, id=f"{like.id.rpartition('-')[0]}-{number}")

@@ -54,7 +54,7 @@ class Stream:
             )
         quorum = contract.commit_profile == 2
         if (opened.group is not None) != quorum or (opened.view is not None) != quorum:
-            raise Failed("Q-1", "`group` and `view` are there under `quorum`, and only then", quorum, described(opened))
+            raise Failed("Q-1", "`group` and `view` must be present exactly under `quorum`", quorum, described(opened))
         self.opened = opened
         return opened
 
@@ -68,7 +68,7 @@ class Stream:
                 return message
             got = described(message) if message is not None else self.peer.ended
             raise Failed("S-8", "the stream breaks off", "BLOCK or END", got)
-        raise Failed("S-8", "the stream stands still", "BLOCK or END", "nothing", timed=True)
+        raise Failed("S-8", "the stream stalls", "BLOCK or END", "nothing", timed=True)
 
     def take(self, message: Any) -> bool:
         """Judges a message of the leader. Whether the stream has ended with it."""
@@ -93,11 +93,9 @@ class Stream:
             twin = replace(self.session, committed=[])
             stream, finish = twin.stream()
             if tuple(self.session.committed) != stream:
-                raise Failed(
-                    "S-17", "the stream is not that of the target alone", stream, tuple(self.session.committed)
-                )
+                raise Failed("S-17", "the stream differs from the target's own", stream, tuple(self.session.committed))
             if self.end.finish != int(finish):
-                raise Failed("S-9", "the stream ends for another reason", finish.name, self.end.finish)
+                raise Failed("S-9", "the stream has the wrong finish reason", finish.name, self.end.finish)
 
     def _block(self, block: Block) -> None:
         session = self.session
@@ -117,9 +115,7 @@ class Stream:
             session.extend((token,))
         wanted = self.origins and Feature.ORIGINS in self.peer.features
         if (block.origins is not None) != wanted:
-            raise Failed(
-                "S-18", "`origins` where nobody asked for them, or none where somebody did", wanted, block.origins
-            )
+            raise Failed("S-18", "`origins` must be present exactly if requested", wanted, block.origins)
         for entry in block.drafters or ():
             if self.known.setdefault(entry.number, entry.node_id) != entry.node_id:
                 raise Failed(

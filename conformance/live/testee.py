@@ -57,7 +57,7 @@ SETTLE = 0.1
 def shut_out(error: Refused) -> Failed:
     """What a testee has broken that does not let a node of its own cluster in."""
     if error.alert.endswith(NO_PROTOCOL):
-        return Failed("T-2", f"the testee does not take the protocol {ALPN} (ALPN)", ALPN, str(error))
+        return Failed("T-2", f"the node does not accept the protocol {ALPN} (ALPN)", ALPN, str(error))
     said = f"a certificate of the cluster is refused: {error}"
     # Without an alert, the testee may merely have given up on a handshake that took too long.
     return Failed("T-3", said, "a TLS connection", "none", timed=not error.alert)
@@ -158,7 +158,7 @@ class Site:
         if self.sessions >= self.most:
             return ""
         return (
-            f"it took {self.most} sessions at one time before, and {self.sessions} are open now: earlier cases left it "
+            f"the node held {self.most} sessions before, and {self.sessions} are open now: earlier cases left it "
             "full, as it keeps sessions whose connections have ended (CH-8)"
         )
 
@@ -265,7 +265,7 @@ class LiveTestee:
                 if cause is not None:
                     await cause()
                 return await listener.accept()
-        raise Inconclusive(f"the testee did not dial {host}:{port} within {KNOCK:g} s")
+        raise Inconclusive(f"the node did not dial {host}:{port} within {KNOCK:g} s")
 
     async def accept(
         self,
@@ -292,13 +292,13 @@ class LiveTestee:
                 await stream.do_handshake()
         except trio.TooSlowError:
             await trio.aclose_forcefully(stream)
-            raise Silence("T-3", "the testee dials, and does not finish the TLS handshake", "TLS", "nothing") from None
+            raise Silence("T-3", "the node dials but does not finish the TLS handshake", "TLS", "nothing") from None
         except (trio.BrokenResourceError, OSError) as error:
             await trio.aclose_forcefully(stream)
             raise shut_out(Refused(*why(error))) from error
         if stream.selected_alpn_protocol() != alpn:
             await trio.aclose_forcefully(stream)
-            raise Failed("T-2", "the testee dials without naming the protocol (ALPN)", ALPN, "none")
+            raise Failed("T-2", "the node dials without offering a protocol (ALPN)", ALPN, "none")
         return await self._met(stream, identity, roles, name, models, greet, hello, dialer=False)
 
     async def bystander(self) -> None:
@@ -318,7 +318,7 @@ class LiveTestee:
     async def need_role(self, role: Role) -> None:
         """Raises Unsupported where the testee has not declared it besides the role under test."""
         if role not in (await self.hello()).roles:
-            raise Unsupported(f"the testee has not the role {role.name.lower()}")
+            raise Unsupported(f"the node does not have the role {role.name.lower()}")
 
     async def model(self) -> Model:
         """The model by which the role under test is tested: one of TM-1 where the testee offers any."""
@@ -393,12 +393,12 @@ async def ask(dial: Dial, seconds: float = HELLO_SECONDS) -> Hello:
                     message = decode_message(frame)
                     if isinstance(message, Hello):
                         return message
-                    said = "a frame that nobody knows" if message is None else shown(message)
+                    said = "an unknown frame" if message is None else shown(message)
                     raise Unreachable(f"{dial.address} does not begin with HELLO (clause C-3), but with {said[:80]}")
     except trio.TooSlowError:
-        raise Unreachable(f"{dial.address} said no HELLO within {seconds:g} s (clause C-3)", timed=True) from None
+        raise Unreachable(f"{dial.address} sent no HELLO within {seconds:g} s (clause C-3)", timed=True) from None
     except PeerError as error:
-        raise Unreachable(f"what {dial.address} says first is no HELLO: {error}") from error
+        raise Unreachable(f"the first frame from {dial.address} is not a valid HELLO: {error}") from error
     except (trio.BrokenResourceError, OSError) as error:
         text, alert = why(error)
         raise Refused(f"{dial.address} refuses the suite's certificate: {text}", alert) from error

@@ -74,11 +74,11 @@ class Assignment:
         if self.session.model.known or self.logprobs is None:
             right = self.session.logprobs(tokens, self.logprobs)
             if verdict.logprobs != right:
-                raise Failed("V-23", "`logprobs` are not what the target's rows say", right, verdict.logprobs)
+                raise Failed("V-23", "`logprobs` do not match the target's logits", right, verdict.logprobs)
         else:
             right_size = 3 * len(tokens) * (1 + 2 * min(self.logprobs, self.session.model.v))
             if len(verdict.logprobs or b"") != right_size:
-                raise Failed("S-23", "`logprobs` of another length", right_size, verdict.logprobs)
+                raise Failed("S-23", "`logprobs` has the wrong length", right_size, verdict.logprobs)
 
     async def release(self) -> None:
         await self.peer.send(Release(), self.channel)
@@ -93,13 +93,13 @@ def plausible(
     for token, parent in zip(tokens, range(len(tokens)) if parents is None else parents):
         paths.append((*paths[parent], token))
     if verdict.accepted >= len(paths):
-        raise Failed("V-6", "`accepted` is no node of the VERIFY", f"0 to {len(tokens)}", verdict.accepted)
+        raise Failed("V-6", "`accepted` is not a node of the VERIFY", f"0 to {len(tokens)}", verdict.accepted)
     said = (*paths[verdict.accepted], *(() if verdict.token is None else (verdict.token,)))
     if not said or max(said) >= session.model.v:
-        raise Failed("V-6", "a verdict is at least one token, all in the vocabulary", f"below {session.model.v}", said)
+        raise Failed("V-6", "a verdict is empty or has an invalid token", f"below {session.model.v}", said)
     prefix = session.tokens + said
     if any(session.finish_at(prefix[:end]) is not None for end in range(session.position + 1, len(prefix))):
-        raise Failed("V-6", "a verdict goes on behind the end of the stream", "its end", said)
+        raise Failed("V-6", "a verdict continues past the end of the stream", "its end", said)
     finish, digest = session.finish_at(prefix), session.digest_of(prefix)
     return Walked(verdict.accepted, said, verdict.token, verdict.margin, finish, len(prefix), digest)
 
@@ -124,7 +124,7 @@ def with_forced(session: Session, wanted: Walked, verdict: Verdict) -> Walked:
             raise Failed("V-22", said, allowed[:5], token)
         tokens = (*tokens, token)
     if len(tokens) > MAX_VERDICT:
-        raise Failed("V-22", "a verdict with more tokens than one may have", MAX_VERDICT, len(tokens))
+        raise Failed("V-22", "a verdict has too many tokens", MAX_VERDICT, len(tokens))
     prefix = session.tokens + tokens
     return replace(
         wanted,
@@ -144,7 +144,7 @@ def check_verdict(verdict: Verdict, wanted: Walked, round_: int) -> None:
         ("V-10", "`token` is not the target's own after the accepted path", wanted.own, verdict.token),
         ("V-4", "`digest` does not name the prefix after path and token", wanted.digest[:16], verdict.digest),
         ("S-SAMP-9", "`margin` is not the smallest one of the walk", wanted.margin, verdict.margin),
-        ("S-9", "`finish` is not what ends this stream here", finish, verdict.finish),
+        ("S-9", "`finish` is wrong for this position of the stream", finish, verdict.finish),
     ):
         if right != got:
             raise Wrong(clause, said, right, got)

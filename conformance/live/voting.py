@@ -208,7 +208,7 @@ class Reading:
                 raise Failed("Q-54", "a BLOCK of a voter has origins", "none", block.origins)
             self.tokens += block.tokens
             if self.tokens != wanted[: len(self.tokens)]:
-                said = "a voter delivers what is not committed, or something else than was committed"
+                said = "a voter delivers tokens that are uncommitted or differ from the committed ones"
                 raise Failed("Q-51", said, wanted, self.tokens)
 
     async def ends(self, finish: int, *, within: float | None = None) -> End:
