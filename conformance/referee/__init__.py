@@ -1,8 +1,8 @@
-"""A referee who hears all links of all nodes, and judges the whole history: every case's, and captured ones.
+"""The referee: a passive protocol checker that observes all links, during every case or from a capture.
 
-A case asks one question. The referee knows what binds nodes whatever they are asked: what was opened is closed, what
-was promised holds later, what one node was told agrees with what others were told, nobody waits for ever. It knows the
-roles' states as SPEC.md draws them, a module for each plane, and nothing of how the reference plays them.
+A case tests one thing. The referee checks invariants that always hold: what is opened gets closed, promises are kept,
+messages to different nodes agree, and nobody waits forever. It follows the state machines of SPEC.md, with one module
+per plane, and does not depend on how the reference nodes implement them.
 """
 
 from conformance.referee.connection import Judge

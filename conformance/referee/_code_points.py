@@ -1,4 +1,4 @@
-"""Code points that a node may not use: those that are neither assigned, nor private, nor grease (clause R-2)."""
+"""Finds code points that a node may not use because they are not assigned, private or grease (clause R-2)."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from dsdproto.wire.messages import Detach, Dismiss, Error, Goodbye, Hello
 from dsdproto.wire.schema import SPECS, Array, Sub
 
 FIRST_PRIVATE = 0xC000
-"""Of features, roles, error codes and reasons."""
+"""Start of the private-use range for features, roles, error codes and reasons."""
 
 
 def unassigned(frame: Frame, message: Any, roles: Container[int]) -> Iterator[str]:
-    """Each one in a message of a node with these roles, in words."""
+    """Yield a description of each unassigned code point in a message sent by a node with these roles."""
     yield from _keys(type(message), payload_item(frame))
     match message:
         case Hello():
             yield from _numbers("feature", message.features, (*Feature, *GREASE_FEATURES))
             yield from _numbers("role", message.roles, tuple(Role))
-        # In a session leaders and voters pass on the codes of others (clauses L-3, E-5).
+        # On session channels, leaders and voters forward other nodes' codes (clauses L-3, E-5).
         case Error() if frame.channel == 0 or not (Role.LEADER in roles or Role.VOTER in roles):
             yield from _numbers("error code", (message.code,), tuple(ErrorCode))
         case Detach():

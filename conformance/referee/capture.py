@@ -1,4 +1,4 @@
-"""Captured sessions: the transcript of one node (the form that the verb `replay` takes), and reports of this suite."""
+"""Runs the referee on captured sessions: one node's transcript (in the `replay` format), or a suite report."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from conformance.referee.referee import Referee
 from dsdproto.errors import DsdpError
 
 STEP = 0.001
-"""Seconds between two steps that say no time."""
+"""Seconds assumed between transcript steps that have no timestamp."""
 
 
 class NoCapture(DsdpError):
-    """A file that holds no captured session; says what was expected."""
+    """A file contains no captured session. The message gives the expected formats."""
 
 
 def of_transcript(transcript: dict[str, Any]) -> Referee:
-    """Judges what one node received and sent. Raises KeyError, ValueError or TypeError for what is no transcript."""
+    """Check one node's transcript. Raise KeyError, ValueError or TypeError if it is malformed."""
     referee = Referee()
     recorder = Party(f"recorder {transcript['recorder'][:8]}", judged=True, whole=True)
     links: list[Link] = []
@@ -42,7 +42,7 @@ def of_transcript(transcript: dict[str, Any]) -> Referee:
 
 
 def of_wire(wire: list[dict[str, Any]]) -> Referee:
-    """Judges a case of a report: what the testee said to the suite's peers."""
+    """Check the wire log of one case in a report, which holds the traffic between the node and the mock peers."""
     referee = Referee()
     testee = Party("testee", judged=True, whole=True)
     links: dict[str, Link] = {}
@@ -58,7 +58,7 @@ def of_wire(wire: list[dict[str, Any]]) -> Referee:
         elif name in links and not entry["door"]:
             link = links[name]
             if entry["size"] > len(entry["hex"]) // 2:
-                link.spoil()  # the log has only a part of it
+                link.spoil()  # The log entry is truncated.
             by_testee = entry["direction"] == "received"
             link.feed(entry["t"], by_testee == (link.parties[True] is testee), bytes.fromhex(entry["hex"]))
     referee.weigh(inf)
@@ -66,7 +66,7 @@ def of_wire(wire: list[dict[str, Any]]) -> Referee:
 
 
 def judged(path: Path) -> Iterator[tuple[str, list[Breach]]]:
-    """(what was judged, who broke what) of each session in a file. Raises NoCapture."""
+    """Yield (label, violations) for each session in a file. Raises NoCapture."""
     try:
         text = path.read_text("utf-8")
         documents = [json.loads(text)] if text.lstrip()[:1] == "{" and "\n{" not in text.strip() else None
@@ -78,6 +78,6 @@ def judged(path: Path) -> Iterator[tuple[str, list[Breach]]]:
                 yield f"transcript {number}", of_transcript(document.get("transcript", document)).breaches
     except (UnicodeDecodeError, ValueError, KeyError, TypeError, IndexError, AttributeError) as error:
         said = (
-            "expected a report with wire logs (`run --json FILE --wire all`), or transcripts as the verb `replay` has"
+            "expected a report with wire logs (`run --json FILE --wire all`), or transcripts in the format of `replay`"
         )
         raise NoCapture(f"{path} holds no captured session: {type(error).__name__} {error}; {said}") from error

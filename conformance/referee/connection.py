@@ -1,4 +1,4 @@
-"""What holds for every frame of every testee, whatever the case is about: order, channels, roles, features."""
+"""Checks the connection-level rules on every frame from a node under test: order, channels, roles and features."""
 
 from __future__ import annotations
 
@@ -23,61 +23,61 @@ HANDSHAKE_MAX = 65536
 
 
 class Judge:
-    """Follows one connection to the testee and keeps the first rule that it broke there.
+    """Tracks one connection from the receiving side, and records the first violation by the node under test.
 
-    :param name: of this end, for what is said about the other.
-    :param hello: what this end says of itself.
-    :param dialer: the suite dialed (it then opens odd channels).
+    :param name: the name of this side, for failure messages.
+    :param hello: this side's HELLO.
+    :param dialer: whether this side dialed, and therefore opens odd channels.
     """
 
     def __init__(self, name: str, hello: Hello | None, *, dialer: bool) -> None:
         self.name = name
         self.hello = hello
-        """None: this end has not said it yet"""
+        """None until this side has sent HELLO."""
         self.their: Hello | None = None
-        """the testee's HELLO, once it is here"""
+        """The HELLO of the node under test, once received."""
         self.features: tuple[int, ...] = ()
-        """agreed on"""
+        """The negotiated features."""
         self.channels = Channels(dialer=dialer)
         self.violation: Failed | None = None
         self.left = False
-        """the testee said GOODBYE, or ERROR on channel 0"""
+        """Whether the node sent GOODBYE, or ERROR on channel 0."""
         self.wild: set[int] = set()
-        """channels on which this side said something illegal, or may have: only decoding is judged there"""
+        """Channels on which this side may have sent something illegal. Only decoding is checked on them."""
         self._shut: set[int] = set()
-        """channels that the testee closed"""
+        """Channels that the node closed."""
         self._opened_up = False
 
     def taken(self, frame: Frame) -> Any:
-        """The message of a frame from the testee; None: it has to be passed over."""
+        """Check and decode a frame from the node. Return its message, or None if it must be ignored."""
         try:
             message = decode_message(frame)
             self._judge(frame, message)
         except PeerError as error:
             name = name_of(MESSAGES[frame.type]) if frame.type in MESSAGES else f"type {frame.type:#04x}"
-            self._violated(error.clause, f"the testee sends a {name} that must be refused: {error.text}", frame)
+            self._violated(error.clause, f"the node sent a {name} that must be refused: {error.text}", frame)
             raise
         return message
 
     def greeted(self, hello: Hello) -> None:
-        """This side says HELLO."""
+        """Record this side's HELLO."""
         self.hello = hello
 
     def agree(self) -> tuple[int, ...]:
-        """Both HELLO messages are here: gives the features of the connection (clause C-8)."""
+        """Compute and return the negotiated features (clause C-8). Both HELLO messages must be known."""
         assert self.hello is not None and self.their is not None
         common = sorted(set(self.hello.features) & set(self.their.features))
         self.features = tuple(feature for feature in common if feature not in GREASE_FEATURES)
         return self.features
 
     def negotiated(self, acceptor: bytes, dialer: bytes) -> bytes:
-        """What READY has to say, from the payloads of both HELLO messages (clause C-6)."""
+        """Return the digest that READY must carry, given the payloads of both HELLO messages (clause C-6)."""
         assert self.hello is not None and self.their is not None
         version = min(self.hello.version_max, self.their.version_max)
         return hashlib.sha256(acceptor + dialer + cbor.encode({1: version, 2: list(self.agree())})).digest()
 
     def said(self, channel: int, message: Any) -> None:
-        """This side sends something legal."""
+        """Record a legal message sent by this side."""
         self._follow(channel, message, mine=True)
 
     def _violated(self, clause: str, said: str, frame: Frame) -> None:
@@ -88,16 +88,16 @@ class Judge:
     def _judge(self, frame: Frame, message: Any) -> None:
         channel, kind = frame.channel, type(message)
         if self.hello is not None and len(frame.payload) > self.hello.limits.max_payload:
-            self._violated("F-2", f"a payload of {len(frame.payload)} bytes, beyond this peer's max_payload", frame)
+            self._violated("F-2", f"a payload of {len(frame.payload)} bytes exceeds this peer's max_payload", frame)
         if self.left:
-            self._violated("C-1", "something follows GOODBYE or the ERROR that ended the connection", frame)
+            self._violated("C-1", "a frame follows GOODBYE or the ERROR that ended the connection", frame)
             return
         if message is None:
             legal = frame.type in GREASE_TYPES or frame.type in PRIVATE_TYPES
             if not legal:
                 self._violated("R-2", f"frame type {frame.type:#04x} is neither assigned, private nor grease", frame)
             elif frame.type in GREASE_TYPES and channel != 0:
-                self._violated("R-10", "grease on another channel than 0", frame)
+                self._violated("R-10", "grease on a channel other than 0", frame)
             if not self._opened_up:
                 self._violated("C-4", "an unknown type before READY", frame)
             payload_item(frame)
@@ -125,7 +125,7 @@ class Judge:
         if channel == 0 or channel in self.wild:
             return
         if channel in self._shut:
-            self._violated("CH-8", f"{name_of(kind)} on a channel that the testee has closed", frame)
+            self._violated("CH-8", f"{name_of(kind)} on a channel that its sender has closed", frame)
             return
         if kind in OPENING:
             self.channels.check_number(channel, sender_is_me=False)
@@ -155,10 +155,10 @@ class Judge:
         for role, hello in ((plane.opener, self.their), (answerer, self.hello)):
             if hello is not None and role not in hello.roles:
                 self._violated(
-                    "C-9", f"{name_of(kind)} where one end has not the role {Role(role).name.lower()}", frame
+                    "C-9", f"{name_of(kind)} on a link where one side lacks the role {Role(role).name.lower()}", frame
                 )
         if self.hello is not None and self.channels.opened_by(False) >= self.hello.limits.max_channels:
-            self._violated("CH-5", f"{name_of(kind)} beyond this peer's max_channels", frame)
+            self._violated("CH-5", f"{name_of(kind)} exceeds this peer's max_channels", frame)
 
     def _follow(self, channel: int, message: Any, *, mine: bool) -> None:
         kind = type(message)

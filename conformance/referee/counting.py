@@ -1,4 +1,4 @@
-"""Votes of a view, and what a voter has to remember of them (clauses Q-34, Q-60)."""
+"""The referee's vote tally for a view, and its record of what each voter must remember (clauses Q-34, Q-60)."""
 
 from __future__ import annotations
 
@@ -8,31 +8,31 @@ from conformance.referee.history import SLACK, Broken, LinkView, Party, SeatView
 from dsdproto.registry import NODE_ID_BYTES
 
 Label = tuple[int, int]
-"""(view, height) of a log's last block"""
+"""The (view, height) of a log's last block."""
 
 
 @dataclass(eq=False)
 class Ballot:
-    """What a voter has said of a session: it has to remember that, also after a restart (clause Q-60)."""
+    """One voter's promises and votes in a session, which must survive a restart (clause Q-60)."""
 
     promised: int = 0
     promised_at: float = 0.0
     label: Label = (0, 0)
-    """of the last block that it voted for"""
+    """Label of the last block that the voter voted for."""
     committed: dict[bytes, int] = field(default_factory=dict)
-    """by instance: how far it was told that the log is committed; that need not outlive a restart"""
+    """Committed position announced to the voter, by process instance. It need not survive a restart."""
     target: tuple[str, bytes] | None = None
-    """model and profile of the last view that it took part in"""
+    """Model and profile of the last view that the voter took part in."""
     over: dict[bytes, tuple[float, LinkView, Party]] = field(default_factory=dict)
-    """by instance: when, on which link and as which end of it, it heard that the end is committed"""
+    """Time, link and link endpoint at which the voter learned that the end is committed, by process instance."""
     leads: bool = False
-    """its own node has led the session, which tells it more than the links show"""
+    """Whether the voter's own node has led the session. It then knows more than the links show."""
     seats: list[SeatView] = field(default_factory=list)
-    """its commit channels"""
+    """The voter's commit channels."""
 
     @property
     def all_heard(self) -> bool:
-        """Whether the referee knows all that the voter was told: it stops listening where a rule was broken."""
+        """Whether the referee saw all input to the voter. It stops tracking a channel after a violation."""
         return not self.leads and all(seat.fair for seat in self.seats)
 
     def promise(self, view: int, at: float) -> None:
@@ -40,7 +40,7 @@ class Ballot:
             self.promised, self.promised_at = view, at
 
     def below(self, view: int, told: Told) -> bool:
-        """Whether ``view`` is below the promised one; what is said on two links may be seen the other way round."""
+        """Return whether ``view`` is below the promised view, allowing for reordering between links."""
         slack = SLACK * told.link.referee.slowness()
         return view < self.promised and told.link.sound and told.at > self.promised_at + slack
 
@@ -51,15 +51,15 @@ class Ballot:
             self.over.setdefault(run, (told.at, told.link, told.to))
 
     def leads_to_the_end(self, told: Told) -> None:
-        """The leader of its own node says that the end is committed."""
+        """Record that the leader on the voter's own node announced the committed end."""
         self.over.setdefault(told.by.run[1], (told.at, told.link, told.by))
 
     def known(self, voter: Party) -> int | None:
-        """Up to where this run of the voter knows the log to be committed; None: it was told nothing."""
+        """Return the committed position announced to this instance of the voter, or None."""
         return self.committed.get(voter.run[1])
 
     def ended(self, voter: Party, now: float | None = None) -> bool:
-        """:param now: only what it has heard by then for certain."""
+        """Return whether the voter knows that the end is committed; if ``now`` is given, for certain by then."""
         if voter.run[1] not in self.over:
             return False
         at, link, party = self.over[voter.run[1]]
@@ -67,10 +67,10 @@ class Ballot:
         return link.sound and (late or link.has_read(party, at, now or 0.0))
 
     def check_served(self, position: int, told: Told) -> None:
-        """A BLOCK of this voter reaches to ``position``."""
+        """Raise Broken if the voter sent a BLOCK up to ``position`` without knowing that it is committed."""
         most = max(self.committed.values(), default=0)
         if told.by.whole and self.all_heard and position > most:
-            said = "a voter delivers what no leader has told it to be committed"
+            said = "a voter delivered tokens that no leader announced to it as committed"
             raise Broken("Q-51", told.by, said, f"up to {most}", position)
 
 
@@ -90,9 +90,9 @@ class Count:
     """The votes of one view."""
 
     blocks: dict[int, Proposed] = field(default_factory=dict)
-    """by height"""
+    """Proposed blocks by height."""
     votes: dict[bytes, int] = field(default_factory=dict)
-    """by node id: the highest height"""
+    """Highest height voted for, by node id."""
 
     @property
     def last(self) -> int:
@@ -100,17 +100,17 @@ class Count:
         return max((block.end for block in self.blocks.values()), default=0)
 
     def committed(self, members: int) -> int:
-        """Height that a majority has reached, if the leader's own voter, which nobody hears, has voted for all."""
+        """Return the height that a majority voted for, assuming that the leader's unobserved voter voted for all."""
         others = sorted(self.votes.values(), reverse=True)
         needed = members // 2
         return others[needed - 1] if 0 < needed <= len(others) else 0
 
     def ended(self, members: int) -> bool:
-        """Whether the end of the stream is committed by these votes."""
+        """Return whether these votes commit the end of the stream."""
         height = self.committed(members) if members > 1 else max(self.blocks, default=0)
         return any(block.finish is not None for number, block in self.blocks.items() if number <= height)
 
     def end(self, members: int) -> int:
-        """Position up to which the log is committed by these votes."""
+        """Return the position up to which these votes commit the log."""
         height = self.committed(members)
         return max((block.end for number, block in self.blocks.items() if number <= height), default=0)

@@ -1,4 +1,4 @@
-"""The session plane (SPEC.md, section 11): what a client asks for, and what a leader or a voter sends it."""
+"""Referee rules for the session plane (SPEC.md, section 11), between a client and a leader or voter."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from dsdproto.registry import CommitProfile, ErrorCode, Finish
 from dsdproto.wire.messages import Block, Close, End, Error, Open, Opened, Resume
 
 RESIGNED = (ErrorCode.VIEW_STALE, ErrorCode.QUORUM_LOST, ErrorCode.QUORUM_UNAVAILABLE, ErrorCode.VERIFIER_LOST)
-"""What a leader that gives its view up says to its client (clause Q-43)."""
+"""Error codes that a resigning leader sends to its client (clause Q-43)."""
 
 
 class ClientSeat(Seat):
-    """A client at its leader."""
+    """A session channel between a client and its leader."""
 
     closing = End
     opening: Open
@@ -28,7 +28,7 @@ class ClientSeat(Seat):
         self.position = len(told.message.contract.prompt)
         self.wants_end = False
         self.known: dict[int, bytes] = {}
-        """drafters by number"""
+        """Node ids of drafters, by drafter number."""
         super().__init__(told, lead)
 
     @property
@@ -53,13 +53,13 @@ class ClientSeat(Seat):
         if opened.position != self.position:
             raise Broken("S-7", told.by, "`position` of OPENED is not the end of the prompt", self.position)
         if contract.model not in ("", opened.model) or contract.profile not in (None, opened.profile):
-            raise Broken("S-14", told.by, "OPENED names another target than the contract", contract.model)
+            raise Broken("S-14", told.by, "the target in OPENED differs from the contract", contract.model)
         if (opened.group is not None) != self.quorum or (opened.view is not None) != self.quorum:
-            raise Broken("Q-1", told.by, "`group` and `view` are there under `quorum`, and only then")
+            raise Broken("Q-1", told.by, "`group` and `view` must be present under `quorum`, and only then")
         if opened.group is not None:
             members = members_of(opened.group)
             if members[0] != told.by.node or len(set(members)) != len(members) or len(members) % 2 == 0:
-                said = "the group is no odd number of different nodes with the leader first"
+                said = "the group is not an odd number of distinct nodes with the leader first"
                 raise Broken("Q-1", told.by, said, "", [each.hex()[:8] for each in members])
         asked = [seat for seat in lead.seats if isinstance(seat, VerifySeat) and seat.assigned is not None]
         sources = [(seat.assigned.model, seat.assigned.profile) for seat in asked if seat.assigned is not None]
@@ -77,26 +77,26 @@ class ClientSeat(Seat):
         if not self.answered:
             raise Broken("CH-7", told.by, "BLOCK before OPENED")
         if block.position != self.position:
-            raise Broken("S-8", told.by, "a BLOCK does not begin where the one before it ended", self.position)
+            raise Broken("S-8", told.by, "a BLOCK does not start where the previous one ended", self.position)
         if max(block.tokens) >= contract.vocabulary_size:
             raise Broken("S-8", told.by, "BLOCK has a token outside the vocabulary", contract.vocabulary_size)
         lead.say(block.position, block.tokens, told, "S-8", "BLOCK")
         for number, token in enumerate(block.tokens[:-1], 1):
             if finish_of(contract, block.position + number, token) is not None:
-                raise Broken("S-8", told.by, "a BLOCK goes on behind the token that ended the stream", "", token)
+                raise Broken("S-8", told.by, "a BLOCK continues after the token that ended the stream", "", token)
         self.position += len(block.tokens)
         if self.quorum:
             CommitSeat.check_committed(lead, self.position, told)
         lead.stream.deliver(block.position, block.tokens, told, "K-4")
         if (block.logprobs is None) != (self.opening.logprobs is None):
-            raise Broken("S-23", told.by, "`logprobs` are in every BLOCK where OPEN asked for them, and in no other")
+            raise Broken("S-23", told.by, "a BLOCK must have `logprobs` if and only if OPEN requested them")
         self._origins(block, lead, told)
 
     def _origins(self, block: Block, lead: Lead, told: Told) -> None:
-        """Who is said to have proposed a token has proposed it (clauses S-18, TRIE-12)."""
+        """Check that each token was proposed by the drafter that `origins` credits (clauses S-18, TRIE-12)."""
         for entry in block.drafters or ():
             if self.known.setdefault(entry.number, entry.node_id) != entry.node_id:
-                raise Broken("S-18", told.by, f"number {entry.number} stands for another drafter than before")
+                raise Broken("S-18", told.by, f"number {entry.number} was reassigned to a different drafter")
         if not lead.leader.whole:
             return
         seats = [seat for seat in lead.seats if isinstance(seat, DraftSeat | VerifySeat)]
@@ -108,14 +108,14 @@ class ClientSeat(Seat):
                 raise Broken("S-18", told.by, f"`origins` uses number {number}, which `drafters` did not announce")
             his = [seat for seat in seats if seat.answerer.node == node]
             if node != lead.leader.node and not any(seat.proposed(lead.verified, at) for seat in his):
-                said = f"`origins` gives the token at position {at} to a drafter that never proposed it"
+                said = f"`origins` credits the token at position {at} to a drafter that never proposed it"
                 raise Broken("S-18", told.by, said, "", node.hex()[:8])
 
     def _end(self, end: End, told: Told) -> None:
         lead, contract = self.lead, self.opening.contract
         assert lead is not None
         if end.position != self.position or lead.verified.digest_at(self.position) != end.digest:
-            raise Broken("S-10", told.by, "END does not name the prefix that the blocks add up to", self.position)
+            raise Broken("S-10", told.by, "END does not match the prefix formed by the blocks", self.position)
         closed = end.finish == Finish.CLOSED
         if closed and not self.wants_end:
             raise Broken("S-9", told.by, "END says that the client closed the stream, which it did not")
@@ -130,17 +130,17 @@ class ClientSeat(Seat):
         assigned = [seat.assigned for seat in lead.seats if isinstance(seat, VerifySeat)]
         room = min((each.max_context for each in assigned if each is not None), default=None)
         if room is None and end.finish == Finish.CONTEXT_FULL:
-            return  # who verified is not in the history
+            return  # The verifier's traffic was not observed.
         wanted = finish_of(contract, self.position, last, room)
         if end.finish != wanted and self.position > len(contract.prompt):
-            raise Broken("S-9", told.by, "END has another reason than the last token gives", wanted, end.finish)
+            raise Broken("S-9", told.by, "`finish` of END does not match the last token", wanted, end.finish)
 
     def ended(self, told: Told | None) -> None:
         lead = self.lead
         assert lead is not None
         message = told.message if told is not None else None
         if self.quorum and self.answered and not isinstance(message, End):
-            # It goes on without its client (clauses L-7, L-14), unless the leader says that it leads no more.
+            # The session continues without its client (clauses L-7, L-14), unless the leader resigns.
             if (
                 isinstance(message, Error)
                 and told is not None
@@ -154,9 +154,9 @@ class ClientSeat(Seat):
         elif isinstance(message, Error) and told is not None and told.by is self.answerer:
             lead.end(self.closed_at, "the session has failed")
         else:
-            lead.end(self.closed_at, "the client has gone")
+            lead.end(self.closed_at, "the client has left")
 
-    # ------------------------------------------------------------ what is owed
+    # ------------------------------------------------------------ pending obligations
 
     def owed(self) -> Iterator[Debt]:
         lead = self.lead
@@ -172,34 +172,34 @@ class ClientSeat(Seat):
         if not lead.watched or (self.quorum and lead.over) or any(not seat.fair for seat in seats):
             return
         if self.answered and not seats and lead.finish is None and (fresh := self._fresh(lead)) is not None:
-            said = f"the verifier is lost, and {fresh.name} has not been asked to go on"
+            said = f"the verifier is lost, and the session must be assigned to {fresh.name}"
             yield self.due("L-4", self.answerer, said, limit=5.0)
         if self.quorum:
             return
         if self.answered and self.position < lead.verified.position:
-            said = f"verdicts go to position {lead.verified.position}, and the client has to be sent that"
+            said = f"tokens are verified up to position {lead.verified.position}, and must be sent to the client"
             yield self.due("K-3", self.answerer, said, self.position)
         elif self.answered and lead.finish is not None:
-            yield self.due("S-9", self.answerer, "the stream is complete, which END has to say")
+            yield self.due("S-9", self.answerer, "the stream is complete, and END must be sent")
         working = [seat for seat in seats if not seat.follows]
         idle = any(seat.answered for seat in working) and not any(seat.waiting for seat in working)
         if idle and lead.finish is None:
-            said = f"the verifier has nothing to do at position {lead.verified.position}, and VERIFY has to be sent"
+            said = f"the verifier is idle at position {lead.verified.position}, and VERIFY must be sent"
             yield self.due("L-6", self.answerer, said, lead.verified.position)
 
     def _voted(self, lead: Lead) -> Iterator[Debt]:
-        """What a majority has voted for goes to the client, and so does the end, of whichever kind."""
+        """Yield the leader's obligations to send the client committed tokens and the end or failure of the stream."""
         members = len(members_of(lead.stream.group or b""))
         if lead.over:
-            yield self.due(lead.over_by, self.answerer, f"{lead.over}: the client has to be told")
+            yield self.due(lead.over_by, self.answerer, f"{lead.over}: the client must be notified")
         elif members > 1 and self.position < lead.count.end(members):
-            said = f"a majority has voted for position {lead.count.end(members)}, and the client has to be sent that"
+            said = f"a majority has voted up to position {lead.count.end(members)}, and the client must get the tokens"
             yield self.due("Q-35", self.answerer, said, self.position)
         elif members > 1 and lead.count.ended(members):
-            yield self.due("Q-37", self.answerer, "a majority has voted for the end, which END has to say")
+            yield self.due("Q-37", self.answerer, "a majority has voted for the end, and END must be sent")
 
     def _fresh(self, lead: Lead) -> Party | None:
-        """A verifier that fits and has not had the session."""
+        """Return a suitable connected verifier that has not had this session yet, or None."""
         had = {seat.link for seat in lead.seats if isinstance(seat, VerifySeat)}
         for link in self.link.referee.links:
             party = link.parties[link.parties[0].node == lead.leader.node]
@@ -209,7 +209,7 @@ class ClientSeat(Seat):
 
 
 class ReaderSeat(Seat):
-    """A client that reads on at a voter (section 16.9)."""
+    """A session channel on which a client resumes its stream at a voter (section 16.9)."""
 
     closing = End
     opening: Resume
@@ -228,7 +228,7 @@ class ReaderSeat(Seat):
         if stream.group is not None and told.to.node not in members_of(stream.group):
             raise Broken("Q-50", told.by, "a client resumes at a node that is not in the group")
         if message.position <= stream.sent.position and not stream.sent.names(message.position, message.digest):
-            raise Broken("Q-50", told.by, "RESUME names another prefix than the client was sent")
+            raise Broken("Q-50", told.by, "the prefix in RESUME differs from what the client was sent")
 
     def take(self, told: Told) -> None:
         match told.message:
@@ -246,11 +246,11 @@ class ReaderSeat(Seat):
         if opened.position != self.position:
             raise Broken("Q-50", told.by, "`position` of OPENED is not that of RESUME", self.position, opened.position)
         if opened.group is None or opened.view is None:
-            raise Broken("Q-50", told.by, "OPENED of a voter has `group` and `view`")
+            raise Broken("Q-50", told.by, "OPENED from a voter must have `group` and `view`")
         if self.stream is not None and self.stream.group not in (None, opened.group):
-            raise Broken("Q-50", told.by, "OPENED of a voter names another group than the session began with")
+            raise Broken("Q-50", told.by, "the group in a voter's OPENED differs from the session's original group")
         if self.ballot is not None and self.ballot.below(opened.view, told):
-            said = "OPENED of a voter names a view below the one that it has promised"
+            said = "OPENED from a voter has a view below the one that it has promised"
             raise Broken("Q-50", told.by, said, self.ballot.promised, opened.view, timed=True)
         self.target = opened.model, opened.profile
 
@@ -258,9 +258,9 @@ class ReaderSeat(Seat):
         if not self.answered:
             raise Broken("CH-7", told.by, "BLOCK before OPENED")
         if block.position != self.position:
-            raise Broken("S-8", told.by, "a BLOCK does not begin where the one before it ended", self.position)
+            raise Broken("S-8", told.by, "a BLOCK does not start where the previous one ended", self.position)
         if block.origins is not None or block.drafters is not None:
-            raise Broken("Q-54", told.by, "a BLOCK of a voter has `origins`")
+            raise Broken("Q-54", told.by, "a voter sent a BLOCK with `origins`")
         if self.stream is not None:
             self.stream.deliver(block.position, block.tokens, told, "Q-51")
         self.position += len(block.tokens)
@@ -269,19 +269,19 @@ class ReaderSeat(Seat):
 
     def _end(self, end: End, told: Told) -> None:
         if end.stats is not None:
-            raise Broken("Q-54", told.by, "END of a voter has `stats`")
+            raise Broken("Q-54", told.by, "a voter sent END with `stats`")
         if end.position != self.position:
-            raise Broken("S-10", told.by, "END does not name the prefix that the blocks add up to", self.position)
+            raise Broken("S-10", told.by, "END does not match the prefix formed by the blocks", self.position)
         known = self.stream is not None and self.position <= self.stream.sent.position
         if known and self.stream is not None and end.digest != self.stream.sent.digest_at(self.position):
-            raise Broken("S-10", told.by, "END has another digest than the blocks add up to")
+            raise Broken("S-10", told.by, "the digest in END does not match the blocks")
 
     def owed(self) -> Iterator[Debt]:
         if self.wants_end:
             yield self.due("Q-54", self.answerer, "CLOSE has to be answered with END")
         elif self.ballot is not None and self.link.sound:
             if self.target is not None and self.ballot.target not in (None, self.target):
-                said = "a later view has another target, which VIEW_STALE has to say"
+                said = "a later view has a different target, and VIEW_STALE must be sent"
                 yield self.due("Q-54", self.answerer, said)
                 return
             known = self.ballot.known(self.answerer)
@@ -289,7 +289,7 @@ class ReaderSeat(Seat):
                 said = f"positions up to {known} are committed, and RESUME has to be answered"
                 yield self.due("Q-50", self.answerer, said)
             elif known is not None and known > self.position:
-                said = f"positions up to {known} are committed, which the client has to be sent"
+                said = f"tokens are committed up to position {known}, and must be sent to the client"
                 yield self.due("Q-50", self.answerer, said, self.position)
             elif self.ballot.ended(self.answerer) and self.answered:
-                yield self.due("Q-50", self.answerer, "the end of the stream is committed, which END has to say")
+                yield self.due("Q-50", self.answerer, "the end of the stream is committed, and END must be sent")

@@ -1,4 +1,4 @@
-"""The draft plane (SPEC.md, section 12): what a leader announces to a drafter, and what that proposes."""
+"""Referee rules for the draft plane (SPEC.md, section 12), between a leader and a drafter."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from dsdproto.prefix import PrefixChain, extend_digest
 from dsdproto.wire.messages import Advance, Attach, Attached, Detach, Propose
 
 HEARD = 2.0
-"""Seconds within which an ADVANCE has reached its drafter."""
+"""Seconds after which an ADVANCE is assumed to have reached its drafter."""
 
 
 @dataclass(eq=False, slots=True)
 class Node:
-    """A drafted token. ``parent`` None: it hangs below a verified prefix."""
+    """A token in the draft tree. ``parent`` is None for a root, which stands for a verified prefix."""
 
     position: int
     digest: bytes
@@ -26,7 +26,7 @@ class Node:
 
 
 class DraftSeat(Seat):
-    """A draft channel. Nodes are numbered from 1 on (clause D-4)."""
+    """A draft channel. Draft tree nodes are numbered from 1 (clause D-4)."""
 
     closing = Detach
     opening: Attach
@@ -35,7 +35,7 @@ class DraftSeat(Seat):
         self.announced = prompt_of(told.message.contract)
         self.nodes: list[Node | None] = []
         self.named: dict[bytes, Node] = {}
-        """by short digest"""
+        """Draft tree nodes by short digest."""
         self.credits = [(told.at, told.message.credit)]
         super().__init__(told, lead)
 
@@ -49,7 +49,7 @@ class DraftSeat(Seat):
             broken = Broken("L-12", told.by, "a drafter is attached twice to one session")
             told.link.referee.suspect(told, broken, lambda: self._beside(twice, 0))
         if any(seat.left_over(self.link) for seat in lead.seats if isinstance(seat, DraftSeat) and seat is not self):
-            raise Broken("D-13", told.by, "a drafter is attached again over the link over which it left the session")
+            raise Broken("D-13", told.by, "a drafter that left the session was reattached over the same link")
         most = lead.stream.max_drafters
         if most is not None and len(others) >= most:
             said = "more drafters are attached to a session than its client allows"
@@ -59,13 +59,13 @@ class DraftSeat(Seat):
         self.announced.extend(message.committed)
 
     def _beside(self, others: list[DraftSeat], most: int) -> bool:
-        """Whether more than ``most`` of these were still attached when this one was."""
+        """Return whether more than ``most`` of ``others`` were still attached when this channel opened."""
         until = self.opened_at + SLACK * self.link.referee.slowness()
         there = [seat for seat in others if seat.link.sound and (seat.open or seat.closed_at > until)]
         return self.fair and len(there) > most
 
     def left_over(self, link: LinkView) -> bool:
-        """Whether the drafter left, or was put aside, over this link."""
+        """Return whether the drafter left the session, or was detached, over this link."""
         return self.link is link and self.closed and self.answered and not link.ended
 
     def take(self, told: Told) -> None:
@@ -85,7 +85,7 @@ class DraftSeat(Seat):
         if any(token >= self.opening.contract.vocabulary_size for token in propose.tokens):
             raise Broken("D-4", told.by, "PROPOSE has a token outside the vocabulary")
         if len(set(zip(parents, propose.tokens))) != len(parents):
-            raise Broken("D-3", told.by, "PROPOSE has the same token twice below one node")
+            raise Broken("D-3", told.by, "PROPOSE has two sibling nodes with the same token")
         made = [base]
         for token, parent in zip(propose.tokens, parents):
             above = made[parent]
@@ -103,12 +103,12 @@ class DraftSeat(Seat):
             return Node(propose.position, self.announced.digest_at(propose.position), 0, None)
         known = self.named.get(propose.base)
         if known is None or known.position != propose.position:
-            said = "PROPOSE hangs below a prefix that was neither announced on this channel nor proposed"
+            said = "the base of PROPOSE was neither announced on this channel nor proposed"
             raise Broken("D-10", told.by, said, "", (propose.position, propose.base))
         return known
 
     def _credit(self, now: float) -> int:
-        """The greatest that the drafter may still take for the one in force."""
+        """Return the largest credit that the drafter may still consider current, allowing for ADVANCE in flight."""
         heard = now - HEARD * self.link.referee.slowness()
         for number in reversed(range(len(self.credits))):
             at = self.credits[number][0]
@@ -118,11 +118,11 @@ class DraftSeat(Seat):
 
     @property
     def outstanding(self) -> int:
-        """Nodes that hang below the announced prefix (clause D-6)."""
+        """The number of nodes that descend from the announced prefix (clause D-6)."""
         return sum(node is not None and self._path(node) is not None for node in self.nodes)
 
     def _path(self, node: Node) -> Tokens | None:
-        """Tokens from the announced prefix down to a node; None: it does not hang below it."""
+        """Return the tokens from the announced prefix to a node, or None if the node does not descend from it."""
         position, digest = self.announced.position, self.announced.digest
         path: list[int] = []
         at: Node | None = node
@@ -140,7 +140,7 @@ class DraftSeat(Seat):
             node = self.nodes[advance.ref - 1] if advance.ref <= len(self.nodes) else None
             found = self._path(node) if node is not None else None
             if found is None:
-                said = "`ref` of ADVANCE is no node of this drafter below the prefix that was announced last"
+                said = "`ref` of ADVANCE is not one of this drafter's nodes below the last announced prefix"
                 raise Broken("D-7", told.by, said, f"1 to {len(self.nodes)}", advance.ref)
             path = found
         path = (*path, *advance.tokens)
@@ -155,10 +155,10 @@ class DraftSeat(Seat):
             self.credits.append((told.at, advance.credit))
 
     def proposed(self, prefix: PrefixChain, position: int) -> bool:
-        """Whether this drafter proposed the token at ``position`` of a prefix, below all that stands before it."""
+        """Return whether this drafter proposed the token at ``position`` of ``prefix``, after the same tokens."""
         return position < prefix.position and prefix.short_at(position + 1) in self.named
 
-    # ------------------------------------------------------------ what is owed
+    # ------------------------------------------------------------ pending obligations
 
     def owed(self) -> Iterator[Debt]:
         lead = self.lead
@@ -169,5 +169,5 @@ class DraftSeat(Seat):
         if not self.answered:
             yield self.due("D-14", self.answerer, "ATTACH has to be answered")
         elif self.credits[-1][1] and self.announced.position < lead.verified.position and lead.finish is None:
-            said = f"the prefix is verified up to {lead.verified.position}, which the drafter has to be told"
+            said = f"the prefix is verified up to {lead.verified.position}, and the drafter must be sent ADVANCE"
             yield self.due("D-18", self.opener, said, self.announced.position)

@@ -1,4 +1,4 @@
-"""The words in which a history is told: who says what to whom, what breaks a clause, and what is still owed."""
+"""The referee's data types: link endpoints, observed messages, violations and pending obligations."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dsdproto.registry import Role
 from dsdproto.wire.messages import Hello
 
 SLACK = 1.0
-"""Seconds by which what one node says on two links may be seen in another order than it was said in."""
+"""Seconds by which messages that one node sends on different links may appear reordered."""
 SHOWN = 200
 
 
@@ -19,8 +19,8 @@ SHOWN = 200
 class Party:
     """One end of a link.
 
-    :param judged: what it breaks is told. Peers that break rules on purpose are not judged.
-    :param whole: every link of this node is in the history, so that who said something to it is known.
+    :param judged: whether its violations are reported. Mock peers that break rules on purpose are not judged.
+    :param whole: whether all links of this node are observed, so that all of its input is known.
     """
 
     name: str
@@ -33,24 +33,24 @@ class Party:
 
     @property
     def node(self) -> bytes:
-        """Node id; its name, as long as there is no HELLO."""
+        """The node id, or the party's name until its HELLO is seen."""
         return self.hello.node_id if self.hello is not None else self.name.encode()
 
     @property
     def run(self) -> tuple[bytes, bytes]:
-        """Node id and instance: another one after a restart."""
+        """The node id and instance. The instance changes with each restart."""
         return self.node, self.hello.instance if self.hello is not None else b""
 
 
 class SeatView(Protocol):
-    """What a leader's or a voter's record knows of its channels; see :class:`conformance.referee.seats.Seat`."""
+    """The channel interface used by leader and voter records; see :class:`conformance.referee.seats.Seat`."""
 
     @property
     def fair(self) -> bool: ...
 
 
 class LinkView(Protocol):
-    """What a channel may ask of its link; see :class:`conformance.referee.Link`."""
+    """The link interface used by channels; see :class:`conformance.referee.Link`."""
 
     name: str
     parties: tuple[Party, Party]
@@ -70,7 +70,7 @@ class LinkView(Protocol):
 
 
 class RefereeView(Protocol):
-    """What a channel may ask of the referee; see :class:`conformance.referee.Referee`."""
+    """The referee interface used by channels; see :class:`conformance.referee.Referee`."""
 
     slowness: Callable[[], float]
 
@@ -82,10 +82,10 @@ class RefereeView(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Told:
-    """One message."""
+    """One observed message, with its time, link, sender (``by``) and receiver (``to``)."""
 
     at: float
-    """seconds"""
+    """Time in seconds."""
     link: LinkView
     by: Party
     to: Party
@@ -94,15 +94,15 @@ class Told:
 
     @property
     def place(self) -> str:
-        """`12.345 s, a to v, channel 3`."""
+        """The time and location for reports, such as `12.345 s, a to v, channel 3`."""
         return f"{self.at:.3f} s, {self.by.name} to {self.to.name}, channel {self.channel}"
 
 
 @dataclass(frozen=True, slots=True)
 class Breach:
-    """A clause that a judged party broke.
+    """A violation of a clause by a judged party.
 
-    :param said: one sentence, with the place and the time.
+    :param said: a one-sentence description, with location and time.
     """
 
     clause: str
@@ -112,11 +112,11 @@ class Breach:
     wanted: str = ""
     got: str = ""
     timed: bool = False
-    """it holds only if the party had time enough, as the referee reckons it"""
+    """Whether the violation assumes that the party had enough time, by the referee's estimate."""
 
 
 class Broken(Exception):
-    """Raised where a message breaks a clause; who said it need not be the one to blame."""
+    """Raised when a message reveals a violation. ``party`` is at fault, and need not be the sender."""
 
     def __init__(
         self, clause: str, party: Party, said: str, wanted: object = "", got: object = "", *, timed: bool = False
@@ -133,10 +133,10 @@ class Broken(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Debt:
-    """What a party has to do yet, as far as the history shows.
+    """A pending obligation: something that a party still has to do, given the messages observed so far.
 
-    :param about: the thing that is owed, once: a debt that is paid and another one of its kind are two.
-    :param limit: seconds that this may take.
+    :param about: a key that distinguishes this obligation from earlier and later ones of the same kind.
+    :param limit: seconds allowed to fulfill it.
     """
 
     clause: str
@@ -152,9 +152,9 @@ class Debt:
 
 @dataclass(frozen=True, slots=True)
 class Suspicion:
-    """What is a breach unless something on another link, which may be seen late, explains it.
+    """A tentative violation, which a message observed late on another link may still explain.
 
-    :param holds: whether nothing has done so yet.
+    :param holds: returns whether it is still unexplained.
     """
 
     told: Told
@@ -163,6 +163,6 @@ class Suspicion:
 
 
 def brief(message: Any) -> str:
-    """A message in a line."""
+    """Return a one-line summary of a message."""
     text = f"{name_of(type(message))} {shown(message)}"
     return text if len(text) <= SHOWN else f"{text[: SHOWN - 3]}..."

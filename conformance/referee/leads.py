@@ -1,4 +1,4 @@
-"""What a leader has told others of a session, and what it was told: all of it has to agree."""
+"""The referee's per-session state, used to check that everything a leader sends and receives is consistent."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NO_PROFILE = bytes(32)
 
 @lru_cache(maxsize=512)
 def first_digest(contract: Contract) -> bytes:
-    """d(0) (clause S-2)."""
+    """Return the contract's digest d(0) (clause S-2)."""
     return contract_digest(encode_payload(contract))
 
 
@@ -28,7 +28,7 @@ def prompt_of(contract: Contract) -> PrefixChain:
 
 
 def finish_of(contract: Contract, position: int, last: int, max_context: int | None = None) -> int | None:
-    """Why a stream ends with the token before ``position`` (clause S-9)."""
+    """Return the finish reason if the token before ``position`` ends the stream, or None (clause S-9)."""
     length = position - len(contract.prompt)
     if length > 0 and last in contract.stop_tokens:
         return Finish.STOP_TOKEN
@@ -39,27 +39,27 @@ def finish_of(contract: Contract, position: int, last: int, max_context: int | N
 
 @dataclass(eq=False)
 class Stream:
-    """A session across its leaders: what its clients were sent, and what they asked for."""
+    """The state of a session across all its leaders: what clients requested and what they were sent."""
 
     contract: Contract
     sent: PrefixChain
-    """the longest prefix that any client was sent"""
+    """The longest prefix sent to any client."""
     asked: Open | None = None
-    """None: no OPEN was seen"""
+    """The session's OPEN, or None if it was not observed."""
     max_drafters: int | None = None
-    """that the client allows; None: no OPEN was seen"""
+    """The client's limit on drafters, or None if unknown."""
     followers: int = 0
     group: bytes | None = None
     model: str | None = None
-    """of the first ENLIST"""
+    """The model in the first ENLIST."""
     finish: int | None = None
-    """committed, as a leader or voter told"""
+    """The committed finish reason, as reported by a leader or voter."""
 
     def deliver(self, base: int, tokens: Tokens, told: Told, clause: str) -> None:
-        """A BLOCK: it must not contradict what any client has (clauses K-4, Q-51)."""
+        """Record a BLOCK. Raise Broken if it contradicts tokens that any client received (clauses K-4, Q-51)."""
         there = self.sent.tokens_from(base)[: len(tokens)] if base <= self.sent.position else ()
         if there != tokens[: len(there)]:
-            said = f"a BLOCK holds other tokens from position {base} on than a client was sent before"
+            said = f"a BLOCK at position {base} contradicts tokens that a client was sent earlier"
             raise Broken(clause, told.by, said, there, tokens)
         if base + len(there) == self.sent.position:
             self.sent.extend(tokens[len(there) :])
@@ -67,40 +67,40 @@ class Stream:
 
 @dataclass(eq=False)
 class Lead:
-    """One run of a leader with one session, in one view."""
+    """The state of one session at one leader process, in one view."""
 
     leader: Party
     stream: Stream
     slowness: Callable[[], float]
     view: int = 0
     verified: PrefixChain = field(init=False)
-    """prompt, and all that verifiers said to this leader"""
+    """The prompt plus all tokens that verifiers returned to this leader."""
     told: int = field(init=False)
-    """so much of it the leader has shown to know"""
+    """The position up to which the leader has shown that it knows the verified prefix."""
     finish: int | None = None
-    """of the last verdict"""
+    """The finish reason of the last verdict."""
     target: tuple[str, bytes] | None = None
-    """model and profile that tokens come from, as OPENED or ENLIST said (clause L-5)"""
+    """The model and profile that produce the tokens, from OPENED or ENLIST (clause L-5)."""
     opened: Opened | None = None
     opened_at: float = 0.0
     count: Count = field(default_factory=Count)
-    """under `quorum`"""
+    """The vote tally, under `quorum`."""
     promises: set[bytes] = field(default_factory=set)
-    """voters that have answered ENLIST"""
+    """Node ids of the voters that have answered ENLIST."""
     seats: list[SeatView] = field(default_factory=list)
-    """all channels that the leader has, or had, for the session"""
+    """All of the leader's channels for the session, open or closed."""
     over: str = ""
-    """why the leader has to let go of everybody; empty: it has not"""
+    """The reason that the leader must release all of the session's peers, or "" while it is active."""
     over_by: str = "L-13"
-    """the clause that says so"""
+    """The clause that requires the release."""
     over_at: float = 0.0
     over_told: Told | None = None
-    """what the leader was told then, if it need not know otherwise"""
+    """The message that informed the leader, if it had no other way to know."""
     void: bool = False
-    """somebody broke a rule on purpose, or was told of it: what follows is not held against anybody"""
+    """Set after a violation, deliberate or not. Nothing that follows in this session is reported."""
 
     def __post_init__(self) -> None:
-        # Who takes over goes on from what was committed, and a client was sent no more than that (clause Q-31).
+        # A new leader continues from the committed prefix, and clients were sent no more than that (clause Q-31).
         self.verified = self.stream.sent.copy() if self.view else prompt_of(self.stream.contract)
         self.told = len(self.stream.contract.prompt)
 
@@ -110,31 +110,31 @@ class Lead:
 
     @property
     def watched(self) -> bool:
-        """Whether all that its verifiers say is in the history. Roles of one node talk without frames."""
+        """Whether all of the leader's verifier traffic is observed. Roles on one node communicate without frames."""
         return self.leader.whole and not self.leader.has(Role.VERIFIER)
 
     @property
     def founded(self) -> bool:
-        """Whether a majority takes part, the leader's own voter counted as one (clause Q-30)."""
+        """Whether a majority has answered ENLIST, counting the leader's own voter (clause Q-30)."""
         return len(self.promises) >= len(members_of(self.stream.group or b"")) // 2
 
     @property
     def voted(self) -> bool:
-        """Whether nothing that was proposed waits for votes, so that the leader alone has to go on."""
+        """Whether every proposed block has a majority, so that progress depends only on the leader."""
         members = len(members_of(self.stream.group or b""))
         return members > 1 and self.founded and self.count.committed(members) >= max(self.count.blocks, default=0)
 
     def goes_to(self, told: Told) -> None:
-        """The session is given to a verifier or drafter. Raises :class:`Broken` where nobody may get it."""
+        """Check an ASSIGN or ATTACH. Raise :class:`Broken` if the leader may not send it."""
         if self.is_over(told.at):
-            raise Broken(self.over_by, told.by, f"{self.over}, and somebody else is given the session", timed=True)
+            raise Broken(self.over_by, told.by, f"{self.over}, but ASSIGN or ATTACH is still sent", timed=True)
         if told.by.judged and self.stream.asked and not self.over and told.message.contract != self.contract:
-            raise Broken("S-12", told.by, "`contract` is not as in OPEN", self.contract, told.message.contract)
-        if self.view and self.leader.whole and not self.founded:  # at first the prefix is known: it is the prompt
-            raise Broken("Q-30", told.by, "the session is given away before a majority has answered ENLIST")
+            raise Broken("S-12", told.by, "`contract` differs from that in OPEN", self.contract, told.message.contract)
+        if self.view and self.leader.whole and not self.founded:  # In view 0 the prefix is known: it is the prompt.
+            raise Broken("Q-30", told.by, "ASSIGN or ATTACH before a majority has answered ENLIST")
 
     def suits(self, party: Party) -> bool:
-        """Whether it offers the target that the session's tokens come from (clauses L-1, L-5)."""
+        """Return whether ``party`` offers the session's target model (clauses L-1, L-5)."""
         contract = self.contract
         vocabulary = Role.VERIFIER, contract.vocabulary_size, contract.vocabulary_digest
         for offer in party.hello.models if party.hello is not None else ():
@@ -150,17 +150,17 @@ class Lead:
 
     @property
     def stood_in_vain(self) -> bool:
-        """Whether it gave a takeover up before it proposed a block: then the view may still be free (clause Q-30)."""
+        """Whether the leader abandoned a takeover before proposing a block. The view may still be free (Q-30)."""
         return self.view > 0 and bool(self.over) and not self.count.blocks
 
     def is_over(self, now: float) -> bool:
-        """Whether the leader knows by now that it has to let go of everybody."""
+        """Return whether the leader must know by ``now`` that it has to release the session's peers."""
         told = self.over_told
         read = told is not None and told.link.has_read(told.to, told.at, now)
         return bool(self.over) and (read or now > self.over_at + SLACK * self.slowness())
 
     def verdict(self, base: int, tokens: Tokens, finish: int | None) -> None:
-        """A verifier's tokens. Those of one verdict that was lost on its way are said once more, by the next one."""
+        """Record a verifier's tokens. If a verdict was lost in transit, the next verifier repeats its tokens."""
         if base < self.verified.position:
             there = self.verified.tokens_from(base)
             if there[: len(tokens)] == tokens[: len(there)]:
@@ -171,18 +171,18 @@ class Lead:
         self.finish = finish
 
     def say(self, base: int, tokens: Iterable[int], told: Told, clause: str, what: str) -> None:
-        """The leader tells somebody that ``tokens`` follow the first ``base`` ones of the verified prefix."""
+        """Check the leader's claim that ``tokens`` follow the first ``base`` tokens of the verified prefix."""
         tokens = tuple(tokens)
         if base > self.verified.position:
-            return  # of a stream that was joined in the middle
+            return  # Observation began in the middle of the stream.
         there = self.verified.tokens_from(base)[: len(tokens)]
         if there != tokens[: len(there)]:
             at = next(i for i, pair in enumerate(zip(there, tokens)) if pair[0] != pair[1])
-            said = f"{what} has another token at position {base + at} than was verified there"
+            said = f"the token at position {base + at} in {what} differs from the verified one"
             raise Broken(clause, self.leader, said, there[at], tokens[at])
         if len(tokens) > len(there):
             if self.watched and self.view == 0:
-                said = f"{what} goes on to position {base + len(tokens)}, and verifiers have said {base + len(there)}"
+                said = f"{what} extends to position {base + len(tokens)}, but only {base + len(there)} are verified"
                 raise Broken(clause, self.leader, said, there, tokens)
             self.verified.extend(tokens[len(there) :])
         self.told = max(self.told, base + len(tokens))

@@ -1,4 +1,4 @@
-"""Links, from the first byte on: which message belongs to which channel, and what holds for a link as a whole."""
+"""Referee rules for a whole link: decodes its bytes, checks heartbeats and dispatches messages to channels."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from dsdproto.wire.messages import Error, Goodbye, Hello, Offers, Ping, Pong, Re
 MOMENT = 0.25
 """Seconds that a node may need to act on what it has read."""
 QUIET = 2.5
-"""Heartbeat intervals without a byte after which a PING has been due for long (clause H-1)."""
+"""Heartbeat intervals of silence after which a PING is clearly overdue (clause H-1)."""
 CROSSES = 3.5
-"""Heartbeat intervals behind a PONG within which nobody who has read it finds a link silent (clause H-3 has four)."""
+"""Heartbeat intervals after a PONG during which its receiver cannot time out the link (clause H-3 says four)."""
 FAULTS = (
     ErrorCode.FRAME_TOO_LONG,
     ErrorCode.FRAME_MALFORMED,
@@ -41,13 +41,13 @@ FAULTS = (
     ErrorCode.ADVANCE_INVALID,
     ErrorCode.LEDGER_MISMATCH,
 )
-"""Errors that say of the other side that it broke a rule."""
+"""Error codes that accuse the peer of a protocol violation."""
 YOUNG = 1.0
-"""Seconds after READY within which a link that is left was left for its own sake."""
+"""Seconds after READY within which GOODBYE counts as dropping a duplicate link (clause C-14)."""
 
 
 class _Referee(RefereeView, Protocol):
-    """Where a link reports."""
+    """The referee interface to which a link reports."""
 
     breaches: list[Breach]
     suspicions: list[Suspicion]
@@ -59,10 +59,10 @@ class _Referee(RefereeView, Protocol):
 
 
 class Link:
-    """One connection between two parties. What each side says is given as it passes.
+    """One observed connection between two parties. Feed it each side's data as it passes.
 
-    :param dialer, acceptor: its ends.
-    :param alone: nobody else judges encoding, order and channels here.
+    :param dialer, acceptor: the two endpoints.
+    :param alone: also check encoding, order and channels, because nothing else does so for this link.
     """
 
     def __init__(self, referee: _Referee, name: str, dialer: Party, acceptor: Party, *, alone: bool) -> None:
@@ -70,26 +70,26 @@ class Link:
         self.name = name
         self.parties = (acceptor, dialer)
         self.seats: dict[int, Seat] = {}
-        """by channel, closed ones too"""
+        """Channels by number, including closed ones."""
         self.doubts: Callable[[], bool] = lambda: False
-        """whether what is said on it may be lost or late"""
+        """Returns whether data on this link may be lost or delayed."""
         self.spoiled = False
-        """somebody broke a rule of the connection: what follows is nobody's fault"""
+        """Set after a connection-level violation. Nothing that follows on this link is reported."""
         self.ended = False
         self.ready: dict[Party, float] = {}
         self.pings: dict[Party, dict[int, float]] = {dialer: {}, acceptor: {}}
-        """of each party the PING messages that have no answer yet, and when they were sent"""
+        """Each party's unanswered PING messages, as send times by sequence number."""
         self.read: dict[Party, list[tuple[float, float]]] = {dialer: [], acceptor: []}
-        """of each party the PING messages that it has answered: when they were sent, and when the answer came"""
+        """The PING messages that each party answered, as (PING time, PONG time)."""
         self.heard: dict[Party, float] = {}
-        """when each party was last told something, and"""
+        """The time at which each party last received data."""
         self.asked: dict[Party, float] = {}
-        """when it last sent PING"""
+        """The time at which each party last sent PING."""
         self._decoders = (FrameDecoder(1 << 24), FrameDecoder(1 << 24))
         self._judges = tuple(Judge(name, None, dialer=not by_dialer) for by_dialer in (False, True)) if alone else ()
-        """of what the acceptor says, and the dialer"""
+        """Checkers for the acceptor's frames and for the dialer's."""
         self._hellos = [b"", b""]
-        """payloads of HELLO, the acceptor's first"""
+        """The HELLO payloads, the acceptor's first."""
 
     @property
     def sound(self) -> bool:
@@ -100,7 +100,7 @@ class Link:
         return len(self.ready) == 2 and not self.ended
 
     def feed(self, at: float, by_dialer: bool, data: bytes) -> None:
-        """Bytes as they were sent, cut anywhere."""
+        """Process bytes that one side sent at time ``at``. They may be split anywhere."""
         if self.ended or self.spoiled:
             return
         self._beats(at, by_dialer)
@@ -109,17 +109,17 @@ class Link:
                 message = self._judged(at, by_dialer, frame) if self._judges else decode_message(frame)
                 self._hear(at, by_dialer, frame.channel, message)
         except PeerError:
-            self.spoil()  # whoever it was sent to refuses it, and is judged for that elsewhere
+            self.spoil()  # The receiver must refuse the frame, which is checked elsewhere.
 
     def spoil(self) -> None:
-        """Nobody knows any more what is meant here: sessions that have to do with it are judged no further."""
+        """Stop checking this link and the sessions that use it, because their state is now undefined."""
         self.spoiled = True
         for seat in self.seats.values():
             if seat.lead is not None and seat.open:
                 seat.lead.void = True
 
     def _judged(self, at: float, by_dialer: bool, frame: Frame) -> Any:
-        """The message of a frame; what is wrong with it spoils the link. Raises PeerError."""
+        """Check and decode a frame. A violation stops all checking of the link. Raises PeerError."""
         judge, other = self._judges[by_dialer], self._judges[not by_dialer]
         try:
             message = judge.taken(frame)
@@ -136,14 +136,14 @@ class Link:
         elif isinstance(message, Ready) and all(self._hellos):
             if message.negotiated != judge.negotiated(*self._hellos):
                 party = self.parties[by_dialer]
-                broken = Broken("C-6", party, "READY has another digest than the two HELLO messages give")
+                broken = Broken("C-6", party, "the digest in READY does not match the two HELLO messages")
                 self._blame(broken, Told(at, self, party, self.parties[not by_dialer], 0, message))
         elif message is not None:
             other.said(frame.channel, message)
         return message
 
     def hear(self, at: float, by_dialer: bool, channel: int, message: Any) -> None:
-        """One message, in place of its bytes; None: of an unknown type."""
+        """Process an already decoded message. None stands for a message of unknown type."""
         if not self.ended and not self.spoiled:
             self._beats(at, by_dialer)
             self._hear(at, by_dialer, channel, message)
@@ -169,7 +169,7 @@ class Link:
             self._blame(broken, told)
 
     def has_read(self, party: Party, at: float, now: float) -> bool:
-        """Whether ``party`` has shown that it took in what it was told ``at`` that time, and had a moment to act."""
+        """Return whether a PONG proves that ``party`` read what was sent at time ``at``, and had time to act."""
         before = now - MOMENT * self.referee.slowness()
         return any(sent > at and answered < before for sent, answered in self.read[party])
 
@@ -185,9 +185,9 @@ class Link:
             seat.close(told.at, told)
 
     def _refused(self, told: Told) -> None:
-        """Where everybody is known to keep the rules, nobody can be told that he did not."""
+        """Raise Broken if an ERROR accuses a peer although all peers are known to follow the rules."""
         if self.referee.lawful and self.sound and told.message.code in FAULTS:
-            said = f"{told.by.name} refuses what {told.to.name} said, which broke no rule"
+            said = f"{told.by.name} refused a message from {told.to.name} that violated no rule"
             raise Broken("E-1", told.by, said)
 
     def _blame(self, broken: Broken, told: Told) -> None:
@@ -213,10 +213,10 @@ class Link:
                 waiting = self.pings[told.by]
                 waiting[ping.sequence] = told.at
                 if len(waiting) > 1:
-                    raise Broken("H-1", told.by, "PING before the one before it was answered", min(waiting))
+                    raise Broken("H-1", told.by, "PING before the previous PING was answered", min(waiting))
             case Pong() as pong:
                 if pong.sequence not in self.pings[told.to]:
-                    raise Broken("H-2", told.by, "PONG answers no PING")
+                    raise Broken("H-2", told.by, "PONG without a matching PING")
                 self.read[told.by].append((self.pings[told.to].pop(pong.sequence), told.at))
             case Goodbye():
                 self._left(told)
@@ -224,18 +224,18 @@ class Link:
             case Error(code=code):
                 self.end(told.at)
                 if code == ErrorCode.HEARTBEAT_TIMEOUT and self.sound and not self._asked_in_vain(told):
-                    said = "a link is ended for its silence, and nobody has sent PING"
+                    said = "HEARTBEAT_TIMEOUT without a preceding unanswered PING"
                     raise Broken("H-3", told.by, said, timed=True)
                 self._refused(told)
 
     def _asked_in_vain(self, told: Told) -> bool:
-        """Whether who ends a link had a PING without an answer. A PONG that was sent late crosses the ERROR: had it
-        arrived, the silence would have begun anew."""
+        """Return whether the sender of HEARTBEAT_TIMEOUT had an unanswered PING. A recent PONG counts as having crossed
+        the ERROR: had it arrived, the timeout would have restarted."""
         lately = told.at - CROSSES * self.interval
         return bool(self.pings[told.by]) or any(answered > lately for _, answered in self.read[told.to][-1:])
 
     def _beats(self, at: float, by_dialer: bool) -> None:
-        """Bytes come. Who hears nothing for an interval asks, each time (clause H-1)."""
+        """Record received data, and check that the receiver sent PING if the link was silent before (clause H-1)."""
         party = self.parties[not by_dialer]
         last = self.heard.get(party)
         self.heard[party] = at
@@ -243,42 +243,42 @@ class Link:
             return
         quiet = max(last, *self.ready.values()) + (self.quiet + SLACK) * self.referee.slowness()
         if at > quiet and not self.pings[party] and self.asked.get(party, 0.0) <= last:
-            said = f"{party.name} heard nothing on {self.name} for {at - last:.1f} s, and sent no PING ({at:.3f} s)"
+            said = f"{party.name} received nothing on {self.name} for {at - last:.1f} s, and sent no PING ({at:.3f} s)"
             self.referee.breaches.append(Breach("H-1", party.name, at, said, timed=True))
 
     @property
     def interval(self) -> float:
-        """Seconds of a heartbeat."""
+        """The heartbeat interval in seconds."""
         both = [party.hello.limits.heartbeat_ms for party in self.parties if party.hello is not None]
         return min(both, default=0) / 1000
 
     @property
     def quiet(self) -> float:
-        """Seconds without a byte after which a PING has been due for long."""
+        """Seconds of silence after which a PING is clearly overdue."""
         return QUIET * self.interval
 
     def beats(self) -> Iterator[Debt]:
-        """Who hears nothing has to ask, again and again (clause H-1)."""
+        """Yield each side's obligations to send PING on a silent link, and then to close it (clauses H-1, H-3)."""
         if self.open and self.sound and not self.spoiled:
             for party in self.parties:
                 last = self.heard.get(party, 0.0)
                 if not self.pings[party] and self.asked.get(party, 0.0) <= last:
-                    said = f"{party.name} hears nothing on {self.name}, and has to send PING"
+                    said = f"{party.name} receives nothing on {self.name}, and must send PING"
                     yield Debt("H-1", party, said, (self, party, last), limit=self.quiet + SLACK)
-                said = f"{party.name} hears nothing on {self.name}, and has to end it"
+                said = f"{party.name} receives nothing on {self.name}, and must close it"
                 yield Debt("H-3", party, said, (self, party, last), limit=2 * self.quiet + SLACK)
 
     def _stays(self, told: Told) -> Broken | None:
-        """Who gave a link up for the one to an earlier run of its peer, and did not leave altogether, is here still."""
+        """Return a violation if the sender is still active after dropping a restarted peer's link for a stale one."""
         for goodbye in self.referee.left:
             if goodbye.by.run == told.by.run and told.at > goodbye.at + YOUNG * self.referee.slowness():
                 self.referee.left.remove(goodbye)
-                said = f"{told.by.name} gave up the link to a node that was started again, for that to its earlier run"
+                said = f"{told.by.name} dropped the link to a restarted node and kept the one to its old instance"
                 return Broken("C-14", told.by, said, timed=True)
         return None
 
     def _left(self, told: Told) -> None:
-        """A young link may be given up for another one between the same two runs alone (clause C-14)."""
+        """Record a suspicious GOODBYE: a new link is a duplicate only between the same instances (clause C-14)."""
         if not self.open or told.at > max(self.ready.values()) + YOUNG:
             return
         others = [link for link in self.referee.links if link.open and link is not self]
@@ -292,14 +292,14 @@ class Link:
         return {party.run for party in self.parties}
 
     def end(self, at: float) -> None:
-        """It is lost, or was left: so are all its channels (clause CH-8)."""
+        """Mark the link, and with it all of its channels, as closed or lost (clause CH-8)."""
         if not self.ended:
             self.ended = True
             for seat in self.seats.values():
                 seat.close(at)
 
     def owed(self) -> Iterator[Debt]:
-        """By both ends, on the link and on all its channels."""
+        """Yield both sides' pending obligations, on the link and on all of its channels."""
         if self.ended or self.spoiled or not self.sound:
             return
         for party, waiting in self.pings.items():

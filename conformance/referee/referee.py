@@ -1,4 +1,4 @@
-"""The referee: links in, breaches out."""
+"""The referee's entry point: takes the traffic of all links and reports protocol violations."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from dsdproto.wire.messages import Assign, Attach, Contract, Enlist, Open, Resum
 
 
 class Referee:
-    """Hears what the nodes of a cluster say to each other, and says who broke which clause.
+    """Observes the traffic between the nodes of a cluster, and reports which node violated which clause.
 
     >>> referee = Referee()
     >>> link = referee.link("a-v", Party("v", judged=True), Party("a", judged=True))
-    >>> link.feed(0.25, False, hello)  # for each piece of bytes: seconds, whether the dialer said it, the bytes
+    >>> link.feed(0.25, False, hello)  # for each chunk: time in seconds, whether the dialer sent it, the bytes
     >>> referee.breaches, list(referee.owed())
 
-    Nothing is held against a party that is not judged; what others do after it broke a rule is nobody's fault.
+    Violations by a party that is not judged are not reported, and neither is what others do in response.
 
-    :param slowness: how much longer than usual everything may take now.
+    :param slowness: returns the current multiplier for all time limits.
     """
 
     def __init__(self, slowness: Callable[[], float] = lambda: 1.0) -> None:
@@ -34,35 +34,35 @@ class Referee:
         self.links: list[Link] = []
         self.breaches: list[Breach] = []
         self.streams: dict[bytes, Stream] = {}
-        """by session id"""
+        """Session state by session id."""
         self.leads: dict[tuple[bytes, bytes, bytes], Lead] = {}
-        """by node id, instance and session id: the latest view of each"""
+        """Leader state in the latest view, by (node id, instance, session id)."""
         self.ballots: dict[tuple[bytes, bytes], Ballot] = {}
-        """by node id and session id"""
+        """Voter state by (node id, session id)."""
         self.left: list[Told] = []
-        """GOODBYE messages that only somebody may say who leaves altogether"""
+        """GOODBYE messages that are legal only if their sender is shutting down."""
         self.lawful = False
-        """nobody here breaks a rule on purpose, so that nobody may be refused for it"""
+        """Whether all mock peers follow the rules, so that any ERROR that accuses one is a violation."""
         self.suspicions: list[Suspicion] = []
         self.opened: set[bytes] = set()
-        """session ids that a client has used"""
+        """Session ids that clients have used."""
 
     def link(self, name: str, dialer: Party, acceptor: Party, *, alone: bool = True) -> Link:
-        """A new connection.
+        """Register and return a new connection.
 
-        :param alone: encoding, order and channels are judged here, too; else whoever reads the link does that.
+        :param alone: also check encoding, order and channels. Otherwise the link's reader does that.
         """
         made = Link(self, name, dialer, acceptor, alone=alone)
         self.links.append(made)
         return made
 
     def suspect(self, told: Told, broken: Broken, holds: Callable[[], bool]) -> None:
-        """``broken`` is a breach if it still holds a little later."""
+        """Record a tentative violation, which is reported if ``holds`` is still true a little later."""
         broken.timed = True
         self.suspicions.append(Suspicion(told, broken, holds))
 
     def weigh(self, now: float) -> None:
-        """Which suspicions are breaches by now."""
+        """Report or discard the tentative violations whose grace period has expired."""
         late = [each for each in self.suspicions if now > each.told.at + SLACK * self.slowness()]
         for each in late:
             self.suspicions.remove(each)
@@ -70,7 +70,7 @@ class Referee:
                 self.breaches.append(each.broken.breach(each.told))
 
     def open(self, told: Told) -> None:
-        """An opening message: its channel gets a seat."""
+        """Start tracking the channel that this opening message creates."""
         seat: Seat
         message = told.message
         match message:
@@ -92,13 +92,13 @@ class Referee:
                 ballots = self._ballot(told.to, message.session), self._ballot(told.by, message.session)
                 seat = CommitSeat(told, lead, *ballots)
             case _:
-                return  # the state plane has no history beyond its channel
+                return  # The state plane has no rules that span channels.
         told.link.seats[told.channel] = seat
         if seat.fair:
             seat.begin(told)
 
     def _again(self, message: Open, told: Told) -> bool:
-        """A session id that was used before: the leader has to refuse it (clause S-1), and no client does so (S-20)."""
+        """Return whether OPEN reuses a session id. Leaders must refuse that (S-1); clients must not do it (S-20)."""
         used = message.session in self.opened
         self.opened.add(message.session)
         if used and told.by.judged:
@@ -108,7 +108,7 @@ class Referee:
     def _lead(
         self, told: Told, session: bytes, contract: Contract, view: int | None = None, *, anew: bool = False
     ) -> Lead:
-        """What is known of a leader with a session. A higher view is another one, and so is a new try."""
+        """Return the leader's state for a session. A higher view or a new takeover attempt starts a new state."""
         stream = self.streams.get(session)
         if stream is None or anew:
             stream = self.streams[session] = Stream(contract, prompt_of(contract))
@@ -117,16 +117,16 @@ class Referee:
         lead = self.leads.get(key)
         if lead is None or anew or (view is not None and (view > lead.view or lead.stood_in_vain)):
             if lead is not None:
-                lead.end(told.at, "the leader has taken a later view up")
+                lead.end(told.at, "the leader has moved to a later view")
             lead = self.leads[key] = Lead(leader, stream, self.slowness, view or 0)
-            # What is said on a link that nobody can follow any more may be about this session, too.
+            # A link that is no longer checked may also carry messages about this session.
             lead.void = any(link.spoiled and not link.ended and leader.run in link.runs for link in self.links)
         return lead
 
     def led_before(self, told: Told) -> bool:
-        """Whether an earlier run of who says ENLIST has led the same view.
+        """Return whether an earlier instance of this ENLIST's sender led the same view.
 
-        To have asked for it is not enough: its own voter promises last (clause Q-30), so nothing may be stored of that.
+        Merely requesting the view does not count: the node's own voter promises last (Q-30), so it may not be stored.
         """
         node, instance = told.by.run
         return any(
@@ -139,9 +139,9 @@ class Referee:
         return self.ballots.setdefault((voter.node, session), Ballot())
 
     def owed(self, *, going_on: bool = False) -> Iterator[Debt]:
-        """What judged parties have to do yet.
+        """Yield the pending obligations of all judged parties.
 
-        :param going_on: also what never ends, as long as the links are up.
+        :param going_on: include the heartbeat obligations, which recur for as long as a link is up.
         """
         suspected = (
             Debt(each.broken.clause, each.broken.party, each.broken.said, (each,), SLACK)
@@ -154,7 +154,7 @@ class Referee:
                 yield debt
 
     def _twins(self) -> Iterator[Debt]:
-        """Two nodes keep one link (clause C-14)."""
+        """Yield obligations to close duplicate links, because two nodes keep only one (clause C-14)."""
         up = [link for link in self.links if link.open and link.sound]
         for number, link in enumerate(up):
             if any(link.runs == other.runs for other in up[:number]):

@@ -1,4 +1,4 @@
-"""One channel as somebody sees it who hears both ends: what all planes have in common."""
+"""The base class for the referee's per-channel checkers. Each plane subclasses it."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from dsdproto.channels import OPENING
 from dsdproto.wire.schema import SPECS
 
 LONG = 5.0
-"""Seconds after which nothing that crossed a closing is still on its way."""
+"""Seconds after a channel closes beyond which no message can still be in flight on it."""
 
 
 class Seat:
-    """An attachment of two roles to one session.
+    """One observed channel, which connects two roles for one session.
 
-    :param lead: whose session it is; None: that of a voter's reader.
+    :param lead: the leader's state for the session, or None for a client that resumes at a voter.
     """
 
     closing: type
-    """message that ends it, beside ERROR"""
+    """The message type that closes the channel, besides ERROR."""
 
     def __init__(self, told: Told, lead: Lead | None) -> None:
         self.link = told.link
@@ -35,7 +35,7 @@ class Seat:
         self.closed = False
         self.closed_at = 0.0
         self.void = False
-        """what follows here is nobody's fault any more"""
+        """Set after a violation. Nothing that follows on this channel is reported."""
         if lead is not None:
             lead.seats.append(self)
 
@@ -45,14 +45,14 @@ class Seat:
 
     @property
     def fair(self) -> bool:
-        """Whether anybody can be blamed for what is said, or left unsaid, here."""
+        """Whether this channel is still checked: no violation has occurred on it, its link or its session."""
         return not (self.void or self.link.spoiled or (self.lead is not None and self.lead.void))
 
     def begin(self, told: Told) -> None:
-        """What the opening message breaks. Raises :class:`Broken`."""
+        """Check the opening message. Raises :class:`Broken`."""
 
     def hear(self, told: Told) -> None:
-        """A message of either end. Raises :class:`Broken`."""
+        """Check a message from either side. Raises :class:`Broken`."""
         if self.closed:
             self._late(told)
             return
@@ -67,20 +67,20 @@ class Seat:
             self.take(told)
 
     def take(self, told: Told) -> None:
-        """What the plane makes of a message."""
+        """Apply the plane's rules to a message."""
         raise NotImplementedError
 
     def close(self, at: float, told: Told | None = None) -> None:
-        """By a closing message or ERROR; None: by the loss of the link."""
+        """Close the channel. ``told`` is the closing message or ERROR, or None if the link was lost."""
         if not self.closed:
             self.closed, self.closed_at = True, at
             self.ended(told)
 
     def ended(self, told: Told | None) -> None:
-        """What follows from the end."""
+        """Update the session's state after the channel has closed."""
 
     def owed(self) -> Iterator[Debt]:
-        """What one end owes the other."""
+        """Yield both sides' pending obligations on this channel."""
         yield from ()
 
     def _late(self, told: Told) -> None:

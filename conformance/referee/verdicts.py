@@ -1,4 +1,4 @@
-"""The verify plane (SPEC.md, section 14): what a leader asks a verifier, and what that says."""
+"""Referee rules for the verify plane (SPEC.md, section 14), between a leader and a verifier."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from dsdproto.wire.messages import (
 )
 
 PATIENCE = 10.0
-"""Seconds for a verdict: a target that the suite asks takes milliseconds."""
+"""Seconds allowed for a verdict. The suite's target model needs only milliseconds."""
 
 
 class VerifySeat(Seat):
@@ -39,18 +39,18 @@ class VerifySeat(Seat):
         self.finished = False
         self.follows = message.follow == 1
         self.behind = int(self.follows)
-        """answers to ASSIGN and FOLLOW that are owed (clause V-15)"""
+        """Number of unanswered ASSIGN and FOLLOW messages (clause V-15)."""
         self.told_at = told.at
-        """when the verifier last said something"""
+        """The time of the verifier's last message."""
         self.guessed: set[bytes] = set()
-        """short digests of the prefixes that its guesses end"""
+        """Short digests of the prefixes that end in a guess of the verifier's draft head."""
         super().__init__(told, lead)
 
     def begin(self, told: Told) -> None:
         message, lead = self.opening, self.lead
         assert lead is not None
         if message.audit is not None:
-            self.void = True  # it judges a text that may be complete by now: no part of the session (clause V-25)
+            self.void = True  # An audit is not part of the session, which may already be complete (clause V-25).
             return
         lead.goes_to(told)
         contract = message.contract
@@ -63,7 +63,7 @@ class VerifySeat(Seat):
             and contract.model in ("", offer.name)
         ]
         if not fitting:
-            said = "a session is assigned to a verifier that offers no such target"
+            said = "a session is assigned to a verifier that does not offer its target"
             raise Broken("L-1", told.by, said, (contract.model, contract.vocabulary_size), [o.name for o in offers])
         opened = lead.opened
         if (
@@ -76,7 +76,7 @@ class VerifySeat(Seat):
         self._handed_on(lead, told)
         lead.say(len(contract.prompt), message.committed, told, "L-4", "`committed` of ASSIGN")
         if self.follows and self._too_many():
-            said = "more verifiers follow a session than its client allows, and one more while it moves"
+            said = "a session has more followers than its client allows, even counting one extra for a handover"
             told.link.referee.suspect(told, Broken("ROLE-1", told.by, said, lead.stream.followers), self._too_many)
 
     def _too_many(self) -> bool:
@@ -85,14 +85,14 @@ class VerifySeat(Seat):
         return sum(seat.follows and seat.link.sound for seat in seats) > self.lead.stream.followers + 1
 
     def _handed_on(self, lead: Lead, told: Told) -> None:
-        """What OPEN asked for holds at each verifier (clauses S-23, S-24)."""
+        """Check that ASSIGN forwards the options requested in OPEN (clauses S-23, S-24)."""
         asked = lead.stream.asked
         if asked is None or lead.view > 0:
             return
         for clause, name in (("S-23", "logprobs"), ("S-24", "receipt")):
             wanted, got = getattr(asked, name), getattr(self.opening, name)
             if (wanted or None) != (got or None) and (clause, wanted, got) != ("S-23", 0, 0):
-                raise Broken(clause, told.by, f"ASSIGN has another `{name}` than OPEN", wanted, got)
+                raise Broken(clause, told.by, f"`{name}` of ASSIGN differs from that of OPEN", wanted, got)
 
     def take(self, told: Told) -> None:
         if told.by is self.answerer:
@@ -123,10 +123,10 @@ class VerifySeat(Seat):
             raise Broken("V-3", told.by, "VERIFY after a VERDICT that ended the stream")
         self.rounds += 1
         if verify.round != self.rounds:
-            raise Broken("V-2", told.by, "rounds of a channel do not count up by one", self.rounds, verify.round)
+            raise Broken("V-2", told.by, "`round` did not increase by one", self.rounds, verify.round)
         base = self.prefix.position, self.prefix.short
         if (verify.position, verify.base) != base:
-            said = "VERIFY names another base than the verifier's prefix"
+            said = "the base of VERIFY is not the verifier's prefix"
             raise Broken("V-4", told.by, said, base, (verify.position, verify.base))
         if assigned is None:
             raise Broken("V-1", told.by, "VERIFY before ASSIGNED")
@@ -138,13 +138,13 @@ class VerifySeat(Seat):
         lead.told = max(lead.told, verify.position)
 
     def _of_target(self, assigned: Assigned, lead: Lead, told: Told) -> None:
-        """Tokens come from what OPENED named, or ENLIST (clause L-5)."""
+        """Check that the verifier has the target announced in OPENED or ENLIST (clause L-5)."""
         if lead.target is None:
             return
         model, profile = lead.target
         same = profile == NO_PROFILE or assigned.profile == profile
         if assigned.model != model or not same:
-            said = "a verifier is asked whose target is not the one that the session's tokens come from"
+            said = "VERIFY was sent to a verifier whose target differs from the session's"
             raise Broken("L-5", told.by, said, lead.target, (assigned.model, assigned.profile))
 
     def _tree(self, verify: Verify, assigned: Assigned, told: Told) -> None:
@@ -155,7 +155,7 @@ class VerifySeat(Seat):
         for said, right in (
             ("more nodes than `max_nodes` of ASSIGNED", len(verify.tokens) <= assigned.max_nodes),
             ("a path beyond `max_context`", verify.position + max(depths) <= assigned.max_context),
-            ("the same token twice below one node", len(set(zip(parents, verify.tokens))) == len(parents)),
+            ("two sibling nodes with the same token", len(set(zip(parents, verify.tokens))) == len(parents)),
             ("a token outside the vocabulary", max(verify.tokens, default=0) < self.opening.contract.vocabulary_size),
         ):
             if not right:
@@ -163,11 +163,11 @@ class VerifySeat(Seat):
 
     def _follow(self, follow: Follow, told: Told) -> None:
         if (follow.position, follow.base) != (self.prefix.position, self.prefix.short):
-            said = "FOLLOW names another base than the verifier's prefix"
+            said = "the base of FOLLOW is not the verifier's prefix"
             raise Broken("V-14", told.by, said, self.prefix.position, follow.position)
         self.behind += 1
         if self.behind > 2:
-            raise Broken("V-15", told.by, "FOLLOW while two answers are owed")
+            raise Broken("V-15", told.by, "FOLLOW while two responses are outstanding")
         assert self.lead is not None
         self.lead.say(follow.position, follow.tokens, told, "L-16", "FOLLOW")
         self.prefix.extend(follow.tokens)
@@ -177,7 +177,7 @@ class VerifySeat(Seat):
 
     def _followed(self, followed: Followed, told: Told) -> None:
         if followed.position > self.prefix.position:
-            said = "FOLLOWED is ahead of all that the verifier was given"
+            said = "FOLLOWED is beyond the tokens that the verifier was sent"
             raise Broken("V-15", told.by, said, self.prefix.position, followed.position)
         self.behind = max(self.behind - 1, 0)
 
@@ -185,26 +185,26 @@ class VerifySeat(Seat):
         verify, lead = self.waiting, self.lead
         assert lead is not None
         if verify is None or verdict.round != verify.round:
-            raise Broken("V-2", told.by, "VERDICT for a round that nobody asked for", verify and verify.round)
+            raise Broken("V-2", told.by, "VERDICT without a matching VERIFY", verify and verify.round)
         self.waiting = None
         tokens = self._said(verify, verdict, told)
         base = self.prefix.position
         self.prefix.extend(tokens)
         if self.prefix.short != verdict.digest:
-            raise Broken("V-6", told.by, "`digest` of VERDICT is not that of path and token", self.prefix.short)
+            raise Broken("V-6", told.by, "`digest` of VERDICT does not match its path and token", self.prefix.short)
         most = self.assigned.max_context if self.assigned is not None else None
         for number, token in enumerate(tokens, 1):
             finish = finish_of(self.opening.contract, base + number, token, most)
             wanted = verdict.finish if number == len(tokens) else None
             if finish != wanted:
-                said = f"`finish` of VERDICT does not fit the token at position {base + number - 1}"
+                said = f"`finish` of VERDICT does not match the token at position {base + number - 1}"
                 raise Broken("V-6", told.by, said, finish, wanted)
         for clause, wanted, got in (
             ("V-23", self.opening.logprobs, verdict.logprobs),
             ("V-24", self.opening.receipt or None, verdict.signature),
         ):
             if (wanted is None) != (got is None):
-                raise Broken(clause, told.by, "VERDICT has not what ASSIGN asked for, or more than that", wanted, got)
+                raise Broken(clause, told.by, "VERDICT must have exactly the fields that ASSIGN requested", wanted, got)
         self.finished = verdict.finish is not None
         digest = self.prefix.digest
         for guess in verdict.guesses or ():
@@ -213,12 +213,12 @@ class VerifySeat(Seat):
         lead.verdict(base, tokens, verdict.finish)
 
     def proposed(self, prefix: PrefixChain, position: int) -> bool:
-        """Whether this verifier's draft head guessed the token at ``position`` of a prefix (clause GS-3)."""
+        """Return whether this verifier's draft head guessed the token at ``position`` of a prefix (clause GS-3)."""
         return position < prefix.position and prefix.short_at(position + 1) in self.guessed
 
     def _said(self, verify: Verify, verdict: Verdict, told: Told) -> Tokens:
         if verdict.accepted > len(verify.tokens):
-            raise Broken("V-6", told.by, "`accepted` is no node of the VERIFY", len(verify.tokens), verdict.accepted)
+            raise Broken("V-6", told.by, "`accepted` is not a node of the VERIFY", len(verify.tokens), verdict.accepted)
         path: list[int] = []
         node = verdict.accepted
         while node:
@@ -227,7 +227,7 @@ class VerifySeat(Seat):
         own = () if verdict.token is None else (verdict.token,)
         return (*reversed(path), *own, *(verdict.forced or ()))
 
-    # ------------------------------------------------------------ what is owed
+    # ------------------------------------------------------------ pending obligations
 
     def owed(self) -> Iterator[Debt]:
         lead = self.lead
@@ -241,7 +241,7 @@ class VerifySeat(Seat):
             isinstance(seat, VerifySeat) and seat is not self and seat.open and seat.waiting and seat.fair
             for seat in lead.seats
         ):
-            yield self.due("L-10", self.opener, "two verifiers are asked about one session", self.rounds)
+            yield self.due("L-10", self.opener, "two verifiers have a VERIFY in flight for one session", self.rounds)
         elif self.waiting is not None:
             said = f"VERIFY of round {self.waiting.round} has to be answered"
             yield self.due("V-7", self.answerer, said, self.rounds, self.told_at, limit=PATIENCE)
@@ -250,8 +250,8 @@ class VerifySeat(Seat):
             yield self.due("V-15", self.answerer, said, self.prefix.position, limit=PATIENCE)
         elif not self.follows and lead.leader.whole and lead.voted:
             if lead.count.blocks and lead.count.last < lead.verified.position:
-                said = f"verdicts go to position {lead.verified.position}, and voters have to be sent that"
+                said = f"tokens are verified up to position {lead.verified.position}, and must be sent to the voters"
                 yield self.due("Q-36", self.opener, said, lead.verified.position, limit=5.0)
             elif lead.finish is None:
-                said = f"all is voted for up to position {lead.verified.position}, and VERIFY has to be sent"
+                said = f"all blocks up to position {lead.verified.position} have a majority, and VERIFY must be sent"
                 yield self.due("L-6", self.opener, said, lead.verified.position, limit=5.0)

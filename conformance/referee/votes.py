@@ -1,4 +1,4 @@
-"""The commit plane (spec/quorum.md): what leaders propose, what voters promise and vote for, and what they remember."""
+"""Referee rules for the commit plane (spec/quorum.md): proposals, promises, votes and their durability."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dsdproto.wire.messages import Commit, Dismiss, Enlist, Enlisted, Error, Pre
 
 
 class CommitSeat(Seat):
-    """A leader with one voter."""
+    """A commit channel between a leader and one voter."""
 
     closing = Dismiss
     opening: Enlist
@@ -24,7 +24,7 @@ class CommitSeat(Seat):
         self.voter, self.own = voter, leader
         self.report: Enlisted | None = None
         self.sent: dict[int, bytes] = {}
-        """digests by height"""
+        """Digests of the blocks sent in PREPARE, by height."""
         self.end = 0
         self.voted = self.told_committed = 0
         self.voted_at = 0.0
@@ -42,11 +42,11 @@ class CommitSeat(Seat):
         assert lead is not None
         stream = lead.stream
         if self.members[message.view % len(self.members)] != told.by.node:
-            raise Broken("Q-2", told.by, f"a node asks for view {message.view}, which is another member's")
+            raise Broken("Q-2", told.by, f"a node requested view {message.view}, which belongs to another member")
         if message.contract != stream.contract:
-            raise Broken("Q-12", told.by, "ENLIST has another contract than the session began with")
+            raise Broken("Q-12", told.by, "the contract in ENLIST differs from the session's original contract")
         if stream.group not in (None, message.group):
-            raise Broken("Q-1", told.by, "ENLIST names another group than the session began with")
+            raise Broken("Q-1", told.by, "the group in ENLIST differs from the session's original group")
         stream.group = message.group
         if message.committed < len(message.contract.prompt):
             raise Broken("Q-17", told.by, "`committed` of ENLIST lies within the prompt")
@@ -54,33 +54,33 @@ class CommitSeat(Seat):
             stream.max_drafters, stream.followers = message.max_drafters or 0, message.followers or 0
         allowed = message.max_drafters or 0, message.followers or 0
         if allowed != (stream.max_drafters, stream.followers):
-            said = "ENLIST does not carry on how many drafters and followers the client allows"
+            said = "ENLIST does not preserve the client's limits on drafters and followers"
             raise Broken("ROLE-1", told.by, said, (stream.max_drafters, stream.followers), allowed)
-        if told.by.judged:  # the suite's own leaders do come back in their views, and a voter has to take that
+        if told.by.judged:  # The suite's mock leaders do reuse their views, and a voter must accept that.
             self._first_time(told, lead)
         if self.own.ended(told.by, told.at):
-            raise Broken("Q-40", told.by, "a node takes a session over whose end it knows to be committed", timed=True)
+            raise Broken("Q-40", told.by, "a node took over a session whose end it knows to be committed", timed=True)
         if stream.model not in (None, message.model) or message.contract.profile not in (None, message.profile):
-            said = "a later view goes on with another model, or with a profile that the contract does not allow"
+            said = "a later view uses a different model, or a profile that the contract does not allow"
             raise Broken("Q-45", told.by, said, (stream.model, message.contract.profile))
         stream.model = message.model
         target = message.model, message.profile
         if lead.target not in (None, target) and not self._may_be_a_new_try(lead):
-            said = "the leader of one view names two targets for it"
+            said = "the leader announced two different targets in one view"
             raise Broken("Q-45", told.by, said, lead.target, target)
         lead.target = target
 
     def _may_be_a_new_try(self, lead: Lead) -> bool:
-        """A candidate that has no channel left gives up without a frame, and its view is still free (clause Q-30)."""
+        """Return whether this may be a new attempt: a candidate without channels gives up silently (clause Q-30)."""
         others = (seat for seat in lead.seats if isinstance(seat, Seat) and seat is not self)
         return lead.view > 0 and not lead.count.blocks and not any(seat.open for seat in others)
 
     def _first_time(self, told: Told, lead: Lead) -> None:
-        """No view is led twice (clause Q-15)."""
+        """Check that no view is led twice (clause Q-15)."""
         if lead.is_over(told.at):
-            raise Broken("Q-15", told.by, f"{lead.over}, and it asks for the same view again", timed=True)
+            raise Broken("Q-15", told.by, f"{lead.over}, but the leader requests the same view again", timed=True)
         if told.link.referee.led_before(told):
-            said = f"a node asks for view {self.opening.view} again, which it led before a restart"
+            said = f"a node requested view {self.opening.view} again, which it led before a restart"
             raise Broken("Q-15", told.by, said)
 
     def take(self, told: Told) -> None:
@@ -105,13 +105,13 @@ class CommitSeat(Seat):
             said = f"a voter promises view {view}"
             raise Broken("Q-13", told.by, said, f"none below {voter.promised}, which it has promised", view, timed=True)
         if (enlisted.view, enlisted.height) < voter.label:
-            said = "ENLISTED does not tell of all that this voter has voted for"
+            said = "ENLISTED omits blocks that this voter has voted for"
             raise Broken("Q-60", told.by, said, voter.label, (enlisted.view, enlisted.height))
         if enlisted.committed > enlisted.position:
-            raise Broken("Q-17", told.by, "ENLISTED knows more to be committed than the log holds")
+            raise Broken("Q-17", told.by, "`committed` of ENLISTED is beyond the end of its log")
         most = max(voter.committed.values(), default=len(self.opening.contract.prompt))
         if told.by.whole and voter.all_heard and enlisted.committed > most:
-            said = "a voter claims that more is committed than any leader has told it"
+            said = "a voter claims a committed position beyond what any leader announced to it"
             raise Broken("Q-17", told.by, said, f"up to {most}", enlisted.committed)
         assert self.lead is not None
         sent, base = self.lead.stream.sent, self.opening.committed
@@ -130,7 +130,7 @@ class CommitSeat(Seat):
 
     def _vote(self, vote: Vote, told: Told) -> None:
         if vote.view != self.opening.view or self.sent.get(vote.height) != vote.digest:
-            raise Broken("Q-24", told.by, "VOTE for what was not proposed on its channel", sorted(self.sent))
+            raise Broken("Q-24", told.by, "VOTE for a block not proposed on this channel", sorted(self.sent))
         self.voted, self.voted_at = max(self.voted, vote.height), told.at
         self.voter.label = max(self.voter.label, (vote.view, vote.height))
         votes = self.count.votes
@@ -148,38 +148,38 @@ class CommitSeat(Seat):
         if lead.is_over(told.at):
             raise Broken(lead.over_by, told.by, f"{lead.over}, and PREPARE is still sent", timed=True)
         if prepare.view != self.opening.view:
-            raise Broken("Q-21", told.by, "PREPARE has another view than its channel", self.opening.view, prepare.view)
+            raise Broken("Q-21", told.by, "PREPARE is not in its channel's view", self.opening.view, prepare.view)
         base = self.end if self.sent else report.committed
         if prepare.position != base:
-            said = "PREPARE does not begin where the one before it ended, or the voter's committed log"
+            said = "PREPARE does not start at the end of the previous one or, if first, of the voter's committed log"
             raise Broken("Q-33", told.by, said, base, prepare.position)
         if self.sent and prepare.height <= max(self.sent):
-            raise Broken("Q-33", told.by, "heights do not rise", max(self.sent), prepare.height)
+            raise Broken("Q-33", told.by, "the height did not increase", max(self.sent), prepare.height)
         digest = prepare.base
         for token in prepare.tokens:
             digest = extend_digest(digest, token)
         if digest != prepare.digest:
-            raise Broken("Q-25", told.by, "base and tokens of PREPARE give another digest", digest, prepare.digest)
+            raise Broken("Q-25", told.by, "`digest` of PREPARE does not match base and tokens", digest, prepare.digest)
         self._height(prepare, lead, told)
         lead.say(prepare.position, prepare.tokens, told, "Q-35", "PREPARE")
         self.end = prepare.position + len(prepare.tokens)
         self.sent[prepare.height] = prepare.digest
         block = Proposed(self.end, prepare.digest, prepare.finish)
         if self.count.blocks.setdefault(prepare.height, block) != block:
-            said = f"two voters are sent different blocks {prepare.height} of view {prepare.view}"
+            said = f"two voters were sent different blocks at height {prepare.height} of view {prepare.view}"
             raise Broken("Q-33", told.by, said, self.count.blocks[prepare.height], block)
 
     def _height(self, prepare: Prepare, lead: Lead, told: Told) -> None:
-        """Heights go on from those of the best log (clause Q-32)."""
+        """Check that a view's first height is above that of the best reported log (clause Q-32)."""
         if self.count.blocks:
             return
         seats = [seat for seat in lead.seats if isinstance(seat, CommitSeat) and seat.report is not None]
         reports = sorted((seat.report.view, seat.report.height) for seat in seats if seat.report is not None)
         heard = len(self.members) // 2
         if not heard or len(reports) < heard or self.own.label[0] > reports[heard - 1][0]:
-            return  # the log of its own voter may be the best one, at a lower height
+            return  # The log of the leader's own voter may be the best one, at a lower height.
         if prepare.height <= reports[heard - 1][1]:
-            said = "the first block of a view has no higher height than the log that the leader went on from"
+            said = "the height of a view's first block is not above that of the log that the leader adopted"
             raise Broken("Q-32", told.by, said, f"above {reports[heard - 1][1]}", prepare.height)
 
     def _commit(self, commit: Commit, told: Told) -> None:
@@ -187,7 +187,7 @@ class CommitSeat(Seat):
         if commit.view != self.opening.view or block is None:
             raise Broken("Q-39", told.by, "COMMIT names a block that was never proposed", sorted(self.count.blocks))
         if (block.end, block.digest) != (commit.position, commit.digest):
-            raise Broken("Q-39", told.by, "COMMIT names another prefix than its block ends with", block)
+            raise Broken("Q-39", told.by, "the prefix in COMMIT does not match the end of its block", block)
         reached = self.count.committed(len(self.members))
         if told.by.whole and len(self.members) > 1 and commit.height > reached:
             said = "COMMIT for a block that no majority has voted for"
@@ -204,11 +204,11 @@ class CommitSeat(Seat):
         voted = bool(ends) and self.voted >= min(ends)
         founded = lead.opened is not None or lead.view > 0
         if dismiss.reason == DismissReason.SESSION_ENDED and founded and not voted:
-            said = "a voter is told that the session has ended, and has not voted for its end"
+            said = "SESSION_ENDED was sent to a voter that has not voted for the end of the stream"
             raise Broken("Q-40", told.by, said, "reason RESIGNED")
         known = voted and told.at > self.voted_at + SLACK * self.link.referee.slowness() and self.link.sound
         if dismiss.reason == DismissReason.RESIGNED and known and self.count.ended(len(self.members)):
-            said = "a voter that has voted for the end of the stream is told that its leader resigned"
+            said = "RESIGNED was sent to a voter that has voted for the end of the stream"
             raise Broken("Q-37", told.by, said, "reason SESSION_ENDED", timed=True)
 
     def ended(self, told: Told | None) -> None:
@@ -217,22 +217,22 @@ class CommitSeat(Seat):
         if told is None:
             return
         if isinstance(told.message, Dismiss):
-            lead.end(told.at, "the leader has let a voter go")
+            lead.end(told.at, "the leader has dismissed a voter")
         elif isinstance(told.message, Error) and told.by is self.answerer and told.message.code == ErrorCode.VIEW_STALE:
             lead.end(told.at, "a higher view was promised", "Q-43", told)
 
     @staticmethod
     def check_committed(lead: Lead, position: int, told: Told) -> None:
-        """A client is sent a BLOCK that ends at ``position`` (clause Q-35)."""
+        """Check that a BLOCK sent to a client, ending at ``position``, has a majority (clause Q-35)."""
         members = len(members_of(lead.stream.group or b""))
         if members < 2 or not lead.leader.whole:
             return
         end = lead.count.end(members)
         if position > end:
-            said = "a client is sent what no majority has voted for"
+            said = "a client was sent tokens that no majority has voted for"
             raise Broken("Q-35", told.by, said, f"up to {end}", position)
 
-    # ------------------------------------------------------------ what is owed
+    # ------------------------------------------------------------ pending obligations
 
     def owed(self) -> Iterator[Debt]:
         lead = self.lead
@@ -242,9 +242,9 @@ class CommitSeat(Seat):
         elif not self.answered:
             yield self.due("Q-10", self.answerer, "ENLIST has to be answered")
         elif not self.sent and self.count.blocks:
-            yield self.due("Q-33", self.opener, "a voter that was enlisted has to be sent what there is")
+            yield self.due("Q-33", self.opener, "an enlisted voter must be sent the blocks proposed so far")
         elif self.sent and self.voted < max(self.sent):
             yield self.due("Q-20", self.answerer, f"PREPARE of height {max(self.sent)} has to be voted for", self.voted)
         elif self.told_committed < min(self.count.committed(len(self.members)), max(self.sent, default=0)):
-            said = "a majority has voted, which COMMIT has to say"
+            said = "a majority has voted, and COMMIT must be sent"
             yield self.due("Q-39", self.opener, said, self.told_committed)
