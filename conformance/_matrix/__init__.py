@@ -1,1 +1,1 @@
-"""``dsdp-conformance matrix``: every implementation against every other, in each pairing of roles."""
+"""``dsdp-conformance matrix``: interoperability tests of every pair of implementations, in each pairing of roles."""

@@ -1,7 +1,7 @@
-"""What two implementations do together in each pairing of roles.
+"""The interoperability scenario for each pairing of roles, such as leader and drafter.
 
-Each meeting is a town of rung 4 in which only these two have nodes. The suite plays all other roles, so that what goes
-wrong is between the two. It compares each stream with the exact answer of TM-1, and the referee hears every link.
+Each runs in a level 4 test cluster (`Town`) whose nodes come from two implementations. The suite mocks all other roles,
+so any failure is between those two. Streams are compared with TM-1's exact output, and the referee checks every link.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ from dsdproto.registry import Role
 
 CORE, QUORUM = "core", "quorum"
 PACE = 0.03
-"""Seconds for a verdict, so that drafts are worth waiting for and a fault comes in the middle of a stream."""
+"""Seconds per verdict: slow enough that drafts are worth waiting for and that faults happen mid-stream."""
 TOKENS, DRAFTED = 20, 48
-"""Length of a stream without drafts, and with them: some twenty rounds at most."""
+"""Stream length in tokens without and with drafts. Both take at most about twenty rounds."""
 BEFORE = 3
-"""Tokens of a stream that are delivered before something breaks."""
+"""Tokens delivered before a fault is injected."""
 LEADS = (Role.LEADER, Role.VOTER)
 
 
 @dataclass(frozen=True)
 class Part:
-    """A node that a meeting needs. ``config`` is that of the verb `start`, beyond the usual."""
+    """A node that a scenario needs. ``config`` holds extra configuration for the `start` verb."""
 
     name: str
     roles: tuple[Role, ...]
@@ -44,7 +44,7 @@ class Part:
 
 @dataclass(frozen=True)
 class Meeting:
-    """``first`` has the first role of a pairing, ``second`` the other one."""
+    """One run of a scenario. Implementation ``first`` has the pairing's first role, and ``second`` the other."""
 
     t: Town
     first: Stock
@@ -53,13 +53,13 @@ class Meeting:
     quorum: bool
 
     def leaders(self, *, crashes: bool) -> list[Part]:
-        """One, or a commit group of three. ``crashes``: the first of a group may be killed."""
+        """Return one leader, or a commit group of three whose first member may be killed if ``crashes`` is set."""
         if not self.quorum:
             return [Part("a", (Role.LEADER,))]
         return [Part(name, LEADS, crashes and name == "a") for name in "abc"]
 
     async def nodes(self, firsts: Sequence[Part], seconds: Sequence[Part]) -> dict[str, Node]:
-        """Each is linked with all the others. A client's links are held, as it opens a session on each at once."""
+        """Start a full mesh of nodes. Clients start isolated, because they open a session on each link at once."""
         made: dict[str, Node] = {}
         sides = [(self.first, firsts), (self.second, seconds)]
         if self.first_dials:
@@ -78,7 +78,7 @@ class Meeting:
         return made
 
     async def verifiers(self, nodes: Iterable[Node]) -> list[players.Player]:
-        """One of the suite's at each node that leads."""
+        """Connect a mock verifier to each leader among ``nodes``."""
         leaders = [node for node in nodes if Role.LEADER in node.roles]
         return [await players.verifier(self.t, f"v-{node.name}", node, self.t.model, PACE) for node in leaders]
 
@@ -86,12 +86,12 @@ class Meeting:
         return await self.t.read(self.t.session(quorum=self.quorum, **changes), at)
 
     async def through_a_fault(self, leader: Node, other: Node) -> None:
-        """A stream comes to its exact end although the link of the two is cut, or under `quorum` the leader killed."""
+        """Check that a stream completes exactly when the link is cut or, under `quorum`, the leader is killed."""
         reader = await self.read(leader, max_tokens=DRAFTED)
         await reader.reached(BEFORE)
         if reader.over:
             await reader.finished()
-            raise Inconclusive("the stream was complete before anything broke")
+            raise Inconclusive("the stream completed before the fault was injected")
         if self.quorum:
             await leader.crash()
         else:
@@ -117,7 +117,7 @@ async def _client(meeting: Meeting, *, loses_leader: bool) -> None:
     for node in nodes.values():  # a leader that has served the suite is ready for the client
         await (await meeting.read(node, max_tokens=1)).finished()
     client.rejoin()
-    said = "the client does not get a stream under way at each leader"
+    said = "the client did not start a stream at every leader"
     await meeting.until(lambda: all(len(each.hand.requests) > BEFORE for each in verifiers), "S-1", said)
     if loses_leader:
         await nodes["a"].crash()
@@ -125,7 +125,7 @@ async def _client(meeting: Meeting, *, loses_leader: bool) -> None:
             raise Inconclusive("the stream was complete before its leader was killed")
     for outcome in await judged(client, session):
         if "finish" not in outcome:
-            raise Silence("Q-53" if loses_leader else "S-10", "a stream of the client has no end", "END", outcome)
+            raise Silence("Q-53" if loses_leader else "S-10", "a client's stream did not complete", "END", outcome)
 
 
 async def client_leader(meeting: Meeting) -> None:
@@ -144,7 +144,7 @@ async def leader_drafter(meeting: Meeting) -> None:
         while verifier.hand is None or not any(request.tokens for request in verifier.hand.requests):
             await (await meeting.read(nodes["a"], max_tokens=TOKENS // 2, temperature=0)).finished()
     if waited.cancelled_caught:
-        raise Silence("D-16", "no draft of the drafter reaches the verifier", "VERIFY with drafts", "none")
+        raise Silence("D-16", "none of the drafter's tokens reached the verifier", "VERIFY with drafts", "none")
     await meeting.through_a_fault(nodes["a"], nodes["d"])
 
 
@@ -158,7 +158,7 @@ async def leader_verifier(meeting: Meeting) -> None:
 
 
 async def leader_voter(meeting: Meeting) -> None:
-    """Every majority needs the voter: the third member is away until the leader is killed, and then takes over."""
+    """Make every majority depend on the voter: the third member is cut off from the leader, then takes over."""
     nodes = await meeting.nodes([Part("a", LEADS, crashes=True), Part("c", LEADS)], [Part("b", (Role.VOTER,))])
     a, b, c = (nodes[name] for name in "abc")
     await meeting.verifiers((a, c))
@@ -173,7 +173,7 @@ async def leader_voter(meeting: Meeting) -> None:
 
 @dataclass(frozen=True)
 class Pairing:
-    """:param documents: under which the two roles meet: `core` with `solo` sessions, `quorum` with a commit group."""
+    """Two roles and their scenario. ``documents``: `core` runs it with `solo` sessions, `quorum` with a group."""
 
     first: Role
     second: Role
@@ -186,7 +186,7 @@ class Pairing:
         return f"{self.first.name}-{self.second.name}".lower()
 
     def roles(self, document: str) -> tuple[tuple[Role, ...], tuple[Role, ...]]:
-        """What each side has to have. Under `quorum` a leader votes too (clause Q-3)."""
+        """Return the roles that each side needs. Under `quorum` a leader is also a voter (clause Q-3)."""
         first = LEADS if document == QUORUM and self.first is Role.LEADER else (self.first,)
         return first, LEADS if document == QUORUM and self.first is Role.CLIENT else (self.second,)
 

@@ -1,4 +1,4 @@
-"""Has the implementations meet, and fills the matrix with what came of it."""
+"""Runs the interoperability scenarios and collects their results in a matrix."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from dsdproto.errors import LocalError
 
 class _Door(MixedDoor):
     def lacks(self, case: Case) -> Conclusion | None:
-        """Nothing: a cell has cases only where both sides have what it takes."""
+        """Return None, because cases are only planned for implementations that support them."""
         return None
 
 
@@ -33,14 +33,14 @@ def run(
     ids: Sequence[str] = (),
     progress: Progress | None = None,
 ) -> Matrix:
-    """:param commands: of the implementations, each behind the exec door.
-    :param documents: whose tables are made; none: all.
-    :param ids: of the cases that are asked, where `*` and `?` are wild; none: all.
+    """Test each pair of the implementations started by ``commands`` (as given to `--exec`), and return the results.
 
-    Raises LocalError for a command that does not describe itself, and SelectionError for an id that fits no case.
+    :param documents: documents to build tables for; empty means all.
+    :param ids: case ids to run, with `*` and `?` as wildcards; empty means all.
+    Raises LocalError if a command does not answer `describe`, and SelectionError if an id matches no case.
     """
     if len(commands) > len(LETTERS):
-        raise LocalError(f"a matrix has at most {len(LETTERS)} implementations; leave some --exec out")
+        raise LocalError(f"a matrix has at most {len(LETTERS)} implementations; pass fewer --exec options")
     started, begin = now(), time.monotonic()
     with _Door([ExecDoor(command, patience=options.patience) for command in commands]) as door:
         stocks = [each.stock() for each in door.doors]

@@ -1,4 +1,4 @@
-"""The matrix for people: a table for each document, on a terminal and as a page."""
+"""Renders the interoperability matrix as terminal text or HTML, with one table per specification document."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def text(matrix: Matrix, *, colour: bool) -> str:
     groups = alike(_trouble(matrix))
     lines = [line for group in groups[:SHOWN_FAULTS] for line in (*detail(group, colour, {}), "")]
     if len(groups) > SHOWN_FAULTS:
-        lines += [f"({len(groups) - SHOWN_FAULTS} more; --html and --json have all)", ""]
+        lines += [f"({len(groups) - SHOWN_FAULTS} more; see --html or --json for the full list)", ""]
     lines += [f"{letter}  {safe(each.name)} {safe(each.version)}" for letter, each in matrix.implementations.items()]
     for document, rows in _tables(matrix).items():
         pairings = next(iter(rows.values()))
@@ -32,13 +32,13 @@ def text(matrix: Matrix, *, colour: bool) -> str:
             lines.append(f"  {first}-{second}   {''.join(states)}".rstrip())
     lines += ["", *(f"unsupported: {reason}" for reason in _unsupported(matrix))]
     if again := [case.id for cell in matrix.cells for case in cell.cases if case.again]:
-        lines.append(f"asked again, because the first try may have been a matter of time: {', '.join(again)}")
+        lines.append(f"retried, because timing may have caused the first result: {', '.join(again)}")
     lines.append(painted(_headline(matrix), "1;32" if matrix.passed else "1;31", colour))
     return "\n".join(lines) + "\n"
 
 
 def page(matrix: Matrix) -> str:
-    """One self-contained HTML page."""
+    """Return the matrix as a self-contained HTML page."""
     return rendered(
         "page.matrix.html.j2",
         matrix=matrix,

@@ -1,4 +1,4 @@
-"""The matrix as data: which meetings its cells stand for, and what came of them."""
+"""Data model of the interoperability matrix: the cases planned for each cell, and their results."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from conformance.verdict import Verdict
 FORMAT = 1
 DOCUMENTS = (CORE, QUORUM)
 LETTERS = ascii_uppercase
-"""What tables call the implementations, in the order of their commands."""
+"""Labels of the implementations in tables, in the order of their commands."""
 
 
 @dataclass(frozen=True)
 class Cell:
-    """``first`` and ``second`` are the letters of those who have the first and the second role of the pairing."""
+    """The result of one pairing. ``first`` and ``second`` label the implementations that have its two roles."""
 
     document: str
     pairing: str
@@ -32,7 +32,7 @@ class Cell:
     state: BadgeState
     text: str
     cases: list[CaseReport]
-    """one for each side that dials"""
+    """One case for each choice of dialer."""
 
 
 @dataclass(frozen=True)
@@ -41,22 +41,22 @@ class Matrix:
     suite: Suite
     spec: Spec
     implementations: dict[str, Testee]
-    """by letter"""
+    """Keyed by letter."""
     run: Run
     passed: bool
-    """no pairing failed, and the run went through"""
+    """True if the run finished and no pairing failed."""
     cells: list[Cell]
 
 
 @dataclass(frozen=True)
 class Planned:
-    """A cell before the run: it has cases, or is unsupported and says why."""
+    """A cell before the run. It either has cases, or is unsupported and states the reason."""
 
     cell: Cell
     cases: tuple[Case, ...]
 
     def filled(self, reports: Mapping[str, CaseReport]) -> Cell:
-        """:param reports: of the cases that were asked for, by id."""
+        """Return the cell with its results, given the reports of the selected cases by id."""
         if not self.cases:
             return self.cell
         found = [reports[case.id] for case in self.cases if case.id in reports]
@@ -70,7 +70,7 @@ class Planned:
 
 
 def planned(stocks: Sequence[Stock], documents: Sequence[str] = DOCUMENTS) -> Iterator[Planned]:
-    """Every ordered pair of implementations, also each one with itself: that tells whose fault a failure may be."""
+    """Yield cells for every ordered pair of implementations. Self-pairs help to attribute a failure."""
     by_letter = dict(zip(LETTERS, stocks))
     for document, letters, pairing in product(documents, product(by_letter, repeat=2), PAIRINGS):
         if document not in pairing.documents:

@@ -1,4 +1,4 @@
-"""What is seen of a link only where the suite has the node in its hands: it is stopped, frozen, or asked to report."""
+"""Link cases that need control of the node's process: the suite stops it, suspends it or asks for its results."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Error, Goodbye, Ping, Pong
 
 BEAT = 0.4
-"""Seconds of a heartbeat interval."""
+"""Heartbeat interval in seconds."""
 
 
 async def _leader_at(t: Town, node: Node, name: str, **hello: Any) -> Peer:
-    """A connection with nothing in between, so that what was sent has arrived."""
+    """Connect a mock leader directly to the node, bypassing the fault proxy, so that sent data arrives at once."""
     assert node.address is not None
     identity = t.pool.authority.identity(name)
     stream = await Dial(*node.address, t.pool.authority).tls(identity, seconds=t.trial.seconds())
@@ -34,7 +34,7 @@ async def _leader_at(t: Town, node: Node, name: str, **hello: Any) -> Peer:
 
 
 @case(
-    "chaos/stopped-in-good-order", "A node that is stopped says GOODBYE, and closes",
+    "chaos/stopped-in-good-order", "A node that is stopped sends GOODBYE and closes the connection",
     clauses=("C-13",), rung=Rung.CHAOS, role=Role.VERIFIER, since="draft-4",
 )  # fmt: skip
 async def stopped(t: Town) -> None:
@@ -44,16 +44,16 @@ async def stopped(t: Town) -> None:
     await node.stop()
     last = (await peer.anything(0, "C-13", "GOODBYE")).message
     if not isinstance(last, Goodbye) and not (isinstance(last, Error) and last.code == ErrorCode.SHUTTING_DOWN):
-        raise Failed("C-13", "a node that is stopped says something else", "GOODBYE", described(last))
+        raise Failed("C-13", "a stopped node sent an unexpected last message", "GOODBYE", described(last))
     await peer.over("C-13")
 
 
 @case(
-    "chaos/process-stands-still", "A node that stood still reads what has come, and asks, before it gives anybody up",
+    "chaos/process-stands-still", "A resumed process reads pending data and sends PING before it times out a peer",
     clauses=("H-3",), rung=Rung.CHAOS, role=Role.VERIFIER, since="draft-3",
 )  # fmt: skip
 async def stands_still(t: Town) -> None:
-    """One peer answers a PING meanwhile. The other one has not been asked yet, and never answers."""
+    """Suspend a node with two peers. One answers a PING meanwhile; the other has not been pinged and never answers."""
     node = await t.node("v", Role.VERIFIER, crashes=True)
     assert node.process is not None
     beat = BEAT * min(t.trial.slowness, 4.0)
@@ -67,27 +67,27 @@ async def stands_still(t: Town) -> None:
     with node.process.frozen():
         t.tell(node.name, "frozen")
         if t.trial.elapsed > min(fresh + 0.8 * beat, heard + 2.5 * beat):
-            raise Inconclusive("this machine was too slow to stop the node between two heartbeats")
-        await trio.sleep(beat)  # by now it does stand still
+            raise Inconclusive("this machine was too slow to suspend the node between two heartbeats")
+        await trio.sleep(beat)  # Let the suspension take effect.
         await asked.send(Pong(sequence=ping.sequence))
         await trio.sleep(3.5 * beat)
         asked.manual, thawed = False, trio.current_time()
-    t.tell(node.name, "goes on")
-    # Not by `expect`, which excuses who gives up a suite that was silent for so long.
+    t.tell(node.name, "resumed")
+    # Avoid `expect`, which tolerates a node that times out the suite after such a long silence.
     first = (await unasked.anything(0, "H-3", "PING")).message
     if not isinstance(first, Ping):
-        raise Failed("H-3", "a node that stood still gives up a peer that it has not asked", "PING", described(first))
+        raise Failed("H-3", "a resumed node timed out a peer without sending PING", "PING", described(first))
     waited = (await unasked.anything(0, "H-3", "HEARTBEAT_TIMEOUT")).at - thawed
     if waited < 0.9 * beat:
-        said = "a node that stood still does not wait for its PONG"
+        said = "a resumed node did not wait for the PONG"
         raise Failed("H-3", said, f"{beat:g} s", f"{waited:.2f} s", timed=True)
     if asked.judge.left:
-        said = "a node that stood still gives up a peer whose PONG had arrived"
+        said = "a resumed node timed out a peer whose PONG had arrived"
         raise Failed("H-3", said, "nothing", described(asked.arrivals[-1].message), timed=True)
 
 
 @case(
-    "chaos/client-is-cut-short", "After ERROR, GOODBYE, silence or a lost link a client reports no complete stream",
+    "chaos/client-is-cut-short", "After ERROR, GOODBYE, a timeout or a lost link, a client reports no complete stream",
     clauses=("E-4",), rung=Rung.CHAOS, role=Role.CLIENT,
 )  # fmt: skip
 async def cut_short(t: Town) -> None:
@@ -108,4 +108,4 @@ async def cut_short(t: Town) -> None:
             await (peer.leave() if how == "goodbye" else peer.hang_up())
     for outcome in await judged(client, session):
         if "finish" in outcome:
-            raise Failed("E-4", "a client reports a stream as complete that had no END", "no `finish`", outcome)
+            raise Failed("E-4", "the client reported a stream without END as complete", "no `finish`", outcome)

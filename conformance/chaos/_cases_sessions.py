@@ -1,4 +1,4 @@
-"""What a client tells its application of streams that end rightly, wrongly or not at all. The suite is its leader."""
+"""Cases on how a client reports streams with a valid, invalid or missing END. The suite acts as the leader."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from dsdproto.registry import ErrorCode, Finish, Role
 from dsdproto.wire.messages import Block, End, Error, Open, Opened
 
 PROMPT, STOPS = (11, 22, 33), (20, 33)
-"""The prompt ends with a stop token, which ends nothing."""
+"""The prompt ends with a stop token, which must not end the stream."""
 FULL, STOPPED = (5, 6, 7), (5, STOPS[0])
 GIVEN_UP = Error(code=int(ErrorCode.VERIFIER_LOST), clause="L-4", text="made up by the suite")
-RIGHT, HANG_UP = "its END", "a lost link"
-WRONG_ENDS = ("an END with another last bit", "an END at another position", "an END without the last token")
+RIGHT, HANG_UP = "a valid END", "a lost link"
+WRONG_ENDS = ("an END with a flipped digest bit", "an END at the wrong position", "an END without the last token")
 ENDINGS = (
     (FULL, RIGHT), (STOPPED, RIGHT), *((FULL, how) for how in WRONG_ENDS),
     (FULL, "ERROR"), (FULL, HANG_UP), (STOPPED, HANG_UP),
@@ -45,11 +45,11 @@ async def _client(t: Town) -> Node:
 
 
 async def _begun(t: Town, client: Node, tokens: tuple[int, ...]) -> tuple[Peer, int, Session]:
-    """A new leader, which has sent OPENED and a BLOCK of these tokens: its link, the channel, the session."""
+    """Connect a new mock leader, send OPENED and a BLOCK of ``tokens``, and return (peer, channel, session)."""
     name, model = f"leader{len(t.peers) + 1}", t.model
     peer = await t.link(await t.wire(f"{name}->k", client), Role.LEADER, identity=t.pool.authority.identity(name))
     if peer is None:
-        raise Inconclusive("no link to the client came about")
+        raise Inconclusive("could not connect to the client")
     channel, asked = await peer.opening(Open, "S-1")
     opened = Opened(position=len(PROMPT), model=model.name, profile=model.profile, profile_text=model.profile_text)
     await peer.send(opened, channel)
@@ -58,27 +58,27 @@ async def _begun(t: Town, client: Node, tokens: tuple[int, ...]) -> tuple[Peer, 
 
 
 @chaos_case(
-    "client-minds-stop-tokens", "A client refuses what comes behind any of its stop tokens, in that BLOCK or the next",
+    "client-minds-stop-tokens", "A client refuses tokens after any of its stop tokens, in the same BLOCK or the next",
     "S-8", role=Role.CLIENT,
 )  # fmt: skip
 async def client_minds_stop_tokens(t: Town) -> None:
-    """Only here does the suite say which stop tokens a client has."""
+    """Send tokens after each stop token. This relies on the suite configuring the client's stop tokens."""
     client = await _client(t)
     for stop in STOPS:
         for first, second in (((5,), (stop, 6)), ((5, stop), (6,))):
             peer, channel, session = await _begun(t, client, first)
             await peer.alive("S-8")
-            t.trial.expect("S-8", "the client refuses a BLOCK that is right", [], peer.waiting(channel))
+            t.trial.expect("S-8", "the client refused a valid BLOCK", [], peer.waiting(channel))
             await peer.send(Block(position=session.position, tokens=second), channel, "wrong by S-8", wild=True)
             await peer.refused(channel, "S-8", ErrorCode.ADVANCE_INVALID)
 
 
 @chaos_case(
-    "client-tells-the-end", "A client reports a stream as complete behind its END, and no other", "S-10", "S-9",
+    "client-tells-the-end", "A client reports a stream as complete only after a valid END", "S-10", "S-9",
     "S-2", role=Role.CLIENT,
 )  # fmt: skip
 async def client_tells_the_end(t: Town) -> None:
-    """Each stream has all its tokens, so that only its last word tells."""
+    """Deliver all tokens of each stream, so that only the final message determines the outcome."""
     client, told = await _client(t), {}
     for tokens, how in ENDINGS:
         peer, channel, session = await _begun(t, client, tokens)
@@ -86,7 +86,7 @@ async def client_tells_the_end(t: Town) -> None:
         if how != HANG_UP:
             await peer.send(_last_word(session, how), channel, how, wild=how in WRONG_ENDS)
         await peer.alive("S-10")
-        t.trial.expect("S-10", f"the client says something to a stream with {how}", [], peer.waiting(channel))
+        t.trial.expect("S-10", f"the client replied on a stream that ended with {how}", [], peer.waiting(channel))
         await peer.hang_up()
     answer = await client.stop(wait=5.0)
     outcomes: dict[str, Any] = {outcome.get("session", ""): outcome for outcome in outcomes_of(answer)}
@@ -96,4 +96,4 @@ async def client_tells_the_end(t: Town) -> None:
             wanted = "complete" if how == RIGHT else "not complete"
             raise Failed("S-10", f"the client misreports a stream with {how}", wanted, outcome)
         if how in WRONG_ENDS and outcome.get("error") != ErrorCode.ADVANCE_INVALID.name:
-            raise Failed("S-10", f"the application is not told of {how}", ErrorCode.ADVANCE_INVALID.name, outcome)
+            raise Failed("S-10", f"the client did not report {how}", ErrorCode.ADVANCE_INVALID.name, outcome)

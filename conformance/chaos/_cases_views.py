@@ -1,4 +1,4 @@
-"""Rules of `quorum` that need a node of its own: one that has met nobody yet, has other roles, or is started again."""
+"""`quorum` cases that need a dedicated node: one with no peers yet, with specific roles, or that is restarted."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from dsdproto.wire.messages import Open
 
 
 async def _leader(t: Town, *roles: Role, **config: int) -> Road:
-    """The way to a new leader, which has a verifier."""
+    """Start a leader, connect a mock verifier to it, and return a connector for further peers."""
     node = await t.node("a", Role.LEADER, *roles, **config)  # type: ignore[arg-type]
     road = Road(t, await t.wire("suite->a", node))
     peer = await t.link(road.wire, Role.VERIFIER, identity=t.pool.authority.identity("v"), models=(t.model.offer(),))
@@ -47,7 +47,7 @@ async def _open(road: Road) -> Stream:
     return Stream(client, await client.open(message), session, origins=False)
 
 
-@chaos_case("leader-without-voter", "A leader whose node does not vote refuses `quorum`, whoever else is there", "Q-3")
+@chaos_case("leader-without-voter", "A leader without the voter role refuses `quorum`, even with voters present", "Q-3")
 async def leader_without_voter(t: Town) -> None:
     road = await _leader(t)
     await _voters(road, 3)
@@ -55,7 +55,7 @@ async def leader_without_voter(t: Town) -> None:
     await stream.peer.refused(stream.channel, "Q-3", ErrorCode.QUORUM_UNAVAILABLE)
 
 
-@chaos_case("four-of-five", "A leader that is set to five voters founds no session while it has met four", "Q-1", "Q-4")
+@chaos_case("four-of-five", "A leader with group size five opens no session with only four voters", "Q-1", "Q-4")
 async def four_of_five(t: Town) -> None:
     road = await _leader(t, Role.VOTER, group_size=5)
     await _voters(road, 3)
@@ -63,13 +63,13 @@ async def four_of_five(t: Town) -> None:
     await stream.peer.refused(stream.channel, "Q-4", ErrorCode.QUORUM_UNAVAILABLE)
     await _voters(road, 1)
     stream = await _open(road)
-    t.trial.expect("Q-1", "the group has another size", 5, len(members_of((await stream.start()).group or b"")))
+    t.trial.expect("Q-1", "the group has the wrong size", 5, len(members_of((await stream.start()).group or b"")))
     await stream.finish()
 
 
 @chaos_case(
-    "voter-alone-restarts", "A voter without a leader on its node votes. After a restart it names the target of the "
-    "promised view, and serves only what is committed", "Q-3", "Q-45", "Q-51", role=Role.VOTER,
+    "voter-alone-restarts", "A voter without the leader role votes. After a restart it reports the target of the "
+    "promised view and serves only committed tokens", "Q-3", "Q-45", "Q-51", role=Role.VOTER,
 )  # fmt: skip
 async def voter_alone_restarts(t: Town) -> None:
     voter, group = await lone(t)
@@ -84,5 +84,5 @@ async def voter_alone_restarts(t: Town) -> None:
     reader = await resume_at(client, group, group.session.prompt)
     opened = await reader.started(3)
     got = (opened.profile, opened.profile_text)
-    t.trial.expect("Q-45", "OPENED names another profile than that of its view", (ANOTHER_PROFILE, "text"), got)
+    t.trial.expect("Q-45", "the profile in OPENED is not that of its view", (ANOTHER_PROFILE, "text"), got)
     await client.silent(reader.channel, "Q-51", A_WHILE)

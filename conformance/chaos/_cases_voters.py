@@ -1,4 +1,4 @@
-"""Section 16.10 at a voter that is killed: each thing that it has to store, a damaged end, and a voter that is full."""
+"""Voter durability cases (section 16.10): state that must survive a kill, a corrupt last record, a full voter."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from dsdproto.wire.messages import Enlisted, Error
 LENGTH = int(Finish.LENGTH)
 MISMATCH, UNKNOWN = ErrorCode.LEDGER_MISMATCH, ErrorCode.SESSION_UNKNOWN
 MANY, AT_ONCE = 1056, 32
-"""Sessions that are tried before a voter counts as one that is never full, and how many in one go."""
+"""Sessions to try before concluding that a voter has no limit, and the batch size for opening them."""
 
 
 def _another(t: Town, group: Group) -> Group:
@@ -34,7 +34,7 @@ async def _restart(voter: Node) -> None:
 
 
 @chaos_case(
-    "ledgers-survive", "A voter is killed twice: it knows terms, labels, cuts, ends and what is committed",
+    "ledgers-survive", "A voter killed twice keeps contracts, labels, truncations, stream ends and the commit position",
     "Q-60", "Q-61", "Q-10", "Q-20", "Q-12", "Q-63", role=Role.VOTER,
 )  # fmt: skip
 async def ledgers_survive(t: Town) -> None:
@@ -59,7 +59,7 @@ async def ledgers_survive(t: Town) -> None:
 
     client = await cut.t.connect(Role.CLIENT, identity=t.pool.authority.identity("client"), name="client")
     opened = await (await resume_at(client, cut, prompt)).started(3)
-    t.trial.expect("Q-60", "OPENED names another profile than the promised view has", profile, opened.profile)
+    t.trial.expect("Q-60", "the profile in OPENED is not that of the promised view", profile, opened.profile)
     await client.refused((await resume_at(client, gone, prompt)).channel, "Q-63", UNKNOWN)
     peer = await cut.link(0)
     for message, clause, code in (
@@ -80,7 +80,7 @@ def _sizes(store: Path) -> dict[Path, int]:
 
 
 def _last_record(name: str, title: str, spoil: Callable[[bytes], bytes]) -> None:
-    """``spoil`` is given what the last block added to the file that grew most."""
+    """Register a case that corrupts the store. ``spoil`` rewrites the bytes that the last block appended to a file."""
 
     async def check(t: Town) -> None:
         voter, group = await lone(t)
@@ -93,18 +93,18 @@ def _last_record(name: str, title: str, spoil: Callable[[bytes], bytes]) -> None
         grown = [(size - before.get(path, 0), path) for path, size in _sizes(store).items()]
         growth, path = max(grown, default=(0, store))
         if growth <= 0:
-            raise Skipped("no file of the store grew by the last block")
+            raise Skipped("storing the last block did not grow any file of the store")
         data = path.read_bytes()
         path.write_bytes(data[:-growth] + spoil(data[-growth:]))
         try:
             await voter.start()
         except Failed as refusal:
-            t.trial.note(f"it does not start with such a store: {refusal.finding.got}")
+            t.trial.note(f"the voter refuses to start with this store: {refusal.finding.got}")
             return
         peer = await group.link(0)
         answer = (await peer.anything(await peer.open(group.enlist_of(0)), "Q-10", "ENLISTED or ERROR")).message
         if isinstance(answer, Enlisted) and answer.digest != group.session.digest_of(leading.blocks[2]):
-            said = "a voter takes part without the last block that it voted for"
+            said = "the voter rejoined without the last block that it voted for"
             raise Failed("Q-61", said, "height 2, or a refusal", answer)
 
     chaos_case(f"last-record-{name}", title, "Q-61", role=Role.VOTER)(check)
@@ -115,12 +115,12 @@ def _rotten(record: bytes) -> bytes:
     return record[:middle] + bytes([record[middle] ^ 1]) + record[middle + 1 :]
 
 
-_last_record("damaged", "The last record that a voter acted upon is damaged: it does not vote without it", _rotten)
-_last_record("missing", "The last record that a voter acted upon is gone: it does not vote without it", lambda _: b"")
+_last_record("damaged", "A voter whose last acknowledged record is corrupt does not vote without it", _rotten)
+_last_record("missing", "A voter whose last acknowledged record is missing does not vote without it", lambda _: b"")
 
 
 @chaos_case(
-    "voter-full", "A voter that is full refuses with OVERLOADED, and keeps the sessions that go on", "Q-63",
+    "voter-full", "A full voter refuses new sessions with OVERLOADED and keeps its active ones", "Q-63",
     role=Role.VOTER,
 )  # fmt: skip
 async def voter_full(t: Town) -> None:
@@ -139,7 +139,7 @@ async def voter_full(t: Town) -> None:
             else:
                 await _resign(Leading(group, peer, channel, 0, answer))
         if refusals:
-            t.trial.expect("Q-63", "refused with another code", int(ErrorCode.OVERLOADED), refusals[0].code)
+            t.trial.expect("Q-63", "refused with the wrong code", int(ErrorCode.OVERLOADED), refusals[0].code)
             break
     await leading.prepare(prompt, (5,))
     waiting.check_report((await waiting.lead(3, peer=peer)).answer, 0, 1, (*prompt, 5), len(prompt), len(prompt))

@@ -43,11 +43,11 @@ async def judged(client: Node, session: Session) -> list[dict[str, Any]]:
     for outcome in outcomes:
         tokens = tuple(outcome.get("tokens", ()))
         if tokens != stream[: len(tokens)]:
-            raise Failed("S-17", "a client reports other tokens than the target says", stream, tokens)
+            raise Failed("S-17", "the client reported tokens that differ from the target's", stream, tokens)
         if "finish" not in outcome:
             continue
         if outcome["finish"] != finish or tokens != stream:
-            said = "a client reports a stream as complete that is not"
+            said = "the client reported an incomplete stream as complete"
             raise Failed("E-4", said, (len(stream), finish.name), (len(tokens), outcome))
     if not outcomes:
         raise Inconclusive("the client reports no session")
@@ -76,11 +76,11 @@ async def client_loses_leader(t: Town) -> None:
         raise Inconclusive("the stream was complete before its leader was killed")
     for outcome in outcomes:
         if "finish" not in outcome and "error" not in outcome:
-            t.trial.note("a stream that broke off is reported without `error`")
+            t.trial.note("an interrupted stream was reported without `error`")
 
 
 @chaos_case(
-    "client-resumes", "A client whose leader is killed under `quorum` reads on at a voter, to the end",
+    "client-resumes", "A client whose leader is killed under `quorum` resumes at a voter and reads to the end",
     "Q-53", "S-8", "S-10", role=Role.CLIENT,
 )  # fmt: skip
 async def client_resumes(t: Town) -> None:

@@ -1,4 +1,4 @@
-"""The life of a town: nodes of all roles are killed, started again, cut off and replaced while clients read."""
+"""Randomized cluster scenario: nodes of all roles are killed, restarted, cut off and replaced while clients read."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from dsdproto.registry import ErrorCode, Role
 LATE = 0.015
 SESSIONS = 4
 FOUND_OUT = 20.0
-"""Seconds for a voter to find out the end of a stream by itself."""
+"""Seconds that a restarted voter may take to learn that a stream has ended."""
 
 
 class TownLife(Life):
-    """Three nodes lead and vote; two verifiers, drafters and clients are linked with them."""
+    """A cluster of three leader-voter nodes, with up to two verifiers, two drafters and several clients."""
 
     length = 12
 
@@ -31,7 +31,7 @@ class TownLife(Life):
         self.drafters: list[Node] = []
         self.readers: list[Reader] = []
         self.lost: set[Reader] = set()
-        """clients whose session ended with its leader (clause K-4), or that had enough"""
+        """Clients that closed their session, or lost it with its leader (clause K-4)."""
 
     async def begin(self) -> None:
         self.members = await self.t.voters(crashes="abc")
@@ -79,7 +79,7 @@ class TownLife(Life):
         await node.crash()
         await trio.sleep(seconds)
         await node.start()
-        return f"{node.name} is killed and comes back after {seconds:.1f} s"
+        return f"{node.name} is killed and restarts after {seconds:.1f} s"
 
     @act(2)
     async def verifier_restarts(self) -> str:
@@ -90,11 +90,11 @@ class TownLife(Life):
         if len(self.verifiers) > 1:
             return None
         await self._verifier()
-        return "another verifier comes"
+        return "another verifier joins"
 
     @act(3)
     async def drafter_comes(self) -> str | None:
-        """Or one that is there is started with another model."""
+        """Add a drafter or, if there are two already, restart one with a different model."""
         number = self.rng.randint(1, 9)
         draft = self.t.model.drafter(52429, number).name
         if len(self.drafters) > 1:
@@ -102,10 +102,10 @@ class TownLife(Life):
             await node.crash()
             node.config["draft"] = draft
             await node.start()
-            return f"{node.name} comes back with another draft model"
+            return f"{node.name} restarts with a different draft model"
         name = f"d{len(self.drafters)}"
         self.drafters.append(await self.t.node(name, Role.DRAFTER, to=self.members, crashes=True, draft=draft))
-        return f"a drafter comes, {name}"
+        return f"drafter {name} joins"
 
     @act(2)
     async def link_fails(self) -> str:
@@ -135,7 +135,7 @@ class TownLife(Life):
         await self._remembered()
 
     async def _remembered(self) -> None:
-        """Each member is started once more: it has to know every stream that it voted for, and its end."""
+        """Restart all voters, and check that each still serves a completed stream that it voted for, with its END."""
         done = [reader for reader in self.readers if reader.quorum and reader.end is not None]
         if not done:
             return
@@ -148,18 +148,18 @@ class TownLife(Life):
                 while not await self._knows(node, reader):
                     await trio.sleep(0.2)
             if scope.cancelled_caught:
-                said = f"{node.name} was started again, and readers of a stream that was complete wait for its end"
+                said = f"after a restart, {node.name} did not send END for a completed stream"
                 raise Failed("Q-60", said, "END", "none", timed=True)
 
     async def _knows(self, node: Node, reader: Reader) -> bool:
-        """Whether ``node`` delivers the stream and its end, or says that it never had that session."""
+        """Return whether ``node`` delivers the stream and its END, or answers SESSION_UNKNOWN."""
         again = self.t.reader(reader.session, name=f"auditor-{node.name}")
         return await again.visit(reader, node) or any(e.code == ErrorCode.SESSION_UNKNOWN for e in again.errors)
 
 
 life_cases(
     TownLife,
-    "Nodes of all roles die, come back and are replaced: each stream is exact, and remembered",
+    "Nodes of all roles are killed, restarted and replaced: every stream is exact and durable",
     "L-13", "Q-40", "Q-50", "Q-53", "Q-60", "S-17",
     role=Role.LEADER, rung=Rung.CHAOS, count=1, name="town",
 )  # fmt: skip

@@ -1,4 +1,4 @@
-"""Machines that lose their power: nobody is told, and they may be back before anybody has noticed."""
+"""Power loss case: nodes vanish without closing their connections, and may return before peers notice."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ LATE = 0.015
 
 
 @chaos_case(
-    "power-lost", "Nodes lose their power and are back at once: their new links count, the old ones fall silent",
+    "power-lost", "Nodes lose power and restart at once: their new links are used while the old ones go silent",
     "C-14", "H-3", "Q-44", "L-4", "S-17",
 )  # fmt: skip
 async def power_lost(t: Town) -> None:

@@ -49,7 +49,7 @@ async def agreed(t: Town, reader: Reader, nodes: tuple[Node, ...], *, least: int
     for node in nodes:
         ends += await t.reader(reader.session, name=f"auditor-{node.name}").visit(reader, node)
     if ends < least:
-        raise Inconclusive(f"{ends} voters knew the end of the stream in time")
+        raise Inconclusive(f"only {ends} voters learned the end of the stream in time")
 
 
 def changed_hands(reader: Reader, before: int = 0) -> None:
@@ -61,7 +61,7 @@ def changed_hands(reader: Reader, before: int = 0) -> None:
 
 
 @chaos_case(
-    "leader-killed", "The leader is killed: the stream goes on at a voter, with nothing lost, changed or repeated",
+    "leader-killed", "The leader is killed: the stream resumes at a voter, with nothing lost, changed or repeated",
     "Q-32", "Q-35", "Q-50", "S-8", "S-17",
 )  # fmt: skip
 async def leader_killed(t: Town) -> None:
@@ -79,7 +79,7 @@ async def leader_killed(t: Town) -> None:
 
 
 @chaos_case(
-    "committed-stays", "The leader is killed and the next one's target would say something else: what was read stays",
+    "committed-stays", "The leader is killed and the next one's target differs: delivered tokens do not change",
     "Q-31", "Q-45", "S-8",
 )  # fmt: skip
 async def committed_stays(t: Town) -> None:
@@ -95,7 +95,7 @@ async def committed_stays(t: Town) -> None:
 
 @chaos_case(
     "leader-cut-off",
-    "The leader loses the other voters, not its client and verifier: it commits nothing more, and resigns",
+    "The leader loses the other voters but keeps its client and verifier: it stops committing and resigns",
     "Q-34", "Q-43", "Q-10", "S-8",
 )  # fmt: skip
 async def leader_cut_off(t: Town) -> None:
@@ -115,7 +115,7 @@ async def leader_cut_off(t: Town) -> None:
 
 
 @chaos_case(
-    "leader-frozen", "The leader's links are silent for a while; when it is back, another leads and it is not heard",
+    "leader-frozen", "The leader is partitioned for a while: another takes over, and the old one is ignored",
     "Q-10", "Q-13", "H-3", "S-8",
 )  # fmt: skip
 async def leader_frozen(t: Town) -> None:
@@ -134,7 +134,7 @@ async def leader_frozen(t: Town) -> None:
 
 
 @chaos_case(
-    "leader-deaf", "The leader is heard and hears nobody: without votes it commits nothing",
+    "leader-deaf", "The leader can send but not receive: without votes it commits nothing",
     "Q-34", "Q-43", "H-3", "S-8",
 )  # fmt: skip
 async def leader_deaf(t: Town) -> None:
@@ -153,7 +153,7 @@ async def leader_deaf(t: Town) -> None:
 
 
 @chaos_case(
-    "leaders-in-turn", "One leader after the other is killed and comes back: a stream through all of their views",
+    "leaders-in-turn", "Successive leaders are killed and restarted: one stream continues through all their views",
     "Q-31", "Q-33", "Q-40", "Q-61", "S-8",
 )  # fmt: skip
 async def leaders_in_turn(t: Town) -> None:
@@ -174,7 +174,7 @@ async def leaders_in_turn(t: Town) -> None:
 
 
 @chaos_case(
-    "voter-restarts", "A voter is killed and comes back, again and again: the leader goes on, and catches it up",
+    "voter-restarts", "A voter is repeatedly killed and restarted: the leader continues and catches it up",
     "Q-33", "L-7", "S-17", role=Role.VOTER,
 )  # fmt: skip
 async def voter_restarts(t: Town) -> None:
@@ -187,12 +187,12 @@ async def voter_restarts(t: Town) -> None:
         await nodes[1].start()
     await reader.finished()
     if reader.resumed:
-        raise Inconclusive("the leader lost its majority, though one voter at a time was away")
+        raise Inconclusive("the leader lost its majority, although only one voter was down at a time")
     await agreed(t, reader, nodes)
 
 
 @chaos_case(
-    "votes-survive", "Two voted and are killed at once; one of them comes back to the third: it still knows its vote",
+    "votes-survive", "Two voters are killed after voting: one restarts, joins the third and still has its vote",
     "Q-60", "Q-61", "Q-20", "S-8", role=Role.VOTER,
 )  # fmt: skip
 async def votes_survive(t: Town) -> None:
@@ -215,7 +215,7 @@ async def votes_survive(t: Town) -> None:
 
 
 @chaos_case(
-    "everybody-restarts", "All voters are killed at once and come back: the stream goes on where the client is",
+    "everybody-restarts", "All voters are killed at once and restart: the stream resumes at the client's position",
     "Q-60", "Q-61", "Q-40", "S-8", role=Role.VOTER,
 )  # fmt: skip
 async def everybody_restarts(t: Town) -> None:
@@ -232,7 +232,7 @@ async def everybody_restarts(t: Town) -> None:
 
 
 @chaos_case(
-    "verifiers-come-late", "All voters restart and have no verifier at first: once they have, somebody takes over",
+    "verifiers-come-late", "All voters restart without a verifier: once one connects, a voter takes over",
     "Q-40", "Q-61", "S-8",
 )  # fmt: skip
 async def verifiers_come_late(t: Town) -> None:
@@ -259,7 +259,7 @@ async def verifiers_come_late(t: Town) -> None:
 
 
 @chaos_case(
-    "minority-waits", "With one voter of three nothing is committed; with the second one back the stream goes on",
+    "minority-waits", "One voter of three commits nothing; the stream continues when a second one returns",
     "Q-34", "Q-43", "Q-51", "S-8", role=Role.VOTER,
 )  # fmt: skip
 async def minority_waits(t: Town) -> None:
@@ -273,7 +273,7 @@ async def minority_waits(t: Town) -> None:
     before = reader.count
     await trio.sleep(2.5)
     if reader.count > before:
-        said = "tokens are delivered that a majority cannot have voted for: two of three voters are dead"
+        said = "tokens were delivered without a majority: two of three voters are down"
         raise Failed("Q-34", said, before, reader.count)
     await c.start()
     await reader.finished()
@@ -281,7 +281,7 @@ async def minority_waits(t: Town) -> None:
 
 
 @chaos_case(
-    "verifier-lost-under-quorum", "The leader loses its verifier and the others have one: a later view goes on",
+    "verifier-lost-under-quorum", "Only the leader loses its verifier: the stream continues in a later view",
     "Q-43", "L-4", "S-8",
 )  # fmt: skip
 async def verifier_lost_under_quorum(t: Town) -> None:
@@ -297,7 +297,7 @@ async def verifier_lost_under_quorum(t: Town) -> None:
 
 
 @chaos_case(
-    "end-survives", "The leader is killed about when the stream ends: there is one end, and every voter knows it",
+    "end-survives", "The leader is killed around the end of the stream: all voters agree on one end",
     "Q-37", "Q-50", "S-10",
 )  # fmt: skip
 async def end_survives(t: Town) -> None:
@@ -315,7 +315,7 @@ async def end_survives(t: Town) -> None:
 
 
 @chaos_case(
-    "client-wanders", "A client is thrown from voter to voter: each goes on exactly where the one before it was",
+    "client-wanders", "A client is moved from voter to voter: each resumes exactly where the previous one stopped",
     "Q-50", "Q-51", "S-8", "S-17", role=Role.VOTER,
 )  # fmt: skip
 async def client_wanders(t: Town) -> None:
@@ -333,7 +333,7 @@ async def client_wanders(t: Town) -> None:
 
 
 @chaos_case(
-    "client-stays-away", "The client of a quorum session is gone to its end and comes back: all of it is there",
+    "client-stays-away", "A `quorum` client reconnects after its stream has ended: it receives the whole stream",
     "Q-50", "Q-63", "S-17", role=Role.VOTER,
 )  # fmt: skip
 async def client_stays_away(t: Town) -> None:
@@ -353,7 +353,7 @@ async def client_stays_away(t: Town) -> None:
 
 
 @chaos_case(
-    "storm-of-voters", "Whatever the seed has in store for three voters, one at a time: what was read stays",
+    "storm-of-voters", "Random faults hit three voters, one at a time: delivered tokens do not change",
     "S-8", "Q-31", "Q-34", "Q-61", "L-7", role=Role.VOTER, timeout=120.0,
 )  # fmt: skip
 async def storm_of_voters(t: Town) -> None:
@@ -369,7 +369,7 @@ async def storm_of_voters(t: Town) -> None:
 
 
 @chaos_case(
-    "five-voters", "A group of five loses two, the leader first: three go on",
+    "five-voters", "A group of five loses its leader and another member: the other three continue",
     "Q-1", "Q-34", "Q-31", "S-8", role=Role.VOTER,
 )  # fmt: skip
 async def five_voters(t: Town) -> None:
@@ -380,7 +380,7 @@ async def five_voters(t: Town) -> None:
     session, how = of_choir(t, spoken, max_tokens=60)
     reader = await t.read(session, nodes[0], **how)
     size = len(reader.members)
-    t.trial.expect("Q-1", "the group has another size than the leader is set to", 5, size)
+    t.trial.expect("Q-1", "the group size differs from the leader's configuration", 5, size)
     await reader.reached(10)
     await nodes[0].crash()
     await reader.reached(25)

@@ -1,4 +1,4 @@
-"""The life of a node that leads and votes, and is killed again and again: the suite is the rest of its groups."""
+"""Randomized scenario in which a leader-voter node is killed repeatedly. The suite mocks the other group members."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class RestartLife(Voting):
         self.road: Road
         self.first, self.last = (t.pool.authority.identity(name) for name in ("first", "last"))
         self.others: dict[bytes, Member] = {}
-        """the two as voters, by node id"""
+        """The two mock voters, by node id."""
         self.clients = 0
 
     async def new_group(self) -> Group:
@@ -46,21 +46,21 @@ class RestartLife(Voting):
 
     @act(4)
     async def it_is_killed(self) -> str:
-        """Its next leader finds in it all that it voted for, and clients what they are told of after that."""
+        """Kill and restart the node. The next leader checks that it still has every block that it voted for."""
         await self.restart()
         await self.next_leader()
-        return "it is killed and comes back"
+        return "the node is killed and restarts"
 
     @act(4)
     async def stream_ends(self) -> str:
-        """Nobody leads any more: the node finds out by itself whether the end is committed (clause Q-40)."""
+        """End the stream and drop the leader, so the node must learn whether the end is committed (clause Q-40)."""
         told, killed = self.rng.random() < 0.5, self.rng.random() < 0.6
         if self.leading is None:
             await self.next_leader()
         voter = self.others[self.group.leader_of(2 if self.view % 3 == 0 else 0).node_id]
         await voter.link()
         await self.finish(told=told)
-        for other in self.others.values():  # a node that was killed may find out the end of this one once more
+        for other in self.others.values():  # After a later restart, the node may ask about this session again.
             seat = other.seat(self.group.session.id)
             seat.log, seat.label, seat.known, seat.finish = self.log, self.label, self.committed, int(Finish.CLOSED)
         assert self.leading is not None
@@ -81,7 +81,7 @@ class RestartLife(Voting):
 
 life_cases(
     RestartLife,
-    "A node that votes is killed again and again: it knows what it voted for, and comes to the end of each stream",
+    "A voter that is killed repeatedly keeps its votes and reaches the end of every stream",
     "Q-17", "Q-40", "Q-50", "Q-60", "Q-61",
     role=Role.VOTER, rung=Rung.CHAOS, count=2, name="restarts",
 )  # fmt: skip

@@ -32,7 +32,7 @@ async def small(
     return leader, verifier, others
 
 
-@chaos_case("rough-roads", "Late, jittery links reorder nothing between streams: six are exact", "S-17", "S-8", "L-7")
+@chaos_case("rough-roads", "Six concurrent streams stay exact over links with delay and jitter", "S-17", "S-8", "L-7")
 async def rough_roads(t: Town) -> None:
     leader, verifier, drafters = await small(t, drafters=2)
     for node in (verifier, *drafters):
@@ -45,7 +45,7 @@ async def rough_roads(t: Town) -> None:
         await reader.finished()
 
 
-@chaos_case("byte-by-byte", "Links that bring a byte at a time change nothing but the time it takes", "F-4", "S-17")
+@chaos_case("byte-by-byte", "Links that deliver one byte at a time affect only the speed", "F-4", "S-17")
 async def byte_by_byte(t: Town) -> None:
     leader = await t.node("a", Role.LEADER)
     for name, role in (("v", Role.VERIFIER), ("d", Role.DRAFTER)):
@@ -62,7 +62,7 @@ async def byte_by_byte(t: Town) -> None:
 
 
 @chaos_case(
-    "drafters-come-and-go", "Drafters die, fall silent and come back: the stream is what it is without them",
+    "drafters-come-and-go", "Drafters crash, go silent and return: the stream is the same as without them",
     "L-6", "L-7", "S-17", "TRIE-9", role=Role.DRAFTER,
 )  # fmt: skip
 async def drafters_come_and_go(t: Town) -> None:
@@ -74,10 +74,10 @@ async def drafters_come_and_go(t: Town) -> None:
     await one_after_the_other(t, (mortal, other), until=lambda: all(r.over for r in readers), pause=(0.1, 0.4))
     for reader in readers:
         await reader.finished()
-        t.trial.note(f"{reader.count} tokens, {len(reader.drafters)} drafters had a part in them")
+        t.trial.note(f"{reader.count} tokens, {len(reader.drafters)} drafters contributed")
 
 
-@chaos_case("drafters-lie", "Drafters that lie in every way cost their own work only", "S-17", "D-9", "L-7", "S-18")
+@chaos_case("drafters-lie", "Misbehaving drafters waste only their own work", "S-17", "D-9", "L-7", "S-18")
 async def drafters_lie(t: Town) -> None:
     leader, _, _ = await small(t, drafters=1)
 
@@ -105,14 +105,14 @@ async def drafters_lie(t: Town) -> None:
     for reader in readers:
         await reader.finished()
     seats = sum(len(player.hand.seats) for player in liars if player.hand)
-    t.trial.note(f"liars were attached {seats} times")
+    t.trial.note(f"misbehaving drafters were attached {seats} times")
 
 
 # ---------------------------------------------------------------- verifiers
 
 
 @chaos_case(
-    "verifier-killed", "A verifier is killed: the session goes on at another one, the stream is the same",
+    "verifier-killed", "A verifier is killed: the session moves to another one, and the stream is unchanged",
     "L-4", "L-5", "S-17",
 )  # fmt: skip
 async def verifier_killed(t: Town) -> None:
@@ -125,7 +125,7 @@ async def verifier_killed(t: Town) -> None:
     await reader.finished()
 
 
-@chaos_case("verifier-returns", "The only verifier is killed and comes back: the stream goes on", "L-4", "S-17")
+@chaos_case("verifier-returns", "The only verifier is killed and restarts: the stream continues", "L-4", "S-17")
 async def verifier_returns(t: Town) -> None:
     leader, verifier, _ = await small(t, verifier_crashes=True)
     readers = [await t.read(t.session(), leader, max_drafters=0) for _ in range(2)]
@@ -138,7 +138,7 @@ async def verifier_returns(t: Town) -> None:
 
 
 @chaos_case(
-    "verifier-gone", "The only verifier is killed for good: the stream fails and does not end; then there is another",
+    "verifier-gone", "The only verifier is lost for good: the stream fails without END; later a new verifier works",
     "L-4", "E-4",
 )  # fmt: skip
 async def verifier_gone(t: Town) -> None:
@@ -150,13 +150,13 @@ async def verifier_gone(t: Town) -> None:
     if reader.end is not None:
         raise Failed("E-4", "a stream without a verifier is reported as complete", "ERROR VERIFIER_LOST", reader.end)
     code = reader.errors[-1].code if reader.errors else "no ERROR"
-    t.trial.expect("L-4", "the stream is given up with another code", int(ErrorCode.VERIFIER_LOST), code)
+    t.trial.expect("L-4", "the stream failed with the wrong code", int(ErrorCode.VERIFIER_LOST), code)
     await verifier.start()
     await (await t.read(t.session(max_tokens=8), leader)).finished()
 
 
 @chaos_case(
-    "verifier-of-another-model", "The verifier is lost and another model with its vocabulary is there: it has no say",
+    "verifier-of-another-model", "The verifier is lost: one with the same vocabulary but another model is not used",
     "L-5", "S-14", "S-17",
 )  # fmt: skip
 async def verifier_of_another_model(t: Town) -> None:
@@ -172,7 +172,7 @@ async def verifier_of_another_model(t: Town) -> None:
 
 
 @chaos_case(
-    "verifier-silent", "A link to a verifier falls silent, both ways or one: it is lost, and another verifier goes on",
+    "verifier-silent", "A verifier's link goes silent in one or both directions: another verifier takes over",
     "H-3", "L-4", "S-17",
 )  # fmt: skip
 async def verifier_silent(t: Town) -> None:
@@ -191,7 +191,7 @@ async def verifier_silent(t: Town) -> None:
 
 
 @chaos_case(
-    "cut-within-frames", "Links end in the middle of a frame, again and again: lost connections, and nothing else",
+    "cut-within-frames", "Links are repeatedly cut mid-frame: this is treated only as a lost connection",
     "F-5", "L-4", "L-7", "S-17",
 )  # fmt: skip
 async def cut_within_frames(t: Town) -> None:
@@ -214,7 +214,7 @@ async def cut_within_frames(t: Town) -> None:
 
 
 @chaos_case(
-    "client-links-break", "Clients' links break in every way: each loses its own stream, nobody else's is disturbed",
+    "client-links-break", "Client links fail in various ways: each failure affects only that client's stream",
     "L-7", "E-3", "E-4", "K-4", "F-5",
 )  # fmt: skip
 async def client_links_break(t: Town) -> None:
@@ -250,11 +250,11 @@ async def client_links_break(t: Town) -> None:
     again = await t.read(t.twin(readers[0].session), leader, name="again")
     await again.finished()
     if again.tokens[: len(readers[0].tokens)] != readers[0].tokens:
-        raise Failed("S-17", "the same contract gives another stream", readers[0].tokens, again.tokens)
+        raise Failed("S-17", "the same contract produced a different stream", readers[0].tokens, again.tokens)
 
 
 @chaos_case(
-    "client-stalls", "A client that takes nothing for a while gets everything afterwards; others do not wait for it",
+    "client-stalls", "A client that stops reading for a while gets everything afterwards and blocks no other client",
     "S-8", "L-7", "F-4",
 )  # fmt: skip
 async def client_stalls(t: Town) -> None:
@@ -268,12 +268,12 @@ async def client_stalls(t: Town) -> None:
         held = quick.count
         await trio.sleep(0.6)
         if quick.count == held and not quick.over:
-            raise Inconclusive("nobody's stream went on meanwhile")
+            raise Inconclusive("no other stream made progress during the stall")
         wire.free()
     await quick.finished()
     await slow.settled()
     if slow.failure:
-        raise Inconclusive(f"the link was given up sooner than clause H-3 says: {slow.failure}")
+        raise Inconclusive(f"the link was closed sooner than clause H-3 specifies: {slow.failure}")
     await slow.finished()
 
 
@@ -281,7 +281,7 @@ async def client_stalls(t: Town) -> None:
 
 
 @chaos_case(
-    "solo-leader-killed", "A leader is killed: its streams fail and do not end; it comes back and says the same",
+    "solo-leader-killed", "A leader is killed: its streams fail without END; after a restart its output is the same",
     "K-4", "E-4", "S-17",
 )  # fmt: skip
 async def solo_leader_killed(t: Town) -> None:
@@ -293,16 +293,16 @@ async def solo_leader_killed(t: Town) -> None:
     await leader.crash()
     await reader.settled()
     if reader.end is not None:
-        raise Failed("E-4", "a stream is complete whose leader was killed in the middle", "no END", reader.end)
+        raise Failed("E-4", "a stream completed although its leader was killed midway", "no END", reader.end)
     await leader.start()
     again = await t.read(t.twin(reader.session), leader, name="again")
     await again.finished()
     if again.tokens[: len(reader.tokens)] != reader.tokens:
-        raise Failed("S-17", "the same contract gives another stream", reader.tokens, again.tokens)
+        raise Failed("S-17", "the same contract produced a different stream", reader.tokens, again.tokens)
 
 
 @chaos_case(
-    "two-leaders", "Verifier and drafter serve two leaders; one is killed and falls silent: the other's streams go on",
+    "two-leaders", "Two leaders share a verifier and a drafter; one dies silently: the other's streams continue",
     "V-12", "E-3", "H-3", role=Role.VERIFIER,
 )  # fmt: skip
 async def two_leaders(t: Town) -> None:
@@ -332,7 +332,7 @@ async def two_leaders(t: Town) -> None:
 
 
 @chaos_case(
-    "storm", "Whatever the seed has in store for verifiers and drafters: four streams are exact",
+    "storm", "Random faults hit verifiers and drafters: four streams stay exact",
     "S-17", "S-8", "L-4", "L-6", "L-7", timeout=120.0,
 )  # fmt: skip
 async def storm(t: Town) -> None:

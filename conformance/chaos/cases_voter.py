@@ -1,4 +1,4 @@
-"""A voter that is killed and comes back to leaders that the suite plays: it still knows what it promised and forgot."""
+"""Voter restart cases with mock leaders: promises and the ids of forgotten sessions must survive a kill."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from dsdproto.registry import DismissReason, ErrorCode, Role
 from dsdproto.wire.messages import Enlisted
 
 LARGE = 1024
-"""Bytes: smaller files hold no twelve blocks."""
+"""Minimum size in bytes of a file to corrupt. Smaller files cannot hold the case's twelve blocks."""
 
 
 @dataclass
 class Road:
-    """The way to a voter, wherever it listens after a restart."""
+    """Connects mock peers to a node under test, whose address may change with each restart."""
 
     town: Town
     wire: Wire
@@ -40,7 +40,7 @@ class Road:
         return self.town.nursery
 
     async def connect(self, *roles: Role, identity: Identity, name: str, **hello: Any) -> Peer:
-        """Raises Inconclusive where the network did not let it come about."""
+        """Connect a mock peer. Raise Inconclusive if the connection fails."""
         peer = await self.town.link(self.wire, *roles, identity=identity, name=name)
         if peer is None:
             raise Inconclusive(f"{name} could not connect to the voter")
@@ -48,7 +48,7 @@ class Road:
 
 
 async def lone(t: Town) -> tuple[Node, Group]:
-    """A voter that the case may kill, and a session in whose group the two others are the suite."""
+    """Start a voter that may be killed. Return it with a commit group whose other two members are mocks."""
     voter = await t.node("b", Role.VOTER, crashes=True)
     road = Road(t, await t.wire("suite->b", voter))
     first, last = (t.pool.authority.identity(name) for name in ("first", "last"))
@@ -56,7 +56,7 @@ async def lone(t: Town) -> tuple[Node, Group]:
 
 
 async def some_blocks(leading: Leading) -> tuple[int, ...]:
-    """Two blocks, none committed; gives the whole log."""
+    """Prepare two blocks without committing them, and return the whole log."""
     log = leading.group.session.prompt
     for _ in range(2):
         tokens = leading.group.session.ahead(2)
@@ -67,7 +67,7 @@ async def some_blocks(leading: Leading) -> tuple[int, ...]:
 
 
 @chaos_case(
-    "promises-survive", "A voter promised a later view and is killed: when it is back, the older leader is refused",
+    "promises-survive", "A voter is killed after promising a later view: once restarted, it refuses the older leader",
     "Q-60", "Q-61", "Q-10", "Q-13", "Q-17", role=Role.VOTER,
 )  # fmt: skip
 async def promises_survive(t: Town) -> None:
@@ -87,13 +87,13 @@ async def promises_survive(t: Town) -> None:
 
 
 @chaos_case(
-    "names-survive", "A voter forgot a session and is killed: when it is back, it refuses to begin that one anew",
+    "names-survive", "A voter is killed after forgetting a session: once restarted, it refuses to reopen that session",
     "Q-63", "Q-40", "Q-61", role=Role.VOTER,
 )  # fmt: skip
 async def names_survive(t: Town) -> None:
     voter, group = await lone(t)
     leading = await group.lead()
-    await leading.dismiss(DismissReason.SESSION_ENDED)  # nothing was founded: it is forgotten at once
+    await leading.dismiss(DismissReason.SESSION_ENDED)  # The log is empty, so the voter forgets it at once.
     for back in (False, True):
         if back:
             await voter.crash()
@@ -104,11 +104,11 @@ async def names_survive(t: Town) -> None:
 
 
 @chaos_case(
-    "damaged-store", "What a voter stored is damaged in its middle: it does not vote with the rest of it",
+    "damaged-store", "A voter whose store is corrupt in the middle does not vote with the remaining data",
     "Q-61", role=Role.VOTER,
 )  # fmt: skip
 async def damaged_store(t: Town) -> None:
-    """A store may have copies, or room that nothing stands in: who still knows all that it voted for, passes."""
+    """Corrupt the store. A voter that still has all its votes passes: the damage may hit a copy or unused space."""
     voter, group = await lone(t)
     leading = await group.lead()
     log = group.session.prompt
@@ -121,18 +121,18 @@ async def damaged_store(t: Town) -> None:
     try:
         await voter.start()
     except Failed as refusal:
-        t.trial.note(f"it does not start with such a store: {refusal.finding.got}")
+        t.trial.note(f"the voter refuses to start with this store: {refusal.finding.got}")
         return
     peer = await group.link(0)
     channel = await peer.open(group.enlist_of(0))
     arrival = await peer.anything(channel, "Q-10", "ENLISTED or ERROR")
     if isinstance(arrival.message, Enlisted) and (arrival.message.height, arrival.message.position) != (12, len(log)):
-        said = "after damage in the middle of its store a voter takes part with the rest"
+        said = "the voter rejoined with an incomplete log after its store was corrupted"
         raise Failed("Q-61", said, f"height 12, position {len(log)}, or a refusal", arrival.message)
 
 
 def spoilt(store: Path) -> list[str]:
-    """Some bytes in the middle of each larger file become others. Gives the names of the files."""
+    """Corrupt 32 bytes in the middle of each large file, and return the names of those files."""
     found = sorted(path for path in store.rglob("*") if path.is_file() and path.stat().st_size >= LARGE)
     for path in found:
         with path.open("r+b") as file:

@@ -1,4 +1,4 @@
-"""Which testee the nodes of a case are made of, where several make one cluster."""
+"""Assigns the nodes of a mixed test cluster to the implementations under test."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from conformance.verdict import Unsupported
 
 
 class Casting:
-    """Each testee gets a node before one of them gets the next; the order is drawn anew each time, so that over the
-    cases every role of one meets every role of the others."""
+    """Round-robin assignment of nodes to implementations (`Stock`). The order is reshuffled every round, so that across
+    cases every role of one implementation meets every role of the others."""
 
     def __init__(self, stocks: Sequence[Stock], rng: random.Random) -> None:
         self._stocks = stocks
@@ -19,7 +19,7 @@ class Casting:
         self._due: list[Stock] = []
 
     def next(self, roles: Sequence[str]) -> Stock:
-        """Whose node the next one is. Raises Unsupported where no testee has these roles."""
+        """Return the implementation for the next node. Raise Unsupported if none has these roles."""
         able = [stock for stock in self._stocks if set(roles) <= set(stock.about.roles)]
         if not able:
             missing = [role for role in roles if role not in self._stocks[0].about.roles]

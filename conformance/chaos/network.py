@@ -271,7 +271,7 @@ class _Line:
                 way.set(allowance=None)
                 with suppress(*BROKEN):
                     await sink.send_all(piece)
-                self.wire.tell("the bytes are used up: cut")
+                self.wire.tell("byte limit reached: link cut")
                 self.end(False)
                 await trio.sleep_forever()
             elif way.allowance is not None:

@@ -37,7 +37,7 @@ class Mortal(Process):
         assert self._child is not None
         process = self._child.pid
         if not freeze_all(process, True):
-            raise Skipped("this system does not stop processes")
+            raise Skipped("this operating system cannot suspend processes")
         try:
             yield
         finally:

@@ -129,22 +129,22 @@ class Reader:
         await self.settled(seconds=seconds)
         if self.end is None:
             self._excuse()
-            said = f"{self.name}: the stream broke off although all that it needs was there again"
+            said = f"{self.name}: the stream failed although everything it needs was available again"
             raise Failed("L-4" if not self.quorum else "Q-50", said, "END", self.failure)
         if self.end.finish == Finish.CLOSED:
             return self.end
         finish = self.session.finish_at(self.tokens)
         if finish is None:
-            raise Failed("S-9", f"{self.name}: the stream ends before its time", "more", self.count)
+            raise Failed("S-9", f"{self.name}: the stream ended too early", "more", self.count)
         if self.end.finish != finish:
-            raise Failed("S-9", f"{self.name}: the stream ends for another reason", finish.name, self.end.finish)
+            raise Failed("S-9", f"{self.name}: END has the wrong finish reason", finish.name, self.end.finish)
         return self.end
 
     def _excuse(self) -> None:
         """Raises Inconclusive where a busy machine took too long to start a verifier again."""
         away = max((node.away for node in self.town.nodes.values() if Role.VERIFIER in node.roles), default=0.0)
         if self.errors and self.errors[-1].code == ErrorCode.VERIFIER_LOST and away > RETURN:
-            raise Inconclusive(f"{self.name}: the leader gave up on a verifier that was away for {away:.0f} s")
+            raise Inconclusive(f"{self.name}: the leader gave up on a verifier that was down for {away:.0f} s")
 
     async def settled(self, *, seconds: float = DONE) -> None:
         """Until END or failure."""
@@ -164,15 +164,15 @@ class Reader:
         for node in [node for node in self.town.nodes.values() if node.up]:
             start = trio.current_time()
             if (peer := await self._link(node, await self.wire(node))) is None:
-                raise Inconclusive(f"{said}, and no link to {node.name}; --patience gives more")
+                raise Inconclusive(f"{said}, and no link to {node.name}; try a higher --patience")
             await peer.alive("H-2")
             slowest = max(slowest, trio.current_time() - start)
         await trio.sleep(STILL)
         if slowest > PROMPT or self.count > count or self.over:
-            raise Inconclusive(f"{said}, no END; --patience gives more")
+            raise Inconclusive(f"{said}, no END; try a higher --patience")
         clause = "Q-40" if self.quorum else "L-4"
-        told = f"{said}, then nothing, though all that it needs is there; every node answers within {slowest:.2f} s"
-        raise Failed(clause, told, "the stream goes on, or fails", "it stands still", timed=True)
+        told = f"{said}, then nothing, although no fault remains and every node answers within {slowest:.2f} s"
+        raise Failed(clause, told, "the stream continues or fails", "the stream is stalled", timed=True)
 
     async def close(self) -> None:
         assert self._peer is not None
@@ -188,11 +188,11 @@ class Reader:
         await self._resume(peer, node)
         shorter = min(len(self.tokens), len(other.tokens))
         if self.tokens[:shorter] != other.tokens[:shorter]:
-            said = f"{node.name} delivers another stream than {other.name} was sent"
+            said = f"{node.name} delivered a stream that differs from the one sent to {other.name}"
             raise Failed("Q-51", said, other.tokens, self.tokens)
         ends = [(each.end.finish, each.end.digest) for each in (other, self) if each.end is not None]
         if len(set(ends)) > 1:
-            raise Failed("Q-37", f"{node.name} knows another end", *ends)
+            raise Failed("Q-37", f"{node.name} reports a different END", *ends)
         return self.end is not None
 
     # ------------------------------------------------------------ opening
@@ -212,11 +212,11 @@ class Reader:
                         return
                     last = self.failure if answer is None else described(answer)
                     if isinstance(answer, Error) and not (retry and answer.code in NOT_YET):
-                        said = f"{self.name}: OPEN is refused although nothing speaks against it"
+                        said = f"{self.name}: a valid OPEN was refused"
                         raise Failed("L-3", said, "OPENED", last)
                     self.session.id = self.town.rng.randbytes(16)
                 await trio.sleep(AGAIN)
-        raise Inconclusive(f"{self.name}: the nodes did not find each other in time: {last}")
+        raise Inconclusive(f"{self.name}: the nodes did not connect to each other in time: {last}")
 
     async def _open(self, peer: Peer) -> Opened | Error | None:
         message = Open(
@@ -237,20 +237,20 @@ class Reader:
                 case None:
                     return None
                 case other:
-                    raise Failed("CH-7", f"{self.name}: no OPENED first", "OPENED", described(other))
+                    raise Failed("CH-7", f"{self.name}: OPENED must come first", "OPENED", described(other))
         return None
 
     def _begin(self, peer: Peer, channel: int, opened: Opened, *, first: bool) -> None:
         session = self.session
         clause = "S-7" if first else "Q-50"
         if opened.position != len(self.tokens):
-            said = f"{self.name}: OPENED begins elsewhere"
+            said = f"{self.name}: OPENED has the wrong position"
             raise Failed(clause, said, len(self.tokens), opened.position)
         contract = session.contract
         if contract.model and opened.model != contract.model:
-            raise Failed("S-14", f"{self.name}: OPENED names another model", contract.model, opened.model)
+            raise Failed("S-14", f"{self.name}: OPENED names the wrong model", contract.model, opened.model)
         if (opened.group is not None) != self.quorum or (opened.view is not None) != self.quorum:
-            raise Failed("Q-1", "`group` and `view` under `quorum`, and only there", self.quorum, described(opened))
+            raise Failed("Q-1", "`group` and `view` must be set exactly under `quorum`", self.quorum, described(opened))
         if not first:
             assert self.opened is not None
             if opened.group != self.opened.group:
@@ -282,7 +282,7 @@ class Reader:
             with trio.move_on_after(self._patience if self.quorum else float("inf")) as silence:
                 arrival = await peer.next(channel)
             if silence.cancelled_caught:
-                self.town.tell(self.name, "turns away: silence")
+                self.town.tell(self.name, "disconnects: no response")
                 await peer.send(Error(code=ErrorCode.COMPUTE_FAILED, clause="Q-53", text="silence"), channel)
                 return
             match arrival and arrival.message:
@@ -299,7 +299,7 @@ class Reader:
                     self._judge_link(peer)
                     return
                 case other:
-                    raise Failed("S-1", f"{self.name}: no message of a stream", "BLOCK or END", described(other))
+                    raise Failed("S-1", f"{self.name}: unexpected message", "BLOCK or END", described(other))
 
     async def _resuming(self) -> None:
         order = self.members
@@ -325,7 +325,7 @@ class Reader:
         found = {node.node_id: node for node in self.town.nodes.values()}
         strangers = [each.hex()[:8] for each in ids if each not in found]
         if strangers or len(set(ids)) != len(ids) or len(ids) % 2 == 0:
-            said = "the group is no odd number of different nodes of this cluster"
+            said = "the group is not an odd number of distinct nodes of this cluster"
             raise Failed("Q-1", said, len(found), [each.hex() for each in ids])
         return [found[each] for each in (*ids[1:], ids[0])]
 
@@ -342,7 +342,7 @@ class Reader:
                     self.at = node
                     self._begin(peer, channel, opened, first=False)
                 case Error() as error if error.code == ErrorCode.PREFIX_UNKNOWN:
-                    said = f"{self.name}: {node.name} knows another stream than the one that this client has read"
+                    said = f"{self.name}: the stream at {node.name} differs from the one that this client has read"
                     raise Failed("S-8", said, f"OPENED at {len(self.tokens)}", described(error))
                 case Error() as error:
                     self._judge_error(peer, error, AT_VOTER)
@@ -351,7 +351,7 @@ class Reader:
                     self._judge_link(peer)
                     return
                 case other:
-                    raise Failed("CH-7", f"{self.name}: no OPENED first", "OPENED", described(other))
+                    raise Failed("CH-7", f"{self.name}: OPENED must come first", "OPENED", described(other))
         if opened is None:
             await peer.send(Error(code=ErrorCode.COMPUTE_FAILED, clause="Q-53", text="silence"), channel)
             return
@@ -370,7 +370,7 @@ class Reader:
 
     def _block(self, block: Block, first: bool) -> None:
         if block.position != len(self.tokens):
-            said = f"{self.name}: a BLOCK does not begin where the one before it ended"
+            said = f"{self.name}: a BLOCK does not start where the previous one ended"
             raise Failed("S-8", said, len(self.tokens), block.position)
         for token in block.tokens:
             if self.session.finish_at(self.tokens) is not None:
@@ -387,10 +387,10 @@ class Reader:
         assert self._peer is not None
         wanted = first and self.origins and Feature.ORIGINS in self._peer.features
         if (block.origins is not None) != wanted:
-            raise Failed("S-18" if first else "Q-54", f"{self.name}: `origins` of a BLOCK", wanted, block.origins)
+            raise Failed("S-18" if first else "Q-54", f"{self.name}: wrong `origins` in BLOCK", wanted, block.origins)
         for entry in block.drafters or ():
             if self.known.setdefault(entry.number, entry.node_id) != entry.node_id:
-                raise Failed("S-18", "a number stands for another drafter", self.known[entry.number], entry.node_id)
+                raise Failed("S-18", "a drafter number was reassigned", self.known[entry.number], entry.node_id)
         for number in block.origins or b"":
             if number and number not in self.known:
                 raise Failed("S-18", "`origins` uses a number that was not announced", sorted(self.known), number)
@@ -400,11 +400,11 @@ class Reader:
     def _end(self, end: End, first: bool) -> None:
         right = (len(self.tokens), self.session.digest_of(self.tokens))
         if (end.position, end.digest) != right:
-            said = f"{self.name}: END does not name the prefix that the blocks add up to"
+            said = f"{self.name}: END does not match the prefix formed by the blocks"
             raise Failed("S-10", said, right, (end.position, end.digest))
         if end.stats is not None:
             if not first:
-                raise Failed("Q-54", f"{self.name}: END of a voter has stats", "none", end.stats)
+                raise Failed("Q-54", f"{self.name}: a voter sent END with stats", "none", end.stats)
             self._stats(end)
         self.end = end
         self.town.tell(self.name, f"END after {self.count} tokens")
@@ -420,12 +420,12 @@ class Reader:
         for said, holds in (
             ("more drafts were accepted than the stream has tokens", stats.accepted <= self.count or not whole),
             ("more drafts were accepted than verified", stats.accepted <= stats.verified),
-            ("more rounds than tokens: each verdict brings one", stats.rounds <= self.count or not whole),
-            ("more tokens than drafts accepted and verdicts", self.count <= stats.accepted + stats.rounds),
+            ("more rounds than tokens, but each verdict adds one", stats.rounds <= self.count or not whole),
+            ("more tokens than accepted drafts plus rounds", self.count <= stats.accepted + stats.rounds),
             ("drafts without drafters", stats.drafted == 0 or self.max_drafters > 0),
         ):
             if not holds:
-                raise Failed("S-19", f"{self.name}: stats of END cannot be: {said}", f"{self.count} tokens", stats)
+                raise Failed("S-19", f"{self.name}: impossible stats in END: {said}", f"{self.count} tokens", stats)
 
     def _judge_error(self, peer: Peer, error: Error, legal: tuple[ErrorCode, ...]) -> None:
         self.errors.append(error)
@@ -434,17 +434,17 @@ class Reader:
             both = (ErrorCode.MESSAGE_INVALID, ErrorCode.MESSAGE_UNEXPECTED)
             clause = "S-1" if error.code in both else "E-2"
             said = f"{peer.name}: an ERROR that does not belong on a session's channel"
-            raise Failed(clause, said, "one of session scope", described(error))
+            raise Failed(clause, said, "an error of session scope", described(error))
         if error.code not in legal:
             wanted = " or ".join(code.name for code in legal)
-            raise Failed("E-1", f"{peer.name}: refused for what nobody did", wanted, described(error))
+            raise Failed("E-1", f"{peer.name}: refused although no rule was violated", wanted, described(error))
 
     def _judge_link(self, peer: Peer) -> None:
         """How a connection ended: what the node said last, if anything."""
         last = peer.arrivals[-1].message if peer.arrivals else None
         if isinstance(last, Error) and last.code not in OF_LINK:
             wanted = " or ".join(code.name for code in OF_LINK)
-            raise Failed("E-1", f"{peer.name}: the connection is ended for what nobody did", wanted, described(last))
+            raise Failed("E-1", f"{peer.name}: disconnected although no rule was violated", wanted, described(last))
         word = f", after {described(last)}" if isinstance(last, Error | Goodbye) else ""
         self.town.tell(self.name, f"lost: {peer.ended}{word}")
 

@@ -1,8 +1,8 @@
-"""Between two nodes of a town: what they say to each other passes here in the clear, and the referee hears it.
+"""A TLS-terminating proxy between two nodes of a test cluster, which passes their plaintext to the referee.
 
-Nodes authenticate each other's keys, and the suite has given them theirs. So each end of a tap is, for the node that it
-speaks to, the other node; nothing is changed on the way, and the network's faults (:mod:`conformance.chaos.network`)
-lie between the tap and the node that dialed.
+Nodes authenticate each other's keys, and the suite issued those keys. The proxy therefore presents to each node the
+identity of the other. It does not modify the data. Network faults (:mod:`conformance.chaos.network`) are injected
+between the proxy and the dialing node.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from dsdproto.registry import ALPN, ALPN_STATE
 
 HANDSHAKE = 10.0
 FAREWELL = 0.5
-"""Seconds for the last bytes of a link that is closed in good order."""
+"""Seconds allowed for the last bytes of a gracefully closed link."""
 Stream = trio.SSLStream[trio.SocketStream]
 
 
@@ -40,16 +40,16 @@ class _Town(Protocol):
 
 
 class Tap:
-    """How ``near`` reaches ``far``, once the network has let it through."""
+    """The proxy for connections that node ``near`` dials to node ``far``."""
 
     def __init__(self, town: _Town, near: _Node, far: _Node) -> None:
         self.town, self.near, self.far = town, near, far
         self.wire: Wire | None = None
-        """whose faults make what is said here late, or lose it"""
+        """The fault-injecting link in front of this proxy, which may delay or drop data."""
         self._listener: trio.SocketListener | None = None
 
     def address(self) -> tuple[str, int] | None:
-        """Where to knock for ``far``; None: it is down."""
+        """Return the proxy address at which to dial ``far``, or None if that node is down."""
         if self.far.target() is None or self._listener is None:
             return None
         host, port = self._listener.socket.getsockname()[:2]
@@ -100,7 +100,7 @@ class Tap:
     async def _flow(
         self, link: Link | None, by_dialer: bool, source: Stream, sink: Stream, both: trio.CancelScope
     ) -> None:
-        """One direction, to its end. A broken connection ends both."""
+        """Forward one direction until it ends. A broken connection cancels both directions."""
         try:
             while data := await source.receive_some(CHUNK):
                 if link is not None:
@@ -109,7 +109,7 @@ class Tap:
             with trio.move_on_after(FAREWELL):
                 await sink.aclose()
         except trio.BrokenResourceError as error:
-            if isinstance(error.__cause__, ssl.SSLEOFError):  # half of it is closed; the other half may go on
+            if isinstance(error.__cause__, ssl.SSLEOFError):  # Half-closed: the other direction may continue.
                 with suppress(*BROKEN):
                     await sink.transport_stream.send_eof()
                     return

@@ -343,7 +343,7 @@ class Town:
         with trio.move_on_after(self.trial.seconds(seconds)) as scope:
             yield
         if scope.cancelled_caught:
-            raise Inconclusive(f"{what}: not within {seconds * self.trial.patience:.0f} s; --patience gives more")
+            raise Inconclusive(f"{what}: not within {seconds * self.trial.patience:.0f} s; try a higher --patience")
 
     async def close(self) -> None:
         for peer in self.peers:
