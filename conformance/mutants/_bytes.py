@@ -1,6 +1,6 @@
-"""Mutants that break one requirement each. Frames, CBOR, registries, names and arithmetic."""
+"""Mutants for frames, CBOR, registries, identifiers and arithmetic. Each violates one requirement."""
 
-# ruff: noqa: E501 (pieces of source stand as they are)
+# ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
 from conformance.mutants.broken_bytes import CBOR, READER_DECIDES
@@ -15,7 +15,7 @@ EXECUTORS, OFFERS, NUMBERS = "reference_nodes.runtime.executors", "reference_nod
 
 LIVE = ("verifier", "drafter", "leader", "voter", "client")
 SKIPPED = ('plain = re.sub(r"[-\\s]", "", text).lower()', 'plain = re.sub(r"[-\\s]", "", text)\n')
-"""Where a reader of node ids skips hyphens and white space."""
+"""The source lines where node id parsing skips hyphens and white space."""
 RAISED = "        self._decoder.max_payload = self._hello.limits.max_payload\n"
 GREASED = "        self._put(*grease_frame(self._entropy))\n"
 PONG = "self._emit(0, m.Pong(sequence=message.sequence))"
@@ -24,11 +24,11 @@ GO_ON = "if child is None or stopped or len(committed) == limit:"
 CHILD = "children[node].get(choice.token)"
 EVEN_TYPE, EVEN_KEY = "if frame.type % 2 == 0:", "if key % 2 == 0:"
 NO_SHORTCUT = Patch(CODEC, "read_flat(cls, frame.payload)", "None")
-"""Otherwise the usual messages would be read by another way."""
+"""Disables the decoder's fast path, which would bypass the patched code for common messages."""
 
 
 def broken(name: str, breaks: str, clause: str, killer: str, module: str, old: str | Unchecked, new: str = "", *more: Patch, hopeless: bool = False) -> Mutant:
-    """A live node of its killer's role, or one behind the exec door where that is a vector."""
+    """Return a mutant in the role of its ``killer`` case, or an `--exec` mutant if that case is a vector."""
     role = killer.partition("/")[0].removesuffix("-link")
     besides = ("leader",) if role == "voter" else ()
     return Mutant(name, breaks, clause, role if role in LIVE else EXEC, (killer,), (Patch(module, old, new), *more), besides, hopeless)
@@ -44,7 +44,7 @@ def _skips(name: str, breaks: str, killer: str, pattern: str) -> Mutant:
 
 
 def _pong(name: str, breaks: str, clause: str, killer: str, payload: str) -> Mutant:
-    """``payload``: an expression for that of PONG, in which `right` is the right one."""
+    """Return a mutant that sends the expression ``payload`` in PONG. In it, `right` is the correct payload."""
     return broken(name, breaks, clause, killer, CONNECTION, PONG, f"right = encode_payload(m.Pong(sequence=message.sequence)); self._put(8, 0, {payload})")
 
 

@@ -1,6 +1,6 @@
-"""Mutants that break one requirement each. The draft plane and the trie."""
+"""Mutants for the draft plane and the trie. Each violates one requirement."""
 
-# ruff: noqa: E501 (pieces of source stand as they are)
+# ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
 from conformance.mutants._one_killer import answers, before, drafter, leader
@@ -20,17 +20,17 @@ SESSION = "dsdproto.session"
 
 
 def _lets_through(kind: str) -> Patch:
-    """Such a message is legal on any open channel."""
+    """Allow messages of this kind on any open channel."""
     return Patch(CHANNELS, "        if kind is m.Error:\n", f"        if kind in (m.Error, m.{kind}):\n")
 
 
 def _refuses(when: str) -> Patch:
-    """A leader, a PROPOSE."""
+    """Make the leader refuse a PROPOSE if ``when`` holds."""
     return before(ROUNDS, "    scores = (UNSCORED,)", f'    if {when}:\n        raise PeerError(ErrorCode.PROPOSAL_INVALID, "D-9", "not so")\n')
 
 
 def _balks(when: str) -> Patch:
-    """A drafter refuses an ADVANCE."""
+    """Make the drafter refuse an ADVANCE if ``when`` holds."""
     return before(DRAFTER, "        if path:\n", f'        if {when}:\n            raise PeerError(ErrorCode.ADVANCE_INVALID, "D-7", "not so")\n')
 
 
@@ -43,7 +43,7 @@ def _untold(when: str) -> Patch:
 
 
 def _apart(when: str) -> Patch:
-    """A token that is there already is kept once more, to the end of the session."""
+    """Count a duplicate token as UNVERIFIED instead of DUPLICATE waste if ``when`` holds."""
     return Patch(TRIE, "self._count(source, Waste.DUPLICATE)", f"self._count(source, Waste.UNVERIFIED if {when} else Waste.DUPLICATE)")
 
 

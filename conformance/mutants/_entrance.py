@@ -1,6 +1,6 @@
-"""Mutants of who gets a link: by the roles of a certificate, and through a WebSocket."""
+"""Mutants for connection admission: role limits in certificates, and WebSocket tunnels."""
 
-# ruff: noqa: E501 (pieces of source stand as they are)
+# ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
 from conformance.mutants._linking import ACCEPTS, CONNECTION, DIALS, GATE, LINK, TRANSPORT, before, mutant, unless
@@ -13,7 +13,7 @@ CLAIMED = "(*peer.roles, *(offer.role for offer in peer.models))"
 
 
 def _lets_in(condition: str) -> tuple[Patch, ...]:
-    """It takes any certificate from a visitor for whose address, ``where``, the condition holds."""
+    """Skip certificate verification if ``condition`` holds. It may use `where`, the peer's address."""
     lax = "lax = tls.server_context(self.identity, *PROTOCOLS)\nlax.verify_mode = 0"
     return (
         before("        try:\n            stream = await tls.accept(counting, ", lax, TRANSPORT),

@@ -1,6 +1,6 @@
-"""Mutants of a leader with guests. They are started through the exec door, which alone makes a key known."""
+"""Mutants of a leader with guest drafters. They run through `--exec`, the only way to authorize a guest's key."""
 
-# ruff: noqa: E501 (pieces of source stand as they are)
+# ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
 from conformance.mutants._linking import CONNECTION, GATE, before, unless
@@ -21,18 +21,18 @@ def _mutant(name: str, breaks: str, clause: str, killer: str, *patches: Patch) -
 
 
 def _shows(condition: str) -> Patch:
-    """It attaches a guest to another person's ``session`` where the condition holds."""
+    """Attach a guest to another user's `session` if ``condition`` holds."""
     return unless(OTHERS, condition, WORKERS)
 
 
 def _says(condition: str, message: str) -> Patch:
-    """At such an ``event`` of a guest's link it sends a message, of the module ``m``."""
+    """Send ``message`` (from module `m`) on a guest's link when ``condition`` holds for an `event`."""
     code = f"import dsdproto.wire.messages as m\nif {condition}: self.send(0, {message})"
     return before("        if isinstance(event, LinkUp):\n", code, GUESTS)
 
 
 MUTANTS: tuple[Mutant, ...] = (
-    # ------------------------------------------------------------ its own sessions alone
+    # ------------------------------------------------------------ session isolation
     _mutant("guest-is-a-member", "attaches a guest to every session", "G-4", "and-others", Patch(GUESTS, "event = replace(event, guest=True)", "pass")),
     _mutant("guest-of-nobody", "attaches guests to sessions that name none", "G-4", "and-others", _shows("session.guest is None")),
     _mutant("guest-of-anybody", "attaches all guests to a session that names one", "G-4", "and-others", _shows("session.guest is not None")),
@@ -58,7 +58,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant("guest-comes-back", "gives a new link to a guest that was put out", "G-1", "put-out", Patch(GUESTS, "self.known.pop(guest, None)", "pass")),
     _mutant("guest-id-without-label", "takes the bare digest of a key for the node id", "G-2", "drafts", Patch("dsdproto.identity", 'b"DSDP guest v1\\0" + ', "")),
     _mutant("guest-of-any-id", "believes the node id in a guest's HELLO", "G-2", "of-another-id", unless("self._peer_id is not None and peer.node_id != self._peer_id", "peer.roles == (3,)", CONNECTION)),
-    # ------------------------------------------------------------ a drafter, and nothing else
+    # ------------------------------------------------------------ drafter role only
     _mutant("guest-may-verify", "takes a guest for a verifier", "G-3", "of-another-role", Patch(GUESTS, CLAIMED, f"{CLAIMED} - {{Role.VERIFIER}}")),
     _mutant("guest-may-ask", "takes a guest for a client", "G-3", "asks", Patch(GUESTS, CLAIMED, f"{CLAIMED} - {{Role.CLIENT}}")),
     _mutant("guest-offers-anything", "does not look at the offers in a guest's HELLO", "G-3", "of-another-role", Patch(GUESTS, CLAIMED, "event.peer.roles")),
@@ -69,7 +69,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant("guest-sees-load", "sends a guest CAPACITY", "G-3", "is-told-nothing", _says("isinstance(event, LinkUp)", "m.Capacity(role=2, sessions=0, room=1)")),
     _mutant("guest-is-renewed", "answers a guest's RENEW", "G-3", "is-told-nothing", _says("isinstance(getattr(event, 'message', None), m.Renew)", "m.Renewed()")),
     _mutant("guest-may-not-revoke", "hangs up on a guest's REVOKED", "G-3", "is-told-nothing", Patch(GUESTS, "            return  # What it says", "            return self.close('no')  # What it says")),
-    # ------------------------------------------------------------ one link, and a bound
+    # ------------------------------------------------------------ link limits
     _mutant("guest-has-two-links", "leaves a guest its older link", "G-5", "twice", unless(OLDER, "True", GUESTS)),
     _mutant("guest-keeps-the-older-link", "gives no link to a guest that has one", "G-5", "twice", before("        opened, options = ", "if older is not None: return", GUESTS), Patch(GUESTS, 'older.close("the guest has a newer link")', "pass")),
     _mutant("guests-crowd-nodes-out", "has one bound for guests and for nodes that dial it", "G-5", "crowd", Patch(GATE, "self._visits.remove(visit)  # Guests", "# Guests"),

@@ -1,6 +1,6 @@
-"""Mutants that break one requirement each. TLS and connections; their channels, heartbeats and errors are beside it."""
+"""Mutants for TLS and connection setup, each violating one requirement. See `_links_open` for open connections."""
 
-# ruff: noqa: E501 (pieces of source stand as they are)
+# ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
 from conformance.mutants._linking import (
@@ -36,17 +36,17 @@ NOW = "__import__('datetime').datetime.now(certificate.not_valid_after_utc.tzinf
 
 
 def _context(code: str) -> Patch:
-    """The last word on a TLS ``context`` for a ``protocol``."""
+    """Run ``code`` at the end of the setup of a TLS `context` for a `protocol`."""
     return before("    context.load_cert_chain(identity.", code, TLS)
 
 
 def _certificate(code: str) -> Patch:
-    """The first look at the peer's ``certificate`` on a ``stream``."""
+    """Run ``code`` before the peer's `certificate` on a `stream` is checked."""
     return before("    check_node_certificate(certificate)\n", code, TLS)
 
 
 def _dates(side: str, wrong: str) -> tuple[Patch, ...]:
-    """TLS does not look at dates; the node does, but on one ``side`` only for what is ``wrong``."""
+    """Move the validity check from TLS into the node, where one ``side`` rejects only if ``wrong`` holds."""
     inside = "certificate.not_valid_before_utc <= now <= certificate.not_valid_after_utc"
     look = f"now = {NOW}\nif ({wrong}) if {side} else not {inside}: raise WrongNode('not within its time')"
     return _context("context.verify_flags |= 0x200000"), _certificate(look)
@@ -63,7 +63,7 @@ P256 = "certificate.public_key().key_size == 256"
 
 
 def _without(message: str, field: str) -> Patch:
-    """The field is taken without its feature."""
+    """Accept this field even if its feature was not negotiated."""
     return before("            if read(message) is not None:", f"if (kind, name) == (m.{message}, {field!r}): continue")
 
 

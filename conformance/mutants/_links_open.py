@@ -1,6 +1,6 @@
-"""Mutants that break one requirement each, of a connection that is open: its channels, heartbeats and errors."""
+"""Mutants for the channels, heartbeats and errors of an open connection. Each violates one requirement."""
 
-# ruff: noqa: E501 (pieces of source stand as they are)
+# ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
 from conformance.mutants._linking import (
@@ -33,12 +33,12 @@ PINGS = "silence >= step"
 
 
 def _parity(dialer: bool) -> tuple[Patch, ...]:
-    """It numbers its channels as that side does, whichever it is."""
+    """Always number channels as the dialer does (or the acceptor), regardless of the node's actual side."""
     return Patch(CONNECTION, "dialer=side is Side.DIALER)", f"dialer={dialer})"), Patch(NODE, "1 if event.dialer else 2", "1" if dialer else "2")
 
 
 def _numbered(number: str) -> tuple[Patch, ...]:
-    """A channel of a leader has this ``number`` on the wire, and the other way round."""
+    """Send the leader's channels as ``number`` on the wire, and map received frames back."""
     return (
         before("        self._out += encode_frame(", f"if channel and self.channels.is_mine(channel): channel = {number}"),
         hears(f"{HERE} and self.channels.is_mine({HERE})", "frame = frame._replace(channel=self.channels._highest[True])"),
@@ -46,12 +46,12 @@ def _numbered(number: str) -> tuple[Patch, ...]:
 
 
 def _lost_unnoticed(reason: str) -> Patch:
-    """The roles do not hear of a link that ended for this reason."""
+    """Do not notify the roles of a link that closed for this reason."""
     return before("                if self.up:\n                    self.up = False", f"if {reason!r} in event.reason: self.up = False", LINK)
 
 
 def _complete(condition: str) -> Patch:
-    """A client's stream that has ``failed`` so is reported as complete."""
+    """Make the client report a `failed` stream as complete if ``condition`` holds."""
     return before("        return [Deliver(failed)]", f"if {condition}: return [Deliver(Completed(Finish.CLOSED, None))]", CLIENT)
 
 

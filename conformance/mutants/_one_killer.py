@@ -1,4 +1,4 @@
-"""Short ways to write a mutant with one killer, by the role that is under test."""
+"""Builders, one per role under test, for mutants that a single case (the killer) must detect."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from conformance.mutants.patching import Patch
 
 
 def before(module: str, piece: str, lines: str) -> Patch:
-    """``lines`` are put before a piece of source, which begins a line."""
+    """Insert ``lines`` before ``piece``, a source fragment that starts a line."""
     return Patch(module, piece, lines + piece)
 
 

@@ -1,6 +1,6 @@
-"""Mutants that break one requirement each. A stage that hands over its state."""
+"""Mutants of a stage that hands over its model state after prefill. Each violates one requirement."""
 
-# ruff: noqa: E501 (pieces of source stand as they are)
+# ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
 from conformance.mutants.kinds import Mutant

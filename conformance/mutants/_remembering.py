@@ -1,6 +1,6 @@
-"""Mutants that break one requirement each. Drafters that remember, and their leaders."""
+"""Mutants for drafters that draft from earlier responses, and for their leaders. Each violates one requirement."""
 
-# ruff: noqa: E501 (pieces of source stand as they are)
+# ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
 from conformance.mutants._one_killer import drafter, leader

@@ -1,6 +1,6 @@
-"""Mutants that break one requirement each. Sessions, the leader and `solo`."""
+"""Mutants for sessions, the leader and the `solo` commit profile. Each violates one requirement."""
 
-# ruff: noqa: E501 (pieces of source stand as they are)
+# ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
 from conformance.mutants.kinds import CHAOS, EXEC, Mutant
@@ -26,20 +26,20 @@ NUMBERS = "conformance.examples.python.numbers"
 
 
 def _broken(name: str, breaks: str, clause: str, killer: str, *patches: Patch, hopeless: bool = False) -> Mutant:
-    """Its role is the one that its killer is about."""
+    """Return a mutant in the role that its ``killer`` case tests."""
     family = killer.partition("/")[0]
     role = {"chaos": CHAOS, "vocabulary": EXEC, "tm1": EXEC}.get(family, family)
     return Mutant(name, breaks, clause, role, (killer,), patches, ("leader",) if role == "voter" else (), hopeless)
 
 
 def _before(module: str, line: str, added: str) -> Patch:
-    """``added`` comes before the statement that begins with ``line``, as deep as that."""
+    """Insert ``added`` before the statement that starts with ``line``, at the same indentation."""
     indent = line[: len(line) - len(line.lstrip())]
     return Patch(module, f"\n{line}", "".join(f"\n{indent}{each}" for each in added.splitlines()) + f"\n{line}")
 
 
 def _only_if(module: str, line: str, condition: str) -> Patch:
-    """The statement of one line that begins with ``line`` is left out unless the condition holds."""
+    """Run the one-line statement that starts with ``line`` only if ``condition`` holds."""
     return Patch(module, f"\n{line}", f"\n{line[: len(line) - len(line.lstrip())]}if {condition}: {line.lstrip()}")
 
 
@@ -48,7 +48,7 @@ def _exists_if(condition: str) -> Patch:
 
 
 def _at_twice(action: str) -> Patch:
-    """What happens to the session ``old`` when another OPEN has its id."""
+    """Run ``action`` on the existing session `old` when another OPEN reuses its id."""
     return _before(OPENING, "    if message.session in leader.sessions:", f"from dsdproto.roles.leader import ending\nif old := leader.sessions.get(message.session): {action}")
 
 
@@ -85,7 +85,7 @@ def _end_if(condition: str) -> Patch:
 
 
 def _complete_if(condition: str) -> Patch:
-    """A client's stream that broke off counts as complete."""
+    """Make the client report an interrupted stream as complete if ``condition`` holds."""
     return Patch(CLIENT, "        return [Deliver(failed)]\n", f"        return [Deliver(Completed(Finish.LENGTH, None) if {condition} else failed)]\n")
 
 
@@ -94,7 +94,7 @@ def _entries(entries: str) -> Patch:
 
 
 def _greased(kind: str, record: str) -> Patch:
-    """Messages of that kind go out with an odd key in a record of their ``item``."""
+    """Add an unknown odd key to ``record``, a part of the decoded `item`, in outgoing messages of this kind."""
     added = f"from dsdproto.wire import cbor\nif kind is m.{kind}:\n    item = cbor.decode(payload)\n    {record}[63] = 0\n    payload = cbor.encode(item)"
     return _before(CONNECTION, "        self._put(type_of(message), channel, payload)", added)
 
@@ -108,7 +108,7 @@ def _assign_with(contract: str) -> Patch:
 
 
 def _successor_if(condition: str) -> Patch:
-    """When a later ASSIGNED is refused."""
+    """Replace the condition under which the ASSIGNED of a replacement verifier is refused."""
     return Patch(CHOOSING, "if began is not None and not same_target(began, Answers(message.model, message.profile, message.profile_text)):", f"if began is not None and ({condition}):")
 
 
@@ -121,12 +121,12 @@ def _stalls_if(condition: str) -> Patch:
 
 
 def _at_fault(role: str, action: str) -> Patch:
-    """What a leader does besides when it refuses a peer in that role."""
+    """Make the leader also run ``action`` when it refuses a peer in this role."""
     return _before(MACHINE, "            self._gone(key, seat, error.text, now, error)", f"if seat.role is Role.{role}:\n    {action}\n    if key not in self.seats: return")
 
 
 def _fails(sessions: str) -> str:
-    """A statement of the leader's machine: these sessions end with an error."""
+    """Return a statement for the leader's state machine that fails these sessions with an error."""
     return f"[(ending.drop(self, s), self.out.append(Refuse(*s.client, PeerError(ErrorCode.COMPUTE_FAILED, 'L-7', 'a fault')))) for s in {sessions}]"
 
 
@@ -139,17 +139,17 @@ def _detached_if(condition: str) -> Patch:
 
 
 def _marked(module: str, line: str) -> Patch:
-    """Sessions that come to this line are :data:`MARKED`."""
+    """Flag sessions that reach this line, so that :data:`MARKED` holds for them."""
     return _before(module, line, "session.lost = 'marked'")
 
 
 def _sent_if(condition: str) -> Patch:
-    """When a payload beyond the peer's bound is sent all the same."""
+    """Send a payload that exceeds the peer's limit if ``condition`` holds."""
     return Patch(CONNECTION, "if len(payload) > self.peer.limits.max_payload:", f"if len(payload) > self.peer.limits.max_payload and not ({condition}):")
 
 
 def _delivers(blocks: str) -> Patch:
-    """A list that is sent in place of a verdict's ``block``; ``kept`` has those of the verdicts before it."""
+    """Send the list ``blocks`` instead of a verdict's `block`. `kept` holds the blocks of earlier verdicts."""
     return Patch(MACHINE, "            self.out.append(Persist(record_of(session, outcome), (Send(*session.client, outcome.block),)))\n",
                  "            from dataclasses import replace\n"
                  "            block, kept, last = outcome.block, session.gathered, outcome.finish is not None\n"
@@ -158,7 +158,7 @@ def _delivers(blocks: str) -> Patch:
 
 
 def _text(text: str) -> Patch:
-    """Of every numeric profile; the right one is ``text``."""
+    """Replace the text of every numeric profile with this expression. In it, `text` is the correct one."""
     return _before(PROFILES, "        return text if self.identical else", f"text = {text}")
 
 

@@ -1,6 +1,6 @@
-"""Mutants that break one requirement each. The verify plane."""
+"""Mutants for the verify plane. Each violates one requirement."""
 
-# ruff: noqa: E501 (pieces of source stand as they are)
+# ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
 from conformance.mutants.kinds import Mutant
@@ -25,13 +25,13 @@ TAKE = "    unpack_logprobs(verdict.logprobs"
 
 
 def broken(name: str, breaks: str, clause: str, killer: str, module: str, old: str | Unchecked, new: str = "", *more: Patch) -> Mutant:
-    """A verifier or a leader, as its killer says."""
+    """Return a verifier or leader mutant, depending on the family of its ``killer`` case."""
     role = killer.partition("/")[0]
     return Mutant(f"{role}-{name}", breaks, clause, role, (killer,), (Patch(module, old, new), *more))
 
 
 def _keeps_the_first(bound: str) -> str:
-    """For the leader's rounds: a bound as the first verifier of the session had it."""
+    """Return an expression that keeps ``bound`` at the value of the session's first verifier."""
     return f"_FIRST.setdefault(session.id, {bound})"
 
 
@@ -40,7 +40,7 @@ QUEUES = (
     Patch(EXECUTORS, "self.inline = inline\n        self.grammars", "self.inline = False\n        self.grammars"),
     Patch(EXECUTORS, "        scored = _each(work.score, self._score)\n", "        time.sleep(0.02)\n        scored = _each(work.score, self._score)\n"),
 )
-"""A model that takes its time, so that requests meet."""
+"""Slows the model down, so that requests queue up."""
 
 MUTANTS: tuple[Mutant, ...] = (
     # V-1.1

@@ -1,6 +1,6 @@
-"""Mutants that break one requirement each. `quorum`: leaders, views, clients and RESUME."""
+"""Mutants for leaders, views, clients and RESUME under `quorum`. Each violates one requirement."""
 
-# ruff: noqa: E501 (pieces of source stand as they are)
+# ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
 from conformance.mutants.kinds import Mutant
@@ -15,7 +15,7 @@ BESIDES = {"leader": ("voter",), "voter": ("leader",)}
 
 
 def _m(name: str, breaks: str, clause: str, killer: str, *patches: Patch) -> Mutant:
-    """Its role is the family of its killer."""
+    """Return a mutant whose role is the family of its ``killer`` case."""
     role = killer.partition("/")[0]
     return Mutant(name, breaks, clause, role, (killer,), patches, BESIDES.get(role, ()))
 
@@ -29,7 +29,7 @@ def _before(module: str, old: str, more: str) -> Patch:
 
 
 def _not_suspecting(where: str) -> Patch:
-    """The voter lets go of its leader at this call, and does not suspect."""
+    """Make the voter drop its leader at this call without starting the takeover timer."""
     return _after(VOTER, where, "; effects[:] = [e for e in effects if not isinstance(e, SetTimer)]")
 
 
@@ -88,7 +88,7 @@ DISMISSED = "        else:\n            self._leader_gone(key, now, effects)"
 NOT_FOUNDED = "if message.reason == DismissReason.SESSION_ENDED and seat.ledger.empty:"
 IN_ANY_CASE = Patch(VOTER, "elif seat.leader is None and not seat.ledger.finished:", "elif not seat.ledger.finished:")
 STORING = _after(VOTER, "        seat.tries = seat.tried = 0\n", "        seat.tried = -now\n")
-"""It takes half a second to store a block."""
+"""Records when the voter starts to store a block, so that a mutant can pretend that this takes half a second."""
 RESUMES = "message = Resume(session=self.session, position=self.chain.position, digest=self.chain.digest)"
 ENDS_READER = "        digest = reader.digest or ledger.chain.digest_at(reader.position)\n"
 

@@ -1,6 +1,6 @@
-"""Mutants that break one requirement each. Promises, votes, and what a voter stores."""
+"""Mutants for a voter's promises, votes and storage. Each violates one requirement."""
 
-# ruff: noqa: E501 (pieces of source stand as they are)
+# ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
 from conformance.mutants._one_killer import answers, before, leader_of_group, mortal, voter
@@ -14,21 +14,21 @@ COMMIT = "dsdproto.roles.leader.commit"
 CONNECTION = "dsdproto.connection"
 REPLACE = Patch(VOTER, "import dataclass, field", "import dataclass, field, replace")
 SMALL = Patch(VOTER, "max_sessions: int = 1024", "max_sessions: int = 16")
-"""Within the rules: it is full sooner, and small enough for one leader to fill it."""
+"""A legal change that lowers the voter's session limit, so that one leader can reach it."""
 
 
 def _alike(contract: str, group: str) -> Patch:
-    """What is compared with the ledger's contract and group."""
+    """Compare these expressions, instead of the message's fields, with the ledger's contract and group."""
     return Patch(VOTER, "(message.contract, group) != (", f"({contract}, {group}) != (")
 
 
 def _alive(further: str) -> Patch:
-    """A further condition of LEADER_ALIVE."""
+    """Add a condition for answering LEADER_ALIVE."""
     return Patch(VOTER, "> ledger.promised and seat.leader is not None:", f"> ledger.promised and seat.leader is not None {further}:")
 
 
 def _mends(when: str, fields: str) -> Patch:
-    """A PREPARE that is nearly right is taken as if it had these fields."""
+    """Accept a slightly wrong PREPARE by replacing these fields if ``when`` holds."""
     return before(LEDGER, "        end = prepare.position +", f'        if {when}:\n            prepare = __import__("dataclasses").replace(prepare, {fields})\n')
 
 
@@ -37,7 +37,7 @@ def _duplicate(does: str) -> Patch:
 
 
 def _stores(kind: str, fields: str) -> Patch:
-    """Such a record goes to the disk with these fields."""
+    """Replace these fields when a record of this kind is written to disk."""
     changed = f'        if type(record).__name__ == "{kind}":\n            record = __import__("dataclasses").replace(record, {fields})\n'
     return before("reference_nodes.votes.journal_sqlite", "        session, kind, body = record.session,", changed)
 

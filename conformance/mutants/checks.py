@@ -1,4 +1,4 @@
-"""Finds a check by the clause for which it refuses, in the syntax tree: renaming a variable does not move it."""
+"""Locates the `if` that a mutant disables by the clause that it cites, so patches survive variable renames."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ CLAUSE = re.compile(r"[A-Z][A-Z0-9]*(-[A-Z][A-Z0-9]*)?-\d+")
 
 
 class PatchError(Exception):
-    """A patch that does not fit its module, or comes too late; says which, why, and what would fit."""
+    """A patch does not match its module, or the module is already imported. The message lists near matches."""
 
 
 @dataclass(frozen=True)
 class Check:
-    """An `if`, and what names it."""
+    """An `if` statement, with the attributes by which a patch can select it."""
 
     test: ast.expr
     line: int
     within: str
-    """the function, with its class"""
+    """Name of the enclosing function, qualified by its class."""
     clauses: frozenset[str]
-    """cited in what it guards, deeper checks aside"""
+    """Clause ids cited in the body, excluding nested checks."""
     names: frozenset[str]
-    """in its condition"""
+    """Identifiers used in the condition."""
 
     def __str__(self) -> str:
         cited = f" for {', '.join(sorted(self.clauses))}" if self.clauses else ""
@@ -34,11 +34,11 @@ class Check:
 
 @dataclass(frozen=True)
 class Unchecked:
-    """In a patch's ``old``: this check is left out.
+    """Selects a check to disable. Used as the ``old`` of a patch.
 
-    :param clause: for which it refuses; empty: it cites none.
-    :param within: the function that it stands in, or the end of its full name; needed where that alone tells.
-    :param about: a name in its condition, best that of a field, where the same clause is checked several times.
+    :param clause: the clause that the check cites; empty matches any check.
+    :param within: the enclosing function, or a dotted suffix of its qualified name.
+    :param about: an identifier in the condition, preferably a field, if the clause is checked in several places.
     """
 
     clause: str = ""
@@ -53,7 +53,7 @@ class Unchecked:
         )
 
     def applied(self, module: str, source: str) -> str:
-        """Raises PatchError unless exactly one check fits."""
+        """Return ``source`` with the check disabled. Raise PatchError unless exactly one check matches."""
         every = checks(source)
         found = [check for check in every if self.fits(check)]
         if len(found) != 1:
@@ -61,18 +61,18 @@ class Unchecked:
         return _without(source, found[0].test)
 
     def _near(self, check: Check) -> bool:
-        """Whether part of what is asked for is true of it."""
+        """Return whether the check matches the clause or the function alone."""
         parts = (Unchecked(self.clause), Unchecked(within=self.within))
         return any(part.fits(check) for part in parts if part != Unchecked())
 
     def _misfit(self, module: str, others: list[Check]) -> str:
         wanted = ", ".join(f"{name}={value!r}" for name, value in vars(self).items() if value)
-        there = "".join(f"\n  {check}" for check in others) or "\n  nothing like it"
-        return f"{module}: not one check is meant by Unchecked({wanted}); there is:{there}"
+        there = "".join(f"\n  {check}" for check in others) or "\n  none"
+        return f"{module}: Unchecked({wanted}) must match exactly one check; candidates:{there}"
 
 
 def checks(source: str) -> list[Check]:
-    """All of a module, in its order."""
+    """Return all checks of a module in source order."""
     return list(_within(ast.parse(source), ""))
 
 
@@ -105,7 +105,7 @@ def _names(node: ast.AST) -> Iterator[str]:
 
 
 def _without(source: str, test: ast.expr) -> str:
-    """The condition becomes False; lines keep their numbers."""
+    """Replace the condition with False, preserving line numbers."""
     lines = source.splitlines(keepends=True)
     first, last = test.lineno - 1, (test.end_lineno or test.lineno) - 1
     head = lines[first].encode()[: test.col_offset].decode()

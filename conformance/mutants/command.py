@@ -17,9 +17,9 @@ from conformance.report.model import plain
 PASSED, FAILED = 0, 1
 JOBS = max(1, min(8, os.cpu_count() or 1))
 ABOUT = """\
-The suite against itself: nodes that are broken on purpose, each of which has to be found out by the cases that are
-meant for it, and nodes that are odd but legal, which have to pass. The unchanged node has to pass all of these cases,
-or a kill would prove nothing. `python -m conformance.mutants NAME` runs one of them by itself.
+Test the suite itself. Each mutant (a deliberately broken node) must be killed, that is, detected by its designated
+cases, and each odd node (unusual but conforming) must pass. The unchanged node must pass all of these cases, or a kill
+would prove nothing. `python -m conformance.mutants NAME` runs one such node on its own.
 """
 EXAMPLES = """\
 exit status: 0 every mutant was killed and every odd node passed; 1 otherwise.
@@ -37,20 +37,20 @@ def add(verbs: Any) -> None:
     form = argparse.RawDescriptionHelpFormatter
     parser = verbs.add_parser(
         "selftest",
-        help="the suite against broken and odd nodes",
+        help="test the suite itself against broken nodes and unusual but conforming ones",
         description=ABOUT,
         epilog=EXAMPLES,
         formatter_class=form,
     )
-    parser.add_argument("--only", nargs="+", default=[], metavar="NAME", help="these mutants and odd nodes")
-    parser.add_argument("--list", action="store_true", dest="show", help="what there is, and what it is meant to show")
-    parser.add_argument("--seed", type=int, default=1, help="for all randomness (default: %(default)s)")
-    parser.add_argument("--patience", type=float, default=1.0, metavar="X", help="factor on every time limit")
-    many = "nodes at one time (default: one for each core, here %(default)s)"
+    parser.add_argument("--only", nargs="+", default=[], metavar="NAME", help="run only these mutants and odd nodes")
+    parser.add_argument("--list", action="store_true", dest="show", help="list the mutants and odd nodes")
+    parser.add_argument("--seed", type=int, default=1, help="seed for all randomness (default: %(default)s)")
+    parser.add_argument("--patience", type=float, default=1.0, metavar="X", help="multiply every timeout by X")
+    many = "number of nodes to test concurrently (default: one per core, here %(default)s)"
     parser.add_argument("--jobs", type=int, default=JOBS, metavar="N", help=many)
-    parser.add_argument("--json", action="store_true", help="the result on standard output, for programs")
-    parser.add_argument("--html", type=Path, metavar="FILE", help="the kill matrix as a page of its own")
-    parser.add_argument("--quiet", "-q", action="store_true", help="no progress")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON")
+    parser.add_argument("--html", type=Path, metavar="FILE", help="write the kill matrix as an HTML page")
+    parser.add_argument("--quiet", "-q", action="store_true", help="do not show progress")
     parser.set_defaults(act=run)
 
 
@@ -113,7 +113,7 @@ def text(found: SelfTest) -> str:
     asked = sum(sum(control.counts.values()) for control in found.controls)
     passed = sum(control.counts.get("PASS", 0) for control in found.controls)
     lines += [
-        f"{found.mutants_killed} of {found.mutants} mutants killed by the cases meant for them; "
+        f"{found.mutants_killed} of {found.mutants} mutants killed by their designated cases; "
         f"{found.odd_passed} of {found.odd} odd nodes passed; "
         f"the unchanged nodes passed {passed} of {asked} cases",
         f"seed {found.seed}, {found.seconds:.0f} s",

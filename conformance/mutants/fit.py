@@ -1,7 +1,7 @@
-"""Whether every patch still fits the source: ``python -m conformance.mutants.fit``.
+"""Checks that every mutant's patches still apply to the source: ``python -m conformance.mutants.fit``.
 
-For one that does not it says where it stands and what would fit. ``.ci/run`` and ``make slow`` ask; who edits the core
-need not.
+For a stale patch it prints the location and the closest matches. ``.ci/run`` and ``make slow`` run this check, so you
+need not run it after every edit of the core.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ Node = Mutant | Odd | Survivor
 
 
 def nodes() -> list[Node]:
-    """All that have patches."""
+    """Return all patched nodes: mutants, odd nodes and known survivors."""
     return [*MUTANTS.values(), *ODD.values(), *SURVIVORS]
 
 
 def misfit(node: Node) -> str:
-    """What is wrong with the patches of a node, and where they stand; empty: they fit."""
+    """Return the location and description of a problem with the node's patches, or "" if they apply."""
     sources: dict[str, str] = {}
     try:
         for patch in node.patches:
@@ -39,10 +39,10 @@ def misfit(node: Node) -> str:
 
 
 def place(node: Node) -> str:
-    """`conformance/mutants/broken_links.py:45`."""
+    """Return where the node is defined, such as `conformance/mutants/broken_links.py:45`."""
     for path in sorted(TABLES.glob("*.py")):
         for number, line in enumerate(path.read_text("utf-8").splitlines(), 1):
-            # Some tables put their role before the name.
+            # Some tables prefix the name with the role.
             if f'"{node.name}"' in line or f'"{node.name.partition("-")[2]}", "{_does(node)}"' in line:
                 return f"conformance/mutants/{path.name}:{number}"
     return "conformance/mutants"

@@ -113,5 +113,5 @@ def install(patches: Iterable[Patch]) -> None:
     finder = _Finder(patches)
     late = [name for name in finder.patches if name in sys.modules]
     if late:
-        raise PatchError(f"{late[0]} is imported already; a patch would come too late")
+        raise PatchError(f"{late[0]} is imported already, so it cannot be patched")
     sys.meta_path.insert(0, finder)

@@ -1,6 +1,6 @@
-"""Where a module can be broken: each comparison, each check, each bound and each field that is kept.
+"""Finds the mutation sites of a module: comparisons, checks, numeric limits and attribute assignments.
 
-A place gives a :class:`~conformance.mutants.patching.Patch`. Nothing is run here, and no patched module is imported.
+Each site has a :class:`~conformance.mutants.patching.Patch`. Nothing is run here, and no patched module is imported.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ from pathlib import Path
 from conformance.mutants.patching import Patch
 
 NEIGHBOURS = {ast.Lt: "<=", ast.LtE: "<", ast.Gt: ">=", ast.GtE: ">"}
-"""What a comparison becomes: off by one, as people get it wrong."""
+"""The off-by-one replacement for each comparison operator."""
 CLAUSE = re.compile(r"\"([A-Z][A-Z0-9]*(?:-[A-Z][A-Z0-9]*)?-\d+)\"")
 MOST_LINES = 12
 
 
 @dataclass(frozen=True)
 class Place:
-    """One way to break a module.
+    """One mutation site and its patch.
 
-    :param kind: `check` (one that refuses is left out), `bound` (off by one), `number` (a limit is eight times as
-        high), `field` (a value is not kept).
-    :param clauses: that the piece of source cites.
+    :param kind: `check` (disable a check that raises), `bound` (off by one), `number` (multiply a limit by eight) or
+        `field` (skip an attribute assignment).
+    :param clauses: ids of the clauses that the mutated code cites.
     """
 
     module: str
@@ -42,7 +42,7 @@ class Place:
 
 
 def source_of(module: str) -> str:
-    """Raises ModuleNotFoundError."""
+    """Return a module's source without importing it. Raise ModuleNotFoundError if there is none."""
     spec = importlib.util.find_spec(module)
     if spec is None or spec.origin is None:
         raise ModuleNotFoundError(module)
@@ -50,7 +50,7 @@ def source_of(module: str) -> str:
 
 
 def places(module: str) -> list[Place]:
-    """All of a module, in its order."""
+    """Return all mutation sites of a module in source order."""
     source = source_of(module)
     found = [place for place in _Finder(module, source).all() if place is not None]
     return sorted(found, key=lambda place: (place.line, place.kind))
@@ -88,7 +88,7 @@ class _Finder:
                 yield self._place("number", function, node.value, repr(value * 8), node)  # type: ignore[operator]
 
     def _place(self, kind: str, function: str, node: ast.AST, new: str, around: ast.AST) -> Place | None:
-        """None: the piece cannot be told from others nearby."""
+        """Return the site, or None if the preceding lines do not make its text unique."""
         first, last = node.lineno - 1, node.end_lineno - 1  # type: ignore[attr-defined]
         head = self.lines[first].encode()[: node.col_offset].decode()  # type: ignore[attr-defined]
         tail = self.lines[last].encode()[node.end_col_offset :].decode()  # type: ignore[attr-defined]

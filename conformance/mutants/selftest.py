@@ -85,7 +85,7 @@ def selftest(
         }
         for done in as_completed(unclear):
             answers["mutant", unclear[done]] = done.result()
-            tell(f"{unclear[done]} was asked again, with more patience")
+            tell(f"{unclear[done]} was retried with longer timeouts")
         again = {
             pool.submit(carry_out, replace(orders["mutant", each.name], ids=(), patience=patience)): each.name
             for each in mutants
@@ -93,7 +93,7 @@ def selftest(
         }
         for done in as_completed(again):
             answers["all", again[done]] = done.result()
-            tell(f"{again[done]} lives: the whole suite of its role was asked")
+            tell(f"{again[done]} survived: all cases of its role were run")
     kills = [_kill(each, answers["mutant", each.name], answers.get(("all", each.name))) for each in mutants]
     odd_nodes = [_odd(each, answers["odd", each.name]) for each in odd]
     return SelfTest(

@@ -1,10 +1,10 @@
-"""Breaks the reference nodes wherever they can be broken, and looks which cases notice.
+"""Mutation testing sweep: mutates the reference nodes at every site and records which cases detect each change.
 
     python -m conformance.mutants.sweep FILE [--module dsdproto.roles.voter] [--seconds 80] [--seed 1]
 
-Each comparison, check, bound and kept field is one place (:mod:`conformance.mutants.places`). They are tried in an
-order drawn from the seed, and each result is a line of FILE; what stands there is not tried again, so that a sweep can
-be done in pieces. For a place that no case notices a case is missing, or it cannot be seen from outside.
+Each comparison, check, limit and attribute assignment is a site (:mod:`conformance.mutants.places`). Sites are tried in
+an order derived from the seed. Each result is a line of FILE, and sites already in FILE are skipped, so a sweep can be
+resumed. An undetected mutation means that a case is missing, or that the change is not externally observable.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from conformance.mutants.trial_runs import PROBES, Order, carry_out
 LEADER, VOTER = ("leader", ("voter",)), ("voter", ("leader",))
 VERIFIER, DRAFTER, CLIENT = ("verifier", ()), ("drafter", ()), ("client", ())
 Role = tuple[str, tuple[str, ...]]
-"""Under test, and what the node does besides."""
+"""The role under test, and the node's additional roles."""
 WHO: dict[str, tuple[tuple[str, ...], tuple[Role, ...]]] = {
     "dsdproto.channels": ((), (VERIFIER, LEADER)),
     "dsdproto.commit.ballot": (("commit",), (LEADER, VOTER)),
@@ -72,20 +72,20 @@ WHO: dict[str, tuple[tuple[str, ...], tuple[Role, ...]]] = {
     "dsdproto.trie": (("trie",), (LEADER,)),
     "dsdproto.versions": (("negotiate",), (VERIFIER,)),
 }
-"""Module -> families of rung 1, and the roles whose live cases are about it."""
+"""For each module, the level 1 families and the roles whose live cases exercise it."""
 OF_LINKS = ("dsdproto.connection", "dsdproto.channels", "dsdproto.versions", "dsdproto.wire.cbor",
             "dsdproto.wire.checks", "dsdproto.wire.frames", "dsdproto.wire.kinds", "dsdproto.wire.schema")  # fmt: skip
 OF_VOTES = ("dsdproto.commit.ballot", "dsdproto.roles.leader.commit")
-"""What cases of links, and those that run one after the other, are about."""
+"""The modules that link cases exercise, and the modules that serial cases exercise."""
 PATIENCE = 0.4
 CASES_AT_ONCE = 12
 SLOW = 3.0
-"""Cases that wait for longer are asked about numbers alone."""
+"""Cases that wait longer than this many seconds run only against mutated numeric limits."""
 
 
 @dataclass(frozen=True)
 class Found:
-    """What became of one place. ``killers``: cases that noticed, by id."""
+    """The result for one mutation site. ``killers`` holds the ids of the cases that detected it."""
 
     place: str
     module: str
@@ -103,9 +103,9 @@ class Found:
 
 
 def try_place(place: Place, seed: int, vectors: bool = False) -> Found:
-    """Runs cases until one notices: first those that are about the clauses of the piece, then the rest.
+    """Run cases until one detects the mutation, starting with those that cite the mutated code's clauses.
 
-    :param vectors: ask rung 1 alone.
+    :param vectors: run only level 1.
     """
     begin = time.monotonic()
     patch = place.patch
@@ -135,7 +135,7 @@ def try_place(place: Place, seed: int, vectors: bool = False) -> Found:
 
 
 def _live(case: Case, role: str, place: Place) -> bool:
-    """Whether a live case may tell anything about a place, in a time that is worth it."""
+    """Return whether a live case is relevant to a mutation site and fast enough to be worth running."""
     if case.rung is not Rung.LIVE or case.role is None or case.role.name.lower() != role:
         return False
     if set(case.clauses) & set(place.clauses):
@@ -146,27 +146,27 @@ def _live(case: Case, role: str, place: Place) -> bool:
 
 
 def drawn(modules: Iterable[str], seed: int) -> list[Place]:
-    """All places of these modules, in an order that the seed decides."""
+    """Return all mutation sites of these modules, shuffled by ``seed``."""
     found = [place for module in modules for place in places(module)]
     random.Random(seed).shuffle(found)
     return found
 
 
 def done(path: Path) -> Iterator[dict[str, object]]:
-    """Results of earlier pieces of a sweep."""
+    """Yield the results that earlier runs of this sweep wrote to ``path``."""
     if path.exists():
         yield from map(json.loads, path.read_text("utf-8").splitlines())
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m conformance.mutants.sweep", description="see the module's text")
-    parser.add_argument("file", type=Path, metavar="FILE", help="takes a line of JSON for each place that was tried")
-    parser.add_argument("--module", action="append", choices=sorted(WHO), help="these alone")
-    parser.add_argument("--kind", action="append", choices=("check", "bound", "field", "number"), help="these alone")
-    parser.add_argument("--vectors", action="store_true", help="ask rung 1 alone: two seconds a place")
-    parser.add_argument("--seconds", type=float, default=80.0, metavar="X", help="begin no other place afterwards")
-    parser.add_argument("--seed", type=int, default=1, help="for the order, and for the cases")
-    parser.add_argument("--jobs", type=int, default=2, metavar="N", help="nodes at one time")
+    parser = argparse.ArgumentParser(prog="python -m conformance.mutants.sweep", description="see the module docstring")
+    parser.add_argument("file", type=Path, metavar="FILE", help="results file, with one JSON line per mutation site")
+    parser.add_argument("--module", action="append", choices=sorted(WHO), help="mutate only these modules")
+    parser.add_argument("--kind", action="append", choices=("check", "bound", "field", "number"), help="only this kind")
+    parser.add_argument("--vectors", action="store_true", help="run only level 1, about two seconds per site")
+    parser.add_argument("--seconds", type=float, default=80.0, metavar="X", help="start no new site after X seconds")
+    parser.add_argument("--seed", type=int, default=1, help="seed for the order of sites and for the cases")
+    parser.add_argument("--jobs", type=int, default=2, metavar="N", help="number of mutants to test concurrently")
     options = parser.parse_args()
     tried = {(each["module"], each["old"], each["new"]) for each in done(options.file)}
     left = [

@@ -1,7 +1,7 @@
-"""Starts mutants without waiting for the packages of others that each of them imports: a process that has them forks.
+"""A fork server that preloads third-party packages, so that each mutant starts about half a second faster.
 
-It imports nothing that a patch may change, so a mutant is the same program as ``python -m conformance.mutants``, half a
-second of computing earlier. ``python -m conformance.mutants.warm NUMBER`` is that process; NUMBER is its socket.
+It imports nothing that a patch may change, so a forked mutant is the same program as ``python -m conformance.mutants``.
+The server runs as ``python -m conformance.mutants.warm NUMBER``, where NUMBER is the file descriptor of its socket.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ ENDED, LIVES = b"ended", b"lives"
 
 
 class Child:
-    """A process that :func:`_server` forked. Its number stays its own until the server has waited for it."""
+    """A process forked by :func:`_server`. Its pid (``number``) is not reused until the server reaps it."""
 
     def __init__(self, number: int) -> None:
         self.number = number
 
     def ended(self, seconds: float) -> bool:
-        """Whether it has ended, after waiting for that long at most."""
+        """Wait up to ``seconds`` for the process to exit, and return whether it has."""
         end = time.monotonic() + seconds
         while not self._ask(0):
             if time.monotonic() >= end:
@@ -54,7 +54,7 @@ class Child:
 
 
 class Cold(Child):
-    """A process that was started in the usual way, on a system where none is forked."""
+    """An ordinary subprocess, for platforms that do not use the fork server."""
 
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         super().__init__(process.pid)
@@ -69,7 +69,7 @@ class Cold(Child):
 
 
 def start(arguments: Sequence[str], stdin: int, stdout: int, stderr: int) -> Child:
-    """Runs ``python -m conformance.mutants ARGUMENTS`` with these file descriptors."""
+    """Run ``python -m conformance.mutants ARGUMENTS`` with these file descriptors."""
     if not FORKS:
         command = [sys.executable, "-m", "conformance.mutants", *arguments]
         return Cold(subprocess.Popen(command, stdin=stdin, stdout=stdout, stderr=stderr, **APART))
@@ -80,7 +80,7 @@ def start(arguments: Sequence[str], stdin: int, stdout: int, stderr: int) -> Chi
 
 @cache
 def _server() -> socket.socket:
-    """One for each process that starts mutants; it ends with that process, as its socket does."""
+    """Start this process's fork server and return its socket. The server exits when the socket closes."""
     mine, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     number = theirs.fileno()
     subprocess.Popen([sys.executable, "-m", __name__, str(number)], pass_fds=[number], stdin=subprocess.DEVNULL)
@@ -89,7 +89,7 @@ def _server() -> socket.socket:
 
 
 def serve(requests: socket.socket) -> None:
-    """Forks for each request with file descriptors, and answers for its children, until the other end is closed."""
+    """Fork for each request that carries file descriptors, and answer status requests, until the socket closes."""
     children: set[int] = set()
     while True:
         data, numbers, _, _ = socket.recv_fds(requests, 1 << 16, 3)
@@ -113,7 +113,7 @@ def serve(requests: socket.socket) -> None:
 
 
 def _over(children: set[int], child: int, number: int) -> bool:
-    """Whether a child has ended; it is sent the signal ``number`` first, if that is not 0."""
+    """Send the signal ``number`` to a child, unless it is 0, and return whether the child has exited."""
     if child not in children:
         return True
     if number:
@@ -126,9 +126,9 @@ def _over(children: set[int], child: int, number: int) -> bool:
 
 def main() -> None:
     for name in PACKAGES:
-        with contextlib.suppress(ImportError):  # the mutant says what it lacks
+        with contextlib.suppress(ImportError):  # The mutant reports missing packages itself.
             importlib.import_module(name)
-    gc.freeze()  # what is there stays shared
+    gc.freeze()  # Keep the preloaded objects shared with the children.
     number = int(sys.argv[1])
     serve(socket.socket(fileno=number))
     if sys.argv[0] == "conformance.mutants":  # in a child

@@ -1,13 +1,13 @@
-"""Errors planted in the Go and Node.js examples, which share no code with the reference.
+"""Bugs injected into the Go and Node.js examples, which share no code with the reference implementation.
 
-The mutants of :mod:`conformance.mutants` are broken in one line each, by who knows the cases. These errors are of the
-sort that a working node has: in what it does after a restart, a takeover, a change of verifier or drafter, a session
-that failed; in what it keeps and leaves open. The list was drawn up before there was a referee, and half of it
-(:func:`kept_aside`) is only measured, never looked at while rules are written.
+Each mutant of :mod:`conformance.mutants` changes one line, and was written with knowledge of the cases. These bugs are
+typical of otherwise working nodes: wrong behavior after a restart, a takeover, a change of verifier or drafter or a
+failed session, and leaked state or channels. The list predates the referee. Half of it (:func:`kept_aside`) is a
+held-out set, which is only measured and never inspected while rules are written.
 
-:data:`DRAWN` has thirty more, for requirements that were drawn at random.
+:data:`DRAWN` has thirty more bugs, for randomly sampled requirements.
 
-``python -m conformance.mutants.planted`` says which of them a run finds.
+``python -m conformance.mutants.planted`` reports which of them the suite detects.
 """
 
 from conformance.mutants.planted._drawn import DRAWN

@@ -1,7 +1,7 @@
-"""Which planted errors a run finds: ``python -m conformance.mutants.planted [--aside | --drawn] [NAME ...]``.
+"""Reports which injected bugs the suite finds: ``python -m conformance.mutants.planted [--aside | --drawn] [NAME]...``.
 
-Each example is asked for the cases that cite the error's clause, then for the lives of the role that has the error, for
-what else is about more than one message, and for single refusals and vectors at last, up to the first case that fails.
+Cases run until the first failure, in this order: those that cite the bug's clause, the randomized scenarios (`lives`)
+of the affected role, other multi-message cases, and finally single refusals and vectors.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ from dsdproto.registry import Role
 
 JOBS = 4
 LIVES = 2
-"""So many of the batches are lives."""
+"""Number of leading batches that hold randomized scenarios."""
 
 
 @dataclass(frozen=True)
 class Hunt:
-    """What came of one error.
+    """The outcome of testing one injected bug.
 
-    :param result: the first case that failed; None: none did.
-    :param asked, left: cases that said something, and that did not.
+    :param result: the first case that failed, or None.
+    :param asked, left: numbers of cases with and without a conclusive result.
     """
 
     result: Result | None
@@ -45,7 +45,7 @@ class Hunt:
 
 
 def batches(role: Role) -> Iterator[list[Case]]:
-    """The cases in the order in which they are asked. A leader and a voter are one node."""
+    """Yield batches of cases in execution order. Leader and voter count as one node."""
     roles = TOGETHER.get(role, (role,))
     there = [case for case in load() if case.role in roles]
     lives = [case for case in there if FAMILY in (case.family, case.serial)]
@@ -60,14 +60,14 @@ def batches(role: Role) -> Iterator[list[Case]]:
 
 
 def likeliest_first(error: Planted) -> list[list[Case]]:
-    """The same cases, those that cite the error's clause before all others."""
+    """Return the batches for a bug, with the cases that cite its clause moved to the front."""
     every = list(batches(Role[error.role.upper()]))
     citing = [case for cases in every for case in cases if error.clause in case.clauses]
     return [citing, *([case for case in cases if error.clause not in case.clauses] for cases in every)]
 
 
 def hunt(error: Planted, seed: int, limit: float = inf, *, lives: bool = False) -> Hunt:
-    """Asks the error's example until it fails, or for ``limit`` seconds. ``lives``: those alone."""
+    """Test the buggy example until a case fails or ``limit`` seconds pass. ``lives``: only randomized scenarios."""
     end, asked, left = time.monotonic() + limit, 0, 0
     with tempfile.TemporaryDirectory(prefix="dsdp-planted-") as directory:
         command = planted(error, error.example, Path(directory))
@@ -84,18 +84,18 @@ def hunt(error: Planted, seed: int, limit: float = inf, *, lives: bool = False) 
 
 
 def computed() -> float:
-    """Seconds for which this process, and those of it that have ended, had a processor."""
+    """Return the CPU seconds used by this process and its finished children."""
     return sum(os.times()[:4])
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m conformance.mutants.planted", description=__doc__)
-    parser.add_argument("name", nargs="*", help="these errors (default: the half that may be looked at)")
-    parser.add_argument("--aside", action="store_true", help="the half that is kept aside, for the last measurement")
-    parser.add_argument("--drawn", action="store_true", help="the thirty for requirements that were drawn at random")
-    parser.add_argument("--lives", action="store_true", help="no other cases than lives")
+    parser.add_argument("name", nargs="*", help="bugs to test (default: the half that is not held out)")
+    parser.add_argument("--aside", action="store_true", help="test the held-out half, for the final measurement")
+    parser.add_argument("--drawn", action="store_true", help="test the thirty bugs for randomly sampled requirements")
+    parser.add_argument("--lives", action="store_true", help="run only the randomized scenarios (lives/*)")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--minutes", type=float, default=inf, help="for each of them (default: as long as it takes)")
+    parser.add_argument("--minutes", type=float, default=inf, help="time limit per bug in minutes (default: none)")
     options = parser.parse_args()
     aside = kept_aside(PLANTED)
     half = sorted(aside) if options.aside else [name for name in PLANTED if name not in aside]
@@ -104,7 +104,7 @@ def main() -> int:
     for name in names:
         error, begin, used = (PLANTED | drawn)[name], time.monotonic(), computed()
         found = hunt(error, options.seed, 60 * options.minutes, lives=options.lives)
-        took = f"{computed() - used:.0f} s of a processor, {time.monotonic() - begin:.0f} s"
+        took = f"{computed() - used:.0f} s of CPU time, {time.monotonic() - begin:.0f} s"
         if found.result is None:
             what = f"{found.asked} cases, {found.left} without a result"
             print(f"PASSES  {name}: {error.does} ({error.clause}); {what}; {took}", flush=True)

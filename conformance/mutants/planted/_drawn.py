@@ -1,11 +1,11 @@
-"""Thirty errors, one for each of thirty requirements that were drawn at random.
+"""Thirty injected bugs, one for each of thirty randomly sampled requirements.
 
-The ids of all requirements were sorted and shuffled by ``random.Random(46)``, and the first 31 taken. Q-62.1 was passed
-over: it asks something of an operator, and the examples have no line for it. The errors were written before the cases
-of their requirements, and not shown to who wrote those.
+The ids of all requirements were sorted and shuffled by ``random.Random(46)``, and the first 31 taken. Q-62.1 was
+skipped: it binds the operator, and the examples have no code for it. The bugs were written before the cases for their
+requirements, and were not shown to the authors of those cases.
 """
 
-# ruff: noqa: E501 (pieces of source stand as they are)
+# ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
 from conformance.mutants.planted.errors import Edit, Planted
@@ -79,4 +79,4 @@ DRAWN = dict((
     _error("go-null-is-zero", "takes null for the number 0", "B-2.1", "verifier",
            "wire/cbor.go", "\tif major == majorNegative ||", "\tif p.data[start] == 0xf6 {\n\t\treturn majorUint, 0, nil\n\t}\n\tif major == majorNegative ||"),
 ))
-"""By the requirement that each one breaks."""
+"""The bugs, keyed by the requirement that each one violates."""

@@ -1,4 +1,4 @@
-"""What a planted error is, and which of them are kept aside."""
+"""Data types for bugs injected into the examples, and the selection of the held-out half."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ SEED = 32
 
 @dataclass(frozen=True)
 class Edit:
-    """``old``, which occurs once in a file of the example, becomes ``new``."""
+    """A replacement of ``old``, which must occur exactly once in a file of the example, by ``new``."""
 
     file: str
     old: str
     new: str
 
     def applied(self, source: str) -> str:
-        """Raises ValueError unless ``old`` is there exactly once."""
+        """Return the edited source. Raise ValueError unless ``old`` occurs exactly once."""
         found = source.count(self.old)
         if found != 1:
             raise ValueError(f"{self.file}: {self.old.strip()!r} occurs {found} times in it, not once")
@@ -27,12 +27,12 @@ class Edit:
 
 @dataclass(frozen=True)
 class Planted:
-    """An example with one error.
+    """A bug injected into the Go or Node.js example.
 
     :param name: permanent, `go-words-with-dashes` or `node-words-with-dashes`.
-    :param does: what it does wrong, in one line.
-    :param clause: the MUST that it breaks.
-    :param role: the one that has the error, in lower case.
+    :param does: a one-line description of the wrong behavior.
+    :param clause: the MUST clause that it violates.
+    :param role: the affected role, in lower case.
     """
 
     name: str
@@ -48,6 +48,6 @@ class Planted:
 
 
 def kept_aside(names: Iterable[str], seed: int = SEED) -> frozenset[str]:
-    """Half of the names, drawn: nobody looks at what these errors do on the wire before the last measurement."""
+    """Return the held-out random half of ``names``. Do not inspect their traffic before the final measurement."""
     pool = sorted(names)
     return frozenset(random.Random(seed).sample(pool, len(pool) // 2))

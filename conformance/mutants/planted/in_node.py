@@ -1,6 +1,6 @@
-"""Errors in the life of the Node.js example."""
+"""Session and connection lifecycle bugs to inject into the Node.js example."""
 
-# ruff: noqa: E501 (pieces of source stand as they are)
+# ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
 from conformance.mutants.planted.errors import Edit, Planted

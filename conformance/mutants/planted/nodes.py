@@ -1,4 +1,4 @@
-"""An example with an error in it, ready to be run."""
+"""Builds a runnable copy of the Go or Node.js example with an injected bug."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
 class NotPlanted(DsdpError):
-    """An edit that does not fit its file, or an example that cannot be built."""
+    """An edit does not apply to its file, or the example cannot be built."""
 
 
 def planted(error: Planted | None, example: str, directory: Path) -> str:
-    """Puts the example into ``directory``, with the error (None: as it is). Gives the command that starts it.
+    """Build the example in ``directory`` with the bug ``error`` (None: unchanged), and return its start command.
 
     Raises NotPlanted.
     """
@@ -34,7 +34,7 @@ def planted(error: Planted | None, example: str, directory: Path) -> str:
 
 
 def _changed(error: Planted) -> dict[str, str]:
-    """Sources by file."""
+    """Return the edited sources by file name."""
     sources: dict[str, str] = {}
     for edit in error.edits:
         try:
@@ -46,7 +46,7 @@ def _changed(error: Planted) -> dict[str, str]:
 
 
 def _built(changed: dict[str, str], directory: Path) -> Path:
-    """Compiled where the example lies, with other files in the place of some: Go has the rest in its cache."""
+    """Compile the Go example in place with an overlay of the changed files, so that Go's build cache is reused."""
     replace = {}
     for number, (file, source) in enumerate(changed.items()):
         (directory / f"{number}.go").write_text(source, "utf-8")
