@@ -1,8 +1,8 @@
-"""Whether a failure rests on time, so that it has to be seen once more before it is reported.
+"""Decides whether a failure may be due to timing, in which case it is retried before it is reported.
 
-A failure rests on time if each of its findings says so (``timed``), or if time can explain it: the suite stood still,
-or a timer of the testee ran out while the machine was busy. Wrong content is never explained so: a race that shows once
-is a real fault.
+That applies if all of its findings are ``timed``, if the suite itself stalled, or if a timer of the implementation
+under test expired while the machine was busy. Wrong content is never attributed to timing: a race that shows once is a
+real bug.
 """
 
 from __future__ import annotations
@@ -14,21 +14,21 @@ from conformance.trial import Trial
 from conformance.verdict import DOOR, Finding, Wrong, leaves
 
 PATIENCE = 3.0
-"""Factor on every time limit of a second try."""
+"""Multiplier for every timeout during a retry."""
 ENOUGH = 5
-"""Second tries in a row that fail again. Behind them the testee is taken to be silent and not slow: waiting for each of
-its other failures once more, alone, could take hours."""
+"""Consecutive failed retries after which the implementation counts as unresponsive rather than slow. Retrying each of
+its remaining failures alone could take hours."""
 BUSY = 2.0
-"""The slowness from which on a machine is busy."""
+"""Slowdown factor at or above which the machine counts as busy."""
 EXACT = (DOOR, "S-10", "S-17", "K-4")
-"""Clauses about tokens and digests, and the rules of the door: being kept waiting is no reason to break them."""
+"""Clauses on tokens and digests, and the rules of the `--exec` adapter. Delays never justify violating them."""
 
 
 def excuse(trial: Trial, error: BaseException | None, findings: Sequence[Finding], stall: float) -> str:
-    """What of time may explain these findings of a trial, as a part of a sentence; empty: nothing can.
+    """Return a phrase that says how timing may explain the findings of a case, or "" if it cannot.
 
-    :param error: what the case raised.
-    :param stall: seconds, the longest notable one of the suite during the trial; 0: none.
+    :param error: the exception that the case raised, if any.
+    :param stall: the suite's longest significant stall during the case, in seconds, or 0.
     """
     raised = leaves(error) if error is not None else ()
     content = [*trial.history, *(inner.finding for inner in raised if isinstance(inner, Wrong))]
@@ -36,9 +36,9 @@ def excuse(trial: Trial, error: BaseException | None, findings: Sequence[Finding
     if any(finding in content or finding.clause in EXACT for finding in untimed):
         return ""
     if stall:
-        return f"the suite itself stood still for {stall:.1f} s meanwhile"
+        return f"the suite itself stalled for {stall:.1f} s during the case"
     if not untimed:
-        return "a bound of time was missed"
+        return "a time limit was missed"
     if trial.delays and (trial.stood_still >= NOTABLE or trial.slowness >= BUSY):
         return f"the machine was busy, and {trial.delays[0]}"
     return ""

@@ -147,12 +147,12 @@ class Registry:
         if not ID.fullmatch(case.id):
             raise LocalError(f"case id {case.id!r} is not of the form family/words-with-dashes")
         if case.id in self._cases:
-            raise LocalError(f"case id {case.id!r} is in use, by {self._cases[case.id].source}")
+            raise LocalError(f"case id {case.id!r} is already used by {self._cases[case.id].source}")
         unknown = [name for name in case.clauses if name not in spec.known()]
         if unknown or not case.clauses:
             raise LocalError(f"case {case.id}: SPEC.md has no clause {', '.join(unknown) or '(none given)'}")
         if case.rung >= Rung.LIVE and case.role is None and not case.joining:
-            raise LocalError(f"case {case.id}: a case of rung {int(case.rung)} names the role under test")
+            raise LocalError(f"case {case.id}: a case of rung {int(case.rung)} must name the role under test")
         if case.is_async != (case.rung >= Rung.LIVE):
             raise LocalError(f"case {case.id}: cases of rungs 1 and 2 are plain functions, of 3 and 4 coroutines")
         self._cases[case.id] = case

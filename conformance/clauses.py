@@ -99,7 +99,7 @@ def read(markdown: str) -> dict[str, Clause]:
         body = _body(markdown[here.end() : after.start() if after else len(markdown)])
         name, revision, level, title = here.groups()
         if name in found:
-            raise ValueError(f"clause {name} is there twice")
+            raise ValueError(f"clause {name} is defined twice")
         above = [match for match in headings if match.start() < here.start()]
         number, _, words = above[-1][2].partition(" ")
         chapter = next(match[2] for match in reversed(above) if match[1] == "##").partition(" ")[2]

@@ -1,4 +1,4 @@
-"""``dsdp-conformance``: does a node speak DSDP?"""
+"""``dsdp-conformance``: the command line of the DSDP conformance suite."""
 
 from __future__ import annotations
 
@@ -21,39 +21,39 @@ from dsdpsystem._console import show_anything
 from dsdpsystem._processes import quoted
 
 ABOUT = """\
-Finds out whether a node, in any language, speaks DSDP, and says so in a report.
+Test whether a node, written in any language, conforms to DSDP, and write a report.
 
-Four rungs, each a badge of its own:
-  1  static vectors       one question, one exact answer                --exec
+There are four test levels (--rung), each with its own badge:
+  1  static vectors       one request, one exact response               --exec
   2  passive transcripts  recorded connections, replayed                --exec
-  3  live peer            the suite is the neighbour, over TLS          --exec or --dial
-  4  chaos                the suite is the network between nodes        --exec
+  3  live peer            the suite acts as the node's peers, over TLS  --exec or --dial
+  4  chaos                the suite injects faults between nodes        --exec
 """
 EXAMPLES = """\
-begin here:
-  dsdp-conformance list --rung 1                        what the first rung asks
+getting started:
+  dsdp-conformance list --rung 1                        list the cases of level 1
   dsdp-conformance run --exec 'node testee.js' --rung 1
-                                                        your code behind a few verbs on stdin and stdout
+                                                        test your code through JSON lines on stdin and stdout
 nodes of several implementations in one cluster:
   dsdp-conformance run --exec 'node testee.js' --exec ./testee
 every implementation against every other, in each pairing of roles:
   dsdp-conformance matrix --exec 'node testee.js' --exec ./testee --html matrix.html
-a node that runs already:
-  dsdp-conformance issue                                certificates for it and for the suite
+a node that is already running:
+  dsdp-conformance issue                                create certificates for the node and the suite
   dsdp-conformance run --dial 127.0.0.1:7051 --role verifier
 a report for your project's page:
   dsdp-conformance run --exec 'node testee.js' --html report.html --badges badges/
-the vectors alone, for tests of your own:
+only the vectors, for your own tests:
   dsdp-conformance vectors --write vectors/
-one case again, with the same randomness (every failure prints its own line):
+rerun one case with the same seed (every failure prints this command):
   dsdp-conformance run --exec 'node testee.js' --seed 4711 --case verify/verdict-names-deepest
 
-conformance/IMPLEMENTERS.md takes you from nothing to the first rung in ten minutes.
+conformance/IMPLEMENTERS.md shows how to get a first level 1 result in ten minutes.
 """
 TESTEES = ("exec", "dial", "token_command", "join_command", "fleet_command")
 """Options of `run`, one of which has to be there."""
 RUN_EXAMPLES = """\
-exit status: 0 nothing failed; 1 FAIL, XPASS, INCONCLUSIVE or ERROR; 2 the run could not begin; 130 interrupted.
+exit status: 0 nothing failed; 1 FAIL, XPASS, INCONCLUSIVE or ERROR; 2 the run could not start; 130 interrupted.
 
 examples:
   dsdp-conformance run --exec 'python testee.py' --rung 1 --rung 2
@@ -72,9 +72,9 @@ An expectations file lists known failures (TOML):
 """
 MATRIX_EXAMPLES = """\
 The implementations are called A, B, ... in the order of their commands. In row A-B of a table, A has the first role of
-each pairing and B the second. A cell stands for two runs: either side dials the other.
+each pairing and B the second. Each cell covers two runs, one with each side as the dialer.
 
-exit status: 0 no pairing failed; 1 one did; 2 the run could not begin; 130 interrupted.
+exit status: 0 no pairing failed; 1 a pairing failed; 2 the run could not start; 130 interrupted.
 
 examples:
   dsdp-conformance matrix --exec 'node testee.js' --exec ./testee
@@ -94,138 +94,138 @@ def parser() -> argparse.ArgumentParser:
     _run_options(run)
     run.set_defaults(act=commands.run)
 
-    what = "every implementation against every other, in each pairing of roles"
+    what = "test every implementation against every other, in each pairing of roles"
     _matrix_options(verbs.add_parser("matrix", help=what, epilog=MATRIX_EXAMPLES, formatter_class=form))
 
-    listing = verbs.add_parser("list", help="cases, clauses, and what no case covers")
+    listing = verbs.add_parser("list", help="list cases, clauses and coverage gaps")
     _selection_options(listing)
-    listing.add_argument("--clauses", dest="show_clauses", action="store_true", help="clauses with their cases")
-    listing.add_argument("--uncovered", action="store_true", help="clauses without case or excuse; 1 if any is a MUST")
-    listing.add_argument("--json", action="store_true", help="for programs")
+    listing.add_argument("--clauses", dest="show_clauses", action="store_true", help="list clauses with their cases")
+    listing.add_argument("--uncovered", action="store_true", help="list untested, non-exempt clauses; exit 1 on a MUST")
+    listing.add_argument("--json", action="store_true", help="print JSON")
     listing.set_defaults(act=commands.listing)
 
-    plain = verbs.add_parser("vectors", help="the static vectors, to use in tests of your own")
-    plain.add_argument("family", nargs="*", metavar="FAMILY", help="print these as JSON (default: what there is)")
-    plain.add_argument("--write", type=Path, metavar="DIR", help="write them in full, one file for each family")
+    plain = verbs.add_parser("vectors", help="export the static vectors for use in your own tests")
+    plain.add_argument("family", nargs="*", metavar="FAMILY", help="families to print as JSON (default: list them)")
+    plain.add_argument("--write", type=Path, metavar="DIR", help="write the expanded vectors, one file per family")
     plain.set_defaults(act=commands.vectors)
 
-    judge = verbs.add_parser("judge", help="captured sessions: who broke which clause; 1 if anybody did")
-    what = "transcripts, as the verb `replay` takes them, or a report of `run --json FILE --wire all`"
+    judge = verbs.add_parser("judge", help="check captured sessions for clause violations; exit 1 if there are any")
+    what = "transcripts in the format of the `replay` verb, or a report from `run --json FILE --wire all`"
     judge.add_argument("capture", type=Path, metavar="FILE", help=what)
     judge.set_defaults(act=commands.judge)
 
     selftest.add(verbs)
     _dissector.add(verbs)
 
-    again = verbs.add_parser("report", help="render a JSON report again")
+    again = verbs.add_parser("report", help="render a saved JSON report")
     again.add_argument("report", type=Path, metavar="REPORT.json")
     _outputs(again)
     again.set_defaults(act=commands.render)
 
-    beside = verbs.add_parser("compare", help="two reports: what got worse, what got better; 1 if anything got worse")
+    beside = verbs.add_parser("compare", help="compare two reports; exit 1 if there is a regression")
     beside.add_argument("before", type=Path, metavar="BEFORE.json")
     beside.add_argument("after", type=Path, metavar="AFTER.json")
-    beside.add_argument("--json", action="store_true", help="for programs")
+    beside.add_argument("--json", action="store_true", help="print JSON")
     beside.set_defaults(act=commands.beside)
 
-    changes = verbs.add_parser("changes", help="what changed between two versions of the specification")
-    changes.add_argument("old", metavar="OLD", help="a frozen version, such as draft-1, or a SPEC.md by its path")
-    changes.add_argument("new", metavar="NEW", nargs="?", default="now", help="the same (default: this version)")
+    changes = verbs.add_parser("changes", help="show the changes between two versions of the specification")
+    changes.add_argument("old", metavar="OLD", help="a frozen version, such as draft-1, or the path of a SPEC.md")
+    changes.add_argument("new", metavar="NEW", nargs="?", default="now", help="like OLD (default: the current version)")
     roles = [role.name.lower() for role in Role]
-    changes.add_argument("--role", choices=roles, help="clauses that a node of this role is tested for")
-    changes.add_argument("--json", action="store_true", help="for programs")
+    changes.add_argument("--role", choices=roles, help="show only the clauses tested for this role")
+    changes.add_argument("--json", action="store_true", help="print JSON")
     changes.set_defaults(act=commands.changes)
 
-    issue = verbs.add_parser("issue", help="make an authority, and the certificate of a node that is to be dialed")
+    issue = verbs.add_parser("issue", help="create a certificate authority and a node certificate for --dial")
     issue.add_argument(
-        "directory", type=Path, nargs="?", default=CERTIFICATES, help=f"where to (default: {CERTIFICATES})"
+        "directory", type=Path, nargs="?", default=CERTIFICATES, help=f"output directory (default: {CERTIFICATES})"
     )
     issue.set_defaults(act=commands.certificates)
     return top
 
 
 def _door_options(run: argparse.ArgumentParser) -> None:
-    door = run.add_argument_group("the testee").add_mutually_exclusive_group()
+    door = run.add_argument_group("implementation under test").add_mutually_exclusive_group()
     door.add_argument(
         "--exec",
         action="append",
         metavar="CMD",
-        help="a program that answers JSON lines on its standard input and output. Several of them make one cluster in "
-        "rung 4",
+        help="a program that reads JSON requests on standard input and responds on standard output. Repeat to build "
+        "mixed clusters with --rung 4",
     )
-    door.add_argument("--dial", metavar="HOST:PORT", help="a node that runs already, with certificates from `issue`")
+    door.add_argument("--dial", metavar="HOST:PORT", help="a running node that uses certificates from `issue`")
     dial = run.add_argument_group("with --dial")
     dial.add_argument(
         "--certificates",
         type=Path,
         default=CERTIFICATES,
         metavar="DIR",
-        help="what `issue` made (default: %(default)s)",
+        help="directory created by `issue` (default: %(default)s)",
     )
     dial.add_argument(
         "--listen",
         action="append",
         default=[],
         metavar="HOST:PORT",
-        help="where the suite listens in the cases about a node that dials; the node must have been told to dial it. "
-        "Several of them save time",
+        help="address at which the suite listens in cases where the node dials; configure the node to dial it. "
+        "Repeat to speed up the run",
     )
-    joining = run.add_argument_group("joining a cluster (beside --exec or --dial, or alone)")
+    joining = run.add_argument_group("joining a cluster (with --exec or --dial, or alone)")
     joining.add_argument(
         "--token-command",
         metavar="CMD",
-        help="prints a join token and serves it until it is used; the suite brings it",
+        help="command that prints a join token and serves it until it is used; the suite acts as the joining node",
     )
     joining.add_argument(
         "--join-command",
         metavar="CMD",
-        help="uses the token that stands in it as {token}, keeps what it has in the directory {home}, and exits with 0 "
-        "if it became a node; the suite is the authority",
+        help="command that joins with {token}, stores its state in the directory {home}, and exits with 0 on "
+        "success; the suite acts as the certificate authority",
     )
     joining.add_argument(
         "--fleet-command",
         metavar="CMD",
-        help="begins a cluster in the directory {home}, prints the token of a fleet of two, and runs the node that "
-        "answers it at {port}",
+        help="command that creates a cluster in the directory {home}, prints a fleet token for two machines, and runs "
+        "the node that accepts it on {port}",
     )
 
 
 def _selection_options(command: argparse.ArgumentParser) -> None:
-    group = command.add_argument_group("which cases (each may be given several times)")
-    group.add_argument("--rung", type=int, action="append", choices=[*Rung], default=[], help="1, 2, 3 or 4")
+    group = command.add_argument_group("case selection (each option may be repeated)")
+    group.add_argument("--rung", type=int, action="append", choices=[*Rung], default=[], help="test level, 1 to 4")
     roles = [role.name.lower() for role in Role]
     group.add_argument("--role", action="append", choices=roles, default=[], help="cases that test this role")
-    group.add_argument("--case", action="append", default=[], metavar="ID", help="by id; * and ? are wild; or a family")
+    group.add_argument("--case", action="append", default=[], metavar="ID", help="case id or family; wildcards: * ?")
     group.add_argument("--document", action="append", choices=DOCUMENTS, default=[], help="the core, or an extension")
-    group.add_argument("--section", action="append", default=[], metavar="N", help="of SPEC.md, such as 9 or 9.2")
-    group.add_argument("--clause", action="append", default=[], metavar="ID", help="such as V-7")
+    group.add_argument("--section", action="append", default=[], metavar="N", help="SPEC.md section, such as 9 or 9.2")
+    group.add_argument("--clause", action="append", default=[], metavar="ID", help="clause id, such as V-7")
     group.add_argument("--level", action="append", choices=[level.name for level in Level], default=[])
 
 
 def _matrix_options(matrix: argparse.ArgumentParser) -> None:
-    what = "an implementation, as `run --exec` takes it; give one for each"
+    what = "command of an implementation, as for `run --exec`; repeat for each one"
     matrix.add_argument("--exec", action="append", required=True, metavar="CMD", help=what)
-    matrix.add_argument("--document", action="append", choices=["core", "quorum"], default=[], help="this table alone")
-    matrix.add_argument("--case", action="append", default=[], metavar="ID", help="by id; * and ? are wild")
-    matrix.add_argument("--json", type=Path, metavar="FILE", help="all of it, with the wire logs of failures")
-    matrix.add_argument("--html", type=Path, metavar="FILE", help="one page for people, self-contained")
+    matrix.add_argument("--document", action="append", choices=["core", "quorum"], default=[], help="only this table")
+    matrix.add_argument("--case", action="append", default=[], metavar="ID", help="case id; wildcards: * ?")
+    matrix.add_argument("--json", type=Path, metavar="FILE", help="write all results, with the wire logs of failures")
+    matrix.add_argument("--html", type=Path, metavar="FILE", help="write a self-contained HTML report")
     _pace_options(matrix.add_argument_group("how"))
     matrix.set_defaults(act=commands.matrix)
 
 
 def _pace_options(group: argparse._ArgumentGroup) -> None:
     group.add_argument(
-        "--seed", type=_natural, help="for all randomness, grease included (default: drawn, and printed)"
+        "--seed", type=_natural, help="seed for all randomness, including grease (default: random, and printed)"
     )
     group.add_argument(
-        "--patience", type=_factor, default=1.0, metavar="X", help="factor on every time limit (default 1)"
+        "--patience", type=_factor, default=1.0, metavar="X", help="multiply every timeout by X (default 1)"
     )
-    many = "live cases at one time, for each role (default 8)"
+    many = "number of concurrent live cases per role (default 8)"
     group.add_argument("--jobs", type=_count, default=8, metavar="N", help=many)
-    limit = "for the whole run; what is left then is not asked (default: %(default)g, times --patience)"
+    limit = "time limit for the whole run; remaining cases are skipped (default: %(default)g, times --patience)"
     group.add_argument("--limit", type=_minutes, default=30.0, metavar="MINUTES", help=limit)
-    group.add_argument("--verbose", "-v", action="store_true", help="a line for each case")
-    group.add_argument("--quiet", "-q", action="store_true", help="no progress")
+    group.add_argument("--verbose", "-v", action="store_true", help="print one line per case")
+    group.add_argument("--quiet", "-q", action="store_true", help="do not show progress")
 
 
 def _run_options(run: argparse.ArgumentParser) -> None:
@@ -236,35 +236,35 @@ def _run_options(run: argparse.ArgumentParser) -> None:
         "--spec",
         choices=[*names(), NOW],
         default=NOW,
-        help="the version of the specification that the node was built from: what was not said then is not asked "
-        "(default: this suite's own)",
+        help="version of the specification that the node implements; cases for later rules are left out "
+        "(default: the current version)",
     )
     lives = (
-        "so many more lives, drawn at random, for each role, and for a cluster in rung 4 (default: those of each run)"
+        "number of extra randomized scenarios (lives/*) per role and for the level 4 cluster (default: no extra ones)"
     )
     group.add_argument("--stories", type=_natural, default=0, metavar="N", help=lives)
     group.add_argument("--fail-fast", action="store_true", help="stop at the first failure")
-    in_order = "stop at the first failure in the order in which one builds a node: one case after the other"
+    in_order = "run cases one at a time in the suggested implementation order, and stop at the first failure"
     group.add_argument("--first", action="store_true", help=in_order)
     _outputs(run)
     run.add_argument(
-        "--wire", choices=[*Keep], default=Keep.TROUBLE, type=Keep, help="whose wire logs go into the reports"
+        "--wire", choices=[*Keep], default=Keep.TROUBLE, type=Keep, help="which cases' wire logs to include in reports"
     )
 
 
 def _outputs(command: argparse.ArgumentParser) -> None:
     group = command.add_argument_group("reports")
     if command.prog.endswith("run"):
-        group.add_argument("--json", type=Path, metavar="FILE", help="all of it (report.schema.json)")
-    group.add_argument("--html", type=Path, metavar="FILE", help="one page for people, self-contained")
+        group.add_argument("--json", type=Path, metavar="FILE", help="write all results (see report.schema.json)")
+    group.add_argument("--html", type=Path, metavar="FILE", help="write a self-contained HTML report")
     group.add_argument(
         "--selftest",
         type=Path,
         metavar="FILE",
-        help="what `selftest --json` printed: the kill matrix goes into the page",
+        help="output of `selftest --json`; adds the mutant kill matrix to the HTML report",
     )
-    group.add_argument("--badges", type=Path, metavar="DIR", help="one SVG for each rung and each document")
-    group.add_argument("--junit", type=Path, metavar="FILE", help="JUnit XML for continuous integration")
+    group.add_argument("--badges", type=Path, metavar="DIR", help="write an SVG badge for each level and document")
+    group.add_argument("--junit", type=Path, metavar="FILE", help="write JUnit XML for continuous integration")
 
 
 def _natural(text: str) -> int:
@@ -291,7 +291,7 @@ def _minutes(text: str) -> float:
 def _factor(text: str) -> float:
     value = float(text)
     if not 0 < value < 1000:
-        raise argparse.ArgumentTypeError(f"{text} is not within 0 and 1000")
+        raise argparse.ArgumentTypeError(f"{text} is not between 0 and 1000")
     return value
 
 
@@ -302,7 +302,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     options = parser().parse_args(words)
     options.command_line = quoted(PROG, *words)
     if options.command == "run" and not any(getattr(options, name) is not None for name in TESTEES):
-        parser().error("run: name the testee: --exec, --dial, --token-command, --join-command or --fleet-command")
+        parser().error("run: pass one of --exec, --dial, --token-command, --join-command or --fleet-command")
     try:
         return options.act(options)
     except DsdpError as error:

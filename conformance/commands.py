@@ -50,14 +50,14 @@ def run(options: argparse.Namespace) -> int:
         selection = replace(selection, rungs=(Rung.LIVE,))  # the others have nothing to ask a node that already runs
     if options.exec is not None and len(options.exec) > 1:
         if set(selection.rungs) - {Rung.CHAOS}:
-            raise DsdpError("several --exec make one cluster, which is rung 4; name one for the other rungs")
+            raise DsdpError("several --exec form a mixed cluster, which needs --rung 4; pass one for other levels")
         selection = replace(selection, rungs=(Rung.CHAOS,))
     chosen = selection.of([*registry, *stories.named(registry, selection.ids)])
     if options.exec is None and options.dial is None:
         # Whoever has these commands alone is asked nothing else.
         chosen = [case for case in chosen if case.joining]
         if not chosen:
-            raise DsdpError("none of these cases is about joining: name a node too, with --exec or --dial")
+            raise DsdpError("none of the selected cases tests joining: also specify a node with --exec or --dial")
     chosen += stories.more(chosen, options.stories)
     expectations = read_expectations(options.expect, everything) if options.expect else {}
     seed = _seed(options)
@@ -276,9 +276,9 @@ def _uncovered(registry: Registry, as_json: bool) -> int:
         for each in lacking:
             print(f"{each.id:<10} MUST   {each.clause.section:<5} {each.text}")
         total = sum(clause.level is Level.MUST for clause in known().values())
-        print(f"{len(musts)} of {total} MUST clauses have neither case nor excuse")
+        print(f"{len(musts)} of {total} MUST clauses have neither a case nor an exemption")
         held = f"requirements of {' and '.join(HELD)}"
-        print(f"{len(lacking)} of {len(requirements())} {held} have neither a broken node nor an excuse")
+        print(f"{len(lacking)} of {len(requirements())} {held} have neither a mutant nor an exemption")
     return FAILED if musts or lacking else PASSED
 
 
@@ -290,7 +290,7 @@ def vectors(options: argparse.Namespace) -> int:
 
     families = options.family or files()
     if unknown := [name for name in families if name not in files()]:
-        raise DsdpError(f"there are no vectors {unknown[0]!r}; there are {', '.join(files())}")
+        raise DsdpError(f"unknown vector family {unknown[0]!r}; choose from {', '.join(files())}")
     if options.write:
         options.write.mkdir(parents=True, exist_ok=True)
         for name in families:
@@ -336,7 +336,7 @@ def _with_selftest(made: Report, path: Path | None) -> Report:
     try:
         found = built(SelfTest, json.loads(path.read_text("utf-8")), str(path))
     except (json.JSONDecodeError, UnicodeDecodeError) as error:
-        raise ReportError(f"{path}: no JSON: {error}") from error
+        raise ReportError(f"{path}: invalid JSON: {error}") from error
     return replace(made, selftests=[found])
 
 

@@ -34,17 +34,17 @@ class Coverage:
     def faults(self) -> list[str]:
         """What is wrong with the tables."""
         faults = [
-            f"{clause.id}: a MUST with neither case nor excuse"
+            f"{clause.id}: a MUST with neither a case nor an exemption"
             for clause in self.uncovered
             if clause.level is Level.MUST
         ]
         for name, reason in self.excused.items():
             if name not in self.clauses:
-                faults.append(f"{name}: excused, but SPEC.md has no such clause")
+                faults.append(f"{name}: exempted, but SPEC.md has no such clause")
             elif name in self.cases:
-                faults.append(f"{name}: excused, but tested by {', '.join(self.cases[name])}")
+                faults.append(f"{name}: exempted, but tested by {', '.join(self.cases[name])}")
             if len(reason.split()) < 5:
-                faults.append(f"{name}: excused without a reason that one can follow")
+                faults.append(f"{name}: exempted without an adequate reason")
         unknown = sorted(self.cases.keys() - self.clauses.keys())
         faults += [f"{name}: has cases, but SPEC.md has no such clause" for name in unknown]
         return faults

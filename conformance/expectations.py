@@ -50,19 +50,19 @@ def _entry(where: str, case: Case | None, entry: Any) -> Expectation:
     if case is None:
         raise ExpectationsError(f"{where}: there is no such case; `dsdp-conformance list` shows them")
     if not isinstance(entry, Mapping):
-        raise ExpectationsError(f"{where}: a table belongs here, with `verdict` and `reason`")
+        raise ExpectationsError(f"{where}: expected a table with `verdict` and `reason`")
     if unknown := sorted(entry.keys() - KEYS):
-        raise ExpectationsError(f"{where}: unknown key {', '.join(unknown)}; there are {', '.join(sorted(KEYS))}")
+        raise ExpectationsError(f"{where}: unknown key {', '.join(unknown)}; valid keys: {', '.join(sorted(KEYS))}")
     reason = entry.get("reason")
     if not isinstance(reason, str) or not reason.strip():
-        raise ExpectationsError(f"{where}: `reason` is missing: say why this is expected, in words")
+        raise ExpectationsError(f"{where}: `reason` is missing: explain why this result is expected")
     verdict = entry.get("verdict", "FAIL")
     if verdict not in EXPECTABLE:
         raise ExpectationsError(f"{where}: verdict {verdict!r} cannot be expected; {', '.join(EXPECTABLE)} can")
     if (revision := entry.get("revision", case.revision)) != case.revision:
         raise ExpectationsError(
-            f"{where}: written for revision {revision}, the case has revision {case.revision} now: see whether it "
-            f"still goes wrong, then write `revision = {case.revision}` or take the entry out"
+            f"{where}: written for revision {revision}, but the case now has revision {case.revision}: check whether "
+            f"it still fails, then set `revision = {case.revision}` or remove the entry"
         )
     return Expectation(Verdict(verdict), reason.strip())
 
@@ -74,6 +74,6 @@ def applied(outcome: Outcome, expectation: Expectation | None) -> Outcome:
     if outcome.verdict == expectation.verdict:
         return replace(outcome, verdict=Verdict.XFAIL, reason=f"expected: {expectation.reason}")
     if outcome.verdict in (Verdict.PASS, Verdict.INFO):
-        reason = f"passes, though {expectation.verdict} is expected ({expectation.reason}): take out the entry"
+        reason = f"passes, though {expectation.verdict} is expected ({expectation.reason}): remove the entry"
         return replace(outcome, verdict=Verdict.XPASS, reason=reason)
     return outcome

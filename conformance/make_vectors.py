@@ -73,7 +73,7 @@ def main() -> int:
         print(f"{len(vectors):5}  {name}")
     twice = [name for name, count in ids.items() if count > 1]
     if twice:
-        raise SystemExit(f"ids in use twice: {twice}")
+        raise SystemExit(f"duplicate ids: {twice}")
     print(f"{ids.total()} vectors; files that {'differ' if check else 'were written'}: {', '.join(changed) or 'none'}")
     return 1 if check and changed else 0
 

@@ -1,8 +1,8 @@
-"""Ways into SPEC.md, made from it: what each role needs, every MUST with its cases, and the message table as data.
+"""Generates reference pages from SPEC.md: an extract per role, every MUST with its cases, and the message table.
 
-    python -m conformance.pages [SPEC.md]        writes the files under spec/ and the table on the first screen anew
+    python -m conformance.pages [SPEC.md]        rewrites the files under spec/ and the roles table in SPEC.md
 
-Nothing here is written by hand: a clause belongs to a role when a case of that role's suite is about it.
+The selection is automatic: a clause belongs to a role if one of that role's cases cites it.
 """
 
 from __future__ import annotations
@@ -38,33 +38,33 @@ OWN = {
     Role.VOTER: (16,),
     Role.STAGE: (),
 }
-"""Chapters that a role reads with their tables and figures, besides the common ones; of others it gets clauses only."""
+"""Chapters that a role's page includes with tables and figures, besides COMMON. Others contribute only clauses."""
 SECTIONS = {Role.STAGE: ("14.7", "14.9")}
-"""Likewise, by number."""
+"""Individual sections that a role's page includes in the same way."""
 NOTE = "<!-- made from SPEC.md by `python -m conformance.pages`; change it there -->"
 
 
-# ---------------------------------------------------------------- which clause is whose
+# ---------------------------------------------------------------- clauses by role
 
 
 BASICS = frozenset({"S-11", "S-PFX-3", "S-PFX-4", "E-9"})
-"""What every role has to know, whether a case of its own is about it or not."""
+"""Clauses that every role needs, whether or not one of its cases cites them."""
 
 
 def clauses_of(role: Role, cases: Collection[Case]) -> frozenset[str]:
-    """Ids of the clauses that the suite of ``role`` is about, and those of the vectors that it needs."""
+    """Return the ids of the clauses cited by the role's live cases and by the vectors that it needs."""
     families = {*VECTORS[None], *VECTORS[role]}
     mine = (case for case in cases if case.role is role or (case.rung < Rung.LIVE and case.family in families))
     return BASICS.union(*(case.clauses for case in mine))
 
 
 def musts(markdown: str, cases: Collection[Case]) -> str:
-    """Every MUST, numbered, with the cases that are about it; where it is held by requirement, with each of those."""
+    """Return a numbered list of every MUST clause with its cases, per requirement where those are tracked."""
     asked: dict[str, list[str]] = {}
     for case in cases:
         for name in case.clauses:
             asked.setdefault(name, []).append(case.id)
-    lines = ["# Every MUST, and who asks", "", NOTE, ""]
+    lines = ["# Every MUST and its test cases", "", NOTE, ""]
     found = [clause for clause in read(markdown).values() if clause.level is Level.MUST]
     for number, clause in enumerate(found, 1):
         start = f"{number}. [{clause.id}](../SPEC.md#{clause.anchor})"
@@ -80,7 +80,7 @@ def musts(markdown: str, cases: Collection[Case]) -> str:
 def _held(each: Requirement) -> str:
     said = [f"`{name}`" for name in each.cases] + [f"as {name}" for name in each.same]
     if any(one.excuse for one in each.situations):
-        said.append(f"[{'partly ' * bool(said)}not seen from outside](../conformance/survivors.md)")
+        said.append(f"[{'partly ' * bool(said)}not externally observable](../conformance/survivors.md)")
     return f"({', '.join(said) or 'no case yet'})"
 
 
@@ -102,7 +102,7 @@ def _cases(clause: Clause, asked: dict[str, list[str]]) -> str:
 
 @dataclass
 class Part:
-    """What stands under one heading, without the headings below it."""
+    """The text under one heading, excluding its subsections."""
 
     depth: int
     heading: str
@@ -110,13 +110,13 @@ class Part:
 
     @property
     def chapter(self) -> int:
-        """Number of the chapter; 0 for those without one."""
+        """The chapter number, or 0 if the heading has none."""
         found = re.match(r"(\d+)", self.heading)
         return int(found[1]) if found else 0
 
 
 def parts(markdown: str) -> list[Part]:
-    """The text by headings; a paragraph is a clause with what belongs to it, or what stands before the first one."""
+    """Split the text at headings. Each paragraph is a whole clause, or the text before a section's first clause."""
     found = [Part(1, "")]
     in_code = False
     for line in markdown.splitlines():
@@ -134,8 +134,8 @@ def parts(markdown: str) -> list[Part]:
 
 
 def extract(markdown: str, role: Role, wanted: Collection[str]) -> str:
-    """What a node of ``role`` needs: these clauses, the messages that it sends and receives, and what explains them.
-    First what one cannot do without, then the rest."""
+    """Return the page for ``role``: the ``wanted`` clauses, the role's messages and the text that explains them.
+    The minimum needed to pass the first case comes first."""
     text, name = parts(markdown), role.name.lower()
     early = frozenset(wanted) & {*EARLY[None].split(), *EARLY[role].split()}
     names = {*SOON[None].split(), *SOON[role].split()}
@@ -159,11 +159,11 @@ def _chapters(
     *,
     always: bool,
 ) -> tuple[list[str], frozenset[str]]:
-    """The chapters with these clauses and records, in the order in which one builds; and all that they have: ids of
-    clauses, headings of parts.
+    """Return the chapters with these clauses and records, in implementation order, and the set of clause ids and
+    headings that they include.
 
-    :param shown: parts that were explained before.
-    :param always: with the tables that everybody needs.
+    :param shown: clause ids and headings that were already included.
+    :param always: also include the tables that every role needs.
     """
     chapters: dict[int, list[str]] = {}
     title: dict[int, str] = {}
@@ -187,7 +187,7 @@ def _chapters(
             if 2 < upper.depth < part.depth:
                 lines.append(f"{'#' * upper.depth} {upper.heading}\n")
         above = []
-        if part.depth == 3 or message:  # a clause is needed, the message that it stands with is not
+        if part.depth == 3 or message:  # Omit a message's heading if only one of its clauses is needed.
             lines.append(f"{'#' * part.depth} {part.heading}\n")
         lines += [each.strip("\n") + "\n" for each in kept if each.strip()]
     out: list[str] = []
@@ -202,7 +202,7 @@ def _number(title: dict[int, str]) -> int:
 
 
 def _always(part: Part, tables: bool) -> bool:
-    """Chapters that everybody reads whole: the words at the beginning, the registries at the end."""
+    """Return whether every role's page includes this part: the conventions first, the registries with ``tables``."""
     if not tables:
         return part.chapter == 2
     return part.depth == 3 and part.heading.startswith("20.") and "tight" not in part.heading
@@ -215,8 +215,8 @@ def _is_wanted(text: str, wanted: Collection[str], explained: bool, shown: Colle
 
 def _way(role: Role, wanted: Collection[str]) -> str:
     return (
-        f"The {len(wanted)} clauses that a {role.name.lower()} is tested for, in the order in which one builds, and "
-        f"the messages that it meets. The whole is [SPEC.md](../SPEC.md); ids are the same.\n"
+        f"The {len(wanted)} clauses that a {role.name.lower()} is tested for, in implementation order, and "
+        f"the messages that it uses. The full text is [SPEC.md](../SPEC.md), with the same clause ids.\n"
     )
 
 
@@ -224,7 +224,7 @@ def _way(role: Role, wanted: Collection[str]) -> str:
 
 
 def receivers(spec: Spec) -> list[str]:
-    """Roles that a message goes to, in lower case; empty: any."""
+    """Return the lower-case names of the roles that receive a message. Empty means any role."""
     if spec.plane not in {plane.name for plane in PLANES}:
         return []
     ends = [(plane.opener, plane.answerer) for plane in PLANES if plane.name == spec.plane]
@@ -236,7 +236,7 @@ def receivers(spec: Spec) -> list[str]:
 
 
 def _specs_of(role: Role) -> list[Spec]:
-    """Messages that a role sends or receives, with their records."""
+    """Return the messages that a role sends or receives, with their records."""
     name = role.name.lower()
     found = [
         spec
@@ -245,7 +245,7 @@ def _specs_of(role: Role) -> list[Spec]:
         and (not receivers(spec) or name in receivers(spec) or role in spec.senders)
         and spec.plane != "join"
     ]
-    for spec in found:  # grows while it is read: records may hold records
+    for spec in found:  # The list grows during iteration, because records may contain records.
         for each in spec.fields:
             if isinstance(each.kind, Sub | Array) and SPECS[each.kind.record] not in found:
                 found.append(SPECS[each.kind.record])
@@ -260,7 +260,7 @@ def _heading_of(spec: Spec) -> str:
 
 
 def message_table() -> dict[str, Any]:
-    """`spec/registry.json`: enough to generate a codec from."""
+    """Return the content of `spec/registry.json`, which is sufficient to generate a codec."""
     specs = [SPECS[cls] for cls in (*wire_classes(), Parameters)]
     enums = {"roles": registry.Role, "features": registry.Feature, "errors": registry.ErrorCode,
              "finish": registry.Finish, "methods": registry.Method, "commit_profiles": registry.CommitProfile,
@@ -281,7 +281,7 @@ def message_table() -> dict[str, Any]:
 
 
 def _rules() -> dict[str, Any]:
-    """What a codec checks beside kinds and bounds. Fields stand as MESSAGE.field, in a record Record.field."""
+    """Return the rules that a codec checks besides types and bounds. Fields are MESSAGE.field or Record.field."""
     shown = {cls: _heading_of(SPECS[cls]).partition(" ")[0] for cls in (*FEATURE_FIELDS, *FEATURE_MESSAGES)}
     features = {shown[cls]: feature.name for cls, feature in FEATURE_MESSAGES.items()}
     for cls, fields in FEATURE_FIELDS.items():
@@ -331,11 +331,11 @@ def _kind(kind: Kind) -> dict[str, Any]:
     raise AssertionError(kind)
 
 
-# ---------------------------------------------------------------- all of it
+# ---------------------------------------------------------------- all pages
 
 
 def pages(markdown: str) -> dict[str, str]:
-    """Name under spec/ -> text."""
+    """Return the text of each generated file, keyed by its name under spec/."""
     cases = sorted(load(), key=lambda case: (case.rung, case.id))  # registered in whatever order they were imported
     made = {f"{role.name.lower()}.md": extract(markdown, role, clauses_of(role, cases)) for role in FIRST}
     table = json.dumps(message_table(), indent=1) + "\n"
@@ -344,7 +344,7 @@ def pages(markdown: str) -> dict[str, str]:
 
 
 def roles_table(made: dict[str, str], cases: Collection[Case]) -> str:
-    """The table on the first screen of SPEC.md."""
+    """Return the roles table for the top of SPEC.md."""
     lines = [
         "| you build a | read | clauses | words | the suite's first command that should pass |",
         "|---|---|---|---|---|",

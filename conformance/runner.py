@@ -182,7 +182,7 @@ class Runner:
         """Whether a case is to be asked now, for the first or the second time."""
         if self._confirmed >= _second_try.ENOUGH and case.id in self._unconfirmed:
             result = self._unconfirmed.pop(case.id)
-            result.outcome.notes.append(f"not asked again: the last {self._confirmed} that were failed again")
+            result.outcome.notes.append(f"not retried: the last {self._confirmed} retries all failed")
             self._settle(result)
         return case.id not in self._results and not self._over()
 
@@ -224,7 +224,7 @@ class Runner:
                 if case.bracket:
                     await testee.happy_path()
         if scope.cancelled_caught:
-            raise Inconclusive(f"not done after {trial.limit:.0f} s; --patience gives more time")
+            raise Inconclusive(f"not done after {trial.limit:.0f} s; try a higher --patience")
 
     async def _all_live(self, cases: list[Case]) -> None:
         async with trio.open_nursery() as nursery:
@@ -299,8 +299,8 @@ class Runner:
     def _finish(self, case: Case, trial: Trial, error: BaseException | None, asked: bool) -> None:
         first = self._asked.get(case.id, "")
         if first:
-            how = " and with more patience" if self.options.confirm else ""
-            trial.note(f"asked again, with nothing beside it{how}, because the first time {first}")
+            how = " and with longer timeouts" if self.options.confirm else ""
+            trial.note(f"retried in isolation{how}, because the first time {first}")
         outcome, excuse = self._fair(case, trial, error)
         result = Result(case, outcome, trial.elapsed, trial.wire, first, asked, trial.reached)
         gone = error is not None and any(isinstance(inner, Gone) for inner in leaves(error))
@@ -317,7 +317,7 @@ class Runner:
             self._urgent |= case.is_async and (gone or self.options.fail_fast)
             return
         if gone:
-            self.interrupted = self.interrupted or f"the testee is gone since {case.id}"
+            self.interrupted = self.interrupted or f"the implementation has been unreachable since {case.id}"
         self._settle(result)
 
     def _settle(self, result: Result) -> None:
@@ -341,7 +341,7 @@ class Runner:
     def _not_reached(self, case: Case) -> Result:
         outcome = Outcome(Verdict.SKIP, self.interrupted or "not reached")
         if case.id in self._asked:
-            outcome = Outcome(Verdict.INCONCLUSIVE, f"not asked again; the first time {self._asked[case.id]}")
+            outcome = Outcome(Verdict.INCONCLUSIVE, f"not retried; the first time {self._asked[case.id]}")
         return Result(case, outcome, 0.0, WireLog(self._clock), asked=False)
 
 
@@ -369,7 +369,7 @@ def concluded(
     later = [finding for finding in findings if finding.clause != DOOR and finding.clause not in clauses]
     findings = [finding for finding in findings if finding not in later]
     if later and not findings:
-        return Outcome(Verdict.INFO, f"{later[0].said}; that is {later[0].clause}, which is newer", [], trial.notes)
+        return Outcome(Verdict.INFO, f"{later[0].said}; clause {later[0].clause} is newer than --spec", [], trial.notes)
     if findings:
         verdict = Verdict.FAIL if any(_binds(case, finding, clauses) for finding in findings) else Verdict.WARN
         return Outcome(verdict, findings[0].said, findings, trial.notes)

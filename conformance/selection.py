@@ -55,10 +55,10 @@ class Selection:
                 raise SelectionError(f"SPEC.md has no clause {name!r}; `dsdp-conformance list --clauses` shows them")
         for section in self.sections:
             if not any(_inside(clause.section, section) for clause in known().values()):
-                raise SelectionError(f"no clause stands in section {section!r} of SPEC.md; write it as in `9` or `9.2`")
+                raise SelectionError(f"section {section!r} of SPEC.md has no clauses; use a number like `9` or `9.2`")
         taken = [case for case in everything if self.takes(case)]
         if not taken:
-            raise SelectionError("no case is left after all these restrictions; `dsdp-conformance list` takes the same")
+            raise SelectionError("no case is left after these filters; try them with `dsdp-conformance list`")
         return in_order(taken, self.roles) if self.roles else sorted(taken, key=lambda case: case.rung)
 
 

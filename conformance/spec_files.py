@@ -1,16 +1,16 @@
-"""SPEC.md and the parts of it that stand in files of their own, as one text.
+"""Assembles SPEC.md and the sections that live in separate files into one text.
 
-A heading of SPEC.md whose text stands elsewhere says so in one line; there it has the same heading::
+A section of SPEC.md that lives in another file has a one-line pointer, and that file repeats the heading::
 
     ### 16.5 Promises
 
     Stands in [spec/quorum.md](spec/quorum.md#165-promises).
 
-An extension lists the fields that it adds to messages of the core in a table of its own, whose first column names the
-message or record. In the whole text they stand in the table of that message.
+An extension lists the fields that it adds to core messages in its own table, whose first column names the message or
+record. In the assembled text those fields appear in the table of that message.
 
-Whatever reads clauses, tables and examples reads :func:`whole`, so nobody has to know what stands where. To search or
-print it: ``python -m conformance.spec_files > dsdp.md``.
+Code that reads clauses, tables and examples uses :func:`whole`, so it need not know the file layout. To search or print
+the assembled text: ``python -m conformance.spec_files > dsdp.md``.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ ADDED = re.compile(r"^\| in \| key \|.*\n.*\n((?:\|.*\n)+)", re.M)
 
 
 def files(spec: Path = SPEC) -> list[Path]:
-    """SPEC.md itself, then those that it points to, in its order."""
+    """Return the path of SPEC.md, followed by the files that it points to, in order."""
     names = dict.fromkeys(match["file"] for match in POINTER.finditer(spec.read_text("utf-8")))
     return [spec, *(spec.parent / name for name in names)]
 
 
 def whole(spec: Path = SPEC) -> str:
-    """The text with each pointer replaced by what it points to. Raises ValueError where that has no such heading."""
+    """Return the text with each pointer expanded. Raise ValueError if the target file lacks the heading."""
     text = POINTER.sub(lambda match: _there(spec, match), spec.read_text("utf-8"))
     for path in files(spec):
         for table in ADDED.findall(path.read_text("utf-8")):
@@ -43,12 +43,12 @@ def whole(spec: Path = SPEC) -> str:
 
 
 def anchor(title: str) -> str:
-    """Of a heading, as forges make it."""
+    """Return the anchor of a heading, as code hosting sites generate it."""
     return re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-")
 
 
 def direct(links: str, spec: Path = SPEC) -> str:
-    """A text of the folder spec/ whose links to headings of SPEC.md lead to where their text stands."""
+    """Rewrite links to SPEC.md headings, in a page under spec/, to point to the files that hold those sections."""
     for match in POINTER.finditer(spec.read_text("utf-8")):
         mark = anchor(match["title"])
         links = links.replace(f"../SPEC.md#{mark})", f"{match['file'].removeprefix('spec/')}#{mark})")

@@ -1,4 +1,4 @@
-"""Lives in a run: more of them than each run has, and of one that failed the smallest part that fails still."""
+"""Adds extra randomized scenarios (`lives/*`) to a run, and shrinks failing ones to a minimal list of actions."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from conformance.verdict import Verdict
 
 FAMILY = "lives"
 SECONDS = 90.0
-"""For all that is tried to make the failing stories of a run smaller."""
+"""Total time budget in seconds for shrinking the failing scenarios of a run."""
 Ask = Callable[[Case], Result]
 
 
 def more(cases: Iterable[Case], count: int) -> list[Case]:
-    """``count`` further stories of each life that is among the cases."""
+    """Return ``count`` additional cases for each kind of randomized scenario among ``cases``."""
     first = [case for case in cases if case.family == FAMILY and case.id.endswith("-1")]
     taken = sum(case.family == FAMILY for case in cases)
     return [once_more(case, 1 + taken + number) for case in first for number in range(count)]
 
 
 def named(cases: Iterable[Case], ids: Iterable[str]) -> list[Case]:
-    """The further stories among ``ids``, such as `lives/voter-25`: a run names them so when they fail."""
+    """Return the additional scenarios that ``ids`` names, such as `lives/voter-25` from a failure report."""
     lives = {case.id: case for case in cases if case.family == FAMILY}
     parts = [name.rpartition("-") for name in dict.fromkeys(ids) if name not in lives]
     return [
@@ -38,11 +38,11 @@ def named(cases: Iterable[Case], ids: Iterable[str]) -> list[Case]:
 
 
 def shrunk(result: Result, ask: Ask, until: float) -> list[int] | None:
-    """Numbers of the acts of the smallest part of a story that was found to fail by the same clause; None: the whole
-    story did not fail a second time.
+    """Return the numbers of the fewest actions found to still violate the same clause, or None if the whole scenario
+    does not fail again.
 
     :param ask: runs a case.
-    :param until: monotonic seconds after which no more is tried.
+    :param until: the deadline, in monotonic seconds.
     """
     length = result.case.check.keywords["life"].length  # type: ignore[attr-defined]
     clauses = {finding.clause for finding in result.outcome.findings}
@@ -67,7 +67,7 @@ def shrunk(result: Result, ask: Ask, until: float) -> list[int] | None:
 
 
 def explain(results: Iterable[Result], ask: Ask) -> None:
-    """Puts the smallest failing part of each story that failed into its notes."""
+    """Shrink each failed scenario, and add the remaining actions to its notes."""
     until = time.monotonic() + SECONDS
     for result in results:
         if result.case.family != FAMILY or result.outcome.verdict is not Verdict.FAIL or time.monotonic() > until:
@@ -75,7 +75,7 @@ def explain(results: Iterable[Result], ask: Ask) -> None:
         kept = shrunk(result, ask, until)
         told = next((note for note in result.outcome.notes if note.startswith("story of")), "")
         if kept is None:
-            result.outcome.notes.append("the same story did not fail a second time")
+            result.outcome.notes.append("the same scenario did not fail a second time")
             continue
         acts = [act for act in told.partition(": ")[2].split("; ") if act.partition(" ")[0] in map(str, kept)]
-        result.outcome.notes.append(f"it fails with these acts alone, too: {'; '.join(acts) or 'none'}")
+        result.outcome.notes.append(f"it also fails with only these actions: {'; '.join(acts) or 'none'}")

@@ -1,5 +1,5 @@
-"""In which order one builds a node, and so in which order its cases are of use: bytes, names, a connection, the first
-session, what has to be refused, what takes patience."""
+"""The suggested order for implementing a node, which `--first` and the role pages follow: encoding, identifiers, the
+connection, a first session, refusals, and finally cases that wait for timeouts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from conformance.clauses import known
 from dsdproto.registry import Role
 
 CHAPTERS = (2, 3, 7, 8, 20, 19, 10, 4, 9, 11, 12, 13, 14, 15, 16, 17, 18, 6, 5, 21)
-"""Of SPEC.md; those that only explain are left out."""
+"""Chapters of SPEC.md in implementation order. Purely explanatory ones are omitted."""
 VECTORS = {
     None: ("frame", "cbor", "message", "negotiate", "identity", "prefix"),
     Role.CLIENT: (),
@@ -23,7 +23,7 @@ VECTORS = {
     Role.VOTER: ("voter", "commit"),
     Role.STAGE: ("tm1",),
 }
-"""Families of rungs 1 and 2 that ask what a role has to know; None: all roles."""
+"""The level 1 and 2 case families that each role needs. The key None applies to all roles."""
 FIRST = {
     Role.CLIENT: "client/whole-stream", Role.LEADER: "leader/solo-greedy", Role.DRAFTER: "drafter/attached-first",
     Role.VERIFIER: "verifier/greedy", Role.VOTER: "voter/promise",
@@ -35,7 +35,7 @@ TO_BEGIN = {
     Role.DRAFTER: "To the first accepted draft", Role.VERIFIER: "To the first verdict", Role.VOTER: "To the first vote",
     Role.STAGE: "To the first rows",
 }  # fmt: skip
-"""How the first part of a role's page is called."""
+"""The heading of the first part of each role's page."""
 EARLY: dict[Role | None, str] = {
     None: "F-1 F-2 F-4 B-1 B-2 B-3 B-4 B-7 B-8 B-9 T-1 T-2 T-4 T-6 T-7 C-1 C-3 C-5 C-6 C-7 C-8 CH-1 CH-2 CH-3 CH-6 "
     "CH-8 H-1 H-2 R-1 R-4 R-5 R-6 E-1 E-2 S-2 S-PFX-1 S-PFX-2 S-PFX-3 S-PFX-4 S-11",
@@ -46,7 +46,7 @@ EARLY: dict[Role | None, str] = {
     Role.VOTER: "Q-2 Q-10 Q-11 Q-17 Q-20 Q-22 Q-24 Q-25 Q-60",
     Role.STAGE: "LY-1 LY-2 LY-4 LY-5 LY-6",
 }
-"""Clauses without which a node does not come to its first case; None: whatever its role."""
+"""The clauses that each role needs to pass its first case. The key None applies to all roles."""
 SOON: dict[Role | None, str] = {
     None: "HELLO READY PING PONG ERROR Limits ModelOffer Contract Sampling",
     Role.CLIENT: "OPEN OPENED BLOCK END",
@@ -56,13 +56,13 @@ SOON: dict[Role | None, str] = {
     Role.VOTER: "ENLIST ENLISTED PREPARE VOTE",
     Role.STAGE: "SEAT SEATED ROWS PASSED VACATE",
 }
-"""Messages and records that they need."""
+"""The messages and records that each role needs to pass its first case."""
 ROLES = (Role.DRAFTER, Role.VERIFIER, Role.CLIENT, Role.LEADER, Role.VOTER, Role.STAGE)
-"""The smallest one first."""
+"""The roles, simplest first."""
 
 
 def in_order(cases: Collection[Case], roles: Collection[Role] = ()) -> list[Case]:
-    """The same cases, what a node of these roles needs first at the beginning; none: of any role."""
+    """Sort cases into implementation order for a node with these roles. Empty ``roles`` means all."""
     families = [*VECTORS[None], *(name for role in ROLES if role in roles or not roles for name in VECTORS[role])]
     return sorted(cases, key=lambda case: (case.rung, *_place(case, families)))
 
@@ -76,7 +76,7 @@ def _place(case: Case, families: list[str]) -> tuple[int, ...]:
     if case.id == FIRST[case.role]:
         return (role, 1)
     links = case.family.endswith("-link")
-    if case.waits or case.bracket:  # what is refused tells little as long as nothing works
+    if case.waits or case.bracket:  # Refusal cases say little until the happy path works.
         return (role, 5 if case.waits else 4 if links else 3, _chapter(case))
     return (role, 0 if links else 2, _chapter(case))
 

@@ -108,7 +108,7 @@ class Trial:
         """How long to wait for one step: ``step`` times patience, more on a busy machine. Raises Inconclusive when the
         time of the case is over: what is awaited then would get less than its due."""
         if self.expired:
-            raise Inconclusive(f"the case took longer than {self.limit:.0f} s; --patience gives more")
+            raise Inconclusive(f"the case took longer than {self.limit:.0f} s; try a higher --patience")
         return step * self.patience * self._slowness()
 
     @property

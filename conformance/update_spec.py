@@ -90,17 +90,17 @@ def next_document(old: Mapping[str, Any], text: str, reworded: Collection[str] =
             changed.append(name)
     if changed:
         raise Undecided(
-            f"changed without a new revision: {', '.join(changed)}. If one means something else now, write its "
-            f"revision (**{changed[0]}r{now[changed[0]].revision + 1}**); if only the words changed, "
+            f"changed without a new revision: {', '.join(changed)}. If a clause's meaning changed, increase its "
+            f"revision (**{changed[0]}r{now[changed[0]].revision + 1}**); if only its wording changed, pass "
             f"--reworded {changed[0]}"
         )
     return document(now, [*old["withdrawn"], *(before.keys() - now.keys())])
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m conformance.update_spec", description="see the module's text")
+    parser = argparse.ArgumentParser(prog="python -m conformance.update_spec", description="see the module docstring")
     parser.add_argument("spec", nargs="?", type=Path, default=Path("SPEC.md"))
-    parser.add_argument("--reworded", action="append", default=[], metavar="CLAUSE", help="its meaning is the same")
+    parser.add_argument("--reworded", action="append", default=[], metavar="CLAUSE", help="only its wording changed")
     options = parser.parse_args()
     try:
         texts = updated({path: path.read_text("utf-8") for path in files(options.spec)})

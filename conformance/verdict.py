@@ -87,7 +87,7 @@ class Gone(Failed):
     come is not the testee's answer to it."""
 
     def __init__(self, text: str, *, timed: bool = False) -> None:
-        super().__init__(DOOR, text, "a testee that is there", "none", timed=timed)
+        super().__init__(DOOR, text, "a reachable implementation", "none", timed=timed)
 
     def __str__(self) -> str:
         return self.finding.said

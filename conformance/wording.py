@@ -1,4 +1,4 @@
-"""Values as findings and reports show them: in the terms of SPEC.md and of the wire, not in those of a language."""
+"""Formats values for failure messages and reports, using the terms of SPEC.md rather than Python syntax."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from dsdproto.registry import ErrorCode, MessageType
 from dsdproto.wire.schema import SPECS
 
 SHOWN = 2000
-"""Characters of one value."""
+"""Maximum number of characters shown for one value."""
 
 
 def name_of(kind: type) -> str:
-    """`STATUS_REQUEST` for the class of that message; a record has the name of its table."""
+    """Return the name that SPEC.md uses for a message or record class, such as `STATUS_REQUEST`."""
     spec = SPECS.get(kind)
     return kind.__name__ if spec is None or spec.type is None else MessageType(spec.type).name
 
 
 def shown(value: Any) -> str:
-    """Bytes in hexadecimal, messages with their fields, lists and objects as JSON, everything else as it prints; cut at
-    :data:`SHOWN` characters."""
+    """Format bytes as hexadecimal, messages with their fields, containers as JSON and anything else with `str`.
+    The result is truncated to :data:`SHOWN` characters."""
     text = _text(value)
     return text if len(text) <= SHOWN else f"{text[:SHOWN]} ... ({len(text)} characters)"
 
@@ -45,7 +45,7 @@ def _text(value: Any) -> str:
 
 
 def _message(message: Any) -> str:
-    """`VERIFY round 1, position 3, base 49fe..., tokens [723, 531]`: the fields that are present."""
+    """Format a message's present fields: `VERIFY round 1, position 3, base 49fe..., tokens [723, 531]`."""
     present = [(field.name, getattr(message, field.name)) for field in fields(message)]
     said = ", ".join(f"{name} {_inner(name, value)}" for name, value in present if value is not None)
     return f"{name_of(type(message))} {said}".rstrip()

@@ -1,7 +1,7 @@
-"""``dsdp-conformance dissector``: a Wireshark dissector in Lua, made from the message table.
+"""``dsdp-conformance dissector``: generates a Wireshark dissector in Lua from the message table.
 
-``dissector.lua`` knows frames and CBOR, but no message. :func:`dissector` puts the table of ``spec/registry.json``
-into it.
+``dissector.lua`` parses frames and CBOR but defines no messages. :func:`dissector` inserts the table of
+``spec/registry.json`` into it.
 """
 
 from __future__ import annotations
@@ -33,26 +33,26 @@ NAMED_BY = {
     "Contract.commit_profile": "commit_profiles",
     "Parameters.kind": "grammar_kinds",
 }
-"""Fields whose numbers have names, and the list of the message table that has them."""
+"""Enum-valued fields, each mapped to the list in the message table that names its values."""
 HOLDS = {"Contract.parameters": "Parameters"}
-"""Byte strings that are an encoded record."""
+"""Byte string fields that contain an encoded record, mapped to the record's name."""
 PORTS = [7171, 7172, 7173]
-"""Where the reference nodes listen by default: for links, and for newcomers."""
+"""Default ports of the reference nodes, for links and for joining."""
 
 ABOUT = """\
-Prints a dissector for Wireshark and tshark. It shows frames and their fields by name, and marks what is malformed.
+Print a dissector for Wireshark and tshark. It shows frames and their fields by name, and flags malformed data.
 """
 EXAMPLES = """\
 examples:
   dsdp-conformance dissector > dsdp.lua
   tshark -X lua_script:dsdp.lua -o tls.keylog_file:keys.log -r dsdp.pcap -O dsdp -Y dsdp
 
-Nodes write their TLS secrets to the file that SSLKEYLOGFILE names. docs/troubleshooting.md has the steps.
+Nodes write their TLS secrets to the file named by SSLKEYLOGFILE. See docs/troubleshooting.md for the steps.
 """
 
 
 def add(verbs: Any) -> None:
-    """Puts the command among the others."""
+    """Register the `dissector` subcommand."""
     form = argparse.RawDescriptionHelpFormatter
     parser = verbs.add_parser(
         "dissector", help="print a Wireshark dissector", description=ABOUT, epilog=EXAMPLES, formatter_class=form
@@ -66,7 +66,7 @@ def _print(options: argparse.Namespace) -> int:
 
 
 def dissector() -> str:
-    """The text of the Lua file."""
+    """Return the Lua source of the dissector."""
     source = files(__name__).joinpath("dissector.lua").read_text("utf-8")
     return source.replace("@VERSION@", version()).replace("@TABLE@", _lua(_table()))
 
@@ -96,7 +96,7 @@ def _table() -> dict[str, Any]:
 
 
 def _lua(value: Any, indent: str = "") -> str:
-    """A Lua expression: on one line where that is short."""
+    """Format a value as a Lua expression, on one line if it fits."""
     if isinstance(value, int) and value >= 1 << 53:
         return f"{value}.0"  # Lua 5.3 and later have no integer of that size
     if not isinstance(value, dict | list):

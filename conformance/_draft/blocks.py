@@ -1,4 +1,4 @@
-"""Paragraphs, clauses, lists, notes and tables."""
+"""Converts Markdown blocks (paragraphs, clauses, lists, notes and tables) to RFCXML for the Internet-Draft."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from conformance._draft.inline import Inline, append, plain
 from conformance.clauses import START
 
 WIDTH = 69
-"""Columns of the text page that are left within a section."""
+"""Columns available inside a section of the plain-text output."""
 NESTED = {"bullet_list": ("ul", 6), "ordered_list": ("ol", 8), "list_item": ("li", 0), "blockquote": ("aside", 9)}
-"""Elements that hold blocks, and the columns that they take from a figure in them."""
+"""Markdown container types, each with its RFCXML tag and its indentation in columns."""
 READABLE = 20
-"""Columns that the prose in a table needs."""
+"""Minimum width in columns of a table's prose column."""
 Row = list[SyntaxTreeNode]
 
 
 def write(parent: Element, node: SyntaxTreeNode, inline: Inline, width: int = WIDTH) -> None:
-    """Append one block. Raises ValueError for one that a draft cannot show."""
+    """Append one block to ``parent``. Raise ValueError if an Internet-Draft cannot represent it."""
     if node.type == "paragraph":
         _paragraph(SubElement(parent, "t"), node.children[0], inline)
     elif node.type in NESTED:
         tag, indent = NESTED[node.type]
-        # A note's margin leaves no room for a digest in hexadecimal, so a note that has one goes without.
+        # A hex digest does not fit in an indented note, so such a note is written as ordinary blocks.
         if tag != "aside" or all(len(word) <= width - indent for word in plain(node).split()):
             parent = SubElement(parent, tag, {name: str(value) for name, value in node.attrs.items()})
             width -= indent
@@ -44,12 +44,12 @@ def _paragraph(made: Element, text: SyntaxTreeNode, inline: Inline) -> None:
     inline.write(made, text)
     if clause := START.match(text.content):
         made.set("anchor", clause[1])
-        label = made[0]  # the id heads its clause, and is no reference to it
+        label = made[0]  # The leading id labels the clause, so it must not be a cross-reference.
         label[:], label.text = [], "".join(label.itertext())
 
 
 def _fits(rows: list[Row], width: int) -> bool:
-    """Whether each column has room for its longest word, and the one with the most text for some more."""
+    """Return whether the table fits: each column needs its longest word, the wordiest up to :data:`READABLE`."""
     columns = [[plain(cell) for cell in column] for column in zip(*rows)]
     needed = [max((len(word) for cell in column for word in cell.split()), default=0) for column in columns]
     most, place = max((max(map(len, column)), place) for place, column in enumerate(columns))
@@ -69,7 +69,7 @@ def _table(parent: Element, head: Row, rows: list[Row], inline: Inline) -> None:
 
 
 def _entries(parent: Element, head: Row, rows: list[Row], inline: Inline) -> None:
-    """A table that is too wide, as a list: an entry for each row, and in it a line for each cell."""
+    """Append an overly wide table as a definition list, with one entry per row and one line per cell."""
     entries = SubElement(parent, "dl", newline="true")
     for row in rows:
         term, rest = SubElement(entries, "dt"), SubElement(entries, "dd")

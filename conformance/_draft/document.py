@@ -1,4 +1,4 @@
-"""The draft as a whole: front page, sections with the numbers that they have in SPEC.md, references, appendices."""
+"""Assembles the Internet-Draft: front page, sections numbered as in SPEC.md, references and appendices."""
 
 from __future__ import annotations
 
@@ -20,29 +20,29 @@ NAME = "draft-dsdp-core-00"
 TITLE = "The Distributed Speculative Decoding Protocol (DSDP), Version 1"
 AUTHOR = "The DSDP project"
 ABSTRACT = (
-    "In speculative decoding a small language model guesses the next tokens, and a large one checks many guesses in "
+    "In speculative decoding, a small language model drafts the next tokens, and a large one verifies many drafts in "
     "one forward pass. DSDP is a wire protocol for doing this across machines, with the same output as the large "
-    "model gives alone. This document is its core: what every node needs. Extensions are documents of their own."
+    "model alone. This document specifies the core that every node needs. Extensions are separate documents."
 )
 STATUS = (
     "This document has the form of an Internet-Draft. It has not been submitted to the IETF or to any other body.",
     "It is generated from SPEC.md in the repository of the DSDP project, and has the same section numbers and clause "
-    "ids. Where the two differ, SPEC.md is right. File names, such as spec/quorum.md, are those of that repository.",
-    "Long lines in figures are folded as RFC 8792 says.",
+    "ids. Where the two differ, SPEC.md prevails. File names, such as spec/quorum.md, refer to that repository.",
+    "Long lines in figures are folded as described in RFC 8792.",
 )
 FOLDING = (
     '[RFC8792] Watsen, K., Auerswald, E., Farrel, A., Wu, Q., "Handling Long Lines in Content of Internet-Drafts and '
     'RFCs", RFC 8792, June 2020. <https://www.rfc-editor.org/info/rfc8792>'
 )
 WRITTEN_OUT = ("spec/schema.md", "spec/session.md", "spec/identities.md")
-"""Files of their own that are no extensions: the draft has their text in the place of the pointer."""
+"""Separate files that belong to the core. Their text replaces the pointers to them in SPEC.md."""
 HEADING = re.compile(r"(?:Appendix (?P<letter>[A-Z]): |(?P<number>(?:\d+|[A-Z](?=\.))(?:\.\d+)*) )?(?P<name>.+)")
 
 
 @dataclass
 class Section:
     title: str
-    """as in SPEC.md, without markup"""
+    """The heading as in SPEC.md, without markup."""
     blocks: list[SyntaxTreeNode] = field(default_factory=list)
     sections: list[Section] = field(default_factory=list)
 
@@ -57,13 +57,13 @@ class Section:
 
 
 def draft(spec: Path = SPEC) -> bytes:
-    """RFCXML. Raises ValueError where the text has something that a draft cannot keep, with what it is."""
+    """Return the Internet-Draft as RFCXML. Raise ValueError, naming the content, if some cannot be represented."""
     text = POINTER.sub(lambda pointer: _written_out(spec, pointer), spec.read_text("utf-8"))
     top = _outline(SyntaxTreeNode(MarkdownIt("commonmark").enable("table").parse(text)))
     chapters = [each for each in top.sections if each.number.isdigit()]
     appendices = [each for each in top.sections if not each.number.isdigit()]
     if not chapters or chapters[-1].name != "References":
-        raise ValueError("the last numbered section has to be References: a draft has them there")
+        raise ValueError("the last numbered section has to be References, as in every Internet-Draft")
     _check_numbers(chapters, [str(place) for place in range(1, len(chapters) + 1)])
     _check_numbers(appendices, [chr(ord("A") + place) for place in range(len(appendices))])
 
@@ -95,7 +95,7 @@ def _written_out(spec: Path, pointer: re.Match[str]) -> str:
 
 
 def _outline(root: SyntaxTreeNode) -> Section:
-    """The document as a section, whose own blocks are the first screen of SPEC.md."""
+    """Return the document as a tree of sections. The root's blocks are the preamble of SPEC.md."""
     trail = [Section("")]
     for node in root.children:
         if node.type != "heading":
@@ -109,7 +109,7 @@ def _outline(root: SyntaxTreeNode) -> Section:
 
 
 def _check_numbers(sections: list[Section], counted: list[str]) -> None:
-    """xml2rfc counts sections by itself, so those of SPEC.md must leave no gap."""
+    """Raise ValueError if the section numbers of SPEC.md have a gap, because xml2rfc numbers sections itself."""
     for section, number in zip(sections, counted):
         if section.number not in (number, ""):
             raise ValueError(f"the section {section.title!r} would be number {number} in a draft")

@@ -1,4 +1,4 @@
-"""Code blocks and diagrams, on a page of 72 columns."""
+"""Converts code blocks and diagrams to RFCXML, folding long lines to fit the Internet-Draft's 72 columns."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ ARROW = re.compile(r"--->|<---")
 
 
 def figure(text: str, language: str, width: int) -> Element:
-    """A fenced block whose lines have at most ``width`` characters. Raises ValueError for a wider diagram."""
+    """Convert a fenced block, folding lines at ``width`` characters. Raise ValueError for a wider diagram."""
     lines = textwrap.dedent(text).splitlines()
     art = Element("sourcecode", type=language) if language else Element("artwork", type="ascii-art")
     fits = all(len(line) <= width for line in lines)
     art.text = "\n".join(lines if fits else [FOLDED, "", *(piece for line in lines for piece in _fold(line, width))])
     if not fits and not language and ARROW.search(text):
-        raise ValueError(f"nobody can read a folded diagram; draw it in {width} columns: {lines[0].strip()!r}")
+        raise ValueError(f"a folded diagram is unreadable; draw it in {width} columns: {lines[0].strip()!r}")
     return art
 
 
 def _fold(line: str, width: int) -> list[str]:
-    """With two backslashes (RFC 8792, section 8), which keeps the spaces at a fold."""
+    """Fold a line with the double-backslash strategy (RFC 8792, section 8), which preserves spaces at a fold."""
     lead = " " * min(len(line) - len(line.lstrip()) + 2, width // 4) + "\\"
     pieces = []
     while len(line) > width:

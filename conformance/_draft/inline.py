@@ -1,4 +1,4 @@
-"""Running text: key words of BCP 14 are marked; clauses, sections and cited works become cross-references."""
+"""Converts inline Markdown to RFCXML: marks BCP 14 key words, and links clauses, sections and citations."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ SECTIONS = rf"(?:[Ss]ections?|Appendix) {NUMBER}(?:(?:,| to| and| or) {NUMBER})*
 
 
 class Inline:
-    """Writes the running text of one document.
+    """Writer for the inline text of one document.
 
-    :param clauses: ids of the clauses that it has. Those of extensions stay plain text.
-    :param sections: anchors, by a section's number and by `#` with its anchor in Markdown.
+    :param clauses: ids of the document's clauses. Ids of extension clauses stay plain text.
+    :param sections: RFCXML anchors, keyed by section number and by `#` plus the Markdown anchor.
     :param works: keys of the references. The text may name `RFC8446` as `RFC 8446` or `[RFC8446]`.
     """
 
@@ -31,7 +31,7 @@ class Inline:
         self._special = re.compile(rf"(?<![\w-])(?:{kinds})(?![\w-])")
 
     def write(self, parent: Element, node: SyntaxTreeNode) -> None:
-        """Append what ``node`` holds. Raises ValueError for markup that a draft cannot show."""
+        """Append the children of ``node``. Raise ValueError for markup that an Internet-Draft cannot represent."""
         run = ""  # a line may end within "MUST NOT" or "section 4"
         for child in node.children:
             if child.type in ("text", "softbreak"):
@@ -90,7 +90,7 @@ class Inline:
             SubElement(parent, "xref", target=self.sections[target], format="none").text = words
         elif "://" in target:
             SubElement(parent, "eref", target=target).text = None if words == target else words
-        else:  # a file of the repository, which has no address that a draft could give
+        else:  # a repository file, which has no URL to link to
             file = target.partition("#")[0]
             append(parent, words if words == file else f"{words} ({file})")
 
@@ -107,13 +107,13 @@ def _mention(key: str) -> str:
 
 
 def plain(node: SyntaxTreeNode) -> str:
-    """Its words without markup."""
+    """Return the text of a node without markup."""
     leaves = (each for each in node.walk() if not each.children)
     return "".join(" " if each.type == "softbreak" else each.content for each in leaves)
 
 
 def append(parent: Element, text: str) -> None:
-    """Text behind whatever ``parent`` holds."""
+    """Append text after the existing content of ``parent``."""
     if len(parent):
         parent[-1].tail = (parent[-1].tail or "") + text
     else:

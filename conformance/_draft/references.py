@@ -1,4 +1,4 @@
-"""An entry of the list of references, written out so that xml2rfc needs no network."""
+"""Converts a bibliography entry to a complete RFCXML reference, so that xml2rfc needs no network."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PERSON = re.compile(r"([^,]+), ((?:\w\.[ -]?)+)(?:, |$)")
 
 
 def reference(text: str) -> Element:
-    """Raises ValueError for a text that is not of :data:`FORM`."""
+    """Parse one entry. Raise ValueError if it does not match :data:`FORM`."""
     entry = ENTRY.fullmatch(" ".join(text.split()))
     if entry is None:
         raise ValueError(f"the reference {text!r} is not of the form {FORM}")

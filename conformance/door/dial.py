@@ -84,26 +84,26 @@ class DialDoor:
 
     def lacks(self, case: Case) -> Conclusion | None:
         if case.rung is not Rung.LIVE:
-            return Skipped(f"rung {int(case.rung)} needs a testee behind --exec")
+            return Skipped(f"rung {int(case.rung)} needs --exec")
         if case.role is None:
             return Unsupported(f"the case needs {', '.join(case.needs)}")
         if self.roles and case.role not in self.roles:
             return Skipped(f"the role under test is {', '.join(role.name.lower() for role in self.roles)}")
         if case.role not in self.hello.roles:
-            return Unsupported(f"HELLO does not name the role {case.role.name.lower()}")
+            return Unsupported(f"HELLO does not announce the role {case.role.name.lower()}")
         for need in case.needs:
             if need == "peers":
                 if not self.listen:
-                    return Skipped("the case needs a testee that was told to dial the suite: --listen HOST:PORT")
+                    return Skipped("the case needs a node that dials the suite: pass --listen HOST:PORT")
                 continue
             if need in Feature.__members__ and Feature[need] not in self.hello.features:
-                return Unsupported(f"HELLO does not name the feature {need}")
+                return Unsupported(f"HELLO does not announce the feature {need}")
             if need not in Feature.__members__:
-                return Skipped(f"the case needs {need!r}, which a testee behind --dial cannot be asked for")
+                return Skipped(f"the case needs {need!r}, which is not available with --dial")
         return None
 
     def trial(self, trial: Trial) -> AbstractContextManager[Any]:
-        raise Skipped("rungs 1 and 2 need a testee behind --exec")
+        raise Skipped("rungs 1 and 2 need --exec")
 
     def live_trial(self, trial: Trial) -> AbstractAsyncContextManager[Any]:
         return live_trial(trial, self._site)

@@ -88,14 +88,14 @@ class ExecDoor:
             raise LocalError(f"{shlex.join(self.command)} does not answer `describe`: {answer.refusal or answer}")
         if said.get("door") != DOOR_VERSION or said.get("spec") != 1:
             raise LocalError(
-                f"{shlex.join(self.command)} speaks door {said.get('door')!r} of specification {said.get('spec')!r}; "
-                f"this suite speaks door {DOOR_VERSION} of specification 1"
+                f"{shlex.join(self.command)} reports `door` {said.get('door')!r} and `spec` {said.get('spec')!r}; "
+                f"this suite needs `door` {DOOR_VERSION} (the version of the --exec interface) and `spec` 1"
             )
         roles, supports = said.get("roles", []), said.get("supports", [])
         if not all(
             isinstance(names, list) and all(isinstance(name, str) for name in names) for names in (roles, supports)
         ):
-            raise LocalError(f"{shlex.join(self.command)}: `roles` and `supports` of describe are lists of names")
+            raise LocalError(f"{shlex.join(self.command)}: `roles` and `supports` of describe must be lists of names")
         return About(
             name=str(said.get("name", "?")),
             version=str(said.get("version", "?")),
@@ -137,7 +137,7 @@ class ExecDoor:
             if name in Feature.__members__ and Feature[name] not in site.hello.features
         ]
         if lacks:
-            raise Unsupported(f"HELLO does not name the feature {', '.join(lacks)}")
+            raise Unsupported(f"HELLO does not announce the feature {', '.join(lacks)}")
         async with live_trial(trial, site) as testee:
             yield testee
 

@@ -43,7 +43,7 @@ WASTE: Shape = {
     "items": uint(),
     "minItems": 8,
     "maxItems": 8,
-    "description": "by cause, section 20.10",
+    "description": "counts by cause (section 20.10)",
 }
 SIGNED = {"context": text("ASCII"), "payload": ANY_BYTES}
 TREE = {"parents": array(uint(0, 255)), "scores": array(uint(0, 255))}
@@ -61,13 +61,13 @@ SESSION = {"contract": ref("Contract"), "committed": TOKENS | {"description": "t
 NOTHING = record({})
 
 GRAFT = record(
-    {"source": text("who drafted"), "position": uint(), "base": hexadecimal(16), "tokens": TOKENS},
+    {"source": text("name of the drafter"), "position": uint(), "base": hexadecimal(16), "tokens": TOKENS},
     TREE,
     "a PROPOSE; without scores each has the neutral score 16 (D-5)",
 )
 ADVANCE = record(
     {"tokens": TOKENS, "accepted": uint()},
-    about="the verified prefix moves along tokens; the verdict took the first `accepted` from its VERIFY's tree",
+    about="the verified prefix advances by tokens, the first `accepted` of which came from the VERIFY's tree",
 )
 TRIE_STEP: Shape = {
     "oneOf": [
@@ -84,9 +84,9 @@ TRIE_RESULT: Shape = {
     "oneOf": [
         record(
             {"live": uint(), "parked": uint(), "waste": WASTE},
-            about="of graft and end: after the step; waste: what this step added",
+            about="for graft and end: the state after the step; waste: the amount that this step added",
         ),
-        record({"paths": array(TOKENS)}, about="of verify: for each node the tokens from the root to it, in any order"),
+        record({"paths": array(TOKENS)}, about="for verify: the tokens from the root to each node, in any order"),
         record(
             {
                 "position": uint(),
@@ -94,9 +94,9 @@ TRIE_RESULT: Shape = {
                 "live": uint(),
                 "parked": uint(),
                 "waste": WASTE,
-                "origins": array({"type": ["string", "null"]}, "for each token its origin, null: the target's own"),
+                "origins": array({"type": ["string", "null"]}, "the source of each token; null for the target"),
             },
-            about="of advance",
+            about="for advance",
         ),
     ]
 }
@@ -152,7 +152,7 @@ FUNCTIONS: dict[str, tuple[Shape, Shape]] = {
     ),
     # sections 11.7, 17.8: parameters
     "parameters": (
-        record({"contract": ref("Contract")}, about="what a verifier reads there"),
+        record({"contract": ref("Contract")}, about="the contract whose parameters a verifier decodes"),
         record({"parameters": PARAMETERS}),
     ),
     "adjust": (
@@ -173,10 +173,10 @@ FUNCTIONS: dict[str, tuple[Shape, Shape]] = {
     ),
     "logprob": (
         record({"row": ROW, "vocabulary_size": uint(1, 1 << 24), "token": uint(0, U24), "count": uint(0, 20)}),
-        record({"cost": uint(), "likeliest": array(array(uint()), "token and cost, in rank")}),
+        record({"cost": uint(), "likeliest": array(array(uint()), "[token, cost], in rank order")}),
     ),
     "score": (
-        record({"weight": uint(1), "total": uint(1)}, about="of the probability weight / total"),
+        record({"weight": uint(1), "total": uint(1)}, about="the probability is weight / total"),
         record({"score": uint(0, 255)}),
     ),
     # section 18: TM-1; 11.3, 11.6: what it offers
@@ -211,7 +211,7 @@ FUNCTIONS: dict[str, tuple[Shape, Shape]] = {
         record({"encoding": ANY_BYTES, "digest": hexadecimal(32)}, about="digest: d(0)"),
     ),
     "negotiate": (
-        record({"acceptor": ANY_BYTES, "dialer": ANY_BYTES}, about="the payloads of both HELLO"),
+        record({"acceptor": ANY_BYTES, "dialer": ANY_BYTES}, about="the payloads of both HELLO messages"),
         record(
             {
                 "version": uint(),
@@ -246,7 +246,7 @@ FUNCTIONS: dict[str, tuple[Shape, Shape]] = {
                 "now": uint(0, U64),
                 "join": ref("fields.JOIN"),
             },
-            about="what an authority with one open token, not used yet, makes of a JOIN; times in seconds since 1970",
+            about="a JOIN as received by an authority with one unused token; times in seconds since 1970",
         ),
         record({"node_id": hexadecimal(32)}),
     ),
@@ -255,10 +255,10 @@ FUNCTIONS: dict[str, tuple[Shape, Shape]] = {
             {
                 "cluster": hexadecimal(16),
                 "authority": hexadecimal(32),
-                "spki": ANY_BYTES | {"description": "of the newcomer's own key"},
+                "spki": ANY_BYTES | {"description": "of the joining node's own key"},
                 "joined": ref("fields.JOINED"),
             },
-            about="what a newcomer makes of the answer; cluster and authority are those of its token",
+            about="the response as received by a joining node; cluster and authority come from its token",
         ),
         NOTHING,
     ),
@@ -271,7 +271,7 @@ FUNCTIONS: dict[str, tuple[Shape, Shape]] = {
                 "node_id": hexadecimal(32),
                 "instance": hexadecimal(8),
                 "cluster": hexadecimal(16),
-                "roles": array(uint(0, 65535), "those that are known"),
+                "roles": array(uint(0, 65535), "known roles only"),
                 "models": array(text()),
                 "more": {"type": "boolean", "description": "there are more models than these"},
             }
@@ -333,7 +333,7 @@ FUNCTIONS: dict[str, tuple[Shape, Shape]] = {
                 "round": uint(),
                 "verify": ref("fields.VERIFY"),
             },
-            about="round: of the VERIFY that is due",
+            about="round: the round of the next expected VERIFY",
         ),
         NOTHING,
     ),
@@ -344,7 +344,7 @@ FUNCTIONS: dict[str, tuple[Shape, Shape]] = {
     # section 14.4 to 14.6: state
     "state_names": (
         record({"profile": hexadecimal(32), "layout": text(), "scope": hexadecimal(32), "tokens": TOKENS}),
-        record({"names": array(hexadecimal(32), "of the full blocks, from the front")}),
+        record({"names": array(hexadecimal(32), "names of the full blocks, in order")}),
     ),
     "tm1_state": (
         record({"tokens": TOKENS}),
@@ -352,7 +352,7 @@ FUNCTIONS: dict[str, tuple[Shape, Shape]] = {
     ),
     "tm1_layers": (
         record({"tokens": TOKENS, "layer": uint(0, 16)}),
-        record({"rows": array(hexadecimal(8), "for each token what enters the layer; 16: what leaves the last one")}),
+        record({"rows": array(hexadecimal(8), "the layer's input for each token; layer 16: the final output")}),
     ),
     "taker": (
         record(
@@ -381,7 +381,7 @@ FUNCTIONS: dict[str, tuple[Shape, Shape]] = {
     ),
     "committed": (
         record({"n": uint(1, 9), "heights": array(uint(), "the highest vote of each voter that voted in this view")}),
-        record({"majority": uint(1, 5), "height": uint()}, about="height 0: nothing"),
+        record({"majority": uint(1, 5), "height": uint()}, about="height 0: nothing is committed"),
     ),
     "adopt": (
         record(
@@ -395,7 +395,7 @@ FUNCTIONS: dict[str, tuple[Shape, Shape]] = {
         ),
         {
             "oneOf": [
-                record({"ready": {"const": False}}, about="no majority, or the own voter is missing (Q-30)"),
+                record({"ready": {"const": False}}, about="no majority, or the leader's own voter is missing (Q-30)"),
                 record(
                     {
                         "ready": {"const": True},
@@ -405,13 +405,13 @@ FUNCTIONS: dict[str, tuple[Shape, Shape]] = {
                         "prepares": array(record({"member": uint(0, 8), "prepare": ref("fields.PREPARE")})),
                     },
                     {"finish": uint(0, 65535)},
-                    "end of the adopted log, height of the last block there is then, the PREPARE to each that reported",
+                    "end of the adopted log, height of its last block, and the PREPARE for each member that reported",
                 ),
             ]
         },
     ),
     "voter": (
         record({"own": hexadecimal(32), "steps": array(VOTER_STEP)}),
-        record({"results": array(array(SENT), "for each step what is sent, in order")}),
+        record({"results": array(array(SENT), "the messages sent at each step, in order")}),
     ),
 }

@@ -65,7 +65,7 @@ class JoinDoor:
             if not words:
                 raise LocalError(f"--{name} needs a command")
             if name == JOIN_COMMAND and not any(TOKEN_HOLE in word for word in words):
-                raise LocalError(f"--{name} {command!r} says nowhere {TOKEN_HOLE}, where the token belongs")
+                raise LocalError(f"--{name} {command!r} must contain the placeholder {TOKEN_HOLE}")
         self._one = trio.Lock()
 
     @cached_property

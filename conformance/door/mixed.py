@@ -1,4 +1,4 @@
-"""Several testees behind exec doors, whose nodes make one cluster: `run --exec A --exec B`."""
+"""Builds one test cluster from the nodes of several implementations: `run --exec A --exec B`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from conformance.verdict import Conclusion, Skipped, Unsupported
 
 
 class MixedDoor:
-    """For rung 4 alone: its cases take the nodes of a cluster from all testees in turn."""
+    """Adapter over several `--exec` implementations. It runs only level 4 cases, taking nodes from each in turn."""
 
     def __init__(self, doors: Sequence[ExecDoor]) -> None:
         self.doors = tuple(doors)
@@ -35,13 +35,13 @@ class MixedDoor:
 
     def lacks(self, case: Case) -> Conclusion | None:
         if case.rung is not Rung.CHAOS:
-            return Skipped("several --exec make one cluster, which is rung 4")
+            return Skipped("several --exec form a mixed cluster, which needs --rung 4")
         if "start" not in self.about().supports:
-            return Unsupported("not all of them support start")
+            return Unsupported("not all implementations support start")
         return None
 
     def trial(self, trial: Trial) -> AbstractContextManager[Any]:
-        raise NotImplementedError("rungs 1 and 2 ask one testee; lacks() says so")
+        raise NotImplementedError("levels 1 and 2 test a single implementation; see lacks()")
 
     @asynccontextmanager
     async def live_trial(self, trial: Trial) -> AsyncIterator[Town]:

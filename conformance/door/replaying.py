@@ -20,11 +20,11 @@ def replay_shapes() -> dict[str, Shape]:
         "prefixItems": [uint(0, 255), EVENT, ANY_BYTES],
         "items": False,
         "minItems": 3,
-        "description": "[number of the connection, direction, bytes], cut anywhere (F-4); or [number, lost, no bytes]",
+        "description": "[connection index, direction, bytes], split anywhere (F-4); or [index, lost, no bytes]",
     }
     transcript = record(
         {"recorder": hexadecimal(32), "connections": array(connection, low=1), "steps": array(step)},
-        about="what one node (its node id: recorder) received and sent, in the order in which it did",
+        about="everything that one node received and sent, in order; recorder is its node id",
     )
     frame = {
         "type": "array",
@@ -32,7 +32,7 @@ def replay_shapes() -> dict[str, Shape]:
             uint(0, 255),
             WAY,
             uint(),
-            text("name of the message; of an unknown type 0x and two digits"),
+            text("name of the message; for an unknown type, 0x and two digits"),
             choice("taken", "ignored", "dropped"),
         ],
         "items": False,
@@ -82,18 +82,18 @@ def replay_shapes() -> dict[str, Shape]:
     )
     violation = record(
         {
-            "frame": uint() | {"description": "how many frames were before it"},
+            "frame": uint() | {"description": "number of frames before it"},
             "connection": uint(0, 255),
-            "channel": uint() | {"description": "on which ERROR goes: 0 for connection scope"},
+            "channel": uint() | {"description": "the channel for the ERROR; 0 for connection scope"},
             "code": choice(*[code.name for code in ErrorCode]),
             "scope": choice("connection", "session"),
         },
-        {"clause": text("for people: not compared")},
+        {"clause": text("informational; not compared")},
         "the first message of a peer that the recorder has to refuse",
     )
     conclusions = record(
         {
-            "frames": array(frame, "in the order in which their last byte came"),
+            "frames": array(frame, "ordered by the arrival of their last byte"),
             "connections": array(
                 record(
                     {"state": choice("handshake", "open", "closed")},
@@ -103,7 +103,7 @@ def replay_shapes() -> dict[str, Shape]:
                         "heartbeat_ms": uint(),
                         "roles": array(uint(0, 65535), "of the peer's HELLO"),
                     },
-                    "the optional ones are there once both HELLO have passed",
+                    "the optional fields are present once both HELLO messages have been exchanged",
                 )
             ),
             "channels": array({"oneOf": [session, draft, verify, commit]}, "in the order in which they were opened"),

@@ -19,21 +19,21 @@ from conformance.door.shapes import (
 from dsdproto.registry import ErrorCode
 
 ABOUT = (
-    "One request a line on the testee's standard input, one answer a line on its standard output, in order, UTF-8, "
-    "each line ended by a line feed (10); nothing else on standard output; standard error is for people. "
+    "One request per line on the program's standard input, one response per line on its standard output, in order, in "
+    "UTF-8, each ended by a line feed (10); nothing else on standard output; standard error is for diagnostics. "
     "Byte strings are lower-case hexadecimal. Integers up to 2^53-1 are JSON numbers, larger ones decimal strings; a "
-    "testee may answer any integer as a decimal string. A field of a message that is absent on the wire is left out "
+    "response may give any integer as a decimal string. A field of a message that is absent on the wire is left out "
     "(never null). Names of message fields, messages, error codes, roles and features are those of SPEC.md. "
     "Definitions: request and answer (all verbs), request.<verb>, ok.<verb>, in.<function> and out.<function> of "
     "compute, fields.<MESSAGE>, and the records of messages."
 )
 LAYERS = {
-    "frame": "the bytes are no sequence of frames (section 7)",
+    "frame": "the bytes are not a sequence of frames (section 7)",
     "cbor": "the payload is not one item of the strict encoding (section 8)",
     "message": "the item is not a message of the table (R-1, R-4 to R-9, and the like)",
-    "session": "a well-formed message that contradicts what the receiver knows",
-    "value": "what never travels as a message (a text form, a key, a row of logits, a model name): no error code",
-    "internal": "a defect of the testee itself; always a failed case",
+    "session": "a well-formed message that contradicts the receiver's state",
+    "value": "a value that is not a message (a text form, a key, a row of logits, a model name); has no error code",
+    "internal": "a bug in the implementation under test; always fails the case",
 }
 VERBS = ("describe", "decode", "encode", "compute", "replay", "start", "stop", "reset", "welcome", "put_out")
 ROLES = ("client", "leader", "drafter", "verifier", "voter", "stage")
@@ -57,14 +57,14 @@ def request_shapes(messages: list[str]) -> dict[str, Shape]:
                     "max_payload": uint(0, (1 << 24) - 1),
                     "end": {"type": "boolean", "description": "the byte stream ends here (F-5); default true"},
                 },
-                "a byte stream: how many frames, and which (F-1 to F-5); payloads are not looked at. max_payload is "
+                "split a byte stream into frames (F-1 to F-5) without inspecting their payloads. max_payload is "
                 "1048576 by default",
             ),
             request(
                 "decode",
                 {"layer": {"const": "message"}, "bytes": ANY_BYTES},
                 about="exactly one frame: header, payload as a CBOR map, fields (B-1 to B-9, R-1 to R-9, Q-1, C-7, "
-                "S-12). Nothing that depends on connection or session is judged.",
+                "S-12). Rules that depend on connection or session state are not checked.",
             ),
         ]
     }
@@ -73,31 +73,31 @@ def request_shapes(messages: list[str]) -> dict[str, Shape]:
             request("encode", {"type": {"const": name}, "channel": uint(0, U32), "fields": ref(f"fields.{name}")})
             for name in messages
         ],
-        "description": "one frame in the one encoding that it has (B-1); optional fields that are not given are absent",
+        "description": "one frame in its unique encoding (B-1); optional fields that are not given are absent",
     }
     compute = {
         "type": "object",
         "oneOf": [request("compute", {"function": {"const": name}, "input": ref(f"in.{name}")}) for name in FUNCTIONS],
-        "description": "a pure function; nothing is remembered from one request to the next",
+        "description": "a pure function; no state is kept between requests",
     }
     start = request(
         "start",
         {
             "roles": {"type": "array", "items": choice(*ROLES), "minItems": 1, "uniqueItems": True},
             "listen": {"type": "boolean", "description": "accept connections on a free port of 127.0.0.1"},
-            "peers": array(text("host:port"), "to be dialed, and dialed again when lost"),
+            "peers": array(text("host:port"), "addresses to dial, and to redial when the link is lost"),
             "identity": record(
                 {
                     "certificate": text("the node's certificate, PEM"),
                     "key": text("its private key, PKCS #8 PEM, not encrypted"),
-                    "authority": text("the cluster's authority, PEM"),
+                    "authority": text("the certificate of the cluster's authority, PEM"),
                 }
             ),
             "config": ref("config"),
         },
-        about="run a live node until stop, reset or the end of input (rungs 3 and 4); answer when it listens",
+        about="run a live node until stop, reset or the end of input (rungs 3 and 4); respond once it listens",
     )
-    guest = {"node": text("as start named it; it leads"), "key": text("of a guest (G-1)")}
+    guest = {"node": text("a leader's name, as returned by start"), "key": text("a guest's key (G-1)")}
     return {
         "request.describe": request("describe"),
         "request.decode": decode,
@@ -107,15 +107,15 @@ def request_shapes(messages: list[str]) -> dict[str, Shape]:
         "request.start": start,
         "request.stop": request(
             "stop",
-            {"node": text("as start named it")},
+            {"node": text("the name returned by start")},
             {
                 "wait_ms": uint(0, 60000)
-                | {"description": "how long a client's open sessions may still take; default 0"}
+                | {"description": "milliseconds to wait for a client's open sessions; default 0"}
             },
         ),
-        "request.reset": request("reset", about="stop every node and forget everything"),
-        "request.welcome": request("welcome", guest, about="the node knows the key from now on; error: it is full"),
-        "request.put_out": request("put_out", guest, about="the node withdraws the key; comes with welcome"),
+        "request.reset": request("reset", about="stop every node and discard all state"),
+        "request.welcome": request("welcome", guest, about="authorize a guest's key; an error means the node is full"),
+        "request.put_out": request("put_out", guest, about="revoke a guest's key; required if welcome is supported"),
     }
 
 
@@ -135,7 +135,7 @@ def ok_shapes(messages: list[str]) -> dict[str, Shape]:
                 "name": text("of the implementation"),
                 "version": text(),
                 "spec": {"const": 1},
-                "roles": array(choice(*ROLES), "what start can run"),
+                "roles": array(choice(*ROLES), "the roles that start can run"),
                 "supports": array(
                     choice("decode", "encode", "replay", "start", "welcome", *FUNCTIONS),
                     "verbs and functions of compute that are implemented",
@@ -156,7 +156,7 @@ def ok_shapes(messages: list[str]) -> dict[str, Shape]:
         "ok.start": record(
             {"node": text("a name for stop")}, {"address": text("host:port; if it listens"), "node_id": hexadecimal(32)}
         ),
-        "ok.stop": record({}, {"sessions": array(ref("outcome"), "of a client: how they went")}),
+        "ok.stop": record({}, {"sessions": array(ref("outcome"), "for a client: the outcome of each session")}),
         "ok.reset": record({}),
         "ok.welcome": record({}),
         "ok.put_out": record({}),
@@ -197,11 +197,11 @@ def definitions(messages: list[str]) -> dict[str, Shape]:
     refusal = record(
         {"layer": choice(*LAYERS, about="; ".join(f"{name}: {about}" for name, about in LAYERS.items()))},
         {
-            "code": choice(*ERROR_CODES, about="error code (20.11); there with frame, cbor, message, session"),
-            "clause": text("for people: not compared"),
-            "text": text("for people: not compared"),
+            "code": choice(*ERROR_CODES, about="error code (20.11); present for frame, cbor, message, session"),
+            "clause": text("informational; not compared"),
+            "text": text("informational; not compared"),
         },
-        "the testee refuses what it was given",
+        "the implementation refuses the input",
     )
     session = {
         "prompt": {"type": "array", "items": uint(0, (1 << 24) - 1), "minItems": 1},
@@ -218,21 +218,21 @@ def definitions(messages: list[str]) -> dict[str, Shape]:
     config = record(
         {},
         {
-            "target": text("canonical TM-1 name: what a verifier holds, what a client asks for"),
-            "draft": text("canonical TM-1 name: what a drafter drafts with"),
+            "target": text("canonical TM-1 name of the model that a verifier serves or a client requests"),
+            "draft": text("canonical TM-1 name of a drafter's model"),
             "max_context": uint(1, U32),
             "max_nodes": uint(0, 255),
             "heartbeat_ms": uint(50, 600000),
             "group_size": uint(1, 9),
-            "store": text("a directory of its own for a voter, kept over restarts"),
-            "session": record({}, session, "what a client opens, on every link whose peer has the role leader"),
+            "store": text("a voter's private directory, preserved across restarts"),
+            "session": record({}, session, "the session that a client opens on every link to a leader"),
         },
         "everything is optional; what is left out is the implementation's choice",
     )
     outcome = record(
         {"session": hexadecimal(16), "tokens": array(uint(0, (1 << 24) - 1), "the stream, without the prompt")},
         {
-            "finish": uint(0, 65535) | {"description": "of END; there only when the stream is complete (E-4)"},
+            "finish": uint(0, 65535) | {"description": "from END; present only if the stream is complete (E-4)"},
             "error": text("name of the error code that the peer sent, or that the client sent; CONNECTION_LOST"),
         },
     )

@@ -1,1 +1,1 @@
-"""What it takes to reach a testee: its process, the commands of its people, addresses, certificates. No cases here."""
+"""Access to the implementation under test: its process, operator commands, addresses and certificates."""

@@ -1,4 +1,4 @@
-"""Checks of a testee's answers to `start` and `stop`, so that a malformed one fails the testee and not the suite."""
+"""Validates responses to `start` and `stop`, so that a malformed one fails the case instead of crashing the suite."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def outcomes_of(answer: dict[str, Any]) -> list[dict[str, Any]]:
     """Return a client's sessions from the `ok` of `stop`. Raises Failed."""
     outcomes = answer.get("sessions")
     if not isinstance(outcomes, list) or not all(map(_is_outcome, outcomes)):
-        raise Failed(DOOR, "stop of a client says how its sessions went", "`sessions` as a list of outcomes", answer)
+        raise Failed(DOOR, "stop of a client must report its sessions", "`sessions` as a list of outcomes", answer)
     return outcomes
 
 

@@ -1,4 +1,4 @@
-"""A command as the people of a cluster type it: started, listened to, ended with all that it started."""
+"""Runs an operator's command, such as `--join-command`: starts it, reads its output and ends its process tree."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from conformance.verdict import DOOR, Failed
 from dsdpsystem._processes import APART, kill_all, split, terminate_all
 
 START_SECONDS = 20.0
-"""For the first word of a command: interpreters and compilers take their time."""
+"""Seconds to wait for a command's first output. Interpreters and compilers can be slow to start."""
 END_SECONDS = 2.0
-"""Between asking a command to end and ending it."""
+"""Seconds between asking a command to terminate and killing it."""
 TOKEN = re.compile(r"dsdp-join-1-[a-z2-7]+(?:-[a-z2-7]+)*", re.IGNORECASE)
 KEPT_LINES = 200
 SHOWN_LINES = 6
@@ -25,7 +25,7 @@ MAX_LINE = 1 << 16
 
 
 class Running:
-    """A command that was started: what it has said, in both of its outputs, and how it ended."""
+    """A started command, with its combined stdout and stderr and its exit status."""
 
     def __init__(self, name: str, trial: Trial, process: trio.Process) -> None:
         self.name = name
@@ -33,12 +33,12 @@ class Running:
         self.process = process
         self.lines: deque[str] = deque(maxlen=KEPT_LINES)
         self.token = ""
-        """the first token that it printed"""
+        """The first join token that the command printed."""
         self._silent = False
         self._news = trio.Event()
 
     async def read(self) -> None:
-        """To the end of its output; runs beside the case."""
+        """Read the command's output until it ends. Runs concurrently with the case."""
         assert self.process.stdout is not None
         rest = b""
         async for data in self.process.stdout:
@@ -56,7 +56,7 @@ class Running:
             return
         if found := TOKEN.search(text):
             self.token = self.token or found[0]
-            # A token is a secret for as long as it is good, and reports are passed around.
+            # A token is secret while it is valid, and reports get shared.
             text = TOKEN.sub("(a token)", text)
         self.lines.append(text)
         self.trial.wire.event(self.name, text[:400])
@@ -67,7 +67,7 @@ class Running:
         self._news = trio.Event()
 
     async def printed_token(self) -> str:
-        """The token. Raises Failed where none comes."""
+        """Wait for the command to print a join token, and return it. Raise Failed if it prints none."""
         with trio.move_on_after(self.trial.seconds(START_SECONDS)):
             while not self.token and not self._silent:
                 await self._news.wait()
@@ -76,20 +76,20 @@ class Running:
         raise self.broken("printed no token", "a line that contains dsdp-join-1-...", timed=not self._silent)
 
     async def status(self, seconds: float = START_SECONDS) -> int | None:
-        """Its exit status, of a signal below 0; None: it still runs."""
+        """Wait for the exit status (negative for a signal). Return None if the command is still running."""
         with trio.move_on_after(self.trial.seconds(seconds)):
             return await self.process.wait()
         return None
 
     def broken(self, said: str, wanted: str, *, timed: bool = False) -> Failed:
-        """The command did not keep to the rules of this door."""
+        """Return a failure, with the last output lines, for a command that violated the suite's interface."""
         for line in list(self.lines)[-SHOWN_LINES:]:
-            self.trial.note(f"{self.name} said: {line}")
+            self.trial.note(f"{self.name} printed: {line}")
         got = "\n".join(list(self.lines)[-SHOWN_LINES:]) or "nothing"
         return Failed(DOOR, f"--{self.name} {said}", wanted, got, timed=timed)
 
     async def end(self) -> None:
-        """With whatever it started."""
+        """Terminate the command and every process that it started."""
         terminate_all(self.process.pid)
         with trio.move_on_after(END_SECONDS):
             await self.process.wait()
@@ -99,9 +99,9 @@ class Running:
 
 @asynccontextmanager
 async def running(name: str, words: list[str], trial: Trial) -> AsyncIterator[Running]:
-    """The command for as long as the block lasts. Raises Failed where it cannot be started.
+    """Run the command for the duration of the block. Raise Failed if it cannot be started.
 
-    :param name: of the option, for findings.
+    :param name: the name of the command-line option, for failure messages.
     """
     try:
         process = await trio.lowlevel.open_process(
@@ -123,7 +123,7 @@ async def running(name: str, words: list[str], trial: Trial) -> AsyncIterator[Ru
 
 
 def filled(command: str, **values: str) -> list[str]:
-    """The words of a command as a shell would split it, `{name}` replaced in each."""
+    """Split a command as a shell would, and substitute each `{name}` placeholder."""
     words = split(command)
     for name, value in values.items():
         words = [word.replace(f"{{{name}}}", value) for word in words]

@@ -1,4 +1,4 @@
-"""Where a node of the testee listens, and TLS connections to it, each time as another neighbour."""
+"""Parses the address of a node under test, and opens TCP and TLS connections to it under any peer identity."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ ALERT = "ALERT"
 
 
 class AddressError(DsdpError):
-    """Text that is no address; says what to write instead."""
+    """The text is not a valid address. The message gives the expected format."""
 
 
 class Unreachable(DsdpError, Gone):
-    """Nobody answers where the testee should be: no further case can be run."""
+    """The node under test does not respond at its address, so no further case can run."""
 
     def __init__(self, text: str, *, timed: bool = False) -> None:
         Gone.__init__(self, text, timed=timed)
 
 
 class Refused(DsdpError):
-    """The TLS handshake did not come about.
+    """The TLS handshake failed.
 
-    :param alert: the name of the alert that the other side sent; empty: it hung up without one.
+    :param alert: the name of the alert that the peer sent, or "" if it disconnected without one.
     """
 
     def __init__(self, text: str, alert: str = "") -> None:
@@ -44,7 +44,7 @@ class Refused(DsdpError):
 
 @dataclass(frozen=True)
 class Dial:
-    """Where the testee is."""
+    """The address of a node under test, and the certificate authority of its cluster."""
 
     host: str
     port: int
@@ -52,7 +52,7 @@ class Dial:
 
     @classmethod
     def at(cls, address: str, authority: Authority) -> Dial:
-        """From HOST:PORT or [IPV6]:PORT. Raises :class:`AddressError`."""
+        """Parse HOST:PORT or [IPV6]:PORT. Raises :class:`AddressError`."""
         return cls(*parse_address(address), authority)
 
     @property
@@ -60,7 +60,7 @@ class Dial:
         return written(self.host, self.port)
 
     async def tcp(self, seconds: float = CONNECT_SECONDS) -> trio.SocketStream:
-        """Tries again until ``seconds`` are over: a testee may be started anew by its operator. Raises
+        """Connect, retrying for up to ``seconds`` because an operator may be restarting the node. Raises
         :class:`Unreachable`."""
         reason = ""
         with trio.move_on_after(seconds):
@@ -70,7 +70,7 @@ class Dial:
                 except OSError as error:
                     reason = next(map(_reason, leaves(error.__cause__ or error)))
                     if isinstance(error, socket.gaierror):
-                        raise Unreachable(f"{self.host!r} is no host: {reason}") from error
+                        raise Unreachable(f"cannot resolve {self.host!r}: {reason}") from error
                 await trio.sleep(RETRY_SECONDS)
         said = f"nothing answers at {self.address} for {seconds:g} s: {reason or 'no answer'}"
         raise Unreachable(said, timed=not reason)
@@ -84,7 +84,7 @@ class Dial:
         show: bool = True,
         version: ssl.TLSVersion | None = None,
     ) -> trio.SSLStream[trio.SocketStream]:
-        """A connection as ``identity``, its handshake done as far as a dialer can tell (clause T-8).
+        """Connect as ``identity`` and complete the TLS handshake, as far as a dialer can tell (clause T-8).
 
         Raises :class:`Unreachable`, :class:`Refused`.
         """
@@ -113,7 +113,7 @@ def _reason(error: BaseException) -> str:
 
 
 def why(error: BaseException) -> tuple[str, str]:
-    """(text, alert) of a fault of a TLS stream; the alert is empty where none came."""
+    """Return (description, alert) for a TLS stream error. The alert is "" if none was received."""
     cause = error.__cause__ if isinstance(error, trio.BrokenResourceError) and error.__cause__ else error
     reason = getattr(cause, "reason", None) or ""
     if isinstance(cause, ssl.SSLError) and ALERT in reason:
@@ -122,12 +122,12 @@ def why(error: BaseException) -> tuple[str, str]:
 
 
 def written(host: str, port: int) -> str:
-    """HOST:PORT, or [IPV6]:PORT."""
+    """Format an address as HOST:PORT or [IPV6]:PORT."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def parse_address(text: str) -> tuple[str, int]:
-    """(host, port). Raises :class:`AddressError`."""
+    """Return (host, port). Raises :class:`AddressError`."""
     host, colon, port = text.rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
@@ -138,5 +138,5 @@ def parse_address(text: str) -> tuple[str, int]:
     elif ":" in host:
         host = ""
     if not colon or not host or not port.isdecimal() or not 0 < int(port) < 65536:
-        raise AddressError(f"{text!r} is no address; write HOST:PORT, or [ADDRESS]:PORT for IPv6")
+        raise AddressError(f"{text!r} is not an address; write HOST:PORT, or [ADDRESS]:PORT for IPv6")
     return host, int(port)

@@ -1,4 +1,4 @@
-"""The verbs of a testee behind the exec door, asked one at a time (`verbs.schema.json`, IMPLEMENTERS.md)."""
+"""Sends requests, one at a time, to an implementation run with `--exec` (`verbs.schema.json`, IMPLEMENTERS.md)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from conformance.verdict import DOOR, Failed, Unsupported
 
 
 class ExecTestee:
-    """What a case of rung 1 or 2 is given."""
+    """The handle through which a level 1 or 2 case calls the implementation under test."""
 
     def __init__(self, process: Process, trial: Trial, seconds: float = STEP_SECONDS) -> None:
         self.process = process
@@ -18,14 +18,14 @@ class ExecTestee:
         self._seconds = seconds
 
     def ask(self, verb: str, **parameters: Any) -> Answer:
-        """One request. The answer has ``ok`` or ``refusal``.
+        """Send one request and return the response, which has ``ok`` or ``refusal``.
 
-        Raises Failed when the testee ended, kept silent or broke the rules of the door; Unsupported when it says so.
+        Raises Failed if the program exits, times out or violates the interface, and Unsupported if it responds so.
         """
         starts, fresh = self.process.starts, not self.process.running
         try:
             if fresh and self.trial.again:
-                # Its silence has ended it. The long wait is for its start, and not for the answer that it owes.
+                # A timeout killed the process. Allow the long timeout for its restart only, not for the request.
                 self.process.ask({"verb": "describe"}, self.seconds(fresh))
                 fresh = False
             answer = self.process.ask({"verb": verb, **parameters}, self.seconds(fresh), self.trial.wire)
@@ -34,26 +34,26 @@ class ExecTestee:
                 self.trial.note(f"stderr: {line}")
             raise Failed(DOOR, str(error), "an answer", "none", timed=isinstance(error, DoorSilent)) from error
         if self.process.starts > starts and starts:
-            self.trial.note("the testee was started anew")
+            self.trial.note("the implementation was restarted")
         if answer.unsupported is not None:
             raise Unsupported(answer.unsupported or f"{verb}: no reason given")
         if answer.refusal is not None and answer.refusal.layer == "internal":
             for line in list(self.process.stderr)[-SHOWN_STDERR:]:
                 self.trial.note(f"stderr: {line}")
-            raise Failed(DOOR, f"{verb}: the testee failed: {answer.refusal.text}", "an answer", str(answer.refusal))
+            raise Failed(DOOR, f"{verb}: internal error: {answer.refusal.text}", "an answer", str(answer.refusal))
         return answer
 
     def allow(self, seconds: float) -> None:
-        """Wait at least this long for each further answer of this case, before patience."""
+        """Raise the response timeout for the rest of this case to at least ``seconds``, before `--patience`."""
         self._seconds = max(self._seconds, seconds)
 
     def seconds(self, fresh: bool = False) -> float:
-        """How long an answer may take."""
+        """Return the response timeout in seconds. It is longer for a ``fresh`` process that has yet to start."""
         return self.trial.seconds(max(self._seconds, START_SECONDS) if fresh else self._seconds)
 
     def happy_path(self) -> None:
-        """Raises Failed unless a PING is still decoded."""
+        """Raise Failed unless the implementation still decodes a valid PING."""
         answer = self.ask("decode", layer="message", bytes="0000030600000000a10107")
         wanted = {"message": {"type": "PING", "channel": 0, "fields": {"sequence": 7}}}
         if answer.ok != wanted:
-            raise Failed("E-3", "after a refusal a good message is not decoded any more", wanted, answer)
+            raise Failed("E-3", "a valid message is no longer decoded after a refusal", wanted, answer)

@@ -158,7 +158,7 @@ class Authority:
             key = serialization.load_pem_private_key(key_path.read_bytes(), None)
             certificate = x509.load_pem_x509_certificate(certificate_path.read_bytes())
         except (OSError, ValueError) as error:
-            advice = f"make one with: dsdp-conformance issue {directory}"
+            advice = f"create one with: dsdp-conformance issue {directory}"
             raise PkiError(f"no authority in {directory} ({error}); {advice}") from error
         if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != certificate.public_key():
             raise PkiError(f"{key_path} is not the key of {certificate_path}")

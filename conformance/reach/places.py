@@ -1,4 +1,4 @@
-"""Addresses of this machine that the suite listens on now and then, for testees that dial."""
+"""Reserves local addresses on which the suite listens during cases where the node under test dials."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ Address = tuple[str, int]
 
 @contextmanager
 def free_places(count: int) -> Iterator[tuple[Address, ...]]:
-    """Addresses at which nobody listens, and on Linux nobody else will until the block ends.
+    """Yield ``count`` free loopback addresses. On Linux they stay reserved until the block ends.
 
-    A socket that is bound there keeps its port from others, and lets one that allows reuse listen. Elsewhere it
-    would be in the way.
+    On Linux a bound socket reserves its port, yet lets a socket with SO_REUSEADDR listen there. On other systems it
+    would block the listener, so it is closed.
     """
     with contextlib.ExitStack() as stack:
         sockets = [stack.enter_context(socket.socket()) for _ in range(count)]

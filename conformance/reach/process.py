@@ -100,7 +100,7 @@ class Process:
                 wire.answered(answer)
             try:
                 if answer is None:
-                    raise DoorBroken(f"the testee ended{self._how()} instead of answering {request.get('verb')}")
+                    raise DoorBroken(f"the program exited{self._how()} instead of answering {request.get('verb')}")
                 return read_answer(answer, self._number)
             except DoorBroken:
                 self._end()
@@ -190,23 +190,23 @@ def read_answer(line: bytes, number: int) -> Answer:
     try:
         answer = json.loads(line)
     except ValueError:
-        raise DoorBroken(f"a line that is no JSON: {_words(line)}") from None
+        raise DoorBroken(f"an output line is not JSON: {_words(line)}") from None
     if not line.endswith(b"\n"):
-        raise DoorBroken("a line without an end")
+        raise DoorBroken("an output line does not end with a line feed")
     if not isinstance(answer, dict) or type(answer.get("id")) is not int:
-        raise DoorBroken(f"an answer is an object with an integer `id`, not {_words(line)}")
+        raise DoorBroken(f"a response must be an object with an integer `id`, not {_words(line)}")
     if answer["id"] != number:
-        raise DoorBroken(f"an answer to request {answer['id']}, asked was {number}: answers come in order, one each")
+        raise DoorBroken(f"got a response to request {answer['id']}, expected {number}: respond once each, in order")
     given = [key for key in ("ok", "error", "unsupported") if key in answer]
     if len(given) != 1 or len(answer) != 2:
-        raise DoorBroken(f"an answer has `id` and exactly one of ok, error, unsupported, not {sorted(answer)}")
+        raise DoorBroken(f"a response needs `id` and exactly one of ok, error, unsupported, not {sorted(answer)}")
     body = answer[given[0]]
     if given[0] == "unsupported":
         return Answer(unsupported=str(body))
     if not isinstance(body, dict):
-        raise DoorBroken(f"`{given[0]}` is an object, not {str(body)[:100]}")
+        raise DoorBroken(f"`{given[0]}` must be an object, not {str(body)[:100]}")
     if given[0] == "ok":
         return Answer(ok=body)
     if not isinstance(body.get("layer"), str):
-        raise DoorBroken(f"an error names its `layer`: {str(body)[:200]}")
+        raise DoorBroken(f"an error must have a `layer`: {str(body)[:200]}")
     return Answer(refusal=Refusal(*(str(body.get(key, "")) for key in ("layer", "code", "clause", "text"))))

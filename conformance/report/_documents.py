@@ -1,8 +1,8 @@
-"""What a run says of each document of the specification, and of its requirements (SPEC.md, 2.4).
+"""Summarizes a run by specification document (the core and each extension) and by requirement (SPEC.md, 2.4).
 
-Only the cases for the testee's roles count. A feature that the testee does not announce does not bind it, so a document
-can be passed without one. A function of the exec door that it lacks leaves a part of the document unasked, so that the
-document is partial at best.
+Only cases for the implementation's roles count. It is not bound by a feature that it does not announce, so a document
+can pass without that feature. A missing `--exec` function leaves part of a document untested, so that document is
+partial at best.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ SHOWN_GAPS = 3
 
 @cache
 def holders() -> dict[str, tuple[str, ...]]:
-    """Ids of the cases that hold each requirement that has any, also by way of one that is the same."""
+    """Return the ids of the cases that test each covered requirement, directly or through an equivalent one."""
     found = requirements()
     held = {
         name: tuple(case for one in (name, *each.same) if one in found for case in found[one].cases)
@@ -44,12 +44,12 @@ def documents(
     *,
     votes: bool = False,
 ) -> list[Document]:
-    """One for each document that the suite has cases of.
+    """Return a summary for each document that the suite has cases for.
 
-    :param suite: all cases there are.
-    :param roles: under test; none: the testee has no node, and all vectors count.
-    :param holders: ids of cases by requirement.
-    :param votes: the testee has a voter, under test or not. Only then has its leader `quorum` (clause Q-3).
+    :param suite: all cases of the suite.
+    :param roles: the roles under test. If empty, the implementation has no live node and all vectors count.
+    :param holders: case ids by requirement.
+    :param votes: whether it has the voter role, tested or not. Only then does its leader support `quorum` (clause Q-3).
     """
     cases = {case.id: case for case in (*suite, *(result.case for result in results))}.values()
     there = {case.document for case in cases}
@@ -76,7 +76,7 @@ def _document(
     cases = [case for case in mine if case.document == name]
     here = [found[case.id] for case in cases if case.id in found]
     verdicts = [result.outcome.verdict for result in here]
-    # A clause is broken in whichever case that shows.
+    # A violated clause counts against its document, whichever case found the violation.
     breaking = [result for result in found.values() if result.outcome.verdict is Verdict.FAIL and _breaks(result, name)]
     elsewhere = sum(result.case.document != name for result in breaking)
     gaps = _gaps(name, cases, here, roles)
@@ -95,12 +95,12 @@ def _document(
     held = _held(name, {case.id for case in mine}, found, holders)
     parts = [f"{sum(verdict in GOOD for verdict in verdicts)} of {len(cases)} cases passed"]
     parts += [f"{sum(held)} of {len(held)} requirements held"] * bool(held)
-    parts += [f"broken in {elsewhere} of the other documents' cases"] * bool(elsewhere)
+    parts += [f"violated in {elsewhere} of the other documents' cases"] * bool(elsewhere)
     if features := _without(here):
         parts.append(f"without {', '.join(features)}")
     parts += gaps[:SHOWN_GAPS] + [f"{len(gaps) - SHOWN_GAPS} more gaps"] * (len(gaps) > SHOWN_GAPS)
     if state in (BadgeState.UNSUPPORTED, BadgeState.NOT_RUN):
-        held, parts = [], ["not asked for" if state is BadgeState.NOT_RUN else "the testee does not offer it"]
+        held, parts = [], ["not selected" if state is BadgeState.NOT_RUN else "not offered by the implementation"]
     return Document(name, state, "; ".join(parts), counts(verdicts), len(here), len(cases), len(held), sum(held))
 
 
@@ -110,7 +110,7 @@ def _breaks(result: Result, name: str) -> bool:
 
 
 def _offered(name: str, cases: Sequence[Case], found: Mapping[str, Result], votes: bool) -> bool:
-    """Whether the testee may have an extension: a node without it passes its vectors and some of its refusals too."""
+    """Return whether the implementation may support a document. Nodes without an extension pass some of its cases."""
     if name in (CORE, ADVICE):
         return True
     telling = [
@@ -128,7 +128,7 @@ def _offered(name: str, cases: Sequence[Case], found: Mapping[str, Result], vote
 
 
 def _gap(result: Result) -> bool:
-    """Whether a case says nothing although what it asks binds the testee."""
+    """Return whether a case produced no result although its rules apply to the implementation."""
     case, verdict = result.case, result.outcome.verdict
     if verdict is Verdict.UNSUPPORTED:
         return case.rung < Rung.LIVE or bool(case.joining) or case.id in FIRST.values()
@@ -136,14 +136,14 @@ def _gap(result: Result) -> bool:
 
 
 def _gaps(name: str, cases: Sequence[Case], here: Sequence[Result], roles: Collection[Role]) -> list[str]:
-    """Why the run does not show all of a document."""
-    gaps = [f"{len(cases) - len(here)} not asked for"] * (len(here) < len(cases))
+    """Return the reasons that the run does not cover the whole document."""
+    gaps = [f"{len(cases) - len(here)} not selected"] * (len(here) < len(cases))
     gaps += ["no role was tested"] * (name == CORE and not roles)
     return gaps + list(dict.fromkeys(result.outcome.reason for result in here if _gap(result)))
 
 
 def _without(here: Sequence[Result]) -> list[str]:
-    """Features that no case could try: at all, or in one role while another role has them."""
+    """Return the features that no case could exercise, either at all or in one particular role."""
     cases = [(result.case, result.outcome.verdict.ran) for result in here if not _gap(result)]
     needs = [(need, case.role, ran) for case, ran in cases for need in case.needs if need.isupper()]
     tried = {(need, role) for need, role, ran in needs if ran}
@@ -155,7 +155,7 @@ def _without(here: Sequence[Result]) -> list[str]:
 def _held(
     name: str, mine: Collection[str], found: Mapping[str, Result], holders: Mapping[str, Sequence[str]]
 ) -> list[bool]:
-    """For each requirement of a document that has cases which apply to the testee, whether all of them passed."""
+    """Return, for each of a document's requirements with applicable cases, whether all of those cases passed."""
     held = []
     for requirement, ids in holders.items():
         if known()[requirement.rpartition(".")[0]].document == name:

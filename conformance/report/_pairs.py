@@ -1,4 +1,4 @@
-"""Which pairs of conditions the pairwise scenarios of a run reached."""
+"""Computes the pairwise coverage of a run: which pairs of conditions its `pairs/*` cases reached."""
 
 from __future__ import annotations
 

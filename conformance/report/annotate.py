@@ -100,7 +100,7 @@ def rows(log: Iterable[WireEntry]) -> list[Row]:
         if entry.door:
             frames += _json_line(data)
         elif data and stream in lost:
-            rest = "not taken apart: bytes before were cut from the log"
+            rest = "not decoded: earlier bytes were truncated from the log"
         elif data:
             buffer = buffers.setdefault(stream, bytearray())
             fresh = not buffer
@@ -145,7 +145,7 @@ def _rest(buffer: bytes) -> str:
 
 def _cut_frame(buffer: bytes) -> Decoded:
     head = _header(buffer[:FRAME_HEADER_BYTES]) if len(buffer) >= FRAME_HEADER_BYTES else []
-    tail = Part(shown_hex(buffer[FRAME_HEADER_BYTES:]), "payload", "cut off in the log")
+    tail = Part(shown_hex(buffer[FRAME_HEADER_BYTES:]), "payload", "truncated in the log")
     title = f"{_name(buffer[3])} on channel {int.from_bytes(buffer[4:8], 'big')}" if head else "part of a frame"
     return Decoded(title, [*head, tail])
 
@@ -158,11 +158,11 @@ def frame(data: bytes) -> Decoded:
     try:
         item, end = items(payload)
     except ValueError as error:
-        parts.append(Part(shown_hex(payload), "payload", f"no CBOR item: {error}", 0, ("B-1",)))
+        parts.append(Part(shown_hex(payload), "payload", f"not a CBOR item: {error}", 0, ("B-1",)))
     else:
         parts += _record(payload, item, cls, 0)
         if end < len(payload):
-            parts.append(Part(shown_hex(payload[end:]), "", f"{len(payload) - end} bytes behind the item", 0, ("B-6",)))
+            parts.append(Part(shown_hex(payload[end:]), "", f"{len(payload) - end} bytes after the item", 0, ("B-6",)))
     fault = fault_clause = ""
     try:
         decode_message(Frame(kind, channel, payload))
@@ -243,7 +243,7 @@ def _entry(payload: bytes, key: Item, value: Item, field: Field | None, cls: typ
 
 def _parity(key: Item) -> str:
     if key.kind != "uint" or not isinstance(key.value, int):
-        return ", and no key that a map may have"
+        return ", and not a valid map key"
     return ", odd: to be ignored" if key.value % 2 else ", even: to be refused"
 
 
@@ -275,9 +275,9 @@ def _json_line(data: bytes) -> list[Decoded]:
         value = json.loads(data)
     except (UnicodeDecodeError, ValueError) as error:
         text = data.decode("utf-8", "replace")
-        return [Decoded("a line that is no JSON", [Part("", "line", text[:2000])], (), str(error), is_json=True)]
+        return [Decoded("a line that is not JSON", [Part("", "line", text[:2000])], (), str(error), is_json=True)]
     if not isinstance(value, dict):
-        return [Decoded("a JSON line that is no object", [Part("", "line", repr(value)[:2000])], is_json=True)]
+        return [Decoded("a JSON line that is not an object", [Part("", "line", repr(value)[:2000])], is_json=True)]
     title = str(value.get("verb") or next((key for key in ("ok", "error", "unsupported") if key in value), "line"))
     parts = [Part("", key, _json_text(inner)) for key, inner in value.items()]
     said = [f"{key} {_shortened(_json_text(inner), 60)}" for key, inner in value.items() if key not in ("id", "verb")]
@@ -307,11 +307,11 @@ def _item(data: bytes) -> Decoded:
     try:
         item, end = items(data)
     except ValueError as error:
-        parts = [Part(shown_hex(data), "item", f"no CBOR item: {error}", 0, ("B-1",))]
+        parts = [Part(shown_hex(data), "item", f"not a CBOR item: {error}", 0, ("B-1",))]
     else:
         parts = [Part(shown_hex(data[:end]), "item", item.text(), 0, ("B-1",))]
         if end < len(data):
-            parts.append(Part(shown_hex(data[end:]), "", f"{len(data) - end} bytes behind the item", 0, ("B-6",)))
+            parts.append(Part(shown_hex(data[end:]), "", f"{len(data) - end} bytes after the item", 0, ("B-6",)))
     error = explain(data)
     return Decoded("CBOR", parts, (), error.text if error else "", error.clause if error else "")
 

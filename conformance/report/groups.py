@@ -1,4 +1,4 @@
-"""Cases that went the same way, told once: equal failures, and equal reasons for which nothing was judged."""
+"""Groups cases with the same failure, or the same reason for being skipped, so that reports show each once."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from conformance.report.model import CaseReport
 from conformance.verdict import Verdict
 
 VALUES = re.compile(r"\b[0-9a-f]{8,}\b|\d+(\.\d+)?")
-"""What differs from case to case though the fault is one: bytes and numbers."""
+"""Hex strings and numbers, which vary between cases that fail for the same reason."""
 
 
 @dataclass(frozen=True)
 class Group:
-    """At least one case; all have one verdict."""
+    """One or more cases with the same verdict."""
 
     cases: Sequence[CaseReport]
 
@@ -29,19 +29,19 @@ class Group:
         return self.first.verdict
 
     def names(self, most: int) -> str:
-        """Ids, of which so many are written out."""
+        """Return the first ``most`` case ids, followed by a count of the rest."""
         more = len(self.cases) - most
         shown = ", ".join(case.id for case in self.cases[:most])
         return f"{shown} and {more} more" if more > 0 else shown
 
 
 def alike(cases: Iterable[CaseReport]) -> list[Group]:
-    """Cases that went wrong in the same way, whatever the values were; in the order of the first of each."""
+    """Group cases that failed in the same way, ignoring specific values, in order of first occurrence."""
     return _grouped(cases, _fault)
 
 
 def unjudged(cases: Iterable[CaseReport]) -> list[Group]:
-    """Cases that say nothing about the testee, by their reason; the most first."""
+    """Group unsupported and skipped cases by reason, largest group first."""
     groups = _grouped((case for case in cases if case.verdict in (Verdict.UNSUPPORTED, Verdict.SKIP)), _reason)
     return sorted(groups, key=lambda group: -len(group.cases))
 
@@ -58,7 +58,7 @@ def _reason(case: CaseReport) -> str:
 
 
 def _fault(case: CaseReport) -> Any:
-    """Of what the testee said its first words count: behind a colon stands what is about this case alone."""
+    """Return the grouping key of a failure. Text after a colon in ``got`` is case-specific and is ignored."""
     if not case.findings or case.verdict in (Verdict.XFAIL, Verdict.XPASS, Verdict.ERROR):
         return _reason(case)
     return tuple(

@@ -27,15 +27,15 @@ TROUBLE = (Verdict.FAIL, Verdict.XPASS, Verdict.ERROR, Verdict.WARN, Verdict.INC
 """Verdicts whose cases are shown in detail, worst first."""
 MEANING = {
     Verdict.PASS: "conforms",
-    Verdict.FAIL: "breaks a MUST",
+    Verdict.FAIL: "violates a MUST",
     Verdict.WARN: "departs from a SHOULD",
-    Verdict.INFO: "nothing to judge, something to know",
+    Verdict.INFO: "informational only",
     Verdict.UNSUPPORTED: "declared as not offered",
     Verdict.SKIP: "not run",
-    Verdict.XFAIL: "goes wrong, as expected",
-    Verdict.XPASS: "passes, though expected to go wrong",
-    Verdict.INCONCLUSIVE: "too slow to judge",
-    Verdict.ERROR: "the suite went wrong",
+    Verdict.XFAIL: "fails, as expected",
+    Verdict.XPASS: "passes, but was expected to fail",
+    Verdict.INCONCLUSIVE: "no verdict, usually due to a timeout",
+    Verdict.ERROR: "internal error in the suite",
 }
 ROWS_AT_START, ROWS_AT_END = 40, 260
 """How much of a long wire log the page shows; all of it is in the JSON."""
@@ -115,7 +115,7 @@ def headline(report: Report) -> str:
     """One sentence that says how it went."""
     judged = sum(count for verdict, count in report.summary.items() if Verdict(verdict).ran)
     bad = [f"{report.summary[v]} {word}" for v, word in (
-        ("FAIL", "failed"), ("XPASS", "passed against expectation"), ("ERROR", "broke the suite"),
+        ("FAIL", "failed"), ("XPASS", "passed unexpectedly"), ("ERROR", "hit a suite error"),
         ("INCONCLUSIVE", "inconclusive"),
     ) if report.summary.get(v)]  # fmt: skip
     if report.run.interrupted:
@@ -124,8 +124,8 @@ def headline(report: Report) -> str:
         return f"{', '.join(bad)}; {judged} cases judged"
     known_failures = report.summary.get("XFAIL", 0)
     if known_failures:
-        return f"{judged} cases judged, nothing new went wrong, {known_failures} known failures"
-    return f"All {judged} judged cases are in order" if judged else "No case was judged"
+        return f"{judged} cases judged, no new failures, {known_failures} known failures"
+    return f"No failures in {judged} judged cases" if judged else "No case was judged"
 
 
 def _link(name: str, clauses: dict[str, Clause]) -> Markup | None:

@@ -69,7 +69,7 @@ def _read(data: bytes, at: int, depth: int) -> Item:
 def _head(data: bytes, at: int) -> tuple[int, int, int, int]:
     """Major type, additional information, argument, offset behind the head."""
     if at >= len(data):
-        raise ValueError(f"ends at byte {at}, where an item belongs")
+        raise ValueError(f"ends at byte {at}, where an item is expected")
     major, info = data[at] >> 5, data[at] & 31
     if 28 <= info <= 30:
         raise ValueError(f"reserved head {data[at]:#04x} at byte {at}")
@@ -97,7 +97,7 @@ def _string(data: bytes, item: Item, count: int | None, depth: int) -> None:
     else:
         item.end = item.inside + count
         if item.end > len(data):
-            raise ValueError(f"a string of {count} bytes at byte {item.start}, {len(data) - item.inside} are there")
+            raise ValueError(f"a string of {count} bytes at byte {item.start}, only {len(data) - item.inside} remain")
         raw = data[item.inside : item.end]
     item.value = raw if item.kind == "bytes" else raw.decode("utf-8", "backslashreplace")
 
@@ -118,5 +118,5 @@ def _container(data: bytes, item: Item, count: int | None, depth: int) -> None:
 
 def _is_break(data: bytes, at: int) -> bool:
     if at >= len(data):
-        raise ValueError(f"ends at byte {at}, where a break belongs")
+        raise ValueError(f"ends at byte {at}, where a break is expected")
     return data[at] == 0xFF

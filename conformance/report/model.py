@@ -214,7 +214,7 @@ class Report:
         """Raises ReportError for anything that is not a whole report of this format."""
         if not isinstance(value, dict) or value.get("format") != FORMAT:
             found = value.get("format", "none") if isinstance(value, dict) else type(value).__name__
-            raise ReportError(f"no report of format {FORMAT} (found: {found}); `dsdp-conformance run --json` makes one")
+            raise ReportError(f"no report of format {FORMAT} (found: {found}); use `dsdp-conformance run --json`")
         return built(cls, value, "report")
 
     @classmethod
@@ -225,7 +225,7 @@ class Report:
         except OSError as error:
             raise ReportError(f"{path}: {error.strerror}") from error
         except (UnicodeDecodeError, json.JSONDecodeError) as error:
-            raise ReportError(f"{path}: no JSON: {error}") from error
+            raise ReportError(f"{path}: invalid JSON: {error}") from error
         except ReportError as error:
             raise ReportError(f"{path}: {error}") from error
 
@@ -259,7 +259,7 @@ def badge(
         for verdict, word in (
             (Verdict.WARN, "with warnings"), (Verdict.UNSUPPORTED, "unsupported"), (Verdict.XFAIL, "failed as known"),
             (Verdict.XPASS, "passed unexpectedly"), (Verdict.INCONCLUSIVE, "inconclusive"), (Verdict.SKIP, "skipped"),
-            (Verdict.ERROR, "broke the suite"), (Verdict.FAIL, "failed"),
+            (Verdict.ERROR, "hit a suite error"), (Verdict.FAIL, "failed"),
         )
         if by[verdict]
     ]  # fmt: skip
@@ -277,11 +277,11 @@ def badge(
         state = BadgeState.PASSED if total >= available and not missing else BadgeState.PARTIAL
         details += [f"without {name}" for name in missing]
     if 0 < total < available:
-        details.append(f"{available - total} not asked for")
+        details.append(f"{available - total} not selected")
     text = (
         ", ".join([f"{good} of {total} passed", *details])
         if total
-        else f"none of {available} cases asked for"
+        else f"none of {available} cases selected"
         if available
         else "no cases"
     )
@@ -344,7 +344,7 @@ def built(kind: Any, value: Any, where: str) -> Any:
     if kind is float:
         _must(type(value) in (int, float), where, "a number")
         return float(value)
-    _must(type(value) is kind, where, {int: "an integer", str: "a text", bool: "true or false"}[kind])
+    _must(type(value) is kind, where, {int: "an integer", str: "a string", bool: "true or false"}[kind])
     return value
 
 
@@ -354,4 +354,4 @@ def _names(kind: Any) -> list[str]:
 
 def _must(holds: bool, where: str, what: str) -> None:
     if not holds:
-        raise ReportError(f"{where}: {what} belongs here")
+        raise ReportError(f"{where}: expected {what}")

@@ -133,17 +133,17 @@ def summary(report: Report, *, colour: bool) -> str:
             f"{painted(group.verdict.value, COLOURS[group.verdict], colour)} {group.names(SHOWN_NAMES)}"
             for group in brief
         ]
-        lines += [f"({len(brief)} more than are shown in detail; the reports have all)", ""]
+        lines += [f"({len(brief)} more than are shown in detail; see the report files)", ""]
     for group in loud[len(brief) :]:
         lines += [*detail(group, colour, report.held_by(group.first)), ""]
     if quiet := unjudged(report.cases):
         lines += ["not judged:", *(_reason(group, colour) for group in quiet[:SHOWN_REASONS])]
-        lines += [f"  ({len(quiet) - SHOWN_REASONS} more reasons; the reports have all)"] * (len(quiet) > SHOWN_REASONS)
+        lines += [f"  ({len(quiet) - SHOWN_REASONS} more reasons; see the report files)"] * (len(quiet) > SHOWN_REASONS)
         lines.append("")
     if again := [case for case in report.cases if case.again]:
-        lines.append("asked again, because the first try may have been a matter of time:")
+        lines.append("retried, because timing may have caused the first result:")
         lines += [_again(case, colour) for case in again[:SHOWN_REASONS]]
-        lines += [f"  ({len(again) - SHOWN_REASONS} more; the reports have all)"] * (len(again) > SHOWN_REASONS)
+        lines += [f"  ({len(again) - SHOWN_REASONS} more; see the report files)"] * (len(again) > SHOWN_REASONS)
         lines.append("")
     lines += [_badge(badge, colour) for badge in report.badges if badge.total]
     if documents := [each for each in report.documents if each.state is not BadgeState.NOT_RUN]:
@@ -205,7 +205,7 @@ def detail(group: Group, colour: bool, holds: Mapping[str, str]) -> list[str]:
     if not case.findings or case.verdict in (Verdict.XFAIL, Verdict.XPASS):
         lines.append(f"  {safe(case.reason)}")
     lines += [f"  requirement {name}: {safe(holds[name])}" for name in list(holds)[:SHOWN_NAMES]]
-    lines += [f"  requirements too: {', '.join(list(holds)[SHOWN_NAMES:])}"] * (len(holds) > SHOWN_NAMES)
+    lines += [f"  other requirements: {', '.join(list(holds)[SHOWN_NAMES:])}"] * (len(holds) > SHOWN_NAMES)
     lines += [f"  note: {safe(note)}" for note in case.notes]
     if case.trace:
         lines += [f"  {safe(line)}" for line in case.trace.rstrip().splitlines()[-6:]]

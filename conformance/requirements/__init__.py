@@ -1,16 +1,16 @@
-"""Requirements: the sentences of the specification that say MUST (SPEC.md, 2.2), and what holds each of them.
+"""Tracks test coverage per requirement, that is, per MUST sentence of the specification (SPEC.md, 2.2).
 
-A clause may ask for ten things, so a case that cites it proves little. The files in ``tables/`` name for each
-requirement of the core and of `quorum` the broken nodes that stand for it: one for each situation in which it holds.
-Each is a mutant that breaks this requirement alone, and ``dsdp-conformance selftest`` shows that its cases find it::
+A clause may require ten things, so a case that cites it proves little. For each requirement of the core and `quorum`,
+the files in ``tables/`` list one mutant per situation in which it applies. Each mutant violates only that requirement,
+and ``dsdp-conformance selftest`` shows that its cases detect it::
 
     ["C-5.1"]
-    quote = "whose node id is not the one"      # words of the sentence, so that a new one before it is noticed
+    quote = "whose node id is not the one"      # part of the sentence, so that renumbering is detected
     nodes = ["hello-any-node-id", "hello-own-node-id"]
-    excused."a situation" = "Why nobody can see it from outside."
+    excused."a situation" = "Why it is not externally observable."
 
-``excuse = "..."`` says that of the whole requirement. ``same = ["C-5.1"]`` is for one that no node can break without
-breaking those.
+``excuse = "..."`` exempts the whole requirement. ``same = ["C-5.1"]`` marks a requirement that no node can violate
+without also violating the listed ones.
 """
 
 from conformance.requirements._sentences import sentences

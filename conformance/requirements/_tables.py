@@ -1,4 +1,4 @@
-"""Reads the tables of requirements, and finds what is wrong with them."""
+"""Loads and validates the TOML tables that map each requirement to its mutants or to an exemption (`excuse`)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from conformance.mutants.table import MUTANTS
 from conformance.requirements._sentences import sentences
 
 HELD = (CORE, "quorum")
-"""The documents that are held requirement by requirement. The others are held clause by clause."""
+"""The documents whose coverage is tracked per requirement. The others are tracked per clause."""
 _KEYS = {"quote", "nodes", "excused", "excuse", "same"}
 _LEAST_WORDS = 5
 
@@ -24,7 +24,7 @@ Tables = Mapping[str, Mapping[str, Any]]
 
 @dataclass(frozen=True)
 class Situation:
-    """One way to break a requirement. It has a mutant and the cases that find it, or an excuse."""
+    """One way to violate a requirement. It has either a mutant and the cases that detect it, or an exemption."""
 
     name: str
     mutant: str = ""
@@ -34,7 +34,7 @@ class Situation:
 
 @dataclass(frozen=True)
 class Requirement:
-    """:param same: ids of requirements that a node breaks whenever it breaks this one."""
+    """One MUST sentence. ``same`` lists the requirements that are violated whenever this one is."""
 
     id: str
     clause: Clause
@@ -44,7 +44,7 @@ class Requirement:
 
     @property
     def cases(self) -> tuple[str, ...]:
-        """Ids of the cases that hold it."""
+        """Ids of the cases that test this requirement."""
         return tuple(dict.fromkeys(case for situation in self.situations for case in situation.cases))
 
     @property
@@ -54,7 +54,7 @@ class Requirement:
 
 @cache
 def tables() -> Tables:
-    """The entries of all files, by requirement. Raises ValueError for one that stands in two files."""
+    """Return the entries of all tables by requirement id. Raise ValueError if one appears in two files."""
     found: dict[str, Any] = {}
     for path in sorted(resources.files("conformance.requirements").joinpath("tables").iterdir(), key=str):
         entries = tomllib.loads(path.read_text("utf-8"))
@@ -66,12 +66,12 @@ def tables() -> Tables:
 
 @cache
 def requirements() -> dict[str, Requirement]:
-    """Those of the documents in :data:`HELD`, by id, in the order of the specification."""
+    """Return the requirements of the documents in :data:`HELD`, by id, in specification order."""
     return _requirements(known(), tables())
 
 
 def excused_clauses() -> dict[str, str]:
-    """The clauses of which every requirement is excused, each with the reasons."""
+    """Return the reasons for each clause whose requirements are all exempt from testing."""
     by_clause: dict[str, list[Requirement]] = {}
     for each in requirements().values():
         by_clause.setdefault(each.clause.id, []).append(each)
@@ -103,7 +103,7 @@ def _situations(entry: Mapping[str, Any]) -> Iterator[Situation]:
 
 
 def faults(clauses: Mapping[str, Clause], entries: Tables) -> list[str]:
-    """What is missing in these tables, or does not fit these clauses. Each line begins with a requirement's id."""
+    """Return the gaps in the tables and their mismatches with the clauses. Each line starts with a requirement id."""
     found = _requirements(clauses, entries)
     named = Counter(node for entry in entries.values() for node in entry.get("nodes", ()))
     lines = [f"{name}: the specification has no such requirement" for name in entries if name not in found]
@@ -111,7 +111,7 @@ def faults(clauses: Mapping[str, Clause], entries: Tables) -> list[str]:
         if name in entries:
             lines += [f"{name}: {fault}" for fault in _faults(each, entries[name], found, named)]
         if not each.covered:
-            lines.append(f"{name}: neither a broken node nor an excuse: {each.text}")
+            lines.append(f"{name}: neither a mutant nor an exemption: {each.text}")
     return lines
 
 
@@ -124,18 +124,18 @@ def _faults(
     if not quote or quote not in each.text:
         yield f"its quote is not in its sentence: {each.text}"
     elif sum(quote in text for text in sentences(each.clause).values()) > 1:
-        yield "its quote fits another sentence of the clause too"
+        yield "its quote also matches another sentence of the clause"
     for node in entry.get("nodes", ()):
         if node not in MUTANTS:
             yield f"there is no mutant {node}"
         elif MUTANTS[node].clause != each.clause.id:
             yield f"{node} breaks {MUTANTS[node].clause}"
         elif named[node] > 1:
-            yield f"{node} stands for another requirement too"
+            yield f"{node} is also listed for another requirement"
     if "excuse" in entry and entry.keys() & {"nodes", "excused", "same"}:
-        yield "excused as a whole, and held"
+        yield "`excuse` cannot be combined with `nodes`, `excused` or `same`"
     if any(not one.mutant and len(one.excuse.split()) < _LEAST_WORDS for one in each.situations):
-        yield "excused without a reason that one can follow"
+        yield "exempted without an adequate reason"
     for name in each.same:
         if name not in others or not others[name].cases:
             yield f"said to be the same as {name}, which has no case"

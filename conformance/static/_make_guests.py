@@ -1,4 +1,4 @@
-"""Vectors of section 4.5: the node id of a guest, and the OPEN that names one."""
+"""Generates the vectors for section 4.5: a guest's node id, and an OPEN that names a guest."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ KEYS = {
     "like-hexadecimal": bytes(range(16)).hex(),
 }
 GUEST = 15
-"""Its key in OPEN."""
+"""The map key of the `guest` field in OPEN."""
 
 
 def _node_id(key: str) -> bytes:

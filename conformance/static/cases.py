@@ -54,7 +54,7 @@ def check_of(each: Vector) -> Callable[[ExecTestee], None]:
         if found is not None:
             said, wanted, got = found
             for name, value in each.get("intermediates", {}).items():
-                t.trial.note(f"on the way: {name} = {value}")
+                t.trial.note(f"intermediate value: {name} = {value}")
             raise Failed(each["clauses"][0], said, wanted, got)
 
     return check

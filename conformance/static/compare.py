@@ -26,17 +26,17 @@ def difference(each: Vector, answer: Answer) -> tuple[str, object, object] | Non
     if "error" in expect:
         wanted = " ".join(expect["error"].values())
         if answer.refusal is None:
-            return "what has to be refused was taken", wanted, answer.ok
+            return "invalid input was accepted", wanted, answer.ok
         if str(answer.refusal) != wanted:
             got = f"{answer.refusal}: {answer.refusal.clause} {answer.refusal.text}".rstrip(": ")
-            return "refused, but for another reason", wanted, got
+            return "refused with the wrong layer or code", wanted, got
         return None
     if answer.refusal is not None:
         if each.get("level") == "MAY" and answer.refusal.layer == "value":
             return None  # not to have it is allowed
         own_words = f"{answer.refusal.clause} {answer.refusal.text}".strip()
         got = f"{answer.refusal}{f', which says: {own_words}' if own_words else ''}"
-        return "refused, though it conforms", expect["ok"], got
+        return "valid input was refused", expect["ok"], got
     if each.get("compare") == "signature":
         return _signature(each, answer.ok)
     return differs(expect["ok"], answer.ok)
@@ -47,7 +47,7 @@ def differs(wanted: Any, got: Any, path: str = "") -> tuple[str, object, object]
     where = path.lstrip(".") or "the answer"
     if isinstance(wanted, dict):
         if not isinstance(got, dict):
-            return f"{where} is no object", wanted, got
+            return f"{where} is not an object", wanted, got
         for key in wanted:
             if key not in got:
                 return f"{where} lacks {key}", wanted, got
@@ -61,7 +61,7 @@ def differs(wanted: Any, got: Any, path: str = "") -> tuple[str, object, object]
         return (f"{where} has {', '.join(more)} besides", sorted(wanted), sorted(got)) if more else None
     if isinstance(wanted, list):
         if not isinstance(got, list):
-            return f"{where} is no array", wanted, got
+            return f"{where} is not an array", wanted, got
         for index, (one, other) in enumerate(zip(wanted, got)):
             if found := differs(one, other, f"{path}[{index}]"):
                 return found

@@ -1,4 +1,4 @@
-"""Vectors of sections 11.7 and 17.8: the map of parameters, rows after bias and penalties, min-p, masks, streams."""
+"""Generates the vectors for sections 11.7 and 17.8: parameter maps, bias, penalties, min-p, masks and streams."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from conformance.static.vectors import Vector, compute, numbers, vector
 from conformance.static.wirebytes import array, bstr, fields, token_string, tstr, uint
 
 TABLE = bytes.fromhex("07000100001a000000021000000000")
-"""Of the example in S-PAR-7."""
+"""The grammar table of the example in S-PAR-7."""
 EXAMPLE = {
     "bias_tokens": [44, 53],
     "bias_values": [6553600 - 8 * 65536, 6553600 - 15 * 65536],
@@ -29,7 +29,7 @@ Asked = dict[str, Any]
 
 
 def encoded(asked: Asked) -> bytes:
-    """The map, by hand."""
+    """Encode a parameter map without using the reference codec."""
     return fields([(key, _value(name, asked[name])) for key, name in enumerate(KEYS, 1) if name in asked])
 
 
@@ -143,7 +143,7 @@ def _pairs(bits: dict[int, int]) -> list[list[Any]]:
 
 
 def least() -> list[Vector]:
-    """min-p beside the other cuts."""
+    """Return vectors for min-p combined with temperature, top-k and top-p."""
     heats = {"plain": PLAIN, "warm": {**PLAIN, "temperature": 52429}, "greedy": {**PLAIN, "temperature": 0}}
     cuts = {**heats, "top-k": {**PLAIN, "top_k": 3}, "top-p": {**PLAIN, "top_p": 32768}}
     out = []
@@ -192,7 +192,7 @@ def masks() -> list[Vector]:
 
 
 def streams() -> list[Vector]:
-    """Whole streams of a TM-1 target: grammar, penalties, order and choice together."""
+    """Return vectors for whole TM-1 streams, which test grammar, penalties, their order and sampling together."""
     grammar = {"engine": "table/1", "kind": 0, "grammar": TABLE}
     ask = {"grammar": grammar, "penalties": EXAMPLE, "both": {**grammar, **EXAMPLE}}
     ask["window"] = {"repetition": 131072, "window": 5, "frequency": 150000}
@@ -213,7 +213,7 @@ def streams() -> list[Vector]:
 
 
 def bias_decides() -> Vector:
-    """A grammar that leaves no token of the target's row: all legal ones are alike, and then comes the bias."""
+    """Return a vector whose grammar masks the whole row, so that all legal tokens tie and the bias decides."""
     size, prompt = 64, [11, 22, 33]
     row = ref.tm1_row({"v": size, "s": 7, "e": 0, "a": 65536, "d": 0}, ref.context_of(prompt))
     end = next(token for token in row if token % 4 == 1)
@@ -234,7 +234,7 @@ def bias_decides() -> Vector:
 def alone(
     size: int, prompt: list[int], heat: int, seed: int, asked: Asked, most: int, stops: Sequence[int] = (0,)
 ) -> list[int]:
-    """The target alone, until a stop token."""
+    """Return up to ``most`` tokens decoded by the target without drafts, ending at a stop token."""
     model = {"v": size, "s": 7, "e": 0, "a": 65536, "d": 0}
     stream: list[int] = []
     while len(stream) < most and not (stream and stream[-1] in stops):
@@ -249,7 +249,7 @@ def alone(
 
 
 def logprobs() -> list[Vector]:
-    """What a target thinks of a token."""
+    """Return vectors for the log probability of a token under the target."""
     out = []
     for row_name in ("example", "spread", "wide", "ties", "sparse", "huge", "tiny", "masked", "flat"):
         bits = {token: int(b, 16) for token, b in list(rows()[row_name].items())[:40]}

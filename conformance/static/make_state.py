@@ -1,4 +1,4 @@
-"""Vectors of sections 14.4 to 14.6: names of blocks of state, the blocks of TM-1, and what a taker accepts."""
+"""Generates the vectors for state transfer (sections 14.4 to 14.6): block names, TM-1 blocks and receiver checks."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def blocks() -> list[Vector]:
     return out
 
 
-# ---------------------------------------------------------------- what a taker accepts
+# ---------------------------------------------------------------- checks by the receiver (taker)
 
 
 def held(*digests: bytes) -> Step:

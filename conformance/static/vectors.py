@@ -44,7 +44,7 @@ def vector(
     """One vector; ``error`` is (layer, code), or a layer whose refusals have no code; ``since`` as in
     :class:`conformance.case.Case`."""
     if (ok is None) == (error is None):
-        raise ValueError(f"{name}: either ok or error")
+        raise ValueError(f"{name}: specify exactly one of ok and error")
     if error is None:
         expect: dict[str, Any] = {"ok": ok}
     else:

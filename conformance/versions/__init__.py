@@ -1,7 +1,7 @@
-"""Versions of the specification: those that are frozen, with their clauses and registries, and what differs in two.
+"""Frozen versions of the specification, with their clauses and registries, and the differences between versions.
 
-"The meaning of an assigned code point MUST NOT change" (R-3): a test holds each frozen version against the present one.
-``python -m conformance.versions draft-5`` freezes that.
+"The meaning of an assigned code point MUST NOT change" (R-3): a test compares each frozen version with the current one.
+``python -m conformance.versions draft-5`` freezes the current version.
 """
 
 from conformance.versions.asked import said

@@ -1,4 +1,4 @@
-"""``python -m conformance.versions NAME``: freezes the present version of the specification under that name."""
+"""``python -m conformance.versions NAME``: freezes the current version of the specification under that name."""
 
 from __future__ import annotations
 

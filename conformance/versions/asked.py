@@ -1,4 +1,4 @@
-"""Which cases ask for what a version of the specification says: a node is judged by the one that it was built from."""
+"""Selects the cases that apply to a version of the specification, for nodes that implement an earlier draft."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from conformance.versions.frozen import NOW, Version, names
 
 
 def said(cases: Iterable[Case], version: Version) -> list[Case]:
-    """Those whose clauses are all there, and that were said then (:attr:`Case.since`)."""
+    """Return the cases whose clauses all exist in ``version`` and whose :attr:`Case.since` is not later."""
     order = names()
     place = _place(version.name, order)
     return [case for case in cases if _place(case.since, order) <= place and _there(case, version)]
@@ -20,7 +20,7 @@ def _there(case: Case, version: Version) -> bool:
 
 
 def _place(name: str, order: list[str]) -> int:
-    """In the order of versions. One that is not frozen yet comes last, but for :data:`NOW`."""
+    """Return a version's sort position. An unfrozen version follows the frozen ones, and :data:`NOW` is last."""
     if not name:
         return -1
     return order.index(name) if name in order else len(order) + (name == NOW)

@@ -1,4 +1,4 @@
-"""What changed between two versions of the specification: clause by clause, and number by number."""
+"""Compares two versions of the specification by clause and by code point, for `dsdp-conformance changes`."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ SHOWN, SHOWN_SENTENCE = 160, 400
 
 @dataclass(frozen=True)
 class Changed:
-    """A clause that is there in both. ``removed`` and ``added``: sentences."""
+    """A clause that differs between two versions. ``removed`` and ``added`` list sentences."""
 
     id: str
     was: int
     is_now: int
-    """revisions; the same where only words changed"""
+    """``was`` and ``is_now`` are revision numbers, and are equal if only the wording changed."""
     level: str
     removed: list[str]
     added: list[str]
@@ -35,14 +35,14 @@ class Changes:
     added: list[Clause]
     withdrawn: list[Clause]
     meaning: list[Changed]
-    """with another revision or level: a node may have to do something else"""
+    """Clauses whose revision or requirement level changed, so a node's behavior may have to change."""
     words: list[Changed]
     numbers: list[str] = field(default_factory=list)
-    """code points and fields: `+ message WAIT (0x2d)`"""
+    """Changed code points and fields, such as `+ message WAIT (0x2d)`."""
 
 
 def changes(old: Version, new: Version, only: Collection[str] | None = None) -> Changes:
-    """:param only: ids of the clauses that matter; None: all."""
+    """Return the differences between two versions, limited to the clause ids in ``only`` if it is given."""
     before, after = _wanted(old.clauses, only), _wanted(new.clauses, only)
     differ = [_changed(before[name], clause) for name, clause in after.items() if name in before]
     changed = [each for each in differ if each is not None]
@@ -63,7 +63,7 @@ def _wanted(clauses: Mapping[str, Clause], only: Collection[str] | None) -> dict
 
 def _changed(old: Clause, new: Clause) -> Changed | None:
     if (old.text, old.level) == (new.text, new.level):
-        return None  # with another revision: it was given late, and the words are the same
+        return None  # Even if the revision differs: it was assigned late, and the text is the same.
     one, other = ([part for part in SENTENCE.split(clause.text) if part] for clause in (old, new))
     removed, added = [], []
     for kind, a, b, c, d in SequenceMatcher(None, one, other, autojunk=False).get_opcodes():
@@ -75,7 +75,7 @@ def _changed(old: Clause, new: Clause) -> Changed | None:
 
 
 def _numbers(old: Mapping[str, Any], new: Mapping[str, Any]) -> Iterator[str]:
-    """Lines that begin with `+`, `-`, or `!` where one number means something else."""
+    """Yield a line per code point that was added (`+`), removed (`-`) or redefined (`!`)."""
     was, now = _flat(old), _flat(new)
     for name in dict.fromkeys([*was, *now]):
         if name not in was:
@@ -87,7 +87,7 @@ def _numbers(old: Mapping[str, Any], new: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _flat(registry: Mapping[str, Any]) -> dict[str, str]:
-    """Every code point under a name of its own -> what it means."""
+    """Return the meaning of every code point, keyed by a unique name."""
     found: dict[str, str] = {}
     for message in registry["messages"]:
         found[f"message {message['type']:#04x}"] = message["name"]
@@ -112,8 +112,8 @@ def _fields(of: str, fields: list[dict[str, Any]]) -> dict[str, str]:
 
 
 def text(found: Changes) -> str:
-    """For a terminal."""
-    count = f"{len(found.added)} new clauses, {len(found.meaning)} with another meaning, {len(found.words)} reworded"
+    """Format the changes for a terminal."""
+    count = f"{len(found.added)} new clauses, {len(found.meaning)} changed in meaning, {len(found.words)} reworded"
     lines = [f"{found.old} to {found.new}: {count}, {len(found.withdrawn)} withdrawn, {len(found.numbers)} code points"]
     for title, clauses in (("withdrawn", found.withdrawn), ("new", found.added)):
         if clauses:
@@ -121,7 +121,7 @@ def text(found: Changes) -> str:
         for clause in clauses:
             words = f"{clause.title}. {clause.text}" if clause.title else clause.text
             lines.append(f"  {clause.id} ({clause.level.name}) {_short(words, SHOWN)}")
-    for title, changed in (("another meaning", found.meaning), ("reworded", found.words)):
+    for title, changed in (("changed in meaning", found.meaning), ("reworded", found.words)):
         if changed:
             lines += ["", title]
         for each in changed:

@@ -15,17 +15,17 @@ from conformance.spec_files import whole
 from dsdproto.errors import DsdpError
 
 NOW = "now"
-"""The version that this package is."""
+"""The name of the current version, which this package implements."""
 DIRECTORY = Path(__file__).parent
 
 
 class VersionError(DsdpError):
-    """There is no such version; says which there are."""
+    """A version is unknown, unreadable or already frozen."""
 
 
 @dataclass(frozen=True)
 class Version:
-    """:param registry: as spec/registry.json has it; empty where only a text is known."""
+    """One version of the specification. ``registry`` is as in spec/registry.json, or empty for a bare SPEC.md."""
 
     name: str
     clauses: Mapping[str, Clause]
@@ -33,13 +33,13 @@ class Version:
 
 
 def names() -> list[str]:
-    """Of the frozen versions, the oldest first."""
+    """Return the names of the frozen versions, oldest first."""
     found = (Path(entry.name) for entry in resources.files("conformance.versions").iterdir())
     return sorted((path.stem for path in found if path.suffix == ".json"), key=lambda name: (len(name), name))
 
 
 def load(name: str) -> Version:
-    """A frozen version, :data:`NOW`, or the clauses of a SPEC.md by its path. Raises VersionError."""
+    """Load a frozen version, :data:`NOW`, or the clauses of the SPEC.md at a path. Raises VersionError."""
     if name == NOW:
         return Version(NOW, known(), message_table())
     if name in names():
@@ -49,23 +49,23 @@ def load(name: str) -> Version:
     path = Path(name)
     if not path.is_file():
         raise VersionError(
-            f"there is no version {name!r}; there are {', '.join(names())}, {NOW}, and any SPEC.md by path"
+            f"there is no version {name!r}; use {', '.join(names())}, {NOW}, or the path of a SPEC.md file"
         )
     try:
         return Version(name, read(whole(path)), {})
     except (UnicodeDecodeError, ValueError) as error:
-        raise VersionError(f"{name} is no SPEC.md: {error}") from error
+        raise VersionError(f"{name} is not a valid SPEC.md: {error}") from error
 
 
 def document(version: Version) -> str:
-    """What is stored: one clause a line."""
+    """Serialize a version as JSON, with one clause per line."""
     clauses = ",\n".join(json.dumps(clause.to_json(), ensure_ascii=False) for clause in version.clauses.values())
     registry = json.dumps(version.registry, ensure_ascii=False)
     return f'{{"version": {json.dumps(version.name)}, "registry": {registry},\n"clauses": [\n{clauses}\n]}}\n'
 
 
 def freeze(name: str, directory: Path = DIRECTORY) -> Path:
-    """Stores the present version under a name. Raises VersionError for one that is frozen already."""
+    """Store the current version under ``name``. Raise VersionError if that name is already frozen."""
     path = directory / f"{name}.json"
     if path.exists():
         raise VersionError(f"{name} is frozen already: a released version does not change")

@@ -80,7 +80,7 @@ class Elsewhere:
         self._process.stdin.flush()
         line = self._process.stdout.readline()
         if not line:
-            raise EOFError(f"the program of the live nodes ended with {self._process.wait()}")
+            raise EOFError(f"the live node process exited with {self._process.wait()}")
         return {key: value for key, value in json.loads(line).items() if key != "id"}
 
 
@@ -109,7 +109,7 @@ def answer(request: dict[str, Any], elsewhere: Elsewhere | None = None) -> dict[
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m conformance.examples.python", description=__doc__)
-    parser.add_argument("--nodes", metavar="MODULE", help="whose live nodes to start (default: the example's own)")
+    parser.add_argument("--nodes", metavar="MODULE", help="module that runs live nodes (default: this example)")
     arguments = parser.parse_args()
     elsewhere = Elsewhere(arguments.nodes) if arguments.nodes else None
     for line in sys.stdin.buffer:

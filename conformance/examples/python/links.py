@@ -101,17 +101,17 @@ class Tls:
             except ssl.SSLWantReadError:
                 self._flush()
                 if not await self._more():
-                    raise ConnectionError("the peer hung up during the TLS handshake") from None
+                    raise ConnectionError("the peer disconnected during the TLS handshake") from None
             except ssl.SSLError:
                 self._flush()
                 await self.writer.drain()
                 raise
         if self.tls.selected_alpn_protocol() != ALPN:
-            raise ConnectionError("another ALPN protocol")  # clause T-2
+            raise ConnectionError("wrong ALPN protocol")  # clause T-2
         if not is_of_a_node(self.peer):
             if self.tls.server_side:  # clause T-8: the dialer's handshake is complete, and it waits for HELLO
                 self.write(encode_message(0, Error(code=ErrorCode.IDENTITY_MISMATCH, clause="T-4", text="no node")))
-            raise ConnectionError("the peer's certificate is not one of a node")
+            raise ConnectionError("the peer's certificate is not a node certificate")
 
     @property
     def peer(self) -> x509.Certificate:

@@ -28,7 +28,7 @@ def check_join(given: Input) -> dict[str, Any]:
     join = from_json(Join, given["join"])
     secret_id, secret = bytes.fromhex(given["secret_id"]), bytes.fromhex(given["secret"])
     if (join.secret_id, join.secret) != (secret_id, secret):
-        raise PeerError(ErrorCode.JOIN_REFUSED, "J-4", "another secret")
+        raise PeerError(ErrorCode.JOIN_REFUSED, "J-4", "wrong secret")
     if int(given["now"]) >= int(given["expires"]):
         raise PeerError(ErrorCode.JOIN_REFUSED, "J-6", "the token has expired")
     try:
@@ -37,7 +37,7 @@ def check_join(given: Input) -> dict[str, Any]:
         raise PeerError(ErrorCode.JOIN_REFUSED, "J-5", str(error)) from error
     payload = identity.join_payload(join.secret_id, join.secret, join.public_key)
     if not identity.verify(key, JOIN_CONTEXT, payload, join.proof) or not NAME.fullmatch(join.name):
-        raise PeerError(ErrorCode.JOIN_REFUSED, "J-5", "no proof, or no name")
+        raise PeerError(ErrorCode.JOIN_REFUSED, "J-5", "invalid proof or name")
     return {"node_id": identity.node_id_from_spki(join.public_key).hex()}
 
 
@@ -48,10 +48,10 @@ def check_joined(given: Input) -> dict[str, Any]:
         authority = x509.load_der_x509_certificate(bytes.fromhex(joined["authority"]))
         node.verify_directly_issued_by(authority)
     except (ValueError, TypeError, InvalidSignature) as error:
-        raise Refused(f"no certificate of that authority: {error}") from error
+        raise Refused(f"not a certificate issued by that authority: {error}") from error
     pin = sha256(public(authority)).hexdigest()
     if (pin, pin[:32], given["cluster"]) != (given["authority"], joined["cluster"], joined["cluster"]):
-        raise Refused("another authority or cluster")
+        raise Refused("wrong authority or cluster")
     if public(node).hex() != given["spki"]:
         raise Refused("the certificate is for another key")
     return {}
@@ -64,7 +64,7 @@ def public(certificate: x509.Certificate) -> bytes:
 def read_txt(given: Input) -> dict[str, Any]:
     strings = [bytes.fromhex(string) for string in given["strings"]]
     if sum(1 + len(string) for string in strings) > MAX_TXT:
-        raise Refused("too long a record")
+        raise Refused("the record is too long")
     values: dict[str, bytes] = {}
     for string in strings:
         key, _, value = string.partition(b"=")

@@ -81,7 +81,7 @@ def logprob(given: Input) -> dict[str, Any]:
 
 
 def opened(model: TestModel, work: GrammarWork) -> GrammarDone:
-    """What a verifier's machine asks for."""
+    """Compile the grammar that the verifier's state machine requested, and return the matcher or the error."""
     try:
         return GrammarDone(TableEngine(model.vocabulary).open(work.kind, work.grammar, work.stop_tokens))
     except GrammarError as error:

@@ -1,4 +1,4 @@
-"""Signs what a live verifier verified (SPEC.md, clause V-24)."""
+"""Signs receipts for the example's live verifier (SPEC.md, clause V-24)."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from dsdproto.identity import RECEIPT_CONTEXT, sign
 
 
 class Notary:
-    """:param identity: certificate and key as PEM."""
+    """A receipt signer. ``identity`` holds the node's certificate and key as PEM."""
 
     def __init__(self, identity: dict[str, Any]) -> None:
         certificate = x509.load_pem_x509_certificate(identity["certificate"].encode())
         self.certificate = certificate.public_bytes(Encoding.DER)
         key = load_pem_private_key(identity["key"].encode(), None)
-        assert isinstance(key, EllipticCurvePrivateKey | Ed25519PrivateKey)  # nodes have no others (clause N-2)
+        assert isinstance(key, EllipticCurvePrivateKey | Ed25519PrivateKey)  # the only node key types (clause N-2)
         self._key = key
 
     def sign(self, stretch: bytes) -> tuple[int, bytes]:

@@ -123,7 +123,7 @@ class Sessions:
             link = links[turn % len(links)]
             self._do(self.clients.resume(session, link, self.node.machine.channel(link)))
         elif client.at is not None and now - self.news[session] > SILENCE:
-            self._do(self.clients.abandon(session, f"nothing came for {SILENCE} s"))
+            self._do(self.clients.abandon(session, f"nothing received for {SILENCE} s"))
         self.node.loop.call_later(TRY_SECONDS, self._resume, session)
 
 

@@ -1,4 +1,4 @@
-"""Functions of `compute`: state that verifiers pass on (SPEC.md, 14.4 to 14.6)."""
+"""The example's `compute` functions for model state transfer between verifiers (SPEC.md, 14.4 to 14.6)."""
 
 from __future__ import annotations
 
