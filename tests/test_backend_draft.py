@@ -146,9 +146,9 @@ def test_an_ordinary_model_drafts_over_its_whole_vocabulary(pair: tuple[ModelFil
 
 
 def test_draft_files_that_do_not_fit(pair: tuple[ModelFiles, ModelFiles], tmp_path: Path) -> None:
-    with pytest.raises(ModelError, match="name that model as the target"):
+    with pytest.raises(ModelError, match="give that model as the target"):
         load_draft(pair[1])
-    with pytest.raises(UnsupportedModel, match="supported is format 1"):
+    with pytest.raises(UnsupportedModel, match="only format 1 is supported"):
         load_draft(write_draft(tmp_path / "newer", format=2), pair[0])
     with pytest.raises(UnsupportedModel, match=r"has no tensor no\.such for other to share"):
         load_draft(write_draft(tmp_path / "other", shared=["no.such"]), pair[0])
@@ -156,9 +156,9 @@ def test_draft_files_that_do_not_fit(pair: tuple[ModelFiles, ModelFiles], tmp_pa
     assert far is not None
     weights = random_weights(SMALL | {"layers": 2}, 1)
     write_safetensors(far / "model.safetensors", weights | {"dsdp.shortlist": np.array([1, 512], np.int32)})
-    with pytest.raises(UnsupportedModel, match="the shortlist leaves the vocabulary of 512 ids"):
+    with pytest.raises(UnsupportedModel, match="the shortlist has ids outside the vocabulary of 512 ids"):
         load_draft(locate(str(far)), pair[0])
-    with pytest.raises(ModelError, match="proposes drafts only"):
+    with pytest.raises(ModelError, match="is a draft model only"):
         load_target(pair[1])
 
 

@@ -322,7 +322,7 @@ def test_bad_requests(tmp_path: Path, request_: TreeRequest, error: type[Excepti
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
-        ({"architectures": ["Phi3ForCausalLM"]}, "Phi3ForCausalLM.*Supported is a Llama-family"),
+        ({"architectures": ["Phi3ForCausalLM"]}, "Phi3ForCausalLM.*Supported models: a Llama-family"),
         ({"attention_bias": True}, "attention_bias is set"),
         ({"hidden_act": "gelu"}, "hidden_act is 'gelu'"),
         ({"rope_parameters": {"rope_type": "yarn"}}, "rope_type is 'yarn'"),

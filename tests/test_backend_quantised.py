@@ -97,7 +97,7 @@ def test_what_has_no_four_bit_copy(tmp_path: Path) -> None:
     path = write_model(tmp_path / "odd", ODD)
     with pytest.raises(UnsupportedModel, match="multiples of 32: hidden_size is 72"):
         load_draft(locate(f"{path}:q4"))
-    with pytest.raises(ModelError, match="only a model of weights"):
+    with pytest.raises(ModelError, match=":q4 needs a model with weights"):
         locate("ngram:q4")
     with pytest.raises(UnsupportedModel, match="multiples of 32: hidden_size is 72"):
         load_target(locate(f"{path}:q4"))

@@ -90,13 +90,13 @@ def test_the_overview_names_every_command(capsys: pytest.CaptureFixture[str], mo
     [
         ([], "COMMAND"),
         (["dance"], "invalid choice: 'dance'"),
-        (["run", "hello", "--peer", "nowhere"], "write HOST:PORT"),
-        (["run", "hello", "--peer", "::1:80"], "write HOST:PORT or [IPV6]:PORT"),
+        (["run", "hello", "--peer", "nowhere"], "use HOST:PORT"),
+        (["run", "hello", "--peer", "::1:80"], "use HOST:PORT, [IPV6]:PORT"),
         (["run", "hello", "--peer", "host:70000"], "must be in 1..65535"),
         (["run", "hello", "--max-tokens", "0"], "at least 1"),
         (["run", "hello", "--seed", "-1"], "at least 0"),
         (["run", "hello", "--top-k", "many"], "not a whole number"),
-        (["serve", "--roles", "leader,king"], "'king' is no role to serve; there are: leader, drafter, verifier"),
+        (["serve", "--roles", "leader,king"], "'king' is not a valid role; choose from: leader, drafter, verifier"),
         (["serve"], "--roles"),
         (["serve", "--roles", "leader", "--port", "65536"], "at most 65535"),
         (["demo", "--prompt", "a", "--prompts", "b"], "not allowed with"),
@@ -137,9 +137,9 @@ def test_sampling_becomes_integers() -> None:
         (["run", "hello", "--no-mdns"], 1, "has no node named 'default'"),
         (["run", ""], 2, "the prompt is empty"),
         (["run", "hello", "--top-p", "0"], 2, "top_p = 0.0: must be above 0 and at most 1"),
-        (["token"], 1, "Tokens are made on the machine that began the cluster"),
+        (["token"], 1, "Tokens are issued on the machine that created the cluster"),
         (["join", "dsdp-join-1-abc"], 1, "Copy it again"),
-        (["status", "--no-mdns"], 1, "`dsdp up` begins a cluster here"),
+        (["status", "--no-mdns"], 1, "`dsdp up` starts a cluster here"),
         (["pull", "gpt-9"], 1, "no model 'gpt-9' to pull; known: smollm2"),
         (["demo", "--model", "nonsense"], 1, "neither a known model nor an existing path"),
         (["demo", "--model", TM1, "--drafters", ","], 2, "give a number, or names"),
@@ -176,7 +176,7 @@ def test_a_missing_package_is_one_line_with_what_to_install() -> None:
     assert said.returncode == 1
     assert said.stderr == f"dsdp status: trio is not installed: {install_command()}\n"
     assert "pip install -e " in (missing_text("dsdplab.cli") or "")
-    assert "dsdpsystem came after this clone was installed: " in without(["dsdpsystem"], "status").stderr
+    assert "dsdpsystem was added after this checkout was installed: " in without(["dsdpsystem"], "status").stderr
 
 
 def test_the_version_needs_no_packages() -> None:
@@ -196,7 +196,7 @@ def test_an_unknown_option_shows_the_commands_own_usage(capsys: pytest.CaptureFi
 @pytest.mark.parametrize("wrong", ["-1", "nan", "inf", "soon"])
 def test_a_time_is_a_time(wrong: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert usage("run", "hi", f"--wait={wrong}") == 2
-    assert "write seconds, 0 or more" in capsys.readouterr().err
+    assert "use a number of seconds, 0 or more" in capsys.readouterr().err
 
 
 def test_a_terminal_that_knows_few_characters_gets_all_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -295,7 +295,7 @@ def test_tm1_speaks_in_numbers() -> None:
 
 
 def test_a_drafter_has_no_text_of_its_own() -> None:
-    with pytest.raises(UsageError, match="only drafts"):
+    with pytest.raises(UsageError, match="only a draft model"):
         Vocabulary("ngram")
 
 

@@ -172,7 +172,7 @@ async def test_a_session_without_any_verifier_left_fails_and_says_so(town: Town)
         with pytest.raises(SessionFailed) as caught:
             await session.finish()
         assert caught.value.failure.code == ErrorCode.VERIFIER_LOST
-        assert "stands at position" in str(caught.value)
+        assert "stopped at position" in str(caught.value)
         assert session.tokens == alone(contract(80))[: len(session.tokens)]
 
 

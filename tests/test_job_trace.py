@@ -84,11 +84,11 @@ def test_lines_reach_the_file_in_bundles_and_all_of_them_in_the_end(tmp_path):
 
 
 def test_a_trace_that_cannot_be_written_or_read_is_refused(tmp_path):
-    with pytest.raises(TraceError, match=r"cannot write the trace of jobs .*nowhere"):
+    with pytest.raises(TraceError, match=r"cannot write the job trace .*nowhere"):
         JobTrace(tmp_path / "nowhere" / "jobs.jsonl", lambda: 0)
     (tmp_path / "bad.jsonl").write_text('{"role": "verifier"}\n')
     for name in ("bad.jsonl", "none.jsonl"):
-        with pytest.raises(TraceError, match=f"cannot read a trace of jobs from .*{name}"):
+        with pytest.raises(TraceError, match=f"cannot read a job trace from .*{name}"):
             read_jobs(tmp_path / name)
 
 

@@ -167,11 +167,11 @@ def test_a_faulty_request_does_not_spend_the_token(cluster):
     token = desk.token
     stolen = sign(key, "dsdp-join/1", join_payload(token.secret_id, token.secret, other))
     for message, text in (
-        (request(token, key, public_key=other), "not a signature by the key"),
-        (request(token, key, proof=stolen), "not a signature by the key"),
-        (request(token, key, proof=b""), "not a signature by the key"),
+        (request(token, key, public_key=other), "not a signature by the joining node's key"),
+        (request(token, key, proof=stolen), "not a signature by the joining node's key"),
+        (request(token, key, proof=b""), "not a signature by the joining node's key"),
         (request(token, key, public_key=b"junk"), "SubjectPublicKeyInfo"),
-        (request(token, key, name="../up"), "cannot name a node"),
+        (request(token, key, name="../up"), "is not a valid node name"),
     ):
         assert refused(desk, message, text) == "J-5"
     assert desk.wrong == 0
@@ -183,7 +183,7 @@ def test_a_proof_for_another_token_is_no_proof(cluster):
     desk = JoinDesk(cluster, ["h:1"])
     key = trust.new_key()
     earlier = request(JoinDesk(cluster, ["h:1"]).token, key)
-    assert refused(desk, request(desk.token, key, proof=earlier.proof), "not a signature by the key") == "J-5"
+    assert refused(desk, request(desk.token, key, proof=earlier.proof), "not a signature by the joining node's key") == "J-5"
 
 
 # ---------------------------------------------------------------- the whole exchange
@@ -332,7 +332,7 @@ async def test_what_is_wrong_here_is_found_before_the_token_is_spent(cluster, fo
     async with offering(cluster) as (token, outcome):
         with pytest.raises(AlreadyThere, match=foreign.cluster_id.hex()):
             await join(token, home, "taken")
-        with pytest.raises(AlreadyThere, match="in the way"):
+        with pytest.raises(AlreadyThere, match="already exists"):
             await join(token, home, "debris")
         with pytest.raises(BadName):
             await join(token, home, "a/b")
@@ -408,5 +408,5 @@ async def test_an_authority_that_answers_nonsense(cluster, foreign, home, lie, m
 async def test_no_address_to_listen_on(cluster):
     with pytest.raises(JoinError, match=r"cannot listen.*192\.0\.2\.77"):
         await offer(cluster, ["192.0.2.77"], on_token=lambda token: None)
-    with pytest.raises(JoinError, match="means every address"):
+    with pytest.raises(JoinError, match="a wildcard address"):
         await offer(cluster, ["0.0.0.0", "::"], on_token=lambda token: None)

@@ -397,7 +397,7 @@ def test_a_last_write_that_was_acknowledged_is_not_dropped(path):
                 stored(path)
     path.unlink()
     assert not wal_of(path).exists()
-    with pytest.raises(JournalDamaged, match="write 6 was acknowledged and is gone, the last one there is 0"):
+    with pytest.raises(JournalDamaged, match="write 6 was acknowledged but is missing; the last one stored is 0"):
         stored(path)
     leave(path, (database, log), acknowledged=6)
     assert len(stored(path)) == 6
@@ -408,7 +408,7 @@ def test_an_older_copy_is_told_from_what_was_there(path):
     copy = path.read_bytes()
     fill(path, [[noted(2)]])
     path.write_bytes(copy)
-    with pytest.raises(JournalDamaged, match="write 3 was acknowledged and is gone, the last one there is 2"):
+    with pytest.raises(JournalDamaged, match="write 3 was acknowledged but is missing; the last one stored is 2"):
         stored(path)
 
 
@@ -478,7 +478,7 @@ def test_leftovers_of_an_earlier_round_of_the_log_are_no_damage(path):
 def test_a_log_without_its_file_is_damage(path):
     leave(path, crashed(path, 2))
     path.unlink()
-    with pytest.raises(JournalDamaged, match="is gone"):
+    with pytest.raises(JournalDamaged, match="is missing, but its write-ahead log"):
         open_journal(path)
 
 

@@ -175,7 +175,7 @@ def test_weights_in_the_cache_are_not_fetched_again(hub: Hub, tmp_path: Path, da
 
 def test_wrong_bytes_are_refused(hub: Hub, data_directory: Path) -> None:
     hub.wrong.add("model.safetensors")
-    with pytest.raises(ModelError, match=r"acme/small:model\.safetensors: .* came with other bytes than expected"):
+    with pytest.raises(ModelError, match=r"acme/small:model\.safetensors: .* failed its checksum"):
         pull("small")
     assert left(data_directory) == []
 
@@ -184,10 +184,10 @@ def test_a_failed_download_says_why(hub: Hub, data_directory: Path, monkeypatch:
     with pytest.raises(ModelError, match="no model 'other' to pull"):
         pull("other")
     (hub.folder / "acme/small/model.safetensors").unlink()
-    with pytest.raises(ModelError, match=r"acme/small:model\.safetensors: cannot be fetched from http"):
+    with pytest.raises(ModelError, match=r"acme/small:model\.safetensors: cannot be downloaded from http"):
         pull("small")
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
-    with pytest.raises(ModelError, match="is not here, and HF_HUB_OFFLINE forbids to fetch it"):
+    with pytest.raises(ModelError, match="is not downloaded, and HF_HUB_OFFLINE prevents downloading it"):
         pull("small")
     assert left(data_directory) == []
 

@@ -332,7 +332,7 @@ async def test_dsdp_run_finds_voters_and_survives_its_leader(
         prompt = tuple(4 + byte % 508 for byte in b"hello")
         assert codes == [0] and tuple(found["token_ids"]) == alone(contract(40, prompt=prompt))
         assert [stall["at_token"] > 0 for stall in found["interruptions"]] == [True]
-        assert "interrupted after" in captured.err and "the text goes on after" in captured.err
+        assert "interrupted after" in captured.err and "the response resumed after" in captured.err
 
         status = ["status", "-v", *where]
         assert await trio.to_thread.run_sync(main, status) == 1  # one of the three is away

@@ -124,7 +124,7 @@ def test_withdrawn_ids_are_never_used_again() -> None:
 
 
 def test_an_id_that_is_there_twice_is_refused() -> None:
-    with pytest.raises(ValueError, match="A-1 is there twice"):
+    with pytest.raises(ValueError, match="A-1 is defined twice"):
         read("## 1 One\n\n**A-1** (MUST) x.\n\n**A-1** (MUST) y.\n")
 
 
@@ -144,9 +144,9 @@ def made_case(*clauses: str) -> Case:
     ("cases", "excuses", "fault"),
     [
         ([], {}, "V-7: a MUST with neither"),
-        ([made_case("V-7")], {"V-7": "it cannot be seen from outside"}, "V-7: excused, but tested by made/up"),
-        ([made_case("V-7")], {"X-1": "it cannot be seen from outside"}, "X-1: excused, but SPEC.md has no such"),
-        ([], {"V-7": "hard"}, "V-7: excused without a reason"),
+        ([made_case("V-7")], {"V-7": "it cannot be seen from outside"}, "V-7: exempted, but tested by made/up"),
+        ([made_case("V-7")], {"X-1": "it cannot be seen from outside"}, "X-1: exempted, but SPEC.md has no such"),
+        ([], {"V-7": "hard"}, "V-7: exempted without an adequate reason"),
         ([made_case("V-7", "X-1")], {}, "X-1: has cases, but SPEC.md has no such"),
     ],
 )

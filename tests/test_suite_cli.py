@@ -170,7 +170,7 @@ def test_a_dialed_node_is_asked_live_cases_only(faked: FakeDoor, capsys: pytest.
     ("words", "wrong"),
     [
         (["--case", "verfy"], "no case matches 'verfy'"),
-        (["--section", "99"], "no clause stands in section '99'"),
+        (["--section", "99"], "section '99' of SPEC.md has no clauses"),
         (["--clause", "V-999"], "no clause 'V-999'"),
         (["--case", "verify", "--rung", "1"], "no case is left"),
         (["--expect", "none.toml"], "No such file"),
@@ -261,7 +261,7 @@ def test_list_uncovered(faked: FakeDoor, capsys: pytest.CaptureFixture[str]) -> 
     said = capsys.readouterr().out
     assert "V-7 " in said
     assert "V-6 " not in said
-    assert "MUST clauses have neither case nor excuse" in said
+    assert "MUST clauses have neither a case nor an exemption" in said
     assert said.splitlines()[-1].startswith("0 of ") and "requirements of core and quorum" in said
 
 

@@ -112,7 +112,7 @@ def test_a_good_report_says_so() -> None:
     content["cases"] = [case for case in content["cases"] if case["verdict"] == "PASS"]
     content |= {"summary": {"PASS": 1}, "passed": True}
     made = page(Report.from_json(content))
-    assert "All 1 judged cases are in order" in made
+    assert "No failures in 1 judged cases" in made
     assert 'id="trouble"' not in made
 
 

@@ -162,7 +162,7 @@ def test_what_is_asked_of_whom() -> None:
     [
         ("", None, "--token-command needs a command"),
         ("dsdp 'token", None, "--token-command.*No closing quotation"),
-        (None, "dsdp join", r"--join-command 'dsdp join' says nowhere \{token\}"),
+        (None, "dsdp join", r"--join-command 'dsdp join' must contain the placeholder \{token\}"),
     ],
 )
 def test_a_command_of_no_use_is_said(token: str | None, join: str | None, said: str) -> None:

@@ -68,7 +68,7 @@ def _present(data: bytes) -> Iterator[tuple[str, str]]:
 def test_the_reference_nodes_pass_rung_3(part: slice) -> None:
     """On a busy machine a verifier may have read a prompt before it can fetch its state: then it need not (ST-6)."""
     results = judged_exec([*EXAMPLE, "--nodes", "reference_nodes.door"], part=part, stages=True)
-    assert [fault for fault in faults(results) if "had read the prompt before it asked" not in fault] == []
+    assert [fault for fault in faults(results) if "finished its prefill before it fetched state" not in fault] == []
     counts = Counter(result.outcome.verdict for result in results)
     assert counts[Verdict.PASS] >= len(results) - 6, counts
     if part == slice(None):

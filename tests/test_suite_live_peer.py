@@ -329,7 +329,7 @@ def test_a_testee_that_was_kept_waiting_may_hang_up_while_the_suite_speaks() -> 
         for number in (1, 2):
             await peer.send(Ping(sequence=number))
         spoken.set()
-        with pytest.raises(Inconclusive, match=r"the suite itself said nothing for 40\.0 s"):
+        with pytest.raises(Inconclusive, match=r"the suite itself sent nothing for 40\.0 s"):
             await peer.expect(Pong, 0, "H-2")
 
     trio.run(partial(against, clock=lambda: now[0]), script, act)
@@ -353,7 +353,7 @@ def test_a_testee_that_was_kept_waiting_may_hang_up(wait: str, late: bool) -> No
         async def wait_for_it() -> None:
             with pytest.raises(Inconclusive if late else Failed) as caught:
                 await WAITS[wait](peer)
-            assert ("the suite itself said nothing for 40.0 s" in str(caught.value)) is late
+            assert ("the suite itself sent nothing for 40.0 s" in str(caught.value)) is late
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(wait_for_it)

@@ -79,15 +79,15 @@ def test_keys_of_later_versions_are_left_out() -> None:
     ("change", "wrong"),
     [
         (lambda c: c.update(format=2), "no report of format 1"),
-        (lambda c: c.pop("cases"), "report: `cases` belongs here"),
-        (lambda c: c["cases"][1].update(verdict="GOOD"), r"report.cases\[1\].verdict: one of"),
-        (lambda c: c["cases"][1].update(level="SHALL"), r"report.cases\[1\].level: MUST"),
-        (lambda c: c["run"].update(seed="7"), "report.run.seed: an integer"),
-        (lambda c: c["run"].update(seed=True), "report.run.seed: an integer"),
-        (lambda c: c.update(passed=0), "report.passed: true or false"),
-        (lambda c: c.update(cases={}), "report.cases: a list"),
-        (lambda c: c.update(summary=[]), "report.summary: an object"),
-        (lambda c: c.update(testee=None), "report.testee: an object"),
+        (lambda c: c.pop("cases"), "report: expected `cases`"),
+        (lambda c: c["cases"][1].update(verdict="GOOD"), r"report.cases\[1\].verdict: expected one of"),
+        (lambda c: c["cases"][1].update(level="SHALL"), r"report.cases\[1\].level: expected MUST"),
+        (lambda c: c["run"].update(seed="7"), "report.run.seed: expected an integer"),
+        (lambda c: c["run"].update(seed=True), "report.run.seed: expected an integer"),
+        (lambda c: c.update(passed=0), "report.passed: expected true or false"),
+        (lambda c: c.update(cases={}), "report.cases: expected a list"),
+        (lambda c: c.update(summary=[]), "report.summary: expected an object"),
+        (lambda c: c.update(testee=None), "report.testee: expected an object"),
     ],
 )
 def test_what_is_no_report_is_refused_with_the_place(change: Any, wrong: str) -> None:
@@ -98,7 +98,7 @@ def test_what_is_no_report_is_refused_with_the_place(change: Any, wrong: str) ->
 
 
 def test_files_that_are_no_reports(tmp_path: Path) -> None:
-    for content, wrong in ((b"{", "no JSON"), (b"[]", "found: list"), (b"\xff\xfe", "no JSON")):
+    for content, wrong in ((b"{", "invalid JSON"), (b"[]", "found: list"), (b"\xff\xfe", "invalid JSON")):
         path = tmp_path / "x.json"
         path.write_bytes(content)
         with pytest.raises(ReportError, match=wrong):
@@ -152,9 +152,9 @@ def test_badges(verdicts: list[Verdict], state: BadgeState) -> None:
 def test_a_part_of_a_rung_is_not_the_rung() -> None:
     part = badge(Rung.LIVE, [P, P], 7, [Role.VERIFIER])
     assert (part.state, part.title) == (BadgeState.PARTIAL, "live peer (verifier)")
-    assert part.text == "2 of 2 passed, 5 not asked for"
+    assert part.text == "2 of 2 passed, 5 not selected"
     assert badge(Rung.LIVE, [P, F], 7).state is BadgeState.FAILED
-    assert badge(Rung.LIVE, [], 7).text == "none of 7 cases asked for"
+    assert badge(Rung.LIVE, [], 7).text == "none of 7 cases selected"
 
 
 def test_a_rung_is_not_passed_without_what_a_role_is_there_for() -> None:
@@ -209,7 +209,7 @@ def test_the_summary_says_what_went_wrong_and_how_to_repeat_it() -> None:
     assert "rung 1  static vectors       failed" in said
     assert "V-6: a truncated VERIFY was answered with the wrong code" in said
     assert "again: dsdp-conformance run --exec './testee --strict' --seed 4711 --case verify/truncated" in said
-    headline = "2 failed, 1 passed against expectation, 1 broke the suite, 1 inconclusive; 8 cases judged"
+    headline = "2 failed, 1 passed unexpectedly, 1 hit a suite error, 1 inconclusive; 8 cases judged"
     assert said.rstrip().endswith(headline)
     assert "\x1b" not in said
     assert "\x1b[1;31m" in summary(sample(), colour=True)
@@ -321,14 +321,14 @@ def test_peers_and_directions_are_kept_apart_and_connections_begin_anew() -> Non
 @pytest.mark.parametrize(
     ("payload", "clause", "says"),
     [
-        ("a2010102", "B-1", "no CBOR item"),
+        ("a2010102", "B-1", "not a CBOR item"),
         ("a202010101", "B-3", "map of 2"),
         ("bf0107ff", "B-4", "map of 1"),
-        ("a10107f6", "B-6", "1 bytes behind the item"),
+        ("a10107f6", "B-6", "1 bytes after the item"),
         ("a1011807", "B-4", "7"),
         ("a101c24101", "B-2", "tag 2(1 bytes 01)"),
         ("a101fb3ff0000000000000", "B-2", "float, 8 bytes"),
-        ("a1010743", "B-6", "1 bytes behind the item"),
+        ("a1010743", "B-6", "1 bytes after the item"),
         ("07", "B-8", "7"),
         ("a2010702f6", "B-2", "null: not assigned, even: to be refused"),
         ("a20107184107", "", "7: not assigned, odd: to be ignored"),
@@ -362,7 +362,7 @@ def test_logs_that_were_cut_say_so() -> None:
     assert first.frames[0].title == "HELLO on channel 0"
     assert second.frames[0].fault == "", "a frame that was cut at its end hides nothing of the next one"
     _, third = annotate.rows([entry(frame[:40], size=len(frame) + 5), entry(frame)])
-    assert "not taken apart" in third.rest
+    assert "not decoded" in third.rest
 
 
 def test_json_lines_are_shown_by_key() -> None:
@@ -373,7 +373,7 @@ def test_json_lines_are_shown_by_key() -> None:
     assert good.frames[0].title == "compute, id 7"
     assert [(part.name, part.value) for part in good.frames[0].parts][-1] == ("seed", "5")
     assert bad.frames[0].fault
-    assert odd.frames[0].title == "a JSON line that is no object"
+    assert odd.frames[0].title == "a JSON line that is not an object"
 
 
 def test_what_a_testee_is_to_decode_is_taken_apart_too() -> None:
@@ -386,7 +386,7 @@ def test_what_a_testee_is_to_decode_is_taken_apart_too() -> None:
     assert [frame.title for frame in decoded("message", ping)] == ["PING on channel 0"]
     assert [frame.title for frame in decoded("frame", ping * 2 + "0000")] == ["PING on channel 0"] * 2 + ["the rest"]
     (item,) = decoded("cbor", "a20101")
-    assert (item.fault_clause, item.parts[0].value[:12]) == ("B-1", "no CBOR item")
+    assert (item.fault_clause, item.parts[0].value[:15]) == ("B-1", "not a CBOR item")
     assert decoded("cbor", "1807")[0].fault_clause == "B-4"
     assert decoded("message", "zz") == []
 

@@ -300,7 +300,7 @@ def test_a_testee_that_is_gone_fails_one_case_and_stops_the_run() -> None:
         case(f"made/{name}", "x", clauses=("V-6",), rung=Rung.LIVE, role=Role.VERIFIER, registry=cases)(check)
     runner = Runner(FakeDoor(), Options(seed=1))
     assert [r.outcome.verdict for r in runner.run(cases)] == [Verdict.PASS, Verdict.FAIL, Verdict.SKIP]
-    assert runner.interrupted == "the testee is gone since made/second"
+    assert runner.interrupted == "the implementation has been unreachable since made/second"
 
 
 # ---------------------------------------------------------------- expectations
@@ -331,7 +331,7 @@ def test_expectations_are_read(tmp_path: Path) -> None:
         ('["coupled/ties"]\nverdict = "FAIL"', "`reason` is missing"),
         ('["coupled/ties"]\nreason = "x"\nrevison = 1', "unknown key revison"),
         ('["coupled/ties"]\nreason = "x"\nrevision = 2', "written for revision 2"),
-        ('"coupled/ties" = "FAIL"', "a table belongs here"),
+        ('"coupled/ties" = "FAIL"', "expected a table with"),
         ("[coupled/ties]", "known.toml"),
     ],
 )
@@ -387,9 +387,9 @@ def test_selection(chosen: Selection, ids: list[str] | None) -> None:
         ({"case_id": "made-up"}, "not of the form"),
         ({"clauses": ("V-999",)}, "no clause V-999"),
         ({"clauses": ()}, "none given"),
-        ({"rung": Rung.LIVE}, "names the role"),
+        ({"rung": Rung.LIVE}, "must name the role"),
         ({"rung": Rung.LIVE, "role": Role.VOTER}, "plain functions"),
-        ({"case_id": "prefix/empty"}, "in use"),
+        ({"case_id": "prefix/empty"}, "already used by"),
     ],
 )
 def test_a_wrong_case_is_refused(change: dict[str, Any], wrong: str) -> None:

@@ -258,7 +258,7 @@ def test_a_refusal_that_a_clause_allows_is_none() -> None:
     assert difference(vector, Answer(refusal=Refusal("message", "MESSAGE_INVALID"))) is not None
     (must,) = [each for each in vectors.load("identity") if each["id"] == "identity/node-id-1"]
     found = difference(must, Answer(refusal=Refusal("value", text="no such key")))
-    assert found is not None and found[0] == "refused, though it conforms" and "no such key" in str(found[2])
+    assert found is not None and found[0] == "valid input was refused" and "no such key" in str(found[2])
 
 
 def test_long_byte_strings_say_where_they_part() -> None:

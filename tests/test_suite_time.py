@@ -193,7 +193,7 @@ def test_a_failure_while_the_suite_stood_still_is_asked_again() -> None:
 
     (result,) = Runner(FakeDoor(), Options(seed=1), clock=now).run([registered(check)])
     assert (result.outcome.verdict, tries) == (Verdict.PASS, 2)
-    assert "stood still for 3" in result.outcome.notes[0] or "stood still for 2.9" in result.outcome.notes[0]
+    assert "stalled for 3" in result.outcome.notes[0] or "stalled for 2.9" in result.outcome.notes[0]
 
 
 def test_the_suite_has_its_tables_before_it_meets_a_testee() -> None:

@@ -422,7 +422,7 @@ async def test_plain_tcp_has_to_be_asked_for():
         await transport.send_all(b"plain")
 
     async with serving(handler) as port:
-        with pytest.raises(PlainForbidden, match="not asked for"):
+        with pytest.raises(PlainForbidden, match="is not enabled"):
             await tls.connect_plain(HOST, port)
         stream = await tls.connect_plain(HOST, port, allow_plain_loopback=True)
         assert await stream.receive_some(10) == b"plain"

@@ -223,7 +223,7 @@ def test_renewal_keeps_the_node_id(cluster, tmp_path):
 def test_a_certificate_for_another_key_is_not_stored(cluster, tmp_path):
     identity = trust.create_identity(cluster, tmp_path)
     before = identity.certificate_path.read_bytes()
-    with pytest.raises(trust.BadIdentity, match="do not belong together"):
+    with pytest.raises(trust.BadIdentity, match="do not match"):
         trust.renew_identity(identity, trust.issue(cluster, spki_of(trust.new_key().public_key()), "x"))
     assert identity.certificate_path.read_bytes() == before
 
@@ -285,7 +285,7 @@ def test_a_file_is_no_home(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("DSDP_HOME", str(file))
     for words in (["init"], ["init", "--home", str(file)]):
         assert main(words) == 1
-        assert f"{file} is a file. Name a folder for data" in capsys.readouterr().err
+        assert f"{file} is a file. Set DSDP_HOME or --home to a folder for data" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a/b", "../../etc", "-x", "x" * 49, "ümlaut", "a\n"])

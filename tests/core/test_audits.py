@@ -232,7 +232,7 @@ def test_targets_without_equal_bits_are_not_compared_and_that_is_said_once() -> 
     town.world.run()
     assert not town.leader.audits.verifiers and len(town.sent("leader", Assign)) <= 4 + 2
     notes = [getattr(item, "text", "") for item in town.world.nodes["leader"].delivered]
-    assert len([note for note in notes if "does not promise equal bits" in note]) == 1
+    assert len([note for note in notes if "is not batch-invariant" in note]) == 1
 
 
 def test_a_liar_cannot_talk_its_way_out_of_being_checked() -> None:

@@ -41,8 +41,8 @@ def test_round_trip(item) -> None:
 
 
 BAD = [
-    ("", "B-1", 0, "ends where an item belongs"),
-    ("82", "B-1", 1, "ends where an item belongs"),
+    ("", "B-1", 0, "ends where an item is expected"),
+    ("82", "B-1", 1, "ends where an item is expected"),
     ("9bffffffffffffffff", "B-1", 9, "ends where"),
     ("bbffffffffffffffff", "B-1", 9, "ends where"),
     ("5bffffffffffffffff", "B-1", 0, "of which only 0"),

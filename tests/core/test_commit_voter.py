@@ -362,7 +362,7 @@ def test_q61_a_restart_takes_up_where_the_records_end():
 
 def test_q61_records_that_no_voter_stores_are_our_own_bug():
     voter = Voter(VoterConfig(), HELLOS["bob"].node_id)
-    with pytest.raises(LocalError, match="never founded"):
+    with pytest.raises(LocalError, match="of unknown session"):
         voter.restore([Committed(session=SESSION, height=1, position=9)])
     voter.restore([Forgotten(session=SESSION)])
     assert SESSION in voter.forgotten

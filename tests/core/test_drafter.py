@@ -144,7 +144,7 @@ def test_nothing_is_proposed_beyond_a_stop_token_or_the_end():
 @pytest.mark.parametrize(
     ("advance", "why"),
     [
-        (Advance(position=4, ref=7, tokens=()), "no node of this channel"),
+        (Advance(position=4, ref=7, tokens=()), "not a node of this channel"),
         (Advance(position=9, ref=0, tokens=(5,)), "grew by 1 tokens"),
         (Advance(position=4, ref=0, tokens=(100_000,)), "vocabulary"),
     ],

@@ -209,7 +209,7 @@ def test_nested_faults_name_the_whole_path() -> None:
         (replace(HELLO, roles=[1]), "tuple of unsigned"),
         (replace(HELLO, limits=None), "a Limits belongs"),
         (replace(HELLO, models=[]), "tuple of ModelOffer"),
-        ("no message", "no record"),
+        ("no message", "not a record"),
     ],
 )
 def test_wrong_python_types_are_local_errors(value: Any, says: str) -> None:

@@ -237,7 +237,7 @@ def test_a_follower_whose_target_says_something_else_is_found_out() -> None:
     notes = [
         item.text
         for item in town.world.nodes["leader"].delivered
-        if "say different things" in getattr(item, "text", "")
+        if "compute different tokens" in getattr(item, "text", "")
     ]
     assert len(notes) == 1
     assert any(message.differs is not None for message in town.sent("liar", Followed))

@@ -100,7 +100,7 @@ def test_no_text_is_forced_where_each_token_needs_a_row(monkeypatch: pytest.Monk
 @pytest.mark.parametrize(
     "features, terms, code, words",
     [
-        (OLD, {}, ErrorCode.PARAMETERS_UNSUPPORTED, "does not know"),
+        (OLD, {}, ErrorCode.PARAMETERS_UNSUPPORTED, "does not support"),
         (OLD | {19}, {"commit": CommitProfile.QUORUM}, ErrorCode.COMMIT_PROFILE_UNSUPPORTED, "solo"),
     ],
 )

@@ -189,7 +189,7 @@ def test_nobody_has_the_layers() -> None:
     town.world.crash("stage1")
     town.finish(session)
     end = town.ends[session]
-    assert isinstance(end, Failed) and "layers 9 to 15 lay on" in end.text and "no other machine holds them" in end.text
+    assert isinstance(end, Failed) and "layers 9 to 15 ran on" in end.text and "no other machine holds them" in end.text
     assert lost + 10 <= town.world.now <= lost + 10 + LeaderConfig().verifier_patience + 1
     later = town.open(contract())
     town.finish(later)
@@ -310,7 +310,7 @@ def test_a_head_with_stages_of_another_model_offers_nothing() -> None:
     town = Cluster()
     head = town.head()
     stage = town.stage("other", 2, 16, digest=b"other weights" + bytes(19))
-    assert head.group.missing == f"no machine that is connected has layers 4 to 15 of {head.config.offer.name!r}"
+    assert head.group.missing == f"no connected machine has layers 4 to 15 of {head.config.offer.name!r}"
     session = town.open(contract())
     town.finish(session)
     assert isinstance(town.ends[session], Failed) and stage.tenant is None
@@ -321,7 +321,7 @@ def test_a_stage_with_another_engine_is_named() -> None:
     town = Cluster()
     head = town.head()
     town.stage("other", 4, 16, text="another engine")
-    assert "layers 4 to 15" in head.group.missing and "computes with another" in head.group.missing
+    assert "layers 4 to 15" in head.group.missing and "uses a different one" in head.group.missing
     town.stage("same", 4, 16)
     town.world.run(lambda: head.group.ready)
     assert not head.group.missing

@@ -365,7 +365,7 @@ async def test_status_names_a_guest_that_has_drafted(town: Town) -> None:
         key = await home.key("laptop")
         totals = home.node.host.machine.roles[Role.LEADER].totals
         totals.tokens, totals.drafters[guest_id(key)] = 10, Share("tab", drafted=9, accepted=4)
-        assert "guest laptop  drafts for its own questions: 40 %" in overview_text([status_document(home.node)])
+        assert "guest laptop  drafts for its own requests: 40 %" in overview_text([status_document(home.node)])
 
 
 @in_trio

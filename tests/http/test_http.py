@@ -177,7 +177,7 @@ async def test_a_plain_completion_goes_on_from_text_or_ids(town: Town) -> None:
             assert answer.choices[0].text == expected
             stream = await ask(prompt=prompt, stream=True)
             assert "".join([chunk.choices[0].text async for chunk in stream]) == expected
-        with pytest.raises(openai.BadRequestError, match="is no token of"):
+        with pytest.raises(openai.BadRequestError, match="is not a token of"):
             await ask(prompt=[vocabulary.size])
         with pytest.raises(openai.BadRequestError, match="prompt is empty"):
             await ask(prompt="")
@@ -267,7 +267,7 @@ async def test_refusals_reach_the_client_as_its_own_errors(town: Town) -> None:
         with pytest.raises(openai.BadRequestError, match="presence_penalty") as bad:
             await ask(presence_penalty=3.0)
         assert bad.value.param == "presence_penalty"
-        with pytest.raises(openai.NotFoundError, match="there are: 'tm-1"):
+        with pytest.raises(openai.NotFoundError, match="Available models: 'tm-1"):
             await ask(model="gpt-5")
         async with client_of(side, "other") as stranger:
             with pytest.raises(openai.AuthenticationError, match="API key is wrong"):

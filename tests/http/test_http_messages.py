@@ -115,7 +115,7 @@ def test_refusals_are_anthropics(side: HttpSide, client: anthropic.Anthropic) ->
         (anthropic.BadRequestError, "`stop_sequences` has 17 strings", {"stop_sequences": [*map(str, range(17))]}),
         (anthropic.BadRequestError, f"prompt is too long: .* holds {ROOM}",
          {"messages": [{"role": "user", "content": "the é" * 9999}]}),
-        (anthropic.NotFoundError, "there are: 'parrot'", {"model": "claude-x"}),
+        (anthropic.NotFoundError, "Available models: 'parrot'", {"model": "claude-x"}),
     ):  # fmt: skip
         with pytest.raises(error, match=text.replace("[", r"\[")) as found:
             create(client, **fields)

@@ -44,7 +44,7 @@ def test_what_there_is(client: ollama.Client) -> None:
     assert shown.capabilities == ["completion", "tools"]
     assert shown.modelinfo is not None and shown.modelinfo["dsdp.context_length"] == ROOM
     assert [item.model for item in client.ps().models] == ["parrot"]
-    with pytest.raises(ollama.ResponseError, match="there are: 'parrot'") as found:
+    with pytest.raises(ollama.ResponseError, match="Available models: 'parrot'") as found:
         client.show("llama3")
     assert found.value.status_code == 404
 

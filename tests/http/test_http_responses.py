@@ -86,7 +86,7 @@ def test_refusals(client: openai.OpenAI) -> None:
     with pytest.raises(openai.BadRequestError, match=f"holds {ROOM}") as found:
         client.responses.create(**ASKED | {"input": long})
     assert (found.value.param, found.value.code) == ("input", "context_length_exceeded")
-    with pytest.raises(openai.NotFoundError, match="there are: 'parrot'"):
+    with pytest.raises(openai.NotFoundError, match="Available models: 'parrot'"):
         client.responses.create(**ASKED | {"model": "gpt-5"})
     # In a stream, Codex takes from `response.failed` alone that it has to shorten the conversation.
     with pytest.raises(openai.APIError, match=f"holds {ROOM}"):

@@ -174,8 +174,8 @@ async def _refusals(client: openai.AsyncOpenAI) -> None:
         ({"json_schema": {"items": {"oneOf": [{}, {}]}}}, "json_schema", "`oneOf` .*at #/items"),
         ({"guided_regex": "(a"}, "guided_regex", "unclosed group"),
         ({"grammar": "root ::= missing"}, "grammar", "missing"),
-        ({"logit_bias": {"49152": 1}}, "logit_bias", "no token"),
-        ({"stop_token_ids": [49152]}, "stop_token_ids", "no token"),
+        ({"logit_bias": {"49152": 1}}, "logit_bias", "not a token"),
+        ({"stop_token_ids": [49152]}, "stop_token_ids", "not a token"),
     ):
         with pytest.raises(openai.BadRequestError, match=word) as bad:
             await client.chat.completions.create(messages=OSLO, extra_body=fields, **COMMON)

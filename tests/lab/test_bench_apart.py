@@ -303,7 +303,7 @@ def test_without_llamacpp_a_line_says_what_to_install(monkeypatch: pytest.Monkey
 def test_a_rope_that_gguf_cannot_say_is_refused(tmp_path: Path) -> None:
     rope = {"rope_type": "linear", "rope_theta": 1e4, "factor": 2.0}
     config = parse_config(config_of(SMALL, rope_parameters=rope), "here")
-    with pytest.raises(Exception, match="a rope of type 'linear' is not written"):
+    with pytest.raises(Exception, match="RoPE of type 'linear' cannot be exported"):
         write_gguf(tmp_path / "x.gguf", config, {}, tmp_path)
 
 

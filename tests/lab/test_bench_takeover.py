@@ -69,7 +69,7 @@ def test_a_device_stands_behind_the_models_name() -> None:
     assert state_form(loaded.backend) is None
     assert locate(f"tm-1@{DEVICE}").device == DEVICE
     for wrong in ("14,2", "14,2,x", "-1,2,3", "14,2,2.5,1"):
-        with pytest.raises(BadRequest, match="no device"):
+        with pytest.raises(BadRequest, match="not a device"):
             load_target(locate(f"tm-1@{wrong}"))
 
 

@@ -205,7 +205,7 @@ def test_a_scenario_that_makes_no_sense_is_refused(setting: str, path: str, text
     ("setting", "path", "text"),
     [
         ("device.gpu.model=nowhere", "device.gpu.model", "neither a known model nor an existing path"),
-        ("device.gpu.model=ngram", "device.gpu.model", "proposes drafts only"),
+        ("device.gpu.model=ngram", "device.gpu.model", "is a draft model only"),
         ("device.gpu.layers_times=2", "device.gpu.model", "has no layers"),
         ("device.cpu.layers_times=2", "device.cpu.layers_times", "is for verifiers"),
         ("device.cpu.model='tm-1:v=64'", "device.cpu.model", "another vocabulary"),

@@ -68,7 +68,7 @@ def machines(tmp_path: Path) -> Iterator[Guests]:
 def start(machines: Guests, model: str) -> str:
     """`dsdp up --model ORG/NAME` and `dsdp up TOKEN`, nothing else; the address of the API."""
     first = machines.type("one", f"dsdp up --model {model}")
-    first.shows(f"fetching {model}, which takes .* left")
+    first.shows(f"downloading {model}, which takes .* left")
     line = first.shows(r"dsdp up dsdp-join-\S+", LOADED)
     first.shows("good for ")
     second = machines.type("two", line)

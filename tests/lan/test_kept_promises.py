@@ -102,7 +102,7 @@ def test_an_answer_outlives_the_first_machine_and_another_model_comes(
     with begun(tmp_path, model) as typed:
         others = typed.join("two"), typed.join("three")
         for terminal in (typed.first, *others):
-            terminal.shows(r"(?m)^safe +With `--commit quorum`, an answer survives any one of the 3 machines", LOADED)
+            terminal.shows(r"(?m)^safe +With `--commit quorum`, responses survive the failure of any one of the 3 machines", LOADED)
         asked = typed.run("two", f"-n {tokens} --commit quorum")
         asked.shows(r"\S+ \S+ ", LOADED)
         kill(typed.first)
@@ -207,7 +207,7 @@ def test_a_trial_beside_other_peoples_answers_decides_nothing_for_good(tmp_path:
         third = typed.join("three")
         for terminal in asked:
             terminal.close()
-        measured = "answers go on here|it has no drafts to give|a token takes .* less than|other machines compute"
+        measured = "it takes over if|it has no useful draft model|a token takes .* less than|other machines run"
         third.shows(f"reason +({measured})", LOADED)
 
 

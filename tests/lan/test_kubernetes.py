@@ -215,7 +215,7 @@ def test_the_pods_serve_and_outlive_each_other(machines: Machines, kubelet: Kube
     pieces = api.pieces(LONG)
     begun = next(pieces)
     said = kubelet.delete(first)
-    assert "leaving: 1 session" in said and begun + "".join(pieces) == text
+    assert "leaving: waiting for 1 session" in said and begun + "".join(pieces) == text
     assert "key=" not in said and "dsdp-join-" not in said, "a pod's log is read by others"
     first = kubelet.create("dsdp-leader", first.name)
     kubelet.wait_until_ready(first)
@@ -226,7 +226,7 @@ def test_the_pods_serve_and_outlive_each_other(machines: Machines, kubelet: Kube
     until(lambda: links(second, "verifier") == 2, "the second leader has both verifiers")
     answers = [Api(kubelet, second).pieces(LONG) for _ in range(2)]
     begins = [next(pieces) for pieces in answers]
-    assert "leaving: 1 session" in kubelet.delete(verifier)
+    assert "leaving: waiting for 1 session" in kubelet.delete(verifier)
     assert [begun + "".join(pieces) for begun, pieces in zip(begins, answers)] == [text, text]
 
     # A node that hangs still takes connections.

@@ -142,7 +142,7 @@ def across_a_cut(internet: Internet, question: str, text: str) -> str:
         whole: str = asked.ends().strip()
     finally:
         print(said := notes.read_text())
-    assert re.search("(?s)interrupted after .*the text goes on .*stood still .*, while the link was cut", said)
+    assert re.search("(?s)interrupted after .*the response resumed .*stalled .*, while the connection was down", said)
     return whole
 
 

@@ -62,7 +62,7 @@ def joined(folder: Path, model: str, served: str, memory: int, last: str = "") -
         machines = Beginners(lan, folder, stack, dict.fromkeys(MACHINES, memory))
         machines.serve_hub(folder / "hub", stack)
         first = machines.type("one", f"dsdp up --model {model}")
-        first.shows("there is room for layers 0 to .* as soon as other machines have the rest", LOADED)
+        first.shows("it can hold only layers 0 to .* once other machines load the rest", LOADED)
         second = machines.type("two", first.shows(r"dsdp up dsdp-join-\S+"))
         second.shows(f"reason .* lacked layers .* of {served}", LOADED)
         first.shows(f"serves .*{served}", LOADED)
@@ -79,7 +79,7 @@ def test_a_small_model(tmp_path: Path) -> None:
     said = "".join(PIECES[:TOKENS]).strip()
     with joined(tmp_path, HEAVY, HEAVY, 420_000_000, " --draft-model ngram") as three:
         _, second, third = three.terminals
-        third.shows("reason .* has layers 3 to 5 of the 6 .* ready, should their machine leave")
+        third.shows("reason .* holds layers 3 to 5 of the 6 .* on standby in case their machine leaves")
         assert three.ask() == said
         second.interrupt()
         assert three.ask() == said

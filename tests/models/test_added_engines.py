@@ -65,7 +65,7 @@ def test_its_verdict_and_those_of_broken_ones(site: Path, capsys: pytest.Capture
     for model, engine, code, says in (
         (llama, "bigram", 0, "bigram: you chose it"),
         (other, "bigram", 1, "none: phi3: bigram reads Llama-type models only"),
-        (llama, "gone", 1, "the engine gone (no_such_module) does not start: ModuleNotFoundError"),
+        (llama, "gone", 1, "the engine gone (no_such_module) failed to load: ModuleNotFoundError"),
         (llama, "half", 1, "lacks a function of dsdpmodels.engines.Engine"),
         (llama, "own", 0, "own: you chose it"),
         (llama, "trigram", 2, "there are: auto, own, llama.cpp, torch, bigram, gone, half"),

@@ -196,11 +196,11 @@ def test_long_rope_ends_where_other_rows_would_change_it(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("family", "changes", "why"),
     [
-        ("mamba", {"num_hidden_layers": 1}, "more than attention shows"),
+        ("mamba", {"num_hidden_layers": 1}, "earlier tokens outside of attention"),
         ("llama4_text", {"num_local_experts": 2, "intermediate_size_mlp": 64}, "draft tree: chunked_attention"),
         ("bloom", {"n_layer": 1}, "does not go through"),
-        ("bert", {}, "more than attention shows"),
-        ("stablelm", {}, "does not hand keyword arguments on"),
+        ("bert", {}, "earlier tokens outside of attention"),
+        ("stablelm", {}, "does not pass keyword arguments to"),
     ],
 )
 def test_families_that_cannot_follow_a_tree_are_refused(tmp_path: Path, family: str, changes: Any, why: str) -> None:
@@ -232,7 +232,7 @@ def test_folders_that_are_not_whole_are_refused(tmp_path: Path) -> None:
         "does not know the model type 'own'.* never run": lambda folder, config: config.update(
             model_type="own", auto_map={"AutoModelForCausalLM": "own.Own"}
         ),
-        "no causal language model": lambda folder, config: config.update(model_type="vit"),
+        "not a causal language model": lambda folder, config: config.update(model_type="vit"),
     }
     for number, (why, change) in enumerate(cases.items()):
         with pytest.raises(UnsupportedModel, match=why):

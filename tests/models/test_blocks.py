@@ -164,11 +164,11 @@ def test_states_keep_within_what_memory_holds(tiny: Tinies, monkeypatch: pytest.
         ({"layer_types": ["sliding_attention"] * 4}, "layer_types has 'sliding_attention'"),
         ({"layer_types": ["full_attention"]}, "malformed"),
         ({"rope_parameters": {"rope_type": "yarn"}}, "rope_type is 'yarn'"),
-        ({"head_dim": 32}, "rope turns 8 of"),
+        ({"head_dim": 32}, "RoPE rotates 8 of"),
         ({"linear_num_value_heads": 3}, "2 key heads"),
         ({"linear_num_key_heads": 0}, "0 key heads"),
         ({"num_experts_per_tok": 5}, "5 of 4 experts"),
-        ({"moe_intermediate_size": 96}, "no multiples of 64"),
+        ({"moe_intermediate_size": 96}, "not multiples of 64"),
         ({"num_hidden_layers": 10**9}, "num_hidden_layers"),
         ({"quantization_config": {"quant_method": "fp8"}}, "quantization_config"),
         ({"architectures": ["Qwen3_5ForSequenceClassification"]}, "architectures"),
@@ -230,4 +230,4 @@ def test_a_head_is_in_no_profile_and_a_broken_one_is_left_out(tiny: Tinies, tmp_
     made = Tiny(DENSE, tmp_path, {})
     made.head = {name: value for name, value in tiny(DENSE).head.items() if "q_norm" not in name}
     broken, whole = target_of(made.folder), target_of(tiny(DENSE).folder)
-    assert not broken.has_head and "draft head is left out" in caplog.text and broken.profile == whole.profile
+    assert not broken.has_head and "not using its draft head" in caplog.text and broken.profile == whole.profile

@@ -251,7 +251,7 @@ def test_short_scales_stay_near_for_every_half_precision_number() -> None:
     [
         (SHAPE, {"num_hidden_layers": 500}, f"too large for a browser.* {MOST_BYTES // 10**6} MB"),
         (ODD, {}, "not multiples of 32"),
-        (SHAPE, {"hidden_act": "gelu"}, "only what the own engine computes"),
+        (SHAPE, {"hidden_act": "gelu"}, "only models that the built-in engine supports"),
     ],
 )
 def test_an_unfit_model_is_refused_before_its_weights_are_opened(
@@ -265,11 +265,11 @@ def test_an_unfit_model_is_refused_before_its_weights_are_opened(
 
 def test_other_refusals_say_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("ngram", "tm-1", "http://127.0.0.1/v1"):
-        with pytest.raises(Unfit, match="only what the own engine computes"):
+        with pytest.raises(Unfit, match="only models that the built-in engine supports"):
             image_of(name)
     with pytest.raises(ModelError, match="dsdp pull smollm2"):
         image_of("smollm2")
-    with pytest.raises(Unfit, match="cannot be made into four-bit weights"):
+    with pytest.raises(Unfit, match="cannot be converted to four-bit weights"):
         image_of(str(write_model(tmp_path / "more words", SHAPE, vocab=5000)))
     tied, untied = folder_of(tmp_path / "tied"), folder_of(tmp_path / "untied", head=True)
     monkeypatch.setattr(_making, "MOST_BYTES", image_of(tied).manifest["memory"])

@@ -120,8 +120,8 @@ def test_windows(monkeypatch: pytest.MonkeyPatch) -> None:
         ("darwin", False, LLAMA_CPP, r"pip install .*\[gguf\]'$"),
         ("win32", True, LLAMA_CPP, rf"win-vulkan of llama.cpp's release b{PINNED_BUILD}, run setx DSDP_LIBLLAMA"),
         ("linux", True, TORCH, r"pip install .*\[torch\]'$"),
-        ("linux", False, TORCH, r"^name its GGUF repository.*/vulkan$"),
-        ("win32", True, TORCH, r"^name its GGUF repository.*setx"),
+        ("linux", False, TORCH, r"^use its GGUF repository.*/vulkan$"),
+        ("win32", True, TORCH, r"^use its GGUF repository.*setx"),
     ],
 )
 def test_what_to_type(monkeypatch: pytest.MonkeyPatch, name: str, cuda: bool, engine: str, says: str) -> None:

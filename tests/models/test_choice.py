@@ -76,9 +76,9 @@ def test_by_what_the_user_says(engine: str) -> None:
 @pytest.mark.parametrize(
     ("model", "asked", "says"),
     [
-        ("qwen file", Compute(OWN), "own engine can't compute it: it is a qwen3"),
+        ("qwen file", Compute(OWN), "built-in engine can't run it: it is a qwen3"),
         ("folder", Compute(OWN, "cuda"), "on the CPU only, not on cuda"),
-        ("q4", Compute(LLAMA_CPP), "leave out --engine"),
+        ("q4", Compute(LLAMA_CPP), "omit --engine"),
         ("qwen folder", Compute(LLAMA_CPP), "reads .gguf files"),
         ("qwen file", Compute(TORCH), "choose --engine llama.cpp"),
     ],

@@ -58,11 +58,11 @@ def started(model: str, **wishes: Any) -> tuple[int, str]:
 
 
 def test_the_least_of_the_models_own_and_what_agents_need(long: str, tmp_path: Path) -> None:
-    assert started(long) == (32768, "32,768 tokens; --max-context gives up to 131,072")
+    assert started(long) == (32768, "32,768 tokens; --max-context sets up to 131,072")
     assert load_drafter(long).offer.max_context == 32768
     short = str(write_folder(tmp_path / "short"))
     assert started(short) == started(short, max_context=999) == (256, "256 tokens, the model's own limit")
-    assert started(long, cache_tokens=1256)[1].startswith("1,000 tokens: --cache-tokens holds no more")
+    assert started(long, cache_tokens=1256)[1].startswith("1,000 tokens, limited by --cache-tokens")
     assert started("tm-1") == (16384, "16,384 tokens")
 
 
@@ -79,11 +79,11 @@ def test_where_memory_is_short_the_option_that_is_named_helps(
     model = str(write_gguf(tmp_path / "m.gguf", fields={"llama.context_length": 131072}))
     monkeypatch.setattr(memory, "free_bytes", lambda: (64 if engine == "own" else 32) * MB)
     context, text = started(model, engine=engine)
-    assert 16384 < context < 32768 and "share of the free memory" in text
+    assert 16384 < context < 32768 and "share of free memory" in text
     (named,) = re.findall(r"`--max-context (\d+)`", text)
     assert started(model, engine=engine, max_context=int(named))[0] == 32768
     most, text = started(model, engine=engine, max_context=131072)
-    assert most == pytest.approx(2 * context, rel=0.02) and "the free memory holds no more" in text
+    assert most == pytest.approx(2 * context, rel=0.02) and "limited by free memory" in text
     drafts = load_drafter(model, compute=Compute(engine, threads=1, max_context=131072)).offer.max_context
     assert drafts == pytest.approx(context, rel=0.02), "a drafter keeps to its third"
 
@@ -129,7 +129,7 @@ def test_the_models_own_limit_is_read_from_its_configuration(config: Any, own: i
         (12700, 8192, "with `--max-context 16384`."),
         (16000, 8192, "with `--max-context 32768`."),
         (120000, 32768, "with `--max-context 131072`."),
-        (131072, 32768, "own limit of 131072 tokens is reached: shorten the prompt."),
+        (131072, 32768, "supports at most 131072 tokens: shorten the prompt."),
     ],
 )
 def test_a_prompt_that_is_too_long_is_told_what_would_help(long: str, tokens: int, context: int, ends: str) -> None:
@@ -144,7 +144,7 @@ def test_a_prompt_that_is_too_long_is_told_what_would_help(long: str, tokens: in
 
 def test_advice_where_something_is_not_known(long: str) -> None:
     assert remedy(Path(long), 8192, None).endswith("`--max-context 131072`, the model's own limit.")
-    assert "is reached" in remedy(Path(long), 131072, None)
+    assert "supports at most" in remedy(Path(long), 131072, None)
     assert remedy(None, 100, 300).endswith("`--max-context 512`, if the model allows that.")
 
 

@@ -277,9 +277,9 @@ def test_a_padded_vocabulary_has_the_name_of_the_model_s_own(tmp_path: Path) -> 
 @pytest.mark.parametrize(
     ("fields", "why"),
     [
-        ({"tokenizer.ggml.pre": "superbpe"}, "cuts words as 'superbpe' does; known are a.x-4.0, "),
-        ({"tokenizer.ggml.pre": None}, "cuts words as 'missing' does"),
-        ({"tokenizer.ggml.model": "bert"}, "its tokenizer is of the kind 'bert'; supported are gpt2, llama and gemma4"),
+        ({"tokenizer.ggml.pre": "superbpe"}, "pre-tokenizer is 'superbpe'; supported ones are a.x-4.0, "),
+        ({"tokenizer.ggml.pre": None}, "pre-tokenizer is 'missing';"),
+        ({"tokenizer.ggml.model": "bert"}, "its tokenizer type is 'bert'; supported types are gpt2, llama and gemma4"),
     ],
 )
 def test_an_unknown_tokenizer_is_refused_before_anything_is_converted(

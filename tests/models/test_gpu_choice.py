@@ -87,7 +87,7 @@ def test_the_variable_keeps_it_on_the_cpu(folder: ModelFiles, monkeypatch: pytes
 def test_what_llama_cpp_cannot_take_stays(tmp_path: Path) -> None:
     files = locate(str(write_folder(tmp_path / "m", rope_scaling={"rope_type": "linear", "factor": 2.0})))
     found = choose(files, AUTO)
-    assert found.engine == OWN and "can't take it to the GPU" in found.why and "ORG/NAME-GGUF" in found.why
+    assert found.engine == OWN and "can't run it on the GPU" in found.why and "ORG/NAME-GGUF" in found.why
 
 
 @pytest.mark.parametrize(("seconds", "says"), [(20, "was measured to take 5.0 times as long"), (math.inf, "failed")])
@@ -217,4 +217,4 @@ def test_a_promise_that_does_not_hold_is_taken_back(kernels: str, device: str, w
         node: Any = SimpleNamespace(hello=hello, config=SimpleNamespace(layers=None, compute=Compute(device=device)))
         return promise_text(node)
 
-    assert said(True) == "" and all(part in said(False) for part in ("does not hold", "target's own choice", way))
+    assert said(True) == "" and all(part in said(False) for part in ("not guaranteed", "target's own choice", way))

@@ -38,7 +38,7 @@ def following(matcher: GrammarMatcher, text: str) -> bytes:
     ("kind", "text"), [(GrammarKind.REGEX, GREEDY), (GrammarKind.LARK, EACH_ONCE)], ids=["re", "lark"]
 )
 def test_every_kind_is_tried_with_its_first_mask(kind: GrammarKind, text: str) -> None:
-    with pytest.raises(OverBudget, match=r"0\.8 s of work to read, or more than 96 MiB"):
+    with pytest.raises(OverBudget, match=r"0\.8 s of CPU time to compile, or more than 96 MiB"):
         check_grammar(kind, text.encode())
     check_grammar(GrammarKind.REGEX, b"a+")
 
@@ -47,7 +47,7 @@ def test_a_grammar_that_turns_greedy_in_mid_text_ends_alone(workers: Workers) ->
     other = regex(workers, "x[yz]")
     late = workers.open(GrammarKind.LARK, EACH_ONCE.replace("start:", "start: /[bc]{30}/").encode(), (END,))
     assert following(late, "b" * 9) == b"bc"
-    with pytest.raises(OverBudget, match="50 ms of work for each token"):
+    with pytest.raises(OverBudget, match="50 ms of CPU time per token"):
         late.allowed(b"b" * 30)
     with pytest.raises(OverBudget):
         late.allowed(b"b")

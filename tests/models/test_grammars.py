@@ -241,7 +241,7 @@ def test_engines_of_one_name_cut_text_alike(tongue: Tongue, tmp_path: Path) -> N
 def test_a_tokenizer_without_bytes_offers_no_grammars(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "dsdp.models")
     assert grammar_engine(write_tokenizer(tmp_path, decoder=None)) is None
-    assert "no grammars: its tokenizer cannot write every text" in caplog.text
+    assert "no grammars: its tokenizer cannot encode every text" in caplog.text
 
 
 @pytest.mark.model
@@ -302,8 +302,8 @@ def test_broken_grammars_say_where(tongue: Tongue) -> None:
     for kind, text, words in (
         (GrammarKind.REGEX, "(a", "unclosed group"),
         (GrammarKind.LARK, "start: missing", "unknown name"),
-        (GrammarKind.REGEX, r"[^\s\S]", "leaves no text"),
-        (GrammarKind.JSON_SCHEMA, "{", "no JSON"),
+        (GrammarKind.REGEX, r"[^\s\S]", "allows no continuation"),
+        (GrammarKind.JSON_SCHEMA, "{", "not valid JSON"),
         (GrammarKind.TABLE, "x", "kind 0"),
         (99, "x", "kind 99"),
     ):

@@ -198,7 +198,7 @@ def test_the_index_says_which_files_count(tmp_path: Path) -> None:
     shutil.copy(other / "model.safetensors", path / "model.safetensors")
     assert np.array_equal(ours(path), ours(plain))
     (path / "config.json").write_text(json.dumps(config_json(architectures=["Phi3ForCausalLM"], model_type="phi3")))
-    with pytest.raises(UnsupportedModel, match=r"model\.safetensors lies beside the parts"):
+    with pytest.raises(UnsupportedModel, match=r"has both model\.safetensors and the parts"):
         locate(str(path))  # transformers would take the other file
 
 
@@ -210,10 +210,10 @@ def test_parts(tmp_path: Path) -> None:
     index.unlink()
     assert np.array_equal(ours(path), ours(plain)), "all parts of one set are a model without an index too"
     second.rename(tmp_path / "away")
-    with pytest.raises(UnsupportedModel, match="1 of 2 parts are there"):
+    with pytest.raises(UnsupportedModel, match="found 1 of 2 parts"):
         ours(path)
     index.write_text(json.dumps(places))
-    with pytest.raises(UnsupportedModel, match=r"model-00002-of-00002\.safetensors missing, which"):
+    with pytest.raises(UnsupportedModel, match=r"model-00002-of-00002\.safetensors missing, but listed"):
         ours(path)
     index.write_text(json.dumps({"weight_map": {"x": "../plain/model.safetensors"}}))
     with pytest.raises(UnsupportedModel, match="outside of the directory"):
@@ -253,7 +253,7 @@ def test_tokens_without_text_are_not_decoded_again_and_again(tmp_path: Path, mon
 def test_an_end_beyond_the_vocabulary_is_none(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     write_folder(tmp_path, eos_token_id=[2, 50279, -1])
     assert Text(tmp_path).eos_ids == (2,)
-    assert "eos_token_id [-1, 50279] is no token" in caplog.text
+    assert "eos_token_id [-1, 50279] is not in the vocabulary" in caplog.text
 
 
 def test_a_folder_of_gguf_files_says_to_name_one(tmp_path: Path) -> None:
@@ -261,7 +261,7 @@ def test_a_folder_of_gguf_files_says_to_name_one(tmp_path: Path) -> None:
     folder = tmp_path / "publisher/model"
     folder.mkdir(parents=True)
     write_gguf(folder / "m.gguf")
-    with pytest.raises(ModelError, match=r"name one, as in .*publisher/model/m\.gguf"):
+    with pytest.raises(ModelError, match=r"choose one, such as .*publisher/model/m\.gguf"):
         locate(str(folder))
 
 

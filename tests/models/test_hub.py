@@ -78,7 +78,7 @@ def test_what_is_missing_is_fetched_and_announced(hub: Hub) -> None:
     stages: list[str] = []
     files = obtain("acme/tiny:q4", lambda stage, done, total: stages.append(stage), said.append)
     assert files == locate("acme/tiny:q4") and files.options == "q4"
-    assert re.fullmatch(r"fetching acme/tiny, which takes 1 MB; \S+ has \S+ .B left", said[0]) and len(said) == 1
+    assert re.fullmatch(r"downloading acme/tiny, which takes 1 MB; \S+ has \S+ .B left", said[0]) and len(said) == 1
     assert set(stages) == {"downloading"}
     hub.broken = True
     assert obtain("acme/tiny:q4", say=said.append) == files and len(said) == 1, "the hub is asked once"
@@ -105,7 +105,7 @@ def test_short_names(hub: Hub) -> None:
     shutil.copytree(hub.folder / "acme" / "tiny", hub.folder / "HuggingFaceTB" / "SmolLM2-1.7B-Instruct")
     full = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
     assert locate_text("smollm2-1.7b:q4").name == f"{full}:q4"
-    with pytest.raises(ModelError, match=f"of {full} only the tokenizer is here: run `dsdp pull {full}`"):
+    with pytest.raises(ModelError, match=f"only the tokenizer of {full} is downloaded: run `dsdp pull {full}`"):
         locate("smollm2-1.7b")
     assert all(map(can_be_fetched, ("smollm2", "smollm2-360m", "smollm2-1.7b:q4", "acme/a", "acme/a:Q8_0")))
     assert not can_be_fetched("ollama:llama3") and not can_be_fetched("a/model.gguf")
@@ -138,7 +138,7 @@ def test_gguf_files_by_quantisation(hub: Hub) -> None:
     assert usual.name == "acme/tiny-GGUF:tiny-Q4_K_M.gguf" and usual.kind == "llama" and usual.gguf is not None
     assert locate("acme/tiny-GGUF:Q8_0") == named == locate("acme/tiny-GGUF:tiny-Q8_0.gguf") == locate(named.name)
     with pytest.raises(
-        UnsupportedModel, match=r"no file fits; write acme/tiny-GGUF:FILE with one of tiny-Q4_K_M\.gguf, "
+        UnsupportedModel, match=r"no file matches; use acme/tiny-GGUF:FILE with one of tiny-Q4_K_M\.gguf, "
     ):
         pull("acme/tiny-GGUF:Q5_0")
     with pytest.raises(ModelError, match="run `dsdp pull acme/tiny-GGUF:f16`"):
@@ -189,7 +189,7 @@ def test_a_connection_that_breaks_is_made_again(hub: Hub) -> None:
 
 def test_wrong_bytes_are_not_kept(hub: Hub) -> None:
     hub.wrong.add("model.safetensors")
-    with pytest.raises(ModelError, match=r"model\.safetensors came with other bytes than expected"):
+    with pytest.raises(ModelError, match=r"model\.safetensors failed its checksum"):
         pull("acme/tiny")
     assert not list(Path(constants.HF_HUB_CACHE).rglob("*.incomplete"))
 
@@ -212,13 +212,13 @@ def test_a_disk_that_is_too_small_or_full(hub: Hub, monkeypatch: pytest.MonkeyPa
 
 
 def test_what_the_hub_refuses(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(ModelError, match="has no such model, or shows it after `hf auth login` only"):
+    with pytest.raises(ModelError, match="has no such model; if it is private, run `hf auth login`"):
         pull("acme/other")
     hub.gated.add("acme/tiny")
-    with pytest.raises(ModelError, match="asks for your consent first: agree at http"):
+    with pytest.raises(ModelError, match="is a gated model: accept its terms at http"):
         pull("acme/tiny")
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
-    with pytest.raises(ModelError, match="is not here, and HF_HUB_OFFLINE forbids to fetch it"):
+    with pytest.raises(ModelError, match="is not downloaded, and HF_HUB_OFFLINE prevents downloading it"):
         pull("acme/tiny")
 
 
@@ -258,7 +258,7 @@ def test_the_command_honours_the_environment(hub: Hub, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "reference_nodes.cli.main", "pull", "acme/tiny"]
     done = subprocess.run(command, env=here, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    announced = r"fetching acme/tiny, which takes 1 MB; \S+/hf/hub has \S+ .B left\ndownloading \.\.\.\n"
+    announced = r"downloading acme/tiny, which takes 1 MB; \S+/hf/hub has \S+ .B left\ndownloading \.\.\.\n"
     assert re.fullmatch(announced, done.stderr), done.stderr
     assert "acme/tiny is in" in done.stdout
     assert (tmp_path / "hf" / "hub" / "models--acme--tiny" / "refs" / "main").is_file()
@@ -282,7 +282,7 @@ def test_a_client_takes_the_tokenizer_alone(hub: Hub) -> None:
     hub.broken = True
     assert locate_text("acme/tiny") == files, "the hub is asked once"
     hub.broken = False
-    with pytest.raises(ModelError, match="only the tokenizer is here: run `dsdp pull acme/tiny`"):
+    with pytest.raises(ModelError, match="only the tokenizer of acme/tiny is downloaded: run `dsdp pull acme/tiny`"):
         locate("acme/tiny")
     fetched = vocabulary_of(files)
     assert vocabulary_of(pull("acme/tiny")) == fetched

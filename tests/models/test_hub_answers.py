@@ -68,9 +68,9 @@ def test_a_hub_that_asks_for_patience_gets_it(hub: Hub, waits: list[float], capl
     asked = {"Retry-After": "30"}, {"RateLimit": '"resolvers";r=0;t=240'}, {"RateLimit": '"resolvers";r=9;t=240'}
     answer_with(hub, "HEAD", WHOLE, *(Answer(429, headers) for headers in asked))
     assert layer() and waits == [30, 240, 4]
-    assert "acme/tiny: asking the hub again in 30 s, as it answers 429 Too Many Requests" in caplog.text
+    assert "acme/tiny: retrying the hub request in 30 s: the server returned 429 Too Many Requests" in caplog.text
     answer_with(hub, "GET", WHOLE, Answer(429, {"Retry-After": "86400"}))
-    with pytest.raises(ModelError, match="answers 429 Too Many Requests and asks to wait 86400 s"):
+    with pytest.raises(ModelError, match="returned 429 Too Many Requests and asked to wait 86400 s"):
         pull(NAME)
     assert len(waits) == 3
 
@@ -84,12 +84,12 @@ def test_why_a_pull_failed_is_said(hub: Hub, waits: list[float], caplog: pytest.
     """A tokenizer is no model; for one that is here, a warning is enough."""
     locate_text(NAME)
     hub.broken = True
-    with pytest.raises(ModelError, match=r"acme/tiny: cannot be fetched from http\S+: it answers 500 Internal Server"):
+    with pytest.raises(ModelError, match=r"acme/tiny: cannot be downloaded from http\S+: the server returned 500 Int"):
         pull(NAME)
     assert waits == [1, 2, 4, 8]
     hub.broken = False
     files, hub.broken = pull(NAME), True
-    assert pull(NAME) == files and "acme/tiny stays as it is here" in caplog.text
+    assert pull(NAME) == files and "acme/tiny: using the cached copy" in caplog.text
 
 
 def test_an_address_that_has_run_out_is_asked_for_anew(hub: Hub, caplog: pytest.LogCaptureFixture) -> None:
@@ -102,7 +102,7 @@ def test_an_address_that_has_run_out_is_asked_for_anew(hub: Hub, caplog: pytest.
     shutil.rmtree(constants.HF_HUB_CACHE)
     refusal = Answer(403, {"X-Error-Message": f"too old: http://me:word@store.example/file?{SIGNATURE}"})
     answer_with(hub, "GET", "/store/", *[refusal] * 5)
-    with pytest.raises(ModelError, match=r"it answers 403 Forbidden \(too old: http://store\.example/file\)$"):
+    with pytest.raises(ModelError, match=r"returned 403 Forbidden \(too old: http://store\.example/file\)$"):
         pull(NAME)
     assert "403" in caplog.text and SIGNATURE not in caplog.text
 
@@ -135,7 +135,7 @@ def test_the_token_goes_on_to_the_hub_and_to_no_store(
 @pytest.mark.parametrize("fetch", [pull, locate_text, layer])
 def test_small_files_are_checked_too(hub: Hub, fetch: Callable[[str], ModelFiles], file: str) -> None:
     hub.wrong.add(file)
-    with pytest.raises(ModelError, match=f"{file} came with other bytes than expected"):
+    with pytest.raises(ModelError, match=f"{file} failed its checksum"):
         fetch(NAME)
     hub.wrong.clear()
     found = fetch(NAME).path
@@ -145,7 +145,7 @@ def test_small_files_are_checked_too(hub: Hub, fetch: Callable[[str], ModelFiles
 def test_a_file_that_the_hubs_client_fetches_is_checked(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "HUGE", 100_000)
     hub.wrong.add(WHOLE)
-    with pytest.raises(ModelError, match="came with other bytes than expected"):
+    with pytest.raises(ModelError, match="failed its checksum"):
         pull(NAME)
     hub.wrong.clear()
     assert weights_id(pull(NAME)) == weights_id(locate(str(hub.folder / NAME)))
@@ -186,7 +186,7 @@ def test_names_of_a_listing_lead_nowhere_else(hub: Hub) -> None:
     hub.about = {"siblings": [{"rfilename": name} for name in ("../a.gguf", "/a.gguf", "a/../../b.gguf", "a/b.gguf")]}
     assert list(listing_of(HubName(NAME)).sizes) == ["a/b.gguf"]
     hub.about = {"sha": "../other"}
-    with pytest.raises(ModelError, match="its answer is not a hub's"):
+    with pytest.raises(ModelError, match="the response is not from a Hugging Face hub"):
         pull(NAME)
 
 
@@ -229,7 +229,7 @@ def test_the_index_says_which_files_are_fetched(
 def test_an_index_that_names_what_is_not_there_is_refused_first(hub: Hub) -> None:
     (hub.folder / NAME / WHOLE).rename(hub.folder / NAME / "model-1-of-2.safetensors")
     (hub.folder / NAME / INDEX).write_text(json.dumps({"weight_map": {"a": "model-2-of-2.safetensors"}}))
-    with pytest.raises(UnsupportedModel, match=r"names 'model-2-of-2\.safetensors', which is no safetensors file of"):
+    with pytest.raises(UnsupportedModel, match=r"names 'model-2-of-2\.safetensors', which is not a safetensors file"):
         pull(NAME)
     assert list(hub.sent) == [INDEX]
 
@@ -281,7 +281,7 @@ def test_all_requests_go_through_a_proxy(hub: Hub, proxies: Callable[..., None])
 @pytest.mark.parametrize(
     ("proxy", "said"),
     [
-        ("socks5://me:word@{}", "a SOCKS proxy is set, which takes the package socksio: "),
+        ("socks5://me:word@{}", "a SOCKS proxy is set, which requires the socksio package: "),
         ("http://me:word@{}", r"there is no connection \(.*\), with ALL_PROXY set"),
         ("gopher://me:word@{}", "ALL_PROXY, NO_PROXY or SSL_CERT_FILE is wrong: .*gopher"),
         ("http://me:word@{}x", "ALL_PROXY, NO_PROXY or SSL_CERT_FILE is wrong: .*port"),
@@ -304,5 +304,5 @@ def test_a_socks_proxy_that_is_none(monkeypatch: pytest.MonkeyPatch) -> None:
         raise type("ProtocolError", (Exception,), {"__module__": "socksio.exceptions"})("Malformed reply")
 
     monkeypatch.setattr(huggingface_hub.get_session(), "send", send)
-    with pytest.raises(ModelError, match="does not answer as one for SOCKS 5 does"):
+    with pytest.raises(ModelError, match="does not respond like a SOCKS 5 proxy"):
         pull(NAME)

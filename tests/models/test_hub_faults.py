@@ -85,9 +85,9 @@ MOVES = ("pushed", "replaced", "squashed")
 """A second revision comes, and the first one stays; is answered for with the second; is not known any more."""
 FAULTS = (*PASSING, *MOVES)
 SAID = re.compile(
-    r"acme/\S+( has changed at the hub: `dsdp models --remove| changed at the hub while"
-    r"|: \S+ came with other bytes|: cannot be fetched from http\S+: (it answers [45]\d\d|it does not answer in time"
-    r"|the connection broke|its answer (is not|for)|it sends whole files only|it answers with another))"
+    r"acme/\S+( has changed on the hub: run `dsdp models --remove| changed on the hub during|: \S+ failed its checksum"
+    r"|: cannot be downloaded from http\S+: (the server returned [45]\d\d|the request timed out"
+    r"|the connection broke|the response (is not|for)|the server (sends whole files only|sent a different)))"
 )
 
 

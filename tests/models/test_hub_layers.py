@@ -61,7 +61,7 @@ def test_a_stage_fetches_its_own_tensors(hub: Hub, tmp_path: Path) -> None:
     assert files == obtain_layers("acme/tiny", lambda files: only(1), lambda *step: steps.append(step), said.append)
     assert hub.sent["model.safetensors"] == header + bytes_of(weights, 1)
     assert steps[-1] == ("downloading", bytes_of(weights, 1), bytes_of(weights, 1))
-    assert len(said) == 1 and said[0].startswith("fetching layer 1 of acme/tiny, which takes 1 MB; ")
+    assert len(said) == 1 and said[0].startswith("downloading layer 1 of acme/tiny, which takes 1 MB; ")
     assert not Path(constants.HF_HUB_CACHE).exists(), "the hub's cache has whole files only"
 
     hub.broken = True  # what is here is enough
@@ -74,9 +74,9 @@ def test_a_stage_fetches_its_own_tensors(hub: Hub, tmp_path: Path) -> None:
 
 def test_holes_are_never_computed_with(hub: Hub) -> None:
     files = obtain_layers("acme/tiny", lambda files: only(1))
-    with pytest.raises(ModelError, match="not all tensors of these layers are here"):
+    with pytest.raises(ModelError, match="some tensors of these layers are not downloaded"):
         load_head(files, 1, SMALL)
-    with pytest.raises(ModelError, match="has some layers of acme/tiny only"):
+    with pytest.raises(ModelError, match="has only some layers of acme/tiny"):
         locate(str(files.path))
     with pytest.raises(ModelError, match="run `dsdp pull acme/tiny`"):
         locate("acme/tiny")
@@ -127,7 +127,7 @@ def test_a_download_goes_on_where_it_ended(hub: Hub, monkeypatch: pytest.MonkeyP
 def test_a_model_that_changes_at_the_hub(hub: Hub) -> None:
     obtain_layers("acme/tiny")
     write_folder(hub.folder / "acme" / "tiny", seed=1)
-    with pytest.raises(ModelError, match="has changed at the hub: `dsdp models --remove acme/tiny`"):
+    with pytest.raises(ModelError, match="has changed on the hub: run `dsdp models --remove acme/tiny`"):
         obtain_layers("acme/tiny", lambda files: only(1))
     shelf.remove("acme/tiny")
     assert obtain_layers("acme/tiny", lambda files: only(1))
@@ -153,7 +153,7 @@ def test_layers_of_a_gguf_file_are_fetched_alone(hub: Hub, monkeypatch: pytest.M
     own = sum(tensor.data.nbytes for each, tensor in tensors.items() if each.startswith(("blk.1.", "rope_freqs")))
     assert hub.sent[path.name] == 16_000 + own and files.name == f"acme/some-GGUF:{path.name}"
     assert load_stage(files, only(1), SMALL).held.digests == load_stage(whole, only(1), SMALL).held.digests
-    with pytest.raises(ModelError, match="not all tensors of these layers are here"):
+    with pytest.raises(ModelError, match="some tensors of these layers are not downloaded"):
         load_head(files, 1, SMALL)
     assert obtain_layers("acme/some-GGUF", lambda files: only(0)) == locate_some(files.name) == files
     assert load_head(files, 1, SMALL).held.digests == load_head(whole, 1, SMALL).held.digests
@@ -196,5 +196,5 @@ def test_a_disk_that_is_too_small(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> 
         monkeypatch.setattr(shutil, "disk_usage", lambda path: free._replace(free=1000))
         return only(1)
 
-    with pytest.raises(ModelError, match=r"layer 1 of acme/tiny needs 1 MB, and .*; DSDP_HOME can name one"):
+    with pytest.raises(ModelError, match=r"layer 1 of acme/tiny needs 1 MB, and .*; set DSDP_HOME to use another"):
         obtain_layers("acme/tiny", one)

@@ -50,8 +50,8 @@ def test_the_profile_names_the_build_by_its_files(tmp_path: Path, monkeypatch: p
 def test_what_is_no_such_library_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "text.so").write_text("no library")
     for path, why in (
-        (tmp_path / "missing", "is no file, nor a folder with libllama.so"),
-        (tmp_path, "is no file, nor a folder with libllama.so"),
+        (tmp_path / "missing", "is not a file or a folder with libllama.so"),
+        (tmp_path, "is not a file or a folder with libllama.so"),
         (tmp_path / "text.so", "can't be used: "),
         (np._core._multiarray_umath.__file__, "can't be used: .*llama_model_default_params"),
     ):
@@ -67,7 +67,7 @@ def test_structures_of_another_layout_are_refused(monkeypatch: pytest.MonkeyPatc
     assert not any(fits(layout.from_buffer_copy(bytes(params) + bytes(ctypes.sizeof(layout)))) for layout in others)
     monkeypatch.setattr(library, "MODEL_LAYOUTS", others)
     named(monkeypatch, library._packaged())
-    with pytest.raises(library.LibraryError, match=r"structures that are not known here; .* or unset DSDP_LIBLLAMA"):
+    with pytest.raises(library.LibraryError, match=r"structures with an unknown layout; .* or unset DSDP_LIBLLAMA"):
         library.load_library()
 
 

@@ -158,7 +158,7 @@ def test_layouts_are_told_apart_by_the_defaults(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(library, "CONTEXT_LAYOUTS", [layout for layout in CONTEXT_LAYOUTS if layout is not right])
     library.load_library.cache_clear()
     try:
-        with pytest.raises(library.LibraryError, match=r"not known here; .* install .*\[gguf\]'"):
+        with pytest.raises(library.LibraryError, match=r"an unknown layout; .* install .*\[gguf\]'"):
             library.load_library()
     finally:
         loaded.llama_context_default_params.restype = right

@@ -101,7 +101,7 @@ def test_a_state_that_does_not_come_back_is_refused(files: dict[str, Path], monk
 
     sizes = watched(monkeypatch)
     monkeypatch.setattr(Context, "restore", another)
-    with pytest.raises(UnsupportedModel, match=r"does not bring its recurrent state back.* DSDP_LIBLLAMA"):
+    with pytest.raises(UnsupportedModel, match=r"cannot restore the model's recurrent state.* DSDP_LIBLLAMA"):
         target_of(files["hybrid"])
 
 

@@ -117,14 +117,14 @@ def test_what_ollama_has_pulled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     with pytest.raises(ModelError, match=r"Ollama has no other in .*: run `ollama pull other`"):
         locate("ollama:other")
     for name in ("", "../x", "a/../b", "x:y/z"):
-        with pytest.raises(ModelError, match="is no name of Ollama's"):
+        with pytest.raises(ModelError, match="is not a valid Ollama model name"):
             locate(f"ollama:{name}")
 
 
 def test_weights_whose_file_has_gone_are_missed_in_one_line(tmp_path: Path) -> None:
     files = locate(str(write_gguf(tmp_path / "m.gguf")))
     (tmp_path / "m.gguf").unlink()
-    with pytest.raises(UnsupportedModel, match=r"m\.gguf, which has gone or changed"):
+    with pytest.raises(UnsupportedModel, match=r"m\.gguf is missing or has changed"):
         read_weights(folder(files))
 
 
@@ -223,10 +223,10 @@ def test_a_model_in_parts(tmp_path: Path) -> None:
     first, second = (tmp_path / f"m-0000{number}-of-00002.gguf" for number in (1, 2))
     count = {"split.count": np.uint16(2), "split.tensors.count": np.int32(len(names))}
     write_gguf(first, seed=3, without=names[::2], fields=count | {"split.no": np.uint16(0)})
-    with pytest.raises(UnsupportedModel, match=r"part 1 of 2; without m-00002-of-00002\.gguf beside it"):
+    with pytest.raises(UnsupportedModel, match=r"part 1 of 2; missing from the same folder: m-00002-of-00002\.gguf"):
         locate(str(first))
     write_gguf(second, seed=3, without=names[1::2], fields=count | {"split.no": np.uint16(1)})
-    with pytest.raises(UnsupportedModel, match="part 2 of 2; name the first part"):
+    with pytest.raises(UnsupportedModel, match="part 2 of 2; use the first part"):
         locate(str(second))
     whole = locate(str(write_gguf(tmp_path / "whole.gguf", seed=3)))
     assert np.array_equal(logits(locate(str(first)), [5, 6, 7]), logits(whole, [5, 6, 7]))
@@ -240,8 +240,8 @@ def test_what_no_engine_can_take_is_refused_at_once(tmp_path: Path, models: Path
     ones = np.ones(HIDDEN, np.float64)
     double = GGMLQuantizationType.F64
     wrong = {
-        r"this is part 1 of 2; name the first part": {"fields": {"split.no": 0, "split.count": 2}},
-        "has experts, and does not say how many": {"fields": {"llama.expert_count": 8}},
+        r"this is part 1 of 2; use the first part": {"fields": {"split.no": 0, "split.count": 2}},
+        "has experts, but does not specify how many": {"fields": {"llama.expert_count": 8}},
         "holds 'adapter' of architecture 'llama', not a whole": {"fields": {"general.type": "adapter"}},
         "tensor output_norm.weight is of type F64": {
             "tensors": {"output_norm.weight": ones}, "raw": {"output_norm.weight": double}

@@ -259,7 +259,7 @@ def test_states_and_context_keep_within_what_memory_holds(folders: Folders, monk
         ({"quantization_config": {"quant_method": "modelopt"}}, "quantised with modelopt"),
         ({"quantization_config": {"bits": 4, "group_size": 64}}, "MLX"),
         ({"quantization_config": "fp8"}, "not a configuration"),
-        ({"model_type": "mamba"}, "does not compute the same"),
+        ({"model_type": "mamba"}, "gives different logits"),
         ({"model_type": ["llama"]}, "does not know"),
         ({"num_hidden_layers": 10**9}, "more than 1024 layers"),
         ({"hidden_size": "wide"}, "not a configuration"),

@@ -112,5 +112,5 @@ def test_a_window_that_is_longer_than_the_check_counts(family: str, monkeypatch:
     found = model.logits(model.forward(text[0].numpy(), at, at, np.tile(at, (200, 1))))[-1]
     assert np.linalg.norm(found - right) < 1e-3 * np.linalg.norm(right)
     monkeypatch.setattr(attention.Plan, "groups", lambda plan, window, groups=attention.Plan.groups: groups(plan, None))
-    with pytest.raises(UnsupportedModel, match="does not compute the same"):
+    with pytest.raises(UnsupportedModel, match="gives different logits"):
         reference.compare(model)

@@ -122,7 +122,7 @@ def test_layers_that_need_more_than_rows(tmp_path: Path, monkeypatch: pytest.Mon
 
     monkeypatch.setattr(LlamaModel, "forward", forward)
     monkeypatch.setattr(LlamaDecoderLayer, "forward", lambda self, x, extra=None, **more: plain(self, x, **more))
-    with pytest.raises(UnsupportedModel, match="need more than what the one before hands on"):
+    with pytest.raises(UnsupportedModel, match="need more than the previous layer's output"):
         load_head(locate(str(write_random_model("llama", tmp_path))), 1, ONE)
 
 

@@ -84,7 +84,7 @@ def test_what_would_fit_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
     four = "`--model acme/large:q4` needs 1.4 GB"
     assert refusal(3 * GB, model()) == f"acme/large needs 3.9 GB of memory, and 3.0 GB are free: {four}"
     assert refusal(GB, model()).endswith("and 1.0 GB are free: `--model smollm2-360m` needs 832 MB")
-    assert refusal(1e8, model()).endswith("100 MB are free: end other programs")
+    assert refusal(1e8, model()).endswith("100 MB are free: close other programs")
     drafter = model(typed="acme/large:q4", option="--draft-model", options="q4")
     assert refusal(4.5 * GB, model(), drafter) == (
         "acme/large and acme/large:q4 need 5.3 GB of memory, and 4.5 GB are free: `--model acme/large:q4` needs 2.8 GB"
@@ -166,7 +166,7 @@ def test_a_node_loads_nothing_that_does_not_fit(tmp_path: Path, monkeypatch: pyt
 
     free(monkeypatch, GB)
     monkeypatch.setattr("reference_nodes.assembly.load_verifier", exhausted)
-    with pytest.raises(NoRoom, match="memory ran out while it was loaded: Unable to allocate 3 GiB"):
+    with pytest.raises(NoRoom, match="ran out of memory while loading: Unable to allocate 3 GiB"):
         trio.run(load_models, config, loaded.append)
 
 
@@ -201,7 +201,7 @@ def test_lack_of_memory_is_no_broken_file(tmp_path: Path, monkeypatch: pytest.Mo
         return memmap
 
     monkeypatch.setattr(np, "memmap", refused(errno.ENOMEM))
-    with pytest.raises(ModelError, match="too little memory is free to read it"):
+    with pytest.raises(ModelError, match="not enough free memory to read it"):
         read_tensors(path)
     monkeypatch.setattr(np, "memmap", refused(errno.EIO))
     with pytest.raises(ModelError, match="cannot be read: as the system says"):
@@ -215,7 +215,7 @@ def test_a_command_ends_with_one_line(monkeypatch: pytest.MonkeyPatch, capsys: p
     monkeypatch.setattr("dsdpmodels.files.models_store.locate", exhausted)
     assert main(["models", "somewhere"]) == 1
     (line,) = capsys.readouterr().err.splitlines()
-    assert line.startswith("dsdp models: memory ran out: Unable to allocate 3 GiB")
+    assert line.startswith("dsdp models: out of memory: Unable to allocate 3 GiB")
 
 
 def test_a_cache_that_cannot_be_written_is_no_fault_of_the_hub(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -223,13 +223,13 @@ def test_a_cache_that_cannot_be_written_is_no_fault_of_the_hub(hub: Hub, monkeyp
         raise PermissionError(errno.EACCES, "Permission denied", "/cache/models--acme--large")
 
     monkeypatch.setattr("huggingface_hub.utils.WeakFileLock", refused)
-    with pytest.raises(ModelError, match=r"acme/large: /cache/.*: Permission denied; HF_HOME names another folder"):
+    with pytest.raises(ModelError, match="acme/large: /cache/.*: Permission denied; set HF_HOME to use another folder"):
         obtain("acme/large:q4")
 
 
 def test_a_disk_without_room_is_said_first(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     usual = shutil.disk_usage(hub.folder)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usual._replace(free=1000))
-    with pytest.raises(ModelError, match=r"acme/large needs .* has 1 MB left; HF_HOME can name one on another disk"):
+    with pytest.raises(ModelError, match=r"acme/large needs .* has 1 MB left; set HF_HOME to use another disk"):
         obtain("acme/large:q4")
     assert set(hub.sent) == {"config.json"}

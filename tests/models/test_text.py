@@ -103,7 +103,7 @@ def test_dropout_is_for_training(tmp_path: Path) -> None:
 
 def test_an_added_token_in_the_wrong_place_is_refused(tmp_path: Path) -> None:
     write_tokenizer(tmp_path, {"added_tokens_decoder": {"5": {"content": "<x>"}}})
-    with pytest.raises(UnsupportedModel, match=r"token '<x>' has the id 5, which tokenizer\.json uses otherwise"):
+    with pytest.raises(UnsupportedModel, match=r"token '<x>' has the id 5, which conflicts with tokenizer\.json"):
         Text(tmp_path)
 
 

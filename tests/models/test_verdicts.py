@@ -83,8 +83,8 @@ def test_the_header_gives_the_verdict_of_the_whole_file(
     ("name", "more", "advice"),
     [
         ("acme/m", {"family": "tomorrow"}, "does not know the architecture 'tomorrow'. Get a newer build"),
-        ("acme/m", {"splitter": "unheard-of"}, "Name the model's Hugging Face repository"),
-        ("acme/m:q4", {"family": "smollm3"}, "leave out :q4"),
+        ("acme/m", {"splitter": "unheard-of"}, "Use the model's Hugging Face repository"),
+        ("acme/m:q4", {"family": "smollm3"}, "omit :q4"),
     ],
 )
 def test_what_will_not_be_served_is_not_fetched(
@@ -98,7 +98,7 @@ def test_what_will_not_be_served_is_not_fetched(
 
 def test_pull_can_be_told_to_fetch_it_all_the_same(hub: Hub, capsys: pytest.CaptureFixture[str]) -> None:
     file = publish(hub, family="tomorrow")
-    assert main(["pull", "acme/m"]) == 1 and "With --force it is fetched" in capsys.readouterr().err
+    assert main(["pull", "acme/m"]) == 1 and "Use --force to download it" in capsys.readouterr().err
     assert main(["pull", "acme/m", "--force"]) == 0 and "note: " in capsys.readouterr().err
     assert main(["pull", "acme/m"]) == 0 and hub.sent[file.name] == HEADER + file.stat().st_size
 
@@ -143,7 +143,7 @@ def test_files_beside_a_model_are_not_taken_for_it(hub: Hub, capsys: pytest.Capt
         locate("acme/m:F16")
     assert verdict(capsys, "acme/m:F16")[0] == 0 and cached_names() == []
     (file.parent / "a-mmproj.gguf").touch()
-    with pytest.raises(ModelError, match=re.escape(f"with 1 .gguf file(s): name one, as in {file}")):
+    with pytest.raises(ModelError, match=re.escape(f"with 1 .gguf file(s): choose one, such as {file}")):
         locate(str(file.parent))
 
 
@@ -160,13 +160,13 @@ def test_the_recurrent_state_of_one_session_needs_room(hub: Hub, monkeypatch: py
 @pytest.mark.parametrize(
     ("family", "template", "calls", "thoughts"),
     [
-        (FAMILIES["Gemma 4"], None, "read, in the form Gemma 4", "read"),
-        (STRANGE, None, "not understood", "none"),
-        (STRANGE, "{% for m in messages %}{{ m.content }}{% endfor %}", "only where a request demands one", "none"),
+        (FAMILIES["Gemma 4"], None, "parsed, in the Gemma 4 format", "parsed"),
+        (STRANGE, None, "unknown format", "none"),
+        (STRANGE, "{% for m in messages %}{{ m.content }}{% endfor %}", "only if a request requires one", "none"),
     ],
 )
 def test_it_says_whether_calls_are_understood(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], family: Family, template: str | None, calls: str, thoughts: str
 ) -> None:
     assert main(["models", write_family(tmp_path / "m", family, template)]) == 0
-    assert re.search(f"tool calls +{calls}.*\n +thoughts +{thoughts}", capsys.readouterr().out)
+    assert re.search(f"tool calls +{calls}.*\n +reasoning +{thoughts}", capsys.readouterr().out)

@@ -73,14 +73,14 @@ async def test_a_verifier_that_lies_is_named_to_people_and_monitors(town: Town) 
     assert found["wrong"] == found["said_by"] == of_liar["node"] and found["said"] != found["own"]
     assert [notice["code"] for notice in document["notices"]] == ["verifier-says-other-tokens"]
     shown = _text({**document, "asked_at": "here"})
-    assert "100 % of the answers by another verifier" in shown and "2 checked, wrong once" in shown
+    assert "100 % of responses, by another verifier" in shown and "2 checked, wrong once" in shown
     assert 'dsdp_audits_wrong{verifier="' in figures
 
 
 def test_a_share_is_a_part_of_a_whole(capsys: pytest.CaptureFixture[str]) -> None:
     assert [share("0.02"), share("0"), share("1")] == [0.02, 0.0, 1.0]
     for wrong in ("2", "-0.1", "nan", "2%"):
-        with pytest.raises(argparse.ArgumentTypeError, match="no number from 0 to 1"):
+        with pytest.raises(argparse.ArgumentTypeError, match="not a number from 0 to 1"):
             share(wrong)
     assert main(["serve", "--roles", "verifier", "--model", "tm-1:v=512,s=7", "--audit", "0.1"]) == 2
-    assert "--audit is for a leader" in capsys.readouterr().err
+    assert "--audit requires the leader role" in capsys.readouterr().err

@@ -104,7 +104,7 @@ def test_a_conversation_is_remembered(address: str) -> None:
         second,
         said("Be short.", "And?", second, "/etc/fstab?"),
     ], found.stderr
-    assert "there is no /dance" in found.stderr and found.returncode == 0
+    assert "unknown command /dance" in found.stderr and found.returncode == 0
 
 
 def test_the_first_question_may_be_a_word_of_the_command(address: str) -> None:

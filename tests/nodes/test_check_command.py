@@ -91,16 +91,16 @@ def check(model: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Che
 def test_question_and_answer_are_shown(made: dict[Any, Document], check: Check) -> None:
     seed, most = made["free"]["contract"]["sampling"]["seed"], made["free"]["contract"]["max_tokens"]
     assert check(made["free"])[2:] == [
-        "question:",
+        "prompt:",
         "  | user: the␛]0;x␇",
         "  | ",
-        "answer:",
+        "response:",
         "  | Hello there",
         "  | the same: ␛[2J",
         "ended: by a stop token, '</s>'",
         f"sampling: temperature 0, top_k 0, top_p 1, min_p 0, seed {seed}, max_tokens {most}",
         "stop tokens: '</s>'",
-        "the same: parrot says all 4 tokens here too",
+        "the same: parrot reproduces all 4 tokens on this machine",
     ]
     report = check(made["free"], "--json")
     assert (report["prompt"], report["answer"]) == ("user: the\x1b]0;x\x07\n", "".join(PIECES))
@@ -127,7 +127,7 @@ def test_a_bound_answer_is_not_what_the_model_says_by_itself(
     name: str, bound: str, shown: str, made: dict[Any, Document], check: Check
 ) -> None:
     lines, report = check(made[name]), check(made[name], "--json")
-    assert lines[-1].startswith("the same, but bound by") and lines[-1].endswith("not show what parrot says by itself")
+    assert lines[-1].startswith("the same, but constrained") and lines[-1].endswith("what parrot generates on its own")
     assert any(shown in line for line in lines) and report["bound_by"] == [bound]
     assert report["forced_tokens"] == (report["tokens"] if bound == "grammar" else 0)
 
@@ -164,8 +164,8 @@ def test_what_nobody_signed_does_not_look_checked(made: dict[Any, Document], che
     name = "big\x1b[2J\nthe same: big"
     forged = made["free"] | {"model": name, "answer": "I owe you"}
     *_, note, verdict = lines = check(forged)
-    assert note == f"not checked: the file calls the model {name!r}, which nobody signed"
-    assert verdict == "the same: parrot says all 4 tokens here too" and "owe" not in str(lines)
+    assert note == f"not checked: the file calls the model {name!r}, but that name is not signed"
+    assert verdict == "the same: parrot reproduces all 4 tokens on this machine" and "owe" not in str(lines)
     report = check(forged, "--json")
     assert (report["model"], report["model_in_file"], report["answer"]) == ("parrot", name, "".join(PIECES))
 

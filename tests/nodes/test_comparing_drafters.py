@@ -50,9 +50,9 @@ def speed_lines(home):
 @pytest.mark.parametrize(
     ("own", "rates", "drafts", "second"),
     [
-        (None, NATIVE.rates, "Drafts make one 2.", "two makes answers on one an estimated 1"),
-        (None, (0.0,), "Drafts do not make one faster, so its draft", "two does not make answers on one faster."),
-        (NATIVE, (0.4,), "Drafts make one 2.", "two does not make answers on one faster."),
+        (None, NATIVE.rates, "Drafts make one 2.", "two makes responses on one an estimated 1"),
+        (None, (0.0,), "Drafts do not make one faster, so its draft", "two does not make responses on one faster."),
+        (NATIVE, (0.4,), "Drafts make one 2.", "two does not make responses on one faster."),
     ],
 )
 def test_status_says_what_a_second_machine_adds(own, rates, drafts, second):

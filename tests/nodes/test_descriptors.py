@@ -57,7 +57,7 @@ async def test_connections_wait_for_a_descriptor(caplog: pytest.LogCaptureFixtur
                 await trio.testing.wait_all_tasks_blocked()
         assert await receive.receive() == b"hello"
         nursery.cancel_scope.cancel()
-    assert len([text for text in caplog.messages if "new connections have to wait" in text]) == 1
+    assert len([text for text in caplog.messages if "cannot accept new connections for now" in text]) == 1
 
 
 def test_who_was_revoked_is_looked_up_again_later(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -216,7 +216,7 @@ def test_a_target_is_timed_before_it_is_fetched(machine: Path) -> None:
     found = forecast(files, size_of_files(files), ONE_THREAD)
     assert found.seconds > 0 and len(found.rows) == MOST_DRAFTS + 1
     assert list(found.rows) == sorted(found.rows) and found.rows[0] == 1.0
-    with pytest.raises(ModelError, match="how large it is"):
+    with pytest.raises(ModelError, match="cannot determine the model's size"):
         forecast(files, None, ONE_THREAD)
 
 
@@ -306,7 +306,7 @@ def test_a_small_relative_is_fetched_where_it_promises_more(machine: Path, monke
         allow_only(monkeypatch, server.url)
         tried = survey(str(target), Said(contract, (7, 8, 9, 10)), ONE_THREAD, said.append, obtain)  # type: ignore[arg-type]
     assert "acme/free-tiny:q4" in [each.name for each in tried]
-    assert any("acme/gated-tiny is left out" in line and "consent" in line for line in said), said
+    assert any("skipping acme/gated-tiny" in line and "accept its terms" in line for line in said), said
 
 
 # ---------------------------------------------------------------- a third machine

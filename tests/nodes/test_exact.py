@@ -105,7 +105,7 @@ def test_a_proof_takes_so_many_steps_and_no_more() -> None:
     ring["oneOf"] = [{"$ref": "#/$defs/n"}, {"$ref": "#/$defs/n"}]
     many = one(*(thing(f"k{number}", **{f"k{number}": {}}) for number in range(300)))
     for schema in (ring, many):
-        with pytest.raises(RequestError, match="as far as can be told"):
+        with pytest.raises(RequestError, match="might match schemas"):
             json_shape(schema, "")
     options = [({"const": number}, None) for number in range(9)]
     assert Exclusion().overlap(options, options) is None
@@ -135,7 +135,7 @@ def test_a_name_that_comes_twice_counts_once(tongue: Tongue) -> None:
     texts = ("{}", '{"a": 1}', '{"a": 1, "b": 1}', '{"a": 1, "a": 1}')
     schema = {"type": "object", "required": ["a"], "minProperties": 2}
     assert taken(tongue, json_shape(schema, ""), texts) == [texts[2]]
-    with pytest.raises(RequestError, match="`minProperties` can ask for 2 here"):
+    with pytest.raises(RequestError, match="`minProperties` can be at most 2 here"):
         json_shape(schema | {"minProperties": 3}, "")
 
 

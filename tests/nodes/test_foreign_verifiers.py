@@ -88,12 +88,12 @@ async def test_a_model_behind_the_leader_answers_once_its_tokenizer_is_here(town
         with pytest.raises(RequestError, match=r"no tokenizer for it.*dsdp pull PATH"):  # Its vocabulary is the same.
             await catalogue.find("foreign")
         _, told = await typed(capsys, leader, "status")
-        assert "not all is well.\n  This machine has no tokenizer for foreign. Copy " in told
+        assert "there are problems.\n  This machine has no tokenizer for foreign. Copy " in told
         assert await typed(capsys, leader, "run", "Hi", "-q", "-m", str(foreign)) == (0, "Forty two\n")
 
         copy = shutil.copytree(foreign, town.home / "copy" / "foreign", ignore=shutil.ignore_patterns("*.safetensors"))
         assert main(["pull", str(copy)]) == 0 and capsys.readouterr()
-        assert (await typed(capsys, leader, "status"))[1].startswith("All is well: foreign and own answer.")
+        assert (await typed(capsys, leader, "status"))[1].startswith("All is well: foreign and own are available.")
         assert (await Catalogue(leader).find("foreign")).vocabulary.files.path == copy
         assert await typed(capsys, leader, "run", "Hi", "-q", "-m", "foreign") == (0, "Forty two\n")
 
@@ -112,7 +112,7 @@ async def test_no_tokenizer_is_assumed_behind_a_leader_without_a_verifier(town, 
     async with cluster(town, None, foreign) as leader:
         monkeypatch.setattr(asked_leader, "DEFAULT_MODEL", "tm-1")
         code, told = await typed(capsys, leader, "run", "Hi")
-        assert code == 2 and "name the leader's model with --model" in told
+        assert code == 2 and "specify the leader's model with --model" in told
         monkeypatch.setattr(asked_leader, "DEFAULT_MODEL", str(usual))
         code, told = await typed(capsys, leader, "run", "Hi")
         assert code == 2 and "serves foreign, whose tokenizer is not on this machine" in told

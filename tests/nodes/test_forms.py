@@ -221,7 +221,7 @@ def test_schemas_of_programs_are_kept_in_each_notation(model: Callable[[str], Mo
 
 def test_what_a_notation_cannot_keep_is_refused_unless_the_tool_is_not_strict(model: Callable[[str], Model]) -> None:
     schema = {"type": "string", "format": "ipv6"}
-    with pytest.raises(RequestError, match="the format 'ipv6', which calls in the form Qwen XML cannot") as caught:
+    with pytest.raises(RequestError, match="the format 'ipv6', which Qwen XML tool calls cannot") as caught:
         model("Qwen 3.5").matcher(ask([tool(schema)]))
     assert caught.value.param == "tools[0].function.parameters"
     model("Qwen 3.5").matcher(ask([tool(schema, strict=False)], tool_choice="required"))

@@ -139,7 +139,7 @@ def test_pip_with_a_wheel_that_is_there_and_then_gone(here: Environment) -> None
     assert origin() == ""
     wheel.unlink()
     assert install_command("bench") == """PY -m pip install 'xllamacpp==1; sys_platform != "win32"' 'pyzmq>=27'"""
-    assert install_elsewhere() == "run pipx install with the wheel or the URL from which this machine got it"
+    assert install_elsewhere() == "run pipx install with the wheel or URL that this machine was installed from"
 
 
 def test_pip_with_a_folder(here: Environment) -> None:

@@ -40,7 +40,7 @@ def test_list_explain_remove(
     text = said(capsys, path)
     assert "LlamaForCausalLM" in text and "own: the model is of the Llama type" in text and "F32 100 %" in text
     assert path in said(capsys) and json.loads(said(capsys, "--json"))[0]["model"] == path
-    assert said(capsys, path, "--remove").startswith(f"{path} is removed, ")
+    assert said(capsys, path, "--remove").startswith(f"removed {path}, ")
     assert said(capsys).startswith("no models yet")
     assert "tm-1" in said(capsys, "tm-1")
     folder = write_folder(tmp_path / "phi3", architectures=["Phi3ForCausalLM"], model_type="phi3")

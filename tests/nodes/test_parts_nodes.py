@@ -63,7 +63,7 @@ async def test_it_forms_answers_and_says_who_holds_what(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         target = (await Guest.arrive(nursery, head(town))).node
         (notice,) = notices(target)
-        assert notice.text == f"no machine that is connected has layers 5 to 15 of '{TARGET}'."
+        assert notice.text == f"no connected machine has layers 5 to 15 of '{TARGET}'."
         assert f"dsdp serve --model {TARGET} --layers auto`" in notice.advice
         assert not target.hello.models
         await Guest.arrive(nursery, stage(town, "11:", target))
@@ -95,7 +95,7 @@ async def test_it_says_where_texts_have_to_be_short(tmp_path: Path) -> None:
         await Guest.arrive(nursery, dataclasses.replace(stage(town, "5:", target), compute=little))
         await whole(target)
         (notice,) = notices(target)
-        assert "takes texts of 344 tokens" in notice.text
+        assert "is limited to 344 tokens" in notice.text
         assert f"`dsdp up --model {TARGET} --max-context 16384`" in notice.advice
         nursery.cancel_scope.cancel()
 

@@ -219,7 +219,7 @@ def test_a_machine_with_room_is_told_what_it_would_fetch(loaded: Loaded, monkeyp
     assert not _helping.offer(drafter, []), "with the files and room for all layers, it needs no option"
     size = _helping.size_of(loaded.name)
     monkeypatch.setattr(_helping.memory, "free_bytes", lambda: _helping.SPARE * size.parameters * size.bits / 8 - 1)
-    assert _helping.offer(drafter, []).endswith("takes layers 1 to 2 of the model for that, and fetches nothing")
+    assert _helping.offer(drafter, []).endswith("loads layers 1 to 2 of the model for that, and downloads nothing")
     assert not _helping.offer(replace(drafter, roles=(Role.VERIFIER,)), [])
     monkeypatch.setattr(_helping.memory, "free_bytes", lambda: 1000)
     assert not _helping.offer(drafter, [])

@@ -42,7 +42,7 @@ def test_the_choice_of_proxy(monkeypatch, variables, host, proxy):
 
 def test_a_socks_proxy_is_refused_and_not_bypassed(monkeypatch):
     monkeypatch.setenv("ALL_PROXY", "socks5://all.invalid:1")
-    with pytest.raises(NoTunnel, match="ALL_PROXY names no HTTP proxy"):
+    with pytest.raises(NoTunnel, match="ALL_PROXY is not an HTTP proxy URL"):
         _proxy_for("llm.example.com", 443, "https")
 
 

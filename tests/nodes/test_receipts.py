@@ -286,13 +286,13 @@ async def test_the_command_checks_what_a_session_brought(
 async def test_a_node_without_a_key_signs_nothing() -> None:
     config = NodeConfig(roles=(Role.LEADER, Role.VERIFIER, Role.CLIENT), target=LIVE, plain_loopback=True, host=None)
     async with open_node(config) as node, open_session(node, asked_live(5), receipt=True) as session:
-        with pytest.raises(SessionFailed, match="signs nothing"):
+        with pytest.raises(SessionFailed, match="cannot sign receipts"):
             await session.finish()
 
 
 @pytest.mark.parametrize(
     ("arguments", "said"),
-    [(["--commit", "quorum"], "--commit solo only"), (["--prompts", "many.txt"], "for one prompt")],
+    [(["--commit", "quorum"], "requires --commit solo"), (["--prompts", "many.txt"], "for one prompt")],
 )
 def test_where_there_are_no_receipts_it_is_said_first(
     arguments: list[str], said: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]

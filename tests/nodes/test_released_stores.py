@@ -36,7 +36,7 @@ ASKED = ["Hi", "--system", "Be short.", "-n", "12", "-t", "0.8", "--top-k", "40"
 
 def test_a_receipt_checks(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["check", str(RECEIPT), "--home", str(tmp_path)]) == 0
-    assert capsys.readouterr().out.endswith(f"the same: {TARGET} says all 12 tokens here too\n")
+    assert capsys.readouterr().out.endswith(f"the same: {TARGET} reproduces all 12 tokens on this machine\n")
     document = json.loads(RECEIPT.read_text("utf-8"))
     assert Receipt.parse(document).document() == document | {"seed": ASKED[-1]}
 

@@ -174,7 +174,7 @@ def test_patterns_are_those_of_javascript(tongue: Tongue, pattern: str, good: li
     [
         ({"pattern": "a(?<!b)"}, r"`pattern` has look-around, `\(\?<!`"),
         ({"pattern": "^(?!a|bc)"}, "`pattern` has look-around"),
-        ({"pattern": r"\ba"}, "a word's border"),
+        ({"pattern": r"\ba"}, "a word boundary"),
         ({"pattern": r"(a)\1"}, "a back-reference"),
         ({"patternProperties": {"^(?!a)": {}}, "additionalProperties": False}, "`patternProperties` has look-around"),
         ({"format": "hostname", "maxLength": "9"}, "`maxLength` must be a whole number"),
@@ -202,9 +202,9 @@ def test_what_is_too_large_is_refused_before_it_is_read() -> None:
         (deep, "100 levels"),
         ({"description": "a" * 600_000}, "more than 524288 bytes"),
         (copies, "more than 524288 bytes"),
-        ({"enum": [2**63]}, "too large to come out right"),
-        ({"const": [1e30]}, "too large to come out right"),
-        ({"const": "\ud800"}, r"half a character, '\\ud800'"),
+        ({"enum": [2**63]}, "too large to generate exactly"),
+        ({"const": [1e30]}, "too large to generate exactly"),
+        ({"const": "\ud800"}, r"a lone surrogate, '\\ud800'"),
     ):
         with pytest.raises(RequestError, match=words):
             schema_text(schema, "schema")

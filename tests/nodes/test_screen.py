@@ -188,7 +188,7 @@ def test_who_waits_sees_why_below_the_text() -> None:
     assert terminal.lines == [
         "The sky is blue.",
         "note: interrupted after 2 tokens: lost;",
-        "looking for a way on",
+        "trying to resume",
     ]
 
 

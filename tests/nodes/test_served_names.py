@@ -83,7 +83,7 @@ async def test_a_model_of_the_hub_answers_through_a_machine_without_it(town: Tow
             for name in (FULL, "smollm2-360m"):
                 answer = await client.chat.completions.create(model=name, messages=HELLO, temperature=0)
                 assert (answer.choices[0].message.content, answer.model) == ("".join(SAID), FULL)
-            with pytest.raises(openai.NotFoundError, match=f"there are: '{FULL}'"):
+            with pytest.raises(openai.NotFoundError, match=f"Available models: '{FULL}'"):
                 await client.chat.completions.create(model=f"{FULL}:q4", messages=HELLO)
     assert hub.sent["tokenizer.json"] and not hub.sent["model.safetensors"]
 
@@ -121,7 +121,7 @@ async def test_a_folder_of_that_name_is_not_read(
         async with gateway(town, node) as side, client_of(side) as client:
             answer = await client.chat.completions.create(model=FULL, messages=HELLO, temperature=0)
             assert answer.choices[0].message.content == "".join(SAID)
-    with pytest.raises(ModelError, match="is no name that is known everywhere"):
+    with pytest.raises(ModelError, match="is not a model name that every machine can resolve"):
         Vocabulary("here", served=bytes(32))
 
 
@@ -133,7 +133,7 @@ async def test_another_model_of_that_name_is_refused_and_looked_for_again(
     async with served(town, FULL) as node:
         write_parrot(hub.folder / FULL, ["Wrong", " altogether"])
         async with gateway(town, node) as side, client_of(side) as client:
-            with pytest.raises(openai.InternalServerError, match=f"another model is called {FULL} here"):
+            with pytest.raises(openai.InternalServerError, match=f"a different model is called {FULL} here"):
                 await client.chat.completions.create(model=FULL, messages=HELLO)
             shutil.rmtree(constants.HF_HUB_CACHE)
             write_parrot(hub.folder / FULL, SAID)

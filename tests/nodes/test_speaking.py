@@ -81,7 +81,7 @@ async def test_the_machine_that_helped_is_named(town: Town, capsys: pytest.Captu
         assert list(answer.drafted_by) == ["node2"] and " % by node2; 30 tokens" in chat_command._figures(answer)
 
         told = await typed(capsys, leader, "status")
-        assert told.startswith(f"All is well: {TARGET} answers.\n\n  node1  takes questions; computes {TARGET}\n")
+        assert told.startswith(f"All is well: {TARGET} is available.\n\n  node1  accepts requests; runs {TARGET}\n")
         assert "\n  node2  drafts: " in told and "verdicts" not in told
         assert "verdicts" in await typed(capsys, leader, "status", "-v")
 
@@ -98,7 +98,7 @@ async def test_all_commands_say_alike_that_layers_are_missing(town: Town, capsys
         head.upkeep = Upkeep()
         told = await typed(capsys, head, "status")
         first = told.partition("\n\n")[0]
-        assert first.startswith(f"Not ready: {TARGET} does not answer.\n  node1: no machine that is connected has")
+        assert first.startswith(f"Not ready: {TARGET} is unavailable.\n  node1: no connected machine has")
         assert first.endswith("wait, or add one with `dsdp up TOKEN`.") and "\nAdd one.\n" in told
         run = await typed(capsys, head, "run", "Hi", "--model", TARGET)
         assert run == f"dsdp run: {first}\n  details: clause L-3 of the protocol\n"
@@ -110,13 +110,13 @@ async def test_all_commands_say_alike_that_layers_are_missing(town: Town, capsys
         while not head.hello.models:
             await head.peers.wait_for_change()
         told = overview_text([status_document(head), status_document(stage.node)])
-        assert told.startswith("All is well") and f"node2  computes layers 5 to 15 of {TARGET}" in told
+        assert told.startswith("All is well") and f"node2  runs layers 5 to 15 of {TARGET}" in told
 
         await stage.leave()
         while head.links_to(Role.STAGE):
             await head.peers.wait_for_change()
         told = await typed(capsys, head, "status")
-        assert told.startswith("Not ready") and "layers 5 to 15 lay on node2 " in told
+        assert told.startswith("Not ready") and "layers 5 to 15 ran on node2 " in told
 
 
 @in_swarm
@@ -126,11 +126,11 @@ async def test_status_follows_machines_that_heal(swarm: Swarm) -> None:
 
     room = Room(False, 8, 8)
     await swarm.up(room=room, layers="0:8")
-    await swarm.until(lambda: "cannot hold" in status(), GRACE)
+    await swarm.until(lambda: "lack the memory" in status(), GRACE)
     assert status().startswith("Not ready") and "dsdp serve" not in status()
     await swarm.up(room=room)
     await swarm.until(lambda: status().startswith("All is well"), 2 * GRACE)
-    assert "node2  computes layers 8 to 15" in status() and status().endswith("this cluster has 2.")
+    assert "node2  runs layers 8 to 15" in status() and status().endswith("this cluster has 2.")
 
 
 @in_trio
@@ -173,7 +173,7 @@ async def test_status_names_missing_members_and_lost_models(town: Town, capsys: 
         while len(leader.links_to(Role.VERIFIER)) > 1:
             await leader.peers.wait_for_change()
         code, told = await status("--check")
-        assert code == 0 and "not all is well.\n  node1 has lost node3, the last verifier of tm-1:v=512,s=8." in told
+        assert code == 0 and "are problems.\n  node1 has lost node3, the last verifier of tm-1:v=512,s=8." in told
         found = json.loads((await status("--json"))[1])
         assert found["ready"] and [each["machine"] for each in found["missing"]] == ["node3", "laptop"]
         await two.leave()
@@ -183,17 +183,17 @@ async def test_status_names_missing_members_and_lost_models(town: Town, capsys: 
 def test_nodes_of_the_last_release(released: list[Any]) -> None:
     released[0]["leader"]["paces"][0] |= {"speedup": 1.84, "tokens_per_s": 31.0}
     assert overview_text(released).splitlines() == [
-        f"All is well: {TARGET} answers.",
+        f"All is well: {TARGET} is available.",
         "",
-        f"  one  takes questions; computes {TARGET}; drafts with {drafter(2)}: 10 % of the text",
+        f"  one  accepts requests; runs {TARGET}; drafts with {drafter(2)}: 10 % of the text",
         f"  two  drafts with {drafter(1)}: under 1 % of the text, and is paused because it would add no speed",
         "",
         "Drafts make one 1.8 times as fast: 31.0 tokens/s.",
-        "An answer can be lost with a machine. To outlive any one, it needs: three voters, a second leader, a second "
+        "A machine failure can lose a response. Failover needs: three voters, a second leader, a second "
         "machine with the model.",
     ]
     alone = overview_text(released[1:])
-    assert alone.startswith(f"All is well, as far as the machines that were asked can tell: {TARGET} answers.")
+    assert alone.startswith(f"All is well, as far as the queried machines can tell: {TARGET} is available.")
 
 
 def test_status_says_why_a_drafter_contributes_nothing(released: list[Any]) -> None:
@@ -205,8 +205,8 @@ def test_status_says_why_a_drafter_contributes_nothing(released: list[Any]) -> N
 def test_an_answer_outlives_a_machine_of_three_that_vote(released: list[Any]) -> None:
     one, two = released
     second, third = one | {"node": "second"}, two | {"node": "third", "roles": ["voter"]}
-    assert overview_text([one, second, third]).endswith("an answer outlives any one machine.")
-    assert overview_text([one, second]).endswith("it needs: three voters.")
+    assert overview_text([one, second, third]).endswith("survives the failure of any one machine.")
+    assert overview_text([one, second]).endswith("Failover needs: three voters.")
     assert list(names_in(StatusView(one), StatusView(second)).values()) == [
         f"one ({one['node'][:6]}f6)",
         "one (second)",
@@ -216,15 +216,15 @@ def test_an_answer_outlives_a_machine_of_three_that_vote(released: list[Any]) ->
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
-        ({"models": []}, "Not ready: no model answers.\n  No leader reaches a machine with a model. Run `dsdp up"),
-        ({"roles": ["verifier"]}, "Not ready: no model answers.\n  No machine in reach takes questions. Run `dsdp up`"),
-        ({"models": [], "up": UP | {"doing": "fetching it"}}, "does not answer.\n  one is fetching it.\n  Ask again"),
-        ({"up": UP | {"model": "new"}}, f"Not ready: {TARGET} answers; new does not answer.\n  A machine that has"),
-        ({"up": UP | {"trouble": "no room"}}, "answers, but not all is well.\n  one: no room.\n"),
+        ({"models": []}, "Not ready: no model is available.\n  No leader reaches a machine with a model. Run `dsdp up"),
+        ({"roles": ["verifier"]}, "Not ready: no model is available.\n  No leader is reachable. Run `dsdp up`"),
+        ({"models": [], "up": UP | {"doing": "fetching it"}}, "is unavailable.\n  one is fetching it.\n  Try again"),
+        ({"up": UP | {"model": "new"}}, f"Not ready: {TARGET} is available; new is unavailable.\n  A machine with"),
+        ({"up": UP | {"trouble": "no room"}}, "is available, but there are problems.\n  one: no room.\n"),
         ({"dialing": [{"peer": "old:1", "error": "refused"}]}, "All is well"),
         ({"dialing": [{"peer": "old:1", "error": "refused"}], "links": []}, "one cannot reach old:1: refused"),
-        ({"node": None, "error": {"text": "there is silent."}}, "how it is.\n  there is silent.\n  Run `dsdp up`"),
-        ({"node": 7, "asked_at": "there"}, "there answers in a form that is not known here"),
+        ({"node": None, "error": {"text": "there is silent."}}, "its status.\n  there is silent.\n  Run `dsdp up`"),
+        ({"node": 7, "asked_at": "there"}, "there sent its status in an unknown format"),
     ],
 )
 def test_what_is_wrong_comes_first(released: list[Any], changes: dict[str, Any], said: str) -> None:

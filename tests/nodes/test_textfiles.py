@@ -99,9 +99,9 @@ def test_prompts_as_people_keep_them(tmp_path: Path, name: str, text: str) -> No
         ("p.jsonl", '{"prompt": "a", "class": 3}', "class is 3"),
         ("p.csv", "a,b\n1,2\n", "no row names a column 'prompt'"),
         ("p.csv", "prompt\n", "holds no prompts"),
-        ("p.csv", "id,prompt\n1,Why, oh why?\n", "line 2: 3 columns under 2 names"),
+        ("p.csv", "id,prompt\n1,Why, oh why?\n", "line 2: 3 columns, but the header has 2"),
         ("p.jsonl", '{"messages": [{"role": "user"}]}', "message 1 must have a role"),
-        ("p.jsonl", '{"messages": [{"role": "assistant", "content": "x"}]}', "the last message is the assistant's"),
+        ("p.jsonl", '{"messages": [{"role": "assistant", "content": "x"}]}', "last message has the role assistant"),
         ("p.jsonl", "", "holds no prompts"),
     ],
 )

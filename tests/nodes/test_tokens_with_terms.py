@@ -132,7 +132,7 @@ def test_a_token_for_one_machine_ends_with_its_command_or_after_five_guesses(tmp
     token = stored(town, Terms())
     (kept,) = kept_tokens(town.cluster)
     (kept.directory / "terms.json").write_text("[]")
-    with pytest.raises(PeerError, match="its log says why"):
+    with pytest.raises(PeerError, match="see its log"):
         reception.decide(request(token))
 
 

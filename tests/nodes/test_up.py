@@ -20,13 +20,13 @@ NGRAM, SMALL = DraftCost(0.1, 1e-5), DraftCost(0.84, 0.005)
 def test_good_and_quick_drafts_make_a_drafter() -> None:
     part = decide("big", Costs(0.02, 0.02, 0.05, {"ngram": NGRAM, "small": SMALL}))
     assert (part.roles, part.model, part.draft_model) == ((Role.DRAFTER, Role.VOTER), "big", "small")
-    assert "small takes 5.0 ms a token here and is right 84 % of the time" in part.why
+    assert "small takes 5.0 ms per token here with 84% acceptance" in part.why
 
 
 def test_a_much_faster_machine_verifies() -> None:
     part = decide("big", Costs(0.02, 0.01, 0.05, {"small": SMALL}))
     assert (part.roles, part.draft_model) == ((Role.VERIFIER, Role.VOTER), None)
-    assert "10.0 ms a token here and 20.0 ms in the cluster" in part.why
+    assert "10.0 ms per token here and 20.0 ms in the cluster" in part.why
 
 
 def test_useless_drafts_make_a_second_verifier() -> None:
@@ -48,7 +48,7 @@ def test_a_third_machine_adds_drafts_or_verifies_where_several_ask() -> None:
 
 def test_a_machine_without_room_for_the_target_drafts_all_the_same() -> None:
     part = decide("big", Costs(0.02, inf, 0.05, {"small": SMALL}))
-    assert part.draft_model == "small" and "right 84 %" in part.why
+    assert part.draft_model == "small" and "84% acceptance" in part.why
 
 
 @given(st.floats(0, 1), st.floats(0, 10), st.floats(1e-4, 10), st.floats(0, 2))

@@ -54,7 +54,7 @@ async def test_a_cluster_that_nobody_joined_is_left_for_another(home: Path, othe
     assert (place.how, place.cluster, clusters(home)) == ("joined", None, [other.cluster_id] * 2)
     kept = home / KEPT / own.cluster_id.hex()[:8]
     assert place.notes == (
-        f"left the cluster that began on this machine and that nobody had joined; it is kept in {kept}",
+        f"left the cluster created on this machine, which nobody had joined; it is archived in {kept}",
     )
     assert trust.load_cluster(kept / "cluster").cluster_id == own.cluster_id
     assert clusters(kept) == [own.cluster_id] * 2 and not cluster_dir(home).exists()
@@ -69,7 +69,7 @@ async def test_a_cluster_that_may_have_members_is_not_left(home: Path, other: tr
     assert place.cluster is not None and members(place.cluster.directory) == []
     async with offering(other, used=False) as (token, _):
         with announced(place.identity.directory):
-            await refused(home, token, "a node of this machine's own cluster runs")
+            await refused(home, token, "a node of this machine's own cluster is running")
         remember(place.cluster, Member(bytes(32), None, "laptop", "10.0.0.2:5", "2026-12-24"))
         await refused(home, token, "belongs to cluster")
         (place.cluster.directory / FILE).unlink()  # as the first released version left it, whoever had joined
@@ -94,13 +94,13 @@ async def test_the_same_line_once_more(home: Path, other: trust.Cluster) -> None
     again = await enter(home, DEFAULT_NAME, token.encode())
     assert (again.how, again.identity.node_id) == ("known", place.identity.node_id)
     (note,) = again.notes
-    assert note.endswith("This machine is in that cluster already, and goes on without a token.")
+    assert note.endswith("This machine is in that cluster already, and continues without a token.")
 
 
 @pytest.mark.parametrize(
     ("words", "text"),
     [
-        (["--model", "acme/none"], "acme/none is not here, and HF_HUB_OFFLINE forbids to fetch it"),
+        (["--model", "acme/none"], "acme/none is not downloaded, and HF_HUB_OFFLINE prevents downloading it"),
         (["--model", "nowhere.gguf"], "neither a known model nor an existing path"),
         (["--model", TARGET, "--draft-model", "nothing"], "neither a known model nor an existing path"),
         (["--model", TARGET, "--roles", "verifier", "dsdp-join-1-typo"], "token"),
@@ -126,7 +126,7 @@ async def test_a_token_is_not_spent_for_a_model_that_cannot_be_had(
     async with offering(other) as (token, outcome):
         words = ["up", "--no-http", "--roles", "drafter", "--draft-model", "acme/none", token.encode()]
         assert await trio.to_thread.run_sync(main, words) == 1
-        assert "acme/none is not here" in capsys.readouterr().err and not outcome
+        assert "acme/none is not downloaded" in capsys.readouterr().err and not outcome
         assert (await enter(home, DEFAULT_NAME, token.encode())).how == "joined"
 
 

@@ -66,7 +66,7 @@ def test_layers_fit_as_far_as_memory_goes(tmp_path: Path, monkeypatch: pytest.Mo
     assert fitting(files, 1) == 3
     assert fitting(files, 0) == 1, "the output head takes room as well"
     free_memory(monkeypatch, each / 2)
-    with pytest.raises(ModelError, match="not one of the missing layers"):
+    with pytest.raises(ModelError, match="none of the missing layers"):
         layers_here(files, [])
 
 
@@ -92,7 +92,7 @@ async def test_the_first_machine_takes_what_fits(small_memory: str) -> None:
     settings = UpSettings(small_memory, "ngram", first=True)
     part, _ = await Preparation(settings, place.identity, (), None).run(ChoosePart(""))
     assert (part.roles, part.layers) == (FOUNDER, "0:1")
-    assert part.why.startswith("there is room for layer 0 of the 4 of ") and "other machines have the rest" in part.why
+    assert part.why.startswith("it can hold only layer 0 of the 4 of ") and "other machines load the rest" in part.why
     keep(place.identity.directory, Memory(part))
     assert recall(place.identity.directory).part == part
 
@@ -141,7 +141,7 @@ def test_who_has_nothing_to_compute_holds_spare_layers(small_memory: str) -> Non
     idle = Part((Role.VOTER,), None, None, "no draft model runs here: it keeps votes")
     part = spare_part(idle, nodes, small_memory, Compute(), print)
     assert (part.roles, part.layers, part.model) == ((Role.VOTER, Role.STAGE), "2:4", small_memory)
-    assert part.why.startswith(idle.why) and "has layers 2 to 3 of the 4 of" in part.why
+    assert part.why.startswith(idle.why) and "holds layers 2 to 3 of the 4 of" in part.why
     busy = replace(idle, roles=(Role.DRAFTER, Role.VOTER))
     assert spare_part(busy, nodes, small_memory, Compute(), print) == busy
     assert spare_part(idle, [{"verifier": {}}], small_memory, Compute(), print) == idle
@@ -151,5 +151,5 @@ def test_a_model_that_fits_nowhere_is_refused_with_the_reason(
     small_memory: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     free_memory(monkeypatch, 1000)
-    with pytest.raises(NoRoom, match="cannot be shared with other machines: not one of the missing layers"):
+    with pytest.raises(NoRoom, match="cannot be split across machines: none of the missing layers"):
         whole_or_first(small_memory, Compute())

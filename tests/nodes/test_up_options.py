@@ -135,7 +135,7 @@ def test_a_key_is_never_shown(machine: Machine, monkeypatch: pytest.MonkeyPatch)
     for words in (["--api-key", "s3cret"], []):
         args = machine.up(*words)
         assert args.api_key == "s3cret" and "s3cret" not in machine.said + str(args.kept)
-    assert "$DSDP_API_KEY is not used, since --api-key is kept" in machine.said
+    assert "$DSDP_API_KEY is ignored, because --api-key is saved" in machine.said
     assert os.name == "nt" or stat.S_IMODE(machine.file.stat().st_mode) == 0o600
 
 
@@ -167,13 +167,13 @@ def test_what_a_person_wrote_stays(machine: Machine) -> None:
 @pytest.mark.parametrize(
     ("line", "text"),
     [
-        ("max_context = 5", "perhaps max-context is meant"),
-        ('name = "other"', "no such option to keep; there are: model, "),
+        ("max_context = 5", "the closest match is max-context"),
+        ('name = "other"', "not an option that can be saved; choose from: model, "),
         ("max-context = 1", "it must be at least 2"),
-        ("port = true", "it must be one number"),
-        ('model = ["a", "b"]', "it must be one number, or a text"),
+        ("port = true", "it must be a number"),
+        ('model = ["a", "b"]', "it must be a number or a string"),
         ('no-http = "yes"', "true or false"),
-        ('peer = ["a:1", "b"]', "'b' is no address"),
+        ('peer = ["a:1", "b"]', "'b' is not an address"),
         ('engine = "steam"', "no engine 'steam'"),
         ('interface = "nothing0"', "no interface has the name"),
         ('http = "192.0.2.1:80"', "there is no API key"),
@@ -193,7 +193,7 @@ def test_a_wrong_line_is_named_with_a_remedy_that_works(machine: Machine, line: 
 
 def test_a_file_that_is_no_toml_is_left_until_all_is_forgotten(machine: Machine) -> None:
     machine.up("--forget", "prot", code=2)
-    assert "perhaps port is meant" in machine.said
+    assert "the closest match is port" in machine.said
     machine.up()
     machine.file.write_text("model = smollm2")
     keep_option(machine.directory, "model", "tm-1")
@@ -220,7 +220,7 @@ async def test_after_a_join_the_way_to_the_cluster_is_kept_and_the_old_cluster_l
         await trio.to_thread.run_sync(lambda: machine.up(token.encode(), "--interface", "typo0", code=1))
         words = token.encode(), "--peer", "a:1", "--interface", "127.0.0.1", "--port", "7300"
         args = await trio.to_thread.run_sync(lambda: machine.up(*words, code=1))
-    assert args.model is None and "not kept, since the start failed: --port 7300" in machine.said
+    assert args.model is None and "not saved, because the start failed: --port 7300" in machine.said
     assert machine.kept() == {"threads": 2, "peer": ["a:1"], "interface": ["127.0.0.1"]}
 
 
@@ -232,4 +232,4 @@ def test_beside_a_node_that_runs_nothing_is_lost(machine: Machine) -> None:
         machine.meanwhile = lambda: keep_option(machine.directory, "model", "wished-elsewhere")
         machine.up("--threads", "2")
     assert machine.kept() == {"model": "wished-elsewhere", "port": 7300, "threads": 2}
-    assert "other changes hold from its next start on" in machine.said
+    assert "other changes take effect at its next start" in machine.said

@@ -45,10 +45,10 @@ HEALS = GRACE + 10
 async def test_with_three_machines_another_one_leads_and_the_first_may_die(swarm: Swarm) -> None:
     one, two = await swarm.up(), await swarm.up(room=Room())
     await trio.sleep(GRACE + AGREE)
-    assert not two.parts and "it takes three machines" in one.controller.document()["survival"]["text"]
+    assert not two.parts and "requires three machines" in one.controller.document()["survival"]["text"]
     three = await swarm.up(seconds=(0.9,))
     await swarm.until(lambda: one.safe and two.safe, HEALS + AGREE)
-    assert three.roles == set(FOUNDER) and "if the other machine with the model dies" in three.parts[0].why
+    assert three.roles == set(FOUNDER) and "if the other machine with the model fails" in three.parts[0].why
     await swarm.ask(three, quorum=True)
     assert not three.models.verifiers[TARGET].counters.forwards, "a slow machine only stands by"
     asked = replace(contract(200), commit_profile=CommitProfile.QUORUM)
@@ -79,7 +79,7 @@ async def test_an_idle_machine_takes_lost_layers_and_gives_them_back(swarm: Swar
     three = await swarm.up(room=room)
     await swarm.until(lambda: one.serves and one.state.room, 5)
     await swarm.ask(three)
-    assert "no other machine can compute the model" in one.controller.document()["survival"]["text"]
+    assert "no other machine can run the model" in one.controller.document()["survival"]["text"]
     await swarm.kill(two)
     await swarm.until(lambda: three.parts, HEALS)
     assert (three.parts[0].roles, three.parts[0].layers) == (STAGE, "8:16")
@@ -132,7 +132,7 @@ async def test_a_third_machine_that_was_taken_for_faster_stands_by_and_drafts(sw
     await swarm.up(room=Room())
     three = await swarm.up(VERIFIER, found=Found.of(TARGET, [("ngram", 1.5)], tried=True))
     await trio.sleep(60)
-    assert [(part.roles, part.why[:18]) for part in three.parts] == [(FOUNDER, "answers go on here")]
+    assert [(part.roles, part.why[:16]) for part in three.parts] == [(FOUNDER, "it takes over if")]
 
 
 @in_swarm
@@ -156,7 +156,7 @@ async def test_roles_that_were_asked_for_stay(swarm: Swarm) -> None:
     await swarm.kill(one)
     await swarm.kill(other)
     await trio.sleep(HEALS)
-    assert two.roles == set(DRAFTER) and "cannot hold" in two.controller.document()["trouble"]
+    assert two.roles == set(DRAFTER) and "lack the memory" in two.controller.document()["trouble"]
 
 
 @in_swarm
@@ -346,4 +346,4 @@ async def test_a_folder_of_the_same_name_replaces_the_model_everywhere(swarm: Sw
     await one.controller.wish(str(new))
     await swarm.until(lambda: "parrot" not in two.serves, 5)
     assert (await catalogue.find(None)).vocabulary.digest != before
-    assert any("not the cluster's" in line for line in two.said)
+    assert any("differ from the cluster's" in line for line in two.said)

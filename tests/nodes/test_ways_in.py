@@ -127,7 +127,7 @@ async def test_an_answer_through_a_proxy_that_reads_nothing(tmp_path: Path, monk
         assert b"GET" not in seen[before:]
         monkeypatch.setenv("no_proxy", "")
         monkeypatch.setenv("http_proxy", "socks5://me:secret@127.0.0.1:1")
-        with pytest.raises(NoTunnel, match="names no HTTP proxy") as refused:
+        with pytest.raises(NoTunnel, match="is not an HTTP proxy URL") as refused:
             await tls.connect("ws://localhost", cloud.port or 0, town.identity())
         assert "secret" not in str(refused.value)
         nursery.cancel_scope.cancel()

@@ -102,4 +102,4 @@ def test_up_says_what_does_not_hold_there(model: Path) -> None:
         finally:
             node.kill()
     assert said["engine"].startswith("llama.cpp: you chose the device cuda; the model fits on the GPU Vulkan0")
-    assert "does not hold here" in said["note"] and "`--device cpu`" in said["note"]
+    assert "not guaranteed to be bit-identical" in said["note"] and "`--device cpu`" in said["note"]

@@ -70,11 +70,11 @@ def by_document(
         ({TRIE: NO, "leader/solo-greedy": NO}, "passed", "4 of 4"),
         ({CHOICE: NO}, "partial", "it says no"),
         ({"verifier/greedy": NO}, "partial", "it says no"),
-        ({"frame/one": None}, "partial", "1 not asked for"),
+        ({"frame/one": None}, "partial", "1 not selected"),
         ({TREES: Outcome(Verdict.INCONCLUSIVE)}, "incomplete", "3 of 4"),
         ({TREES: Outcome(Verdict.XFAIL)}, "known failures", "3 of 4"),
         ({TREES: failed("door")}, "failed", "3 of 4"),
-        ({FOLLOWS: failed("V-10")}, "failed", "broken in 1 of the other"),
+        ({FOLLOWS: failed("V-10")}, "failed", "violated in 1 of the other"),
         ({FOLLOWS: failed("V-15")}, "passed", "4 of 4"),
     ],
 )

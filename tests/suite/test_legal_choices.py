@@ -66,5 +66,5 @@ def test_an_authority_may_serve_one_newcomer_at_a_time(name):
             raise NoService("connection refused")
         visits.append(token)
 
-    with pytest.raises(Skipped, match="one newcomer at a time"):
+    with pytest.raises(Skipped, match="one joining node at a time"):
         trio.run(load()[f"join-authority/{name}"].check, SimpleNamespace(token=token, visit=visit))

@@ -39,7 +39,7 @@ def test_a_sentence_that_is_added_is_noticed() -> None:
     assert faults(C5, RIGHT) == []
     clause = C5["C-5"]
     behind = faults({"C-5": replace(clause, text=f"{clause.text} It MUST smile.")}, RIGHT)
-    assert behind == ["C-5.4: neither a broken node nor an excuse: It MUST smile."]
+    assert behind == ["C-5.4: neither a mutant nor an exemption: It MUST smile."]
     before = faults({"C-5": replace(clause, text=f"It MUST smile. {clause.text}")}, RIGHT)
     assert [line.partition(":")[0] for line in before] == ["C-5.1", "C-5.2", "C-5.3", "C-5.4"]
 
@@ -48,14 +48,14 @@ def test_a_sentence_that_is_added_is_noticed() -> None:
     ("name", "entry", "fault"),
     [
         ("C-5.4", {"quote": "x"}, "no such requirement"),
-        ("C-5.3", {"quote": "HANDSHAKE_TIMEOUT"}, "neither a broken node nor an excuse"),
-        ("C-5.3", {**RIGHT["C-5.3"], "quote": "MUST"}, "fits another sentence"),
-        ("C-5.3", {**RIGHT["C-5.3"], "excuse": "hard"}, "without a reason"),
+        ("C-5.3", {"quote": "HANDSHAKE_TIMEOUT"}, "neither a mutant nor an exemption"),
+        ("C-5.3", {**RIGHT["C-5.3"], "quote": "MUST"}, "also matches another sentence"),
+        ("C-5.3", {**RIGHT["C-5.3"], "excuse": "hard"}, "without an adequate reason"),
         ("C-5.3", {**RIGHT["C-5.3"], "node": "x"}, "unknown key 'node'"),
-        ("C-5.3", {**RIGHT["C-5.3"], "same": ["C-5.1"]}, "excused as a whole, and held"),
+        ("C-5.3", {**RIGHT["C-5.3"], "same": ["C-5.1"]}, "`excuse` cannot be combined"),
         ("C-5.3", {"quote": "HANDSHAKE_TIMEOUT", "nodes": ["nobody"]}, "there is no mutant nobody"),
         ("C-5.3", {"quote": "HANDSHAKE_TIMEOUT", "nodes": ["tls-tickets"]}, "tls-tickets breaks T-7"),
-        ("C-5.3", {"quote": "HANDSHAKE_TIMEOUT", "nodes": ["hello-any-cluster"]}, "another requirement too"),
+        ("C-5.3", {"quote": "HANDSHAKE_TIMEOUT", "nodes": ["hello-any-cluster"]}, "also listed for another requirement"),
         ("C-5.2", {"quote": "CLUSTER_MISMATCH", "same": ["C-5.3"]}, "C-5.3, which has no case"),
     ],
 )

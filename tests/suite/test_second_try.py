@@ -109,7 +109,7 @@ def test_a_case_that_stays_inconclusive_fails_the_run(rung: Rung, twice: bool) -
     made = report(bench.run(), FakeDoor().about(), bench.options, started="", seconds=1, command="", platform="")
     assert bench.order == ["late", "late"]
     assert made.passed is not twice
-    assert headline(made).startswith("1 inconclusive" if twice else "All 1 judged cases are in order")
+    assert headline(made).startswith("1 inconclusive" if twice else "No failures in 1 judged cases")
 
 
 def test_the_second_try_waits_for_the_other_cases() -> None:
@@ -199,7 +199,7 @@ def test_a_testee_that_is_silent_everywhere_is_not_waited_for_everywhere() -> No
     results = bench.run()
     assert {result.outcome.verdict for result in results} == {Verdict.FAIL}
     assert sum(trial.again for trial in bench.trials) == _second_try.ENOUGH
-    assert "not asked again" in results[-1].outcome.notes[-1]
+    assert "not retried" in results[-1].outcome.notes[-1]
 
 
 @pytest.mark.parametrize(("first", "fail_fast"), [(SILENT, True), (raises(Gone("no TLS", timed=True)), False)])
@@ -212,8 +212,8 @@ def test_a_failure_that_ends_the_run_is_confirmed_before_it_goes_on(first: Step,
 def test_the_reports_name_a_case_that_passed_at_its_second_try() -> None:
     bench = Bench().add("slow", SILENT, passes)
     made = report(bench.run(), FakeDoor().about(), bench.options, started="", seconds=1, command="", platform="")
-    assert "PASS         made/slow: at first it failed, and a bound of time" in summary(made, colour=False)
-    assert "asked again: at first it failed" in page(made)
+    assert "PASS         made/slow: at first it failed, and a time limit" in summary(made, colour=False)
+    assert "retried: at first it failed" in page(made)
 
 
 def test_patience_covers_the_first_words_of_a_node_that_is_dialed(monkeypatch: pytest.MonkeyPatch) -> None:

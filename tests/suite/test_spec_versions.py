@@ -79,7 +79,7 @@ def test_a_text_can_be_compared_and_a_wrong_name_is_told(tmp_path: Path, capsys:
     assert cli.main(["changes", "draft-0"]) == 2
     assert "draft-1" in capsys.readouterr().err
     (tmp_path / "no.md").write_bytes(b"\xff\xfe")
-    with pytest.raises(VersionError, match=r"is no SPEC.md"):
+    with pytest.raises(VersionError, match=r"is not a valid SPEC.md"):
         load(str(tmp_path / "no.md"))
 
 

@@ -55,7 +55,7 @@ def test_a_node_goes_to_a_testee_that_has_its_roles() -> None:
 
 def test_the_other_rungs_ask_one_testee(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["run", "--exec", "a", "--exec", "b", "--rung", "1"]) == 2
-    assert "several --exec make one cluster, which is rung 4" in capsys.readouterr().err
+    assert "several --exec form a mixed cluster, which needs --rung 4" in capsys.readouterr().err
 
 
 @pytest.mark.slow

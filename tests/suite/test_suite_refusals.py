@@ -48,7 +48,7 @@ def test_who_has_no_room_refuses_for_no_clause() -> None:
     ],
 )
 def test_a_prompt_in_a_text_is_found(text: str) -> None:
-    assert said(text) == ["the text of ERROR MESSAGE_INVALID holds the prompt"]
+    assert said(text) == ["the text of ERROR MESSAGE_INVALID contains the prompt"]
 
 
 @pytest.mark.parametrize("text", ["token 4000 of a vocabulary of 4000", "11, 33 and 777", "position 4000, 33 allowed"])
@@ -58,7 +58,7 @@ def test_the_values_that_are_wrong_may_be_named(text: str) -> None:
 
 @pytest.mark.parametrize("form", [SECRET.hex(), SECRET.hex().upper(), b64encode(SECRET).decode()])
 def test_a_secret_in_a_text_is_found(form: str) -> None:
-    assert said(f"wrong secret {form}") == ["the text of ERROR MESSAGE_INVALID holds a secret"]
+    assert said(f"wrong secret {form}") == ["the text of ERROR MESSAGE_INVALID contains a secret"]
 
 
 def test_the_prompt_is_that_of_the_opening_message() -> None:
