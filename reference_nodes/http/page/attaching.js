@@ -1,14 +1,14 @@
-// Text files that go with the next question: chosen, dropped or pasted. A file is { name, text }.
+// Text files attached to the next message by file picker, drop or paste. A file is { name, text }.
 
 import { byId, element } from "./element.js";
 import { ask } from "./events.js";
 
-const MOST_BYTES = 2e6; // of one question's files: about 500,000 tokens, and half of what the server takes at once
+const MOST_BYTES = 2e6; // per message: about 500,000 tokens, and half of the server's body limit
 const [list, news, chooser] = ["attached", "attach-news", "attach-files"].map(byId);
 let waiting = []; // { file, bytes }
 let reading = Promise.resolve();
 
-// The files, once all of them have been read; null where one was refused meanwhile, which somebody should see first.
+// Resolves to the files once all are read, or to null if one was rejected meanwhile, so the user sees that first.
 export async function attached() {
   const told = news.children.length;
   await reading;
@@ -21,7 +21,7 @@ export function detachAll() {
   draw();
 }
 
-// A file's name, which unfolds to its text. removed(): where it can be taken away.
+// Shows a file's name, which expands to its text. removed: if given, the handler of a Remove button.
 export function fileView({ name, text }, removed) {
   const lines = text.trimEnd().split("\n").length;
   const size = element("small", {}, `${lines.toLocaleString("en")} line${lines === 1 ? "" : "s"}`);
@@ -47,13 +47,13 @@ function attach(files) {
 async function read(file) {
   try {
     if (waiting.reduce((sum, { bytes }) => sum + bytes, file.size) > MOST_BYTES)
-      throw new Error(`The files of one message may have ${MOST_BYTES / 1e6} MB together: attach the part that matters.`);
+      throw new Error(`Attachments are limited to ${MOST_BYTES / 1e6} MB per message. Attach only the relevant part.`);
     const bytes = await file.arrayBuffer().catch(() => Promise.reject(new Error("It is a folder, or cannot be read.")));
     const { text } = await (await ask("/dsdp/text", bytes)).json();
     waiting.push({ file: { name: file.name, text }, bytes: file.size });
     draw();
   } catch (fault) {
-    news.append(element("p", {}, `${file.name} is not attached. ${fault.message}`));
+    news.append(element("p", {}, `${file.name} was not attached. ${fault.message}`));
   }
 }
 
@@ -65,7 +65,7 @@ chooser.addEventListener("change", () => {
 });
 byId("question").addEventListener("paste", (event) => {
   const { files, types } = event.clipboardData;
-  // Office programs put a picture of the copied text beside that text.
+  // Office programs copy an image of the text along with the text itself.
   if (!files.length || (types.includes("text/html") && types.includes("text/plain"))) return;
   event.preventDefault();
   attach([...files]);
@@ -73,7 +73,7 @@ byId("question").addEventListener("paste", (event) => {
 for (const kind of ["dragover", "dragleave", "drop"])
   document.addEventListener(kind, (event) => {
     if (!event.dataTransfer.types.includes("Files")) return;
-    event.preventDefault(); // else the browser leaves this page for the file
+    event.preventDefault(); // otherwise the browser navigates to the file
     byId("ask").classList.toggle("dropping", kind === "dragover");
     if (kind === "drop") attach([...event.dataTransfer.files]);
   });

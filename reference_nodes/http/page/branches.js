@@ -1,5 +1,5 @@
-// A chat is a tree of messages: an edited question, or another answer, begins a branch beside the first.
-// { id, title, at, last, messages: [{ id, parent, role, ... }] }; `last` is where the branch in sight ends.
+// The chat data model: a tree of messages, in which editing a message or regenerating a response starts a branch.
+// A chat is { id, title, at, last, messages: [{ id, parent, role, ... }] }; `last` is the end of the visible branch.
 
 export const newId = () => crypto.randomUUID?.() ?? `${Date.now()}-${Math.random()}`;
 
@@ -14,7 +14,7 @@ export function add(chat, message, parent = chat.last) {
   return added;
 }
 
-// The messages in sight, the first one first.
+// Returns the messages of the visible branch, oldest first.
 export function path(chat, last = chat.last) {
   const byId = new Map(chat.messages.map((message) => [message.id, message]));
   const found = [];
@@ -22,21 +22,21 @@ export function path(chat, last = chat.last) {
   return found.reverse();
 }
 
-// A message and what was said in its place.
+// Returns all versions of a message, including itself.
 export const beside = (chat, message) => chat.messages.filter(({ parent }) => parent === message.parent);
 
-// Brings the branch of a message into sight, up to its newest end.
+// Switches to a message's branch, following it to its newest end.
 export function choose(chat, message) {
   let end = message;
   for (let next = message; next; next = chat.messages.findLast(({ parent }) => parent === end.id)) end = next;
   chat.last = end.id;
 }
 
-// As the model reads it. A question has `content` and may have `files`, which come first; an answer has `runs`.
+// Returns the text sent to the model. A user message has `content` and optional `files`, which come first; a response has `runs`.
 export const textOf = ({ content, files = [], runs }) =>
   content === undefined ? runs.map(([text]) => text).join("") : [...files.map(fenced), content].filter(Boolean).join("\n\n");
 
-// The fence is longer than any in the file, so that nothing in it ends it.
+// The fence is longer than any in the file, so the file's content cannot close it.
 function fenced({ name, text }) {
   const fence = "`".repeat((text.match(/`+/g) ?? []).reduce((longest, { length }) => Math.max(longest, length), 2) + 1);
   return `File ${name}:\n${fence}\n${text.replace(/\n$/, "")}\n${fence}`;

@@ -1,4 +1,4 @@
-// The list of chats: looking for one, its name, taking them all to another browser.
+// The chat list sidebar: search, rename, delete, export and import.
 
 import { textOf } from "./branches.js";
 import { button, byId, element } from "./element.js";
@@ -7,20 +7,20 @@ import { all, find, remove, save } from "./store.js";
 import { begin, lastOpen, openNow } from "./talk.js";
 import { readChats, writeChats } from "./transfer.js";
 
-const AROUND = 30; // characters beside what was looked for
+const AROUND = 30; // characters of context on each side of a search match
 const wide = matchMedia("(min-width: 76rem)");
 const [panel, list, search, news] = ["chats", "chat-list", "search", "chats-news"].map(byId);
 const known = new Map(); // by id: { id, title, at, text }
 
 function learn(chat) {
   const text = [chat.title, ...chat.messages.map(textOf)].join("\n");
-  known.set(chat.id, { id: chat.id, title: chat.title || "Without a name", at: chat.at, text });
+  known.set(chat.id, { id: chat.id, title: chat.title || "Untitled", at: chat.at, text });
 }
 
 function draw() {
   const wanted = search.value.trim().toLowerCase();
   const found = [...known.values()].filter(({ text }) => text.toLowerCase().includes(wanted)).sort((a, b) => b.at - a.at);
-  const none = known.size ? "Nothing like that was said." : "There are none yet.";
+  const none = known.size ? "No results." : "No chats yet.";
   list.replaceChildren(...(found.length ? found.map((chat) => row(chat, wanted)) : [element("li", { class: "hint" }, none)]));
 }
 
@@ -49,7 +49,7 @@ async function show(id) {
 }
 
 function renaming(chat) {
-  const field = element("input", { value: chat.title, "aria-label": "Name of the chat" });
+  const field = element("input", { value: chat.title, "aria-label": "Chat name" });
   const end = async (event) => {
     if (event.type === "keydown" && event.key !== "Enter" && event.key !== "Escape") return;
     event.preventDefault();
@@ -72,11 +72,11 @@ async function rename(id, title) {
   learn(chat);
 }
 
-// What is gone is gone: the first click only asks.
+// Deleting cannot be undone, so the first click only asks for confirmation.
 function dropping(chat) {
   const ask = button("Delete", () => ask.replaceWith(sure), "quiet");
   const sure = button(
-    "Really delete",
+    "Confirm delete",
     async () => {
       await remove(chat.id);
       known.delete(chat.id);
@@ -88,7 +88,7 @@ function dropping(chat) {
   return ask;
 }
 
-// ---------------------------------------------------------------- beside the chat, or over it
+// ---------------------------------------------------------------- sidebar on wide screens, modal on narrow ones
 
 function unfold() {
   if (panel.open) return;
@@ -104,13 +104,13 @@ wide.addEventListener("change", () => {
 byId("open-chats").addEventListener("click", () => (panel.open ? panel.close() : unfold()));
 byId("close-chats").addEventListener("click", () => panel.close());
 search.addEventListener("input", draw);
-byId("new-chat").addEventListener("click", draw); // none of them is open now
+byId("new-chat").addEventListener("click", draw); // no stored chat is selected now
 onKept((chat) => {
   learn(chat);
   if (panel.open && !list.querySelector("input")) draw();
 });
 
-// ---------------------------------------------------------------- to and from a file
+// ---------------------------------------------------------------- export and import
 
 byId("export").addEventListener("click", async () => writeChats(await all()));
 byId("import").addEventListener("click", () => byId("file").click());
@@ -123,26 +123,26 @@ byId("file").addEventListener("change", async ({ target }) => {
     const fresh = found.filter((chat) => !(known.get(chat.id)?.at >= chat.at));
     await Promise.all(fresh.map(save));
     fresh.forEach(learn);
-    news.textContent = `${fresh.length} of ${found.length} chats are new here.`;
+    news.textContent = `Imported ${fresh.length} of ${found.length} chats.`;
     draw();
   } catch (fault) {
-    news.textContent = `${file.name} cannot be read: ${fault.message}`;
+    news.textContent = `Could not import ${file.name}: ${fault.message}`;
   }
 });
 
-// ---------------------------------------------------------------- when the page is opened
+// ---------------------------------------------------------------- page load
 
 export async function openChats() {
   const focused = document.activeElement;
-  if (wide.matches) panel.show(); // which would take the focus
+  if (wide.matches) panel.show(); // this steals the focus
   (focused === document.body ? byId("question") : focused).focus();
   const last = lastOpen();
   try {
     (await all()).forEach(learn);
     const chat = known.has(last) && (await find(last));
-    if (chat && lastOpen() === last) begin(chat); // else somebody has asked something meanwhile
+    if (chat && lastOpen() === last) begin(chat); // unless the user has sent a message meanwhile
   } catch (fault) {
-    news.textContent = `This browser keeps no chats: ${fault.message}`;
+    news.textContent = `This browser cannot store chats: ${fault.message}`;
   }
   if (panel.open) draw();
 }

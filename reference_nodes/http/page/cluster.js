@@ -1,4 +1,4 @@
-// The cluster beside the conversation: who is there, what each one does, how fast it is, what happened.
+// The cluster sidebar: generation speed, the machines and their roles, a topology map and recent events.
 
 import { colour } from "./colours.js";
 import { byId, element, shape } from "./element.js";
@@ -18,15 +18,15 @@ export function showCluster(cluster) {
     return;
   }
   const now = new Map(cluster.nodes.map((node) => [node.node, node]));
-  for (const [id, node] of now) if (!first && (!known.has(id) || known.get(id).lost)) happened(`${title(node)} is here.`);
+  for (const [id, node] of now) if (!first && (!known.has(id) || known.get(id).lost)) happened(`${title(node)} connected.`);
   for (const [id, node] of known)
     if (!now.has(id)) {
-      if (!node.lost) happened(`${title(node)} is gone.`, true);
+      if (!node.lost) happened(`${title(node)} disconnected.`, true);
       const lost = node.lost ?? Date.now();
       if (Date.now() - lost < 1000 * LOST_SECONDS) now.set(id, { ...node, lost });
     }
   if (cluster.takeovers > (takeovers.get(cluster.leader) ?? cluster.takeovers))
-    happened("An answer was taken over from a lost machine.", true);
+    happened("A response failed over from a lost machine.", true);
   takeovers.set(cluster.leader, cluster.takeovers);
   [known, first] = [now, false];
   drawSpeed(cluster);
@@ -37,7 +37,7 @@ export function showCluster(cluster) {
 const title = (node) => `${job(node)[0].toUpperCase()}${job(node).slice(1)} ${label(node)}`;
 const isDrafter = (node) => node.roles.includes("drafter");
 const tint = (node) => (isDrafter(node) ? colour(node.node) : job(node) === "target" ? "who-0" : "aside");
-const percent = (share) => `${Math.round(100 * share)} %`;
+const percent = (share) => `${Math.round(100 * share)}%`;
 
 function job(node) {
   const jobs = ["verifier", "stage", "drafter", "leader", "voter"];
@@ -55,11 +55,11 @@ function drawSpeed({ tokens_per_s: fast, alone_tokens_per_s: alone, resting, nod
   }
   const gain = fast && alone ? fast / alone : null;
   byId("gain").textContent = !nodes.some(isDrafter)
-    ? "No drafter is connected: the target writes alone."
+    ? "No drafter is connected, so the target runs without drafts."
     : resting
-      ? "Drafters rest: the target is faster alone, or is being measured."
+      ? "Drafting is paused: the target is faster without it, or is being measured."
       : gain
-        ? `${gain.toFixed(1)} times the target alone, by this cluster's own estimate.`
+        ? `Estimated speedup: ${gain.toFixed(1)}×.`
         : "";
   const machines = `${nodes.length} machine${nodes.length === 1 ? "" : "s"}`;
   const now = resting ? alone : (fast ?? alone);
@@ -69,29 +69,29 @@ function drawSpeed({ tokens_per_s: fast, alone_tokens_per_s: alone, resting, nod
 // ---------------------------------------------------------------- machines
 
 function row(node) {
-  const facts = [`${job(node)} ${node.node}`];
-  if (node.models.length) facts.push(node.models.join(", "));
-  if (node.rtt_ms !== null && !node.here) facts.push(`${node.rtt_ms} ms away`);
+  const facts = [`${job(node)} (ID ${node.node})`];
+  if (node.models.length) facts.push(`models: ${node.models.join(", ")}`);
+  if (node.rtt_ms !== null && !node.here) facts.push(`${node.rtt_ms} ms round trip`);
   const work = [];
-  if (job(node) === "target") work.push("computes the model and checks every word");
-  if (job(node) === "stage") work.push("computes some of the model's layers");
-  if (node.share) work.push(`${job(node) === "target" ? "wrote" : "proposed"} ${percent(node.share)} of the text`);
-  // Most drafts are alternatives, of which one at most can be accepted: a low figure is no fault.
+  if (job(node) === "target") work.push("runs the model and verifies every token");
+  if (job(node) === "stage") work.push("runs some of the model's layers");
+  if (node.share) work.push(`${job(node) === "target" ? "generated" : "drafted"} ${percent(node.share)} of the text`);
+  // Most drafts are alternatives, of which at most one can be accepted, so a low rate is normal.
   const accepted = node.acceptance !== null && `${percent(node.acceptance)} of its draft tokens were accepted`;
-  if (node.wrong) work.push(`says other tokens than its model: found ${node.wrong === 1 ? "once" : `${node.wrong} times`}`);
+  if (node.wrong) work.push(`failed an audit ${node.wrong === 1 ? "once" : `${node.wrong} times`}`);
   return element(
     "li",
     { class: node.lost ? "lost" : null },
     element("b", { class: tint(node) }, label(node)),
-    node.here ? " (this machine)" : node.lost ? " (gone)" : "",
-    element("small", {}, facts.join(", ")),
+    node.here ? " (this machine)" : node.lost ? " (disconnected)" : "",
+    element("small", {}, facts.join(" · ")),
     element("small", { title: accepted }, work.join(", ")),
   );
 }
 
 const [LARGE, SMALL, ACROSS, DOWN, IN_A_ROW] = [26, 18, 78, 92, 4];
 
-// The leader above, the others in rows below it.
+// Draws the leader at the top, and the other nodes in rows below it.
 function drawMap(cluster) {
   const leader = known.get(cluster.leader);
   const others = [...known.values()].filter((node) => node !== leader);

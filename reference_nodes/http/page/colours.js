@@ -1,4 +1,4 @@
-// One colour for each machine that proposes words, the same in the text and on the map. The target has the ink's.
+// Assigns each drafter a color, shared by the text and the map. The target's tokens use the normal text color.
 
 import { THIS_DEVICE } from "./proposers.js";
 

@@ -1,16 +1,16 @@
-// What the model reads of a chat: how full its context is, and which messages are not in it.
-// An answer has `context`: { size, used, left_out }, in tokens and messages. Its `figures.tooLong` says that it was
-// refused: "chat" where leaving out old turns would help, "body" where the server did not read it, else "message".
+// Context window tracking: the usage meter, and which messages are not sent to the model.
+// A response has `context`: { size, used } in tokens and { left_out } in messages. `figures.tooLong` marks a rejected
+// request: "chat" if dropping old messages would help, "body" if it exceeded the server's body limit, else "message".
 
 import { path, textOf } from "./branches.js";
 import { byId } from "./element.js";
 
 const NEARLY = 0.85;
 
-// The question of such an answer is not sent again with later ones.
+// Whether a request was rejected as too long. Its user message is then omitted from later requests.
 export const refused = (answer) => Boolean(answer?.figures?.tooLong) && !textOf(answer);
 
-// The messages that an answer is asked for with.
+// Returns the messages to send when requesting `answer`.
 export const sentFor = (chat, answer) =>
   path(chat, answer.parent).filter((message, place, all) => textOf(message) && !refused(all[place + 1]));
 
@@ -24,7 +24,7 @@ export function showFull(context) {
   byId("context").classList.toggle("nearly", share >= NEARLY);
 }
 
-// As the last answer in sight found it. items: the element of each message in sight.
+// Shows the context usage of the last visible response. items: the element of each visible message.
 export function showContext(chat, items) {
   const messages = path(chat);
   const last = messages.findLast(({ context }) => context);

@@ -1,15 +1,15 @@
-// Buttons that copy.
+// Copy-to-clipboard buttons.
 
 import { element } from "./element.js";
 
 const SHOWN_MS = 1500;
 
-// text(): what to copy. Without HTTPS or localhost browsers have no clipboard to write to: then an old way is taken.
+// text(): returns what to copy. The Clipboard API needs HTTPS or localhost; elsewhere this falls back to execCommand.
 export function copyButton(text, name = "Copy") {
   const button = element("button", { type: "button", class: "quiet", "aria-label": name }, "Copy");
   button.addEventListener("click", async () => {
     const done = await copy(text());
-    button.textContent = done ? "Copied" : "Not allowed";
+    button.textContent = done ? "Copied" : "Copy failed";
     setTimeout(() => (button.textContent = "Copy"), SHOWN_MS);
   });
   return button;

@@ -1,6 +1,6 @@
-// IndexedDB with promises.
+// Promise wrappers for IndexedDB.
 
-// A disk that is full lets each request succeed, and then fails their transaction.
+// Waits for the whole transaction: on a full disk, each request succeeds and only the transaction fails.
 export const committed = (transaction) =>
   new Promise((done, failed) => {
     transaction.oncomplete = () => done();
@@ -10,7 +10,7 @@ export const committed = (transaction) =>
     };
   });
 
-// lay(database, older): makes the stores that the older version lacks.
+// lay(database, older): creates the object stores that version `older` lacks.
 export async function openDatabase(name, version, lay) {
   const request = indexedDB.open(name, version);
   request.onupgradeneeded = ({ oldVersion }) => lay(request.result, oldVersion);
@@ -18,7 +18,7 @@ export async function openDatabase(name, version, lay) {
     request.onsuccess = () => done(request.result);
     request.onerror = () => failed(request.error);
   });
-  // A later version of this page, in another tab, may lay it out anew.
+  // Do not block a schema upgrade by a newer version of the web UI in another tab.
   opened.onversionchange = () => opened.close();
   return opened;
 }

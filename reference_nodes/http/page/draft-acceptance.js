@@ -1,23 +1,23 @@
-// What the draft model's scores are worth, learned from what the target chose. A score is -16 log2 of a probability.
-// This is dsdproto/policy/acceptance.py, which gives the reasons; a test holds the two together.
+// Calibrates the draft model's scores against what the target accepted. A score is -16 log2 of a probability.
+// A port of dsdproto/policy/acceptance.py, which explains the design; a test keeps the two in sync.
 
 const [BUCKETS, BUCKET_WIDTH] = [12, 6];
-const PRIOR_WEIGHT = 60; // trials that the model's own opinion is worth
-const FORGET = 0.998; // weight that the past keeps at each new trial
-// Powers of an opinion to choose from: 1 believes it, less finds it too modest, more too bold.
+const PRIOR_WEIGHT = 60; // weight of the model's own probability, in trials
+const FORGET = 0.998; // decay of past observations per trial
+// Candidate exponents for the model's probability: 1 trusts it, less means it is underconfident, more overconfident.
 const TRUSTS = [8, 4, 2, 1.4, 1, 0.7, 0.5, 0.35, 0.25, 0.12, 0.06, 0.03];
 const [LEAST, MOST] = [1e-4, 0.9999];
-const TIE = 1e-9; // a score times a power often ends in .5, where the last bit of a logarithm shall not decide
+const TIE = 1e-9; // a score times an exponent often ends in .5, where a logarithm's last bit must not decide the rounding
 
 export const probabilityOf = (score) => 2 ** (-score / 16);
 const bucketOf = (score) => Math.min(Math.floor(score / BUCKET_WIDTH), BUCKETS - 1);
 
-// The outcomes of one kind of node.
+// Acceptance statistics for one kind of node.
 class Record {
   #buckets = Array.from({ length: BUCKETS }, () => ({ hits: 0, trials: 0 }));
   #total = 0;
-  #expected = TRUSTS.map(() => 0); // what each power would have made of the total
-  #variance = 0; // that the total has by chance, if the model is right
+  #expected = TRUSTS.map(() => 0); // the total that each exponent would have predicted
+  #variance = 0; // of the total, if the model is calibrated
 
   observe(score, accepted) {
     const bucket = this.#buckets[bucketOf(score)];
@@ -29,7 +29,7 @@ class Record {
     this.#variance = this.#variance * FORGET + chance * (1 - chance);
   }
 
-  // The score that a node deserves to which the model gave `score`; at least 1, since no token is certain.
+  // Returns the calibrated score for the model's `score`. It is at least 1, since no token is certain.
   corrected(score) {
     const misfits = TRUSTS.map((trust, i) => (this.#expected[i] - this.#total) ** 2 / (2 * (this.#variance + 1)) + Math.log(trust) ** 2);
     const prior = probabilityOf(score * TRUSTS[misfits.indexOf(Math.min(...misfits))]);
@@ -39,7 +39,7 @@ class Record {
   }
 }
 
-// First choices and others are different kinds.
+// First choices and later choices are calibrated separately.
 export class Acceptance {
   #first = new Record();
   #others = new Record();

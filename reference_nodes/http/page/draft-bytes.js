@@ -1,4 +1,4 @@
-// Byte strings, which are Uint8Array everywhere.
+// Helpers for byte strings, which are Uint8Array throughout the browser drafter.
 
 export function concat(parts) {
   const all = new Uint8Array(parts.reduce((size, part) => size + part.length, 0));
@@ -16,7 +16,7 @@ export const toHex = (bytes) => Array.from(bytes, (byte) => byte.toString(16).pa
 
 export const fromHex = (text) => Uint8Array.from(text.match(/../g) ?? [], (pair) => parseInt(pair, 16));
 
-// `value`, a Number or a BigInt, as `size` bytes in network byte order.
+// Encodes `value`, a Number or a BigInt, as `size` bytes in network byte order.
 export function bigEndian(value, size) {
   const bytes = new Uint8Array(8);
   new DataView(bytes.buffer).setBigUint64(0, BigInt(value));

@@ -1,6 +1,6 @@
-// What the slots of the model's KV cache hold: a trie of all texts that were computed, whichever session asked.
-// So a draft that is accepted is not computed again, nor is a chat when its next question comes. When the slots run
-// out, the position that was used longest ago makes room.
+// The browser drafter's prefix cache: a trie of all token sequences in the model's KV cache, shared by all sessions.
+// Accepted drafts and earlier chat turns are therefore not recomputed. When the slots run out, the least recently used
+// position is evicted.
 
 export class KVCache {
   #model;
@@ -13,8 +13,8 @@ export class KVCache {
     this.#clear();
   }
 
-  // One forward toward the end of `text`, which has `model.positions` tokens at most. Gives {rows, done}: how many
-  // tokens it computed, and whether the last of them ends the text, so that the model can tell what follows.
+  // Runs one forward pass toward the end of `text`, which has at most `model.positions` tokens. Returns {rows, done}: the
+  // number of tokens computed, and whether they reach the end of the text, so that the model can predict the next token.
   compute(text) {
     this.#uses += 1;
     const path = [];
@@ -24,14 +24,14 @@ export class KVCache {
       entry.used = this.#uses;
       path.push(entry.slot);
     };
-    // The last token is computed even if it is there, since logits are not kept.
+    // The last token is recomputed even if it is cached, since logits are not stored.
     while (path.length < text.length - 1 && entry.children.has(text[path.length])) follow(entry.children.get(text[path.length]));
     const tokens = text.slice(path.length, path.length + this.#model.rows);
     for (const token of tokens) follow(entry.children.get(token) ?? this.#add(entry, token));
     try {
       this.#model.forward(tokens, path);
     } catch (fault) {
-      this.#clear(); // The new slots hold nothing.
+      this.#clear(); // The new slots were never filled.
       throw fault;
     }
     return { rows: tokens.length, done: path.length === text.length };
@@ -50,7 +50,7 @@ export class KVCache {
     return entry;
   }
 
-  // The text under way fits and was used last, so the oldest leaf is none of its tokens.
+  // The current sequence fits and was used last, so the oldest leaf is never one of its tokens.
   #evict() {
     let oldest;
     for (const entry of this.#entries) if (!entry.children.size && !(oldest?.used <= entry.used)) oldest = entry;

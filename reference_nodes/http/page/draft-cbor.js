@@ -7,7 +7,7 @@ import { Code, Refusal } from "./draft-refusal.js";
 const [UINT, BYTES, TEXT, ARRAY, MAP] = [0, 2, 3, 4, 5];
 const FORBIDDEN = { 1: "a negative integer", 6: "a tag", 7: "a float or simple value" };
 const MAX_DEPTH = 4;
-// The low five bits of a head are its argument below 24. From there on they say how many bytes of argument follow.
+// The low five bits of a head are its argument if below 24. Otherwise they say how many argument bytes follow.
 const [FIRST_LONG, INDEFINITE] = [24, 31];
 const LONG_FORMS = [
   { size: 1, least: 24 },
@@ -32,7 +32,7 @@ export function encode(item) {
   return concat([head(TEXT, bytes.length), bytes]);
 }
 
-// The one item that `payload` is. Throws a Refusal for the first byte that breaks a rule.
+// Decodes `payload`, which must be exactly one item. Throws a Refusal at the first byte that breaks a rule.
 export function decode(payload) {
   const reader = new Reader(payload);
   const item = reader.item(MAX_DEPTH);
@@ -40,10 +40,10 @@ export function decode(payload) {
   return item;
 }
 
-// Likewise, for the payload of a frame.
+// Decodes a frame's payload, which must be a map.
 export function decodeMap(payload) {
   const item = decode(payload);
-  if (!(item instanceof Map)) throw malformed("B-8", "the payload is no map", 0);
+  if (!(item instanceof Map)) throw malformed("B-8", "the payload is not a map", 0);
   return item;
 }
 
@@ -64,7 +64,7 @@ class Reader {
     if (major === BYTES) return this.#take(argument, start);
     if (major === TEXT) return this.#text(argument, start);
     if (!depth) throw malformed("B-5", `nested deeper than ${MAX_DEPTH}`, start);
-    // Each turn of these loops takes a byte or throws, so a huge count costs nothing.
+    // Each iteration consumes a byte or throws, so a huge count is harmless.
     if (major === MAP) return this.#map(argument, depth - 1);
     const items = [];
     while (items.length < argument) items.push(this.item(depth - 1));
@@ -77,7 +77,7 @@ class Reader {
     while (map.size < count) {
       const start = this.at;
       const { major, argument: key } = this.#head();
-      if (major !== UINT) throw malformed("B-3", "a map key that is no unsigned integer", start);
+      if (major !== UINT) throw malformed("B-3", "a map key that is not an unsigned integer", start);
       if (key <= last) throw ambiguous("B-3", `map key ${key} after ${last}; keys must ascend`, start);
       map.set(key, this.item(depth));
       last = key;
@@ -90,7 +90,7 @@ class Reader {
     try {
       return utf8.decode(bytes);
     } catch {
-      throw malformed("B-7", "text that is no UTF-8", start);
+      throw malformed("B-7", "text that is not valid UTF-8", start);
     }
   }
 

@@ -1,5 +1,5 @@
-// One link of a drafter, from the first byte to the last, without socket or timer (SPEC.md, section 9).
-// It judges each frame in the order of E-9, so that the drafter sees legal messages only. Times are milliseconds.
+// The protocol state machine for one link of the browser drafter, without sockets or timers (SPEC.md, section 9).
+// It validates each frame in the order of E-9, so that the drafter sees only legal messages. Times are in milliseconds.
 
 import { equal, toHex } from "./draft-bytes.js";
 import { decodeMap, encode } from "./draft-cbor.js";
@@ -12,13 +12,13 @@ import { Code, Refusal } from "./draft-refusal.js";
 const HANDSHAKE_MS = 10000;
 const HANDSHAKE_MAX_PAYLOAD = 2 ** 16;
 const SILENT_HEARTBEATS = 4;
-// Frames that make work for nothing: so many at once, and so many more each second (C-11).
+// Rate limit for frames that cause work without progress: the burst size, and the refill per second (C-11).
 const [ALLOWANCE, REFILL_PER_SECOND] = [128, 16];
 
 const unexpected = (clause, text, narrow = false) => new Refusal(Code.MESSAGE_UNEXPECTED, clause, text, { narrow });
 
 export class Connection {
-  ended = null; // why the link is over, for people
+  ended = null; // human-readable reason why the link ended
   #id;
   #drafter;
   #write;
@@ -26,7 +26,7 @@ export class Connection {
   #dialer;
   #reader = new FrameReader(HANDSHAKE_MAX_PAYLOAD);
   #awaited = "HELLO"; // then "READY", then null
-  #hello; // the payload of this side's
+  #hello; // this side's HELLO payload
   #peer;
   #agreed;
   #digest;
@@ -34,12 +34,12 @@ export class Connection {
   #began;
   #heard;
   #pings = 0;
-  #pinged = null; // when the PING went out that is not answered yet
+  #pinged = null; // when the unanswered PING was sent
   #allowance = ALLOWANCE;
   #refilled;
 
-  // id: this node's, in hex. drafter: has the open channels. write(bytes) sends, and now() is a monotonic clock.
-  // A tab dials, and takes the cluster's id from who answers. With `acceptsFor`, a cluster's id, this side accepts.
+  // id: this node's id in hex. drafter: owns the open channels. write(bytes) sends, and now() is a monotonic clock.
+  // A tab normally dials and adopts the peer's cluster id. Given a cluster id in `acceptsFor`, this side accepts instead.
   constructor({ id, drafter, write, now, acceptsFor }) {
     this.#id = id;
     this.#drafter = drafter;
@@ -54,7 +54,7 @@ export class Connection {
     return !this.#awaited && !this.ended;
   }
 
-  // Takes bytes of the peer, cut anywhere. Throws for nothing that a peer can send.
+  // Consumes bytes from the peer, split at any point. No input from the peer makes it throw.
   receive(bytes) {
     if (bytes.length) this.#heard = this.#now();
     try {
@@ -71,12 +71,12 @@ export class Connection {
     this.#put(MESSAGES[name].type, channel, encode(MESSAGES[name].fields.write(fields)));
   }
 
-  // When `tick` has something to do.
+  // The time at which `tick` must next be called.
   get deadline() {
     if (this.#awaited) return this.#began + HANDSHAKE_MS;
     const interval = this.#agreed.heartbeat_ms;
     if (this.#pinged === null) return this.#heard + interval;
-    // A tab that was stopped has asked late, and waits one more interval (H-3).
+    // A suspended tab sends its PING late, so it waits one more interval (H-3).
     return Math.max(this.#heard + SILENT_HEARTBEATS * interval, this.#pinged + interval);
   }
 
@@ -99,7 +99,7 @@ export class Connection {
     this.ended ??= "this side left";
   }
 
-  // Ends the link with ERROR. What is no Refusal is a defect of this side (E-7).
+  // Ends the link with ERROR. Any exception other than a Refusal is reported as an internal error (E-7).
   fail(fault) {
     const refusal = fault instanceof Refusal ? fault : new Refusal(Code.INTERNAL, "E-7", String(fault));
     this.send("ERROR", 0, refusal.fields);
@@ -114,10 +114,10 @@ export class Connection {
     const name = NAME_OF_TYPE.get(type);
     try {
       if (this.#awaited && name !== this.#awaited && name !== "ERROR") {
-        throw unexpected("C-4", `${name ?? `message type ${type}`} where ${this.#awaited} belongs`);
+        throw unexpected("C-4", `${name ?? `message type ${type}`} instead of ${this.#awaited}`);
       }
       const item = decodeMap(payload);
-      // It has crossed the closing of its channel (CH-4).
+      // The frame was in flight when its channel closed (CH-4).
       if (this.#isClosed(channel) && !MESSAGES[name]?.opens) return;
       if (name) this.#message(name, channel, item, payload);
       else if (type % 2) this.#charge();
@@ -133,7 +133,7 @@ export class Connection {
     }
   }
 
-  // This side opens no channels, so all that are closed have the peer's parity.
+  // This side opens no channels, so every closed channel has the peer's parity.
   #isClosed(channel) {
     return channel > 0 && channel <= this.#highestChannel && this.#isPeers(channel) && !this.#drafter.has(channel);
   }
@@ -239,7 +239,7 @@ export class Connection {
 
   #agree({ negotiated }) {
     if (!equal(negotiated, this.#digest)) {
-      throw new Refusal(Code.NEGOTIATION_MISMATCH, "C-6", "the digests of the negotiation differ: a HELLO was changed on its way");
+      throw new Refusal(Code.NEGOTIATION_MISMATCH, "C-6", "the negotiation digests differ: a HELLO was modified in transit");
     }
     if (!this.#dialer) this.send("READY", 0, { negotiated });
     this.#awaited = null;

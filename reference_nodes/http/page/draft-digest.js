@@ -1,5 +1,5 @@
-// SHA-256 (FIPS 180-4), and the names of prefixes (SPEC.md, section 10).
-// A page that came by plain http has no crypto.subtle, and where there is one it only gives promises.
+// SHA-256 (FIPS 180-4) and prefix digests (SPEC.md, section 10).
+// Implemented here because crypto.subtle is unavailable over plain HTTP, and is asynchronous.
 
 import { bigEndian, concat } from "./draft-bytes.js";
 
@@ -31,7 +31,7 @@ function compress(state, view, at) {
   return state.map((word, i) => word + [a, b, c, d, e, f, g, h][i]);
 }
 
-// Of the byte strings, one behind the other.
+// Returns the SHA-256 of the concatenated byte strings.
 export function sha256(...parts) {
   const size = parts.reduce((sum, part) => sum + part.length, 0);
   const zeros = new Uint8Array((BLOCK_BYTES - 9 - size) & (BLOCK_BYTES - 1));
@@ -41,5 +41,5 @@ export function sha256(...parts) {
   return new Uint8Array(32).map((_, i) => state[i >> 2] >>> (24 - 8 * (i & 3)));
 }
 
-// The digest of a prefix with one more token (S-PFX-1).
+// Returns the digest of a prefix extended by one token (S-PFX-1).
 export const extend = (digest, token) => sha256(digest, bigEndian(token, 4));

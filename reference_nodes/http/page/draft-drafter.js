@@ -1,5 +1,5 @@
-// The role drafter: which sessions the tab takes, and whose turn it is at the model. It outlives links, and with it
-// the KV cache and what was learned about the scores.
+// The browser's drafter role: accepts sessions and schedules them on the model. It outlives individual links, as do
+// its KV cache and score calibration.
 
 import { Acceptance } from "./draft-acceptance.js";
 import { toHex } from "./draft-bytes.js";
@@ -11,7 +11,7 @@ import { Session } from "./draft-session.js";
 const STEP_GAIN = 0.1;
 
 export class Drafter {
-  fault = null; // why the latest session ended badly, for people
+  fault = null; // human-readable reason why the latest session failed
   #now;
   #cache;
   #acceptance = new Acceptance();
@@ -36,7 +36,7 @@ export class Drafter {
     return this.#sessions.has(channel);
   }
 
-  // Takes a session and answers, or throws a Refusal. send(name, fields) says a message on its channel.
+  // Accepts a session and replies, or throws a Refusal. send(name, fields) sends a message on its channel.
   attach(channel, attach, features, send) {
     const { name, positions } = this.model;
     this.#judge(attach);
@@ -46,12 +46,12 @@ export class Drafter {
     this.#makeRoom();
   }
 
-  // Throws a Refusal for an ADVANCE that does not fit.
+  // Throws a Refusal for an inconsistent ADVANCE.
   advance(channel, message) {
     const session = this.#sessions.get(channel);
     session.advance(message, this.#now());
     if (session.tokens.length < this.model.positions) session.propose(this.#now());
-    else this.#detach(channel, DetachReason.LEAVING, `the text has outgrown the draft model's ${this.model.positions} positions`);
+    else this.#detach(channel, DetachReason.LEAVING, `the sequence exceeds the draft model's ${this.model.positions} positions`);
     this.#makeRoom();
   }
 
@@ -64,7 +64,7 @@ export class Drafter {
     this.#sessions.clear();
   }
 
-  // When `tick` has something to send.
+  // The time at which `tick` next has something to send.
   get deadline() {
     return Math.min(...Array.from(this.#sessions.values(), (session) => session.due));
   }
@@ -77,7 +77,7 @@ export class Drafter {
     return [...this.#sessions.values()].some((session) => session.next);
   }
 
-  // One forward, for the newest session that wants one: its question is the one that somebody waits for.
+  // Runs one forward pass for the newest session that needs one, since that is the one the user is waiting for.
   work() {
     const [channel, session] = [...this.#sessions].findLast(([, each]) => each.next) ?? [];
     if (!session) return;
@@ -119,11 +119,11 @@ export class Drafter {
     }
     const length = contract.prompt.length + committed.length;
     if (length >= positions) {
-      throw new Refusal(Code.CONTEXT_TOO_LONG, "D-2", `the text has ${length} tokens, and the draft model holds ${positions}`);
+      throw new Refusal(Code.CONTEXT_TOO_LONG, "D-2", `the sequence has ${length} tokens, and the draft model holds ${positions}`);
     }
   }
 
-  // Texts that do not fit the cache together would push each other out of it at every turn, so the older ones go.
+  // Sequences that do not fit in the cache together would keep evicting each other, so the older ones are detached.
   #makeRoom() {
     let needed = 0;
     for (const [channel, session] of [...this.#sessions].reverse()) {

@@ -1,25 +1,25 @@
-// A draft model in this browser: the node's own kernels as WebAssembly, and its weights as the node laid them out.
-// The other side is dsdpmodels/browser. Nothing here needs a page, so it runs in a worker and in a shell too.
+// Runs a draft model in the browser, using the node's kernels compiled to WebAssembly and weights packed by the node.
+// The server side is dsdpmodels/browser. This needs no DOM, so it also runs in a worker or a JavaScript shell.
 
-const FORMAT = 1; // of manifests
-const PAGE = 65536; // bytes in which WebAssembly counts memory
+const FORMAT = 1; // manifest format version
+const PAGE = 65536; // bytes per WebAssembly memory page
 
-// Four-bit weights lie in panels of LANES columns, BLOCK weights of each at a time. In dsdpmodels/own, quantised.py
-// describes them, and `with_short_scales` in _isa/_wasm.py their scales.
+// Four-bit weights are stored in panels of LANES columns, in blocks of BLOCK weights per column. In dsdpmodels/own,
+// quantised.py describes the layout, and `with_short_scales` in _isa/_wasm.py the scales.
 const LANES = 8;
 const BLOCK = 32;
 const BLOCK_WORDS = 40;
-const GROUP = 64; // columns that a product takes at least
+const GROUP = 64; // minimum columns of a matmul
 
-const TIMED_STEPS = 12; // the first ones run before the browser has optimised the kernels
-const TIMED_MS = 1000; // after which a slow device is not tried further
+const TIMED_STEPS = 12; // the first ones run before the browser has optimized the kernels
+const TIMED_MS = 1000; // time limit for measuring a slow device
 const TIMED_POSITIONS = 128;
 
-// Instructions on two vectors that only a browser with that kind of SIMD knows: i16x8.relaxed_dot_i8x16_i7x16_s and
+// Binary vector instructions used to detect each kind of SIMD support: i16x8.relaxed_dot_i8x16_i7x16_s and
 // i32x4.dot_i16x8_s.
 const TELLING = { relaxed: [0xfd, 0x92, 0x02], plain: [0xfd, 0xba, 0x01] };
 
-// Whether the browser takes a module whose one function applies this instruction to its argument.
+// Returns whether the browser accepts a module whose only function applies this instruction to its argument.
 function knows(instruction) {
   const header = [0, 0x61, 0x73, 0x6d, 1, 0, 0, 0];
   const types = [1, 6, 1, 0x60, 1, 0x7b, 1, 0x7b];
@@ -29,23 +29,23 @@ function knows(instruction) {
   return globalThis.WebAssembly?.validate(Uint8Array.from([...header, ...types, ...functions, ...code]));
 }
 
-// The kinds of module that this browser runs, the fastest first.
+// Returns the kinds of module that this browser can run, fastest first.
 export function kinds() {
   return Object.keys(TELLING).filter((kind) => knows(TELLING[kind]));
 }
 
-// An engine without weights: `put` brings them. `moduleOf(kind)` promises a module's bytes, and is called once.
-// All memory is taken here. Throws an Error with a sentence for people where the browser cannot compute the model.
+// Creates an engine without weights; `put` adds them. `moduleOf(kind)` resolves to a module's bytes, and is called once.
+// All memory is allocated here. Throws an Error with a user-facing message if the browser cannot run the model.
 export async function openEngine(manifest, moduleOf, kind = kinds()[0]) {
-  if (manifest.format !== FORMAT) throw new Error("The node has another version than this page. Reload the page.");
-  if (!kind) throw new Error("This browser has no WebAssembly with SIMD, which a draft model needs.");
+  if (manifest.format !== FORMAT) throw new Error("The server runs a different version than this page. Reload the page.");
+  if (!kind) throw new Error("This browser does not support WebAssembly SIMD, which a draft model needs.");
   const pages = Math.ceil(manifest.memory / PAGE);
   let memory;
   try {
     memory = new WebAssembly.Memory({ initial: pages, maximum: pages });
   } catch (cause) {
     const size = Math.ceil(manifest.memory / 1e6);
-    throw new Error(`This browser does not give the ${size} MB of memory that the draft model needs.`, { cause });
+    throw new Error(`This browser could not allocate the ${size} MB of memory that the draft model needs.`, { cause });
   }
   const stack = new WebAssembly.Global({ value: "i32", mutable: true }, manifest.base);
   const env = { __linear_memory: memory, __stack_pointer: stack };
@@ -53,7 +53,7 @@ export async function openEngine(manifest, moduleOf, kind = kinds()[0]) {
   return new Engine(manifest, kind, memory.buffer, instance.exports);
 }
 
-// As `checksum` in dsdpmodels/browser/_image.py.
+// Matches `checksum` in dsdpmodels/browser/_image.py.
 function checksum(bytes) {
   const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.length);
   let sum = 0;
@@ -67,14 +67,14 @@ const FLOAT = new Float32Array(WORD.buffer);
 
 const isBelow = (number, end) => Number.isInteger(number) && number >= 0 && number < end;
 
-// Addresses are in bytes, as the manifest has them. The kernels take sizes as BigInt.
+// Addresses are in bytes, as in the manifest. The kernels take sizes as BigInt.
 class Engine {
   #manifest;
   #kernels;
   #bytes;
   #words;
   #floats;
-  #missing; // numbers of pieces
+  #missing; // indices of the pieces not yet loaded
   #last = null; // address of the hidden state of the last row that was computed
 
   constructor(manifest, kind, buffer, kernels) {
@@ -91,7 +91,7 @@ class Engine {
     this.#missing = new Set(manifest.checksums.keys());
   }
 
-  // Take a piece, an ArrayBuffer or a Uint8Array, in any order. Throws for one that is not the manifest's.
+  // Loads one piece of the weights (ArrayBuffer or Uint8Array), in any order. Throws if it does not match the manifest.
   put(number, given) {
     const { base, bytes: all, piece, checksums } = this.#manifest;
     const bytes = ArrayBuffer.isView(given) ? given : new Uint8Array(given);
@@ -101,12 +101,12 @@ class Engine {
     this.#missing.delete(number);
   }
 
-  // Compute 1 to `rows` tokens, the last positions of `path`: the KV cache slot of each position from the first one.
+  // Computes 1 to `rows` tokens at the last positions of `path`, which lists the KV cache slot of every position.
   // Nothing is ever rolled back. Paths that begin with the same slots are branches of a tree.
   forward(tokens, path) {
     if (!tokens.length || tokens.length > Math.min(this.rows, path.length) || path.length > this.positions) {
       const limits = `1 to ${this.rows} tokens at the end of a path of at most ${this.positions}`;
-      throw new RangeError(`A forward takes ${limits}, not ${tokens.length} of ${path.length}.`);
+      throw new RangeError(`A forward pass takes ${limits}, not ${tokens.length} of ${path.length}.`);
     }
     if (!tokens.every((token) => isBelow(token, this.vocabulary.size))) {
       throw new RangeError(`A token is not among the ${this.vocabulary.size} of ${this.name}.`);
@@ -117,14 +117,14 @@ class Engine {
     this.#last = this.#forward(tokens, path, this.#manifest.at.out);
   }
 
-  // The `count` best of what may follow the last row, best first: [{token, logit}]. It looks at the common tokens, and
-  // at those in the Set `met`.
+  // Returns the `count` most likely next tokens after the last row, best first: [{token, logit}]. Only common tokens and
+  // those in the Set `met` are considered.
   likeliest(count, met = new Set()) {
     if (this.#last === null) throw new Error("No forward has been computed yet.");
     return this.#likeliest(this.#last, count, met);
   }
 
-  // Milliseconds for a draft token, at best. The KV cache and the last row stay as they are.
+  // Measures the best-case milliseconds per draft token. Leaves the KV cache and the last row unchanged.
   stepMs() {
     const path = new Array(Math.min(TIMED_POSITIONS, this.positions)).fill(this.positions); // the spare slot
     const end = performance.now() + TIMED_MS;
@@ -155,12 +155,12 @@ class Engine {
     return out + 4 * hidden * (tokens.length - 1);
   }
 
-  // The word at which the panel with this column begins, in a matrix as wide as the hidden state.
+  // Returns the word offset of the panel that contains this column, in a matrix as wide as the hidden state.
   #panel(matrix, column) {
     return matrix / 4 + Math.floor(column / LANES) * (this.#manifest.hidden / BLOCK) * BLOCK_WORDS;
   }
 
-  // Where head and embedding have a token.
+  // Returns a token's location in the output head and embedding.
   #column(token) {
     return this.#words[this.#manifest.at.columns / 4 + token];
   }

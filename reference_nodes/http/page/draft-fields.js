@@ -1,7 +1,7 @@
-// The kinds of fields that messages have (SPEC.md, sections 2.3 and 20.1).
+// Codecs for the field types of protocol messages (SPEC.md, sections 2.3 and 20.1).
 //
-// A kind has `read(item, where)`, which gives the value of a CBOR item or throws a Refusal that names `where`, and
-// `write(value)`, which gives the item.
+// A codec has `read(item, where)`, which returns the value of a CBOR item or throws a Refusal that names `where`, and
+// `write(value)`, which returns the item.
 
 import { Code, Refusal } from "./draft-refusal.js";
 
@@ -11,7 +11,7 @@ const unchanged = (value) => value;
 export const invalid = (clause, text) => new Refusal(Code.MESSAGE_INVALID, clause, text);
 
 function need(fits, where, what) {
-  if (!fits) throw invalid("R-5", `${where} is no ${what}`);
+  if (!fits) throw invalid("R-5", `${where} has the wrong type; expected ${what}`);
 }
 
 function within(count, least, most, where, unit = "") {
@@ -42,7 +42,7 @@ export const text = (most) => ({
     within(new TextEncoder().encode(item).length, 0, most, where, " bytes");
     return item;
   },
-  // Texts are for people, so one that is too long is cut, between two characters.
+  // Text fields are only for display, so an overlong one is truncated at a character boundary.
   write: (value) => value.slice(0, new TextEncoder().encodeInto(value, new Uint8Array(most)).read),
 });
 
@@ -79,7 +79,7 @@ export const ascending = (kind) => ({
 export const optional = (kind) => ({ ...kind, optional: true });
 
 // fields: name -> [key, kind], by ascending key. closed: unknown odd keys are refused too (S-12).
-// check(value, where) judges what holds between the fields.
+// check(value, where) validates constraints between fields.
 export function record(fields, { closed = false, check } = {}) {
   const table = Object.entries(fields);
   const known = new Set(table.map(([, [key]]) => key));

@@ -1,18 +1,18 @@
-// When the tab sends what it has drafted: bytes against waiting. Times are milliseconds.
-// This is dsdproto/policy/flush.py, which gives the reasons; a test holds the two together.
+// Decides when the browser drafter sends its drafts, trading message overhead against delay. Times are in milliseconds.
+// A port of dsdproto/policy/flush.py, which explains the design; a test keeps the two in sync.
 
-// Fractions of a round: after the first, what is there is sent, unless more will be there before the second.
+// Fractions of a round: after the first, pending drafts are sent, unless more will be ready before the second.
 const [EARLY, LATE] = [0.75, 0.9];
-const HASTE = 3; // how much more the time of a leader counts that waits
+const HASTE = 3; // weight of the delay while the leader is waiting
 const [GAIN, SHORTER_GAIN] = [0.25, 0.6];
 
 export class FlushPolicy {
-  step = 0; // the usual time for expanding a node
-  #last = null; // when the prefix moved last
-  #round = null; // the usual time between two such moves
-  #sent = false; // a message went off for the round under way
+  step = 0; // the typical time to expand a node
+  #last = null; // when the prefix last advanced
+  #round = null; // the typical time between two advances
+  #sent = false; // whether a message was sent in the current round
 
-  // An ADVANCE moved the prefix. The first one comes after the prompt was computed, which says nothing about a round.
+  // Records that an ADVANCE moved the prefix. The first one follows the prefill, so it is not used to time rounds.
   advanced(now) {
     const took = now - this.#last;
     if (this.#round !== null) this.#round += (took < this.#round ? SHORTER_GAIN : GAIN) * (took - this.#round);
@@ -29,10 +29,10 @@ export class FlushPolicy {
     this.#sent = this.#round !== null && now >= this.#last + EARLY * this.#round;
   }
 
-  // When to send `unsent` nodes; Infinity: not before more happens.
-  // sent: nodes that the leader still has. gain: how many of the unsent ones the stream is expected to pass through.
-  // prospect: the probability that it passes through the next node to be expanded, 0 if there is none.
-  // more: when the next step is likely to end.
+  // Returns when to send the `unsent` nodes; Infinity means not until something else happens.
+  // sent: nodes that the leader still has. gain: the expected number of unsent nodes that will be accepted.
+  // prospect: the probability that the next node to expand will be accepted, or 0 if there is none.
+  // more: when the next step is expected to end.
   due({ unsent, sent, window, gain, prospect, now, more }) {
     if (this.#round === null) return unsent >= Math.min(sent, window) || !prospect ? now : Infinity;
     if (sent < window && (unsent >= window || !prospect)) return now;

@@ -1,4 +1,4 @@
-// Frames (SPEC.md, section 7): u24 length of the payload, u8 type, u32 channel, payload.
+// Frame encoding and incremental parsing (SPEC.md, section 7): u24 payload length, u8 type, u32 channel, payload.
 
 import { bigEndian, concat } from "./draft-bytes.js";
 import { Code, Refusal } from "./draft-refusal.js";
@@ -8,17 +8,17 @@ const HEADER_BYTES = 8;
 export const encodeFrame = (type, channel, payload) => concat([bigEndian(payload.length, 3), [type], bigEndian(channel, 4), payload]);
 
 export class FrameReader {
-  #header = null; // of the frame whose payload is coming
-  #part = new Uint8Array(HEADER_BYTES); // the header or the payload that is coming
+  #header = null; // of the frame whose payload is being read
+  #part = new Uint8Array(HEADER_BYTES); // buffer for the header or payload being read
   #filled = 0;
 
-  // maxPayload may be changed at any time, and holds from the next header on.
+  // maxPayload may be changed at any time, and applies from the next header on.
   constructor(maxPayload) {
     this.maxPayload = maxPayload;
   }
 
-  // Takes a piece of the stream, cut anywhere. Yields {type, channel, payload} for each frame that it completes.
-  // Throws a Refusal at a header whose length is beyond the limit (F-3); the stream cannot be followed from there.
+  // Consumes a chunk of the stream, split at any point. Yields {type, channel, payload} for each completed frame.
+  // Throws a Refusal if a header's length exceeds the limit (F-3); the rest of the stream cannot be parsed.
   *feed(piece) {
     for (;;) {
       const taken = piece.subarray(0, this.#part.length - this.#filled);

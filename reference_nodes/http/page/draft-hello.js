@@ -1,4 +1,4 @@
-// What the tab says of itself when a link begins, and what two HELLO messages come to (SPEC.md, C-6 to C-8, R-10).
+// The link handshake: builds the browser's HELLO and negotiates with the peer's (SPEC.md, C-6 to C-8, R-10).
 
 import { fromHex } from "./draft-bytes.js";
 import { encode } from "./draft-cbor.js";
@@ -7,7 +7,7 @@ import { Feature, MESSAGES, Outcome, Role } from "./draft-messages.js";
 import { Code, Refusal } from "./draft-refusal.js";
 
 const VERSION = 1;
-// A guest has one answer at a time, so the channels are many more than a leader needs.
+// A guest has one response at a time, so this is far more channels than a leader needs.
 export const LIMITS = { max_payload: 2 ** 20, max_channels: 32, heartbeat_ms: 2500 };
 const GREASE_FEATURES = [0x0a0b, 0x1a1b, 0x2a2b, 0x3a3b, 0x4a4b, 0x5a5b, 0x6a6b, 0x7a7b];
 const GREASE_KEYS = [33, 35, 37, 39];
@@ -17,7 +17,7 @@ const random = (size) => crypto.getRandomValues(new Uint8Array(size));
 const oneOf = (choices) => choices[random(1)[0] % choices.length];
 const instance = random(8);
 
-// The payload of HELLO for the node `id` (hex), which drafts with `model` in `cluster` (bytes).
+// Returns the HELLO payload for node `id` (hex), which drafts with `model` in `cluster` (bytes).
 export function helloOf(id, model, cluster) {
   const offer = {
     role: Role.DRAFTER,
@@ -44,7 +44,7 @@ export function helloOf(id, model, cluster) {
 
 export const greaseFrame = () => ({ type: oneOf(GREASE_TYPES), payload: encode(new Map([[oneOf(GREASE_KEYS), random(4)]])) });
 
-// {version, features, heartbeat_ms} of a link to the node that said `hello`. Throws a Refusal if there can be none.
+// Negotiates {version, features, heartbeat_ms} with the sender of `hello`. Throws a Refusal if it is incompatible.
 export function negotiate(hello) {
   const unsupported = (clause, text) => new Refusal(Code.VERSION_UNSUPPORTED, clause, text);
   if (hello.version_min > VERSION) {
@@ -61,5 +61,5 @@ export function negotiate(hello) {
   };
 }
 
-// What READY carries, from the payloads of the two HELLO messages and what was negotiated.
+// Returns the READY digest, computed from both HELLO payloads and the negotiated values.
 export const readyDigest = (acceptor, dialer, agreed) => sha256(acceptor, dialer, encode(Outcome.write(agreed)));

@@ -1,15 +1,15 @@
-// This tab as a draft node: it keeps a link to its node, and gives socket, timers and model their turns. No DOM.
+// The browser as a draft node: keeps a WebSocket link to its node, and schedules I/O, timers and the model. No DOM.
 
 import { Connection } from "./draft-connection.js";
 import { Drafter } from "./draft-drafter.js";
 
-// The pause before dialing again doubles from the first to the longest. A link that lasted that long begins it anew.
+// The reconnect delay doubles from the first to the longest value. It resets after a link has lasted that long.
 const [FIRST_PAUSE_MS, LONGEST_PAUSE_MS] = [500, 15000];
-const TELL_MS = 500; // between two reports in which only counts differ
+const TELL_MS = 500; // minimum interval between reports in which only counters changed
 const CONNECTING = 0; // a WebSocket's readyState
 
-// now() is in milliseconds. after(ms, call) gives a function that cancels the call.
-// soon(call) lets waiting events go first; one such call waits at a time.
+// now() is in milliseconds. after(ms, call) returns a function that cancels the call.
+// soon(call) runs after pending events; only one such call is pending at a time.
 function realClock() {
   const turns = new MessageChannel();
   return {
@@ -42,21 +42,21 @@ export class DraftNode {
   #told = {};
   #toldAt = -Infinity;
 
-  // model: as draft-engine.js makes it. id: this node's, in hex. connect() gives a WebSocket, or something like it.
-  // tell(figures) gets:
+  // model: an engine from draft-engine.js. id: this node's id in hex. connect() returns a WebSocket-like object.
+  // tell(figures) receives status reports:
   //   state     "ready" while there is a link, else "away"
-  //   sessions  that it drafts for now
-  //   steps     draft steps so far; stepMs is what one takes, 0 before the first
-  //   read      tokens of prompts and answers that it has computed beside these
-  //   fault     why the link or the latest session ended badly, or null
-  // Tests bring a `clock` of their own. The conformance suite dials its testee, for which there is `acceptsFor`.
+  //   sessions  the number of active sessions
+  //   steps     draft steps so far; stepMs is the time per step, or 0 before the first
+  //   read      prompt and response tokens computed in addition to those steps
+  //   fault     why the link or the latest session failed, or null
+  // Tests supply their own `clock`. `acceptsFor` is for the conformance suite, which dials the implementation under test.
   constructor({ model, id, connect, tell = () => {}, clock = realClock(), acceptsFor }) {
     this.#options = { id, connect, tell, acceptsFor };
     this.#clock = clock;
     this.#drafter = new Drafter(model, clock.now);
   }
 
-  // Dials, and dials again whenever the link is lost.
+  // Connects, and reconnects whenever the link is lost.
   start() {
     if (this.#started) return;
     this.#started = true;
@@ -64,7 +64,7 @@ export class DraftNode {
     this.#dial();
   }
 
-  // Says GOODBYE and stays away. The KV cache is kept for the next `start`.
+  // Sends GOODBYE and stays disconnected. The KV cache is kept for the next `start`.
   stop() {
     this.#started = false;
     this.#link?.connection.leave();
@@ -87,7 +87,7 @@ export class DraftNode {
     socket.onclose = () => this.#hangUp(connection.open ? "the link was lost" : "the node cannot be reached");
     socket.onmessage = ({ data }) => {
       if (typeof data === "string") {
-        this.#hangUp("the node sent text, where frames belong");
+        this.#hangUp("the node sent a text message instead of binary frames");
       } else {
         connection.receive(new Uint8Array(data));
         this.#settle();
@@ -108,14 +108,14 @@ export class DraftNode {
     this.#drafter.dropAll();
     this.#cancelTimer?.();
     if (this.#started) {
-      // Chance keeps the guests of a node that restarts from all coming at once.
+      // Jitter keeps the guests of a restarting node from all reconnecting at once.
       this.#cancelTimer = this.#clock.after(this.#pause * (1 - Math.random() / 4), () => this.#dial());
       this.#pause = Math.min(2 * this.#pause, LONGEST_PAUSE_MS);
     }
     this.#report();
   }
 
-  // Something has happened: this sees to what comes next.
+  // Schedules the next action after any event.
   #settle() {
     const { connection } = this.#link;
     if (connection.ended) {
@@ -129,7 +129,7 @@ export class DraftNode {
     this.#report();
   }
 
-  // What has arrived is taken in first: an ADVANCE before the next forward, any byte before silence is judged (H-3).
+  // Process pending input first: an ADVANCE before the next forward pass, and any byte before a timeout check (H-3).
   #askForTurn() {
     if (this.#turnComes) return;
     this.#turnComes = true;

@@ -1,4 +1,4 @@
-// The messages that a drafter meets. Messages and fields have the names that SPEC.md gives them.
+// Schemas of the protocol messages that a drafter sends or receives. Messages and fields are named as in SPEC.md.
 
 import { array, ascending, bytes, invalid, optional, record, text, tokens, uint } from "./draft-fields.js";
 
@@ -25,7 +25,7 @@ const Limits = record({
   heartbeat_ms: [3, uint(50, 600000)],
 });
 
-// Its keys from 9 on belong to extensions that a drafter has no use for. They are odd, and so ignored (R-1).
+// Keys from 9 on belong to extensions that a drafter does not use. They are odd, and so ignored (R-1).
 const ModelOffer = record({
   role: [1, u16],
   name: [2, text(128)],
@@ -57,7 +57,7 @@ const Hello = record(
   },
 );
 
-// What READY's digest is taken over, behind the two HELLO messages (C-6).
+// The record that READY's digest covers, after the two HELLO messages (C-6).
 export const Outcome = record({ version: [1, u16], features: [2, array(u16, 64)] });
 
 const Fault = record({
@@ -104,7 +104,7 @@ export const Contract = record(
   },
 );
 
-// What a contract's `parameters` encode (section 11.7).
+// The record encoded in a contract's `parameters` (section 11.7).
 export const Parameters = record(
   {
     engine: [1, optional(text(128))],
@@ -148,7 +148,7 @@ const Propose = record(
   {
     check({ tokens: { length }, parents, scores }) {
       if ([parents, scores].some((each) => each && each.length !== length) || parents?.some((parent, i) => parent > i)) {
-        throw invalid("R-8", `PROPOSE is no tree of ${length} nodes`);
+        throw invalid("R-8", `PROPOSE is not a tree of ${length} nodes`);
       }
     },
   },

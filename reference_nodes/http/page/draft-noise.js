@@ -1,10 +1,10 @@
-// The target's own noise, in the integers of SPEC.md (sections 17.1 and 17.4), so that equal logits give equal tokens.
+// The target's sampling noise in fixed-point arithmetic (SPEC.md, 17.1 and 17.4), so that equal logits give equal tokens.
 // Q24 is an integer in units of 2^-24. All values fit into the 53 bits of a Number.
 
 export const Q24 = 2 ** 24;
 const DOMAIN_COUPLED = 1;
 
-// x >> bits, which the operator does for 32 bits only.
+// x >> bits for values beyond the 32 bits that the operator supports.
 const shift = (x, bits) => Math.floor(x / 2 ** bits);
 // The upper word of the product of two words.
 const high = (x, y) => shift((x >>> 16) * y + shift((x & 0xffff) * y, 16), 16);
@@ -26,17 +26,17 @@ export function philox([x0, x1, x2, x3], [k0, k1]) {
 
 const halves = (value) => [Number(BigInt(value) & 0xffffffffn), Number(BigInt(value) >> 32n)];
 
-// The word of a token (S-RNG-2). Seed and position are Numbers or BigInts.
+// Returns a token's random word (S-RNG-2). Seed and position are Numbers or BigInts.
 export function wordOf(seed, position, token, domain = DOMAIN_COUPLED) {
   return philox([token >>> 2, domain, ...halves(position)], halves(seed))[token & 3];
 }
 
-// The three tables of S-SAMP-4. An entry is computed when it is asked for.
+// The three tables of S-SAMP-4. Entries are computed on demand.
 const LOG2 = (j) => Math.round(Q24 * Math.log2(1 + j / 4096));
 const TAIL = (j) => Math.round(Q24 * Math.log2(j ? -Math.log1p(-j / 8192) / Math.LN2 / (j / 8192) : Math.LOG2E));
 const EXP2 = (j) => Math.round(2 ** 32 * 2 ** (-j / 4096));
 
-// Between two entries of a table: the low `bits` of `at` say where.
+// Interpolates between two table entries, by the low `bits` of `at`.
 function between(table, at, bits) {
   const j = shift(at, bits);
   return table(j) + shift((table(j + 1) - table(j)) * (at % 2 ** bits), bits);

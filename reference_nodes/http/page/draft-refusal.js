@@ -1,4 +1,4 @@
-// What a peer did wrong, as ERROR tells it (SPEC.md, section 19).
+// Protocol errors: the exception for a peer's violation, and its ERROR message fields (SPEC.md, section 19).
 
 // The codes that a drafter sends.
 export const Code = {
@@ -27,7 +27,7 @@ export const Code = {
 const FIRST_OF_A_SESSION = 0x0100;
 
 export class Refusal extends Error {
-  // offset: of the byte at fault in the payload. narrow: on a session's channel it ends that channel alone (E-2).
+  // offset: position of the offending byte in the payload. narrow: on a session's channel, only that channel ends (E-2).
   constructor(code, clause, text, { offset, narrow = code >= FIRST_OF_A_SESSION || code === Code.MESSAGE_INVALID } = {}) {
     super(text);
     Object.assign(this, { code, clause, offset, narrow });

@@ -1,4 +1,4 @@
-// Which tokens the target is likely to choose, by its own rule on the draft model's logits (SPEC.md, section 17).
+// Predicts the target's token by applying its sampling rule to the draft model's logits (SPEC.md, section 17).
 // A row is a list of {token, logit}.
 
 import { Q24, gumbel, log2, weight, wordOf } from "./draft-noise.js";
@@ -6,22 +6,22 @@ import { Q24, gumbel, log2, weight, wordOf } from "./draft-noise.js";
 const Q16 = 2 ** 16;
 const LOG2_E = 6196328018n; // in units of 2^-32
 const [LOGIT_MAX, DROP_MAX, COST_MAX] = [2 ** 28, 2 ** 30, 255];
-// The contract's integers have no sign: these stand for 0.
+// The contract's integers are unsigned: these values encode 0.
 const [NO_BIAS, NO_PENALTY] = [100 * Q16, 2 * Q16];
-// A token's confidence is relative to this many best ones.
+// A token's confidence is normalized over this many top tokens.
 export const FIELD = 8;
 
 const clamp = (value, bound) => Math.min(Math.max(value, -bound), bound);
 const sum = (values) => values.reduce((total, value) => total + value, 0);
 const fixedLogit = (logit) => Math.floor(Q24 * clamp(logit, LOGIT_MAX));
 
-// By how many bits (Q24) a gap between two logits (Q24) makes a token less likely (S-SAMP-6).
+// Converts a gap between two logits (Q24) to a drop in probability, in Q24 bits (S-SAMP-6).
 function dropOf(gap, temperature) {
   const factor = (LOG2_E << 16n) / BigInt(temperature);
   return Math.min(Number((BigInt(gap) * factor) >> 32n), DROP_MAX);
 }
 
-// The row in rank, without what is masked out (S-SAMP-2, S-SAMP-3).
+// Returns the row sorted by rank, without masked tokens (S-SAMP-2, S-SAMP-3).
 function inRank(row) {
   if (row.some(({ logit }) => Number.isNaN(logit))) throw new Error("a logit is NaN");
   const left = row.filter(({ logit }) => logit > -Infinity);
@@ -29,7 +29,7 @@ function inRank(row) {
   return left.sort((one, other) => other.logit - one.logit || one.token - other.token);
 }
 
-// The first of `drops` whose weights reach the share top_p of all (S-SAMP-7).
+// Applies top-p: keeps the leading `drops` whose weights reach the fraction top_p of the total (S-SAMP-7).
 function nucleus(drops, top_p) {
   const weights = drops.map(weight);
   let missing = Math.max(Number((BigInt(sum(weights)) * BigInt(top_p)) >> 16n), 1);
@@ -38,7 +38,7 @@ function nucleus(drops, top_p) {
   return drops.slice(0, count);
 }
 
-// [{token, score}] in the order in which the tokens would be chosen at `position`. Throws for a row without an answer.
+// Returns [{token, score}] in the order in which the tokens would be chosen at `position`. Throws for an unusable row.
 export function scored(row, { temperature, top_k, top_p, min_p, seed }, position) {
   const ranked = inRank(row);
   const logits = ranked.map(({ logit }) => fixedLogit(logit));
@@ -54,17 +54,17 @@ export function scored(row, { temperature, top_k, top_p, min_p, seed }, position
 // -16 log2(part / total), as S-SAMP-11 rounds it.
 export const costOf = (part, total) => (part ? Math.min(Math.round((16 * (log2(total) - log2(part))) / Q24), COST_MAX) : COST_MAX);
 
-// The best few of `scored` as [{token, cost}]: how sure the draft model is of each.
+// Returns the top entries of `scored` as [{token, cost}], where cost expresses the draft model's confidence.
 export function choices(row, sampling, position) {
   const best = scored(row, sampling, position).slice(0, FIELD);
   const gaps = best.map(({ score }) => best[0].score - score);
-  // A greedy row is weighed at temperature 1.
+  // For greedy decoding, confidence is computed at temperature 1.
   const drops = gaps.map((gap) => (sampling.temperature ? Math.min(gap, DROP_MAX) : dropOf(gap, Q16)));
   const weights = drops.map((drop) => Math.floor(weight(drop) / 2 ** 8));
   return best.map(({ token }, i) => ({ token, cost: costOf(weights[i], sum(weights)) }));
 }
 
-// The row after bias and penalties (S-PAR-5). `text` is all that came before it, of which `promptLength` is the prompt.
+// Applies bias and penalties to a row (S-PAR-5). `text` is all preceding tokens; the first `promptLength` are the prompt.
 export function adjusted(row, parameters, text, promptLength) {
   const { bias_tokens, bias_values, repetition = Q16, window = Infinity, frequency = NO_PENALTY, presence = NO_PENALTY } = parameters;
   const biases = new Map(bias_tokens?.map((token, i) => [token, bias_values[i] - NO_BIAS]));

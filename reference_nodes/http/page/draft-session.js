@@ -1,5 +1,5 @@
-// One draft channel (SPEC.md, section 12). The tree grows best first and is sent as dsdproto/roles/drafter.py does it,
-// with one node a forward; a test holds the two together.
+// One session's draft channel (SPEC.md, section 12). The draft tree grows best first, one node per forward pass, and is
+// sent as in dsdproto/roles/drafter.py; a test keeps the two in sync.
 
 import { probabilityOf } from "./draft-acceptance.js";
 import { decodeMap, encode } from "./draft-cbor.js";
@@ -10,12 +10,12 @@ import { Code, Refusal } from "./draft-refusal.js";
 import { FIELD, adjusted, choices } from "./draft-sampling.js";
 import { DraftTree } from "./draft-tree.js";
 
-const WIDTH = 3; // children of a node, at most
+const WIDTH = 3; // maximum children of a node
 const FLOOR = 64; // nodes whose path is less likely than 2^(-FLOOR/16) are neither expanded nor sent
 const SIBLING_FLOOR = 48; // second and later choices that are less likely than this are dropped
-const CANDIDATES = 64; // tokens that get noise and penalties: the choice is seldom another one
+const CANDIDATES = 64; // top tokens that get noise and penalties; the choice is rarely outside them
 
-// Bias, penalties and min-p are applied. A grammar is not, nor is what cannot be read: that only costs drafts (S-PAR-1).
+// Applies bias, penalties and min-p. Grammars and unparsable parameters are ignored, which only wastes drafts (S-PAR-1).
 function parametersOf(contract) {
   try {
     return contract.parameters && Parameters.read(decodeMap(contract.parameters), "parameters");
@@ -26,7 +26,7 @@ function parametersOf(contract) {
 }
 
 export class Session {
-  due = Infinity; // when `propose` wants to be called, if nothing happens before
+  due = Infinity; // when to call `propose` next, unless something happens earlier
   #contract;
   #parameters;
   #sampling;
@@ -38,7 +38,7 @@ export class Session {
   #acceptance;
   #flush = new FlushPolicy();
 
-  // attach: the fields of ATTACH. features: of the link. send(name, fields) says a message on this channel.
+  // attach: the fields of ATTACH. features: the link's features. send(name, fields) sends a message on this channel.
   constructor({ attach, features, positions, acceptance, send }) {
     const { contract, committed } = attach;
     const { prompt, sampling } = contract;
@@ -48,7 +48,7 @@ export class Session {
     this.tree = new DraftTree(this.tokens.length, digest, Math.min(prompt.length + contract.max_tokens, positions), contract.stop_tokens);
     this.#contract = contract;
     this.#parameters = parametersOf(contract);
-    // Where the target has a rule of its own, the likeliest token is the best guess (S-22).
+    // If the target uses its own sampler, the most likely token is the best draft (S-22).
     this.#sampling = { ...sampling, min_p: this.#parameters?.min_p, temperature: sampling.method === Method.OWN ? 0 : sampling.temperature };
     this.#credit = attach.credit;
     this.#window = attach.window;
@@ -58,7 +58,7 @@ export class Session {
     this.#acceptance = acceptance;
   }
 
-  // The node that is most worth expanding; none while there is no credit for its children.
+  // Returns the best node to expand, or none while there is no credit for its children.
   get next() {
     return this.tree.nodes.length < this.#credit ? this.tree.likeliest(FLOOR) : undefined;
   }
@@ -81,7 +81,7 @@ export class Session {
     this.#window = message.window ?? this.#window;
   }
 
-  // The model has just computed `text`, which ends in `node`: its choices become the node's children.
+  // Adds the model's top choices as children of `node`. The model has just computed `text`, which ends in that node.
   expand(node, text, model) {
     const count = this.#sampling.temperature || this.#parameters ? CANDIDATES : FIELD;
     let row = model.likeliest(count, this.#met);
@@ -90,7 +90,7 @@ export class Session {
     this.#grow(node, choices(row, this.#sampling, node.position).slice(0, this.#width));
   }
 
-  // No timer fires during a forward, so what would fall due in it goes before.
+  // Timers cannot fire during a forward pass, so anything that would become due during it is sent first.
   beforeStep(now) {
     if (this.due < now + this.#flush.step) this.propose(Math.max(this.due, now));
   }
@@ -100,7 +100,7 @@ export class Session {
     this.propose(now);
   }
 
-  // Sends what is due.
+  // Sends the drafts that are due.
   propose(now) {
     const { unsent, nodes } = this.tree;
     const sent = nodes.length - unsent.length;
@@ -133,14 +133,14 @@ export class Session {
     });
   }
 
-  // The tokens by which an ADVANCE extends the prefix. Throws a Refusal if they do not fit what came before (D-7).
+  // Returns the tokens by which an ADVANCE extends the prefix. Throws a Refusal if it is inconsistent (D-7).
   #pathOf({ position, ref, tokens }) {
     const refusal = (text) => new Refusal(Code.ADVANCE_INVALID, "D-7", text);
     const size = this.#contract.vocabulary_size;
     const outside = tokens.find((token) => token >= size);
     if (outside !== undefined) throw refusal(`ADVANCE.tokens holds id ${outside}; the vocabulary has ${size} entries`);
     const node = this.tree.find(ref);
-    if (!node) throw refusal(`ref ${ref} is no node of this channel that hangs below the last announced prefix`);
+    if (!node) throw refusal(`ref ${ref} is not a node of this channel below the last announced prefix`);
     const path = [...this.tree.pathTo(node), ...tokens];
     if (position !== this.tokens.length + path.length) {
       throw refusal(`position ${position}, but prefix ${this.tokens.length} grew by ${path.length} tokens`);
@@ -148,7 +148,7 @@ export class Session {
     return path;
   }
 
-  // The path says what the target chose after each of its prefixes, and so what the scores were worth there.
+  // The accepted path shows what the target chose after each prefix, which calibrates the scores.
   #learn(path) {
     let node = this.tree.root;
     for (const token of path) {
@@ -158,7 +158,7 @@ export class Session {
     }
   }
 
-  // Adds what is likely enough and within credit. The best guess below the root always is likely enough.
+  // Adds the choices that are likely enough and within credit. The root's best choice always counts as likely enough.
   #grow(node, offered) {
     const { tree } = this;
     node.spare = [];

@@ -1,10 +1,10 @@
-// The pieces of the draft model in this browser's own database. Where that is full or refused, they are fetched again.
+// Caches the draft model's pieces in IndexedDB. If storage is full or denied, they are downloaded again on each visit.
 
 import { committed, openDatabase } from "./database.js";
 
 const PIECES = "pieces"; // by [digest, number]
 
-// work(pieces): a request, whose result comes back. The database is not held open: a browser may close it at any time.
+// Runs the request that work(pieces) returns. The database is not held open, since a browser may close it at any time.
 async function inside(mode, work) {
   const database = await openDatabase("dsdp-draft", 1, (made) => made.createObjectStore(PIECES));
   try {
@@ -17,10 +17,10 @@ async function inside(mode, work) {
   }
 }
 
-// Promises its bytes, or undefined.
+// Resolves to a piece's bytes, or undefined.
 export const findPiece = (digest, number) => inside("readonly", (pieces) => pieces.get([digest, number])).catch(() => undefined);
 
-// Promises whether it is kept.
+// Resolves to whether the piece was stored.
 export const keepPiece = (digest, number, bytes) =>
   inside("readwrite", (pieces) => pieces.put(bytes, [digest, number])).then(
     () => true,

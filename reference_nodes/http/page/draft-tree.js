@@ -1,16 +1,16 @@
-// What the tab guesses for one session: a tree below the verified prefix (SPEC.md, section 12).
+// The browser drafter's draft tree for one session, rooted at the verified prefix (SPEC.md, section 12).
 
 import { extend } from "./draft-digest.js";
 
-// A prefix that may come to be.
+// A node of the tree: one possible continuation of the prefix.
 class Node {
   children = new Map(); // by token, the first choice first
-  spare = []; // choices that did not fit yet: the credit was used up, or they were too unlikely from the root of then
+  spare = []; // choices not added yet, for lack of credit or because they were too unlikely from the root at the time
   expanded = false;
-  number = 0; // once it is sent (D-4)
+  number = 0; // assigned when the node is sent (D-4)
 
-  // score: how unlikely the token is by what the tab has learned, in 1/16 bits. raw: by the draft model.
-  // cost: the sum of the scores that lead here.
+  // score: the token's calibrated negative log probability, in 1/16 bits. raw: the draft model's uncalibrated score.
+  // cost: the sum of the scores along the path to this node.
   constructor({ token, parent, position, digest, score = 0, raw = 0 }) {
     Object.assign(this, { token, parent, position, digest, score, raw, cost: score + (parent?.cost ?? 0) });
   }
@@ -21,7 +21,7 @@ class Node {
 }
 
 export class DraftTree {
-  nodes = []; // all that hang below the root, parents first
+  nodes = []; // all nodes below the root, parents first
   #numbered = 0;
 
   // position, digest: of the verified prefix. Nothing is drafted from the position `end` on, nor below a stop token.
@@ -41,7 +41,7 @@ export class DraftTree {
     this.nodes.push(node);
   }
 
-  // The likeliest node that can be expanded, the older one among equals, if it costs `floor` at most from the root.
+  // Returns the most likely expandable node (the older one on ties), if its cost from the root is at most `floor`.
   likeliest(floor) {
     if (!this.root.expanded && this.root.position < this.end) return this.root;
     let best;
@@ -52,7 +52,7 @@ export class DraftTree {
     return best;
   }
 
-  // The root for 0, else the node below it that was sent with this number, if there is one.
+  // Returns the root for 0, else the node below it that was sent with this number, if any.
   find(number) {
     return number ? this.nodes.find((node) => node.number === number) : this.root;
   }
@@ -64,7 +64,7 @@ export class DraftTree {
     return path.reverse();
   }
 
-  // Moves the root along `path`, and keeps what hangs below it.
+  // Moves the root along `path`, keeping the subtree below it.
   reroot(path) {
     for (const token of path) this.root = this.root.children.get(token) ?? this.root.below(token);
     this.root.parent = undefined;
@@ -73,8 +73,8 @@ export class DraftTree {
     this.nodes = [...kept].slice(1);
   }
 
-  // Numbers `nodes`, which were not sent yet, and gives them as [{base, members}]: one for each PROPOSE.
-  // A group is what hangs together below the root or below a node that was sent before.
+  // Numbers the unsent `nodes` and returns them as [{base, members}], one group per PROPOSE.
+  // A group is a connected subtree below the root or below a node that was sent earlier.
   take(nodes, most) {
     const groups = [];
     const [below, holding] = [new Map(), new Map()];

@@ -1,9 +1,9 @@
-// A guest's draft node, in a thread of its own: it fetches the draft model, times it, and drafts while that is wanted and pays.
+// The web worker for a guest's drafter: downloads the draft model, times it, and drafts while that is enabled and helps.
 //
-// It is told { key, id, digest } once, and { wanted, targetMs } whenever they change. It tells what has changed of:
-//   state   "loading", "resting" (not wanted), "slow", "away" (it dials), "ready" or "failed"
-//   bytes   of the model that have come; stalled: the connection for them is lost; unkept: the browser does not keep them
-//   stepMs  the time for a draft token; sessions: that it drafts for now; fault: why it has failed
+// It receives { key, id, digest } once, and { wanted, targetMs } whenever they change. It posts these fields on change:
+//   state   "loading", "resting" (not wanted), "slow", "away" (connecting), "ready" or "failed"
+//   bytes   bytes downloaded; stalled: the download lost its connection; unkept: the browser cannot store the model
+//   stepMs  the time per draft token; sessions: the number of active sessions; fault: the error message
 
 import { openEngine } from "./draft-engine.js";
 import { DraftNode } from "./draft-link.js";
@@ -11,10 +11,10 @@ import { findPiece, keepPiece } from "./draft-store.js";
 import { chunks, isLost, pause, useKey } from "./events.js";
 
 const AGAIN_MS = 2000;
-const [FIRST_LOOK_MS, LAST_LOOK_MS] = [2000, 120_000]; // a device that is too slow is timed again, ever more rarely
+const [FIRST_LOOK_MS, LAST_LOOK_MS] = [2000, 120_000]; // backoff for re-timing a device that is too slow
 let wish = { wanted: false, targetMs: null };
 let engine = null;
-let node = null; // once the model is there
+let node = null; // set once the model is loaded
 let started = false;
 let stepMs = Infinity;
 let [look, lookMs] = [null, FIRST_LOOK_MS];
@@ -24,7 +24,7 @@ self.onmessage = ({ data }) => {
   const back = data.wanted && !wish.wanted;
   wish = data;
   if (!node) return;
-  if (wish.wanted && isSlow() && (back || started)) measure(); // nobody stays away for an old measurement
+  if (wish.wanted && isSlow() && (back || started)) measure(); // do not stop drafting based on an old measurement
   else decide();
 };
 
@@ -49,14 +49,14 @@ async function load(digest, number, tell) {
   try {
     if (found) return engine.put(number, found);
   } catch {
-    // It was damaged on the disk, and is replaced.
+    // The stored copy is damaged, so download it again.
   }
   const bytes = await fetched(digest, number, tell);
   engine.put(number, bytes);
   if (!(await keepPiece(digest, number, bytes))) postMessage({ unkept: true });
 }
 
-// Goes on trying while the server is away, or has just started and does not have the model yet.
+// Downloads one part, retrying while the server is unreachable or has just started and has no model yet.
 async function fetched(digest, part, tell = () => {}) {
   for (;;) {
     const parts = [];
@@ -82,7 +82,7 @@ async function fetched(digest, part, tell = () => {}) {
   }
 }
 
-// ---------------------------------------------------------------- whether it drafts (G-7)
+// ---------------------------------------------------------------- deciding whether to draft (G-7)
 
 const isSlow = (ms = stepMs) => wish.targetMs !== null && ms >= wish.targetMs / 2;
 
@@ -110,7 +110,7 @@ function lookAgain() {
   measure();
 }
 
-// A device that has grown hot shows it in an answer's steps. It is timed once that answer is over.
+// Thermal throttling shows up as slow steps during a response. Re-time the device once that response has ended.
 function heard({ state, sessions, stepMs: lately }) {
   if (!started) return;
   postMessage({ state, sessions });

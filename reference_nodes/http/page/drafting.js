@@ -1,26 +1,26 @@
-// Whether this device drafts for its guest: asking first, keeping a worker at it, and saying how it goes.
+// Controls drafting on a guest's device: asks for consent, runs the draft worker and shows its status.
 
 import { kinds } from "./draft-engine.js";
 import { forgetOthers } from "./draft-store.js";
 import { byId, say, size } from "./element.js";
 import { inBrowser } from "./remembered.js";
 
-const CHOICE = "dsdp.drafting"; // "off", or the digest of the model that may be fetched: another one is asked for anew
+const CHOICE = "dsdp.drafting"; // "off", or the digest of the model that the user agreed to; another model asks again
 const [FIRST_TRY_MS, LAST_TRY_MS] = [3000, 300_000];
 const able = kinds().length > 0;
 const toggle = byId("drafting");
 
-let guest = null; // as the server has it, with its key
+let guest = null; // the server's guest status, plus the guest's key
 let choice = inBrowser.get(CHOICE);
-let work = null; // { digest, worker, told: all that the worker has told }
+let work = null; // { digest, worker, told: the merged status messages of the worker }
 let [retry, retryMs] = [null, FIRST_TRY_MS];
-// A guest has one link, and a newer one ends the older (G-5). So a tab that loses its link asks whether another has it,
-// and then leaves it there until somebody turns to this tab.
+// A guest has one link, and a newer one closes the older (G-5). So a tab that loses its link asks the server whether
+// another tab has it, and if so does not take it back until the user interacts with this tab.
 let turn = "mine"; // or "asking", or "other"
 let askServer = () => {};
 export const onLinkLost = (listener) => (askServer = listener);
 
-// now: the guest of the cluster's latest event, with its key; null: it is none any more.
+// now: the guest status from the latest cluster event, plus its key; null if this browser is no longer a guest.
 export function followGuest(now) {
   if (now?.draft && now.draft.digest !== guest?.draft?.digest) forgetOthers(now.draft.digest);
   guest = now;
@@ -29,7 +29,7 @@ export function followGuest(now) {
 }
 
 function steer() {
-  // A node that has just started offers no model yet: the one in this tab is kept meanwhile.
+  // A node that has just started offers no model yet. Keep the loaded one meanwhile.
   const digest = guest && (guest.draft?.digest ?? work?.digest);
   const allowed = able && digest && digest === choice;
   if (work && !(allowed && work.digest === digest)) end();
@@ -42,7 +42,7 @@ function begin(digest) {
   const worker = new Worker("/page/draft-worker.js", { type: "module" });
   work = { digest, worker, told: { state: "loading", bytes: 0 } };
   worker.onmessage = ({ data }) => heard(data);
-  worker.onerror = ({ message }) => heard({ state: "failed", fault: message ?? "The program that drafts did not load." });
+  worker.onerror = ({ message }) => heard({ state: "failed", fault: message ?? "The draft worker failed to load." });
   worker.postMessage({ key: guest.key, id: guest.id, digest });
 }
 
@@ -74,26 +74,26 @@ function tryAgain() {
   steer();
 }
 
-// ---------------------------------------------------------------- what people see and do
+// ---------------------------------------------------------------- status and controls
 
-const CHATS = "This device only chats";
+const CHATS = "This device is not drafting";
 const ms = (time) => `${time.toFixed(time < 10 ? 1 : 0)} ms`;
 
-// A line that is always in sight, and what there is to say beside it.
+// Returns [status line, details]. The status line is always visible.
 function words() {
-  if (!able) return [CHATS, "This browser has no WebAssembly with SIMD here. Safari has it from 16.4, but may withhold it without https."];
+  if (!able) return [CHATS, "WebAssembly SIMD is not available in this browser. Safari supports it from 16.4, but may require HTTPS."];
   if (guest.why) return [CHATS, guest.why];
   if (!guest.draft) return [CHATS, "The server is preparing a draft model."];
-  if (!work) return [choice === "off" ? CHATS : "Should this device draft?", ""];
+  if (!work) return [choice === "off" ? CHATS : "Draft on this device?", ""];
   const { state, bytes, stalled, stepMs, sessions, fault } = work.told;
-  if (state === "failed") return [CHATS, `${fault.replace(/\.?$/, ".")} It will try again.`];
+  if (state === "failed") return [CHATS, `${fault.replace(/\.?$/, ".")} Retrying automatically.`];
   if (state === "loading") {
     const percent = Math.floor((100 * bytes) / guest.draft.bytes);
-    return [`Loading the draft model: ${percent} %`, stalled ? "It goes on when the connection is back." : "You can ask already."];
+    return [`Loading the draft model: ${percent}%`, stalled ? "The download will resume when the connection is back." : "You can already chat."];
   }
   if (state === "slow" && guest.target_ms !== null)
-    return [CHATS, `It takes ${ms(stepMs)} for a token, and the server ${ms(guest.target_ms)}. Drafts help only below half of that.`];
-  if (state === "ready") return [sessions ? "This device is drafting …" : "This device drafts for you", ""];
+    return [CHATS, `It takes ${ms(stepMs)} per token, and the server ${ms(guest.target_ms)}. Drafting only helps below half the server's time.`];
+  if (state === "ready") return [sessions ? "This device is drafting …" : "This device is ready to draft", ""];
   return turn === "other" ? ["Another tab drafts for you", ""] : ["This device is connecting …", ""];
 }
 
@@ -103,7 +103,7 @@ function show() {
   const told = work?.told ?? {};
   say("device-line", line);
   say("device-more", more);
-  say("device-unkept", told.unkept && "This browser does not keep the draft model, so the next visit fetches it again.");
+  say("device-unkept", told.unkept && "This browser cannot store the draft model, so it will be downloaded again on the next visit.");
   byId("device").dataset.state = told.state ?? "none";
   byId("loaded").hidden = told.state !== "loading" || !draft;
   byId("loaded").value = draft && told.bytes ? told.bytes / draft.bytes : 0;
@@ -112,7 +112,7 @@ function show() {
   toggle.checked = work !== null;
   if (!draft) return;
   say("consent-size", size(draft.bytes));
-  say("drafting-model", `${draft.name}, ${size(draft.bytes)}${told.stepMs ? `, ${ms(told.stepMs)} a token` : ""}`);
+  say("drafting-model", `${draft.name}, ${size(draft.bytes)}${told.stepMs ? `, ${ms(told.stepMs)} per token` : ""}`);
 }
 
 function choose(on) {

@@ -1,4 +1,4 @@
-// element("li", { class: "x", onclick: f }, "text", child): text stays text, nothing is ever read as HTML.
+// DOM helpers, as in element("li", { class: "x", onclick: f }, "text", child). Strings are never parsed as HTML.
 
 export function element(name, attributes = {}, ...children) {
   return fill(document.createElement(name), attributes, children);
@@ -25,7 +25,7 @@ export const button = (text, onclick, kind = null) => element("button", { type: 
 
 export const byId = (id) => document.getElementById(id);
 
-// Hides an element that has nothing to say. Only what has changed is written: a screen reader reads it out each time.
+// Sets an element's text, and hides it if empty. Writes only on a change, since screen readers announce every write.
 export function say(id, text) {
   byId(id).hidden = !text;
   if (text && byId(id).textContent !== text) byId(id).textContent = text;

@@ -1,6 +1,6 @@
-// Requests to this server, also from a worker. Events are read with fetch: EventSource can neither post nor bring a key.
+// HTTP client for the server, usable from workers. Event streams use fetch, because EventSource cannot POST or send a key.
 
-const SILENT_MS = 40_000; // the server says something every 15 seconds
+const SILENT_MS = 40_000; // the server sends a keep-alive every 15 seconds
 let key = "";
 
 export function useKey(text) {
@@ -9,20 +9,20 @@ export function useKey(text) {
 
 export class Refused extends Error {
   constructor(error, status) {
-    super(error?.message ?? `The server answered with status ${status}.`);
+    super(error?.message ?? `The server returned HTTP status ${status}.`);
     this.code = error?.code;
     this.param = error?.param;
     this.status = status;
   }
 }
 
-// A proxy whose server is away gives no code. A server that still counts connections which died gives 429.
+// Transient errors: a proxy whose server is down sends no error code, and a server still counting dead connections sends 429.
 const isPassing = ({ status, code }) => status === 429 || (status >= 500 && !code);
 
-// Whether a request failed on its way, so that it is worth another try.
+// Whether a request failed for a transient reason and is worth retrying.
 export const isLost = (fault) => (fault instanceof Refused ? isPassing(fault) : fault.name !== "AbortError");
 
-// Ends early when the signal aborts.
+// Waits for `ms` milliseconds, or until the signal aborts.
 export const pause = (ms, signal) =>
   new Promise((done) => {
     setTimeout(done, ms);
@@ -37,8 +37,8 @@ export async function ask(path, body, signal, method = body === undefined ? "GET
   throw new Refused(document?.error, response.status);
 }
 
-// Yields the bytes of a response as they come. A connection that died with the Wi-Fi may never say so: silence ends it.
-// patient: the server may have nothing to say for long.
+// Yields a response's bytes as they arrive. A connection lost with the Wi-Fi may never report it, so silence times out.
+// patient: disables that timeout, for responses with long pauses.
 export async function* chunks(path, body, signal, patient = false) {
   const request = new AbortController();
   const abort = () => request.abort();
@@ -50,7 +50,7 @@ export async function* chunks(path, body, signal, patient = false) {
   if (signal?.aborted) abort();
   signal?.addEventListener("abort", abort);
   try {
-    if (!body) expect(); // a question may wait for its model before the response begins
+    if (!body) expect(); // a chat request may wait for its model to load before the response begins
     const reader = (await ask(path, body, request.signal)).body.getReader();
     for (;;) {
       expect();
@@ -59,14 +59,14 @@ export async function* chunks(path, body, signal, patient = false) {
       yield value;
     }
   } catch (fault) {
-    throw request.signal.aborted && !signal?.aborted ? new Error("The server has fallen silent.") : fault;
+    throw request.signal.aborted && !signal?.aborted ? new Error("The server stopped responding.") : fault;
   } finally {
     clearTimeout(timer);
     signal?.removeEventListener("abort", abort);
   }
 }
 
-// Yields the object of each event. Throws Refused for an event that holds an error.
+// Yields each server-sent event as an object. Throws Refused for an error event.
 export async function* events(path, body, signal, patient = false) {
   const decoder = new TextDecoder();
   let text = "";

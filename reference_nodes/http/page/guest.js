@@ -1,4 +1,4 @@
-// The page of somebody who has scanned a code: getting in, its name, and being put out.
+// Guest mode, for a browser that joined by QR code: redeeming the ticket, renaming the device, and handling removal.
 
 import { copyButton } from "./copying.js";
 import { followGuest } from "./drafting.js";
@@ -10,22 +10,22 @@ import { nameProposers } from "./proposers.js";
 import { inBrowser } from "./remembered.js";
 
 const [KEY, ID] = ["dsdp.guest.key", "dsdp.guest.id"];
-const SCAN = "Ask whoever runs this server for a new code, and scan it.";
+const SCAN = "Ask the server's owner for a new QR code, and scan it.";
 const name = byId("guest-name");
-// The first one that the server knows is taken. The ticket is spent only when it knows none.
+// Candidate keys. The first that the server accepts is used; the ticket is redeemed only if it accepts none.
 const keys = [brought.get("guest"), inBrowser.get(KEY)].filter(Boolean);
 let ticket = brought.get("ticket");
-let known = null; // the guest of the latest event
+let known = null; // the guest status from the latest event
 
 const ownAddress = () => `${location.origin}/#guest=${keys[0]}`;
 const beGuest = () => document.body.classList.add("guest");
 if (keys.length || ticket) beGuest();
 if (keys.length) useKey(keys[0]);
-if (inBrowser.get(ID)) nameProposers(inBrowser.get(ID)); // an answer may be read on before the first event
+if (inBrowser.get(ID)) nameProposers(inBrowser.get(ID)); // a response may resume before the first event
 
 export const isGuest = () => keys.length > 0;
 
-// Before the page asks for the cluster's events.
+// Redeems the ticket if there is no key. Call this before subscribing to cluster events.
 export async function enter() {
   if (keys.length || !ticket) return;
   const { key } = await (await ask("/dsdp/guest/enter", { ticket, name: deviceName() })).json();
@@ -35,14 +35,14 @@ export async function enter() {
   keepKey();
 }
 
-// Where the browser keeps nothing, the address does: the page can be loaded anew.
+// Without browser storage, keep the key in the URL so that it survives a reload.
 function keepKey() {
   if (!inBrowser.set(KEY, keys[0])) history.replaceState(null, "", ownAddress());
 }
 
 function deviceName() {
   const agent = navigator.userAgent;
-  if (/Macintosh/.test(agent) && navigator.maxTouchPoints > 1) return "iPad"; // which says that it is a Mac
+  if (/Macintosh/.test(agent) && navigator.maxTouchPoints > 1) return "iPad"; // iPads identify as Macs
   const kinds = [
     [/iPhone/, "iPhone"],
     [/iPad/, "iPad"],
@@ -58,7 +58,7 @@ function deviceName() {
 
 export const isShutOut = (fault) => ["guest_key_needed", "bad_ticket", "too_many_guests"].includes(fault.code);
 
-// After such a refusal. Returns whether there is another way in; else the page says what to do.
+// Handles an access error. Returns whether another key or the ticket can be tried; if not, tells the user what to do.
 export function tryAnotherWay(fault) {
   const unknown = fault.code === "guest_key_needed";
   const had = unknown && keys.shift();
@@ -74,7 +74,7 @@ export function tryAnotherWay(fault) {
 
 export function showGuest(guest) {
   if (guest.id !== known?.id) {
-    [keys.length, ticket] = [1, null]; // who is put out later does not come back by another way
+    [keys.length, ticket] = [1, null]; // so that a guest who is removed later cannot rejoin with a leftover key or ticket
     keepKey();
     inBrowser.set(ID, guest.id);
     nameProposers(guest.id);
@@ -91,10 +91,10 @@ byId("rename").addEventListener("submit", async (event) => {
   event.preventDefault();
   try {
     await ask("/dsdp/guest", { name: name.value.trim() });
-    say("rename-news", "The name is changed.");
+    say("rename-news", "Name saved.");
   } catch (fault) {
     say("rename-news", fault.message);
   }
 });
-byId("elsewhere").after(copyButton(ownAddress, "Copy the link"));
+byId("elsewhere").after(copyButton(ownAddress, "Copy link"));
 byId("guest-plain").hidden = location.protocol !== "http:";

@@ -1,4 +1,4 @@
-// One answer at a time is read from the server, where it goes on by itself until it is stopped.
+// Streams one response at a time from the server, and reconnects if needed. Generation continues there until stopped.
 
 import { nameOf } from "./cluster.js";
 import { showFull } from "./context.js";
@@ -22,10 +22,10 @@ export function stop() {
   if (message.answer) ask(`/dsdp/chat/${message.answer}`, undefined, undefined, "DELETE").catch(() => {});
 }
 
-// Somebody looks at another chat: the answer can be read on later.
+// Stops reading when the user switches chats. The response keeps generating and can be resumed later.
 export function leave() {
   if (reading?.message.answer) reading.controller.abort();
-  else if (reading) reading.left = true; // until its name has come
+  else if (reading) reading.left = true; // abort once its id has arrived
   rest();
 }
 
@@ -34,10 +34,10 @@ function rest() {
   send.textContent = "Send";
 }
 
-// The events of an answer that has begun, from its beginning.
+// Replays the events of a running response from the start.
 export const readOn = (message, signal) => events(`/dsdp/chat/${message.answer}`, undefined, signal);
 
-// The events of source(signal). Where the connection is lost, { lost: true } comes, and then all of them once more.
+// Yields the events of source(signal). After a lost connection, yields { lost: true } and then replays all events.
 async function* throughout(message, source, signal) {
   for (let coming = source(signal), done = false; ; coming = readOn(message, signal)) {
     try {
@@ -54,15 +54,15 @@ async function* throughout(message, source, signal) {
   }
 }
 
-// Reads an answer into a message and its view. source(signal): its events. fitted(): its context is known now.
-// Returns whether it is over.
+// Streams a response into a message and its view. source(signal): its events. fitted(): called once its context is known.
+// Returns whether the response has ended, as opposed to the user having left it.
 export async function hear(chat, message, view, source, fitted) {
   const mine = (reading = { message, controller: new AbortController(), stopped: false });
   const { length = 0, thought = 0, tokens = 0, accepted = 0 } = message.begun ?? {};
   send.textContent = "Stop";
-  byId("said").textContent = "The answer begins.";
-  let figures = { tokens, accepted, cut: "stopped" };
-  let [prompt, written] = [null, null]; // tokens, once they are known
+  byId("said").textContent = "Generating a response.";
+  let figures = { tokens, accepted, cut: "Stopped" };
+  let [prompt, written] = [null, null]; // token counts, once known
   let saved = performance.now();
   try {
     for await (const event of throughout(message, source, mine.controller.signal)) {
@@ -76,7 +76,7 @@ export async function hear(chat, message, view, source, fitted) {
         if (mine.left) mine.controller.abort();
       }
       if (event.pieces || event.thought) {
-        // It is read from its beginning. Until then the page keeps what it has: the server may have lost the rest.
+        // The stream replays from the start. Discard the shown text only now, in case the server has lost the response.
         if (written === null) {
           view.words.cut(length);
           message.thought &&= message.thought.slice(0, thought);
@@ -93,11 +93,11 @@ export async function hear(chat, message, view, source, fitted) {
         else showFull(message.context);
       }
       if (event.waiting) view.wait(event.waiting);
-      if (event.interrupted) view.note("A machine was lost. Another one takes over …");
-      if (event.resumed) view.note("It goes on.");
+      if (event.interrupted) view.note("A machine was lost. Failing over to another one …");
+      if (event.resumed) view.note("Resumed.");
       if (event.done) {
         const { finish, timings } = event.done;
-        const why = message.context && message.context.used >= message.context.size ? "cut: the context is full" : "cut at its longest";
+        const why = message.context && message.context.used >= message.context.size ? "Context limit reached" : "Max tokens reached";
         figures = { ...figures, rate: timings.predicted_per_second, cut: finish === "length" ? why : null };
       }
       follow();
@@ -118,7 +118,7 @@ export async function hear(chat, message, view, source, fitted) {
     message.figures = { ...figures, by: [...view.words.nodes].map(nameOf) };
     delete message.answer;
     delete message.begun;
-    byId("said").textContent = view.words.text || "There is no answer.";
+    byId("said").textContent = view.words.text || "No response.";
   }
   if (reading === mine) rest();
   keep(chat);

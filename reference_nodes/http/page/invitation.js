@@ -1,4 +1,4 @@
-// "Add a machine": a token that is good as long as the dialog is open.
+// The "Add a machine" dialog: shows a join command whose token is valid while the dialog is open.
 
 import { byId } from "./element.js";
 import { events } from "./events.js";
@@ -11,14 +11,14 @@ const copy = byId("copy");
 byId("invite").addEventListener("click", async () => {
   const closed = new AbortController();
   dialog.addEventListener("close", () => closed.abort(), { once: true });
-  text.textContent = "Making a token …";
+  text.textContent = "Creating a join token …";
   command.hidden = copy.hidden = true;
   dialog.showModal();
   try {
     for await (const event of events("/dsdp/tokens", {}, closed.signal, true)) {
       if (event.command) {
         const until = new Date(1000 * event.expires).toLocaleTimeString([], { timeStyle: "short" });
-        text.textContent = `Run this on the other machine, before ${until} and while this stays open. It lets one machine in.`;
+        text.textContent = `Run this on the other machine before ${until}, and keep this dialog open. The command works once.`;
         command.textContent = event.command;
         command.hidden = copy.hidden = false;
         copy.focus();
@@ -38,7 +38,7 @@ copy.addEventListener("click", async () => {
     await navigator.clipboard.writeText(command.textContent);
     copy.textContent = "Copied";
   } catch {
-    // Without HTTPS browsers refuse it: select the text instead.
+    // Browsers deny clipboard access without HTTPS: select the text instead.
     getSelection().selectAllChildren(command);
   }
   setTimeout(() => (copy.textContent = "Copy"), 2000);

@@ -1,4 +1,4 @@
-// Keeps chats as they change, and tells whoever lists them.
+// Saves chats as they change, notifies listeners such as the chat list, and reports storage errors.
 
 import { byId } from "./element.js";
 import { save, saveRunning } from "./store.js";
@@ -12,7 +12,7 @@ export async function keep(chat) {
   await stored(save(chat));
 }
 
-// What has come of its running answer so far.
+// Saves only the partial text of a chat's running response.
 export const keepRunning = (chat, message) => stored(saveRunning(chat, message));
 
 async function stored(saved) {
@@ -20,6 +20,6 @@ async function stored(saved) {
     await saved;
   } catch (fault) {
     byId("not-kept").hidden = false;
-    byId("not-kept").textContent = `This browser does not keep the chat: ${fault.message}`;
+    byId("not-kept").textContent = `This browser cannot store the chat: ${fault.message}`;
   }
 }

@@ -1,4 +1,4 @@
-// What the address brings behind its #, and the key of the cluster's own people.
+// Reads the parameters in the URL fragment, and stores the admin or API key for this tab.
 
 import { useKey } from "./events.js";
 import { inTab } from "./remembered.js";
@@ -6,9 +6,9 @@ import { inTab } from "./remembered.js";
 const KEY = "dsdp.key";
 
 export const brought = new URLSearchParams(location.hash.slice(1));
-// Out of sight, for whoever looks at the screen.
+// Hide the key from anyone who can see the address bar.
 if (location.hash) history.replaceState(null, "", location.pathname);
-// An address that differs only there does not load the page anew.
+// Navigating to a URL that differs only in its fragment does not reload the page, so force it.
 addEventListener("hashchange", () => location.hash && location.reload());
 
 export function keepKey(text) {

@@ -1,4 +1,4 @@
-// Begins it all, and goes on watching the cluster.
+// The web UI's entry point: initializes the page and follows the cluster's status stream.
 
 import { openChats } from "./chats.js";
 import { happened, showCluster } from "./cluster.js";
@@ -16,13 +16,13 @@ import { showLost, showUpkeep } from "./upkeep.js";
 const AGAIN_SECONDS = 2;
 const narrow = matchMedia("(max-width: 56rem)");
 
-// On a phone the cluster is one line until somebody opens it.
+// On a phone, the sidebar is collapsed to one line until the user opens it.
 const fold = () => (byId("cluster").open = byId("device-folded").open = !narrow.matches);
 narrow.addEventListener("change", fold);
 fold();
 openChats();
 
-// Browsers open six connections to a server for all their tabs together: one out of sight lets go of its own.
+// Browsers allow six connections per server across all tabs, so a hidden tab closes its status stream.
 const inSight = () =>
   new Promise((done) => {
     const look = () => {
@@ -35,20 +35,20 @@ const inSight = () =>
   });
 let watching = new AbortController();
 document.addEventListener("visibilitychange", () => document.hidden && watching.abort());
-onLinkLost(() => watching.abort()); // the first event of a new stream says who has it
+onLinkLost(() => watching.abort()); // the first event of a new stream tells whether another tab has the link
 addEventListener("pagehide", () => {
   watching.abort();
   leave();
 });
 addEventListener("pageshow", ({ persisted }) => persisted && location.reload());
 
-// A server that was upgraded has newer files than these. Chats and running answers outlive it.
+// Reload after a server upgrade. Chats and running responses survive a reload.
 let version = null;
 function compare(served) {
   const older = version && version !== served;
   version = served;
   if (!older) return;
-  if (running() || byId("question").value) happened("The server has a newer page: load it when you are ready.", true);
+  if (running() || byId("question").value) happened("A new version of the web UI is available. Reload when you are ready.", true);
   else location.reload();
 }
 
@@ -67,7 +67,7 @@ async function watch() {
       await enter();
       // Guests use POST, because Cloudflare's quick tunnels buffer the event stream of a GET.
       for await (const event of events("/dsdp/cluster", isGuest() ? null : undefined, watching.signal)) {
-        if (lost) happened("This page is connected again.");
+        if (lost) happened("Reconnected to the server.");
         lost = false;
         compare(event.page);
         if (event.guest) showGuest(event.guest);
@@ -80,7 +80,7 @@ async function watch() {
       if (fault.status === 401) return byId("locked").showModal();
     }
     if (!lost) {
-      happened("The server does not answer. Trying again …", true);
+      happened("The server is not responding. Retrying …", true);
       showLost();
     }
     lost = true;

@@ -1,4 +1,4 @@
-// Which models answer, which could, and which one is the cluster's.
+// The model picker and the Models dialog: select a model, set the cluster's default, and download models.
 
 import { copyButton } from "./copying.js";
 import { button, byId, element, size } from "./element.js";
@@ -6,15 +6,15 @@ import { ask, events } from "./events.js";
 
 const target = byId("target");
 const [fetching, wanted, news] = ["fetch", "fetch-name", "fetch-news"].map(byId);
-let up = null; // what `dsdp up` says; null under `dsdp serve`
-let listed = []; // as /v1/models has them
-let seen = ""; // what that list was made for
-let picked = ""; // by somebody; the list shows its first entry without that too
+let up = null; // the status from `dsdp up`; null under `dsdp serve`
+let listed = []; // the entries of /v1/models
+let seen = ""; // the cluster state for which `listed` was fetched
+let picked = ""; // the user's explicit choice; without one, the picker shows its first entry
 
-// The model that the next question goes to. Without a choice it is the cluster's, also when that becomes another one.
+// Returns the model for the next message. Without an explicit choice, this follows the cluster's default.
 export const chosen = () => target.value || up?.model || "";
 
-// event: of the cluster.
+// Updates the model list from a cluster status event.
 export async function followModels(event) {
   up = event.up;
   const verifiers = event.cluster?.nodes.filter((node) => node.roles.includes("verifier")).map((node) => node.models);
@@ -23,24 +23,24 @@ export async function followModels(event) {
   listed = (await (await ask("/v1/models")).json()).data;
   seen = now;
   const before = up ? picked : target.value;
-  const usual = up?.model ? [element("option", { value: "" }, "the cluster's model")] : [];
+  const usual = up?.model ? [element("option", { value: "" }, "Default")] : [];
   const names = new Set(listed.map(({ id }) => id));
-  if (up && before) names.add(before); // Its machine may be away for a while: no other model answers in its place.
+  if (up && before) names.add(before); // Keep the choice while its machine is offline, rather than silently switching models.
   target.replaceChildren(...usual, ...[...names].map((name) => element("option", { value: name, selected: name === before }, name)));
   byId("targets").hidden = names.size < 2;
   showChosen();
   if (byId("models").open) list();
 }
 
-// A phone has no room for the organisation that a name begins with.
+// The organization prefix is hidden on phones, for lack of space.
 function showChosen(model = chosen()) {
   const [, owner = "", name] = model.match(/^([^/]*\/)?(.*)$/s);
   byId("model").replaceChildren(element("span", { class: "roomy" }, owner), name || "Models");
 }
 
-// A guest has no choice, and its questions name no model.
+// Shows a guest its only model. Guests cannot choose, and their requests name no model.
 export function showOnly(model) {
-  showChosen(model ?? "No model answers now");
+  showChosen(model ?? "No model available");
   byId("model").disabled = true;
 }
 
@@ -50,9 +50,9 @@ function pick(name) {
 }
 target.addEventListener("change", () => pick(target.value));
 
-// What a question waits for whose model is not loaded; else an empty text.
+// Returns a waiting message if the chosen model is not loaded, else an empty string.
 export const loadingText = () =>
-  up && chosen() && !listed.some(({ id, status }) => id === chosen() && status.value === "loaded") ? `waiting for ${chosen()} to be loaded …` : "";
+  up && chosen() && !listed.some(({ id, status }) => id === chosen() && status.value === "loaded") ? `Waiting for ${chosen()} to load …` : "";
 
 byId("model").addEventListener("click", () => {
   byId("models-text").replaceChildren("…");
@@ -64,7 +64,7 @@ async function list() {
   try {
     const { served, loadable, here, suggested } = await (await ask("/dsdp/models")).json();
     byId("models-text").replaceChildren(answering(served, loadable, here), ...others(here));
-    fetching.hidden = !here; // which only those are told who may change the cluster
+    fetching.hidden = !here; // `here` is only sent with the admin key
     byId("suggested").replaceChildren(...suggested.map(suggestion));
   } catch (fault) {
     byId("models-text").replaceChildren(fault.message);
@@ -79,16 +79,16 @@ function answering(served, loadable, here) {
       byId("models").close();
     };
     const stored = here?.find(({ listed }) => listed === name);
-    const facts = [name === up?.model && "the cluster's model", loadable.includes(name) ? "loads when asked" : up && "loaded", stored && size(stored.bytes)];
+    const facts = [name === up?.model && "default", loadable.includes(name) ? "loads on demand" : up && "loaded", stored && size(stored.bytes)];
     return element(
       "li",
       {},
       element("span", {}, element("b", {}, name), element("small", {}, facts.filter(Boolean).join(", "))),
-      name === chosen() ? element("small", {}, "answers you") : button("Use", use),
+      name === chosen() ? element("small", {}, "Selected") : button("Use", use),
       up && here && name !== up.model ? wishing(stored?.name ?? name) : "",
     );
   });
-  return element("ul", {}, ...(rows.length ? rows : [element("li", {}, "No model is served now.")]));
+  return element("ul", {}, ...(rows.length ? rows : [element("li", {}, "No model is being served.")]));
 }
 
 function others(here) {
@@ -96,17 +96,17 @@ function others(here) {
   const rows = here
     .filter(({ listed }) => !listed)
     .map(({ name, bytes }) => element("li", {}, element("span", {}, name, element("small", {}, size(bytes))), up ? wishing(name) : command(name)));
-  if (!rows.length) return [element("p", { class: "hint" }, "No other one is on this machine.")];
-  const how = up ? "" : " End the node here and start it with the command that is copied, and that one answers.";
+  if (!rows.length) return [element("p", { class: "hint" }, "No other models are on this machine.")];
+  const how = up ? "" : " To use one, copy its command, stop this node and run the command.";
   return [element("p", { class: "hint" }, `Also on this machine.${how}`), element("ul", {}, ...rows)];
 }
 
 const command = (name) =>
   copyButton(() => `dsdp up --model ${/^[\w./:-]+$/.test(name) ? name : `'${name.replaceAll("'", "'\\''")}'`}`, `Copy the command for ${name}`);
 
-// How far it is, and what goes wrong later, comes with the cluster's events.
+// Loading progress and later errors arrive with the cluster's status events.
 const wishing = (name) =>
-  button("Make it the cluster's", async () => {
+  button("Set as default", async () => {
     try {
       await ask("/dsdp/wish", { name });
       news.textContent = "";
@@ -125,7 +125,7 @@ const suggestion = ({ name, bytes }) =>
     wanted.focus();
   });
 
-// It goes on at the server when this is closed, and asking again shows how far it is.
+// The download continues on the server if the dialog is closed. Submitting the name again shows its progress.
 fetching.addEventListener("submit", async (event) => {
   event.preventDefault();
   const closed = new AbortController();
@@ -137,7 +137,7 @@ fetching.addEventListener("submit", async (event) => {
       if (said) news.textContent = said;
       if (stage) news.textContent = `${name}: ${stage}, ${far(done, total)}`;
       if (!model) continue;
-      news.textContent = `${name} is on this machine now.`;
+      news.textContent = `${name} has been downloaded.`;
       wanted.value = "";
       await list();
     }
@@ -146,4 +146,4 @@ fetching.addEventListener("submit", async (event) => {
   }
 });
 
-const far = (done, total) => `${Math.round((100 * done) / (total || 1))} %${total > 1e7 ? ` of ${size(total)}` : ""}`;
+const far = (done, total) => `${Math.round((100 * done) / (total || 1))}%${total > 1e7 ? ` of ${size(total)}` : ""}`;

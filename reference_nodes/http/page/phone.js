@@ -1,4 +1,4 @@
-// "Add a phone", and the guests who have come that way.
+// The "Add a phone" dialog with its QR code, and the list of guests.
 
 import { happened } from "./cluster.js";
 import { copyButton } from "./copying.js";
@@ -9,21 +9,21 @@ const QUIET_ZONE = 4; // modules of white around a QR code, which scanners need
 const dialog = byId("phone");
 const rows = new Map(); // by a guest's id: { item, name, doing }
 let first = true;
-let expiry = null; // while a code is shown
+let expiry = null; // timer, while a QR code is shown
 
-// ---------------------------------------------------------------- the code
+// ---------------------------------------------------------------- the QR code
 
 async function invite() {
-  withoutCode("Making a code …", false);
+  withoutCode("Creating a QR code …", false);
   try {
     const { address, expires, code } = await (await ask("/dsdp/guests", {})).json();
     const until = new Date(1000 * expires).toLocaleTimeString([], { timeStyle: "short" });
-    say("phone-text", `Scan this with the phone's camera before ${until}. It lets one device in, as a guest who sees its own chats alone.`);
+    say("phone-text", `Scan this with the phone's camera before ${until}. It admits one device as a guest, which sees only its own chats.`);
     draw(code);
     byId("phone-address").textContent = address;
     byId("phone-plain").hidden = !address.startsWith("http:");
     byId("phone-code").hidden = false;
-    expiry = setTimeout(() => withoutCode("This code has expired."), 1000 * expires - Date.now());
+    expiry = setTimeout(() => withoutCode("This QR code has expired."), 1000 * expires - Date.now());
   } catch (fault) {
     withoutCode(fault.message);
   }
@@ -36,7 +36,7 @@ function withoutCode(text, again = true) {
   byId("phone-again").hidden = !again;
 }
 
-// Black on white, whatever the page's colours are: not every scanner reads the inverse.
+// Always black on white, even in dark mode: some scanners cannot read inverted codes.
 function draw(code) {
   const side = code.length + 2 * QUIET_ZONE;
   const dots = code.flatMap((row, y) => row.map((dark, x) => (dark ? `M${x + QUIET_ZONE} ${y + QUIET_ZONE}h1v1h-1z` : "")));
@@ -49,11 +49,11 @@ byId("invite-phone").addEventListener("click", () => {
   invite();
 });
 byId("phone-again").addEventListener("click", invite);
-byId("phone-address").after(copyButton(() => byId("phone-address").textContent, "Copy the address"));
+byId("phone-address").after(copyButton(() => byId("phone-address").textContent, "Copy link"));
 
-// ---------------------------------------------------------------- who has come
+// ---------------------------------------------------------------- the guest list
 
-// guests: of the cluster's event; null without the page's key. Rows stay, since somebody may be about to click in one.
+// guests: from the cluster event; null without the admin key. Rows are updated in place, so a click is never lost.
 export function showGuests(guests) {
   const now = new Map((guests ?? []).map((guest) => [guest.id, guest]));
   for (const [id, { item }] of rows)
@@ -67,27 +67,27 @@ export function showGuests(guests) {
       if (!first) welcome(name);
     }
     rows.get(id).name.textContent = name;
-    rows.get(id).doing.textContent = `${linked ? "drafts now" : "does not draft now"}, ${answers} answer${answers === 1 ? "" : "s"}`;
+    rows.get(id).doing.textContent = `${linked ? "available to draft" : "not drafting"}, ${answers} response${answers === 1 ? "" : "s"}`;
   }
   first = guests === null;
   byId("guests-part").hidden = !rows.size;
 }
 
 function welcome(name) {
-  happened(`${name} has come as a guest.`);
-  if (dialog.open) withoutCode(`${name} has come.`);
+  happened(`${name} joined as a guest.`);
+  if (dialog.open) withoutCode(`${name} has joined.`);
 }
 
-// Who was put out needs a new code: the first click only asks.
+// A removed guest needs a new QR code, so the first click only asks for confirmation.
 function row(id) {
   const [name, doing] = [element("bdi"), element("small")];
   const putOut = () => ask(`/dsdp/guests/${id}`, undefined, undefined, "DELETE").catch((fault) => happened(fault.message, true));
-  const sure = button("Really put out", putOut, "quiet fault");
+  const sure = button("Confirm removal", putOut, "quiet fault");
   const askAgain = () => {
     asking.replaceWith(sure);
     sure.focus();
   };
-  const asking = button("Put out", askAgain, "quiet");
+  const asking = button("Remove", askAgain, "quiet");
   const item = element("li", {}, element("span", {}, name, doing), asking);
   byId("guests").append(item);
   return { item, name, doing };

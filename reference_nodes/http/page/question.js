@@ -1,11 +1,11 @@
-// One question on the page, which can be put differently.
+// Renders one user message, with its attachments and an inline editor.
 
 import { fileView } from "./attaching.js";
 import { copyButton } from "./copying.js";
 import { button, element } from "./element.js";
 
 export class QuestionView {
-  // edited(text, files): it is to be put this way. beside: leads to what else was asked in its place.
+  // edited(text, files): called with the edited message. beside: the control that switches between its versions.
   constructor({ content: text, files = [] }, edited, beside) {
     this.text = text;
     this.files = files;

@@ -1,9 +1,9 @@
-// Small things that this browser remembers. One that refuses its storage, or has no room left, has them until the page is left.
+// Wrappers for localStorage and sessionStorage. If storage is denied or full, values stay in memory until the page closes.
 
 function shelf(storage) {
   const unsaved = new Map();
   return {
-    // Returns null where there is none.
+    // Returns null if there is no value.
     get(name) {
       if (unsaved.has(name)) return unsaved.get(name);
       try {
@@ -12,7 +12,7 @@ function shelf(storage) {
         return null;
       }
     },
-    // Null forgets it. Returns whether the browser has taken it.
+    // null deletes the value. Returns whether the browser stored the change.
     set(name, text) {
       try {
         if (text === null) globalThis[storage].removeItem(name);

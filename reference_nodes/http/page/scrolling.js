@@ -1,4 +1,4 @@
-// The newest text stays in sight, unless somebody reads further up.
+// Auto-scrolls to the newest text, unless the user has scrolled up.
 
 import { byId } from "./element.js";
 
@@ -10,9 +10,9 @@ let place = 0;
 
 export function follow(always = false) {
   following ||= always;
-  if (always) place = 0; // a chat that is drawn anew may be shorter, and that is nobody scrolling up
+  if (always) place = 0; // a redrawn chat may be shorter, which must not count as scrolling up
   if (!following || due) return;
-  due = true; // once for all that is new in a picture: it makes the browser measure the page
+  due = true; // scroll once per frame, because it forces a layout
   requestAnimationFrame(() => {
     due = false;
     if (following) talk.scrollTop = talk.scrollHeight;
@@ -20,13 +20,13 @@ export function follow(always = false) {
 }
 
 talk.addEventListener("scroll", () => {
-  // Text that was out of sight may turn out longer: only somebody who scrolls up wants to stay.
+  // Off-screen text may grow when it is laid out, so only an upward scroll stops the auto-scrolling.
   const up = talk.scrollTop < place;
   place = talk.scrollTop;
   following = talk.scrollHeight - place - talk.clientHeight < NEAR || (following && !up);
   byId("to-end").hidden = following;
 });
-// A phone's keyboard takes half of the window.
+// Also follow on resize: a phone's keyboard takes half of the window.
 const sizes = new ResizeObserver(() => follow());
 for (const part of [talk, ...talk.children]) sizes.observe(part);
 byId("to-end").addEventListener("click", () => follow(true));

@@ -1,11 +1,11 @@
-// What somebody has set stays.
+// The settings panel: persists its fields in the browser and converts them to request parameters.
 
 import { byId } from "./element.js";
 import { chosen } from "./models.js";
 import { inBrowser } from "./remembered.js";
 
 const NAME = "dsdp.settings";
-// These fields have the API's names. One that is empty is not sent.
+// These fields have the same names as in the API. Empty ones are not sent.
 const SAMPLER = ["top_k", "top_p", "min_p", "repeat_penalty", "frequency_penalty", "presence_penalty", "seed"];
 const FIELDS = ["system", "schema", "temperature", "longest", ...SAMPLER, "drafts", "quorum", "colours"];
 const kept = JSON.parse(inBrowser.get(NAME) ?? "{}");
@@ -25,7 +25,7 @@ const show = () => byId("talk").classList.toggle("colours", colours.checked);
 colours.addEventListener("input", show);
 show();
 
-// Else the browser says what is wrong. A field that holds no number reads as empty, and would be left out unseen.
+// Validates the fields, and has the browser report an error. A non-numeric value reads as empty and would be silently omitted.
 export function settingsAreRight() {
   const wrong = byId("settings").querySelector(":invalid");
   if (!wrong) return true;
@@ -33,7 +33,7 @@ export function settingsAreRight() {
   return wrong.reportValidity();
 }
 
-// With the fields' names in the API.
+// Returns the settings as API request fields.
 export function settings() {
   return {
     ...Object.fromEntries(SAMPLER.filter((id) => byId(id).value).map((id) => [id, Number(byId(id).value)])),

@@ -1,11 +1,11 @@
-// Chats in this browser's own database. What has come of a running answer lies beside its chat: however long that is,
-// keeping a few words more costs the same.
+// Chat storage in IndexedDB. A running response is stored separately from its chat, so saving it costs the same
+// however long the chat is.
 
 import { add, newChat } from "./branches.js";
 import { committed, openDatabase } from "./database.js";
 import { inBrowser } from "./remembered.js";
 
-const OLDER = "dsdp.chats"; // where they were kept before, as lists of messages
+const OLDER = "dsdp.chats"; // the localStorage key where older versions stored chats, as lists of messages
 const [CHATS, RUNNING] = ["chats", "running"];
 let database = null;
 
@@ -37,12 +37,12 @@ async function begun(mode) {
     return (await database).transaction(stores, mode);
   } catch (fault) {
     if (fault.name !== "InvalidStateError") throw fault;
-    database = open(); // the browser has closed it, as where somebody clears what pages keep
+    database = open(); // the browser closed it, for example because the user cleared site data
     return (await database).transaction(stores, mode);
   }
 }
 
-// work(chats, running): requests, whose results come back.
+// Runs the requests that work(chats, running) returns in one transaction, and resolves to their results.
 async function inside(mode, work) {
   const transaction = await begun(mode);
   const requests = work(transaction.objectStore(CHATS), transaction.objectStore(RUNNING));
@@ -50,7 +50,7 @@ async function inside(mode, work) {
   return requests.map(({ result }) => result);
 }
 
-// running: { id: the chat's, message: that one's, runs, thought }.
+// Merges a running response into its chat. running: { id: chat id, message: message id, runs, thought }.
 function joined(chat, running) {
   const message = running && chat?.messages.find(({ id }) => id === running.message);
   if (message) Object.assign(message, { runs: running.runs }, running.thought && { thought: running.thought });

@@ -1,4 +1,4 @@
-// The conversation in sight: asking, stopping, trying again, going on.
+// The open conversation: sending, stopping, regenerating and continuing responses, and switching branches.
 
 import { AnswerView } from "./answer.js";
 import { attached, detachAll } from "./attaching.js";
@@ -19,15 +19,15 @@ const OPEN = "dsdp.chat";
 const AT_ONCE = 20;
 const AGAIN_MS = 1000;
 const TITLE = 80;
-const WARM = 0.7; // temperature of another answer to the same question: at 0, or with the same seed, it would be the same one
+const WARM = 0.7; // temperature for regenerating if it was 0, which (like reusing the seed) would repeat the response
 const [past, now, question] = ["past", "now", "question"].map(byId);
 
 let chat = newChat();
-let typesetting = new AbortController(); // of the chat in sight
+let typesetting = new AbortController(); // cancels the open chat's Markdown requests
 
-// ---------------------------------------------------------------- asking
+// ---------------------------------------------------------------- sending
 
-// Returns whether it was asked.
+// Sends a user message. Returns whether it was sent.
 export function say(text, files = []) {
   if (running() || !(text.trim() || files.length) || !settingsAreRight()) return false;
   chat.title ||= (text.trim() || files[0].name).slice(0, TITLE);
@@ -70,31 +70,31 @@ function request(message) {
   return { messages: system ? [{ role: "system", content: system }, ...messages] : messages, truncation, ...settings() };
 }
 
-// ---------------------------------------------------------------- what can be done with a message
+// ---------------------------------------------------------------- message actions
 
 function end(view, message) {
   view.end(message.figures, ...actions(message));
   const out = message.context?.left_out;
-  if (out) view.note(`To make room, the model did not read the first ${out === 1 ? "message" : `${out} messages`}.`, "calm");
+  if (out) view.note(`Dropped the first ${out === 1 ? "message" : `${out} messages`} to fit the context.`, "calm");
   if (message.figures?.tooLong) view.offer(...waysOut(view, message));
 }
 
-// What to say and to offer where the context did not hold what was sent.
+// Returns the explanation and buttons for a request that was too long.
 function waysOut(view, message) {
-  const dropped = refused(message) ? " This question is not sent with later ones." : "";
-  const edit = refused(message) ? [button("Edit the question", () => view.element.previousSibling.querySelector(".edit")?.click())] : [];
-  if (message.figures.tooLong === "body") return [`It is more than the server takes at once: send less, or begin a new chat.${dropped}`, ...edit];
-  if (message.figures.tooLong !== "chat") return [`It is too long even without the rest of the chat.${dropped}`, ...edit];
+  const dropped = refused(message) ? " This message is not sent with later ones." : "";
+  const edit = refused(message) ? [button("Edit message", () => view.element.previousSibling.querySelector(".edit")?.click())] : [];
+  if (message.figures.tooLong === "body") return [`The request exceeds the server's size limit. Send less, or start a new chat.${dropped}`, ...edit];
+  if (message.figures.tooLong !== "chat") return [`The message is too long, even without the rest of the chat.${dropped}`, ...edit];
   const shorten = () => {
     chat.truncate = true;
     (refused(message) ? again : goOn)(message);
   };
-  return [`The chat has outgrown the model's context.${dropped}`, button("Leave out old turns", shorten, "at-end"), ...edit];
+  return [`The chat exceeds the model's context length.${dropped}`, button("Drop old messages", shorten, "at-end"), ...edit];
 }
 
 function actions(message) {
-  const bar = [switcher(message), copyButton(() => textOf(message)), button("Try again", () => again(message), "quiet")];
-  if (message.figures?.cut && (textOf(message) || message.thought)) bar.push(button("Go on", () => goOn(message), "quiet at-end"));
+  const bar = [switcher(message), copyButton(() => textOf(message)), button("Regenerate", () => again(message), "quiet")];
+  if (message.figures?.cut && (textOf(message) || message.thought)) bar.push(button("Continue", () => goOn(message), "quiet at-end"));
   return bar;
 }
 
@@ -127,7 +127,7 @@ function goOn(message) {
   listen(message, (signal) => events("/dsdp/chat", { ...request(message), begun: text, thought }, signal));
 }
 
-// Leads to what was said in a message's place.
+// Returns the control that switches between a message's versions.
 function switcher(message) {
   const others = beside(chat, message);
   if (others.length < 2) return "";
@@ -140,10 +140,10 @@ function switcher(message) {
     };
     return element("button", { type: "button", class: "quiet", "aria-label": name, disabled: !others[place + by], onclick: go }, sign);
   };
-  return element("span", {}, step(-1, "‹", "The version before"), `${place + 1} of ${others.length}`, step(1, "›", "The next version"));
+  return element("span", {}, step(-1, "‹", "Previous version"), `${place + 1} of ${others.length}`, step(1, "›", "Next version"));
 }
 
-// ---------------------------------------------------------------- which conversation
+// ---------------------------------------------------------------- switching chats
 
 export function begin(other = newChat()) {
   chat = other;
@@ -174,11 +174,11 @@ function show() {
   markContext();
   follow(true);
   typeset(views);
-  // The cluster may have gone on since somebody looked.
+  // The response may have kept generating while this chat was not open.
   if (last) listen(last, (signal) => readOn(last, signal));
 }
 
-// Has the server read the Markdown of what is kept, the newest first.
+// Has the server parse the Markdown of stored responses, newest first.
 async function typeset(views) {
   const { signal } = typesetting;
   for (let left = views.length; left > 0; ) {
@@ -190,7 +190,7 @@ async function typeset(views) {
       left -= AT_ONCE;
       follow();
     } catch (fault) {
-      if (fault.code !== "overloaded") return; // the server is away: it stays plain text
+      if (fault.code !== "overloaded") return; // the server is unreachable: keep the plain text
       await pause(AGAIN_MS);
     }
   }
@@ -204,7 +204,7 @@ byId("ask").addEventListener("submit", (event) => {
   else send();
 });
 question.addEventListener("keydown", (event) => {
-  // While a word is being composed (Japanese, Chinese, ...), Enter belongs to it.
+  // During IME composition (Japanese, Chinese, ...), Enter belongs to the input method.
   if (event.key !== "Enter" || event.shiftKey || event.isComposing) return;
   event.preventDefault();
   send();

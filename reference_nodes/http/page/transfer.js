@@ -1,11 +1,11 @@
-// Chats as a file.
+// Exports chats to a JSON file, and validates such a file for import.
 
 import { element } from "./element.js";
 
 const KIND = "dsdp-chats";
 
 export function writeChats(chats) {
-  // A page that knows no attachments is to refuse them: it would leave them out of its questions without a word.
+  // Version 2 makes an older web UI reject chats with attachments, which it would otherwise silently omit from requests.
   const version = chats.some(({ messages }) => messages.some(({ files }) => files)) ? 2 : 1;
   const text = JSON.stringify({ kind: KIND, version, chats }, null, 1);
   const address = URL.createObjectURL(new Blob([text], { type: "application/json" }));
@@ -13,13 +13,13 @@ export function writeChats(chats) {
   setTimeout(() => URL.revokeObjectURL(address), 60_000);
 }
 
-// Throws an Error that says what is wrong.
+// Parses an exported file. Throws an Error that says what is wrong.
 export function readChats(text) {
   const { kind, version, chats } = JSON.parse(text) ?? {};
-  if (kind !== KIND || !Array.isArray(chats)) throw new Error("it holds no chats of this page");
-  if (version !== 1 && version !== 2) throw new Error(`it is of version ${version}, and this page reads versions 1 and 2`);
+  if (kind !== KIND || !Array.isArray(chats)) throw new Error("it is not a DSDP chat export");
+  if (version !== 1 && version !== 2) throw new Error(`it has format version ${version}; only versions 1 and 2 are supported`);
   chats.forEach((chat, number) => {
-    if (!isChat(chat)) throw new Error(`its chat ${number + 1} is damaged`);
+    if (!isChat(chat)) throw new Error(`chat ${number + 1} is damaged`);
   });
   return chats;
 }

@@ -1,19 +1,19 @@
-// What `dsdp up` says of the cluster: what this machine is busy with, what an answer outlives, where else a page is.
+// Shows the status from `dsdp up`: this machine's activity and errors, failover readiness, and other machines' web UIs.
 
 import { byId, element, say } from "./element.js";
 
-const NEEDS = "It takes three machines that vote, of which two lead and have the model.";
+const NEEDS = "Requires three voters, two of which are leaders and have the model.";
 let elsewhere = [];
 
-// up: null under `dsdp serve`, whose nodes do not know whether an answer would outlive a machine.
+// up: null under `dsdp serve`, whose nodes do not know whether a response would survive a machine failure.
 export function showUpkeep(up) {
   elsewhere = up?.elsewhere ?? [];
   for (const id of ["doing", "models-doing"]) say(id, up?.doing && `This machine is ${up.doing} …`);
   for (const id of ["trouble", "models-trouble"]) say(id, up?.trouble);
-  const survival = up?.survival.text.replace("`--commit quorum`", "“Go on if a machine dies”");
+  const survival = up?.survival.text.replace("`--commit quorum`", "“Continue if a machine fails”");
   say("survival", survival);
   say("quorum-needs", survival ?? NEEDS);
-  byId("quorum-text").textContent = up?.survival.safe ? "Go on if a machine dies" : "Try to go on if a machine dies";
+  byId("quorum-text").textContent = up?.survival.safe ? "Continue if a machine fails" : "Try to continue if a machine fails";
   byId("lost").hidden = true;
 }
 
@@ -22,9 +22,9 @@ export function showLost() {
     const page = api.replace(/v1$/, "");
     return element("li", {}, ...(local ? [`on ${machine} itself, at ${page}`] : [element("a", { href: page }, machine), ` at ${page}`]));
   });
-  const moving = element("p", {}, "Each page has its own chats. Export and Import, under Chats, take them along.");
-  const others = places.length ? [element("p", {}, "Other machines of the cluster have this page too:"), element("ul", {}, ...places), moving] : [];
-  byId("lost").replaceChildren(element("p", { class: "fault" }, "This page's machine does not answer. Trying again …"), ...others);
+  const moving = element("p", {}, "Chats are stored separately for each address. To move them, use Export and Import under Chats.");
+  const others = places.length ? [element("p", {}, "The web UI is also available on other machines:"), element("ul", {}, ...places), moving] : [];
+  byId("lost").replaceChildren(element("p", { class: "fault" }, "The server is not responding. Retrying …"), ...others);
   byId("lost").hidden = false;
   byId("doing").hidden = byId("trouble").hidden = true;
 }

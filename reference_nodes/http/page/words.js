@@ -1,4 +1,4 @@
-// Who proposed which part of an answer.
+// Tracks which machine drafted each part of a response, and colors the text accordingly.
 
 import { nameOf } from "./cluster.js";
 import { colour } from "./colours.js";
@@ -6,9 +6,9 @@ import { element } from "./element.js";
 
 export class Words {
   constructor() {
-    this.runs = []; // [text, node] of neighbours by the same machine; null: the target
-    this.ends = []; // where each run ends
-    this.nodes = new Set(); // who proposed something of it
+    this.runs = []; // [text, node] for each run of text from one drafter; node is null for the target
+    this.ends = []; // the end offset of each run
+    this.nodes = new Set(); // the drafters that contributed
   }
 
   get text() {
@@ -33,7 +33,7 @@ export class Words {
     }
   }
 
-  // Forgets what is behind a place.
+  // Discards the text after offset `place`.
   cut(place) {
     const run = this.at(place);
     const begin = this.ends[run - 1] ?? 0;
@@ -43,7 +43,7 @@ export class Words {
     if (place > begin) this.add([[text.slice(0, place - begin), node]]);
   }
 
-  // A piece of the text that begins at a place, in the colours of who proposed it.
+  // Returns nodes for `text`, which starts at offset `place`, colored by drafter.
   show(place, text) {
     const parts = document.createDocumentFragment();
     const end = place + text.length;
@@ -51,13 +51,13 @@ export class Words {
       const to = Math.min(this.ends[run] ?? end, end);
       const part = text.slice(from - place, to - place);
       const node = this.runs[run]?.[1];
-      parts.append(node ? element("span", { class: colour(node), title: `proposed by ${nameOf(node)}` }, part) : part);
+      parts.append(node ? element("span", { class: colour(node), title: `drafted by ${nameOf(node)}` }, part) : part);
       from = to;
     }
     return parts;
   }
 
-  // The run that holds a place.
+  // Returns the index of the run that contains offset `place`.
   at(place) {
     let [low, high] = [0, this.ends.length];
     while (low < high) {

@@ -1,5 +1,5 @@
-// An answer's text as elements: the server reads the Markdown, and sends trees of which only the last ones change.
-// A tree is "text", [place in the answer, "text"], or [tag, {attributes}, ...trees].
+// Builds a response's DOM from the Markdown trees that the server sends. While streaming, only the last trees change.
+// A tree is "text", [offset in the response, "text"], or [tag, {attributes}, ...trees]. See chat/growing.py for units.
 
 import { copyButton } from "./copying.js";
 import { element, symbol } from "./element.js";
@@ -9,15 +9,15 @@ const TAGS = new Set(
 );
 
 export class Written {
-  // leaf(place, text): the nodes that show a piece of the answer.
+  // leaf(place, text): returns the DOM nodes for the text at an offset.
   constructor(leaf) {
     this.leaf = leaf;
     this.element = element("div", { class: "text" });
-    this.units = []; // the node of each
-    this.holders = new Map(); // by the number of the unit that began it: what several are in
+    this.units = []; // the DOM node of each unit
+    this.holders = new Map(); // parent elements shared by several units, by the index of the first
   }
 
-  // Replaces everything from a unit on.
+  // Replaces all units from index `first` on.
   show(first, units) {
     for (const node of this.units.splice(first)) node.remove();
     for (const [of, { outer }] of this.holders)
@@ -42,7 +42,7 @@ export class Written {
     return this.holders.get(of).inner;
   }
 
-  // What cannot be built is shown as its words, and takes nothing else with it.
+  // A tree that cannot be built is shown as plain text, without affecting the others.
   build(tree) {
     try {
       return this.made(tree);
@@ -71,7 +71,7 @@ function parts([tag, ...rest]) {
 
 const words = (tree) => (typeof tree === "string" ? tree : parts(tree)[2].map(words).join(""));
 
-// What is wider than the window scrolls by itself.
+// Wraps tables and code blocks so that they scroll horizontally.
 function hold(inner) {
   if (inner.localName === "table") return { inner, outer: element("div", { class: "wide" }, inner) };
   if (inner.localName !== "pre") return { inner, outer: inner };
@@ -79,7 +79,7 @@ function hold(inner) {
   return { inner, outer: element("div", { class: "code" }, head, inner) };
 }
 
-// In MathML, which the server has read from LaTeX; who points at it sees that. A large one scrolls by itself.
+// Renders MathML that the server converted from LaTeX. The tooltip shows the LaTeX, and a wide formula scrolls.
 function formula(tree, { display, alttext }) {
   const block = display === "block";
   return element(block ? "div" : "span", { class: block && "wide", title: alttext }, symbols(tree));
@@ -91,7 +91,7 @@ function symbols(tree) {
   return symbol(tag, attributes, ...children.map(symbols));
 }
 
-// Where a link leads is said beside it, unless its text is an address of that very host.
+// Shows the destination host next to a link, unless its text is already a URL on that host.
 function link({ href, title }, inside) {
   const told = title ? `${href} ${title}` : href;
   let address;
@@ -110,7 +110,7 @@ function link({ href, title }, inside) {
   return made;
 }
 
-// An address that leads nowhere from here is text.
+// Renders a URL that cannot be a link as plain text.
 const noLink = (address, inside) => element("span", {}, ...(inside.textContent === address ? [inside] : [inside, beside(address)]));
 
 const beside = (text) => element("small", {}, ` (${text})`);
