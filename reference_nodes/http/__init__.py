@@ -1,14 +1,14 @@
-"""A node's HTTP side: OpenAI's API for programs, a page for people, figures for Prometheus.
+"""A node's HTTP server: the OpenAI-compatible API, the web UI and Prometheus metrics.
 
-:func:`serve_http` is the only door. The node needs the client role; it may lead and verify itself, or ask others::
+:func:`serve_http` is the only entry point. The node needs the client role; leader and verifier may be local or remote::
 
     config = NodeConfig(roles=(Role.CLIENT, Role.LEADER, Role.VERIFIER), target="smollm2", ...)
     async with open_node(config) as node:
         side = await node.nursery.start(serve_http, node, HttpOptions(port=7180))
         print(side.api)     # http://127.0.0.1:7180/v1
-        print(side.page)    # http://127.0.0.1:7180/#key=..., which may also change the cluster
+        print(side.page)    # http://127.0.0.1:7180/#key=..., the web UI with its admin key
 
-It ends with the node. Beyond loopback :class:`HttpOptions` wants an API key (:func:`find_key` looks for one).
+The server stops with the node. Beyond loopback, :class:`HttpOptions` requires an API key (see :func:`find_key`).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ __all__ = ["HttpOptions", "HttpSide", "find_key", "parse_place", "serve_http"]
 
 @dataclass(frozen=True, slots=True)
 class HttpSide:
-    """Where a node's HTTP side is."""
+    """The address and admin key (``page_key``) of a running HTTP server."""
 
     address: str
     """``http://HOST:PORT``"""
@@ -35,22 +35,22 @@ class HttpSide:
 
     @property
     def api(self) -> str:
-        """What programs take as OpenAI's base address."""
+        """The base URL for OpenAI clients."""
         return f"{self.address}/v1"
 
     @property
     def page(self) -> str:
-        """For a browser. Whoever has it may change the cluster: the key is in it."""
+        """The web UI's URL. It contains the admin key, so anyone who has it can change the cluster."""
         return f"{self.address}/#key={self.page_key}"
 
 
 async def serve_http(
     node: Node, options: HttpOptions, *, task_status: trio.TaskStatus[HttpSide] = trio.TASK_STATUS_IGNORED
 ) -> None:
-    """Serve until cancelled; tells :class:`HttpSide` once it listens.
+    """Serve until cancelled. Reports an :class:`HttpSide` through ``task_status`` once listening.
 
-    Raises :class:`ConfigError`: packages missing, the port taken, no client role; ModelError and BackendError for a
-    tokenizer that cannot be read.
+    Raises :class:`ConfigError` if packages are missing, the port is in use or the node has no client role; ModelError
+    or BackendError if a tokenizer cannot be read.
     """
     try:
         from reference_nodes.http.serving import serve

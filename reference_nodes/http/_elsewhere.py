@@ -1,4 +1,4 @@
-"""At which other machines a client can go on when this one is lost."""
+"""List the HTTP APIs of other machines in the cluster, so that a client can fail over if this one is lost."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from reference_nodes.http.service import Service
 from reference_nodes.running import Node
 
 API = re.compile(r"http://(?:([A-Za-z0-9._-]{1,253})|\[([0-9A-Fa-f:.]{2,45})\]):[0-9]{1,5}/v1")
-"""As a node writes its own. Addresses are other nodes' text, and go into headers and links."""
+"""The API URL format that nodes publish. URLs come from peers and go into headers and links, so they are validated."""
 MOST_LINKS = 8
-"""In a header: proxies have little room for them."""
+"""Maximum links in the ``Link`` header, because proxies limit header size."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,11 +30,11 @@ class Other:
     machine: str
     api: str
     local: bool
-    """the address means that machine only to programs that run on it"""
+    """Whether the address is loopback or unspecified, and so only usable on that machine itself."""
 
 
 def others(node: Node) -> list[Other]:
-    """As far as this node knows them; none under ``dsdp serve``."""
+    """Return the other HTTP-serving machines that this node knows. Empty under ``dsdp serve``."""
     found = []
     for other in () if node.upkeep is None else node.upkeep.document()["elsewhere"]:
         if isinstance(other["api"], str) and (place := API.fullmatch(other["api"])):
@@ -54,7 +54,7 @@ def _is_local(host: str) -> bool:
 
 
 def for_client(service: Service, headers: Mapping[str, str]) -> list[Other]:
-    """Those that a client can reach; none for one that may not use this node."""
+    """Return the machines that a client can reach, or an empty list if it is not authorized on this node."""
     try:
         service.access.check(headers)
     except ApiError:
@@ -63,7 +63,7 @@ def for_client(service: Service, headers: Mapping[str, str]) -> list[Other]:
 
 
 class Linking:
-    """Middleware: responses name the other APIs in a ``Link`` header (RFC 8288), refusals too."""
+    """Middleware that lists the other APIs in a ``Link`` header (RFC 8288) of every response, including errors."""
 
     def __init__(self, app: ASGIApp, service: Service) -> None:
         self._app, self._service = app, service

@@ -1,4 +1,4 @@
-"""llama.cpp's ``/infill``, which plug-ins of editors ask for the code at the cursor."""
+"""llama.cpp's ``/infill`` endpoint, which editor plugins use for code completion at the cursor."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ from reference_nodes.text.answer import Answer, Said
 from reference_nodes.text.request import Infill, Request
 
 USUAL = {"temperature": 0.8, "top_k": 40, "top_p": 0.95, "min_p": 0.05}
-"""What llama.cpp takes where a request says nothing."""
+"""llama.cpp's default sampling parameters."""
 LINE = re.compile(r"\n([ \t]*)(?=[^\s])")
-"""A line that is not empty, to its first letter."""
+"""Matches the start of a non-empty line, up to its first non-blank character."""
 
 
 class Infilling(Translated):
-    """``/infill``."""
+    """Adapter for one ``/infill`` request."""
 
     _infill = Infill("")
     _indent = 0
-    """the answer ends before a line that is indented less"""
+    """The completion stops before a line that is indented less than this."""
     _seconds = 0.0
-    """after which it ends with the line that is being written; 0: no bound"""
+    """Time limit in seconds, after which the completion stops at the end of the current line; 0 for no limit."""
     _warms = False
-    """no token is wanted: the other files are only to be prefilled, for the requests that follow"""
+    """Whether the request wants no tokens and only prefills the extra files for later requests."""
     _paths: Sequence[str] = ()
     """``response_fields``: llama.vim reads its timings from keys such as ``timings/prompt_n``"""
 
@@ -75,7 +75,7 @@ class Infilling(Translated):
             more = item.text if isinstance(item, Said) and not self._warms else ""
             text += more
             end = self._end(text, sent, late=0 < self._seconds < answer.done.last - answer.done.first)
-            # The blanks at the end may turn out to stand before a line that ends the answer.
+            # Hold back trailing whitespace: it may be the indentation of a line that ends the completion.
             certain = len(text.rstrip()) if end is None else end
             if request.stream and (item is None or certain > sent):
                 piece = {"content": text[sent:certain], "stop": False}
@@ -89,7 +89,7 @@ class Infilling(Translated):
         await (sender.end(event(last)) if request.stream else sender.whole(last))
 
     def _end(self, text: str, begin: int, late: bool) -> int | None:
-        """Where the answer ends, at ``begin`` or behind it; None: it goes on."""
+        """Return the index, at or after ``begin``, where the completion stops, or None if it continues."""
         lines = (line for line in LINE.finditer(text, begin) if late or len(line[1]) < self._indent)
         return next((line.start() + 1 for line in lines), None)
 

@@ -1,4 +1,4 @@
-"""Which models programs are told of. Listing a model or looking at it does not load it."""
+"""The model list for the HTTP APIs. Listing or inspecting a model does not load it."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ class Listed:
 
     name: str
     target: Target | None
-    """None: it is not loaded, and this node has not read its tokenizer"""
+    """None if the model is not loaded and this node has not read its tokenizer."""
     loaded: bool
 
 
 def is_loaded(service: Service, target: Target) -> bool:
-    """Under ``dsdp serve`` a node may be linked to a leader alone, and not see the verifier."""
+    """Return whether a target is loaded. Always true under ``dsdp serve``, where a node may see only the leader."""
     return target.offered or service.node.upkeep is None
 
 
 async def listed(service: Service) -> list[Listed]:
-    """The cluster's model, since programs take the first; then the other served ones; then those that can be loaded."""
+    """Return the default model first (clients pick the first), then other served models, then loadable ones."""
     found = {each.name: Listed(each.name, each, is_loaded(service, each)) for each in await service.catalogue.all()}
     found |= {name: Listed(name, None, False) for name in await service.catalogue.loadable()}
     first = await cluster_model(service.node)
@@ -47,7 +47,7 @@ async def listed(service: Service) -> list[Listed]:
 
 
 async def look_at(service: Service, name: str | None) -> Listed:
-    """The model that a request with this name would get. Raises :class:`RequestError`."""
+    """Return the model that a request with this name would get. Raises :class:`RequestError`."""
     name = await service.catalogue.served_name(name) or await cluster_model(service.node)
     try:
         target = await service.catalogue.find(name, load=False)
@@ -59,22 +59,22 @@ async def look_at(service: Service, name: str | None) -> Listed:
 
 
 def _from_disk(name: str) -> Target | None:
-    """With the tokenizer alone, where this machine has the model. The name may be a peer's, so it is never a path."""
+    """Return a tokenizer-only target if the model is on disk. The name may come from a peer, so it is never a path."""
     for model in shelf.stored():
         if served_as(model.name.removesuffix(Q4), [name.removesuffix(Q4)]):
             with suppress(ModelError, BackendError, UsageError, OSError):
-                locate(model.name)  # Else the tokenizer would be fetched.
+                locate(model.name)  # Otherwise the tokenizer would be downloaded.
                 return Target(name, Vocabulary(model.name), UNKNOWN_CONTEXT, False)
     return None
 
 
 def served_as(stored: str, names: Iterable[str]) -> str | None:
-    """Which of these a model of `dsdp models` is. A file or a folder is served under the end of its path."""
+    """Return the entry of ``names`` that a stored model matches. A file or folder is served under its base name."""
     return meant(served_name(stored), names)
 
 
 def weight_bytes(models: Iterable[Listed]) -> list[int]:
-    """Return the size of each model's weights, as its configuration tells it; 0: unknown. Reads files."""
+    """Return each model's weight size in bytes according to its configuration, or 0 if unknown. Reads files."""
     stored = {served_name(each.name): each.name for each in shelf.stored()}
 
     def bytes_of(model: Listed) -> int:

@@ -1,8 +1,8 @@
-"""Who may use the HTTP side: keys, and the web pages that a user's browser has open meanwhile. No I/O.
+"""HTTP access control: API keys, and protection against cross-site requests and DNS rebinding. No I/O.
 
-A page from elsewhere can have the user's browser send requests here, also under a name of its own that leads to this
-machine. Without a key, only a request counts that names this machine by address or as ``localhost``, and that no page
-of another origin has sent. A browser cannot be made to add a key that the page does not know.
+A foreign web page can make the user's browser send requests here, even under its own host name if that resolves to this
+machine. So a request without a key must address this machine by IP address or as ``localhost``, and must not come from
+another origin. A page cannot make the browser add a key that the page does not know.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ OUTSIDE = frozenset((
     "host.docker.internal", "gateway.docker.internal", "kubernetes.docker.internal", "host.containers.internal",
     "host.lima.internal", "host.rancher-desktop.internal", "host.orb.internal", "host.minikube.internal",
 ))  # fmt: skip
-"""What containers call the machine that they run on. Nobody can buy a name below `.internal`."""
+"""Host names by which containers reach their host. Names under `.internal` cannot be registered."""
 
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """What opens which door. Keys are strings of ASCII without spaces."""
+    """The server's keys and their checks. Keys are ASCII strings without spaces."""
 
     api_key: str | None = None
-    """needed for every request; None: none is"""
+    """Key required for every request; None if no key is required."""
     page_key: str | None = None
-    """opens all, and is what changing the cluster needs; part of the page's address"""
+    """The admin key. It grants all access, is required to change the cluster, and is part of the web UI's URL."""
 
     def check(self, headers: Mapping[str, str]) -> None:
-        """Whether a request may use the API. ``headers``: names in lower case. Raises :class:`ApiError`."""
+        """Raise :class:`ApiError` unless a request may use the API. Header names must be lowercase."""
         given = _keys(headers)
         if _among(given, self.api_key) or _among(given, self.page_key):
             return
@@ -42,34 +42,34 @@ class Access:
         check_place(headers)
 
     def check_change(self, headers: Mapping[str, str]) -> None:
-        """Whether a request may change the cluster. Raises :class:`ApiError`."""
+        """Raise :class:`ApiError` unless a request has the admin key, which allows changing the cluster."""
         if not _among(_keys(headers), self.page_key):
-            text = "This changes the cluster: open the page with the whole address that this node printed, key and all."
+            text = "Changing the cluster needs the admin key. Open the web UI with the full URL that this node printed."
             raise ApiError(403, text, code="page_key_needed")
 
 
 def key_of(headers: Mapping[str, str]) -> str:
-    """The key that a request brings, or an empty string."""
+    """Return the key that a request carries, or an empty string."""
     return next(iter(_keys(headers)), "")
 
 
 def _keys(headers: Mapping[str, str]) -> list[str]:
-    """Clients that know two ways to send a key may fill the other one with a placeholder."""
+    """Return all keys in a request. Clients that support two key headers may put a placeholder in one of them."""
     scheme, _, key = headers.get("authorization", "").partition(" ")
     given = (key.strip() if scheme.lower() == "bearer" else "", headers.get("x-api-key"), headers.get("api-key"))
     return [key for key in given if key]
 
 
 def check_place(headers: Mapping[str, str]) -> None:
-    """Refuse what a page from elsewhere sent. Raises :class:`ApiError`."""
+    """Raise :class:`ApiError` if the Host or Origin header shows that a foreign web page sent the request."""
     host = headers.get("host", "")
     if not _by_address(host):
-        text = f"{host!r} is no name of this server: use its address or localhost, or an API key."
+        text = f"{host!r} is not an allowed host name: use this server's IP address or localhost, or an API key."
         raise ApiError(403, text, code="host_not_allowed")
     origin = headers.get("origin")
     foreign = origin is not None and _place(origin) != host.lower()
     if foreign or headers.get("sec-fetch-site") in ("cross-site", "same-site"):
-        text = f"Web pages of {origin or 'other places'} may use this server with an API key only; it has none."
+        text = f"Web pages from {origin or 'other sites'} need an API key, and this server has none configured."
         raise ApiError(403, text, code="origin_not_allowed")
 
 
@@ -81,7 +81,7 @@ def _place(origin: str) -> str | None:
 
 
 def _by_address(host: str) -> bool:
-    """Whether a Host header is one that no foreign name can lead to."""
+    """Return whether a Host header is safe from DNS rebinding: an IP address or a reserved local name."""
     try:
         name = urlsplit(f"//{host}").hostname or ""
     except ValueError:

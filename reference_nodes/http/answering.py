@@ -1,4 +1,4 @@
-"""The endpoints that generate text: an answer goes out while it comes in, and ends when its reader hangs up."""
+"""Text generation endpoints. A response is streamed as it is generated, and stops when the client disconnects."""
 
 from __future__ import annotations
 
@@ -39,21 +39,21 @@ from reference_nodes.text.vocabulary import Vocabulary
 Likely = Callable[[Sequence[Judged], Vocabulary], dict[str, Any]]
 SHORT_BYTES = 1 << 15
 HUGE_BYTES, HUGE_OBJECTS, HUGE_AT_ONCE = 1 << 20, 1 << 14, 2
-"""Bodies beyond either size take tens of megabytes once they are read, so an address serves only so many at once."""
+"""A body with more bytes or objects takes tens of megabytes once parsed, so each endpoint limits their concurrency."""
 IGNORED = b"dsdp-ignored"
-"""Header of an answer with the names of fields that were left out."""
+"""Response header that lists the ignored request fields."""
 MOST_NAMED = 1000
-"""Characters of it: proxies have little room for headers."""
+"""Maximum characters in that header, because proxies limit header size."""
 TRUNCATED = b"dsdp-truncated"
-"""Header of an answer with the number of old messages that made room in the context."""
+"""Response header with the number of old messages that were dropped to fit the context."""
 QUIET_SECONDS = 15.0
-"""After which a stream without news says that it is alive."""
+"""Idle seconds after which a stream sends a keep-alive."""
 
 
 class Answering:
     """An ASGI endpoint that generates text.
 
-    :param api: makes what speaks to one client, a new one for each request.
+    :param api: factory for the API adapter; called once per request.
     """
 
     def __init__(self, service: Service, api: Callable[[], Api]) -> None:
@@ -91,13 +91,13 @@ class Answering:
         await while_connected(receive, answer_or_say_why)
 
     async def _load(self, body: bytes) -> None:
-        """Wait for the model of a huge body, which may take minutes, without its place and without what was read."""
+        """Wait for a huge request's model to load (maybe minutes) without holding the semaphore or the parsed body."""
         async with self._huge:
             name = (await _read(self._api(), body)).model
         await self.find(self._api(), name)
 
     async def find(self, api: Api, name: str | None) -> Target:
-        """The target that a request names, once it is loaded. Raises :class:`RequestError`."""
+        """Return the target that a request names, waiting until it is loaded. Raises :class:`RequestError`."""
         return await self._service.catalogue.find(name)
 
     async def _serve(self, api: Api, body: bytes, sender: Sender) -> None:
@@ -106,7 +106,7 @@ class Answering:
     async def _respond(self, api: Api, request: Request, sender: Sender) -> None:
         target = await self.find(api, request.model)
         if request.tools and not (target.vocabulary.takes_tools or request.calls.demanded):
-            # Some programs bring tools to every chat. The model may answer without, and cannot otherwise.
+            # Some clients send tools with every chat. Unless a call is required, respond without them.
             request = replace(request, tools=(), calls=Wanted(), ignored=(*request.ignored, "tools"))
         if request.tools and not request.calls.demanded and target.vocabulary.dialect.strange:
             request = replace(request, ignored=(*request.ignored, "tool_calls"))  # They may come as text.
@@ -120,7 +120,7 @@ class Answering:
             sender.headers.append((IGNORED, _listed(request.ignored)))
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
-        """Have the cluster say something."""
+        """Run a request on the cluster and send the response."""
         if request.count > 1:
             if not api.several:
                 raise invalid("n", "can only be 1 here.", "unsupported_value")
@@ -145,24 +145,24 @@ async def _read(api: Api, body: bytes) -> Request:
     def read() -> Request:
         return api.read(read_json(body))
 
-    # Reading much would keep the node from its other work, and so would telling schemas apart.
+    # Parsing a large body or analyzing schema alternatives would block the event loop.
     schemas = b'"oneOf"' in body or b'"$ref"' in body
     return await in_lane(lane_for(len(body), schemas), read) if schemas or len(body) > SHORT_BYTES else read()
 
 
 def _listed(names: Iterable[str]) -> bytes:
-    """The value of :data:`IGNORED`, cut between two names."""
+    """Return the value of the :data:`IGNORED` header, truncated between two names."""
     text = ", ".join(quote(name[:64], safe="", errors="replace") or '""' for name in islice(names, MOST_NAMED))
     return (text if len(text) <= MOST_NAMED else f"{text[: MOST_NAMED - 3].rpartition(', ')[0]}, ...").encode()
 
 
 async def write_chat(answer: Answer, request: Request, sender: Sender) -> None:
-    """As ``/v1/chat/completions`` has it."""
+    """Send a response in the ``/v1/chat/completions`` format."""
     await _tell_openai(answer, request, sender, of_chat, chat=True)
 
 
 async def write_completion(answer: Answer, request: Request, sender: Sender) -> None:
-    """As ``/v1/completions`` has it."""
+    """Send a response in the ``/v1/completions`` format."""
     await _tell_openai(answer, request, sender, of_completion, chat=False)
 
 
@@ -174,18 +174,18 @@ async def _tell_openai(answer: Answer, request: Request, sender: Sender, likely:
 
 
 class Chunks(Writer):
-    """What :class:`Form` makes, on its way to the client.
+    """Encodes the OpenAI response documents that :class:`Form` builds.
 
-    :param likely: says how likely tokens were; None: nobody asks.
+    :param likely: formats logprobs; None if they were not requested.
     """
 
     def __init__(self, answer: Answer, form: Form, likely: Likely | None = None) -> None:
         self._answer, self._form, self._likely = answer, form, likely
         self._judged = 0
-        """tokens of which that was said"""
+        """Number of tokens whose logprobs have been sent."""
 
     def _logprobs(self) -> dict[str, Any] | None:
-        """Of the tokens whose text has come since the last call."""
+        """Return the logprobs of the tokens whose text has arrived since the last call."""
         if self._likely is None:
             return None
         found = self._answer.judged(self._judged)
@@ -218,9 +218,9 @@ class Chunks(Writer):
 
 
 async def tell(answer: Answer, request: Request, sender: Sender, writer: Writer) -> None:
-    """Send thoughts, text and calls, whole or while they come in."""
+    """Send reasoning, text and tool calls, either as one document or as a stream."""
     await answer.begun()
-    # Where thoughts have no place of their own they stand in the text, unless that has to look like something.
+    # If the API has no reasoning field, reasoning goes inline in the text, unless the output is constrained.
     placed = _Placed(apart=writer.thinks, shown=request.shape is None and not request.calls.binds)
     if not request.stream:
         parts = placed([part async for item in answer if isinstance(item, Said) for part in item.parts])
@@ -236,7 +236,7 @@ async def tell(answer: Answer, request: Request, sender: Sender, writer: Writer)
     await sender.begin_events(*writer.begin(), kind=writer.kind)
     while answer.finish is None:
         out: list[bytes] = []
-        # The sign of life goes by what is sent: some APIs have nothing to send while a call is written.
+        # The keep-alive timer follows what is sent: some APIs send nothing while a tool call is generated.
         with trio.move_on_after(QUIET_SECONDS) as quiet:
             async for item in answer:
                 parts = placed(item.parts) if isinstance(item, Said) else []
@@ -248,7 +248,7 @@ async def tell(answer: Answer, request: Request, sender: Sender, writer: Writer)
 
 
 class _Placed:
-    """Parts as a writer takes them. ``apart``: it has a place for thoughts; else ``shown``: they become text."""
+    """Routes reasoning for a writer: to its own field if ``apart``, else inline if ``shown``, else nowhere."""
 
     def __init__(self, apart: bool, shown: bool) -> None:
         self._apart, self._shown, self._thinking = apart, shown, False
@@ -268,7 +268,7 @@ class _Placed:
 
 
 async def unhurried(answer: Answer, seconds: float = QUIET_SECONDS) -> AsyncIterator[Item | None]:
-    """What happens to an answer, and None whenever nothing has for ``seconds``."""
+    """Yield a response's events, and None after every ``seconds`` without one."""
     while True:
         with trio.move_on_after(seconds) as quiet:
             try:
@@ -279,7 +279,7 @@ async def unhurried(answer: Answer, seconds: float = QUIET_SECONDS) -> AsyncIter
 
 
 async def fault_of(work: Callable[[], Awaitable[None]]) -> ApiError | None:
-    """Run ``work``; why the cluster did not do it, or None."""
+    """Run ``work``, and return its failure as an :class:`ApiError`, or None on success."""
     try:
         await work()
     except ApiError as error:

@@ -1,4 +1,4 @@
-"""What an API is to the endpoint that serves it: how its clients ask, are answered, and hear of faults."""
+"""Base classes for API adapters, which parse requests and format responses and errors for one HTTP API."""
 
 from __future__ import annotations
 
@@ -18,38 +18,38 @@ Write = Callable[[Answer, Request, Sender], Awaitable[None]]
 
 
 class Api(ABC):
-    """One exchange in the words of its client. There is a new one for each request."""
+    """Adapter for one request in one API's format. A new instance is created for each request."""
 
     several = False
-    """a response may have several answers"""
+    """Whether a response may have several choices (``n`` > 1)."""
 
     @abstractmethod
     def read(self, document: object) -> Request:
-        """What is asked for. Raises :class:`ApiError`, whose fields are named as the client wrote them."""
+        """Parse the request body. Raises :class:`ApiError`, with field names as the client wrote them."""
 
     @abstractmethod
     async def write(self, answer: Answer, request: Request, sender: Sender) -> None:
-        """Send the answer."""
+        """Send the response."""
 
     def named(self, error: ApiError) -> ApiError:
-        """An error that came up after :meth:`read`, with the fields' names of this API."""
+        """Return an error raised after :meth:`read`, with its field names translated to this API's."""
         return error
 
     def refusal(self, error: ApiError) -> dict[str, Any]:
-        """The JSON of a response that is an error."""
+        """Return the JSON body of an error response."""
         return error.document
 
     def in_stream(self, error: ApiError) -> bool:
-        """Whether an error is told in a stream although none has begun."""
+        """Return whether to report an error as a stream event even though no stream has started."""
         return False
 
     def broken_off(self, error: ApiError) -> bytes:
-        """How a stream ends that an error breaks off."""
+        """Return the final bytes of a stream that an error interrupts."""
         return event(self.refusal(error))
 
 
 class Plain(Api):
-    """OpenAI's older endpoints, and the page: one function reads, another one writes."""
+    """Adapter built from a parse function and a write function, for OpenAI's chat and text completions."""
 
     def __init__(self, read: Callable[[object], Request], write: Write, several: bool = False) -> None:
         self._read, self._write, self.several = read, write, several
@@ -62,14 +62,14 @@ class Plain(Api):
 
 
 class Translated(Api):
-    """An API whose bodies become chat completions."""
+    """Adapter that translates its request body into a chat completion request."""
 
     def __init__(self) -> None:
         self._body: Translation | None = None
 
     @abstractmethod
     def translate(self, body: Translation) -> None:
-        """Fill in the chat. Raises :class:`ApiError`."""
+        """Fill in the chat completion fields of ``body``. Raises :class:`ApiError`."""
 
     def read(self, document: object) -> Request:
         self._body = Translation(document)
@@ -81,41 +81,41 @@ class Translated(Api):
 
 
 class Writer(ABC):
-    """One answer's bytes, in the form of an API. In a stream, text may follow a call."""
+    """Encodes one response in an API's format. In a stream, text may follow a tool call."""
 
     kind: bytes = EVENTS
-    """content type of a stream"""
+    """Content type of a stream."""
     thinks = False
-    """the API has a place for thoughts; else they are text"""
+    """Whether the API has a field for reasoning. If not, reasoning is sent as text."""
 
     @abstractmethod
     def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
-        """The answer in one piece."""
+        """Return the non-streaming response."""
 
     @abstractmethod
     def begin(self) -> Iterable[bytes]:
-        """What comes before the first text of a stream."""
+        """Return the events that precede the first text of a stream."""
 
     def think(self, text: str) -> Iterable[bytes]:
-        """One piece of a thought, never empty."""
+        """Encode a non-empty chunk of reasoning."""
         return self.more(text)
 
     @abstractmethod
     def more(self, text: str) -> Iterable[bytes]:
-        """One piece of text, never empty."""
+        """Encode a non-empty chunk of text."""
 
     def call(self, name: str) -> Iterable[bytes]:
-        """A call begins. A writer that says nothing here tells the calls at the :meth:`end`."""
+        """Encode the start of a tool call. A writer that returns nothing here sends the calls in :meth:`end`."""
         return ()
 
     def arguments(self, text: str) -> Iterable[bytes]:
-        """More JSON of the latest call, never empty."""
+        """Encode a non-empty chunk of the current tool call's JSON arguments."""
         return ()
 
     @abstractmethod
     def waiting(self) -> bytes:
-        """Shows that the answer is still worked on."""
+        """Return a keep-alive message."""
 
     @abstractmethod
     def end(self, calls: Sequence[Call]) -> Iterable[bytes]:
-        """What comes last. ``calls``: all of them, also those that were told."""
+        """Return the final events. ``calls`` has all tool calls, including those already streamed."""

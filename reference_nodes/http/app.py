@@ -1,4 +1,4 @@
-"""The web application: which address leads where."""
+"""The ASGI application: routes, middleware and error handlers."""
 
 from __future__ import annotations
 
@@ -41,17 +41,17 @@ from reference_nodes.http.static import page_routes
 from reference_nodes.text.errors import RequestError
 
 BARE = ("/chat/completions", "/completions", "/responses", "/models")
-"""Addresses below /v1, as programs ask for them that were given ours without its end."""
+"""Paths that clients request when their base URL lacks the ``/v1`` suffix."""
 TWICE = re.compile("/v1(?=/(v1|api)/)")
-"""Programs that add all of it themselves, and were given ours with its end."""
+"""Matches a redundant ``/v1``, from clients that append the full path to a base URL that already has it."""
 CHAT = partial(Plain, partial(read_chat, logprobs=True), write_chat, True)
 COMPLETION = partial(Plain, partial(read_completion, logprobs=True), write_completion, True)
 FORMS: dict[str, Callable[[], Api]] = {"/v1/messages": Messages, "/api/": Ollama}
-"""Where errors have another form than OpenAI's."""
+"""Path prefixes whose error format differs from OpenAI's."""
 
 
 def make_app(service: Service, guests: Reception | None = None) -> Starlette:
-    """The application, in ASGI. ``guests``: None: nobody can be invited."""
+    """Build the ASGI application. If ``guests`` is None, no guests can be invited."""
     app = Starlette(
         routes=[
             Route("/v1/chat/completions", Answering(service, CHAT), methods=["POST"]),
@@ -84,7 +84,7 @@ def make_app(service: Service, guests: Reception | None = None) -> Starlette:
 
 
 def _for_pages(service: Service) -> list[Middleware]:
-    """Where there is an API key, it says who may come in, and web pages from anywhere may bring it."""
+    """Return CORS middleware that allows any origin if there is an API key, since the key then controls access."""
     if service.options.api_key is None:
         return []
     shown = ["Retry-After", "Link", IGNORED.decode(), TRUNCATED.decode()]
@@ -93,7 +93,7 @@ def _for_pages(service: Service) -> list[Middleware]:
 
 
 class Tidy:
-    """Programs put addresses together: ``//v1/models/`` is meant to be ``/v1/models``, and so is ``/models``."""
+    """Middleware that normalizes paths: both ``//v1/models/`` and ``/models`` become ``/v1/models``."""
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
@@ -119,10 +119,10 @@ async def _refuse(http: Http, error: Exception) -> Response:
 
 
 async def _broken(http: Http, error: Exception) -> Response:
-    """A bug; the server logs it."""
-    response = _answer_to(http, ApiError(500, "This server has a bug; its log says more.", code="internal"))
+    """Return a 500 response for an unhandled exception. The server logs the exception."""
+    response = _answer_to(http, ApiError(500, "Internal server error. See the server log.", code="internal"))
     if http.app.state.service.options.api_key is not None:
-        response.headers["Access-Control-Allow-Origin"] = "*"  # This answer does not pass the middleware for CORS.
+        response.headers["Access-Control-Allow-Origin"] = "*"  # This response bypasses the CORS middleware.
     return response
 
 
@@ -132,17 +132,17 @@ async def _not_here(http: Http, error: Exception) -> Response:
     routes = [route for route in http.app.routes if isinstance(route, Route)]
     taken = {way for route in routes if route.path_regex.match(path) for way in route.methods or ()}
     if taken:
-        text = f"{path} takes {', '.join(sorted(taken))}, not {method}."
+        text = f"{path} accepts {', '.join(sorted(taken))}, not {method}."
     else:
         there = ("/v1/chat/completions", "/v1/completions", "/v1/models", "/health", "/metrics", "/v1/responses",
                  "/v1/messages", "/api/chat")  # fmt: skip
-        text = f"{method} {path} is not served here; there are: {', '.join(there)}."
+        text = f"{method} {path} is not served here. Available endpoints: {', '.join(there)}."
     response = _answer_to(http, ApiError(error.status_code, text, code="unknown_url"))
     response.headers.update(error.headers or {})
     return response
 
 
-# ---------------------------------------------------------------- what is here
+# ---------------------------------------------------------------- metrics and model list
 
 
 async def _metrics(http: Http) -> Response:
@@ -156,7 +156,7 @@ async def _models(http: Http) -> Response:
     service.access.check(http.headers)
     found = [_entry(service, model) for model in await listed(service)]
     ends = {"first_id": found[0]["id"], "last_id": found[-1]["id"]} if found else {"first_id": None, "last_id": None}
-    # Some versions of Codex want `models` besides, which may be empty.
+    # Some versions of Codex also require `models`, which may be empty.
     return JSONResponse({"object": "list", "data": found, "has_more": False, **ends, "models": []})
 
 
@@ -167,7 +167,7 @@ async def _model(http: Http) -> Response:
 
 
 def _entry(service: Service, model: Listed) -> dict[str, Any]:
-    """As OpenAI's clients read it, then as Anthropic's do, then as llama.cpp's."""
+    """Return a model entry with the fields for OpenAI, Anthropic and llama.cpp clients, in that order."""
     known = {"max_input_tokens": model.target.max_context} if model.target and model.target.offered else {}
     return {
         "id": model.name,

@@ -1,4 +1,4 @@
-"""Which models answer, which others lie on this machine, and which one is the cluster's, for the page."""
+"""Web UI endpoints that list served and downloaded models and change the cluster's default model."""
 
 from __future__ import annotations
 
@@ -16,14 +16,15 @@ from reference_nodes.http.refusals import ApiError, invalid
 from reference_nodes.http.service import Service
 
 SUGGESTED = {"smollm2": 270_000_000, "smollm2-360m": 720_000_000, "smollm2-1.7b": 3_400_000_000}
-"""The models that have short names, and about the bytes of their downloads."""
+"""Models with short names, and their approximate download sizes in bytes."""
 
 
 async def list_models(http: Http) -> Response:
-    """``served`` and ``loadable``: names. ``here``: name and bytes of what `dsdp models` lists and nobody serves, with
-    its name in ``loadable`` as ``listed``. ``suggested``: name and bytes of what could be fetched.
+    """List the models. ``served`` and ``loadable`` are lists of names.
 
-    ``here`` is null for a page without this node's key: names may be those of somebody's files.
+    ``here`` has the name and bytes of each downloaded model that is not served, with its name in ``loadable`` as
+    ``listed``. It is null without the admin key, because names may reveal private file paths. ``suggested`` has the
+    name and bytes of models that could be downloaded.
     """
     service: Service = http.app.state.service
     service.access.check(http.headers)
@@ -45,7 +46,7 @@ async def list_models(http: Http) -> Response:
 
 
 async def wish_model(http: Http) -> Response:
-    """``{"name": ...}``, as `dsdp up --model` takes it, becomes the cluster's model. 202: it is not loaded yet."""
+    """Set the default model to ``{"name": ...}``, like `dsdp up --model`. Responds with 202 before it is loaded."""
     service: Service = http.app.state.service
     service.access.check_change(http.headers)
     try:
@@ -57,7 +58,7 @@ async def wish_model(http: Http) -> Response:
     if not name:
         raise invalid("name", "is empty.")
     if service.node.upkeep is None:
-        text = "This node keeps the model that it was started with. Under `dsdp up` the model can be changed."
+        text = "This node's model is fixed at startup. Run it with `dsdp up` to change the model while it runs."
         raise ApiError(409, text, code="model_fixed")
     try:
         await service.node.upkeep.wish(name)

@@ -1,4 +1,4 @@
-"""One client's connection: h11 speaks HTTP/1.1, an ASGI application answers the requests, one after another."""
+"""One HTTP/1.1 connection: h11 parses requests, and an ASGI application handles them sequentially."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from reference_nodes.http.refusals import ApiError
 log = logging.getLogger("dsdp.http")
 
 MOST_AHEAD = 1 << 16
-"""Bytes of further requests that are read while one is answered."""
+"""Maximum bytes of pipelined requests to read ahead while handling one."""
 LINGER_SECONDS = 2.0
-"""How long a client may go on sending what nobody wants, so that it gets to read why."""
+"""Seconds to drain unwanted input before closing, so that the client can read the error response."""
 
 
 class Stream(Protocol):
-    """What a connection needs of its socket."""
+    """The socket operations that a connection needs."""
 
     async def send_all(self, data: bytes) -> None: ...
 
@@ -36,11 +36,11 @@ class Stream(Protocol):
 
 
 class Connection:
-    """Requests of one client, answered one after another.
+    """Serves one client's requests sequentially.
 
     :param app: an ASGI application.
-    :param idle: seconds after which it ends without a whole request.
-    :param begun: what was read from the stream already.
+    :param idle: seconds to wait for the next request's headers before closing.
+    :param begun: bytes already read from the stream.
     """
 
     def __init__(self, app: ASGIApp, stream: Stream, idle: float, begun: bytes = b"") -> None:
@@ -49,16 +49,16 @@ class Connection:
         if begun:
             self._http.receive_data(begun)
         self._over = False
-        """nobody reads any more, or there is no more to say"""
+        """Whether the client has disconnected or nothing more may be sent."""
         self._head: h11.Response | None = None
-        """waits for the first part of its body, to go with it"""
+        """Response headers, held back to be sent with the first chunk of the body."""
         self._bare = False
-        """the answer has no body, as for HEAD"""
+        """Whether the response has no body, as for HEAD."""
         self._whole = False
-        """all of the request has come"""
+        """Whether the whole request has been received."""
 
     async def run(self) -> None:
-        """Until either side has had enough."""
+        """Serve requests until either side closes the connection."""
         while True:
             request: Any = None
             with trio.move_on_after(self._idle):
@@ -66,7 +66,7 @@ class Connection:
             if not isinstance(request, h11.Request):
                 break
             if not request.http_version.startswith(b"1."):
-                await self._refuse(505, "This server speaks HTTP/1.1 alone.")
+                await self._refuse(505, "This server only supports HTTP/1.1.")
                 break
             self._whole = self._bare = False
             await self._answer(request)
@@ -80,21 +80,21 @@ class Connection:
         try:
             await self._app(scope_of(request), self._receive, self._send)
         except Exception:
-            log.exception("a request ended by a bug")
+            log.exception("internal error while handling a request")
         if not self._over:
-            await self._refuse(500, "This server has a bug; its log says more.")  # unless it has answered
+            await self._refuse(500, "Internal server error. See the server log.")  # unless a response was sent
 
     # ---------------------------------------------------------------- from the client
 
     async def _next(self) -> Any:
-        """The next part of a request; None: there is none, or it is no HTTP."""
+        """Return the next h11 event, or None after rejecting malformed HTTP."""
         try:
             while (event := self._http.next_event()) is h11.NEED_DATA:
                 if self._http.they_are_waiting_for_100_continue:
                     await self._write(h11.InformationalResponse(status_code=100, headers=[]))
                 self._http.receive_data(await self._read())
         except h11.RemoteProtocolError as error:
-            await self._refuse(error.error_status_hint, f"This is no HTTP: {error}.")
+            await self._refuse(error.error_status_hint, f"Invalid HTTP request: {error}.")
             return None
         return event
 
@@ -105,7 +105,7 @@ class Connection:
             return b""
 
     async def _receive(self) -> Message:
-        """As ASGI has it: parts of the body, and then that the client has hung up."""
+        """Implement ASGI ``receive``: return chunks of the body, then the client's disconnect."""
         if not self._whole:
             event = await self._next()
             self._whole = isinstance(event, h11.EndOfMessage)
@@ -124,9 +124,9 @@ class Connection:
     # ---------------------------------------------------------------- to the client
 
     async def _send(self, message: Message) -> None:
-        """As ASGI has it. What nobody reads any more is dropped."""
+        """Implement ASGI ``send``. Messages are dropped after the client has disconnected."""
         if self._over:
-            await trio.lowlevel.checkpoint()  # whoever does nothing but send must get to know
+            await trio.lowlevel.checkpoint()  # so that a task that only sends can be cancelled
             return
         if message["type"] == "http.response.start":
             headers = [*message.get("headers", ()), (b"date", formatdate(usegmt=True).encode())]
@@ -144,7 +144,7 @@ class Connection:
         await self._write(*events)
 
     def _all_read(self) -> bool:
-        """Whether all of the request is here. What the application did not want of it is thrown away."""
+        """Return whether the whole request has arrived. Discards body data that the application did not read."""
         try:
             while not self._whole and (event := self._http.next_event()) is not h11.NEED_DATA:
                 self._whole = isinstance(event, h11.EndOfMessage)
@@ -157,10 +157,10 @@ class Connection:
             await self._stream.send_all(b"".join(self._http.send(event) or b"" for event in events))
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             self._over = True
-            await self._stream.aclose()  # who still reads gets to an end, and whoever waits for the client goes on
+            await self._stream.aclose()  # wakes any task that is reading from or waiting for the client
 
     async def _refuse(self, status: int, text: str) -> None:
-        """An answer to what the application never saw, or did not answer."""
+        """Send an error response for a request that the application never saw or did not respond to."""
         if self._http.our_state not in (h11.IDLE, h11.SEND_RESPONSE):
             return
         body = json.dumps(ApiError(status, text, code="bad_http").document).encode()
@@ -170,7 +170,7 @@ class Connection:
         self._over = True
 
     async def _part(self) -> None:
-        """Close it so that the client gets to read all that it was sent, also where it is still sending itself."""
+        """Close the connection so that the client can read the whole response, even if it is still sending."""
         if self._http.their_state in (h11.SEND_BODY, h11.ERROR):
             with suppress(trio.BrokenResourceError, trio.ClosedResourceError), trio.move_on_after(LINGER_SECONDS):
                 await self._stream.send_eof()
@@ -180,9 +180,9 @@ class Connection:
 
 
 def scope_of(request: h11.Request) -> Scope:
-    """A request as ASGI has it."""
+    """Return the ASGI scope of a request."""
     target = request.target
-    if not target.startswith(b"/"):  # as a proxy is asked
+    if not target.startswith(b"/"):  # an absolute URL, as sent to a proxy
         try:
             parts = urlsplit(target.decode("ascii"))
             target = (parts.path or "/").encode() + (b"?" + parts.query.encode() if parts.query else b"")

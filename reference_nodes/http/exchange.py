@@ -1,4 +1,4 @@
-"""One HTTP exchange below the forms: bodies with a limit, responses that know whether they have begun, hanging up."""
+"""Low-level ASGI helpers: size-limited request bodies, response sending and disconnect detection."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from reference_nodes.http._body_budget import SCOPE_KEY, SMALL_BODY, Reservation
 from reference_nodes.http.refusals import ApiError
 
 MAX_BODY = 4 << 20
-"""Bytes of a request."""
+"""Maximum bytes in a request body."""
 BODY_SECONDS = 30.0
-"""Within which some more of a request has to come."""
+"""Seconds to wait for the next chunk of a request body."""
 EVENTS = b"text/event-stream; charset=utf-8"
 STAND_IN = secrets.token_hex(16)
-"""Holds a place while JSON is written. It is never sent, so no text has it."""
+"""Random placeholder used during JSON serialization. It is never sent, so no text contains it."""
 
 
 class ClientGone(Exception):
-    """The client hung up before it had said what it wanted."""
+    """The client disconnected before sending the whole request."""
 
 
 class Sender:
@@ -36,7 +36,7 @@ class Sender:
         self._send = send
         self.begun = False
         self.headers: list[tuple[bytes, bytes]] = []
-        """that the response has besides its own"""
+        """Extra headers to add to the response."""
 
     async def __call__(self, message: Message) -> None:
         if message["type"] == "http.response.start":
@@ -45,17 +45,17 @@ class Sender:
         await self._send(message)
 
     async def whole(self, document: dict[str, Any]) -> None:
-        """All of a response."""
+        """Send a complete JSON response."""
         response = Response(compact(document), media_type="application/json")
         await self({"type": "http.response.start", "status": 200, "headers": response.raw_headers})
         await self.end(bytes(response.body))
 
     async def begin_events(self, *first: bytes, kind: bytes = EVENTS) -> None:
-        """The head of a stream of server-sent events, or of another ``kind``, and the ``first`` of them."""
+        """Start a stream of server-sent events, or of content type ``kind``, and send the ``first`` events."""
         headers = [
             (b"content-type", kind),
             (b"cache-control", b"no-store"),
-            (b"x-accel-buffering", b"no"),  # else nginx keeps it back until there is much
+            (b"x-accel-buffering", b"no"),  # otherwise nginx buffers the stream
         ]
         await self({"type": "http.response.start", "status": 200, "headers": headers})
         if first:
@@ -76,7 +76,7 @@ class Verbatim:
 
 
 def compact(document: dict[str, Any]) -> bytes:
-    """JSON on one line. Halves of characters, which a request may have held, are written as JSON has them."""
+    """Return single-line JSON. Lone surrogates, which a request may contain, are written as escapes."""
     texts: list[str] = []
 
     def stand_in(value: Verbatim) -> str:
@@ -90,7 +90,7 @@ def compact(document: dict[str, Any]) -> bytes:
 
 
 def answer_to(error: ApiError, document: dict[str, Any] | None = None) -> Response:
-    """``document``: in the form of another API than OpenAI's."""
+    """Return an error response. ``document`` overrides the OpenAI-format body."""
     return JSONResponse(document or error.document, error.status, error.headers)
 
 
@@ -130,7 +130,7 @@ async def read_body(http: Http, limit: int | None = None) -> bytes:
         with trio.move_on_after(BODY_SECONDS):
             message = await http.receive()
         if message is None:
-            raise ApiError(408, f"Nothing more of the body came for {BODY_SECONDS:g} s.", code="timeout")
+            raise ApiError(408, f"No more of the request body arrived for {BODY_SECONDS:g} s.", code="timeout")
         if message["type"] == "http.disconnect":
             raise ClientGone
         body += message.get("body", b"")

@@ -1,4 +1,4 @@
-"""The endpoint that fetches a model to this machine, as ``dsdp pull`` does."""
+"""The endpoint that downloads a model to this machine, like ``dsdp pull``."""
 
 from __future__ import annotations
 
@@ -22,28 +22,28 @@ from reference_nodes.http.service import Service
 log = logging.getLogger("dsdp.http")
 
 LOOK_SECONDS = 0.5
-"""Between two looks at how far it is."""
+"""Seconds between progress checks."""
 
 
 class Fetch:
-    """One model on its way here."""
+    """One model download."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.over = trio.Event()
         self._news: dict[str, Any] = {}
-        """the latest, written by the thread that fetches"""
+        """The latest progress event, written by the download thread."""
         self._fault: ApiError | None = None
 
     async def run(self) -> None:
-        """Have it here. What was cut off goes on where it ended, whenever it is asked for again."""
+        """Download the model. An interrupted download resumes when it is requested again."""
         try:
             await trio.to_thread.run_sync(pull, self.name, self._progress, self._say, abandon_on_cancel=True)
         except (ModelError, UnsupportedModel) as error:
             self._fault = ApiError(409, str(error), code="not_fetched")
         except Exception as error:  # a full disk, a missing package: nothing that should end the node
-            log.exception("fetching %s", self.name)
-            self._fault = ApiError(500, f"{self.name} could not be fetched: {error}", code="internal")
+            log.exception("downloading %s failed", self.name)
+            self._fault = ApiError(500, f"{self.name} could not be downloaded: {error}", code="internal")
         finally:
             self.over.set()
 
@@ -54,7 +54,7 @@ class Fetch:
         self._news = {"said": text}
 
     async def events(self) -> AsyncIterator[dict[str, Any] | None]:
-        """How far it is, whenever that has changed; None where nothing has for long. Raises :class:`ApiError`."""
+        """Yield progress whenever it changes, and None as a keep-alive. Raises :class:`ApiError`."""
         told: dict[str, Any] = {}
         since = trio.current_time()
         while not self.over.is_set():
@@ -69,10 +69,10 @@ class Fetch:
 
 
 class Fetching:
-    """``{"name": ...}``, as `dsdp pull` takes it. Events: ``said`` for people, ``stage`` with ``done`` of ``total``,
-    ``model`` once it is here, ``error``.
+    """Endpoint that downloads the model ``{"name": ...}`` and streams the progress.
 
-    It goes on when the client hangs up; whoever asks for the same model hears of it again.
+    Events: ``said`` (a status message), ``stage`` with ``done`` and ``total``, and finally ``model`` or ``error``. The
+    download continues if the client disconnects; another request for the same model attaches to it.
     """
 
     def __init__(self, service: Service) -> None:
@@ -94,7 +94,7 @@ class Fetching:
     def _begin(self, name: str) -> Fetch:
         if self._running:
             other = next(iter(self._running))
-            raise ApiError(409, f"{other} is being fetched: one after the other.", code="busy")
+            raise ApiError(409, f"{other} is being downloaded. Wait for it to finish.", code="busy")
         fetch = self._running[name] = Fetch(name)
 
         async def run() -> None:

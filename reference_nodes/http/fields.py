@@ -1,4 +1,4 @@
-"""Reads a JSON object field by field. What nobody took is known at the end, so nothing is ignored in silence."""
+"""Parse and validate a JSON request field by field. Unconsumed fields are tracked, so none is silently ignored."""
 
 from __future__ import annotations
 
@@ -13,52 +13,52 @@ from reference_nodes.text._nesting import deeper_than
 
 Value = TypeVar("Value")
 MAX_VALUES = 1 << 18
-"""Commas in a body: as many as the longest stream has tokens. Reading more would take long, and be for nothing."""
+"""Maximum commas in a body, equal to the maximum tokens in a sequence. Parsing more would be slow and pointless."""
 DEEPEST = 200
-"""Levels of a body. What reads it later, a chat template for one, does so by recursion."""
+"""Maximum nesting depth of a body, because later consumers such as chat templates are recursive."""
 KINDS: dict[type, str] = {str: "a string", int: "a whole number", float: "a number", bool: "true or false",
                           list: "an array", dict: "an object"}  # fmt: skip
 
 
 class Fields:
-    """One object of a request.
+    """One JSON object of a request. Reading a field consumes it.
 
-    :param where: its own place in the request, for messages: empty at the top, else as in ``messages[0]``.
+    :param where: the object's path for error messages, such as ``messages[0]``; empty at the top level.
     """
 
     def __init__(self, value: object, where: str = "") -> None:
-        """Raises :class:`ApiError` for what is no object."""
+        """Raises :class:`ApiError` if ``value`` is not an object."""
         if not isinstance(value, dict):
             raise ApiError(400, f"`{where or 'the body'}` must be an object.", param=where or None, code="invalid_type")
         self._where = where
-        # A null says the same as an absent field: client libraries write both.
+        # Treat null as absent: client libraries use both.
         self._left = {name: item for name, item in value.items() if item is not None}
 
     def name(self, field: str) -> str:
-        """The field as messages call it."""
+        """Return a field's full path, for error messages."""
         return f"{self._where}.{field}" if self._where else field
 
     def has(self, field: str) -> bool:
         return field in self._left
 
     def raw(self, field: str) -> Any:
-        """Take it as it is; None where it is absent."""
+        """Consume a field without checking its type. Returns None if it is absent."""
         return self._left.pop(field, None)
 
     def take(self, field: str, kind: type[Value]) -> Value | None:
-        """Take it, None where it is absent. 1 and 1.0 are the same number. Raises :class:`ApiError`."""
+        """Consume a field of type ``kind``, or return None if absent. 1 equals 1.0. Raises :class:`ApiError`."""
         value = self._left.pop(field, None)
         return None if value is None else checked(value, kind, self.name(field))
 
     def need(self, field: str, kind: type[Value]) -> Value:
-        """Take what must be there. Raises :class:`ApiError`."""
+        """Consume a required field. Raises :class:`ApiError`."""
         value = self.take(field, kind)
         if value is None:
             raise invalid(self.name(field), "is missing.", "missing_required_parameter")
         return value
 
     def choose(self, field: str, among: Sequence[str], default: str) -> str:
-        """Take one of several words. Raises :class:`ApiError`."""
+        """Consume a string field that must be one of ``among``. Raises :class:`ApiError`."""
         value = self.take(field, str)
         if value is not None and value not in among:
             raise invalid(self.name(field), f"is {value!r}; it can be {', '.join(map(repr, among))}.")
@@ -66,34 +66,34 @@ class Fields:
 
     @property
     def left(self) -> Mapping[str, Any]:
-        """What nobody took yet, by name."""
+        """The fields not yet consumed, by name."""
         return self._left
 
     def end(self) -> None:
-        """Raises :class:`ApiError` for the first field that nobody took."""
+        """Raise :class:`ApiError` for the first field that was not consumed."""
         for field in self._left:
-            raise invalid(self.name(field), "is not known here; leave it out.", "unsupported_parameter")
+            raise invalid(self.name(field), "is not a known field; omit it.", "unsupported_parameter")
 
 
 def checked(value: object, kind: type[Value], name: str) -> Value:
-    """``value`` if it is of that kind. Raises :class:`ApiError`."""
+    """Return ``value`` if it has type ``kind``. Raises :class:`ApiError`."""
     if kind is float and isinstance(value, int) and not isinstance(value, bool):
         value = float(value) if abs(value) < 1 << 64 else math.inf
     if kind is int and isinstance(value, float) and value.is_integer():
-        value = int(value)  # some languages write all their numbers with a point
+        value = int(value)  # some languages serialize all numbers as floats
     if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
         raise invalid(name, f"must be {KINDS[kind]}.", "invalid_type")
     if isinstance(value, str):
         try:
             value.encode()
         except UnicodeEncodeError as error:
-            text = f"holds half a character (\\u{ord(value[error.start]):04x}) at position {error.start}."
+            text = f"contains an unpaired surrogate (\\u{ord(value[error.start]):04x}) at position {error.start}."
             raise invalid(name, text) from error
     return value
 
 
 def read_json(body: bytes) -> Any:
-    """A body's JSON, in UTF-8, UTF-16 or UTF-32, with a byte order mark or without. Raises :class:`ApiError`."""
+    """Parse a JSON body in UTF-8, UTF-16 or UTF-32, with or without a byte order mark. Raises :class:`ApiError`."""
     if (commas := body.count(b",")) > MAX_VALUES:
         raise ApiError(413, f"The body has {commas} commas, more than {MAX_VALUES}, the limit here.", code="too_large")
     try:
@@ -105,7 +105,7 @@ def read_json(body: bytes) -> Any:
         what = f"byte 0x{body[error.start]:02x} at position {error.start}"
         raise ApiError(400, f"The body is not in {error.encoding.upper()}: {what}.", code="invalid_json") from error
     except RecursionError:
-        text = f"The body is nested too deeply: {DEEPEST} levels are taken."
+        text = f"The body is nested too deeply: the limit is {DEEPEST} levels."
         raise ApiError(400, text, code="invalid_json") from None
     except ValueError as error:
         raise ApiError(400, f"The body is not JSON: {error}.", code="invalid_json") from error
@@ -115,9 +115,9 @@ def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) < len(pairs):
         twice = next(name for name, count in Counter(name for name, _ in pairs).items() if count > 1)
-        raise ValueError(f"{twice!r} stands twice in one object")
+        raise ValueError(f"{twice!r} appears twice in one object")
     return found
 
 
 def _no_constant(name: str) -> Any:
-    raise ValueError(f"{name} is no JSON number")
+    raise ValueError(f"{name} is not a JSON number")

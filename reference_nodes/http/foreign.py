@@ -1,6 +1,6 @@
-"""Fields that other servers know and this one has no use for: what changes no answer, and what would.
+"""Request fields of other inference servers that this one does not implement, and whether they affect the output.
 
-Programs send them to every server alike, mostly with the value that changes nothing.
+Clients send these fields to every server, usually with a value that has no effect.
 """
 
 from __future__ import annotations
@@ -10,21 +10,21 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 LABELS = (
-    # Who asks, and for what account.
+    # Caller identity, billing and routing.
     "user", "safety_identifier", "metadata", "client_metadata", "store", "service_tier", "priority", "request_id",
     "models", "provider", "route",
-    # How the work is done, and how it is shown.
+    # Performance and presentation hints.
     "prompt_cache_key", "prompt_cache_retention", "prompt_cache_options", "prediction", "cache_prompt", "id_slot",
     "slot_id", "keep_alive", "timings_per_token", "return_progress", "verbosity", "num_ctx", "n_ctx", "n_keep",
     "n_discard", "truncation_length", "max_context_length",
-    # Meant for the program's own library.
+    # Meant for the client's own library.
     "timeout", "request_timeout", "max_retries", "num_retries",
-    # Nothing without another field, which is refused by name.
+    # No effect without another field, which is rejected explicitly.
     "mirostat_tau", "mirostat_eta", "dry_base",
     "dry_allowed_length", "dry_penalty_last_n", "dry_sequence_breakers", "xtc_threshold", "dynatemp_exponent",
     "dynatemp_low", "dynatemp_high", "smoothing_curve",
 )  # fmt: skip
-"""Taken, and neither used nor kept."""
+"""Fields that are accepted, but neither used nor stored."""
 
 SAME_ANYWAY: Mapping[str, tuple[Any, ...]] = {
     "echo": (False,), "suffix": ("",), "modalities": (["text"],), "audio": (),
@@ -44,16 +44,16 @@ SAME_ANYWAY: Mapping[str, tuple[Any, ...]] = {
     "add_generation_prompt": (True,), "continue_final_message": (False,), "return_token_ids": (False,),
     "return_tokens": (False,),
 }  # fmt: skip
-"""Fields that are not supported, with the values that ask for what happens anyway."""
+"""Unsupported fields, each with the no-op values that are accepted."""
 
 INSTEAD = {
     "n_predict": "max_tokens", "num_predict": "max_tokens", "max_new_tokens": "max_tokens", "max_length": "max_tokens",
     "max_output_tokens": "max_tokens", "stop_sequences": "stop", "stopping_strings": "stop", "temp": "temperature",
     "input": "messages", "streaming": "stream",
 }  # fmt: skip
-"""What others call fields that are here."""
+"""Maps other servers' field names to the equivalent field here."""
 
 
 def meant(name: str, known: Iterable[str]) -> str | None:
-    """The known field that an unknown one was likely meant to be."""
+    """Return the known field that an unknown name probably means, or None."""
     return INSTEAD.get(name) or next(iter(difflib.get_close_matches(name.lower()[:64], known, 1, 0.85)), None)

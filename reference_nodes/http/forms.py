@@ -1,4 +1,4 @@
-"""Answers in the form that OpenAI's clients read: whole, or chunk by chunk."""
+"""Build OpenAI-format completion responses, either whole or as stream chunks."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from reference_nodes.http.tools import Call
 from reference_nodes.text.answer import Answer
 
 Logprobs = dict[str, Any] | None
-"""Those of the tokens of one document; None: nobody asked."""
+"""Logprobs of the tokens in one document; None if not requested."""
 DONE = b"data: [DONE]\n\n"
 WAITING = b": still working\n\n"
-"""A line that clients skip: it keeps a connection alive, and shows that it is."""
+"""A keep-alive: a server-sent event comment, which clients ignore."""
 
 
 def event(document: dict[str, Any], name: str = "") -> bytes:
-    """One server-sent event. Some clients go by its ``name``."""
+    """Encode one server-sent event. Some clients dispatch on its ``name``."""
     head = f"event: {name}\n".encode() if name else b""
     return head + b"data: " + compact(document) + b"\n\n"
 
 
 class Form:
-    """The documents of one answer.
+    """Builds the JSON documents of one response.
 
-    :param chat: of ``/v1/chat/completions``; else of ``/v1/completions``.
+    :param chat: true for ``/v1/chat/completions``, false for ``/v1/completions``.
     """
 
     def __init__(self, model: str, chat: bool, include_usage: bool) -> None:
@@ -39,12 +39,12 @@ class Form:
             "model": model,
         }
         self._told = 0
-        """calls that have begun in a stream"""
+        """Number of tool calls started in the stream."""
 
     def whole(
         self, text: str, answer: Answer, calls: Sequence[Call] = (), logprobs: Logprobs = None, thought: str = ""
     ) -> dict[str, Any]:
-        """The answer in one piece. ``calls`` and ``thought``: what was in a chat's answer besides ``text``."""
+        """Return the non-streaming response. ``calls`` and ``thought`` are a chat's tool calls and reasoning."""
         said: dict[str, Any] = {"text": text}
         if self._chat:
             said = {"message": {"role": "assistant", "content": text or None if calls else text, "refusal": None}}
@@ -57,31 +57,31 @@ class Form:
         return {**self._head, "object": self._kind, **ended}
 
     def begin(self) -> Iterator[dict[str, Any]]:
-        """What comes before the first text of a stream."""
+        """Yield the chunks that precede the first text of a stream."""
         if self._chat:
             yield self._chunk({"delta": {"role": "assistant", "content": ""}}, None)
 
     def more(self, text: str, logprobs: Logprobs = None) -> dict[str, Any]:
-        """One piece of a stream."""
+        """Return a chunk of text."""
         return self._chunk({"delta": {"content": text}} if self._chat else {"text": text}, None, logprobs)
 
     def think(self, text: str) -> dict[str, Any]:
-        """One piece of a chat's thought."""
+        """Return a chunk of reasoning."""
         return self._chunk({"delta": {"reasoning_content": text}}, None)
 
     def call(self, call: Call) -> dict[str, Any]:
-        """A call, as far as it has come."""
+        """Return the chunk that starts a tool call, with its arguments so far."""
         self._told += 1
         return self._chunk({"delta": {"tool_calls": [{"index": self._told - 1, **_call(call)}]}}, None)
 
     def arguments(self, text: str) -> dict[str, Any]:
-        """More of the latest call."""
+        """Return a chunk with more arguments of the current tool call."""
         return self._chunk(
             {"delta": {"tool_calls": [{"index": self._told - 1, "function": {"arguments": text}}]}}, None
         )
 
     def end(self, answer: Answer, calls: Sequence[Call] = (), logprobs: Logprobs = None) -> Iterator[dict[str, Any]]:
-        """What comes behind the last text of a stream: calls that were not told, why it ended, figures."""
+        """Yield the final chunks: tool calls not yet sent, the finish reason, timings and usage."""
         yield from map(self.call, calls[self._told :])
         yield {
             **self._chunk({"delta": {}} if self._chat else {"text": ""}, _finish(answer, calls), logprobs),

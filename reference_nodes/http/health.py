@@ -1,4 +1,4 @@
-"""Whether a question would be answered now, for load balancers: without a key."""
+"""The ``/health`` readiness endpoint for load balancers. It needs no key."""
 
 from __future__ import annotations
 
@@ -20,12 +20,13 @@ from reference_nodes.running import Node
 from reference_nodes.text.catalogue import AWAY_SECONDS
 
 GOOD_SECONDS = 1.0
-"""How long an answer holds: some ask many times a second, and it may take a question to a leader."""
+"""Seconds to cache the result. Some probes poll many times a second, and a check may need a request to a leader."""
 
 
 class Health:
-    """The endpoint: 200 while a target can be reached and the node stays, else 503. ``elsewhere``: other machines'
-    APIs, if any.
+    """Responds with 200 while a target is reachable and the node is not draining, otherwise with 503.
+
+    ``elsewhere`` in the body lists other machines' APIs, if any.
     """
 
     def __init__(self, service: Service) -> None:
@@ -49,7 +50,7 @@ class Health:
 
 
 async def verified(node: Node) -> bool:
-    """Whether there is a verifier for what this node asks."""
+    """Return whether a verifier is available for this node's requests."""
     if node.links_to(Role.LEADER, Role.VERIFIER):
         return True
     status = await leader_status(node)

@@ -1,7 +1,7 @@
-"""A conversation as programs send it, with whatever other servers have written into it. No I/O.
+"""Parse the ``messages`` of a chat request, tolerating fields that other servers have added to the history. No I/O.
 
-What describes earlier answers is taken, as templates may want it or not. What asks for something is refused by name
-where it cannot be had.
+Fields that describe earlier responses are accepted, since chat templates may use them. Fields that request an
+unsupported feature are rejected by name.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ ROLES = {
     "system": "system", "developer": "system", "user": "user", "assistant": "assistant", "tool": "tool",
     "function": "tool",
 }  # fmt: skip
-"""As templates call them."""
+"""Maps API roles to the roles that chat templates use."""
 WRITTEN = {"text": "text", "input_text": "text", "output_text": "text", "refusal": "refusal"}
-"""Parts of a message that are text, and which of their fields it is in."""
+"""Content part types that are text, and the field that holds the text."""
 THOUGHT = ("thinking", "reasoning", "redacted_thinking")
-"""Parts that only say how an earlier answer came to be."""
+"""Content part types that hold the reasoning of an earlier response."""
 GO_ON = ("prefix", "partial")
-"""Fields of a message that ask to continue it."""
+"""Message fields that request continuation of that message."""
 MEDIA = ("images", "audio")
-"""Fields that hold what a model is to see or hear, or what another one has shown or said beside its text."""
+"""Message fields with image or audio input, or with media that another model produced alongside its text."""
 
 
 def read_messages(given: Sequence[object], where: str = "messages") -> tuple[Message, ...]:
-    """``role`` and ``content`` each, and what templates may know besides. Raises :class:`ApiError`."""
+    """Return messages with ``role``, ``content`` and other fields that templates may use. Raises :class:`ApiError`."""
     return tuple(_with_names([_message(item, f"{where}[{number}]") for number, item in enumerate(given)]))
 
 
@@ -46,7 +46,7 @@ def _message(value: object, where: str) -> dict[str, Any]:
     if role == "assistant":
         if calls := read_calls(fields.raw("tool_calls"), fields.name("tool_calls")):
             found["tool_calls"] = calls
-        elif fields.has("function_call"):  # as calls were before there were several
+        elif fields.has("function_call"):  # the legacy single-call format
             found["tool_calls"] = [read_call({"function": fields.raw("function_call")}, fields.name("function_call"))]
         thought = [fields.raw(key) for key in ("reasoning_content", "reasoning", "thinking")]
         if said := next((text for text in thought if text and isinstance(text, str)), None):
@@ -61,7 +61,7 @@ def _message(value: object, where: str) -> dict[str, Any]:
     found["content"] = text_of(content, fields.name("content"))
     for key in GO_ON:
         if fields.raw(key):
-            raise invalid(fields.name(key), "is not supported: no message is continued.", "unsupported_parameter")
+            raise invalid(fields.name(key), "is not supported: messages cannot be continued.", "unsupported_parameter")
     for key in MEDIA:
         if fields.raw(key) and (role != "assistant" or not found["content"]):
             raise invalid(fields.name(key), "is not supported: this cluster reads text only.", "unsupported_parameter")
@@ -69,7 +69,7 @@ def _message(value: object, where: str) -> dict[str, Any]:
 
 
 def text_of(value: object, name: str) -> str:
-    """A message's text, which may come in parts. Raises :class:`ApiError`."""
+    """Return a message's text, joining content parts if it has any. Raises :class:`ApiError`."""
     if not isinstance(value, list):
         return checked(value, str, name)
     texts = []
@@ -89,7 +89,7 @@ def text_of(value: object, name: str) -> str:
 
 
 def is_text(part: Mapping[str, Any]) -> bool:
-    """Whether a model can read a part of a message."""
+    """Return whether a content part can be given to a text-only model."""
     kind, source = part.get("type") or "text", part.get("source")
     if kind == "document":
         return isinstance(source, Mapping) and source.get("type") in ("text", "content")
@@ -97,7 +97,7 @@ def is_text(part: Mapping[str, Any]) -> bool:
 
 
 def _source(part: Fields, kind: str) -> str:
-    """One of Anthropic's documents or search results: what is said about it, and then its text."""
+    """Return an Anthropic document or search result as text: its title and context or source, then its content."""
     about = [part.take("title", str), part.take("context" if kind == "document" else "source", str)]
     inner = Fields(part.raw("source"), part.name("source")) if kind == "document" else part
     name = "data" if inner.has("data") else "content"
@@ -105,7 +105,7 @@ def _source(part: Fields, kind: str) -> str:
 
 
 def _with_names(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Each result says whose it is: some programs leave the id out, most the name, and templates may want either."""
+    """Add the name and call id to each tool result. Clients often omit one, and templates may need either."""
     for index, (caller, number) in match_results(messages).items():
         call = messages[caller]["tool_calls"][number]
         messages[index].setdefault("name", call["function"]["name"])

@@ -1,4 +1,4 @@
-"""The endpoint that lets another machine into the cluster, as ``dsdp token`` does."""
+"""The endpoint that issues a join token for another machine, like ``dsdp token``."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ VALID_SECONDS = 600.0
 
 
 class Inviting:
-    """Events: ``command`` for the other machine with its ``expires``, then ``joined``, or ``error``.
+    """Streams the join ``command`` for the other machine with its ``expires`` time, then ``joined`` or ``error``.
 
-    The token is void as soon as the client hangs up.
+    The token becomes invalid as soon as the client disconnects.
     """
 
     def __init__(self, service: Service) -> None:
@@ -74,13 +74,13 @@ class Inviting:
             await answer_to(error)(scope, receive, sender)
 
     async def _offer(self, on_token: Callable[[JoinToken], None]) -> Admitted:
-        """Raises :class:`ApiError` and what reading the authority and offering raise."""
+        """Issue a token and wait for a node to join. Raises :class:`ApiError`, and errors from the CA or the join."""
         config, options = self._service.node.config, self._service.options
         if options.home is None:
-            raise ApiError(409, "This node does not know where the cluster's authority is kept.", code="no_cluster")
+            raise ApiError(409, "This node has no access to the cluster's certificate authority.", code="no_cluster")
         cluster = load_cluster(cluster_dir(options.home))
         if config.identity is None or config.identity.cluster_id != cluster.cluster_id:
-            text = "The authority on this machine is that of another cluster than this node's."
+            text = "The certificate authority on this machine belongs to another cluster than this node."
             raise ApiError(409, text, code="other_cluster")
         if config.advertised:
             return await invite(cluster, config.advertised, valid_for=VALID_SECONDS, on_token=on_token)
@@ -90,7 +90,7 @@ class Inviting:
 
 
 def reachable(config: NodeConfig) -> list[str]:
-    """Addresses under which a newcomer finds this machine: where its node listens now."""
+    """Return the addresses at which a joining node can reach this machine: those that its node listens on."""
     hosts = announced_hosts(replace(config, host=None, hosts=places_of(config).hosts))
     if not hosts or set(hosts) & set(EVERYWHERE):
         return usual_addresses()

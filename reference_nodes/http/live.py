@@ -1,4 +1,4 @@
-"""The cluster as it is now, for the page: a stream of server-sent events, one JSON object each."""
+"""Live cluster status for the web UI, as a stream of server-sent events with one JSON object each."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ from reference_nodes.text.request import Request
 from reference_nodes.text.waiting import waiting_text
 
 LOOK_SECONDS = 1.0
-"""Between two looks at the cluster."""
+"""Seconds between status polls."""
 ASK_SECONDS = 3.0
-"""How long another node may take to say how it is."""
+"""Seconds to wait for a remote leader's status."""
 
 
 async def write_pieces(answer: Answer, request: Request, sender: Sender) -> None:
-    """An answer as pairs of text and the short id of who proposed it; null: the target.
+    """Stream a response as pairs of text and its drafter's short id (null: the target).
 
-    For programs that serve a page of their own; the one here gets :class:`~reference_nodes.http.chat.Heard`.
+    For applications with their own UI. The built-in web UI uses :class:`~reference_nodes.http.chat.Heard`.
     """
     await sender.begin_events()
     async for item in unhurried(answer, LOOK_SECONDS):
@@ -57,7 +57,7 @@ async def write_pieces(answer: Answer, request: Request, sender: Sender) -> None
 
 
 class Watching:
-    """An endpoint that sends what ``view`` gives, whenever that has changed."""
+    """An endpoint that polls ``view`` and sends its result whenever it changes."""
 
     def __init__(self, view: Callable[[], Awaitable[dict[str, Any]]]) -> None:
         self._view = view
@@ -79,7 +79,7 @@ class Watching:
 
 
 class Looking:
-    """The endpoint that shows the cluster. ``guests`` lists them, for whoever has the page's key."""
+    """The cluster status endpoint. ``guests`` returns the guest list, which is only sent with the admin key."""
 
     def __init__(self, service: Service, guests: Callable[[], list[dict[str, Any]]] | None = None) -> None:
         self._service, self._guests = service, guests
@@ -104,7 +104,7 @@ class Looking:
 
 
 def _upkeep(node: Node) -> dict[str, Any] | None:
-    """What the page shows of the section ``up`` of this node's status document; None: it has none."""
+    """Return the part of the status document's ``up`` section that the web UI shows, or None if there is none."""
     if node.upkeep is None:
         return None
     up = node.upkeep.document()
@@ -113,7 +113,7 @@ def _upkeep(node: Node) -> dict[str, Any] | None:
 
 
 async def leader_status(node: Node) -> Mapping[str, Any] | None:
-    """Of this node if it leads, else of a leader that it is connected to; None: there is none."""
+    """Return this node's status if it is a leader, else that of a connected leader, or None if there is none."""
     if Role.LEADER in node.host.machine.roles:
         return status_document(node)
     for link in node.links_to(Role.LEADER):

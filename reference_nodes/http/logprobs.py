@@ -1,4 +1,4 @@
-"""How likely each token was, as OpenAI's two generation endpoints ask for it and say it."""
+"""Parse logprobs requests and format logprobs for OpenAI's chat and text completion endpoints."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from reference_nodes.text.reading import Judged
 from reference_nodes.text.vocabulary import Vocabulary
 
 DIGITS = 4
-"""What the cluster's integers are good for."""
+"""Decimal places of a logprob, limited by the precision of the protocol's fixed-point values."""
 
 
 def read_logprobs(fields: Fields, chat: bool) -> int | None:
-    """How many of the likeliest tokens are wanted beside each one; None: nobody asks. Raises :class:`ApiError`."""
+    """Return the number of top logprobs per token, or None if logprobs are not requested. Raises :class:`ApiError`."""
     if not chat:
-        if fields.has("logprobs") and fields.left["logprobs"] is False:  # as programs for chats write it
+        if fields.has("logprobs") and fields.left["logprobs"] is False:  # the chat-style spelling
             fields.raw("logprobs")
         count, name = fields.take("logprobs", int), "logprobs"
     else:
         wanted, count, name = fields.take("logprobs", bool), fields.take("top_logprobs", int), "top_logprobs"
         if count and not wanted:
-            raise invalid(name, "only says how many; ask for them with `logprobs`: true.")
+            raise invalid(name, "requires `logprobs`: true.")
         count = (count or 0) if wanted else None
     if probs := fields.take("n_probs", int):  # llama.cpp's
         if count not in (None, 0, probs):
-            raise invalid("n_probs", f"is {probs} and `{name}` is {count}; leave one of them out.")
+            raise invalid("n_probs", f"is {probs} and `{name}` is {count}; omit one of them.")
         count, name = probs, "n_probs"
     if count is not None and not 0 <= count <= MAX_LIKELIEST:
         raise invalid(name, f"must be 0 to {MAX_LIKELIEST}.")
@@ -38,7 +38,7 @@ def read_logprobs(fields: Fields, chat: bool) -> int | None:
 
 
 def of_chat(found: Sequence[Judged], vocabulary: Vocabulary) -> dict[str, Any]:
-    """``logprobs`` of a choice of ``/v1/chat/completions``."""
+    """Return the ``logprobs`` field of a ``/v1/chat/completions`` choice."""
 
     def entry(token: int, cost: int) -> dict[str, Any]:
         data = vocabulary.bytes_of(token)
@@ -52,13 +52,13 @@ def of_chat(found: Sequence[Judged], vocabulary: Vocabulary) -> dict[str, Any]:
 
 
 def of_completion(found: Sequence[Judged], vocabulary: Vocabulary) -> dict[str, Any]:
-    """``logprobs`` of a choice of ``/v1/completions``. The token itself is always among the likeliest."""
+    """Return the ``logprobs`` field of a ``/v1/completions`` choice. The top logprobs include the sampled token."""
 
     def spelled(token: int) -> str:
         data = vocabulary.bytes_of(token)
         try:
             return data.decode()
-        except UnicodeDecodeError:  # two halves of letters must not have one name
+        except UnicodeDecodeError:  # different partial characters must not share one key
             return "bytes:" + "".join(f"\\x{byte:02x}" for byte in data)
 
     top = [

@@ -1,7 +1,7 @@
-"""Figures for Prometheus: what HTTP clients got, and what this node and its links did.
+"""Prometheus metrics for HTTP requests, and for this node and its links.
 
-Names end as vLLM's do where they mean the same; ``dsdp_`` takes the place of ``vllm:``. The figures of the node are
-read from its status document at each scrape; those of answers are counted as they end.
+Names match vLLM's where the meaning is the same, with ``dsdp_`` in place of ``vllm:``. Node metrics are read from the
+status document at each scrape; request metrics are recorded when a response ends.
 """
 
 from __future__ import annotations
@@ -26,55 +26,55 @@ TOKENS = tuple(1 << power for power in range(18))
 
 
 class Metrics:
-    """All figures of one node's HTTP side."""
+    """The metrics registry of one node's HTTP server."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._models: dict[str, None] = {}
-        """values of the label ``model_name``, least recently used first"""
+        """Values of the ``model_name`` label, least recently used first."""
         self._registry = CollectorRegistry()
         self._registry.register(NodeFigures(node))
         by_model: dict[str, Any] = {"labelnames": ["model_name"], "registry": self._registry}
         self._ended = Count(
             "dsdp_request_success",
-            "Answers by why they ended.",
+            "Completed requests, by finish reason.",
             ["model_name", "finished_reason"],
             registry=self._registry,
         )
-        self._refused = Count("dsdp_request_refused", "Requests without an answer.", ["code"], registry=self._registry)
-        self._left = Count("dsdp_request_abandoned", "Answers whose reader hung up.", **by_model)
-        self._prompt = Count("dsdp_prompt_tokens", "Tokens of prompts.", **by_model)
-        self._said = Count("dsdp_generation_tokens", "Tokens of answers.", **by_model)
-        self._stalls = Count("dsdp_stalls", "Times that an answer had to wait for another leader.", **by_model)
+        self._refused = Count("dsdp_request_refused", "Failed requests, by code.", ["code"], registry=self._registry)
+        self._left = Count("dsdp_request_abandoned", "Requests whose client disconnected early.", **by_model)
+        self._prompt = Count("dsdp_prompt_tokens", "Prompt tokens.", **by_model)
+        self._said = Count("dsdp_generation_tokens", "Generated tokens.", **by_model)
+        self._stalls = Count("dsdp_stalls", "Times that a response had to wait for another leader.", **by_model)
         self._first = Histogram(
             "dsdp_time_to_first_token_seconds", "From the request to the first token.", buckets=SECONDS, **by_model
         )
         self._pace = Histogram(
             "dsdp_request_time_per_output_token_seconds",
-            "Mean time between tokens of an answer, the first one left out.",
+            "Mean time per output token of a request, excluding the first token.",
             buckets=SECONDS,
             **by_model,
         )
         self._whole = Histogram(
             "dsdp_e2e_request_latency_seconds", "From the request to the last token.", buckets=SECONDS, **by_model
         )
-        self._length = Histogram("dsdp_request_generation_tokens", "Tokens of an answer.", buckets=TOKENS, **by_model)
-        self._question = Histogram("dsdp_request_prompt_tokens", "Tokens of a prompt.", buckets=TOKENS, **by_model)
+        self._length = Histogram("dsdp_request_generation_tokens", "Tokens per response.", buckets=TOKENS, **by_model)
+        self._question = Histogram("dsdp_request_prompt_tokens", "Tokens per prompt.", buckets=TOKENS, **by_model)
         counters = (self._ended, self._left, self._prompt, self._said, self._stalls)
         self._by_model = (*counters, self._first, self._pace, self._whole, self._length, self._question)
 
     def text(self) -> bytes:
-        """Everything, as Prometheus reads it."""
+        """Return all metrics in the Prometheus text format."""
         return generate_latest(self._registry)
 
     def refused(self, code: str | None) -> None:
-        """A request got an error instead of an answer."""
+        """Count a request that got an error response."""
         self._refused.labels(code or "other").inc()
 
     def _use_label(self, model: str) -> None:
-        """Keep the series of ``model``, and drop those of models that left long ago.
+        """Mark the series of ``model`` as recently used, and drop those of models that left long ago.
 
-        Names come from peers. A link announces only a few at a time, which is its share of the labels.
+        Names come from peers. Each link can announce only a few at a time, which bounds the number of labels.
         """
         self._models.pop(model, None)
         self._models[model] = None
@@ -85,7 +85,7 @@ class Metrics:
                 metric.remove_by_labels({"model_name": name})
 
     def ended(self, answer: Answer) -> None:
-        """An answer is over, or its reader has gone."""
+        """Record a response that has finished or whose client has disconnected."""
         model, prompt = answer.target.name, len(answer.session.contract.prompt)
         self._use_label(model)
         self._prompt.labels(model).inc(prompt)
@@ -106,19 +106,19 @@ class Metrics:
 
 
 class NodeFigures:
-    """A collector of what the node counts anyway."""
+    """Prometheus collector that exports the counters in the node's status document."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
 
     def collect(self) -> Iterator[Metric]:
         document = status_document(self._node)
-        yield _gauge("uptime_seconds", "Since the node began.", document["uptime_s"])
+        yield _gauge("uptime_seconds", "Seconds since the node started.", document["uptime_s"])
         wire = CounterMetricFamily("dsdp_wire_bytes", "Bytes on all links, TLS included.", labels=["direction"])
         for direction, count in document["wire_bytes"].items():
             wire.add_metric([direction], count)
         yield wire
-        links = GaugeMetricFamily("dsdp_link_round_trip_seconds", "Last measured.", labels=["node"])
+        links = GaugeMetricFamily("dsdp_link_round_trip_seconds", "Latest round-trip time, by peer.", labels=["node"])
         # A node may have several links, and a series must appear only once.
         rtts_ms = {short(link["node"]): link["rtt_ms"] for link in document["links"] if link["rtt_ms"] is not None}
         for peer, rtt_ms in rtts_ms.items():
@@ -126,7 +126,7 @@ class NodeFigures:
         yield links
         if (identity := self._node.identity) is not None:
             days = (identity.expires.timestamp() - time.time()) / 86400
-            yield _gauge("certificate_days_left", "Until this node needs a new certificate.", round(days, 3))
+            yield _gauge("certificate_days_left", "Days until this node's certificate expires.", round(days, 3))
         if "leader" in document:
             yield from _leader(document["leader"])
         if "verifier" in document:
@@ -145,21 +145,21 @@ def _leader(leader: dict[str, Any]) -> Iterator[Metric]:
         "spec_decode_num_drafts": ("Rounds in which draft tokens were verified.", totals["drafts"]),
         "spec_decode_num_draft_tokens": ("Draft tokens received.", totals["drafted"]),
         "spec_decode_num_verified_tokens": ("Draft tokens sent to a verifier.", totals["verified"]),
-        "spec_decode_num_accepted_tokens": ("Draft tokens that became text.", totals["accepted"]),
-        "rounds": ("Target forwards that sessions took part in.", totals["rounds"]),
+        "spec_decode_num_accepted_tokens": ("Draft tokens accepted.", totals["accepted"]),
+        "rounds": ("Target forward passes, counted once per participating session.", totals["rounds"]),
         "committed_tokens": ("Tokens of all sessions, drafted or not.", totals["tokens"]),
         "takeovers": ("Sessions taken over from another leader.", totals["takeovers"]),
     }
     for name, (text, count) in counts.items():
         yield CounterMetricFamily(f"dsdp_{name}", text, count)
     places = CounterMetricFamily(
-        "dsdp_spec_decode_num_accepted_tokens_per_pos", "Accepted by place in the draft.", labels=["position"]
+        "dsdp_spec_decode_num_accepted_tokens_per_pos", "Accepted tokens by draft position.", labels=["position"]
     )
     rounds = {int(length): count for length, count in totals["accepted_per_round"].items()}
     for place in range(max(rounds, default=0)):
         places.add_metric([str(place)], sum(count for length, count in rounds.items() if length > place))
     yield places
-    waste = CounterMetricFamily("dsdp_wasted_draft_tokens", "Draft tokens of no use, by cause.", labels=["cause"])
+    waste = CounterMetricFamily("dsdp_wasted_draft_tokens", "Unused draft tokens, by cause.", labels=["cause"])
     for cause, count in totals["waste"].items():
         waste.add_metric([cause], count)
     yield waste
@@ -173,7 +173,7 @@ def _leader(leader: dict[str, Any]) -> Iterator[Metric]:
     if "audits" in leader:
         yield from _audits(leader["audits"])
     speedup = GaugeMetricFamily(
-        "dsdp_estimated_speedup", "Tokens per second with drafts over those without.", labels=["verifier"]
+        "dsdp_estimated_speedup", "Ratio of tokens per second with drafts to without.", labels=["verifier"]
     )
     for pace in leader["paces"]:
         if pace["speedup"] is not None:
@@ -182,13 +182,13 @@ def _leader(leader: dict[str, Any]) -> Iterator[Metric]:
 
 
 def _audits(audits: dict[str, Any]) -> Iterator[Metric]:
-    """Spot checks, by the verifier whose answers were checked."""
-    text = "Answers drawn for a check that nobody had time for."
+    """Yield the audit (spot check) metrics, labeled by the audited verifier."""
+    text = "Responses selected for an audit but skipped for lack of capacity."
     yield CounterMetricFamily("dsdp_audits_left_out", text, audits["left_out"])
     texts = {
-        "checked": "Answers of a verifier that others checked.",
-        "contradicted": "Of these, where one other verifier says another token, and nobody knows who is wrong.",
-        "wrong": "Times that two others agreed on another token than a verifier's.",
+        "checked": "Responses of this verifier that other verifiers audited.",
+        "contradicted": "Audits in which one other verifier chose a different token, with no tie-breaker.",
+        "wrong": "Audits in which two other verifiers agreed on a different token than this one.",
     }
     for key, text in texts.items():
         family = GaugeMetricFamily(f"dsdp_audits_{key}", text, labels=["verifier"])
@@ -198,9 +198,9 @@ def _audits(audits: dict[str, Any]) -> Iterator[Metric]:
 
 
 def _verifier(verifier: dict[str, Any]) -> Iterator[Metric]:
-    yield CounterMetricFamily("dsdp_verifier_forwards", "Forwards of the target model.", verifier["forwards"])
-    yield CounterMetricFamily("dsdp_verifier_rows", "Rows that they computed.", verifier["rows"])
-    yield _gauge("num_requests_waiting", "Sessions that wait for room in the KV cache.", verifier["waiting"])
+    yield CounterMetricFamily("dsdp_verifier_forwards", "Forward passes of the target model.", verifier["forwards"])
+    yield CounterMetricFamily("dsdp_verifier_rows", "Token positions computed in forward passes.", verifier["rows"])
+    yield _gauge("num_requests_waiting", "Sessions waiting for free space in the KV cache.", verifier["waiting"])
     if verifier["cache_usage"] is not None:
         yield _gauge("kv_cache_usage_perc", "Share of the KV cache in use, 0 to 1.", verifier["cache_usage"])
 

@@ -1,4 +1,4 @@
-"""Where the HTTP side listens, and with which keys."""
+"""Options of the HTTP server: listen address, keys and guest access."""
 
 from __future__ import annotations
 
@@ -17,77 +17,79 @@ from reference_nodes.network.interfaces import choose_interfaces, is_loopback
 KEY_VARIABLE = "DSDP_API_KEY"
 LOOPBACK = "127.0.0.1"
 EVERYWHERE = ("0.0.0.0", "::")
-"""Stand for all addresses of a machine."""
+"""Wildcard addresses, which listen on all interfaces."""
 _ORIGIN = re.compile(r"https?://(\[[0-9a-f:.]{2,45}\]|[a-z0-9._-]{1,253})(:[0-9]{1,5})?/?", re.I | re.A)
 
 
 class Invitation(NamedTuple):
-    """What lets one browser in as a guest."""
+    """An invitation that admits one browser as a guest."""
 
     address: str
-    """with the ticket in it"""
+    """The URL, including the one-time ticket."""
     code: list[list[int]]
-    """the same as a QR code without its margin: rows, with 1 for dark"""
+    """The URL as a QR code without its margin: rows of modules, with 1 for dark."""
 
 
 @dataclass(frozen=True)
 class HttpOptions:
-    """Raises :class:`ConfigError` for an address beyond this machine without a key, for a key that no header can
-    carry, and for a ``public_url`` that is more or less than an origin.
+    """Options for :func:`reference_nodes.http.serve_http`.
+
+    Raises :class:`ConfigError` for a non-loopback host without an API key, a key that is not valid in a header, or a
+    ``public_url`` that is not exactly an origin.
     """
 
     port: int
-    """0: any free one"""
+    """The port to listen on; 0 for any free port."""
     host: str = LOOPBACK
     api_key: str | None = field(default=None, repr=False)
-    """that every request has to bring; None: none"""
+    """Key required for every request; None for no key."""
     page_key: str = field(default_factory=lambda: secrets.token_urlsafe(16), repr=False)
-    """that changing the cluster needs; part of the page's address"""
+    """The admin key, required to change the cluster. It is part of the web UI's URL."""
 
     home: Path | None = None
-    """where the cluster's authority may be kept, for the page's *Add a machine*; None: that is not offered"""
+    """Directory in which to look for the certificate authority, for *Add a machine*; None disables that feature."""
     join_port: int = 0
-    """where a newcomer with a token is waited for; 0: any free one"""
+    """Port on which to wait for a joining node; 0 for any free port."""
     join_command: str = "dsdp join"
-    """what to run on the other machine, with the token behind it"""
+    """The command to run on the joining machine. The token is appended to it."""
 
     public_url: str | None = None
-    """at which a proxy leads guests to the node's own port; None: they come to that port itself"""
+    """URL of a proxy that forwards guests to the node's own port; None if they connect to that port directly."""
     on_code: Callable[[Invitation], None] | None = None
-    """gets an invitation for a phone at the start, and another whenever the last one was used"""
+    """Called with a phone invitation at startup, and with a new one whenever the last has been used."""
     on_guest: Callable[[str], None] | None = None
-    """gets the name of each new guest"""
+    """Called with the name of each new guest."""
 
     def __post_init__(self) -> None:
         if self.api_key is None and self.host.lower() != "localhost" and not is_loopback(self.host):
             raise ConfigError(
                 f"HTTP at {self.host} can be reached from other machines, and there is no API key.",
-                f"Give one in ${KEY_VARIABLE}, with --api-key-file or --api-key, or listen on {LOOPBACK}.",
+                f"Set one with ${KEY_VARIABLE}, --api-key-file or --api-key, or listen on {LOOPBACK}.",
             )
         for key in (self.api_key, self.page_key):
             if key is not None and not (key.isascii() and key.isprintable() and key and " " not in key):
                 raise ConfigError("an API key has to be printable ASCII without spaces, and not empty.")
         if self.public_url is not None and not _ORIGIN.fullmatch(self.public_url):
-            raise ConfigError(f"{self.public_url!r} is no address for guests.", "Write https://HOST[:PORT], no path.")
+            raise ConfigError(f"{self.public_url!r} is not a valid public URL.", "Write https://HOST[:PORT], no path.")
 
 
 def usual_addresses() -> list[str]:
-    """Of this machine, as others on its networks reach it."""
+    """Return the addresses at which others on this machine's networks can reach it."""
     return [address for item in choose_interfaces() for address in item.addresses]
 
 
 def parse_place(text: str) -> tuple[str, int]:
-    """(host, port) from PORT, HOST:PORT or [IPV6]:PORT. Raises :class:`ConfigError`."""
+    """Parse PORT, HOST:PORT or [IPV6]:PORT into (host, port). Raises :class:`ConfigError`."""
     found = split_address(text)
     if found is None or found[1] > HIGHEST_PORT:
-        raise ConfigError(f"{text!r} is no place to serve HTTP.", "Write PORT, HOST:PORT or [IPV6]:PORT.")
+        raise ConfigError(f"{text!r} is not a valid HTTP listen address.", "Write PORT, HOST:PORT or [IPV6]:PORT.")
     return found[0] or LOOPBACK, found[1]
 
 
 def find_key(given: str | None, file: Path | None, environment: Mapping[str, str]) -> str | None:
-    """The API key from the command line, a file, or the environment, in this order. Raises :class:`ConfigError`."""
+    """Return the API key from the command line, a file or the environment, in order. Raises :class:`ConfigError`."""
     if given is not None and file is not None:
-        raise ConfigError("there are two API keys: one given, one in a file.", "Leave one out.")
+        raise ConfigError("there are two API keys: one given directly, one in a file.", "Use only one.")
     if file is not None:
         try:
             return textfiles.read(file).strip()

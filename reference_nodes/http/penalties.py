@@ -1,4 +1,4 @@
-"""Penalties, min-p and logit bias, in the spellings of OpenAI, vLLM, llama.cpp and Ollama. No I/O."""
+"""Parse penalties, min-p and logit bias under their OpenAI, vLLM, llama.cpp and Ollama field names. No I/O."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from reference_nodes.http.fields import Fields, checked
 from reference_nodes.http.refusals import invalid
 
 REPETITION = {"repetition_penalty": None, "repeat_penalty": 64, "rep_pen": None}
-"""Names of one penalty, and how many tokens it looks back on by default; None: all."""
+"""Names for the repetition penalty, each with its default window in tokens; None for the whole sequence."""
 WINDOW = ("repeat_last_n", "repetition_penalty_range", "penalty_range")
-"""How far it looks back. -1 is all; 0 is none in the first one, and all in the others."""
+"""Names for that window. -1 means all tokens; 0 disables the penalty for the first name and means all for the rest."""
 PENALTIES = ("frequency_penalty", "presence_penalty", "min_p", "logit_bias", *REPETITION, *WINDOW)
 NEVER = -100.0
-"""llama.cpp writes it as ``false``."""
+"""The logit bias that bans a token. llama.cpp writes it as ``false``."""
 
 
 def read_parameters(fields: Fields) -> Parameters:
-    """Take all such fields. Raises :class:`ApiError`."""
+    """Consume all penalty, min-p and logit bias fields. Raises :class:`ApiError`."""
     frequency, presence, min_p = (
         fields.take(name, float) or 0.0 for name in ("frequency_penalty", "presence_penalty", "min_p")
     )
@@ -43,11 +43,11 @@ def read_parameters(fields: Fields) -> Parameters:
             frequency=frequency, presence=presence, repetition=repetition, window=window, min_p=min_p, bias=bias
         )
     except ParameterError as error:
-        raise invalid(called.get(error.name, error.name), f"cannot be that: {error}.") from error
+        raise invalid(called.get(error.name, error.name), f"is invalid: {error}.") from error
 
 
 def _bias(value: Any) -> dict[int, float]:
-    """A map, or pairs as llama.cpp has them. Words would need a tokenizer, and may be several tokens."""
+    """Parse a map, or llama.cpp's list of pairs. Strings are rejected, since they may be several tokens."""
     if not value:
         return {}
     if isinstance(value, Mapping):
@@ -57,9 +57,9 @@ def _bias(value: Any) -> dict[int, float]:
     found = {}
     for token, much in pairs:
         if not (type(token) is int or (isinstance(token, str) and token.isascii() and token.isdigit())):
-            raise invalid("logit_bias", f"names {token!r}; only ids of tokens are taken, not words.")
+            raise invalid("logit_bias", f"contains {token!r}; only token ids are accepted, not words.")
         if len(str(token)) > 10 or not 0 <= int(token) < 1 << 32:
-            raise invalid("logit_bias", f"names {token}, which is no token.")
+            raise invalid("logit_bias", f"contains {token}, which is not a token id.")
         found[int(token)] = NEVER if much is False else checked(much, float, "logit_bias")
     return found
 
@@ -67,4 +67,4 @@ def _bias(value: Any) -> dict[int, float]:
 def _is_pair(pair: object) -> bool:
     if isinstance(pair, list) and len(pair) == 2:
         return True
-    raise invalid("logit_bias", "has an entry that is no pair of a token and a number.")
+    raise invalid("logit_bias", "has an entry that is not a pair of a token id and a number.")

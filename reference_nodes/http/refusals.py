@@ -1,4 +1,4 @@
-"""What is refused, as OpenAI's clients read it: a status and ``{"error": {message, type, param, code}}``."""
+"""HTTP errors in OpenAI's format: a status code and ``{"error": {message, type, param, code}}``."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from reference_nodes.text.errors import RequestError
 INVALID, SERVER = "invalid_request_error", "server_error"
 
 LONGEST = 1000
-"""Characters of a message."""
+"""Maximum characters in an error message."""
 
 _STATUS: dict[int, tuple[int, str]] = {
     ErrorCode.CONTEXT_TOO_LONG: (400, "context_length_exceeded"),
@@ -29,16 +29,16 @@ _STATUS: dict[int, tuple[int, str]] = {
     ErrorCode.VERIFIER_LOST: (503, "verifier_lost"),
 }
 _NOT_ASKED = {"model_not_found": 404, "model_unavailable": 503, "no_tokenizer": 503}
-"""Status of a request that never got to the cluster; 400 for any other code."""
+"""HTTP status by error code for a request that never reached the cluster; 400 for any other code."""
 
 
 class ApiError(DsdpError):
-    """A request that gets no answer, and why.
+    """An error that is returned to the HTTP client.
 
-    :param text: a sentence for whoever reads the client's log: what was wrong, where, what to do.
-    :param param: the field at fault, for example ``messages[2].content``.
-    :param code: a short stable name.
-    :param retry: seconds until asking again makes sense, where somebody could tell.
+    :param text: the message: what was wrong, where, and what to do.
+    :param param: the offending field, for example ``messages[2].content``.
+    :param code: a short, stable error code.
+    :param retry: seconds after which a retry may succeed, if known.
     """
 
     def __init__(
@@ -55,31 +55,31 @@ class ApiError(DsdpError):
 
     @property
     def headers(self) -> dict[str, str]:
-        """What a client needs to know besides."""
+        """The response headers that go with this status."""
         if self.status == 401:
             return {"WWW-Authenticate": "Bearer"}
         return {"Retry-After": str(ceil(self.retry or 1))} if self.status == 503 else {}
 
 
 def _printable(text: str) -> str:
-    """What a request holds may be long, and halves of characters."""
+    """Truncate text and escape lone surrogates, since it may quote the request."""
     short = text if len(text) <= LONGEST else f"{text[:LONGEST]} ..."
     return short.encode("utf-8", "backslashreplace").decode()
 
 
 def invalid(param: str, text: str, code: str = "invalid_value") -> ApiError:
-    """A field that cannot be what it is. ``text`` follows the field's name."""
+    """Return a 400 error for an invalid field. The message is the field's name followed by ``text``."""
     return ApiError(400, f"`{param}` {text}", param=param, code=code)
 
 
 def not_asked(error: RequestError) -> ApiError:
-    """A request that could not be put to the cluster."""
+    """Return the HTTP error for a request that failed before it reached the cluster."""
     status = _NOT_ASKED.get(error.code or "", 400)
     return ApiError(status, error.text, param=error.param, code=error.code, retry=error.retry)
 
 
 def refused(failure: Failed) -> ApiError:
-    """What a leader, or the loss of it, has to say to an HTTP client."""
-    # Without a code nobody said anything: the leader was lost.
+    """Return the HTTP error for a session that a leader failed, or whose leader was lost."""
+    # No code means that no error message arrived: the leader was lost.
     status, code = (502, "interrupted") if failure.code is None else _STATUS.get(failure.code, (500, "failed"))
     return ApiError(status, f"The cluster could not answer: {failure.text}", code=code, retry=failure.retry)

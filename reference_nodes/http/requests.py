@@ -1,6 +1,6 @@
-"""What a client asks for: the JSON of OpenAI's two generation endpoints, checked, as one typed request. No I/O.
+"""Validate the JSON body of an OpenAI chat or text completion request and convert it to a typed request. No I/O.
 
-Each field is honoured, or changes no answer, or is refused by name.
+Each field is either honored, ignored because it cannot affect the output, or rejected by name.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from reference_nodes.text.request import Infill, Message, Request
 MAX_STOPS, MAX_STOP_CHARACTERS = 16, 256
 MAX_SALT_CHARACTERS = 256
 MOST_TOKENS = (1 << 32) - 1
-"""What a contract can carry."""
+"""The largest ``max_tokens`` that a session contract can carry."""
 NO_BOUND = -1
-"""As many programs write it."""
+"""The value that many clients use for "no limit"."""
 ANY_SEED = -1
-"""Another one each time, to llama.cpp and Ollama."""
+"""The seed that means "random" in llama.cpp and Ollama."""
 PLAIN_TOKENS = 16
-"""Length of a completion that names none, as OpenAI has it."""
+"""Default ``max_tokens`` of a text completion, as in OpenAI's API."""
 
 KNOWN = (
     "model", "messages", "prompt", "max_tokens", "max_completion_tokens", "temperature", "top_p", "top_k", "seed",
@@ -38,18 +38,18 @@ KNOWN = (
     "parallel_tool_calls", "reasoning_effort", "enable_thinking", "thinking",
     "chat_template_kwargs", "stop_token_ids", "ignore_eos", "n", "best_of", *SHAPES, *PENALTIES, *SAME_ANYWAY,
 )  # fmt: skip
-"""Fields that somebody would miss who has mistyped them."""
+"""Fields for which a likely misspelling is rejected rather than ignored."""
 MOST_UNKNOWN = 32
 INLINE, APART = ("none", "raw"), ("auto", "deepseek", "parsed")
-"""Values of ``reasoning_format``, as llama.cpp and Groq have them."""
+"""Values of ``reasoning_format`` in llama.cpp and Groq: reasoning inline in the text, or in its own field."""
 GIVEN = ("messages", "tools", "documents", "add_generation_prompt")
-"""Variables of chat templates that have fields of their own."""
+"""Chat template variables that have their own request fields, so ``chat_template_kwargs`` may not set them."""
 
 
 def read_chat(document: object, logprobs: bool = False) -> Request:
-    """The body of ``/v1/chat/completions``. Raises :class:`ApiError`.
+    """Parse the body of ``/v1/chat/completions``. Raises :class:`ApiError`.
 
-    :param logprobs: whoever answers can say them; else they are refused.
+    :param logprobs: whether the caller can return logprobs; if not, requests for them are rejected.
     """
     fields = Fields(document)
     count = read_logprobs(fields, chat=True) if logprobs else None
@@ -62,16 +62,16 @@ def read_chat(document: object, logprobs: bool = False) -> Request:
     one_call = fields.take("parallel_tool_calls", bool) is False
     variables = _variables(fields)
     truncate = fields.choose("truncation", ("auto", "disabled"), "disabled") == "auto"
-    known = fields.left.get("reasoning_format") in (*INLINE, *APART)  # Any other value is named as ignored.
+    known = fields.left.get("reasoning_format") in (*INLINE, *APART)  # Any other value is reported as ignored.
     inline = known and fields.raw("reasoning_format") in INLINE
     found = replace(_request(fields, messages, "", longest, None, count), thoughts="inline" if inline else "auto")
     if found.ignore_eos and calls.binds:
-        raise invalid("ignore_eos", "cannot be had with a call that has to come: the answer ends behind it.")
+        raise invalid("ignore_eos", "cannot be combined with a required tool call, which ends the response.")
     return replace(found, tools=tools, calls=calls, one_call=one_call, variables=variables, truncate=truncate)
 
 
 def read_completion(document: object, logprobs: bool = False) -> Request:
-    """The body of ``/v1/completions``, as :func:`read_chat` reads it. Raises :class:`ApiError`."""
+    """Parse the body of ``/v1/completions``, like :func:`read_chat`. Raises :class:`ApiError`."""
     fields = Fields(document)
     count = read_logprobs(fields, chat=False) if logprobs else None
     prompt, suffix = _prompt(fields.raw("prompt")), fields.take("suffix", str)
@@ -109,9 +109,9 @@ def _request(
         logprobs=logprobs,
     )
     if found.quorum and logprobs is not None:
-        raise invalid("logprobs", 'cannot be had with `commit`: "quorum", whose machines do not keep them.')
+        raise invalid("logprobs", 'cannot be combined with `commit`: "quorum", because voters do not store them.')
     if found.ignore_eos and found.shape is not None:
-        raise invalid("ignore_eos", f"cannot be had with `{found.shape.param}`, which says where the answer ends.")
+        raise invalid("ignore_eos", f"cannot be combined with `{found.shape.param}`, which ends the response.")
     for label in LABELS:
         fields.raw(label)
     for name, harmless in SAME_ANYWAY.items():
@@ -120,32 +120,32 @@ def _request(
 
 
 def _unknown(fields: Fields) -> tuple[str, ...]:
-    """Names of what nobody took. Raises :class:`ApiError` for what may have been meant to change the answer."""
+    """Return the names of unknown fields. Raises :class:`ApiError` for one that may be meant to affect the output."""
     if len(fields.left) > MOST_UNKNOWN:
-        raise ApiError(400, f"{len(fields.left)} fields are not known here.", code="unsupported_parameter")
+        raise ApiError(400, f"The request has {len(fields.left)} unknown fields.", code="unsupported_parameter")
     for name, value in fields.left.items():
         if name in KNOWN:
-            raise invalid(name, "does not belong to this address.", "unsupported_parameter")
+            raise invalid(name, "is not valid for this endpoint.", "unsupported_parameter")
         if instead := meant(name, KNOWN):
-            raise invalid(name, f"is not known here; `{instead}` is.", "unsupported_parameter")
-        if isinstance(value, int | float) and not isinstance(value, bool):  # as what chooses tokens is
-            raise invalid(name, "is not known here; leave it out.", "unsupported_parameter")
+            raise invalid(name, f"is not a known field; did you mean `{instead}`?", "unsupported_parameter")
+        if isinstance(value, int | float) and not isinstance(value, bool):  # probably a sampling parameter
+            raise invalid(name, "is not a known field; omit it.", "unsupported_parameter")
     return tuple(fields.left)
 
 
 def _harmless(fields: Fields, name: str, values: tuple[Any, ...]) -> None:
-    """Take a field that is not supported, where it asks for nothing."""
+    """Consume an unsupported field if it has one of the no-op ``values``. Otherwise raise :class:`ApiError`."""
     value = fields.raw(name)
     if value is None or any(value == other and isinstance(value, bool) == isinstance(other, bool) for other in values):
         return
-    raise invalid(name, "is not supported; leave it out.", "unsupported_parameter")
+    raise invalid(name, "is not supported; omit it.", "unsupported_parameter")
 
 
 # ---------------------------------------------------------------- text
 
 
 def _variables(fields: Fields) -> dict[str, Any]:
-    """For the chat template. One that does not know them is not changed by them."""
+    """Return the chat template variables. Templates ignore those that they do not use."""
     found = dict(fields.take("chat_template_kwargs", dict) or {})
     for name in GIVEN:
         if name in found:
@@ -157,13 +157,13 @@ def _variables(fields: Fields) -> dict[str, Any]:
         thinks = {"enabled": True, "disabled": False}.get(str(thinking.get("type")))
     if thinks is None and effort == "none":
         thinks = False
-    if thinks is not None:  # templates know one name or the other
+    if thinks is not None:  # templates use one name or the other
         found = {"enable_thinking": thinks, "thinking": thinks, **found}
     return found
 
 
 def _prompt(value: object) -> str | tuple[int, ...]:
-    """Text or ids, also as the only entry of a list."""
+    """Parse a prompt: text or token ids, optionally as the only entry of a list."""
     if isinstance(value, list) and len(value) == 1 and isinstance(value[0], str | list):
         value = value[0]
     if value is None:
@@ -171,21 +171,21 @@ def _prompt(value: object) -> str | tuple[int, ...]:
     if not isinstance(value, list):
         return checked(value, str, "prompt")
     if any(isinstance(item, str | list) for item in value):
-        raise invalid("prompt", "holds several prompts; send a request for each.", "unsupported_value")
+        raise invalid("prompt", "contains several prompts; send a request for each.", "unsupported_value")
     return _tokens(value, "prompt")
 
 
 def _stop_tokens(fields: Fields) -> tuple[int, ...]:
     found = _tokens(fields.take("stop_token_ids", list) or [], "stop_token_ids")
     if len(found) > MAX_STOPS:
-        raise invalid("stop_token_ids", f"has {len(found)} tokens; at most {MAX_STOPS} are taken.")
+        raise invalid("stop_token_ids", f"has {len(found)} tokens; at most {MAX_STOPS} are allowed.")
     return found
 
 
 def _tokens(value: list[Any], name: str) -> tuple[int, ...]:
     ids = tuple(value) if set(map(type, value)) <= {int} else tuple(checked(item, int, name) for item in value)
     if ids and not 0 <= min(ids) <= max(ids) < 1 << 32:
-        raise invalid(name, "holds a number that is no token.")
+        raise invalid(name, "contains a number that is not a token id.")
     return ids
 
 
@@ -194,10 +194,10 @@ def _stop(value: object) -> tuple[str, ...]:
         return ()
     stops = [checked(item, str, "stop") for item in (value if isinstance(value, list) else [value]) if item != ""]
     if len(stops) > MAX_STOPS:
-        raise invalid("stop", f"has {len(stops)} strings; at most {MAX_STOPS} are taken.")
+        raise invalid("stop", f"has {len(stops)} strings; at most {MAX_STOPS} are allowed.")
     for stop in stops:
         if len(stop) > MAX_STOP_CHARACTERS:
-            raise invalid("stop", f"has a string of {len(stop)} characters; {MAX_STOP_CHARACTERS} are taken.")
+            raise invalid("stop", f"has a string of {len(stop)} characters; the limit is {MAX_STOP_CHARACTERS}.")
     return tuple(dict.fromkeys(stops))
 
 
@@ -205,10 +205,10 @@ def _stop(value: object) -> tuple[str, ...]:
 
 
 def _max_tokens(fields: Fields, longest: int | None, usual: int | None) -> int | None:
-    """``max_tokens`` and its newer name."""
+    """Reconcile ``max_tokens`` with ``max_completion_tokens`` (``longest``). ``usual`` is the default."""
     older = fields.take("max_tokens", int)
     if None not in (longest, older) and longest != older:
-        raise invalid("max_tokens", f"is {older} and `max_completion_tokens` is {longest}; leave one of them out.")
+        raise invalid("max_tokens", f"is {older} and `max_completion_tokens` is {longest}; omit one of them.")
     value, name = (older, "max_tokens") if longest is None else (longest, "max_completion_tokens")
     if value == NO_BOUND:
         return None
@@ -234,13 +234,13 @@ def _sampling(fields: Fields) -> SamplingParameters:
 
 
 def _count(fields: Fields) -> int:
-    """Answers. None is computed to be thrown away."""
+    """Return ``n``, the number of choices. ``best_of`` must equal it, since no choice is discarded."""
     count = fields.take("n", int)
     count = 1 if count is None else count
     if not 1 <= count <= MOST:
         raise invalid("n", f"must be 1 to {MOST}.")
     if fields.take("best_of", int) not in (None, count):
-        raise invalid("best_of", "has to be what `n` is: all answers are given.", "unsupported_value")
+        raise invalid("best_of", "must equal `n`: all choices are returned.", "unsupported_value")
     return count
 
 
@@ -254,7 +254,7 @@ def _seed(fields: Fields) -> int | None:
 def _salt(fields: Fields) -> str | None:
     salt = fields.take("cache_salt", str)
     if salt is not None and not 0 < len(salt) <= MAX_SALT_CHARACTERS:
-        raise invalid("cache_salt", f"has {len(salt)} characters; 1 to {MAX_SALT_CHARACTERS} are taken.")
+        raise invalid("cache_salt", f"has {len(salt)} characters; 1 to {MAX_SALT_CHARACTERS} are allowed.")
     return salt
 
 

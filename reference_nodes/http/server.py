@@ -1,7 +1,7 @@
-"""Sockets for the web application. Nobody who is slow holds up anybody else.
+"""The HTTP server: listeners, connection limits and timeouts. A slow client never delays another.
 
-Connections are served here on h11, not by a ready ASGI server: hypercorn, which runs under Trio, waits for ever for a
-client that takes nothing, and shields that wait from being cancelled.
+Connections are served directly on h11 rather than by an existing ASGI server. Hypercorn, which runs under Trio, waits
+forever for a client that stops reading, and shields that wait from cancellation.
 """
 
 from __future__ import annotations
@@ -30,22 +30,22 @@ from reference_nodes.text._callers import OWNER, Caller, current_caller
 log = logging.getLogger("dsdp.http")
 
 MAX_CONNECTIONS = 512
-"""Connections with an authorized request in progress."""
+"""Maximum connections with an authorized request in progress."""
 OWNER_CONNECTIONS = 16
-"""Further ones, for the owner alone."""
+"""Additional connections reserved for requests with the admin key."""
 SPARE_CONNECTIONS = 48
-"""Further ones that authorized requests cannot take, so that health probes and new requests are always read."""
+"""Additional connections that authorized requests cannot use, so health probes and new requests are always read."""
 SEND_SECONDS = 30.0
-"""Within which a client has to take the next piece of what it is sent."""
+"""Seconds within which a client must read each chunk that it is sent."""
 PIECE = 1 << 14
-"""Bytes that are sent at once."""
+"""Bytes per sent chunk."""
 IDLE_SECONDS = 75.0
-"""After which a connection without a whole request is closed."""
+"""Seconds after which a connection without a complete request is closed."""
 FULL = b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
 
 
 class Patient:
-    """A stream whose other end must go on taking what it is sent."""
+    """A stream wrapper with a send timeout: sending fails if the client stops reading."""
 
     def __init__(self, stream: trio.abc.HalfCloseableStream) -> None:
         self._stream = stream
@@ -56,7 +56,7 @@ class Patient:
             with trio.move_on_after(SEND_SECONDS) as scope:
                 await self._stream.send_all(rest[:PIECE])
             if scope.cancelled_caught:
-                raise trio.BrokenResourceError(f"the client took nothing for {SEND_SECONDS:g} s")
+                raise trio.BrokenResourceError(f"the client read nothing for {SEND_SECONDS:g} s")
             rest = rest[PIECE:]
 
     async def receive_some(self, most: int) -> bytes | bytearray:
@@ -70,15 +70,15 @@ class Patient:
 
 
 async def open_listeners(host: str, port: int) -> list[trio.SocketListener]:
-    """Raises :class:`ConfigError` where one cannot listen there."""
+    """Listen on a host and port. Raises :class:`ConfigError` on failure."""
     try:
         listeners = await trio.open_tcp_listeners(port, host=host)
-    except (OSError, UnicodeError) as error:  # the second: a name that cannot exist
+    except (OSError, UnicodeError) as error:  # UnicodeError: an invalid host name
         raise ConfigError(
             f"cannot serve HTTP at {host} port {port}: {getattr(error, 'strerror', '') or error}.",
-            "Name another address with --http [HOST:]PORT; port 0 takes any free one.",
+            "Choose another address with --http [HOST:]PORT; port 0 picks any free port.",
         ) from error
-    # A name may have several addresses. With any free port, each would get one of its own.
+    # A name may have several addresses. With port 0, each would get a different port.
     for extra in listeners[1:] if port == 0 else ():
         await extra.aclose()
     return listeners[:1] if port == 0 else listeners
@@ -97,11 +97,11 @@ class _Slot:
     source: str
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     used: bool = False
-    """it has carried a request"""
+    """Whether the connection has carried a request."""
 
 
 class Connections:
-    """Serves each connection that it is called with, and closes it. ``begun``: what was read of it already.
+    """Connection handler: call it with a stream and any bytes already read (``begun``) to serve and close it.
 
     When the port is full, a new connection evicts an idle or anonymous one. Authorized requests are never evicted.
     """
@@ -109,7 +109,7 @@ class Connections:
     def __init__(self, app: ASGIApp, identify: Identify = _by_address) -> None:
         self._app, self._identify = app, identify
         self._evictable: dict[_Slot, None] = {}
-        """oldest first"""
+        """Idle and anonymous connections, oldest first."""
         self._requests = Counter[Caller]()
 
     async def __call__(self, stream: trio.SocketStream, begun: bytes = b"") -> None:
@@ -123,7 +123,7 @@ class Connections:
                 with trio.move_on_after(1.0), suppress(trio.BrokenResourceError, trio.ClosedResourceError):
                     await stream.send_all(FULL)
         except Exception:
-            log.exception("a connection ended by a bug")
+            log.exception("internal error while serving a connection")
         finally:
             self._evictable.pop(slot, None)
             await trio.aclose_forcefully(stream)
@@ -159,6 +159,6 @@ class Connections:
 
 
 async def serve_app(app: ASGIApp, listeners: list[trio.SocketListener], identify: Identify = _by_address) -> None:
-    """Serve until cancelled; then all connections end at once."""
+    """Serve until cancelled, then close all connections immediately."""
     async with trio.open_nursery() as nursery:
         await accept_all(listeners, Connections(app, identify), nursery)

@@ -1,4 +1,4 @@
-"""What the routes work with."""
+"""State shared by all HTTP routes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from reference_nodes.text.catalogue import Catalogue
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    """One node's HTTP side."""
+    """The node, options, access policy, model catalog and metrics of one HTTP server."""
 
     node: Node
     options: HttpOptions
@@ -22,4 +22,4 @@ class Service:
     catalogue: Catalogue
     metrics: Metrics
     started: int = field(default_factory=lambda: int(time.time()))
-    """seconds since 1970"""
+    """Unix time at which the server started."""

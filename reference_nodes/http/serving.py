@@ -1,4 +1,4 @@
-"""Puts the parts together: a node, its catalogue, the application, the sockets."""
+"""Assemble and run the HTTP server: model catalog, ASGI application, guests and listeners."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from reference_nodes.text.catalogue import Catalogue
 
 
 async def serve(node: Node, options: HttpOptions, ready: Callable[[str], None]) -> None:
-    """See :func:`reference_nodes.http.serve_http`. ``ready`` gets ``http://HOST:PORT``."""
+    """Implement :func:`reference_nodes.http.serve_http`. Calls ``ready`` with ``http://HOST:PORT``."""
     if Role.CLIENT not in node.host.machine.roles:
         raise ConfigError("a node that serves HTTP needs the client role.", "Add Role.CLIENT to its roles.")
     catalogue = Catalogue(node)
@@ -65,10 +65,10 @@ def _identify(access: Access, scope: Scope, source: str) -> Caller | None:
 
 
 async def _follow_address(node: Node, host: str, port: int) -> None:
-    """A machine that gets another address makes its links anew, and others are to hear where its API is then."""
+    """Update the published API URL whenever links change, since the machine may have a new address."""
     while True:
         await node.peers.wait_for_change()
-        with suppress(InterfaceError):  # It has no address at all just now.
+        with suppress(InterfaceError):  # The machine currently has no address.
             node.api = f"{_address(host, port)}/v1"
 
 

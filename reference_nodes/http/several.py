@@ -1,6 +1,6 @@
-"""Several answers to one request: sessions with seeds of their own, which reach the client as one answer with choices.
+"""Support ``n`` > 1: run one session per choice, each with its own seed, and merge them into one response.
 
-They read the prompt once, as what one has computed of it serves the others (clause V-20).
+The prompt is prefilled only once, because the sessions share its KV cache (clause V-20).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ DATA = b"data: {"
 
 
 class Strand(Sender):
-    """One of several answers, which takes it for a response of its own."""
+    """The sender for one choice. Its writer sees a separate response; the output goes into the shared one."""
 
     def __init__(self, together: Together, number: int) -> None:
         super().__init__(together.sender)
@@ -47,7 +47,7 @@ class Strand(Sender):
         await self.more(*parts)
 
     def _numbered(self, part: bytes) -> bytes:
-        """An event with the number of the answer; empty for what comes once, behind all of them."""
+        """Return an event with this choice's index, or empty bytes for an event that is sent once, after all."""
         if not part.startswith(DATA):
             return b"" if part == DONE else part
         document = json.loads(part[len(DATA) - 1 :])
@@ -59,26 +59,26 @@ class Strand(Sender):
 
 
 class Together:
-    """What the answers to one request have in common."""
+    """State shared by all choices of one request."""
 
     def __init__(self, sender: Sender) -> None:
         self.sender, self.turn = sender, trio.Lock()
         self.documents: dict[int, dict[str, Any]] = {}
         self.last: dict[str, Any] | None = None
-        """the chunk with the usage, of a stream that has one"""
+        """The usage chunk, if the stream has one."""
         self._usage: Counter[str] = Counter()
         self._details: Counter[str] = Counter()
         self._cached: list[int] = []
         self._id = ""
 
     def one_of_all(self, document: dict[str, Any], number: int) -> dict[str, Any]:
-        """With the id of the first and a number of its own."""
+        """Return a choice's document with the shared response id and the choice index ``number``."""
         self._id = self._id or document["id"]
         (choice,) = document["choices"]
         return {**document, "id": self._id, "choices": [{**choice, "index": number}]}
 
     def count(self, usage: Mapping[str, Any]) -> None:
-        """The prompt counts once, and as cached only as far as none of the answers had to read it."""
+        """Add one choice's usage. The prompt counts once, and as cached only where no choice had to prefill it."""
         self._cached.append(usage.get("prompt_tokens_details", {}).get("cached_tokens", 0))
         self._usage.update({"completion_tokens": usage["completion_tokens"]})
         self._usage["prompt_tokens"] = usage["prompt_tokens"]
@@ -91,7 +91,7 @@ class Together:
         return {**self._usage, "total_tokens": total, **cached, "completion_tokens_details": dict(self._details)}
 
     async def finish(self) -> None:
-        """Send what comes once."""
+        """Send the merged response, or the end of the stream."""
         if self.sender.begun:
             usage = [] if self.last is None else [event({**self.last, "id": self._id, "usage": self.usage})]
             await self.sender.end(*usage, DONE)
@@ -106,7 +106,7 @@ class Together:
 async def answer_several(
     answer: Callable[[Request, Sender], Awaitable[None]], request: Request, sender: Sender
 ) -> None:
-    """Have ``answer`` called for each of them at once. The first fault of one ends all, and is raised."""
+    """Call ``answer`` concurrently for each choice. The first error cancels all of them and is raised."""
     together, faults = Together(sender), list[Exception]()
 
     async def one(number: int) -> None:

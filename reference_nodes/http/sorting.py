@@ -1,4 +1,4 @@
-"""Text of an unknown model, sorted into thoughts, words and calls. Answers are read by ``text.parsing``. No I/O."""
+"""Split an unknown model's output into reasoning, text and tool calls. Responses use ``text.parsing``. No I/O."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from reference_nodes.text.thoughts import ThoughtReader
 
 @dataclass(frozen=True, slots=True)
 class Sorter:
-    """Text in, in pieces; each reader may be missing."""
+    """Incremental splitter that chains an optional reasoning parser and an optional tool call parser."""
 
     thoughts: ThoughtReader | None
     words: CallReader | None
 
     @property
     def calls(self) -> Sequence[Call]:
-        """As far as they have come."""
+        """The tool calls parsed so far."""
         return self.words.calls if self.words else ()
 
     def push(self, text: str) -> tuple[str, str]:
-        """(what is certain to be a thought, what is certain to be text)."""
+        """Consume a chunk and return the (reasoning, text) that can be classified so far."""
         return self._sort(*(self.thoughts.push(text) if self.thoughts else ("", text)), last=False)
 
     def finish(self) -> tuple[str, str]:
-        """What was held back, at the end of the answer."""
+        """Return the (reasoning, text) that was held back, at the end of the response."""
         return self._sort(*(self.thoughts.finish() if self.thoughts else ("", "")), last=True)
 
     def _sort(self, thought: str, text: str, last: bool) -> tuple[str, str]:

@@ -1,4 +1,4 @@
-"""The page's files, as they lie in ``page/``."""
+"""Serve the web UI's static files from ``page/``."""
 
 from __future__ import annotations
 
@@ -27,21 +27,21 @@ HEADERS = {
 
 @cache
 def page_files() -> dict[str, bytes]:
-    """By name, as they were when somebody first asked."""
+    """Return the files' contents by name, cached from the first call."""
     found = (resources.files(__package__) / "page").iterdir()
     return {item.name: item.read_bytes() for item in found if item.name.rpartition(".")[2] in KINDS}
 
 
 @cache
 def page_version() -> str:
-    """Another one for other files: a page that is open may be older than its server."""
+    """Return a digest of the files, by which an open web UI detects that its server was upgraded."""
     return hashlib.sha256(b"".join(name.encode() + data for name, data in sorted(page_files().items()))).hexdigest()[
         :16
     ]
 
 
 def page_routes() -> list[Route]:
-    """``/`` and what it loads. The files hold nothing secret: whoever can connect may read them."""
+    """Return the routes for ``/`` and its assets. They need no key, since the files contain nothing secret."""
     files = page_files()
 
     def route(path: str, name: str) -> Route:

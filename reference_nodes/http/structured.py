@@ -1,4 +1,4 @@
-"""What an answer has to look like, in the spellings of OpenAI, vLLM, llama.cpp, SGLang and TGI. No I/O."""
+"""Parse structured output constraints under their OpenAI, vLLM, llama.cpp, SGLang and TGI field names. No I/O."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from reference_nodes.text.shapes import Shape, choice_shape, json_shape, regex_s
 FORMATS = ("text", "json_object", "json_schema", "regex", "grammar")
 TEXTS = {"regex": "regex", "guided_regex": "regex", "grammar": "grammar", "grammar_string": "grammar",
          "ebnf": "grammar", "guided_grammar": "grammar"}  # fmt: skip
-"""Fields with a text, and what it is written in."""
+"""Fields that hold a constraint as text, and its syntax."""
 SHAPES = ("response_format", "structured_outputs", "json_schema", "guided_json", "guided_choice", *TEXTS)
 STYLE = ("disable_any_whitespace", "disable_additional_properties", "whitespace_pattern", "disable_fallback")
-"""How vLLM is to write JSON."""
+"""vLLM's JSON formatting options, which are accepted and ignored."""
 
 
 def read_shape(fields: Fields) -> Shape | None:
-    """Take all such fields, of which one may ask for something. Raises :class:`ApiError`."""
+    """Consume all structured output fields and return the constraint; at most one may be set. Raises ApiError."""
     found = [_format(fields), _structured(fields)]
     for name in ("json_schema", "guided_json"):
         found.append(_schema(fields.raw(name), fields.name(name)))
@@ -29,7 +29,7 @@ def read_shape(fields: Fields) -> Shape | None:
     found += [_text(fields.raw(name), name, kind) for name, kind in TEXTS.items()]
     asked = [shape for shape in found if shape is not None]
     if len(asked) > 1:
-        raise invalid(asked[1].param, f"and `{asked[0].param}` both say what the answer looks like; leave one out.")
+        raise invalid(asked[1].param, f"and `{asked[0].param}` both constrain the output; omit one of them.")
     return asked[0] if asked else None
 
 
@@ -53,7 +53,7 @@ def _format(fields: Fields) -> Shape | None:
 
 
 def _structured(fields: Fields) -> Shape | None:
-    """vLLM's ``structured_outputs``."""
+    """Parse vLLM's ``structured_outputs`` field."""
     if not fields.has("structured_outputs"):
         return None
     form = Fields(fields.raw("structured_outputs"), "structured_outputs")
@@ -68,17 +68,17 @@ def _structured(fields: Fields) -> Shape | None:
     form.end()
     asked = [shape for shape in found if shape is not None]
     if len(asked) > 1:
-        raise invalid("structured_outputs", "may ask for one thing only.")
+        raise invalid("structured_outputs", "may contain only one constraint.")
     return asked[0] if asked else None
 
 
 def _schema(value: object, name: str) -> Shape | None:
-    """A schema, also as text."""
+    """Parse a JSON schema, given as a value or as JSON text."""
     if isinstance(value, str):
         try:
             value = json.loads(value) if value else None
         except (ValueError, RecursionError) as error:
-            raise invalid(name, f"is no JSON: {error}.") from error
+            raise invalid(name, f"is not valid JSON: {error}.") from error
     return None if value is None else json_shape(value if isinstance(value, bool) else checked(value, dict, name), name)
 
 
@@ -92,8 +92,8 @@ def _text(value: object, name: str, kind: str) -> Shape | None:
     if not text:
         return None
     if len(text) > MAX_GRAMMAR:
-        raise invalid(name, f"has {len(text)} characters; at most {MAX_GRAMMAR} are taken.")
+        raise invalid(name, f"has {len(text)} characters; at most {MAX_GRAMMAR} are allowed.")
     try:
         return regex_shape(text, name) if kind == "regex" else Shape(GrammarKind.LARK, as_lark(text), name)
     except GbnfError as error:
-        raise invalid(name, f"is not taken as GBNF: {error}.") from error
+        raise invalid(name, f"cannot be parsed as GBNF: {error}.") from error

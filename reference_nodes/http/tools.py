@@ -1,4 +1,4 @@
-"""Functions that a model may ask its client to call: their definitions in a request, the calls in an answer. No I/O."""
+"""Tool calling: parse tool definitions and earlier calls in a request, and tool calls in a response. No I/O."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from reference_nodes.text.thoughts import thought_and_text
 
 NAME = TOOL_NAME
 DEEP = 64
-"""Levels of a call's arguments; templates show deeper ones as text."""
+"""Maximum nesting depth of a call's arguments. Deeper arguments are passed to templates as text."""
 
 
 # ---------------------------------------------------------------- in a request
 
 
 def read_tools(fields: Fields) -> tuple[tuple[Tool, ...], Wanted]:
-    """``tools`` as chat templates take them, and what ``tool_choice`` says. Raises :class:`ApiError`."""
+    """Return ``tools`` in chat template format, and the parsed ``tool_choice``. Raises :class:`ApiError`."""
     given, strict, eager = fields.take("tools", list) or [], set[str](), set[str]()
     read = (_tool(Fields(item, f"tools[{number}]"), strict, eager) for number, item in enumerate(given))
     tools, choice = tuple(tool for tool in read if tool), fields.raw("tool_choice")
@@ -37,29 +37,29 @@ def read_tools(fields: Fields) -> tuple[tuple[Tool, ...], Wanted]:
     names = [tool["function"]["name"] for tool in tools]
     if not names or only not in (None, *names):
         what = "a call" if only is None else f"a call of {only!r}"
-        raise invalid("tool_choice", f"demands {what}; `tools` has {', '.join(map(repr, names)) or 'none'}.")
+        raise invalid("tool_choice", f"requires {what}; `tools` has {', '.join(map(repr, names)) or 'none'}.")
     return tools, Wanted(True, only, frozenset(strict))
 
 
 def _named(choice: object) -> str:
-    """The function that has to be called."""
+    """Return the name of the function that ``tool_choice`` requires."""
     fields = Fields(choice, "tool_choice") if isinstance(choice, Mapping) else None
     if fields is None or fields.raw("type") not in (None, "function"):
         raise invalid("tool_choice", "can be 'auto', 'none', 'required' or a function.", "unsupported_value")
-    # Some programs leave out the object in between, as newer endpoints do.
+    # Some clients omit the nested `function` object, as in the Responses API.
     function = Fields(fields.need("function", dict), "tool_choice.function") if fields.has("function") else fields
     return function.need("name", str)
 
 
 def _tool(fields: Fields, strict: set[str], eager: set[str]) -> Tool | None:
-    """None: one of an unknown kind, which the model then does not call. Adds its name to the sets that apply."""
+    """Parse one tool and add its name to the sets that apply. Returns None for a tool that is not a function."""
     if (fields.take("type", str) or "function") != "function":
         return None
-    # Some programs leave out the object in between, as newer endpoints do.
+    # Some clients omit the nested `function` object, as in the Responses API.
     function = Fields(fields.need("function", dict), fields.name("function")) if fields.has("function") else fields
     name = function.need("name", str)
     if not NAME.fullmatch(name):
-        raise invalid(function.name("name"), f"is {name!r}; 1 to 128 letters, digits and _ . : / - are taken.")
+        raise invalid(function.name("name"), f"is {name!r}; use 1 to 128 letters, digits and _ . : / - only.")
     if function.take("strict", bool):
         strict.add(name)
     if function.take("eager_input_streaming", bool):
@@ -73,7 +73,7 @@ def _tool(fields: Fields, strict: set[str], eager: set[str]) -> Tool | None:
 
 
 def read_calls(value: object, where: str) -> list[dict[str, Any]]:
-    """``tool_calls`` of an earlier answer, broken ones too. Raises :class:`ApiError` where there are no objects."""
+    """Parse an earlier response's ``tool_calls``, even malformed ones. Raises :class:`ApiError` for non-objects."""
     if value is None:
         return []
     if not isinstance(value, list):
@@ -82,7 +82,7 @@ def read_calls(value: object, where: str) -> list[dict[str, Any]]:
 
 
 def read_call(value: object, where: str) -> dict[str, Any]:
-    """Templates want arguments as an object; what is none stays as it was written."""
+    """Parse one earlier call. Arguments are decoded for the template if they are valid JSON, else kept as text."""
     fields = Fields(value, where)
     function = fields.raw("function") or fields.raw("custom")
     if not isinstance(function, Mapping):
@@ -104,43 +104,43 @@ def _arguments(text: str) -> object:
     return text if deeper_than(found, DEEP) else found
 
 
-# ---------------------------------------------------------------- in an answer
+# ---------------------------------------------------------------- in a response
 
 
 class CallReader:
-    """Text of an unknown model in; out comes what is no call. Calls are in :attr:`calls`.
+    """Incrementally extracts tool calls from an unknown model's output into :attr:`calls`, and returns the rest.
 
-    :param one: the client takes no more than the first.
+    :param one: accept only the first call.
     """
 
     def __init__(self, tools: Sequence[Tool], one: bool = False) -> None:
-        # In some families calls and thoughts are messages of one form, and cannot be read apart.
+        # Some model families use one message format for both calls and reasoning, so they are parsed together.
         self._reader = Reader([form for form in THOUGHTS if form != THINK], False, CALLS, tools, one=one)
         self._calls = Calls()
 
     @property
     def calls(self) -> list[Call]:
-        """As far as they have come."""
+        """The tool calls parsed so far."""
         return self._calls.all()
 
     def sort(self, text: str, last: bool = False) -> tuple[str, str]:
-        """(what is certain to be a thought, what is certain to be text). ``last``: no more comes."""
+        """Consume a chunk and return the (reasoning, text) classified so far. ``last`` marks the final chunk."""
         spans = [*self._reader.push(text), *(self._reader.finish() if last else ())]
         for span in spans:
             self._calls.add(span.kind, span.text)
         return thought_and_text(spans)
 
     def push(self, text: str) -> str:
-        """The text that is certain to be no call; may be empty."""
+        """Consume a chunk and return the text that is certainly not part of a call; may be empty."""
         return "".join(self.sort(text))
 
     def finish(self) -> str:
-        """What was held back and is no call, at the end of the answer."""
+        """Return the held-back text that is not part of a call, at the end of the response."""
         return "".join(self.sort("", last=True))
 
 
 def calls_in(text: str, names: set[str]) -> list[Call]:
-    """The calls that a text consists of; none if it holds anything else, or a tool that there is not."""
+    """Parse a text that consists only of JSON tool calls. Returns [] for any other text or an unknown tool."""
     try:
         found = json.loads(text)
         return [_wanted(item, names) for item in (found if isinstance(found, list) else [found])]
@@ -149,21 +149,21 @@ def calls_in(text: str, names: set[str]) -> list[Call]:
 
 
 def _wanted(item: object, names: set[str]) -> Call:
-    """Raises ValueError for what is no call."""
+    """Convert a JSON object to a call. Raises ValueError if it does not call a known tool."""
     if not isinstance(item, dict) or not isinstance(name := item.get("name"), str) or name not in names:
-        raise ValueError("no call of a tool that there is")
+        raise ValueError("not a call of a known tool")
     arguments = item.get("arguments", item.get("parameters", {}))
     return Call(name, arguments if isinstance(arguments, str) else json.dumps(arguments))
 
 
 def arguments_of(call: Call) -> dict[str, Any]:
-    """A call's arguments as an object, for APIs that know no others: a model may write anything."""
+    """Return a call's arguments as an object, for APIs that require one. Any other value is wrapped."""
     found = _arguments(call.arguments)
     return found if isinstance(found, dict) else {"arguments": found}
 
 
 def verbatim(call: Call) -> Verbatim | dict[str, Any]:
-    """As :func:`arguments_of`, but an object stays as the model wrote it: ``1e999`` is no number to Python."""
+    """Like :func:`arguments_of`, but keep an object's original JSON: Python would turn ``1e999`` into infinity."""
     try:
         is_object = isinstance(json.loads(call.arguments, parse_constant=int), dict)
     except (ValueError, RecursionError):

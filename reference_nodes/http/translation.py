@@ -1,6 +1,6 @@
-"""Bodies of other APIs as chat completions that ask for the same: what reads those then serves all. No I/O.
+"""Translate other APIs' request bodies into chat completion requests, so that one parser serves all. No I/O.
 
-Whatever has the same name in both goes on as it is, so this cluster's own fields can be used everywhere.
+Fields with the same name in both APIs pass through unchanged, so DSDP's extension fields work in every API.
 """
 
 from __future__ import annotations
@@ -17,53 +17,53 @@ from reference_nodes.http.requests import Request, read_chat, read_completion
 
 FUNCTION = ("name", "description", "parameters", "strict", "eager_input_streaming")
 PLACE = re.compile(r"[.\[]|$")
-"""Where the name of a field ends, or that of one which holds it."""
+"""Matches the end of each component of a field path."""
 
 
 class Translation:
-    """A chat completion in the making, and what the client calls its fields."""
+    """A chat completion request under construction, with the client's original field names for error messages."""
 
     def __init__(self, body: object) -> None:
-        """Raises :class:`ApiError` for what is no object."""
+        """Raises :class:`ApiError` if ``body`` is not an object."""
         self.fields = Fields(body)
-        """of the client's body; those that nobody takes go on as they are"""
+        """The client's body. Fields that are not consumed pass through unchanged."""
         self.messages: list[dict[str, Any]] = []
         self.tools: list[object] = []
         self.ignored: list[str] = []
-        """what was left out, in the client's words"""
+        """The ignored fields, by the client's names."""
         self.plain = False
-        """it is no chat, but a completion of plain text"""
+        """Whether this is a text completion rather than a chat."""
         self._chat: dict[str, Any] = {}
         self._names: dict[str, str] = {}
 
     def put(self, name: str, value: object, own: str) -> None:
-        """Set a field of the chat, for the client's ``own`` one."""
+        """Set the chat field ``name``, which corresponds to the client's field ``own``."""
         self.call(name, own)
         if value is not None:
             self._chat[name] = value
 
     def move(self, own: str, name: str) -> None:
-        """Take the client's field ``own`` as the chat's ``name``."""
+        """Consume the client's field ``own`` and set it as the chat field ``name``."""
         self.put(name, self.fields.raw(own), own)
 
     def drop(self, *names: str) -> None:
-        """Take fields that change no answer."""
+        """Consume and discard fields that cannot affect the output."""
         for name in names:
             self.fields.raw(name)
 
     def call(self, name: str, own: str) -> None:
-        """What a field of the chat, and all in it, is to the client."""
+        """Record that the client knows the chat field ``name``, including its subfields, as ``own``."""
         self._names[name] = own
 
     def say(self, message: dict[str, Any], own: str) -> None:
-        """One more message."""
+        """Append a message that came from the client's field ``own``."""
         self.call(f"messages[{len(self.messages)}]", own)
         self.messages.append(message)
 
     def speak(
         self, role: str, parts: Mapping[str, object], calls: Iterable[object], own: str, thought: str = ""
     ) -> None:
-        """Somebody's words, by the places where the client wrote them, the calls after them and the thought before.
+        """Append content ``parts`` (keyed by the client's field paths), tool calls and reasoning for ``role``.
 
         These APIs send one turn as several items, so adjacent items of one role form one message.
         """
@@ -79,8 +79,9 @@ class Translation:
             message["reasoning_content"] = thought
 
     def give(self, call: object, content: object, own: str) -> None:
-        """What a tool gave, to the call of that id. Of parts that are no text, such as pictures, only their kind is
-        left, and they count as ignored: the agent goes on.
+        """Append the result of the tool call with id ``call``.
+
+        Non-text parts, such as images, are replaced by their type and reported as ignored, so the agent can continue.
         """
         if isinstance(content, list):
             content = list(content)
@@ -91,17 +92,17 @@ class Translation:
         self.say({"role": "tool", "tool_call_id": call, "content": content}, own)
 
     def offer(self, function: Mapping[str, Any], own: str) -> None:
-        """One more tool: a function with the fields of :data:`FUNCTION`, and perhaps others."""
+        """Append a function tool. Only the fields in :data:`FUNCTION` are kept."""
         self.call(f"tools[{len(self.tools)}].function", own)
         self.call(f"tools[{len(self.tools)}]", own)
         known = {name: function[name] for name in FUNCTION if name in function}
         self.tools.append({"type": "function", "function": known})
 
     def request(self) -> Request:
-        """What is asked for. Raises :class:`ApiError`."""
+        """Parse and return the translated request. Raises :class:`ApiError`."""
         for name, value in self.fields.left.items():
             if name in self._chat or name == "messages":
-                raise invalid(name, "does not belong to this address.", "unsupported_parameter")
+                raise invalid(name, "is not valid for this endpoint.", "unsupported_parameter")
             self._chat[name] = value
         if not self.plain:
             self._chat["messages"] = self.messages
@@ -114,7 +115,7 @@ class Translation:
         return replace(request, ignored=(*request.ignored, *self.ignored))
 
     def named(self, error: ApiError) -> ApiError:
-        """The error in the client's words."""
+        """Return the error with field names translated back to the client's."""
         text = re.sub("`([^`]+)`", lambda found: f"`{self._own(found[1])}`", error.text)
         param = None if error.param is None else self._own(error.param)
         return ApiError(error.status, text, param=param, code=error.code, retry=error.retry)
@@ -126,7 +127,7 @@ class Translation:
 
 
 def parts_of(content: object, where: str) -> dict[str, object]:
-    """The parts of a message's text, by their places. Raises :class:`ApiError`."""
+    """Return a message's content parts, keyed by field path. Raises :class:`ApiError`."""
     if content is None:
         raise invalid(where, "is missing.", "missing_required_parameter")
     if isinstance(content, list):

@@ -1,4 +1,4 @@
-"""What the page shows of a cluster, made of a leader's status document. No I/O."""
+"""Summarize a leader's status document for the web UI's cluster sidebar. No I/O."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from reference_nodes.paths import DEFAULT_NAME
 
 
 def cluster_view(status: Mapping[str, Any], here: str) -> dict[str, Any]:
-    """Nodes with their part in the text, and how fast it comes.
+    """Return the cluster's nodes, each one's share of the generated tokens, and the generation speed.
 
-    :param status: of a leader (:func:`reference_nodes.status.status_document`), with any content.
-    :param here: short id of the node that serves the page.
+    :param status: a leader's status (:func:`reference_nodes.status.status_document`). Any content is tolerated.
+    :param here: short id of the node that serves the web UI.
     """
     document = StatusView(status)
     leader, totals = document["leader"], document["leader"]["totals"]
@@ -31,7 +31,7 @@ def cluster_view(status: Mapping[str, Any], here: str) -> dict[str, Any]:
         said = _count(part["accepted"]) + (tokens - accepted if targets == [node] else 0)
         node |= {
             "here": node["node"] == here,
-            # The leader does not count which of several verifiers wrote what nobody had drafted.
+            # With several verifiers, the leader does not count which one generated the undrafted tokens.
             "share": round(said / tokens, 3) if tokens and (len(targets) < 2 or node not in targets) else None,
             "acceptance": round(_count(part["accepted"]) / drafted, 3) if drafted else None,
             "wrong": wrong.get(node["node"], 0),
@@ -68,6 +68,6 @@ def _node(entry: StatusView) -> dict[str, Any]:
 
 
 def _name(entry: StatusView) -> str:
-    """What people call a node: as they named it, else as its machine is called; empty where nobody says."""
+    """Return a node's display name: the configured name, else its host name, else an empty string."""
     name = entry["machine_name"].text or entry["name"].text
     return entry["machine"].text or name if name in ("", DEFAULT_NAME) else name

@@ -1,7 +1,7 @@
-"""Markdown is read in processes of its own, under a cap on time and memory.
+"""Run Markdown parsing in worker processes with time and memory limits.
 
-Nobody can vouch for the regular expressions of 600 lexers, and Python's ``re`` holds the interpreter lock: in a thread,
-one slow match would stop the whole node.
+Any of the 600 lexers may have a slow regular expression, and Python's ``re`` holds the GIL: in a thread, one slow match
+would block the whole node.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ log = logging.getLogger("dsdp.http")
 Result = TypeVar("Result")
 WORKER = Path(__file__).with_name("_worker.py")
 LEAST_SECONDS, MOST_SECONDS = 2.0, 8.0
-"""Of the processor, for one reading."""
+"""Minimum and maximum CPU time limit for one parse, in seconds."""
 CHARACTER_SECONDS = 1e-4
-"""What each character adds to the least: five times what tables and formulas take, a hundred times what prose does."""
+"""CPU seconds added to the limit per character: 5 times the cost of tables and formulas, 100 times that of prose."""
 
 
 class Apart:
-    """One process that does one thing at a time. It is started when it is needed, and anew when it has ended."""
+    """A worker process that runs one call at a time. It starts on demand and restarts after it exits."""
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
@@ -39,14 +39,14 @@ class Apart:
         atexit.register(self.close)
 
     async def in_turn(self, work: Callable[..., Result], *arguments: Any) -> Result:
-        """Do ``work``, which uses :meth:`call`, in a thread that is none of Trio's common ones.
+        """Run ``work``, which uses :meth:`call`, in a dedicated thread outside Trio's shared thread limit.
 
-        Who is cancelled while others have their turn begins nothing.
+        If the caller is cancelled while queued, ``work`` does not start.
         """
         return await self._thread.run(work, *arguments)
 
     def call(self, characters: int, function: Callable[..., Result], *arguments: Any) -> Result | None:
-        """Blocks until the process has called a function that reads so many characters. None: it passed a cap."""
+        """Call ``function`` in the worker and block. ``characters`` sets the time limit. None: a limit was exceeded."""
         seconds = min(LEAST_SECONDS + CHARACTER_SECONDS * characters, MOST_SECONDS)
         with self._lock:
             try:
@@ -59,13 +59,13 @@ class Apart:
                 self._process.stdin.flush()
                 return pickle.load(self._process.stdout)
             except (OSError, EOFError, pickle.UnpicklingError) as error:
-                why = f"it ended, or took more than {seconds:.1f} s" if isinstance(error, EOFError) else error
-                log.warning("%d characters are shown as plain text: no answer from their reader (%s)", characters, why)
+                why = f"it exited or took more than {seconds:.1f} s" if isinstance(error, EOFError) else error
+                log.warning("%d characters are shown as plain text: the Markdown worker failed (%s)", characters, why)
                 self.close()
                 return None
 
     def close(self) -> None:
-        """End the process."""
+        """Kill the worker process."""
         process, self._process = self._process, None
         if process is not None:
             with contextlib.suppress(OSError), process:
@@ -73,6 +73,6 @@ class Apart:
 
 
 RUNNING, STORED = Apart(), Apart()
-"""For answers while they are written, and for texts that a page has kept: the second never holds up the first."""
+"""Workers for streaming responses and for stored chats. They are separate so that stored chats never delay a stream."""
 STORED_BY_GUESTS = Apart()
 """One text can take seconds, so the stored chats of guests do not share a process with the owner's."""

@@ -1,4 +1,4 @@
-"""Files that somebody attaches on the page become text here."""
+"""Decode files attached in the web UI into text."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from reference_nodes.http.refusals import ApiError
 from reference_nodes.textfiles import TextError, decode
 
 BINARY = re.compile(r"\A%PDF-|[\x00-\x06\x0e-\x19]")
-"""The other control characters occur in logs of terminals and in files of DOS. A PDF may hold none at all."""
+"""Signs of a binary file. Other control characters occur in terminal logs and DOS files. A PDF may contain none."""
 MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
 NOT_WINDOWS_1252 = re.compile(
     rb"""
@@ -38,7 +38,7 @@ def text_of_file(data: bytes) -> str:
         if data.startswith(MARKS) or (NOT_WINDOWS_1252.search(data) and not BINARY.search(text)):
             raise ApiError(400, str(error), code="unknown_encoding") from error
     if BINARY.search(text):
-        why = "It is no text file. The model reads plain text only: no pictures, PDFs or office documents."
+        why = "It is not a text file. Only plain text is supported, not images, PDFs or office documents."
         raise ApiError(400, why, code="not_text")
     if not text.strip():
         raise ApiError(400, "It is empty.", code="not_text")
@@ -46,7 +46,7 @@ def text_of_file(data: bytes) -> str:
 
 
 async def read_file(http: Http) -> Response:
-    """The body is a file; the answer is ``{"text": ...}``. Nothing is kept."""
+    """Decode the file in the request body and respond with ``{"text": ...}``. Nothing is stored."""
     http.app.state.service.access.check(http.headers)
     try:
         data = await read_body(http)

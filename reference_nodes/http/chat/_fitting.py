@@ -1,4 +1,4 @@
-"""Whether the context holds a chat, and how full it is then."""
+"""Check that a chat fits the model's context, and report how much of the context it uses."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from reference_nodes.text.vocabulary import Vocabulary
 
 
 async def fit(target: Target, request: Request, begun: str, thought: str = "") -> tuple[Request, dict[str, int]]:
-    """What asks for an answer that begins with ``thought`` and ``begun``, and the ``context`` event of that answer.
+    """Return a request that continues from reasoning ``thought`` and text ``begun``, and its ``context`` event.
 
     Raises :class:`RequestError`; its ``param`` is ``truncation`` for a chat that would fit without its oldest turns.
     """
@@ -46,7 +46,7 @@ def _fit(target: Target, request: Request, begun: str, thought: str) -> tuple[Re
 
 
 def _as_said(vocabulary: Vocabulary, prompt: list[int], thought: str, text: str) -> str:
-    """The beginning of an answer with the marks that the model wrote. Without text it ends within the thought."""
+    """Rebuild a partial response with the model's reasoning tags. Without ``text``, the reasoning is left open."""
     if not (thought or text) or (opened := is_thinking(vocabulary, prompt)) is None:
         return text
     form = vocabulary.dialect.thought
@@ -60,12 +60,12 @@ def _as_said(vocabulary: Vocabulary, prompt: list[int], thought: str, text: str)
 def _with_more(target: Target, request: Request, begun: str) -> tuple[list[int], int]:
     vocabulary, most = target.vocabulary, target.max_context
     try:
-        vocabulary.encode(Prompt(begun, raw=True), most)  # which reads no more of a long text than it has to
+        vocabulary.encode(Prompt(begun, raw=True), most)  # stops early if the text is too long
         more = vocabulary.encode_more(begun)
         prompt, left_out = fitted(replace(target, max_context=most - len(more)), request)
     except (TooLong, RequestError) as error:
         if isinstance(error, RequestError) and error.code != TOO_LONG:
             raise
-        why = f"With the answer so far, the prompt fills the {most} tokens that the context of {target.name} holds."
+        why = f"The prompt and the response so far fill the {most}-token context of {target.name}."
         raise RequestError(why, param="begun", code=TOO_LONG) from error
     return prompt + more, left_out

@@ -1,4 +1,4 @@
-"""What a tree (see :mod:`~reference_nodes.http.chat.trees`) weighs, and whether it has all that was written. No I/O."""
+"""Estimate the size of a tree (see :mod:`~reference_nodes.http.chat.trees`) and detect lost text. No I/O."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from collections.abc import Iterator
 from typing import Any
 
 DEEPEST = 100
-"""Elements within each other. Whoever writes or builds a tree does so by recursion."""
+"""Maximum nesting depth of elements, because trees are serialized and rendered recursively."""
 NODE = 8
-"""Bytes of JSON that a node takes besides its text, about."""
+"""Approximate bytes of JSON per node, excluding its text."""
 WRITTEN = ("href", "title", "value", "data-language", "mathcolor", "width", "height")
-"""Attributes that hold something of the source."""
+"""Attributes that contain source text."""
 ENTITY = re.compile(r"&#?\w{1,32};")
-"""Its letters are the name of what is shown."""
+"""An HTML entity. Its letters name a character and are not displayed themselves."""
 
 
 def weight(tree: Any) -> float:
-    """About the bytes of its JSON; infinite where it is nested too deeply."""
+    """Return the approximate size of a tree's JSON in bytes, or infinity if it is nested too deeply."""
     total, level = 0, [tree]
     for _ in range(DEEPEST):
         below: list[Any] = []
@@ -34,23 +34,23 @@ def weight(tree: Any) -> float:
 
 
 def said(tree: Any) -> Iterator[str]:
-    """Its text, and its attributes of :data:`WRITTEN`. Nothing comes twice: that could make up for what is lost."""
+    """Yield a tree's text and its :data:`WRITTEN` attributes, each only once: a duplicate could mask lost text."""
     if isinstance(tree, str):
         yield tree
         return
     for child in tree[1:]:
         if not isinstance(child, dict):
             yield from said(child)
-        elif "alttext" in child:  # all of a formula
+        elif "alttext" in child:  # the whole formula
             yield child["alttext"]
             return
-        elif "data-label" in child:  # the address is written elsewhere
+        elif "data-label" in child:  # the URL is defined elsewhere in the source
             yield child["data-label"]
         else:
             yield from (child[name] for name in WRITTEN if name in child)
 
 
 def lacks(shown: str, written: str) -> bool:
-    """Whether a letter, a digit or a sign beyond ASCII was written more often than it is shown. Markup has none."""
+    """Return whether ``shown`` lacks a letter, digit or non-ASCII symbol of ``written``. Markup uses none of these."""
     missing = Counter(ENTITY.sub("", written).casefold()) - Counter(shown.casefold())
     return any(sign.isalnum() or not (sign.isascii() or sign.isspace()) for sign in missing)

@@ -1,4 +1,4 @@
-"""The Markdown parser: CommonMark with tables and formulas, and with what models write besides. No I/O."""
+"""The Markdown parser: CommonMark with tables, formulas and tolerance for what models commonly write. No I/O."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ from markdown_it.rules_inline import StateInline, emphasis
 from reference_nodes.http.chat.formulas import MOST, with_formulas
 
 NESTING = 32
-"""Blocks within each other; a level of a list is two."""
+"""Maximum nesting depth of blocks; one list level counts as two."""
 MOST_TOKENS = 150_000
-"""Of the parser, for the blocks of one text: it fills up short rows of a table, so a few bytes can make many."""
+"""Maximum block tokens for one text. The parser pads short table rows, so a few bytes can produce many tokens."""
 RULE = re.compile(r"[ \t>]*+[-:| \t]++")
-"""The line below the head of a table."""
+"""The delimiter row below a table header."""
 BAR = re.compile(r"(?<!\\)\|")
 SPAN = re.compile(
     rf"(?<!`)(`++)[^`]++\1|\\\(.{{1,{MOST}}}?\\\)|(?<!\d)\$(?:[^$\s][^$]*+(?<!\s)| [^$]++(?<= ))\$(?!\d)"
 )
-"""Code, or a formula."""
+"""Inline code or an inline formula."""
 HIDDEN = "\0"
-"""Stands for a bar that ends no cell. The parser has replaced this character wherever it was written."""
+"""Placeholder for a ``|`` that does not end a cell. The parser has already replaced any NUL in the input."""
 
 
 class _Reader(MarkdownIt):
-    """Addresses stay as they were written: it is the browser that reads them."""
+    """A parser that leaves URLs unchanged, for the browser to interpret."""
 
     def normalizeLink(self, url: str) -> str:
         return url
@@ -57,14 +57,14 @@ def _show_bars(state: StateCore) -> None:
 
 
 def _count(state: StateBlock, first: int, last: int, silent: bool) -> bool:
-    """A rule that finds nothing. It is asked before each block and each row."""
+    """Enforce the token limit. The parser calls this rule before each block and row; it never matches."""
     if len(state.tokens) > min(MOST_TOKENS, 1000 + 4 * len(state.src)):
         raise OverflowError("too many blocks and cells")
     return False
 
 
 def _stars(state: StateInline, silent: bool) -> bool:
-    """CommonMark wants a space behind ``**注意：**``. Chinese, Japanese and Korean have none there."""
+    """Parse emphasis next to CJK text, which lacks the space that CommonMark requires after ``**注意：**``."""
     begin, known = state.pos, len(state.delimiters)
     if state.src[begin] != "*" or not emphasis.tokenize(state, silent):
         return False

@@ -1,4 +1,4 @@
-"""The process of :mod:`~reference_nodes.http.chat._apart`. Run as a file; it ends with its standard input.
+"""The worker process of :mod:`~reference_nodes.http.chat._apart`. Run as a script; exits when stdin closes.
 
 It reads pickles of ``(seconds, function, arguments)``, and writes a pickle of each result.
 """
@@ -13,16 +13,16 @@ from types import ModuleType
 
 MEMORY_BYTES = 400 << 20
 PATIENCE = 10
-"""Times as long by the clock as by the processor: the only limit on a system that has no timer for the second."""
+"""Wall-clock limit as a multiple of the CPU time limit. It is the only limit on systems without a CPU timer."""
 
 
 def main() -> None:
-    """The process is ended where a function takes more than its seconds of the processor."""
+    """Serve calls from stdin. The process exits if a call exceeds its CPU time limit."""
     sys.path.append(str(Path(__file__).parents[3]))  # for a clone that is not installed
     from dsdpsystem._limits import cap_memory, end_after
 
     cap_memory(MEMORY_BYTES)
-    # The packages above would import a whole node, which takes ten times as long as all that is needed here.
+    # Stub the parent packages: importing them loads the whole node, which takes ten times as long as what is needed.
     packages = ("reference_nodes.http.chat", "reference_nodes.http", "reference_nodes")
     for name, folder in zip(packages, Path(__file__).parents):
         sys.modules[name] = ModuleType(name)

@@ -1,4 +1,4 @@
-"""Answers that go on while nobody reads them: a page that is loaded anew, or a phone that slept, reads on."""
+"""Keep web UI responses generating without a reader, so that a reloaded page or a woken phone can resume them."""
 
 from __future__ import annotations
 
@@ -18,32 +18,32 @@ from reference_nodes.text.request import Request
 log = logging.getLogger("dsdp.http")
 
 UNREAD_SECONDS = 600.0
-"""After which an answer that nobody reads is stopped and forgotten."""
+"""Seconds without a reader after which a response is stopped and discarded."""
 MOST = 64
-"""Answers that are kept; then the one goes that was read the longest time ago."""
+"""Maximum stored responses. Beyond this, the least recently read one is evicted."""
 
 
 class Answers:
-    """Those that the page has asked for lately. They live as long as the node.
+    """The web UI's recent responses. Their tasks run in the node's nursery and outlive the HTTP request.
 
-    :param single: a new one stops the one before.
+    :param single: if true, a new response cancels the previous one.
     """
 
     def __init__(self, node: Node, single: bool = False) -> None:
         self._node, self._single = node, single
         self.begun = 0
-        """how many there have been"""
+        """Total number of responses started."""
         self._kept: dict[str, tuple[Heard, trio.CancelScope]] = {}
 
     def find(self, name: str) -> Heard:
-        """Raises :class:`ApiError`."""
+        """Return the response with this id. Raises :class:`ApiError` if it is no longer stored."""
         if name in self._kept:
             return self._kept[name][0]
-        text = f"This answer is not kept any more: nobody has read it for {UNREAD_SECONDS / 60:g} minutes."
+        text = f"This response has expired: it was not read for {UNREAD_SECONDS / 60:g} minutes."
         raise ApiError(404, text, code="answer_gone")
 
     def stop(self, name: str) -> None:
-        """Have the cluster say no more, and forget it."""
+        """Stop generating a response and discard it."""
         if name in self._kept:
             self._kept.pop(name)[1].cancel()
 
@@ -52,7 +52,7 @@ class Answers:
             self.stop(name)
 
     def begin(self, heard: Heard, work: Callable[[], Awaitable[None]]) -> None:
-        """Have ``work`` done, which lets ``heard`` hear an answer, whoever reads it."""
+        """Start ``work``, which streams a response into ``heard``, in the background."""
         self.begun += 1
         if self._single:
             self.stop_all()
@@ -74,19 +74,19 @@ class Answers:
                     nursery.cancel_scope.cancel()
         finally:
             self._kept.pop(heard.name, None)
-            heard.end(ApiError(503, "This answer was stopped.", code="stopped"))
+            heard.end(ApiError(503, "This response was stopped.", code="stopped"))
 
 
 async def _run(heard: Heard, work: Callable[[], Awaitable[None]]) -> None:
     try:
         heard.end(await fault_of(work))
     except Exception:
-        log.exception("an answer ended by a bug")
-        heard.end(ApiError(500, "This server has a bug; its log says more.", code="internal"))
+        log.exception("internal error while generating a response")
+        heard.end(ApiError(500, "Internal server error. See the server log.", code="internal"))
 
 
 async def going_on(target: Target, request: Request, text: str) -> Request:
-    """What asks for the rest of an answer that begins with ``text``. Raises RequestError."""
+    """Return a request that continues a response beginning with ``text``. Raises RequestError."""
     if not text:
         return request
     return (await fit(target, request, text))[0]

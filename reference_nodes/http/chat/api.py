@@ -1,10 +1,10 @@
-"""The endpoints of the page's chat: streams of server-sent events, one JSON object each.
+"""The web UI's chat endpoints. Responses are streams of server-sent events, one JSON object each.
 
-An answer's events: ``answer``, by which it can be read again; ``context``, with its ``size``, the tokens ``used`` by
-the prompt and the number of messages ``left_out``; more of its ``thought``, or ``pieces`` of text, each with the short
-id of who proposed it (null: the target); with both ``tokens`` and ``accepted`` so far, and with pieces, from a number
-on, the ``units`` that have changed (see :mod:`~reference_nodes.http.chat.growing`); ``waiting``, ``interrupted``,
-``resumed``; ``done``, or ``error``.
+Events: ``answer`` is the id for resuming the stream. ``context`` has the context ``size``, the tokens ``used`` by the
+prompt and the number of messages ``left_out``. ``thought`` is more reasoning. ``pieces`` is more text, each piece with
+its drafter's short id (null: the target). Both carry the running counts ``tokens`` and ``accepted``, and ``pieces``
+also carries the changed ``units`` from a given index on (see :mod:`~reference_nodes.http.chat.growing`). The others are
+``waiting``, ``interrupted``, ``resumed``, and finally ``done`` or ``error``.
 """
 
 from __future__ import annotations
@@ -37,20 +37,20 @@ from reference_nodes.text.catalogue import Target
 from reference_nodes.text.request import Request
 
 MOST_TEXTS = 256
-"""Of one request for Markdown."""
+"""Maximum texts in one Markdown request."""
 MOST_CHARACTERS, MOST_BYTES = 1 << 20, 8 << 20
-"""That are read for one request, and that come of it; the texts behind that are plain."""
+"""Maximum input characters and output bytes of one Markdown request. Further texts are returned as plain text."""
 AT_ONCE = 12
-"""Requests for Markdown that are under way."""
+"""Maximum concurrent Markdown requests."""
 
 
 class PageApi(Api):
-    """One question of the page."""
+    """Adapter for one chat request from the web UI."""
 
     def __init__(self) -> None:
         self.heard = Heard()
         self.begun = self.thought = ""
-        """how the answer begins, and what was thought before: the rest of it is wanted"""
+        """The text and reasoning of a partial response that this request continues."""
 
     def read(self, document: object) -> Request:
         if isinstance(document, dict) and "begun" in document:
@@ -58,7 +58,7 @@ class PageApi(Api):
             self.thought = checked(document.get("thought", ""), str, "thought")
             document = {name: value for name, value in document.items() if name not in ("begun", "thought")}
             if (self.begun or self.thought) and document.get("json_schema"):
-                raise invalid("json_schema", "cannot hold for the rest of an answer: ask for all of it again.")
+                raise invalid("json_schema", "cannot be used to continue a response. Regenerate it instead.")
         return read_chat(document)
 
     async def write(self, answer: Answer, request: Request, sender: Sender) -> None:
@@ -66,7 +66,7 @@ class PageApi(Api):
 
 
 class Chatting(Answering):
-    """Begins an answer, and reads it to the client. The answer goes on when the client hangs up."""
+    """Endpoint that starts a response and streams it. Generation continues if the client disconnects."""
 
     def __init__(self, service: Service, answers: Answers) -> None:
         super().__init__(service, PageApi)
@@ -77,13 +77,13 @@ class Chatting(Answering):
         request, context = await fit(target, request, api.begun, api.thought)
         api.heard.note({"context": context})
         await api.heard.go_on(api.begun)
-        with api.heard.seat():  # else the next question could take its place before its first event is out
+        with api.heard.seat():  # otherwise the next request could evict it before its first event is sent
             self._answers.begin(api.heard, partial(super().answer, api, request, target, sender))
             await tell(api.heard, sender)
 
 
 async def tell(heard: Heard, sender: Sender) -> None:
-    """All that comes of an answer. Raises :class:`ApiError` where it breaks off."""
+    """Stream all events of a response. Raises :class:`ApiError` if generation fails."""
     await sender.begin_events(event({"answer": heard.name}))
     async for item in heard.events(QUIET_SECONDS):
         await sender.more(WAITING if item is None else event(item))
@@ -91,7 +91,7 @@ async def tell(heard: Heard, sender: Sender) -> None:
 
 
 class Reading:
-    """Reads an answer on from its beginning, or stops it."""
+    """Endpoint that replays a stored response from the start and follows it (GET), or stops it (DELETE)."""
 
     def __init__(self, service: Service, answers: Answers) -> None:
         self._service, self._answers = service, answers
@@ -115,7 +115,7 @@ class Reading:
 
 
 async def markdown(http: Http) -> Response:
-    """``{"texts": [...]}``, each as the units of an answer. Raises :class:`ApiError`."""
+    """Render each Markdown text of ``{"texts": [...]}`` as a list of units. Raises :class:`ApiError`."""
     try:
         texts = _texts(await read_body(http))
     except ClientGone:
@@ -147,7 +147,7 @@ def _texts(body: bytes) -> list[str]:
 
 
 class _Typesetting:
-    """Answers few requests for Markdown at a time: each holds its texts and their trees until these are sent."""
+    """Markdown endpoint with a concurrency limit, since each request holds its texts and trees until they are sent."""
 
     def __init__(self, service: Service) -> None:
         self._service = service
@@ -158,20 +158,20 @@ class _Typesetting:
         self._service.access.check(http.headers)
         in_progress = self._of_owner if current_caller.get() == OWNER else self._of_others
         if not in_progress.available_tokens:
-            raise ApiError(503, f"{AT_ONCE} requests for Markdown are under way: ask again.", code="overloaded")
+            raise ApiError(503, f"{AT_ONCE} Markdown requests are in progress. Try again.", code="overloaded")
         async with in_progress:
             response = await markdown(http)
             await response(scope, receive, send)
 
 
 def chat_routes(service: Service) -> list[Route]:
-    """What the page's chat asks for."""
+    """Return the routes of the web UI's chat."""
     answers = Answers(service.node)
     return routes_of(service, answers, Chatting(service, answers))
 
 
 def routes_of(service: Service, answers: Answers, chatting: Chatting) -> list[Route]:
-    """The same for somebody who has answers of his own."""
+    """Return the chat routes for a separate response store, such as a guest's."""
     return [
         Route("/dsdp/chat", chatting, methods=["POST"]),
         Route("/dsdp/chat/{name}", Reading(service, answers), methods=["GET", "DELETE"]),

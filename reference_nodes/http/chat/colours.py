@@ -1,4 +1,4 @@
-"""Code in colours: which of its words are keywords, strings, comments. No I/O."""
+"""Syntax highlighting for code blocks, using Pygments. No I/O."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ KINDS = {
     Number: "number", Literal: "number", Name.Function: "name", Name.Class: "name", Name.Decorator: "name",
     Name.Builtin: "name", Name.Attribute: "name", Generic.Inserted: "string", Generic.Deleted: "comment",
 }  # fmt: skip
-"""What has a colour of its own, and the class that says so; other sorts have that of what they belong to."""
+"""CSS class suffix by Pygments token type. Other types inherit that of their parent type."""
 MOST = 1 << 16
-"""Characters of a block that is coloured: a longer one is data."""
+"""Maximum characters in a highlighted block. A longer block is probably data."""
 LONGEST_LINE = 2000
-"""Some lexers go back and forth in a long line."""
+"""Maximum characters in a highlighted line, because some lexers backtrack heavily in long lines."""
 PIECE = re.compile(r".{1,8000}\Z|.{4000,8000}\n\n(?=\S)|.{4000,8000}\n", re.S)
-"""What a lexer gets at once: many take a time that grows with the square of it."""
+"""Splits code into chunks for the lexer, because many lexers take quadratic time."""
 SPARE_SECONDS = 1.0
-"""With less time left, code has no colours: the first use of a language takes up to half a second."""
+"""Highlighting is skipped with less CPU time left than this: the first use of a language takes up to 0.5 s."""
 
 
 def coloured(code: str, language: str) -> Iterator[Any]:
-    """Trees (see :mod:`~reference_nodes.http.chat.trees`) of a block of code."""
+    """Yield the highlighted trees (see :mod:`~reference_nodes.http.chat.trees`) of a code block."""
     lexer = _lexer(language.lower()) if seconds_left() > SPARE_SECONDS else None
     if lexer is None or len(code) > MOST or max(map(len, code.split("\n"))) > LONGEST_LINE:
         yield code

@@ -1,6 +1,6 @@
 r"""Formulas: LaTeX between ``\( \)``, ``\[ \]``, ``$ $`` or ``$$ $$`` in Markdown, as trees of MathML. No I/O.
 
-Browsers typeset MathML themselves. What cannot be read, or only in part, stays visible as LaTeX.
+Browsers typeset MathML natively. A formula that cannot be converted completely is shown as LaTeX source.
 """
 
 from __future__ import annotations
@@ -19,26 +19,26 @@ from markdown_it.rules_inline import StateInline
 from reference_nodes.http.chat._measure import lacks, said
 
 INLINE, BLOCK = "formula", "formula_block"
-"""Types of their tokens."""
+"""Parser token types for formulas."""
 UNFINISHED = "unfinished"
-"""In the parser's environment: more text will come."""
+"""Parser environment key that is true while the text is still streaming."""
 CLOSERS = {"\\(": "\\)", "\\[": "\\]", "$$": "$$", "$": "$"}
 LARGE = ("\\[", "$$")
-"""What begins a formula that stands by itself."""
+"""Opening delimiters of display formulas."""
 MOST = 1000
-"""Characters of one. Reading takes longer the longer it is, and a macro may grow without end."""
+"""Maximum characters in a formula. Conversion time grows with length, and a macro may expand without bound."""
 MACROS = re.compile(r"\\(?:re)?newcommand|\\\w*def\b|\\let\b|\\DeclareMathOperator")
 MARKUP = re.compile(r"\\begin\s*\{\w*array\}\s*\{[^{}]*\}|\\(?:begin|end)\s*\{[^{}]*\}|\\(?:[a-zA-Z]+|.)")
-"""Letters of LaTeX that are not typeset as they stand."""
+"""LaTeX commands, whose letters are not displayed literally."""
 PERCENT = re.compile(r"(?<!\\)%")
-"""It begins a comment in LaTeX, but models mean the sign."""
+"""An unescaped ``%``. It starts a comment in LaTeX, but models mean a percent sign."""
 MATHEMATICS = re.compile(r"\\[a-zA-Z]|\^|\b[a-zA-Z]_|[a-zA-Z)] ?[=<>] ")
-"""What tells ``$ x^2 $`` from two dollar signs in a sentence."""
+"""Distinguishes ``$ x^2 $`` from two dollar signs in a sentence."""
 CITATION = re.compile(r"\d++(?:[ ,–-]++\d++)*+|[^\W\d_]{3,}+(?: [^\W_]++)*+")
-"""What stands in brackets that were escaped to be read as brackets."""
+"""Content that indicates escaped literal brackets, such as a citation, rather than a formula."""
 ENVIRONMENT = re.compile(r"(\\(?:begin|end)\s*)\{(aligned|align)\}")
 NAMES = {"aligned": "split", "align": "align*"}
-"""Of environments that the library does not know, or would number."""
+"""Replacements for environments that latex2mathml does not know or would number."""
 TAGS = frozenset((
     "math", "menclose", "mfrac", "mi", "mmultiscripts", "mn", "mo", "mover", "mpadded", "mphantom", "mprescripts",
     "mroot", "mrow", "mspace", "msqrt", "mstyle", "msub", "msubsup", "msup", "mtable", "mtd", "mtext", "mtr",
@@ -49,11 +49,11 @@ ATTRIBUTES = frozenset((
     "linethickness", "lspace", "mathcolor", "mathvariant", "maxsize", "minsize", "movablelimits", "notation",
     "rspace", "scriptlevel", "separator", "stretchy", "symmetric", "voffset", "width",
 ))  # fmt: skip
-"""Those that lead nowhere and load nothing."""
+"""Allowed MathML attributes. None of them can link to or load anything."""
 
 
 def with_formulas(reader: MarkdownIt) -> MarkdownIt:
-    """The same reader, which finds formulas as well."""
+    """Add the formula rules to a parser and return it."""
     reader.inline.ruler.before("escape", INLINE, _inline)
     reader.block.ruler.before("fence", BLOCK, _block, {"alt": ["paragraph", "reference", "blockquote", "list"]})
     return reader
@@ -71,7 +71,7 @@ def _inline(state: StateInline, silent: bool) -> bool:
     if end < 0 or not text[begin:end].strip() or (opener == "$" and not _no_price(text, begin, end)):
         return False
     if opener == "\\[" and (text.startswith("(", end + 2) or CITATION.fullmatch(text, begin, end)):
-        return False  # a link or a citation that somebody wants to be read as text
+        return False  # a link or citation that was escaped to appear as text
     if not silent:
         token = state.push(INLINE, "math", 0)
         token.content, token.markup = text[begin:end], opener
@@ -80,13 +80,13 @@ def _inline(state: StateInline, silent: bool) -> bool:
 
 
 def _no_price(text: str, begin: int, end: int) -> bool:
-    """Whether dollars around a text can be a formula's: "$5 or $10", "5$/day or 9$" and `$HOME/$USER` are none."""
+    """Return whether the dollar signs can delimit a formula, unlike in "$5 or $10", "5$/day or 9$" or `$HOME/$USER`."""
     inner = text[begin:end]
     if text[max(begin - 2, 0) : begin - 1].isdigit() or text[end + 1 : end + 2].isdigit() or set("`\n") & set(inner):
         return False
     if inner[0].isspace() and inner[-1].isspace():
         return MATHEMATICS.search(inner) is not None
-    # Chinese and Japanese have no space behind a formula.
+    # Chinese and Japanese have no space after a formula.
     return inner == inner.strip() and not re.match("[a-zA-Z]", text[end + 1 : end + 2])
 
 
@@ -96,7 +96,7 @@ def _block(state: StateBlock, first: int, last: int, silent: bool) -> bool:
     if opener not in LARGE or state.is_code_block(first):
         return False
     at = begin + 2
-    # While it is written it stays one block, or its end would be taken for the beginning of the next one.
+    # An unfinished formula stays one block. Otherwise its closing delimiter would be parsed as opening another.
     unfinished = state.env.get(UNFINISHED) and len(state.src) - begin <= MOST
     if not unfinished and state.src.find(CLOSERS[opener], at, begin + MOST) < 0:
         return False
@@ -126,16 +126,16 @@ def _block(state: StateBlock, first: int, last: int, silent: bool) -> bool:
 
 
 def formula(latex: str, mark: str) -> list[Any]:
-    """The tree of a formula that begins with ``mark``; its ``alttext`` is the LaTeX."""
+    """Return the tree of a formula with opening delimiter ``mark``. Its ``alttext`` is the LaTeX source."""
     return _read(latex.strip(), mark in LARGE) or ["code", latex]
 
 
 @lru_cache(1024)
 def _read(latex: str, large: bool) -> list[Any] | None:
-    """None: it cannot be read. An answer is read again with each word."""
+    """Convert LaTeX to a MathML tree, or return None. Cached because a response is reparsed after each word."""
     try:
         from latex2mathml.converter import convert_to_element
-    except ImportError:  # an environment of before formulas
+    except ImportError:  # installed before formulas were supported
         return None
     if MACROS.search(latex):
         return None
@@ -145,7 +145,7 @@ def _read(latex: str, large: bool) -> list[Any] | None:
         tag, attributes, *children = tree = _tree(element)
         if lacks(normalize("NFKC", "".join(said(tree))), normalize("NFKC", MARKUP.sub(" ", latex))):
             return None
-    except Exception:  # the library raises whatever comes, RecursionError among it
+    except Exception:  # the library raises arbitrary exceptions, including RecursionError
         return None
     return [tag, {**attributes, "alttext": latex}, *children]
 

@@ -1,11 +1,10 @@
-"""Markdown that is still being written: each new word costs what the last block does, however much is above it. No I/O.
+"""Incremental Markdown parsing for streamed text. Each new word reparses only the last block. No I/O.
 
-A text is a row of :data:`Unit`, of which only the last one changes with more text. What gets long (a list, a table,
-code, a paragraph without end) is several units that share an element. What cannot be known before the end, such as an
-address that stands below the link to it, is put right at the end.
+A text is a list of :data:`Unit`, and more text changes only the last one. Long elements (lists, tables, code blocks,
+paragraphs) are split into several units that share a parent element. Constructs that depend on later text, such as a
+link reference defined further down, are corrected by a full parse at the end.
 
-Nothing that was written is lost: a unit whose tree lacks a letter of its source is plain text, and so is what passes a
-bound.
+No text is ever lost: a unit is shown as plain text if its tree lacks a letter of its source, or if it exceeds a limit.
 """
 
 from __future__ import annotations
@@ -28,86 +27,86 @@ if TYPE_CHECKING:
     from reference_nodes.http.chat._apart import Apart
 
 Unit = tuple[int, Tree | None, Tree]
-"""Number of the unit that began the element it is in, that element without what is in it (None: it stands alone), and
-what it is."""
+"""A rendered fragment: the index of the first unit in its parent element, that element without children (None if the
+unit has no parent), and the unit's own tree."""
 
 Holder = tuple[int, Tree, str]
-"""The first two parts of a unit, and the mark that a list's items have."""
+"""A parent element: the first two fields of a unit, and the bullet or delimiter if it is a list."""
 
 LISTS = ("ul", "ol")
 
 LONG = 600
-"""Characters after which a paragraph or a block of code is cut."""
+"""Characters after which a paragraph or code block is split."""
 NESTED = 4000
-"""Characters of what cannot be cut, after which it is not read anew for each word."""
+"""Characters after which a block that cannot be split is no longer reparsed for every word."""
 SHARE = 16
-"""It then has to grow by one part in so many."""
+"""Such a block is reparsed once it has grown by 1/SHARE of its length."""
 SLOW = 3000
-"""Characters that take so long to read that a node's other work should not wait for it."""
+"""Characters beyond which parsing is too slow to run on the event loop."""
 SLOW_SECONDS = 0.1
-"""Of a reading, after which the text has to grow as well, however short it is: other answers wait meanwhile."""
+"""After a parse this slow, even a short text must grow by 1/SHARE first, because other responses have to wait."""
 MOST = 1 << 18
-"""Characters that are read at once."""
+"""Maximum characters parsed at once."""
 MOST_BYTES = 2 << 20
-"""Of the trees of one reading, as :func:`weight` counts."""
+"""Maximum size of the trees from one parse, as estimated by :func:`weight`."""
 LEAST_BYTES, CHARACTER_BYTES = 1 << 15, 64
-"""What the trees of any text may weigh, and what each character adds to that."""
+"""Tree size budget of a text: a base amount, plus an amount per character."""
 AHEAD = 12
-"""Characters that have to be known behind a cut."""
+"""Characters that must have arrived after a split point."""
 SENTENCE = re.compile(r"(?<=[.!?]) (?=[^\W\d])")
 WORD = re.compile(r" (?![-+*#>|=~`:<\s]|\d+[.)])")
-"""A place in a paragraph behind which nothing can begin but more of it."""
+"""A space in a paragraph where the following text cannot be mistaken for the start of a new block."""
 MARGIN, LINE_END = re.compile(r"\n(?=[^\s`~])"), re.compile(r"\n")
 CUTS = {"p": (SENTENCE, WORD), "pre": (MARGIN, LINE_END)}
-"""Where something long is cut, the best places first."""
+"""Split points of long elements by tag, in order of preference."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Found:
-    """A unit where it was read."""
+    """A parsed unit with its position in the source."""
 
     begin: int
-    """its first character, from the beginning of what was read"""
+    """Offset of the first character in the parsed text."""
     unit: Unit
     lead: str
-    """what has to stand above it, for it to be read as part of what it is in"""
+    """Text to prepend so that the unit parses as part of its parent, such as a table header or code fence."""
     mark: str
 
 
 @dataclass(frozen=True, slots=True)
 class _Tail:
-    """A text from where its last unit begins."""
+    """The text from the start of the last unit onward."""
 
     text: str = ""
     lead: str = ""
-    """what has to stand above it"""
+    """Text to prepend when parsing, such as a table header or code fence."""
     at: int = 0
-    """where it begins, as JavaScript counts"""
+    """Offset in the whole text, in UTF-16 code units."""
     first: int = 0
-    """number of its first unit"""
+    """Index of the first unit."""
     holder: Holder | None = None
-    """what that one may be in, where it did not begin it"""
+    """The open parent element that the first unit may continue."""
 
     def behind(self, passed: int, first: int, lead: str, holder: Holder | None) -> _Tail:
-        """The tail that begins ``passed`` characters later."""
+        """Return the tail that begins ``passed`` characters later."""
         return _Tail(self.text[passed:], lead, self.at + _length(self.text[:passed]), first, holder)
 
 
 def units_of(text: str) -> list[Unit]:
-    """All of a text that is complete."""
+    """Parse a complete text into units."""
     return _read(_Tail(text), whole=True)[0]
 
 
 def as_json(text: str, plain: bool = False) -> bytes:
-    """The same as JSON. ``plain``: it is not read as Markdown."""
+    """Return the units of a complete text as JSON. With ``plain``, the text is not parsed as Markdown."""
     units = [(0, None, _plain("", 0, text))] if plain else units_of(text)
     return json.dumps(units, ensure_ascii=False, separators=(",", ":")).encode()
 
 
 class Growing:
-    """One text while it is written.
+    """Incremental parser for one streamed text.
 
-    :param apart: where it is read; None: in this process, without a cap on the time.
+    :param apart: the worker process that parses; None to parse in this process, without a time limit.
     """
 
     def __init__(self, apart: Apart | None = None) -> None:
@@ -116,16 +115,16 @@ class Growing:
         self._parts: list[str] = []
         self._tail = _Tail()
         self._size = 0
-        """of all the text, as JavaScript counts"""
+        """Length of the whole text in UTF-16 code units."""
         self._unread: list[str] = []
-        """what has come behind the tail; it is shown as plain text, a unit for each piece"""
+        """Unparsed chunks after the tail. Each is shown as a plain text unit."""
         self._due: float = 0
-        """characters that have to come before the tail is read anew"""
+        """Characters that must arrive before the tail is parsed again."""
 
     def push(self, text: str, whole: bool = False) -> int | None:
-        """More text. Returns the number of the first unit that is new or has changed, or None.
+        """Append text. Return the index of the first new or changed unit, or None.
 
-        :param whole: it is complete with this.
+        :param whole: whether this is the last chunk.
         """
         at, self._size = self._size, self._size + _length(text)
         self._parts.append(text)
@@ -141,18 +140,18 @@ class Growing:
         return number
 
     def takes_long(self, text: str) -> bool:
-        """Whether :meth:`push` of this is work for a thread."""
+        """Return whether :meth:`push` with this text is slow enough to need a thread."""
         return len(self._tail.text) + len(text) > SLOW
 
     def finish(self) -> int | None:
-        """No more comes: all of it is read once more, unless it is too long for that. Returns as :meth:`push`."""
+        """Reparse the complete text, unless it is too long. The return value is as for :meth:`push`."""
         text, before = "".join(self._parts), list(self.units)
         if len(text) <= MOST:
             self._take(_Tail(text), whole=True)
         return _first_change(before, self.units, 0)
 
     def _take(self, tail: _Tail, whole: bool) -> bool:
-        """Make units of a tail; whether that was done in time. If not, the rest is plain text until the end."""
+        """Parse a tail into units and return whether that finished in time. If not, the rest streams as plain text."""
         begin = time.monotonic()
         size = len(tail.lead) + len(tail.text)
         found = self._apart.call(size, _read, tail, whole) if self._apart else _read(tail, whole)
@@ -167,7 +166,7 @@ class Growing:
 
 
 def _read(tail: _Tail, whole: bool) -> tuple[list[Unit], _Tail]:
-    """The units of a tail, and the tail that begins with the last of them."""
+    """Return the units of a tail, and the new tail that begins with the last of them."""
     first, found = tail.first, _find(tail, whole)
     units = [each.unit for each in found]
     if whole or not found:
@@ -186,7 +185,7 @@ def _read(tail: _Tail, whole: bool) -> tuple[list[Unit], _Tail]:
 
 
 def _place(text: str, kind: str) -> int | None:
-    """Where a long unit is cut: near its end, so that one cut is enough however much has come at once."""
+    """Return where to split a long unit, or None. A split near the end suffices however much text arrived at once."""
     if not LONG < len(text) <= MOST:
         return None
     for cut in CUTS.get(kind, ()):
@@ -197,12 +196,12 @@ def _place(text: str, kind: str) -> int | None:
 
 
 def _find(tail: _Tail, whole: bool) -> list[_Found]:
-    """The units of a tail. Each answers for the text up to the next one, so nothing lies between them."""
+    """Return the units of a tail. Each covers the text up to the next one, so there are no gaps."""
     text, lead = tail.lead + tail.text, len(tail.lead)
     found: list[_Found] = []
     if len(text) <= MOST:
         source = Source(text, tail.at - _length(tail.lead))
-        with suppress(Exception):  # a bound, or whatever the parser or a lexer raises
+        with suppress(Exception):  # an exceeded limit, or any error from the parser or a lexer
             found = list(_parsed(source, tail, whole))
     if not found:
         return [_Found(lead, (tail.first, None, _plain("", tail.at, tail.text)), "", "")] if tail.text.strip() else []
@@ -214,7 +213,7 @@ def _find(tail: _Tail, whole: bool) -> list[_Found]:
         if room < size < float("inf"):
             rest = tail.first + number, None, _plain("", source.units(begin), text[begin:])
             return [*found[:number], replace(each, unit=rest)]
-        # The fence that names the language is no part of the code.
+        # The language name after the fence is in the parent element, not in the code.
         beside = holder[1:] if holder else ()
         if size > room or lacks("".join(said(["", *beside, node])), text[begin:end]):
             node = _plain(holder[0] if holder else "", source.units(begin), text[begin:end])
@@ -242,7 +241,7 @@ def _parsed(source: Source, tail: _Tail, whole: bool) -> Iterator[_Found]:
 
 
 def _plain(within: str, at: int, text: str) -> Tree:
-    """Text as it was written, as a unit of an element with that tag."""
+    """Return a plain text tree that is valid inside an element with the tag ``within``."""
     leaf = [at, text if within in ("p", "pre") else text.rstrip()]
     if within == "table":
         return ["tr", ["td", {"colspan": "1000"}, leaf]]
@@ -252,12 +251,12 @@ def _plain(within: str, at: int, text: str) -> Tree:
 
 
 def _length(text: str) -> int:
-    """As JavaScript counts."""
+    """Return the length in UTF-16 code units, as JavaScript counts."""
     return len(text.encode("utf-16-le", "surrogatepass")) // 2
 
 
 def _holder(found: Sequence[_Found], number: int) -> Holder | None:
-    """What the last of ``found`` is in, or may turn out to be: a lone 3 after a list may be that of its next item."""
+    """Return the actual or possible parent of the last unit: a lone 3 after a list may become its next item."""
     of, holder, _ = found[-1].unit
     if holder is not None and of < number:
         return of, holder, found[-1].mark
@@ -270,7 +269,7 @@ def _holder(found: Sequence[_Found], number: int) -> Holder | None:
 def _parts(
     tree: Any, block: Token, items: Iterator[Token], source: Source, goes_on: bool
 ) -> tuple[Tree | None, list[tuple[int, Tree, str]]]:
-    """What a block is as units: the element that they share, and of each where it begins, itself, and its lead."""
+    """Split a block into units. Return their parent element, and (offset, tree, text to prepend) for each."""
     line = (block.map or (0, 0))[0]
     begin = source.line(line)
     match tree:
@@ -291,7 +290,7 @@ def _parts(
 
 
 def _first_change(before: Sequence[Unit], now: Sequence[Unit], first: int) -> int | None:
-    """``before`` are the units from ``first`` on as they were."""
+    """Return the index of the first changed unit, or None. ``before`` has the old units from index ``first`` on."""
     for number, unit in enumerate(before, first):
         if number >= len(now) or now[number] != unit:
             return number

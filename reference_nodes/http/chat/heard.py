@@ -1,4 +1,4 @@
-"""What has come of one answer, for however many readers: each gets all of it, whenever it begins to read."""
+"""Buffer one streamed response for any number of readers. Each reader gets all of it, whenever it connects."""
 
 from __future__ import annotations
 
@@ -22,60 +22,60 @@ from reference_nodes.text.pieces import pieces_of
 from reference_nodes.text.waiting import waiting_text
 
 LOOK_SECONDS = 1.0
-"""Without text, after which the page is told what the answer waits for."""
+"""Seconds without text after which the web UI is told what the response is waiting for."""
 
 Piece = tuple[str, str | None]
-"""Text, and the short id of who proposed it; None: the target."""
+"""A text fragment and the short id of its drafter (None if the target generated it)."""
 
 
 class Seat:
-    """How far one reader is."""
+    """One reader's position in each of the response's buffers."""
 
     def __init__(self) -> None:
         self.thoughts = self.pieces = self.units = self.news = 0
 
 
 class Heard:
-    """One answer as far as it has come."""
+    """The part of one response that has been generated so far."""
 
     def __init__(self) -> None:
         self.name = secrets.token_urlsafe(16)
         self.fault: ApiError | None = None
-        """why there is no more of it"""
+        """The error that ended the response, if any."""
         self.over = False
         self.read = trio.current_time()
-        """when somebody read it last"""
+        """When the response was last read, on Trio's clock."""
         self._thoughts: list[str] = []
         self._pieces: list[Piece] = []
         self._markdown, self._units = Growing(RUNNING), list[Unit]()
         self._begun = ""
-        """what it goes on from, until that has been read"""
+        """The partial response being continued, until it has been parsed."""
         self._tokens = self._accepted = 0
         self._news: list[dict[str, Any]] = []
-        """what happened besides"""
+        """Events other than text and reasoning."""
         self._waiting: str | None = None
         self._seats: set[Seat] = set()
         self._change = trio.Event()
 
     @property
     def reading(self) -> bool:
-        """Whether anybody does now."""
+        """Whether a reader is connected."""
         return bool(self._seats)
 
     # ---------------------------------------------------------------- from the cluster
 
     async def go_on(self, text: str) -> None:
-        """What follows is the rest of this, which readers know already. It is read with the first word that comes."""
+        """Continue from ``text``, which readers already have. It is parsed together with the first new word."""
         self._begun = text
 
     def note(self, event: dict[str, Any]) -> None:
-        """Something that each reader is to know."""
+        """Append an event for all readers."""
         self._news.append(event)
         self._tell()
 
     async def follow(self, answer: Answer) -> None:
-        """Hear all of it. Raises SessionFailed."""
-        await RUNNING.in_turn(RUNNING.call, 0, units_of, "")  # the process starts while the target reads the prompt
+        """Consume the whole response into the buffer. Raises SessionFailed."""
+        await RUNNING.in_turn(RUNNING.call, 0, units_of, "")  # start the worker process during prefill
         async for item in unhurried(answer, LOOK_SECONDS):
             match item:
                 case None:
@@ -97,13 +97,13 @@ class Heard:
         self._news.append({"done": figures(answer)})
 
     def end(self, fault: ApiError | None = None) -> None:
-        """No more comes."""
+        """Mark the response as ended, optionally with an error."""
         if not self.over:
             self.over, self.fault = True, fault and _bare(fault)
             self._tell()
 
     async def say(self, pieces: Sequence[Piece], tokens: int, accepted: int) -> None:
-        """More text. ``tokens`` and ``accepted``: of all of it, and those of them that were drafted."""
+        """Append text. ``tokens`` and ``accepted`` are the running totals of generated and accepted draft tokens."""
         await self._write("".join(text for text, _ in pieces))
         self._pieces += pieces
         self._tokens, self._accepted = tokens, accepted
@@ -126,9 +126,9 @@ class Heard:
     # ---------------------------------------------------------------- to readers
 
     async def events(self, quiet: float) -> AsyncIterator[dict[str, Any] | None]:
-        """All that is new to a reader, from the beginning on; None whenever nothing is for ``quiet`` seconds.
+        """Yield all events from the start, and None after every ``quiet`` seconds without one.
 
-        Raises :class:`ApiError` where the cluster broke it off.
+        Raises :class:`ApiError` if generation failed.
         """
         with self.seat() as seat:
             waiting = None
@@ -151,7 +151,7 @@ class Heard:
 
     @contextmanager
     def seat(self) -> Iterator[Seat]:
-        """Somebody reads it, or is about to, until the block ends."""
+        """Register a reader for the duration of the ``with`` block, and yield its position."""
         seat = Seat()
         self._seats.add(seat)
         try:
@@ -174,21 +174,21 @@ class Heard:
 
 
 def _bare(fault: ApiError) -> ApiError:
-    """The same without a traceback, which would keep the whole request alive."""
+    """Return a copy of an error without its traceback, which would keep the whole request in memory."""
     return ApiError(fault.status, fault.text, param=fault.param, code=fault.code, retry=fault.retry)
 
 
 def named(pieces: Iterable[tuple[str, int]], answer: Answer) -> list[Piece]:
-    """Pieces with the short ids of who proposed them."""
+    """Return the pieces with drafter numbers replaced by short node ids."""
     who = {number: short_node_id(entry.node_id) for number, entry in answer.session.drafters.items()}
     return [(text, who.get(number)) for text, number in pieces]
 
 
 def figures(answer: Answer) -> dict[str, Any]:
-    """How an answer ended, and what it cost."""
+    """Return a response's finish reason, token usage and timings."""
     return {"finish": answer.finish, "usage": answer.usage(), "timings": answer.timings()}
 
 
 def joined(pieces: Iterable[Piece]) -> list[Piece]:
-    """Neighbours by the same machine are one."""
+    """Merge adjacent pieces from the same drafter."""
     return [("".join(text for text, _ in group), who) for who, group in groupby(pieces, key=lambda piece: piece[1])]

@@ -1,8 +1,8 @@
-"""Markdown as trees that a page builds elements of: nothing is ever HTML, so text stays text. No I/O.
+"""Convert parsed Markdown to JSON trees from which the web UI builds elements. No HTML is ever produced. No I/O.
 
-A tree is ``"text"``, or ``[at, "text"]`` where it is known which character of the source it begins at, or
-``[tag, {attribute: value}, *trees]``, the attributes left out where there are none. Places count as JavaScript does, in
-units of UTF-16.
+A tree is ``"text"``, or ``[at, "text"]`` if its offset in the source is known, or
+``[tag, {attribute: value}, *trees]``, with the attributes omitted if there are none. Offsets are in UTF-16 code units,
+as in JavaScript.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from reference_nodes.http.chat.formulas import BLOCK, INLINE, formula
 Tree = str | list[Any]
 LINE = re.compile(r"\r\n?|\n")
 ADDRESS = re.compile(r"(https?://|mailto:)", re.I)
-"""Where a link may lead."""
+"""URL schemes allowed in links."""
 NEAR = 4000
-"""Characters of markup between two pieces of text, behind which the second is not looked for."""
+"""Maximum characters of markup to skip when searching the source for the next text fragment."""
 
 
 class Source:
-    """Where things stand in a text, which begins at ``begin`` of a longer one, as JavaScript counts."""
+    """Finds offsets in a source text, which starts at UTF-16 offset ``begin`` of a longer text."""
 
     def __init__(self, text: str, begin: int = 0) -> None:
         self.text, self._begin = text, begin
@@ -36,20 +36,20 @@ class Source:
         self._cursor = 0
 
     def line(self, number: int) -> int:
-        """Where a line begins."""
+        """Return the offset at which a line begins."""
         return self._lines[number] if number < len(self._lines) else len(self.text)
 
     def units(self, at: int) -> int:
-        """A place as JavaScript counts it."""
+        """Convert a character offset to a UTF-16 offset in the longer text."""
         return self._begin + at + bisect_left(self._wide, at)
 
     def enter(self, lines: Sequence[int]) -> int:
-        """Look for what follows in these lines; where they end."""
+        """Advance the search cursor to the line range ``lines``, and return the range's end offset."""
         self._cursor = max(self._cursor, self.line(lines[0]))
         return self.line(lines[1])
 
     def find(self, text: str, end: int) -> int | None:
-        """The next place of ``text`` before ``end``; None: it is written differently."""
+        """Return the UTF-16 offset of the next ``text`` before ``end``, or None if it does not occur literally."""
         at = self.text.find(text, self._cursor, min(end, self._cursor + len(text) + NEAR))
         if at < 0:
             return None
@@ -58,7 +58,7 @@ class Source:
 
 
 def trees(tokens: Sequence[Token], source: Source) -> list[Tree]:
-    """What a parser found, nested as elements are."""
+    """Convert the parser's flat token list to nested trees."""
     open_now: list[list[Any]] = [[]]
     for token in tokens:
         if token.nesting < 0:
@@ -92,7 +92,7 @@ def _attributes(token: Token) -> dict[str, Any]:
 
 
 def _code(token: Token) -> Tree:
-    """A block of code; its attribute is what the author wrote behind the fence, the language first."""
+    """Return the tree of a code block. ``data-language`` is the fence's info string, which starts with the language."""
     language, *_ = token.info.split(maxsplit=1) or [""]
     return ["pre", {"data-language": token.info.strip()}, ["code", *coloured(token.content, language)]]
 
@@ -110,7 +110,7 @@ def _inline(token: Token, source: Source) -> Iterator[Tree]:
             open_now[-1].append(made)
             open_now.append(made)
             continue
-        if child.type == "image":  # it would load by itself, and tell whose page this is
+        if child.type == "image":  # shown as a link: an image would load automatically and reveal the reader
             open_now[-1].append([*_link(child, "src"), child.content or "image"])
         elif child.type == "text_special":
             at = source.find(child.markup, end)
@@ -129,7 +129,7 @@ def _inline(token: Token, source: Source) -> Iterator[Tree]:
 
 
 def _link(token: Token, attribute: str) -> list[Any]:
-    """The page shows the title of a span beside its text, and that of a link where one points at it."""
+    """Return a link, or a span for a disallowed URL. A span's title is shown inline, and a link's on hover."""
     address, title = str(token.attrs[attribute]), str(token.attrs.get("title", ""))
     label = "" if token.markup == "autolink" else token.meta.get("label")
     found = {} if label is None else {"data-label": label}

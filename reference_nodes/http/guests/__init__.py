@@ -1,11 +1,11 @@
-"""Guests: browsers that have scanned a code. They chat, and draft for their own questions (docs/web-ui.md).
+"""Guests: browsers that joined by scanning a QR code. They chat, and draft for their own requests (docs/web-ui.md).
 
 ::
 
-    owner's page --> Reception.invite --> ticket --> Book.enter --> key
-    node's port  --> Visits --> a guest's own application: its chat, and the draft model that Offering has chosen
+    owner's web UI --> Reception.invite --> one-time ticket --> Book.enter --> guest key
+    node's port    --> Visits --> the guest's own ASGI app: its chat, and the draft model chosen by Offering
 
-A guest never reaches the application that serves the API, and its link is the node's matter.
+A guest never reaches the application that serves the API. Its drafting link is handled by the node, not here.
 """
 
 from reference_nodes.http.guests._reception import Reception

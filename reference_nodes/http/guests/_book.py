@@ -1,4 +1,4 @@
-"""Who is a guest, and the tickets that make one. Of tickets and keys only digests are kept."""
+"""The persistent guest list, and the one-time tickets that admit guests. Only digests of tickets and keys are kept."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from reference_nodes.textfiles import from_json
 
 FILE = "guests.json"
 MOST_TICKETS = 64
-"""That are good at one time; then the one goes that would end first."""
+"""Maximum outstanding tickets. Beyond this, the one that expires first is dropped."""
 LONGEST_NAME = 40
 MAX_FORM_BYTES = 4096
 """The largest request body with a ticket or a name."""
@@ -33,15 +33,15 @@ BLANKS = re.compile(r"[\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u2800\ufe00-\
 @dataclass(frozen=True, slots=True)
 class Guest:
     id: bytes
-    """its node id, which is a digest of its key (clause G-2)"""
+    """The node id, which is a digest of the guest's key (clause G-2)."""
     name: str
-    """its own word, in one line"""
+    """A single-line display name chosen by the guest."""
     since: int
-    """seconds since 1970"""
+    """Unix time at which the guest joined."""
 
 
 class Book:
-    """The guests of the node whose identity lies in ``directory``. Tickets end with the process.
+    """The guests of the node whose identity is stored in ``directory``. Tickets do not survive a restart.
 
     Raises :class:`ConfigError` for a file that cannot be read.
     """
@@ -50,11 +50,11 @@ class Book:
         self._path = directory / FILE
         self.guests = {guest.id: guest for guest in _read(self._path)}
         self._tickets: dict[bytes, float] = {}
-        """by digest: until when each is good, on Trio's clock"""
+        """Expiry time on Trio's clock, by ticket digest."""
         self._writing = trio.Lock()
 
     def ticket(self, seconds: float = math.inf) -> str:
-        """A secret of 128 bits that lets one browser in."""
+        """Issue a 128-bit secret that admits one browser and expires after ``seconds``."""
         if len(self._tickets) >= MOST_TICKETS:
             del self._tickets[min(self._tickets, key=self._tickets.__getitem__)]
         ticket = secrets.token_urlsafe(16)
@@ -62,16 +62,16 @@ class Book:
         return ticket
 
     def check_room(self) -> None:
-        """Raises :class:`ApiError` where no further guest may come."""
+        """Raise :class:`ApiError` if the guest limit is reached."""
         if len(self.guests) >= MOST_GUESTS:
-            text = f"This machine has {MOST_GUESTS} guests, and takes no more. Its owner can put one out on the page."
+            text = f"This machine has reached its limit of {MOST_GUESTS} guests. Ask its owner to remove one."
             raise ApiError(409, text, code="too_many_guests")
 
     async def enter(self, ticket: str, name: str) -> tuple[Guest, str]:
-        """Spend a ticket; gives the new guest and its key. Raises :class:`ApiError`, and then spends nothing."""
+        """Redeem a ticket and return the new guest and its key. On :class:`ApiError`, the ticket is not spent."""
         async with self._writing:
             if self._tickets.get(guest_id(ticket), -math.inf) < trio.current_time():
-                raise ApiError(403, "This code was used already, or is too old. Ask for another.", code="bad_ticket")
+                raise ApiError(403, "This QR code was already used or has expired. Get a new one.", code="bad_ticket")
             self.check_room()
             key = secrets.token_hex(16)
             guest = Guest(guest_id(key), self._own_name(name), int(time.time()))
@@ -80,19 +80,19 @@ class Book:
             return guest, key
 
     async def rename(self, guest: bytes, name: str) -> Guest | None:
-        """None: it was put out meanwhile. Raises :class:`ApiError`."""
+        """Rename a guest and return it, or None if it has been removed. Raises :class:`ApiError`."""
         async with self._writing:
             if guest in self.guests:
                 await self._keep(self.guests | {guest: replace(self.guests[guest], name=self._own_name(name, guest))})
             return self.guests.get(guest)
 
     async def remove(self, guest: bytes) -> None:
-        """Raises :class:`ApiError`."""
+        """Remove a guest. Raises :class:`ApiError` if the list cannot be saved."""
         async with self._writing:
             await self._keep({key: other for key, other in self.guests.items() if key != guest})
 
     def _own_name(self, text: str, guest: bytes | None = None) -> str:
-        """With a number where another guest has that name: the owner has to tell two phones of one make apart."""
+        """Validate a name and append a number if it is taken, so the owner can tell two similar phones apart."""
         wanted = name = " ".join(text.split())
         controls = any(unicodedata.category(each) in ("Cc", "Cs") for each in name)
         if controls or len(name) > LONGEST_NAME or not _visible(name):
@@ -127,6 +127,6 @@ def _read(path: Path) -> list[Guest]:
         return []
     except (OSError, ValueError, LookupError, TypeError, OverflowError) as error:
         raise ConfigError(
-            f"{path} is no list of guests ({type(error).__name__}: {error}).",
-            "Mend it, or remove it: then each guest needs a new code.",
+            f"{path} is not a valid guest list ({type(error).__name__}: {error}).",
+            "Fix the file, or delete it and give each guest a new QR code.",
         ) from error

@@ -1,4 +1,4 @@
-"""What guests are offered: the one model that answers them, and a draft model for it that fits a browser."""
+"""Select the target model for guests, and a matching draft model that is small enough for a browser."""
 
 from __future__ import annotations
 
@@ -22,40 +22,40 @@ from reference_nodes.text.errors import RequestError
 log = logging.getLogger("dsdp.http")
 
 AGAIN_SECONDS = 60.0
-"""After which a draft model is looked for again where there was none: somebody may have pulled one."""
+"""Seconds before searching again after no draft model was found, in case one has been downloaded since."""
 
 
 @dataclass(frozen=True, slots=True)
 class Offer:
     image: Image | None = None
     why: str = ""
-    """there is none, for people; empty: it is being looked for"""
+    """User-facing reason why there is no draft model; empty while the search is running."""
 
 
 class Offering:
-    """Nothing is loaded before a guest asks, and nothing is ever fetched for one."""
+    """Selects the models for guests. Nothing is loaded until a guest asks, and nothing is ever downloaded for one."""
 
     def __init__(self, node: Node, catalogue: Catalogue) -> None:
         self._node, self._catalogue = node, catalogue
         self.offer = Offer()
-        """the latest"""
+        """The result of the latest search."""
         self._for: str | None = None
         self._until = math.inf
         self._looking = False
 
     async def target(self) -> Target:
-        """The cluster's model; of several under ``dsdp serve`` this node's own. Raises :class:`RequestError`."""
+        """Return the default model, or this node's own if ``dsdp serve`` sees several. Raises :class:`RequestError`."""
         offers = self._catalogue.offers()
         named = self._catalogue.chosen() or min(offers) if len(offers) > 1 and self._node.upkeep is None else None
         try:
             return await self._catalogue.find(named, load=False)
-        except RequestError as error:  # Its text names all models that there are.
-            raise RequestError("The model does not answer now.", code="model_unavailable", retry=error.retry) from error
+        except RequestError as error:  # Its message lists all models, which guests must not see.
+            raise RequestError("The model is unavailable.", code="model_unavailable", retry=error.retry) from error
 
     def offer_for(self, target: Target) -> Offer:
-        """As far as it is known now; the search goes on meanwhile."""
+        """Return the current draft model offer, starting a background search if needed."""
         if Role.LEADER not in self._node.host.machine.roles:
-            return Offer(why="This machine does not lead the answers now, so drafts would not reach them.")
+            return Offer(why="This machine is not a leader right now, so it cannot use your drafts.")
         if self._for != target.name:
             self.offer = Offer()
         if not self._looking and (self._for != target.name or trio.current_time() > self._until):
@@ -67,12 +67,12 @@ class Offering:
         try:
             self.offer = await trio.to_thread.run_sync(_best, target, self._node.config.draft, abandon_on_cancel=True)
         except Exception:  # A guest's visit must not end the node.
-            log.exception("a bug ended the search for a draft model for guests")
-            self.offer = Offer(why="The machine has a bug; its log says more.")
+            log.exception("internal error while searching for a draft model for guests")
+            self.offer = Offer(why="Internal server error. See the server log.")
         self._looking, self._until = False, math.inf if self.offer.image else trio.current_time() + AGAIN_SECONDS
 
     def token_ms(self, target: Target) -> float | None:
-        """Of the target alone at its fastest verifier, to two digits; None: none has answered yet."""
+        """Return ms per token without drafts on the fastest verifier, to two digits, or None if not yet measured."""
         leader = self._node.host.machine.roles.get(Role.LEADER)
         links = leader.links.values() if isinstance(leader, Leader) else ()
         costs = [each.cost for each in links if each.model == target.name and each.cost is not None and each.cost.n]
@@ -80,7 +80,7 @@ class Offering:
 
 
 def _best(target: Target, own: str | None) -> Offer:
-    """What this machine drafts with, if that fits a browser, else the most promising of those on its disk."""
+    """Offer this machine's own draft model if it fits a browser, otherwise the most promising one on disk."""
     words = target.vocabulary
     source = str(words.files.path or target.name)
     known = [each for each in candidates(source, target.name) if each.same_words]

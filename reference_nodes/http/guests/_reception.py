@@ -1,4 +1,4 @@
-"""The owner's side: invitations, the list of guests, and putting one out."""
+"""Guest management for the node's owner: invite, list and remove guests."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from reference_nodes.network.interfaces import InterfaceError, is_loopback
 
 
 class Reception:
-    """The guests of one node. Its port serves them from the first invitation on, or from the start where it has some.
+    """Manages a node's guests. Its port serves them after the first invitation, or at startup if it already has any.
 
     Raises :class:`ConfigError` where the list of guests cannot be read.
     """
@@ -47,21 +47,21 @@ class Reception:
         visits = Visits(lobby, self._visitors)
         self._page = Connections(visits, visits.identify)
         self._standing: str | None = None
-        """the ticket of ``on_code``"""
+        """The non-expiring ticket that was passed to ``on_code``."""
         self.routes = [
             Route("/dsdp/guests", self._invite, methods=["POST"]),
             Route("/dsdp/guests/{id}", self._put_out, methods=["DELETE"]),
         ]
-        """for the owner's application"""
+        """Routes to add to the owner's application."""
 
     def open(self) -> None:
-        """Let in those who were guests before, and show the first code."""
+        """Admit the stored guests and show the first QR code."""
         for guest in self._book.guests.values():
             self._welcome(guest)
         self._show_code()
 
     def listed(self) -> list[dict[str, Any]]:
-        """For the owner's page."""
+        """Return the guest list for the owner's web UI."""
         links = self._node.guests.links
         return [
             {
@@ -78,20 +78,20 @@ class Reception:
     # ------------------------------------------------------------ invitations
 
     def _invitation(self, seconds: float) -> tuple[Invitation, str]:
-        """With its ticket. Raises :class:`ApiError`."""
+        """Create an invitation that is valid for ``seconds``; return it and its ticket. Raises :class:`ApiError`."""
         if Role.LEADER not in self._node.host.machine.roles:
-            text = "A phone drafts for the machine that leads the answers: add it on the page of that one."
+            text = "A phone must connect to a leader. Add it in the web UI of a machine that has the leader role."
             raise ApiError(409, text, code="not_leading")
         origin = self._origin()
         self._book.check_room()
         ticket = self._book.ticket(seconds)
         self._node.guests.page = self._page
-        # Browsers send no fragment, so the ticket stands in no proxy's log.
+        # Browsers do not send the URL fragment, so the ticket never appears in a proxy's log.
         address = f"{origin}/#ticket={ticket}"
         return Invitation(address, [list(row) for row in segno.make_qr(address).matrix]), ticket
 
     def _origin(self) -> str:
-        """Where a phone finds the node's port. Raises :class:`ApiError`."""
+        """Return the URL origin at which a phone can reach the node's port. Raises :class:`ApiError`."""
         config, port = self._node.config, self._node.port
         if port is not None and self._service.options.public_url is not None:
             return self._service.options.public_url.rstrip("/")
@@ -100,7 +100,7 @@ class Reception:
             hosts = sorted(reachable(config), key=lambda host: ":" in host)
             places += [(host, port) for host in hosts if port and not is_loopback(host) and "%" not in host]
         if port is None or not places:
-            text = "No other device can reach this machine: it listens on no network. Behind a proxy, use --public-url."
+            text = "This machine is not listening on any network interface. Behind a proxy, use --public-url."
             raise ApiError(409, text, code="not_reachable")
         (host, port), *_ = places
         way, name = split_way(host)
@@ -108,9 +108,9 @@ class Reception:
         return f"{scheme}://{address_text(name, port)}".removesuffix(f":{TUNNELS.get(way, 80)}")
 
     def _show_code(self) -> None:
-        """This one does not run out: whoever reads it also reads the page's key, which makes any number of them."""
+        """Show a QR code that never expires. Anyone who sees it also sees the admin key, which can create more."""
         if (show := self._service.options.on_code) is not None:
-            with suppress(ApiError):  # The page's button says why.
+            with suppress(ApiError):  # The web UI's button reports the reason.
                 invitation, self._standing = self._invitation(math.inf)
                 show(invitation)
 
@@ -119,7 +119,7 @@ class Reception:
         (address, code), _ = self._invitation(VALID_SECONDS)
         return JSONResponse({"address": address, "expires": int(time.time() + VALID_SECONDS), "code": code})
 
-    # ------------------------------------------------------------ coming and going
+    # ------------------------------------------------------------ joining and removal
 
     async def _enter(self, http: Http) -> Response:
         fields = Fields(read_json(await read_body(http, MAX_FORM_BYTES)))

@@ -1,4 +1,4 @@
-"""One guest's own application. What has no route here, no guest can reach."""
+"""The routes of one guest's ASGI application. A guest can reach nothing else."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ from reference_nodes.text.errors import RequestError
 from reference_nodes.text.request import Request
 
 CONTEXT = 4096
-"""Tokens of a guest's prompt and answer together: a longer prompt would hold everybody up for minutes."""
+"""Maximum tokens in a guest's prompt plus response. A longer prompt could delay all users for minutes."""
 
 
 class _Admitted(Access):
-    """A request only gets here with the key of this guest."""
+    """Access policy that skips the key check: requests are only routed here if they carry this guest's key."""
 
     def check(self, headers: Mapping[str, str]) -> None:
         pass
@@ -46,10 +46,10 @@ class _Chatting(Chatting):
         self._guest, self._offering = guest, offering
 
     async def find(self, api: Api, name: str | None) -> Target:
-        """A guest has no other model loaded, and does not learn which there are."""
+        """Return the guest target. A guest cannot load other models or learn which ones exist."""
         target = await self._offering.target()
         if name and meant(name, [target.name]) is None:
-            raise RequestError(f"A guest can ask {target.name!r} alone.", param="model", code="model_not_found")
+            raise RequestError(f"Guests can only use {target.name!r}.", param="model", code="model_not_found")
         return replace(target, max_context=min(target.max_context, CONTEXT))
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
@@ -59,12 +59,12 @@ class _Chatting(Chatting):
             if error.code != TOO_LONG:
                 raise
             # The usual message advises --max-context, which does not raise a guest's limit.
-            text = f"A guest's chat is limited to {target.max_context} tokens, the answer included. Shorten it."
+            text = f"A guest's chat is limited to {target.max_context} tokens, including the response. Shorten it."
             raise RequestError(text, code=error.code, param=error.param) from error
 
 
 class Room:
-    """The routes of one guest, and its one answer."""
+    """One guest's routes and its single active response."""
 
     def __init__(self, service: Service, guest: bytes, book: Book, offering: Offering) -> None:
         self._guest, self._book, self._offering = guest, book, offering
@@ -78,7 +78,7 @@ class Room:
         ]
 
     async def _view(self) -> dict[str, Any]:
-        """In the form of the owner's events, with nothing of the cluster in it."""
+        """Return the guest's status event: the same format as the owner's, without any cluster information."""
         said: dict[str, Any] = {"model": None, "draft": None, "why": "", "target_ms": None}
         try:
             target = await self._offering.target()
@@ -105,7 +105,7 @@ class Room:
     async def _part(self, http: Http) -> Response:
         image, part = self._offering.offer.image, http.path_params["part"]
         if image is None or image.manifest["digest"] != http.path_params["digest"]:
-            raise ApiError(404, "This is not the draft model now.", code="draft_model_gone")
+            raise ApiError(404, "This draft model is no longer offered.", code="draft_model_gone")
         if part == "manifest":
             return JSONResponse(image.manifest)
         if part in KINDS:
@@ -114,5 +114,5 @@ class Room:
             piece = image.piece(int(part) if part.isascii() and part.isdigit() else -1)
         except (IndexError, ValueError):
             raise ApiError(404, f"The draft model has no part {part!r}.", code="unknown_url") from None
-        # The page keeps the pieces itself, and a phone has no room for a second copy.
+        # The web UI stores the chunks itself, and a phone has no space for a second copy in the HTTP cache.
         return Response(piece, media_type="application/octet-stream", headers={"Cache-Control": "no-store"})

@@ -1,4 +1,4 @@
-"""The HTTP requests that come to the node's own port: whose each is, and how many anybody may have under way."""
+"""Dispatch HTTP requests on the node's own port to the sending guest's application, and limit their concurrency."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ from reference_nodes.http.service import Service
 from reference_nodes.text._callers import Caller
 
 OF_A_GUEST = 8
-"""Requests in progress. Those without a key are bounded by the server, which evicts them by address."""
+"""Maximum concurrent requests per guest. Requests without a key are limited by the server, which evicts by address."""
 STRANGER_SECONDS = 10.0
-"""For a request without a key: the page's files are small, and so is a ticket."""
+"""Timeout for a request without a key. Such requests only load the small web UI files or redeem a ticket."""
 
 
 @dataclass(eq=False)
 class Visitor:
-    """One guest, or all who have no key."""
+    """The application and limits for one guest, or for all callers without a key."""
 
     app: Starlette
     most: float = OF_A_GUEST
     seconds: float = math.inf
-    """for each request"""
+    """Timeout for each request."""
     under_way: set[trio.CancelScope] = field(default_factory=set)
 
     def hang_up(self) -> None:
@@ -44,16 +44,16 @@ class Visitor:
 
 
 def guest_at(routes: Sequence[Route], service: Service) -> Visitor:
-    return Visitor(_app(routes, service, ApiError(404, "A guest has only the chat here.", code="unknown_url")))
+    return Visitor(_app(routes, service, ApiError(404, "Guests can only use the chat.", code="unknown_url")))
 
 
 def strangers_at(routes: Sequence[Route], service: Service) -> Visitor:
-    nothing = ApiError(401, "This is for guests: ask the owner for a new code, and scan it.", code="guest_key_needed")
+    nothing = ApiError(401, "Guest access needs a QR code. Ask the owner for a new one.", code="guest_key_needed")
     return Visitor(_app(routes, service, nothing), math.inf, STRANGER_SECONDS)
 
 
 def _app(routes: Sequence[Route], service: Service, nothing: ApiError) -> Starlette:
-    """``nothing``: the answer where there is no route."""
+    """Build an application that responds with the error ``nothing`` if no route matches."""
 
     async def refuse(http: Http, error: Exception) -> Response:
         return answer_to(error if isinstance(error, ApiError) else nothing)
@@ -65,7 +65,7 @@ def _app(routes: Sequence[Route], service: Service, nothing: ApiError) -> Starle
 
 
 class Visits:
-    """An ASGI application that hands each request to that of its sender."""
+    """An ASGI application that dispatches each request to its sender's application."""
 
     def __init__(self, strangers: Visitor, guests: Mapping[bytes, Visitor]) -> None:
         self._strangers, self._guests = strangers, guests
@@ -78,10 +78,10 @@ class Visits:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         visitor = self._guests.get(guest_id(key_of(Headers(scope=scope))), self._strangers)
         sender = Sender(send)
-        # The node's port looks at the first request of a connection alone, and a proxy would send WebSockets after it.
+        # The node's port inspects only a connection's first request, and a proxy might reuse it for a WebSocket.
         sender.headers.append((b"connection", b"close"))
         if len(visitor.under_way) >= visitor.most:
-            text = f"{visitor.most} requests are under way: ask again."
+            text = f"{visitor.most} requests are already in progress. Try again."
             return await answer_to(ApiError(429, text, code="too_many_requests", retry=1))(scope, receive, sender)
         with trio.move_on_after(visitor.seconds) as visit:
             visitor.under_way.add(visit)
@@ -90,4 +90,4 @@ class Visits:
             finally:
                 visitor.under_way.remove(visit)
         if visit.cancelled_caught and not sender.begun:
-            await answer_to(ApiError(408, "This request was ended.", code="timeout"))(scope, receive, sender)
+            await answer_to(ApiError(408, "This request was cancelled.", code="timeout"))(scope, receive, sender)

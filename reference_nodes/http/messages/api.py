@@ -1,4 +1,4 @@
-"""The endpoint's two halves, and how it refuses."""
+"""The ``/v1/messages`` adapter: connects request translation, response writing and Anthropic's error format."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ KINDS = {
     400: "invalid_request_error", 401: "authentication_error", 403: "permission_error", 404: "not_found_error",
     413: "request_too_large", 429: "rate_limit_error", 503: "overloaded_error",
 }  # fmt: skip
-"""What Anthropic's clients call a status."""
+"""Anthropic's error type by HTTP status."""
 
 
 def _has_cache_control(value: object, depth: int = 4) -> bool:
-    """It may stand in the body, in a tool, and in a block of the system prompt or of a message."""
+    """Return whether ``cache_control`` occurs in the body, a tool, or a block of the system prompt or a message."""
     inner = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
     found = isinstance(value, dict) and "cache_control" in value
     return found or (depth > 0 and any(_has_cache_control(each, depth - 1) for each in inner))
 
 
 class Messages(Translated):
-    """``/v1/messages``."""
+    """Adapter for one ``/v1/messages`` request."""
 
     _warms = False
-    """no token is wanted: the prompt is only to be prefilled, for the requests that follow"""
+    """Whether the request wants no tokens and only prefills the prompt for later requests."""
 
     _caches = False
 
@@ -50,7 +50,7 @@ class Messages(Translated):
 
     def refusal(self, error: ApiError) -> dict[str, Any]:
         kind = KINDS.get(error.status, "api_error" if error.status >= 500 else KINDS[400])
-        # Claude Code goes by these words: it then shortens the conversation.
+        # Claude Code matches on these words and then compacts the conversation.
         said = "prompt is too long: " if error.code == "context_length_exceeded" else ""
         details = {"details": {"error_code": NO_THREADS, "unsupported": []}} if error.code == NO_THREADS else {}
         return {"type": "error", "error": {"type": kind, "message": said + error.text, **details}}

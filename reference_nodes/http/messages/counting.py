@@ -1,4 +1,4 @@
-"""``/v1/messages/count_tokens``: how long a conversation is to the model."""
+"""The ``/v1/messages/count_tokens`` endpoint, which returns a conversation's prompt length in tokens."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from reference_nodes.text.request import Request
 
 
 class Counted(Messages):
-    """A conversation that nobody answers, so that it may end with any speaker."""
+    """Adapter for a conversation that is only counted, so it may end with any role."""
 
     def translate(self, body: Translation) -> None:
         body.drop("max_tokens")
@@ -26,10 +26,10 @@ class Counted(Messages):
 
 
 class Counting(Answering):
-    """Takes what would be answered, and counts."""
+    """Endpoint that parses a generation request but only counts its prompt tokens."""
 
     async def find(self, api: Api, name: str | None) -> Target:
-        """Counting takes the tokenizer alone. The model is loaded only where this node cannot have that otherwise."""
+        """Return a tokenizer-only target. The model is loaded only if its tokenizer is not otherwise available."""
         return (await look_at(self._service, name)).target or await super().find(api, name)
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:

@@ -1,4 +1,4 @@
-"""The body of ``/v1/messages`` as a chat completion. No I/O."""
+"""Translate a ``/v1/messages`` request body into a chat completion request. No I/O."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ HARMLESS = (
     "compaction", "fallbacks", "fallback_credit_token", "server_timeout_minutes", "resumption", "user_profile_id",
     "workspace_id",
 )  # fmt: skip
-"""Fields that say how the work is done, and for whom."""
+"""Ignored fields, which only concern execution, billing or the caller's identity."""
 BILLING = "x-anthropic-billing-header:"
-"""Begins a part of Claude Code's system message that is new each time, so that no prompt would begin like another."""
+"""Prefix of a block in Claude Code's system prompt that changes on every request and would defeat prefix caching."""
 NO_THREADS = "thread_unsupported_request"
-"""The code by which Anthropic's clients know that they have to send the whole conversation each time."""
+"""Error code that makes Anthropic's clients send the whole conversation with each request."""
 FAILED = "Error:"
-"""Stands before the result of a tool that failed: chat templates have no other place for that."""
+"""Prefix for the result of a failed tool call, since chat templates have no error flag."""
 CHOICES = {"auto": "auto", "any": "required", "none": "none"}
 
 
 def translate(body: Translation, answered: bool = True) -> None:
-    """Fill in the chat. ``answered``: the model is to go on from it; else it is only counted. Raises ApiError."""
+    """Fill in the chat request. ``answered`` is false if the tokens are only counted. Raises ApiError."""
     fields = body.fields
     if fields.raw("thread") is not None:
         raise invalid("thread", "is not supported: nothing is stored here, so send the whole conversation.", NO_THREADS)
@@ -47,7 +47,7 @@ def translate(body: Translation, answered: bool = True) -> None:
             raise invalid(f"{where}.role", "is missing.", "missing_required_parameter")
         _say(body, role, its.raw("content"), f"{where}.content", loaded)
     if answered and body.messages and body.messages[-1]["role"] == "assistant":
-        text = "is the assistant's, and no message is continued here: end with the user's."
+        text = "is an assistant message, and continuing one is not supported: end with a user message."
         raise invalid(f"messages[{len(given) - 1}]", text, "unsupported_value")
     _tools(body, loaded)
 
@@ -63,7 +63,7 @@ def _format(body: Translation, form: object) -> None:
 
 
 def _say(body: Translation, role: str, content: object, where: str, loaded: set[object]) -> None:
-    """One of theirs may be several: a tool's result comes in a message of the user's, and is one of its own."""
+    """Append one Anthropic message. Tool results inside a user message become separate chat messages."""
     calls: list[object] = []
     parts: dict[str, object] = {}
     given, thought = len(body.messages), ""
@@ -78,7 +78,7 @@ def _say(body: Translation, role: str, content: object, where: str, loaded: set[
         elif block and kind == "thinking" and role == "assistant":
             thought = block.take("thinking", str) or ""
         elif kind not in ("text", None) and role == "assistant":
-            body.ignored.append(f"{place}:{kind}")  # It is for the server that wrote it.
+            body.ignored.append(f"{place}:{kind}")  # Only the server that produced it can use it.
         elif not (role == "system" and _is_billing(item)):
             parts[place] = item
     if parts or calls or (role != "system" and len(body.messages) == given):
@@ -86,7 +86,7 @@ def _say(body: Translation, role: str, content: object, where: str, loaded: set[
 
 
 def _result(block: Fields, loaded: set[object]) -> object:
-    """What a tool gave, which may be the names of further tools: they are ``loaded`` from then on."""
+    """Return a tool result's content. Adds the names of deferred tools that it references to ``loaded``."""
     content = block.raw("content")
     parts = list(content) if isinstance(content, list) else [content] if content else []
     for number, part in enumerate(parts):
@@ -111,14 +111,14 @@ def _is_billing(part: object) -> bool:
 
 
 def _tools(body: Translation, loaded: set[object]) -> None:
-    """``loaded``: the deferred ones that the model has asked for. They come last, so that what is before them stays."""
+    """Translate the tools. Deferred tools are included if in ``loaded``, and come last to keep the prefix stable."""
     offered = []
     for number, item in enumerate(body.fields.take("tools", list) or []):
         where = f"tools[{number}]"
         tool = Fields(item, where)
         kind = tool.raw("type") or "custom"
         deferred = bool(tool.raw("defer_loading"))
-        if kind != "custom":  # one that only its author's servers can run
+        if kind != "custom":  # a server tool, which only Anthropic can run
             body.ignored.append(f"{where}:{kind}")
         elif not deferred or str(tool.left.get("name")) in loaded:
             offered.append((deferred, where, tool))

@@ -1,4 +1,4 @@
-"""Answers as ``/v1/messages`` has them: a message with a list of blocks, or the events in which it comes to be."""
+"""Write responses in the ``/v1/messages`` format: a message with content blocks, or its stream of events."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from reference_nodes.text.answer import Answer
 
 
 class MessageWriter(Writer):
-    """One answer.
+    """Writes one response.
 
-    :param caches: the client has asked for prefix caching, and so adds cached tokens to ``input_tokens`` itself.
+    :param caches: the client requested prompt caching, so it adds cached tokens to ``input_tokens`` itself.
     """
 
     thinks = True
@@ -24,9 +24,9 @@ class MessageWriter(Writer):
         self._answer, self._caches = answer, caches
         self._id = f"msg_{os.urandom(12).hex()}"
         self._open = ""
-        """type of the block that has begun"""
+        """Type of the open content block."""
         self._index = self._told = 0
-        """of that block; calls that have begun"""
+        """Index of the open block; number of tool calls started."""
 
     def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
         said = [{"type": "thinking", "thinking": thought, "signature": ""}] if thought else []
@@ -103,7 +103,7 @@ class MessageWriter(Writer):
 
 
 class SilentWriter(MessageWriter):
-    """An answer to ``max_tokens: 0``. The cluster says a token at least, which is not passed on."""
+    """Writer for ``max_tokens: 0``. The cluster generates at least one token, which is discarded."""
 
     def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
         return self._message([], self._ending(()), self._usage())

@@ -1,4 +1,4 @@
-"""Ollama's API, as Home Assistant and its client libraries speak it."""
+"""Ollama's API, as used by Home Assistant and Ollama's client libraries."""
 
 from reference_nodes.http.ollama.api import Ollama as Ollama
 from reference_nodes.http.ollama.api import OllamaAnswering as OllamaAnswering

@@ -1,4 +1,4 @@
-"""The two endpoints that generate, and how they refuse."""
+"""Adapters for Ollama's ``/api/chat`` and ``/api/generate`` endpoints, and Ollama's error format."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from reference_nodes.text.request import Request
 
 
 class Ollama(Translated):
-    """``/api/chat``."""
+    """Adapter for one ``/api/chat`` request."""
 
     chat = True
     asks = True
-    """False: the model is only to be loaded, as some programs want it before they ask"""
+    """False if the request has no prompt and only loads the model, as some clients do in advance."""
     unloads = False
-    """it asks for nothing but that the model be unloaded"""
+    """Whether the request only asks to unload the model."""
 
     def translate(self, body: Translation) -> None:
         at_once = body.fields.left.get("keep_alive") in (0, "0", "0s", "0m")
@@ -50,13 +50,13 @@ class Ollama(Translated):
 
 
 class OllamaPrompt(Ollama):
-    """``/api/generate``."""
+    """Adapter for one ``/api/generate`` request."""
 
     chat = False
 
 
 class OllamaAnswering(Answering):
-    """Generates, unless there is nothing to answer."""
+    """Generation endpoint that also handles Ollama's empty load and unload requests."""
 
     async def find(self, api: Api, name: str | None) -> Target:
         return await super().find(api, await listed_name(self._service, name))

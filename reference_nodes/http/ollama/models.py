@@ -1,4 +1,4 @@
-"""What there is, for programs that ask before they speak."""
+"""Ollama's discovery endpoints: the model list, running models, model details and the version."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from reference_nodes.text._infill import marks_of
 from reference_nodes.text.vocabulary import Vocabulary
 
 VERSION = "0.12.6"
-"""Of the API that is spoken here: programs leave out what they think an older one has not."""
+"""The Ollama version to report. Clients omit features that they believe an older version lacks."""
 LOADED = timedelta(days=36500)
-"""How long a target stays: no time is set at which it is unloaded."""
+"""The expiry reported for a loaded model: effectively never, since no unload time is scheduled."""
 
 
 def model_routes(service: Service) -> list[Route]:
-    """``/api/tags`` and the like."""
+    """Return the routes for ``/api/tags``, ``/api/ps``, ``/api/version`` and ``/api/show``."""
 
     async def tags(http: Http) -> Response:
         service.access.check(http.headers)
@@ -90,8 +90,8 @@ async def _entries(service: Service, models: list[Listed]) -> list[dict[str, Any
 
 
 def _entry(service: Service, model: Listed, size: int) -> dict[str, Any]:
-    """``model`` is what ``/api/chat`` takes: Home Assistant fetches any other name first."""
-    # Programs tell models apart by it. The profile of a loaded one names its weights.
+    """Return a model entry. Its ``model`` must be valid for ``/api/chat``: Home Assistant pulls any unlisted name."""
+    # Clients tell models apart by digest. A loaded model's numeric profile identifies its weights.
     offer = service.catalogue.offers().get(model.name)
     digest = sha256(f"{model.name}\n{(offer and offer.profile_text) or ''}".encode()).digest()
     return {

@@ -1,4 +1,4 @@
-"""The bodies of ``/api/chat`` and ``/api/generate`` as a chat completion. No I/O."""
+"""Translate ``/api/chat`` and ``/api/generate`` request bodies into chat completion requests. No I/O."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from reference_nodes.http.refusals import invalid
 from reference_nodes.http.translation import Translation
 
 USUAL = {"temperature": 0.8, "top_k": 40, "top_p": 0.9}
-"""What Ollama takes where a request says nothing."""
+"""Ollama's default sampling parameters."""
 MACHINERY = (
     "num_keep", "num_batch", "num_gpu", "main_gpu", "num_thread", "low_vram", "f16_kv", "use_mmap", "use_mlock", "numa",
     "vocab_only", "logits_all", "embedding_only", "draft_num_predict",
 )  # fmt: skip
-"""Options that say how a model is run. Those of the same name elsewhere are known there."""
+"""Ignored options that only control how a model is run. Those shared with other servers are in ``foreign.py``."""
 LATEST = ":latest"
-"""A tag that says nothing, and that many programs add."""
+"""Ollama's default tag, which many clients append to model names."""
 
 
 def translate(body: Translation) -> None:
-    """What both addresses have. Raises ApiError."""
+    """Translate the fields that both endpoints share. Raises ApiError."""
     fields = body.fields
     if (model := fields.take("model", str)) is not None:
         body.put("model", model.removesuffix(LATEST), "model")
@@ -50,7 +50,7 @@ def _options(body: Translation, options: Fields) -> None:
 
 
 def translate_chat(body: Translation) -> bool:
-    """The messages. False: there are none, so the model is only to be loaded. Raises ApiError."""
+    """Translate an ``/api/chat`` body. Returns False if it has no messages (a load request). Raises ApiError."""
     translate(body)
     truncate = body.fields.take("truncate", bool) is not False
     body.put("truncation", "auto" if truncate else "disabled", "truncate")
@@ -69,10 +69,10 @@ def translate_chat(body: Translation) -> bool:
 
 
 def translate_prompt(body: Translation) -> bool:
-    """A single question. False: there is none. Raises ApiError."""
+    """Translate an ``/api/generate`` body. Returns False if it has no prompt (a load request). Raises ApiError."""
     translate(body)
     fields = body.fields
-    body.drop("truncate")  # a single question has no older turns
+    body.drop("truncate")  # a single prompt has no older turns
     if fields.raw("context"):
         raise invalid("context", "is not supported: send the whole conversation to /api/chat.", "unsupported_parameter")
     body.put("chat_template", fields.raw("template") or None, "template")

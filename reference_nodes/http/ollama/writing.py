@@ -1,4 +1,4 @@
-"""Answers as Ollama has them: lines of JSON, the last of which holds the figures."""
+"""Write responses in Ollama's format: newline-delimited JSON, with token counts and timings in the last line."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from reference_nodes.text.answer import Answer
 
 
 def line(document: dict[str, Any]) -> bytes:
-    """One piece of a stream."""
+    """Encode one line of a stream."""
     return compact(document) + b"\n"
 
 
 def piece(model: str, text: str, chat: bool) -> dict[str, Any]:
-    """Some of an answer. ``chat``: of ``/api/chat``; else of ``/api/generate``."""
+    """Return a response chunk for ``/api/chat`` if ``chat`` is true, otherwise for ``/api/generate``."""
     said: dict[str, Any] = {"message": {"role": "assistant", "content": text}} if chat else {"response": text}
     return {"model": model, "created_at": datetime.now(UTC).isoformat(), **said}
 
 
 class LineWriter(Writer):
-    """One answer.
+    """Writes one response.
 
-    :param chat: of ``/api/chat``; else of ``/api/generate``.
+    :param chat: true for ``/api/chat``, false for ``/api/generate``.
     """
 
     kind = b"application/x-ndjson"
@@ -57,7 +57,7 @@ class LineWriter(Writer):
 
     def _piece(self, text: str, calls: Sequence[Call], done: bool) -> dict[str, Any]:
         found = piece(self._answer.target.name, text, self._chat)
-        # Arguments are an object here, so a call comes whole or not at all.
+        # Ollama's arguments are a JSON object, so a truncated call cannot be sent.
         if listed := [{"function": {"name": call.name, "arguments": verbatim(call)}} for call in calls if not call.cut]:
             found["message"]["tool_calls"] = listed
         return {**found, "done": done}

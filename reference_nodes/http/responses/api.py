@@ -1,4 +1,4 @@
-"""The endpoint's two halves, and how it refuses."""
+"""The ``/v1/responses`` adapter: connects request translation, response writing and stream errors."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from reference_nodes.text.request import Request
 
 
 class Responses(Translated):
-    """``/v1/responses``."""
+    """Adapter for one ``/v1/responses`` request."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -30,7 +30,7 @@ class Responses(Translated):
         self._spaces = translate(body)
 
     def in_stream(self, error: ApiError) -> bool:
-        # Codex takes only there that a conversation is too long, and then shortens it.
+        # Codex recognizes a context overflow, and compacts the conversation, only if it arrives in the stream.
         return error.code == "context_length_exceeded" and self._asked.get("stream") is True
 
     async def write(self, answer: Answer, request: Request, sender: Sender) -> None:

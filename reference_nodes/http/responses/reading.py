@@ -1,4 +1,4 @@
-"""The body of ``/v1/responses`` as a chat completion. No I/O."""
+"""Translate a ``/v1/responses`` request body into a chat completion request. No I/O."""
 
 from __future__ import annotations
 
@@ -14,20 +14,19 @@ HARMLESS = (
     "stream_options", "max_tool_calls", "context_management", "background_options",
     "storage_routing", "access_programs", "image",
 )  # fmt: skip
-"""Fields that say how the work is done, or concern tools that only OpenAI runs."""
+"""Ignored fields, which only concern execution or OpenAI's hosted tools."""
 LOGPROBS = "message.output_text.logprobs"
 KEPT_ELSEWHERE = ("previous_response_id", "conversation")
 CALLS = {"function_call": "arguments", "custom_tool_call": "input"}
-"""Items that are calls, and which of their fields the arguments are in."""
+"""Input item types that are tool calls, and the field that holds their arguments."""
 ROLES = ("user", "assistant", "system", "developer")
 RESULTS = tuple(f"{kind}_output" for kind in CALLS)
 
 
 def translate(body: Translation) -> dict[str, tuple[str, str]]:
-    """Fill in the chat.
+    """Fill in the chat request. Raises ApiError.
 
-    Gives the functions that lie in namespaces: the model's name for each, and its namespace and name to the client.
-    Raises ApiError.
+    Returns the namespaced functions, as a map from the name that the model sees to the client's (namespace, name).
     """
     fields = body.fields
     for name in KEPT_ELSEWHERE:
@@ -36,7 +35,7 @@ def translate(body: Translation) -> dict[str, tuple[str, str]]:
     if fields.raw("background"):
         raise invalid("background", "is not supported: nothing is stored here.", "unsupported_parameter")
     body.drop(*HARMLESS)
-    if LOGPROBS in (fields.take("include", list) or ()):  # All else that it can name is of tools that only OpenAI runs.
+    if LOGPROBS in (fields.take("include", list) or ()):  # All other values concern OpenAI's hosted tools.
         body.ignored.append(f"include:{LOGPROBS}")
     body.move("max_output_tokens", "max_completion_tokens")
     if (reasoning := fields.take("reasoning", dict)) is not None:
@@ -49,7 +48,7 @@ def translate(body: Translation) -> dict[str, tuple[str, str]]:
 
 
 def _format(body: Translation, text: Mapping[str, Any]) -> None:
-    """``text.format`` has no object below ``json_schema``."""
+    """Translate ``text.format``, which has the schema fields inline rather than nested under ``json_schema``."""
     body.call("response_format.json_schema", "text.format")
     form = text.get("format")
     if isinstance(form, dict) and form.get("type") == "json_schema":
@@ -93,7 +92,7 @@ def _item(body: Translation, item: object, where: str) -> None:
     elif kind == "item_reference":
         raise invalid(where, "is a reference, and nothing is stored here: send the item itself.", "unsupported_value")
     elif kind == "reasoning":
-        parts = fields.take("content", list) or []  # else it is of use to its author alone
+        parts = fields.take("content", list) or []  # reasoning without plain content is only usable by its producer
         said = [part["text"] for part in parts if isinstance(part, dict) and isinstance(part.get("text"), str)]
         if said:
             body.speak("assistant", {}, (), where, "\n".join(said))
@@ -102,7 +101,7 @@ def _item(body: Translation, item: object, where: str) -> None:
 
 
 def _call(body: Translation, fields: Fields, kind: str, where: str) -> None:
-    """A call belongs to what the model said before it: the same text then gives the same prompt."""
+    """Attach a tool call to the preceding assistant message, so that the same output yields the same prompt."""
     arguments = fields.raw(CALLS[kind])
     function = {
         "name": _named(fields.left),
@@ -115,7 +114,7 @@ def _call(body: Translation, fields: Fields, kind: str, where: str) -> None:
 
 
 def full_name(namespace: object, name: object) -> Any:
-    """A function's name to the model, which knows no namespaces."""
+    """Return the function name that the model sees, with the namespace as a prefix."""
     return f"{namespace}.{name}" if isinstance(namespace, str) and namespace else name
 
 
@@ -135,8 +134,8 @@ def _tools(body: Translation) -> dict[str, tuple[str, str]]:
             offer(dict(tool.left), where)
         elif kind == "namespace":
             space = tool.need("name", str)
-            if not NAME.fullmatch(space):  # It is written before the name of each of its functions.
-                raise invalid(tool.name("name"), f"is {space!r}; 1 to 128 letters, digits and _ . : / - are taken.")
+            if not NAME.fullmatch(space):  # It becomes a prefix of each function's name.
+                raise invalid(tool.name("name"), f"is {space!r}; use 1 to 128 letters, digits and _ . : / - only.")
             for inner, each in enumerate(tool.take("tools", list) or []):
                 function = dict(Fields(each, f"{where}.tools[{inner}]").left)
                 name = function.get("name")
@@ -152,9 +151,9 @@ def _tools(body: Translation) -> dict[str, tuple[str, str]]:
 
 
 def _choice(body: Translation, choice: object) -> set[str] | None:
-    """Names of the only functions that may be called; None: any."""
+    """Translate ``tool_choice``. Returns the names of the allowed functions, or None if all are allowed."""
     allowed = None
-    if isinstance(choice, dict) and choice.get("type") == "function":  # named without an object in between
+    if isinstance(choice, dict) and choice.get("type") == "function":  # the name is not nested here
         choice = {"type": "function", "function": {"name": _named(choice)}}
     elif isinstance(choice, dict) and choice.get("type") == "allowed_tools":
         listed = Fields(choice, "tool_choice").take("tools", list) or []

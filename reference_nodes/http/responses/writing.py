@@ -1,4 +1,4 @@
-"""Answers as ``/v1/responses`` has them: a response with a list of items, or the events in which it comes to be."""
+"""Write responses in the ``/v1/responses`` format: a response with output items, or its stream of events."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ ASKED: dict[str, Any] = {
     "safety_identifier": None, "temperature": 1.0, "text": {"format": {"type": "text"}}, "tool_choice": "auto",
     "tools": [], "top_p": 1.0, "truncation": "disabled", "user": None,
 }  # fmt: skip
-"""What a response repeats of its request, and what it says where that had nothing."""
+"""Request fields that a response echoes, with their defaults."""
 LONG = ("instructions", "metadata", "text")
-"""Of these, what a sign of life leaves out. ``tools`` is empty there, as clients demand the field."""
+"""Echoed fields that keep-alive events omit. ``tools`` is sent empty instead, because clients require it."""
 
 PARTS = {"message": "output_text", "reasoning": "reasoning_text"}
-"""What the text of an item is called."""
+"""Content part type by output item type."""
 
 
 class ResponseWriter(Writer):
-    """One answer.
+    """Writes one response.
 
-    :param answer: None: there is none, only an error.
-    :param asked: the request's body.
-    :param spaces: by the model's name of a function its namespace and name, where it has one.
+    :param answer: None if there is only an error to report.
+    :param asked: the request body.
+    :param spaces: maps the name that the model sees to (namespace, name), for namespaced functions.
     """
 
     thinks = True
@@ -50,10 +50,10 @@ class ResponseWriter(Writer):
         }
         self._items: list[dict[str, Any]] = []
         self._open: dict[str, Any] | None = None
-        """the item that text or arguments go into"""
+        """The open output item, which receives text or arguments."""
         self._text: list[str] = []
         self._sent = self._told = 0
-        """events; calls that have begun"""
+        """Number of events sent; number of tool calls started."""
 
     def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
         if thought:
@@ -68,7 +68,7 @@ class ResponseWriter(Writer):
         yield self._event("response.in_progress", response=self._response("in_progress"))
 
     def waiting(self) -> bytes:
-        # Codex counts no comments. An agent's instructions and tools are tens of kilobytes, and it has had them twice.
+        # Codex ignores SSE comments. Instructions and tools can be tens of kilobytes, and were already sent twice.
         brief = {name: value for name, value in self._response("in_progress").items() if name not in LONG}
         return self._event("response.in_progress", response={**brief, "tools": []})
 
@@ -99,7 +99,7 @@ class ResponseWriter(Writer):
         yield self._event(f"response.{self._status}", response=self._response(self._status))
 
     def fail(self, error: ApiError) -> Iterator[bytes]:
-        """The end of a stream that breaks off. OpenAI's clients go by the first event, Codex by the second."""
+        """Yield the final events of a failed stream. OpenAI's clients read the first event, Codex the second."""
         told = {"code": error.code or "server_error", "message": error.text}
         yield self._event("error", **told, param=error.param, error=error.document["error"])
         yield self._event("response.failed", response={**self._response("failed"), "error": told})
@@ -124,7 +124,7 @@ class ResponseWriter(Writer):
         yield self._event(f"response.{PARTS[kind]}.delta", delta=text, logprobs=[], **self._part(self._open))
 
     def _close(self, cut: bool = False) -> Iterator[bytes]:
-        """No more goes into the open item. ``cut``: it is a call that is not whole."""
+        """Finish the open item. ``cut`` means that it is a truncated tool call."""
         if self._open is None:
             return
         item, kind, text = self._open, self._open["type"], "".join(self._text)
@@ -185,7 +185,7 @@ def _id(kind: str) -> str:
 
 
 def _said(kind: str, text: str, status: str, its: str = "") -> dict[str, Any]:
-    """An item that holds text, which is a message's or a thought."""
+    """Return a message or reasoning output item that contains ``text``."""
     head = {"type": kind, "id": its or _id("msg" if kind == "message" else "rs"), "status": status}
     part = {"type": PARTS[kind], "text": text}
     if kind == "reasoning":
